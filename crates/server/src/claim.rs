@@ -101,7 +101,10 @@ fn lock(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<Box<dyn Send + Sync>>
     fs.create_dir_all(&locked).with_context(|| format!("cannot {verb} {}", dir.display()))?;
     fs.lock(&locked).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => {
-            anyhow::anyhow!("{}: in use by another tidelog process", dir.display())
+            anyhow::anyhow!(
+                "{}: in use by another tidelog process; end that one, or choose another directory",
+                dir.display()
+            )
         }
         _ => anyhow::Error::new(error).context(format!("cannot lock {}", dir.display())),
     })

@@ -361,6 +361,10 @@ fn inspection_table(
         writeln!(out, "\nempty and left out: {} (--output json lists all)", empty.len())?;
     }
     writeln!(out, "\n{files}")?;
+    if found.unneeded_bytes > 0 {
+        let bytes = found.unneeded_bytes;
+        writeln!(out, "\nfiles that wait to be used again or deleted: {bytes} bytes")?;
+    }
     found.partitions.iter().try_for_each(|partition| damage_lines(out, partition, names))
 }
 
@@ -441,6 +445,7 @@ fn inspection_json(found: &wal::Inspection, names: &BTreeMap<TopicId, String>) -
     json!({
         "durable_sequence": found.durable_sequence,
         "oldest_needed": found.oldest_needed,
+        "unneeded_bytes": found.unneeded_bytes,
         "partitions": found.partitions.iter().map(partition).collect::<Vec<_>>(),
         "files": found.files.iter().map(file).collect::<Vec<_>>(),
     })

@@ -91,6 +91,12 @@ impl WalConfig {
         (self.wal_bytes_max / self.file_bytes).max(4) as usize
     }
 
+    /// Bytes that these files take.
+    #[must_use]
+    pub(crate) fn files_bytes_max(&self) -> u64 {
+        self.files_max() as u64 * self.file_bytes
+    }
+
     /// The same with files of whole blocks: groups, and writes past the page cache, are made of
     /// them.
     #[must_use]

@@ -17,9 +17,10 @@ use tidelog_types::{BATCH_HEADER_LEN, Offset, TopicIdPartition};
 
 use crate::{
     checkpoint::{Checkpoint, Copies, PartitionEntry},
-    early::EarlyReader,
+    early::{self, EarlyReader},
     frame::{FrameHeader, FrameKind},
     recovery::{OWNER, batch_of, replay_needs},
+    removals::is_doomed,
     segment::{Holes, base_of, header_at, is_whole},
     shard::partition_dir_in,
     spill::was_set_aside,
@@ -39,6 +40,8 @@ pub struct Inspection {
     pub partitions: Vec<PartitionView>,
     /// WAL files, the oldest first; those that hold nothing come last.
     pub files: Vec<FileView>,
+    /// Bytes of segment files that no partition needs: they wait to be used again or deleted.
+    pub unneeded_bytes: u64,
 }
 
 /// One partition as of the checkpoint.
@@ -133,15 +136,19 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
     let dir = data_dir.join("wal");
     let checkpoint = Checkpoint::read(fs, &dir)?.unwrap_or_default();
     let mut partitions = Vec::new();
-    for (id, entry) in checkpoint.partitions.iter().filter(|(_, entry)| !entry.is_removed) {
-        partitions.push(view(&**fs, data_dir, *id, entry)?);
+    let mut unneeded_bytes = bytes_in(&**fs, &early::dir_in(data_dir), |_| true)?;
+    for (id, entry) in &checkpoint.partitions {
+        unneeded_bytes += bytes_in(&**fs, &partition_dir_in(data_dir, *id), is_doomed)?;
+        if !entry.is_removed {
+            partitions.push(view(&**fs, data_dir, *id, entry)?);
+        }
     }
     let found = FoundFiles::look(&**fs, &dir, OWNER, checkpoint.oldest_needed)?;
     let chain = found.chain.iter().map(|f| file_view(&f.path, f.bytes, Some(f.header)));
     let free = found.free_files().map(|(path, bytes)| file_view(path, bytes, None));
     let files = chain.chain(free).collect();
     let Checkpoint { durable_sequence, oldest_needed, .. } = checkpoint;
-    Ok(Inspection { durable_sequence, oldest_needed, partitions, files })
+    Ok(Inspection { durable_sequence, oldest_needed, partitions, files, unneeded_bytes })
 }
 
 /// Reads every WAL frame and every batch of every segment, and compares checksums and offsets.
@@ -200,6 +207,24 @@ fn view(
         damaged: damaged.collect(),
         is_suspect: entry.is_suspect,
     })
+}
+
+/// Bytes of files of a directory, but for those that a segment shares.
+fn bytes_in(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    is_counted: impl Fn(&Path) -> bool,
+) -> Result<u64, DiskError> {
+    let names = list_or_none(fs, dir)?;
+    let files = names.iter().filter(|path| is_counted(path)).map(|path| {
+        match fs.open(path, Open::Read, Caching::Buffered) {
+            // A node may have deleted it meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+            opened => opened.and_then(|f| if f.has_other_names() { Ok(0) } else { f.len() }),
+        }
+        .map_err(|error| DiskError::of("cannot read", path, error))
+    });
+    files.sum()
 }
 
 fn file_view(path: &Path, bytes: u64, header: Option<FileHeader>) -> FileView {

@@ -120,7 +120,7 @@ impl WalMetrics {
         let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         self.wal_queue_depth_limit.set(gauge(config.queue_bytes_max));
         self.wal_tail_limit.set(gauge(config.tail_bytes_max));
-        self.wal_bytes_limit.set(gauge(config.wal_bytes_max));
+        self.wal_bytes_limit.set(gauge(config.files_bytes_max()));
     }
 }
 

@@ -9,7 +9,7 @@ use tidelog_journal::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{Log, LogSettings, WalConfig};
+use crate::{Log, LogSettings, WalConfig, inspect::inspect};
 
 /// Every file is worth it.
 fn config() -> WalConfig {
@@ -132,4 +132,16 @@ fn a_file_that_a_backup_reads_keeps_its_bytes() {
     test.retain();
     test.append(6);
     assert_eq!(held(&*backup), expected);
+}
+
+#[test]
+fn an_inspection_counts_the_files_that_no_partition_needs() {
+    let mut test = Test::new();
+    test.append(8);
+    test.retain();
+    let fs: Arc<dyn FileSystem> = Arc::new(test.mem.clone());
+    let bytes = |path: &PathBuf| test.mem.contents(path).unwrap().len() as u64;
+    let deleted: u64 = test.files("deleted").iter().map(bytes).sum();
+    assert!(deleted > 0);
+    assert_eq!(inspect(&fs, &config().dir).unwrap().unneeded_bytes, deleted);
 }
