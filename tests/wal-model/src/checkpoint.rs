@@ -38,15 +38,16 @@ impl World {
     fn raise_idle(&mut self, node: &mut Node) -> [bool; PARTITIONS] {
         let through = node.durable_sequence;
         let mut idle = [false; PARTITIONS];
-        for (state, is_idle) in node.partitions.iter_mut().zip(&mut idle) {
+        for (partition, is_idle) in idle.iter_mut().enumerate() {
+            let has_open_end = node.has_open_end(partition);
+            let state = &mut node.partitions[partition];
             let last = state.segments.last().and_then(|segment| segment.batches.last());
             // Of a pass that was overtaken by a cut: the next one takes it away first.
             let has_left_over =
                 last.is_some_and(|last| self.records.batch(last.batch).end > state.spilled_end);
-            // It has to be cut first: a start would look for batches up to the recovery point.
+            // It has to be marked first: a start would look for batches up to the recovery point.
             let end = last.map_or(state.end, |last| self.records.batch(last.batch).end);
-            let is_long =
-                state.has_more() && end < state.end && self.rules.hold(Rule::CutToBatches);
+            let is_long = has_open_end && end < state.end;
             *is_idle = state.is_idle_through(through) && !has_left_over && !is_long;
             if *is_idle && self.rules.hold(Rule::IdlePositionsRise) {
                 let next = state.tail.front();
@@ -59,11 +60,12 @@ impl World {
 
     /// Gives up what is lost of partitions whose operator said so, once all else is in segments.
     fn accept_losses(&mut self, node: &mut Node) {
-        for (partition, state) in node.partitions.iter_mut().enumerate() {
+        for partition in 0..PARTITIONS {
+            let has_open_end = node.has_open_end(partition);
+            let state = &mut node.partitions[partition];
             let position = state.spilled_through;
-            let has_more = state.has_more() && self.rules.hold(Rule::CutToBatches);
             let is_spilled = state.accepts_loss_at.is_some_and(|at| at <= position);
-            if !is_spilled || !state.is_exact() || has_more {
+            if !is_spilled || !state.is_exact() || has_open_end {
                 continue;
             }
             state.accepts_loss_at = None;

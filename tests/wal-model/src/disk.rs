@@ -47,8 +47,8 @@ pub enum Name {
     Backup(u8),
     /// A segment file that the writer fills.
     Early(u32),
-    /// Says that a segment's file has to be cut to its batches. There is nothing in it.
-    TooLong(usize, Offset),
+    /// Says that a segment's file may go on behind its batches. There is nothing in it.
+    Mark(usize, Offset),
 }
 
 /// What is synced to make names durable.
@@ -77,8 +77,8 @@ impl fmt::Display for Name {
             Name::Spare(_) => write!(f, "a spare segment file"),
             Name::Backup(_) => write!(f, "a backup"),
             Name::Early(number) => write!(f, "early file {number}"),
-            Name::TooLong(partition, base) => {
-                write!(f, "the note on segment {base} of p{partition}")
+            Name::Mark(partition, base) => {
+                write!(f, "the mark of segment {base} of p{partition}")
             }
         }
     }
@@ -94,7 +94,7 @@ impl Name {
             | Name::Index(partition, _)
             | Name::NewIndex(partition, _)
             | Name::Snapshot(partition, ..)
-            | Name::TooLong(partition, _) => Folder::Partition(partition),
+            | Name::Mark(partition, _) => Folder::Partition(partition),
             Name::Spare(_) => Folder::Spare,
             Name::Backup(_) => Folder::Backup,
             Name::Early(_) => Folder::Early,

@@ -12,7 +12,7 @@ use crate::{
     partition::TailBatch,
     records::{Batch, EarlyPlace, Frame, Sequence},
     rules::Rule,
-    segments::{SEGMENT_CELLS, Unsynced},
+    segments::SEGMENT_CELLS,
     world::{World, parts, say},
 };
 
@@ -141,13 +141,7 @@ impl World {
     // ---- the spill
 
     /// Makes a batch a part of the log where it lies; false where it has to be copied.
-    pub fn adopt(
-        &mut self,
-        node: &mut Node,
-        partition: usize,
-        batch: &TailBatch,
-        unsynced: &mut Unsynced,
-    ) -> Outcome<bool> {
+    pub fn adopt(&mut self, node: &mut Node, partition: usize, batch: &TailBatch) -> Outcome<bool> {
         let state = &node.partitions[partition];
         let place = node.early_file_of(batch.early).filter(|_| state.damaged.is_empty());
         let Some((EarlyPlace { number, at }, file)) = place else { return Ok(false) };
@@ -156,12 +150,12 @@ impl World {
             if at > 0 {
                 return Ok(false);
             }
-            self.begin_segment(node, partition, batch.end_before, Some(file), unsynced)?;
+            self.begin_segment(node, partition, batch.end_before, Some(file))?;
             if !self.holds(Rule::EarlyNameStays) {
                 self.disk.remove(Name::Early(number))?;
             }
         }
-        match self.index_batch(node, partition, batch.batch, unsynced) {
+        match self.index_batch(node, partition, batch.batch) {
             Err(Stop::Unreadable) => Ok(false),
             indexed => indexed.map(|()| true),
         }
@@ -182,11 +176,9 @@ impl World {
         let (needed, released) = node.early.iter().partition(|early| is_needed(early));
         node.early = needed;
         let released: Vec<EarlyFile> = released;
-        for EarlyFile { number, partition, .. } in released {
+        for EarlyFile { number, .. } in released {
             say!(self, "  nothing needs early file {number} any more");
             self.disk.remove(Name::Early(number))?;
-            let closed = node.partitions[partition].segments.len().saturating_sub(1);
-            self.cut_first(node, partition, closed)?;
         }
         Ok(())
     }

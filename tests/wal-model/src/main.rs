@@ -8,6 +8,7 @@ mod early;
 mod harm;
 mod history;
 mod kept;
+mod long;
 mod node;
 mod partition;
 mod promises;
@@ -29,7 +30,8 @@ use rules::{Rule, Rules};
 
 const USAGE: &str = "usage:
   wal-model run COUNT [RULE]      play histories, with all rules or without one; FIRST..END
-                                  instead of COUNT plays a part of them
+                                  instead of COUNT plays a part of them; exits with 1 if a
+                                  promise is broken
   wal-model show SEED [RULE]      tell one of them
   wal-model short COUNT [RULE]    tell the shortest that breaks a promise
   wal-model keep COUNT [RULE]...  search the shortest history that needs each rule, in histories/;
@@ -54,8 +56,8 @@ fn command(words: &[&str]) -> Result<(), String> {
     let (first, number): (u64, u64) = (parse(first)?, parse(number)?);
     let chosen: Vec<Rule> = rules.iter().map(|name| rule(name)).collect::<Result<_, _>>()?;
     match (*command, &chosen[..]) {
-        ("run", []) => run(first..number, Rules::ALL_ON),
-        ("run", [rule]) => run(first..number, Rules::without(*rule)),
+        ("run", []) => run(first..number, Rules::ALL_ON)?,
+        ("run", [rule]) => run(first..number, Rules::without(*rule))?,
         ("show", []) => show(number, Rules::ALL_ON),
         ("show", [rule]) => show(number, Rules::without(*rule)),
         ("short", []) => short(number, Rules::ALL_ON),
@@ -72,7 +74,7 @@ fn rule(name: &str) -> Result<Rule, String> {
     found.copied().ok_or_else(|| format!("there is no rule {name}: src/rules.rs has them all"))
 }
 
-fn run(seeds: Range<u64>, rules: Rules) {
+fn run(seeds: Range<u64>, rules: Rules) -> Result<(), String> {
     let mut failures: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut starts = 0;
     let (known, histories) = (kept::all(), seeds.clone().count());
@@ -88,6 +90,10 @@ fn run(seeds: Range<u64>, rules: Rules) {
     }
     let broken: u64 = failures.values().map(|(times, _)| times).sum();
     println!("{histories} histories, {starts} starts, {broken} broken promises");
+    match broken {
+        0 => Ok(()),
+        _ => Err("`wal-model show SEED [RULE]` tells a history".to_owned()),
+    }
 }
 
 fn show(seed: u64, rules: Rules) {

@@ -49,10 +49,34 @@ pub struct Segment {
     pub batches: Vec<Placed>,
     /// The cell behind the last batch.
     pub length: usize,
-    /// Its last block cannot be read, so nothing can be added to it.
+    /// Nothing can be added to it: its end is lost, or somebody else uses its file.
     pub is_closed: bool,
-    /// Behind the batches lies what is no part of the log: of an earlier use, or cut off.
-    pub has_more: bool,
+    /// Behind the batches may lie what is no part of the log: of an earlier use, or cut off.
+    pub may_be_long: bool,
+    /// A file beside it says so.
+    pub is_marked: bool,
+    /// Its file is to be cut to its batches.
+    pub is_untrimmed: bool,
+    /// A start found fewer batches than it should have, so nobody knows what may be cut.
+    pub is_end_lost: bool,
+}
+
+impl Segment {
+    /// One without batches.
+    pub fn new(base: Offset, log: FileId, index: FileId) -> Segment {
+        Segment {
+            base,
+            log,
+            index,
+            batches: Vec::new(),
+            length: 0,
+            is_closed: false,
+            may_be_long: false,
+            is_marked: false,
+            is_untrimmed: false,
+            is_end_lost: false,
+        }
+    }
 }
 
 /// What the index says of a batch.
@@ -230,12 +254,6 @@ impl Partition {
             is_suspect: self.is_suspect && is_kept,
             is_removed: !self.is_here,
         }
-    }
-
-    /// Whether the last segment's file goes on behind its batches. The recovery point must not rise
-    /// above them then.
-    pub fn has_more(&self) -> bool {
-        self.segments.last().is_some_and(|last| last.has_more)
     }
 
     /// Whether all frames up to `sequence` are in segments and the entry may say so.

@@ -77,7 +77,9 @@ rules! {
     27 UnbrokenLinkIsHole "a gap behind an unbroken link is a hole",
     27 BatchesLinked "each index entry says where the batch before ended",
     28 IndexTellsBatches "the index says which batches a segment holds",
-    28 CutToBatches "a segment file that was used before is cut to its batches",
+    28 CutToBatches "a start and a truncation cut the last segment's file to its batches",
+    28 ReusedFileMarked "a segment file that was used before counts as long",
+    28 UnindexedBatchMarked "a file counts as long if a batch in it got no index entry",
     28 BegunRemoved "a segment that was begun and got no batch is removed",
     28 ReadersKeepFile "a file that somebody still reads is not used again",
     28 LinksKeepFile "a file with a second name is not used again",
@@ -92,10 +94,11 @@ rules! {
     34 EarlyNumberNew "no early file gets a number that a needed frame says",
     35 EarlyCompared "a start compares early batches with what their frames say",
     35 EarlyReadFromDisk "a start syncs early files and forgets their pages before it reads them",
-    36 LongSegmentNoted "a segment closed with more than its batches is noted until it is cut",
-    36 LongEndsWithIndex "in a segment noted as too long, the index says where batches end",
-    36 LongCutAgain "a start cuts such a segment however short its file looks",
+    36 LongSegmentMarked "a long file is marked when its segment is closed",
+    36 LongEndsWithIndex "in a marked segment, the index says where batches end",
+    36 LongCutAgain "a file is synced before its mark goes, however short it looks",
     36 LostIndexEndsNothing "where such an index is lost, the log is read all the same",
+    36 LongSkipsDamage "no batch is taken from a marked file for offsets known to be lost",
 }
 
 /// What the first release does not do. Later ones open its directories.

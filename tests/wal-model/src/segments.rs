@@ -1,13 +1,12 @@
 //! Segments: batches in files of a partition's own, each with an index that says where they lie.
 //!
-//! Segment files are used again, so anything may stand behind the last batch. A file is cut there
-//! before anybody could take that for a part of the log.
+//! Segment files are used again, so anything may stand behind the last batch. Such a file is marked
+//! or cut before anybody could take that for a part of the log: see `long.rs`.
 
 use std::collections::BTreeSet;
 
 use crate::{
     disk::{FileId, Folder, Name, Outcome, Stop},
-    early::EarlyFile,
     node::Node,
     partition::{Partition, Placed, Segment, TailBatch},
     records::{IndexEntry, Newest, Offset, Producers, Record, RecordId},
@@ -25,13 +24,6 @@ pub struct Unsynced {
     pub folders: BTreeSet<Folder>,
 }
 
-impl Unsynced {
-    pub fn add(&mut self, mut other: Unsynced) {
-        self.files.append(&mut other.files);
-        self.folders.append(&mut other.folders);
-    }
-}
-
 impl World {
     pub fn sync_those(&mut self, unsynced: &Unsynced) -> Outcome<()> {
         let is_known = self.holds(Rule::SyncAllWhereItWorks);
@@ -45,6 +37,18 @@ impl World {
         unsynced.folders.iter().try_for_each(|folder| self.disk.sync_folder(*folder))
     }
 
+    /// Syncs what was written to a partition's segments, ahead of the pass's own sync.
+    pub fn sync_segment_files(&mut self, node: &mut Node, partition: usize) -> Outcome<()> {
+        for segment in &node.partitions[partition].segments {
+            for file in [segment.log, segment.index] {
+                if node.unsynced.files.remove(&file) {
+                    self.sync(file)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     // ---- adding
 
     pub fn add_to_segments(
@@ -52,10 +56,9 @@ impl World {
         node: &mut Node,
         partition: usize,
         batches: &[TailBatch],
-        unsynced: &mut Unsynced,
     ) -> Outcome<()> {
         for batch in batches {
-            if self.adopt(node, partition, batch, unsynced)? {
+            if self.adopt(node, partition, batch)? {
                 continue;
             }
             let cells = self.records.batch(batch.batch).cells;
@@ -63,12 +66,12 @@ impl World {
             let is_held = last.is_some_and(|last| self.is_held(node, last.log));
             let must_begin = is_held && self.holds(Rule::EarlyNotOverwritten);
             if must_begin || last.is_none_or(|s| s.is_closed || s.length + cells > SEGMENT_CELLS) {
-                self.begin_segment(node, partition, batch.end_before, None, unsynced)?;
+                self.begin_segment(node, partition, batch.end_before, None)?;
             }
             loop {
-                match self.add_batch(node, partition, batch.batch, unsynced) {
+                match self.add_batch(node, partition, batch.batch) {
                     Err(Stop::Unreadable) if self.holds(Rule::NewSegmentBehindDamage) => {
-                        self.begin_segment(node, partition, batch.end_before, None, unsynced)?;
+                        self.begin_segment(node, partition, batch.end_before, None)?;
                     }
                     Err(Stop::Unreadable) => {
                         let what = "cannot be spilled: its last block is lost";
@@ -89,17 +92,18 @@ impl World {
         partition: usize,
         base: Offset,
         early: Option<FileId>,
-        unsynced: &mut Unsynced,
     ) -> Outcome<()> {
-        self.cut_first(node, partition, node.partitions[partition].segments.len())?;
+        self.close_last(node, partition)?;
+        self.sync_segment_files(node, partition)?;
         let state = &mut node.partitions[partition];
-        if state.segments.last().is_some_and(|last| last.base == base) {
-            state.segments.pop();
+        if let Some(mut empty) = state.segments.pop_if(|last| last.base == base) {
+            self.forget_mark(partition, &mut empty)?;
         }
         state.begun = Some(base);
         let (name, index_name) = (Name::Segment(partition, base), Name::Index(partition, base));
-        unsynced.folders.extend([name.folder(), Folder::Spare]);
-        let has_more = early.is_some() || !node.spare.is_empty();
+        node.unsynced.folders.extend([name.folder(), Folder::Spare]);
+        let is_reused = !node.spare.is_empty() && self.holds(Rule::ReusedFileMarked);
+        let may_be_long = early.is_some() || is_reused;
         let log = match (early, node.spare.last().copied()) {
             (Some(file), _) => {
                 self.disk.add_name(file, name)?;
@@ -113,8 +117,7 @@ impl World {
             (None, None) => self.disk.create(name)?,
         };
         let index = self.disk.create(index_name)?;
-        let (batches, length, is_closed) = (Vec::new(), 0, false);
-        let segment = Segment { base, log, index, batches, length, is_closed, has_more };
+        let segment = Segment { may_be_long, ..Segment::new(base, log, index) };
         let state = &mut node.partitions[partition];
         state.segments.push(segment);
         state.begun = None;
@@ -133,91 +136,21 @@ impl World {
         Ok(())
     }
 
-    /// Ends the files of the first segments where their batches end. Where frames need more of an
-    /// early file, a note says that this is still to be done.
-    pub fn cut_first(&mut self, node: &mut Node, partition: usize, count: usize) -> Outcome<()> {
-        for place in 0..count {
-            let segment = &node.partitions[partition].segments[place];
-            let is_more = |early: &EarlyFile| early.filled > segment.length;
-            let is_needed = node.early.iter().any(|e| e.file == segment.log && is_more(e));
-            let note = Name::TooLong(partition, segment.base);
-            if !is_needed || !self.holds(Rule::EarlyNotCut) {
-                self.cut_to_batches(node, partition, place)?;
-            } else if self.disk.find(note).is_none() && self.holds(Rule::LongSegmentNoted) {
-                self.disk.create(note)?;
-                node.unsynced.folders.insert(note.folder());
-            }
-        }
-        Ok(())
-    }
-
-    /// The same for the last one, unless it is an early file that frames need.
-    pub fn cut_last(&mut self, node: &mut Node, partition: usize) -> Outcome<()> {
-        let segments = &node.partitions[partition].segments;
-        let Some(last) = segments.last() else { return Ok(()) };
-        if self.is_held(node, last.log) && self.holds(Rule::EarlyNotCut) {
-            return Ok(());
-        }
-        self.cut_to_batches(node, partition, segments.len() - 1)
-    }
-
-    /// Ends a segment's file where its batches end, durably. What a backup has linked stays as it
-    /// is: the segment goes on in a copy.
-    pub fn cut_to_batches(
-        &mut self,
-        node: &mut Node,
-        partition: usize,
-        place: usize,
-    ) -> Outcome<()> {
-        let segment = &mut node.partitions[partition].segments[place];
-        if !segment.has_more || !self.holds(Rule::CutToBatches) {
-            return Ok(());
-        }
-        if self.is_backed_up(segment.log) {
-            segment.log = self.copy_segment(partition, segment)?;
-        } else {
-            self.disk.cut(segment.log, segment.length)?;
-            self.sync(segment.log)?;
-        }
-        segment.has_more = false;
-        let note = Name::TooLong(partition, segment.base);
-        self.remove_if_there(note)
-    }
-
-    fn remove_if_there(&mut self, name: Name) -> Outcome<()> {
-        self.disk.find(name).map_or(Ok(()), |_| self.disk.remove(name))
-    }
-
-    fn copy_segment(&mut self, partition: usize, segment: &Segment) -> Outcome<FileId> {
-        let batches = self.disk.read(segment.log)[..segment.length].to_vec();
-        let is_free = |number: &u8| self.disk.find(Name::Spare(*number)).is_none();
-        let number = (0..=u8::MAX).find(is_free).expect("there are few spare files");
-        let copy = self.disk.create(Name::Spare(number))?;
-        self.disk.write(copy, 0, &batches)?;
-        self.sync(copy)?;
-        self.disk.rename(Name::Spare(number), Name::Segment(partition, segment.base))?;
-        self.disk.sync_folder(Folder::Partition(partition))?;
-        self.disk.sync_folder(Folder::Spare)?;
-        Ok(copy)
-    }
-
-    fn add_batch(
-        &mut self,
-        node: &mut Node,
-        partition: usize,
-        batch: RecordId,
-        unsynced: &mut Unsynced,
-    ) -> Outcome<()> {
+    fn add_batch(&mut self, node: &mut Node, partition: usize, batch: RecordId) -> Outcome<()> {
         let cells = parts(batch, self.records.batch(batch).cells);
         let Some(segment) = node.partitions[partition].segments.last_mut() else {
             unreachable!("a segment was begun")
         };
-        unsynced.files.insert(segment.log);
+        node.unsynced.files.insert(segment.log);
         if let Err(error) = self.disk.write(segment.log, segment.length, &cells) {
             segment.is_closed = error == Stop::Unreadable;
             return Err(error);
         }
-        self.index_batch(node, partition, batch, unsynced)
+        let indexed = self.index_batch(node, partition, batch);
+        if let Some(segment) = node.partitions[partition].segments.last_mut() {
+            segment.may_be_long |= indexed.is_err() && self.holds(Rule::UnindexedBatchMarked);
+        }
+        indexed
     }
 
     /// Makes a batch a part of the last segment that lies behind the others in its file.
@@ -226,7 +159,6 @@ impl World {
         node: &mut Node,
         partition: usize,
         batch: RecordId,
-        unsynced: &mut Unsynced,
     ) -> Outcome<()> {
         let mut segments = node.partitions[partition].segments.iter().rev();
         let last = segments.find_map(|segment| segment.batches.last());
@@ -241,7 +173,7 @@ impl World {
         let length = at + self.records.batch(batch).cells;
         let entry = IndexEntry { segment_base: segment.base, number, batch, at, after };
         let entry = self.cells_of(Record::IndexEntry(entry), 1);
-        unsynced.files.insert(segment.index);
+        node.unsynced.files.insert(segment.index);
         if let Err(error) = self.disk.write(segment.index, number, &entry) {
             segment.is_closed = error == Stop::Unreadable;
             return Err(error);
@@ -253,37 +185,43 @@ impl World {
 
     // ---- taking away
 
-    /// Takes away what segments hold at or above an offset.
-    pub fn cut_segments(
-        &mut self,
-        node: &mut Node,
-        partition: usize,
-        to: Offset,
-        unsynced: &mut Unsynced,
-    ) -> Outcome<()> {
-        while node.partitions[partition].segments.last().is_some_and(|last| last.base >= to) {
-            if let Some(segment) = node.partitions[partition].segments.pop() {
-                self.drop_segment(node, partition, &segment)?;
-            }
-            unsynced.folders.insert(Folder::Partition(partition));
-        }
+    /// Takes away what segments hold at or above an offset, durably: first whole segments, then the
+    /// end of the last one's file, then that of its index.
+    pub fn cut_segments(&mut self, node: &mut Node, partition: usize, to: Offset) -> Outcome<()> {
+        let goes = |placed: &Placed| self.records.batch(placed.batch).base >= to;
         let last = node.partitions[partition].segments.last();
-        let is_used = last.is_some_and(|last| self.is_used(node, last.log));
-        let Some(segment) = node.partitions[partition].segments.last_mut() else { return Ok(()) };
-        // It may have been closed as it was, because frames needed what lies behind its batches.
-        segment.has_more |= self.disk.read(segment.log).len() > segment.length;
-        let stays = |placed: &Placed| self.records.batch(placed.batch).base < to;
-        let count = segment.batches.iter().take_while(|placed| stays(placed)).count();
-        if let Some(first) = segment.batches.get(count).copied() {
-            segment.batches.truncate(count);
-            segment.length = first.at;
-            segment.has_more = true;
-            // What somebody else uses is not written over.
-            segment.is_closed |= is_used;
-            unsynced.files.insert(segment.index);
-            self.disk.cut(segment.index, count)?;
+        if !last.is_some_and(|last| last.base >= to || last.batches.last().is_some_and(goes)) {
+            return Ok(());
         }
-        Ok(())
+        let is_synced = self.holds(Rule::CutsSynced);
+        self.sync_segment_files(node, partition)?;
+        while let Some(last) = node.partitions[partition].segments.pop_if(|last| last.base >= to) {
+            self.drop_segment(node, partition, last)?;
+        }
+        if is_synced {
+            self.disk.sync_folder(Folder::Partition(partition))?;
+        }
+        let Some(last) = node.partitions[partition].segments.last() else { return Ok(()) };
+        let stays = |placed: &&Placed| self.records.batch(placed.batch).base < to;
+        let count = last.batches.iter().take_while(stays).count();
+        let length = last.batches.get(count).map_or(last.length, |first| first.at);
+        // What somebody else uses is not written over.
+        let is_used = length < last.length && self.is_used(node, last.log);
+        let is_end_lost = last.is_end_lost && self.end_of(last) < to;
+        if !is_end_lost {
+            self.cut_last(node, partition, length)?;
+        }
+        let Some(last) = node.partitions[partition].segments.last_mut() else { return Ok(()) };
+        last.batches.truncate(count);
+        (last.length, last.is_end_lost) = (length, is_end_lost);
+        last.is_closed |= is_used || is_end_lost;
+        self.disk.cut(last.index, count)?;
+        if !is_synced {
+            node.unsynced.files.remove(&last.log);
+            return Ok(());
+        }
+        node.unsynced.files.insert(last.index);
+        self.sync_segment_files(node, partition)
     }
 
     /// Takes away segments that are wholly below an offset.
@@ -295,7 +233,7 @@ impl World {
     ) -> Outcome<()> {
         while node.partitions[partition].segments.get(1).is_some_and(|next| next.base <= start) {
             let segment = node.partitions[partition].segments.remove(0);
-            self.drop_segment(node, partition, &segment)?;
+            self.drop_segment(node, partition, segment)?;
         }
         Ok(())
     }
@@ -305,10 +243,14 @@ impl World {
         &mut self,
         node: &mut Node,
         partition: usize,
-        segment: &Segment,
+        mut segment: Segment,
     ) -> Outcome<()> {
-        self.disk.remove(Name::Index(partition, segment.base))?;
-        self.remove_if_there(Name::TooLong(partition, segment.base))?;
+        self.drop_log(node, partition, &segment)?;
+        self.forget_mark(partition, &mut segment)?;
+        self.disk.remove(Name::Index(partition, segment.base))
+    }
+
+    fn drop_log(&mut self, node: &mut Node, partition: usize, segment: &Segment) -> Outcome<()> {
         let name = Name::Segment(partition, segment.base);
         let is_full = node.spare.len() >= SPARE_MAX;
         let is_used = self.is_used(node, segment.log) || self.is_linked(segment.log);
@@ -360,6 +302,11 @@ impl World {
         let tail = partition.tail.iter().map(|batch| batch.batch);
         let is_visible = |id: &RecordId| self.records.batch(*id).end > partition.start;
         placed.filter(is_below).chain(tail).filter(is_visible).collect()
+    }
+
+    /// The offset behind a segment's last batch.
+    pub fn end_of(&self, segment: &Segment) -> Offset {
+        segment.batches.last().map_or(segment.base, |last| self.records.batch(last.batch).end)
     }
 
     pub fn is_batch_whole(&self, log: FileId, placed: &Placed) -> bool {

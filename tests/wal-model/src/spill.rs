@@ -53,7 +53,7 @@ impl World {
         };
         if done == Err(Stop::Full) {
             say!(self, "  the disk is full: the pass is given up");
-            return Ok(());
+            return self.trim_all(node);
         }
         done
     }
@@ -98,23 +98,13 @@ impl World {
         let wants_snapshot = is_due || forgets && self.rules.hold(Rule::ProducersBeforeLogStart);
         let cuts = state.cuts;
         // What a pass that was given up has written does not count.
-        let mut cut = Unsynced::default();
-        let done = self.cut_segments(node, partition, spilled_end, &mut cut);
-        if self.holds(Rule::CutsSynced) {
-            node.unsynced.add(cut);
-        }
-        done?;
-        let mut added = Unsynced::default();
-        let done = self.add_to_segments(node, partition, &batches, &mut added);
-        node.unsynced.add(added);
-        done?;
+        self.cut_segments(node, partition, spilled_end)?;
+        self.add_to_segments(node, partition, &batches)?;
         let state = &node.partitions[partition];
         let last = state.segments.last().and_then(|segment| segment.batches.last());
         let rises_above = last.is_some_and(|last| self.records.batch(last.batch).end < end);
-        let segments = state.segments.len();
-        // Of an early file too: a truncation or damage has taken what lies behind its batches.
-        if segments > 0 && (rises_above || state.accepts_loss_at.is_some()) {
-            self.cut_to_batches(node, partition, segments - 1)?;
+        if rises_above || state.accepts_loss_at.is_some() {
+            self.close_last(node, partition)?;
         }
         let snapshot = (!has_snapshot && wants_snapshot).then(|| {
             node.snapshot_number += 1;
@@ -195,7 +185,8 @@ impl World {
         self.cut_files(node, &cuts)?;
         self.clean_up(node)?;
         let positions = node.partitions.each_ref().map(|state| state.entry.spilled_through);
-        self.recycle(node, positions)
+        self.recycle(node, positions)?;
+        self.trim_some(node)
     }
 
     /// Cuts of files whose frame is durable: the next checkpoint covers them.
@@ -216,12 +207,7 @@ impl World {
         for partition in ready.iter().copied() {
             let Some(cut) = node.partitions[partition].file_cut else { continue };
             let to = if cut.all { 0 } else { cut.to };
-            let mut unsynced = Unsynced::default();
-            self.cut_segments(node, partition, to, &mut unsynced)?;
-            self.cut_last(node, partition)?;
-            if self.holds(Rule::CutsSynced) {
-                self.sync_those(&unsynced)?;
-            }
+            self.cut_segments(node, partition, to)?;
             node.partitions[partition].file_cut = None;
             say!(self, "  cut the segments of p{partition} to {to}");
         }

@@ -36,9 +36,10 @@ enum Step {
     FillDisk,
     MakeRoom,
     Stop,
+    Trim,
 }
 
-const STEPS: [(usize, Step); 19] = [
+const STEPS: [(usize, Step); 20] = [
     (5, Step::EndLife),
     (60, Step::Append),
     (60, Step::Write),
@@ -58,6 +59,7 @@ const STEPS: [(usize, Step); 19] = [
     (5, Step::FillDisk),
     (5, Step::MakeRoom),
     (3, Step::Stop),
+    (8, Step::Trim),
 ];
 
 impl World {
@@ -117,6 +119,10 @@ impl World {
                 (self.disk.trouble.is_full, self.disk.trouble.full_in) = (false, None);
             }
             Step::Stop => self.stop(node)?,
+            Step::Trim if matches!(node.spill, Spill::Waiting) => {
+                self.trim_piece(node, partition)?;
+            }
+            Step::Trim => {}
         }
         Ok(())
     }

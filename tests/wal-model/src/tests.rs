@@ -4,6 +4,7 @@ use std::{fs, path::Path};
 
 use crate::{
     choices::Choices,
+    command,
     history::play,
     kept,
     rules::{Rule, Rules},
@@ -39,6 +40,12 @@ fn with_all_rules_the_same_histories_keep_every_promise() {
         let told = play(Choices::repeat(&choices), Rules::ALL_ON, false);
         assert_eq!(told.broken, None, "{rule:?}");
     }
+}
+
+#[test]
+fn a_run_fails_if_a_promise_is_broken() {
+    assert_eq!(command(&["run", "100"]), Ok(()));
+    assert!(command(&["run", "100", "AnswerAfterSync"]).is_err());
 }
 
 #[test]

@@ -120,6 +120,7 @@ impl World {
         if self.holds(Rule::RecoveryCheckpoints) {
             self.write_checkpoint(node)?;
         }
+        self.release_early(node)?;
         self.cut_files(node, &cuts)?;
         for partition in 0..node.partitions.len() {
             if !node.partitions[partition].is_here {

@@ -30,7 +30,7 @@ impl World {
         let is_cut = self.holds(Rule::CutToRecoveryPoint);
         let mut bases = BTreeSet::new();
         for (name, _) in self.disk.names_in(Folder::Partition(partition)) {
-            if let Name::Segment(_, base) | Name::Index(_, base) | Name::TooLong(_, base) = name {
+            if let Name::Segment(_, base) | Name::Index(_, base) | Name::Mark(_, base) = name {
                 if base < end || !is_cut {
                     bases.insert(base);
                 } else {
@@ -41,29 +41,53 @@ impl World {
         let mut limit = if is_cut { end } else { Offset::MAX };
         let mut opened = Vec::new();
         for base in bases.into_iter().rev() {
-            let Some(found) = self.open_segment(partition, base, limit) else { continue };
+            let Some(found) = self.open_segment(partition, &entry, base, limit) else { continue };
             limit = base;
             opened.push(found);
         }
         opened.reverse();
         let lost = if end > 0 { self.find_lost(&opened, &entry) } else { Vec::new() };
-        for found in opened {
-            let segment = self.mend_index(partition, found)?;
-            node.partitions[partition].segments.push(segment);
+        let (segments, entries): (Vec<_>, Vec<_>) =
+            opened.into_iter().map(|found| (found.segment, found.entries)).unzip();
+        node.partitions[partition].segments = segments;
+        self.remove_stray_marks(node, partition)?;
+        self.find_ends(node, partition, end)?;
+        for (segment, entries) in node.partitions[partition].segments.iter_mut().zip(entries) {
+            self.mend_index(partition, segment, entries)?;
         }
-        // A start looks at the lengths of few files: others were cut before the next one began.
-        let segments = &mut node.partitions[partition].segments;
-        let last = segments.len().saturating_sub(1);
-        for (place, segment) in segments.iter_mut().enumerate() {
-            let is_noted = self.disk.find(Name::TooLong(partition, segment.base)).is_some();
-            let is_longer = self.disk.read(segment.log).len() > segment.length;
-            // After a failed sync, a file may only look as if it had been cut.
-            let must_cut = is_noted && self.holds(Rule::LongCutAgain);
-            segment.has_more = must_cut || is_longer && (is_noted || place == last);
-        }
-        self.cut_first(node, partition, last)?;
-        self.cut_last(node, partition)?;
+        self.sync_segment_files(node, partition)?;
         Ok(lost)
+    }
+
+    /// Another segment may begin where a marked one is gone.
+    fn remove_stray_marks(&mut self, node: &Node, partition: usize) -> Outcome<()> {
+        let segments = &node.partitions[partition].segments;
+        for (name, _) in self.disk.names_in(Folder::Partition(partition)) {
+            if matches!(name, Name::Mark(_, base) if segments.iter().all(|s| s.base != base)) {
+                self.disk.remove(name)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Cuts the last segment's file, and leaves the other marked ones to the spill. A file stays as
+    /// it is if its batches end before the next segment begins, or before the log's `end`.
+    fn find_ends(&mut self, node: &mut Node, partition: usize, end: Offset) -> Outcome<()> {
+        let segments = &mut node.partitions[partition].segments;
+        let mut next = end;
+        for segment in segments.iter_mut().rev() {
+            segment.is_end_lost = self.end_of(segment) < next;
+            segment.is_untrimmed = segment.is_marked && !segment.is_end_lost;
+            next = segment.base;
+        }
+        let Some(last) = segments.last_mut() else { return Ok(()) };
+        if last.is_end_lost {
+            last.is_closed = true;
+            last.may_be_long |= node.early.iter().any(|early| early.file == last.log);
+            return Ok(());
+        }
+        let length = last.length;
+        self.cut_last(node, partition, length)
     }
 
     /// What is not there, or not whole.
@@ -89,40 +113,72 @@ impl World {
     }
 
     /// Opens a segment whose last batch ends at `limit` at the latest. `None` if there is no batch.
-    fn open_segment(&mut self, partition: usize, base: Offset, limit: Offset) -> Option<Opened> {
+    fn open_segment(
+        &mut self,
+        partition: usize,
+        entry: &Entry,
+        base: Offset,
+        limit: Offset,
+    ) -> Option<Opened> {
         let (log_name, index_name) = (Name::Segment(partition, base), Name::Index(partition, base));
         let found = self.disk.find(log_name);
         let log = found.unwrap_or_else(|| self.disk.unreadable_file(0));
         let index = self.disk.find(index_name).unwrap_or_else(|| self.disk.unreadable_file(0));
         let entries = self.read_index(index, base);
         // Where it was not cut to its batches, the index alone says where they end.
-        let is_noted = self.disk.find(Name::TooLong(partition, base)).is_some();
-        let has_end = is_noted && self.holds(Rule::LongEndsWithIndex) || self.is_backed_up(log);
-        let batches = self.place_batches(&entries, has_end, log, base..limit);
+        let is_marked = self.disk.find(Name::Mark(partition, base)).is_some();
+        let has_end = is_marked && self.holds(Rule::LongEndsWithIndex) || self.is_backed_up(log);
+        let mut batches = self.place_batches(&entries, has_end, log, base..limit);
+        if is_marked && self.holds(Rule::LongSkipsDamage) {
+            self.drop_known_lost(&mut batches, &entries, entry);
+        }
         let last = batches.last()?;
         let length = last.at + self.records.batch(last.batch).cells;
         // What a backup has linked may have been longer.
         let is_closed = found.is_none() || self.is_backed_up(log);
         let is_index_whole = !entries.is_empty() && entries.iter().all(Option::is_some);
         let entries = is_index_whole.then_some(entries.len());
-        let has_more = false;
-        let segment = Segment { base, log, index, batches, length, is_closed, has_more };
+        let (empty, may_be_long) = (Segment::new(base, log, index), is_marked);
+        let segment = Segment { batches, length, is_closed, may_be_long, is_marked, ..empty };
         Some(Opened { segment, entries })
     }
 
+    /// Ends the batches at the first that no index entry names and whose offsets the checkpoint
+    /// knows to be lost: it only looks like the one that was there.
+    fn drop_known_lost(
+        &self,
+        batches: &mut Vec<Placed>,
+        entries: &[Option<IndexEntry>],
+        entry: &Entry,
+    ) {
+        let is_indexed = |placed: &Placed| entries.iter().flatten().any(|e| e.at == placed.at);
+        let indexed = batches.iter().rposition(is_indexed).map_or(0, |last| last + 1);
+        let is_lost = |placed: &Placed| {
+            let batch = self.records.batch(placed.batch);
+            let mut lost = entry.damaged.iter().chain(&entry.given_up);
+            lost.any(|range| range.from < batch.end && batch.base < range.to)
+        };
+        if let Some(first) = batches[indexed..].iter().position(is_lost) {
+            batches.truncate(indexed + first);
+        }
+    }
+
     /// Makes an index say what was found.
-    fn mend_index(&mut self, partition: usize, found: Opened) -> Outcome<Segment> {
-        let Opened { mut segment, entries } = found;
+    fn mend_index(
+        &mut self,
+        partition: usize,
+        segment: &mut Segment,
+        entries: Option<usize>,
+    ) -> Outcome<()> {
         let batches = segment.batches.len();
         match entries {
-            None => self.write_index(partition, &mut segment)?,
+            None => self.write_index(partition, segment),
             Some(entries) if entries > batches => {
                 self.disk.cut(segment.index, batches)?;
-                self.sync(segment.index)?;
+                self.sync(segment.index)
             }
-            Some(_) => {}
+            Some(_) => Ok(()),
         }
-        Ok(segment)
     }
 
     fn read_index(&self, index: FileId, base: Offset) -> Vec<Option<IndexEntry>> {
