@@ -8,10 +8,8 @@ use crate::{
     sized,
 };
 
-/// Longest time in which a partition may acknowledge nothing. A session lasts 3 s. Then librdkafka
-/// needs up to 2 s more: it asks once a second who leads, and forgets the first answer when the
-/// dead node is no longer in it.
-const PAUSE_MAX: &str = "6";
+/// Longest time in which a partition may acknowledge nothing, in seconds.
+const PAUSE_MAX: &str = "5";
 
 #[test]
 fn nothing_is_lost_and_writing_goes_on_within_seconds_while_nodes_are_killed() {
