@@ -37,6 +37,24 @@ groups:
           summary: "Partitions led by {{ $labels.instance }} have replicas that aren't in sync"
           description: "Partitions with such a replica: {{ $value }}. If one more node fails, they may refuse writes."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#underreplicated"
+      # A follower that catches up stays quiet, however far behind it is.
+      - alert: FollowerFallingBehind
+        expr: tidelog_replication_lag_records{job="tidelog"} > 10000 and tidelog_replication_lag_records{job="tidelog"} > tidelog_replication_lag_records{job="tidelog"} offset 5m
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.follower }} keeps falling behind {{ $labels.instance }}"
+          description: "It lacks {{ $value | humanize }} records of one partition, and the number keeps growing. At this pace it never catches up."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#followerfallingbehind"
+      # The least lag counts: one dead follower beside one that has everything is UnderReplicated.
+      - alert: ReplicationStalled
+        expr: min by (job, instance) (tidelog_replication_lag_records{job="tidelog"}) > 0 and on (job, instance) rate(tidelog_replication_bytes_out_total{job="tidelog"}[2m]) == 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node copies records from {{ $labels.instance }}"
+          description: "All of its followers lack records, and it has sent them nothing for five minutes. These records may be on this node only."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#replicationstalled"
       # Restarting all nodes in turn moves each partition's leader away and back: twice.
       - alert: PartitionLeadersUnstable
         expr: sum by (job) (increase(tidelog_partition_elections_total{job="tidelog"}[30m])) > 3 * sum by (job) (tidelog_partitions{job="tidelog"})

@@ -77,6 +77,49 @@ tests:
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#underreplicated
       - {alertname: UnderReplicated, eval_time: 20m, exp_alerts: []}
 
+  - name: FollowerFallingBehind fires for a lag that grows, not for one that falls or is small
+    interval: 1m
+    input_series:
+      # 2 falls behind for 20 minutes and then catches up. 3 is new and copies. 4 lacks a few records.
+      - {series: 'tidelog_replication_lag_records{job="tidelog",instance="a",follower="2"}', values: '0+20000x20 380000-20000x19'}
+      - {series: 'tidelog_replication_lag_records{job="tidelog",instance="a",follower="3"}', values: '0x5 900000-20000x34'}
+      - {series: 'tidelog_replication_lag_records{job="tidelog",instance="a",follower="4"}', values: '0+10x40'}
+    alert_rule_test:
+      - {alertname: FollowerFallingBehind, eval_time: 14m, exp_alerts: []}
+      - alertname: FollowerFallingBehind
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a, follower: "2"}
+            exp_annotations:
+              summary: Node 2 keeps falling behind a
+              description: It lacks 360k records of one partition, and the number keeps growing. At this pace it never catches up.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#followerfallingbehind
+      - {alertname: FollowerFallingBehind, eval_time: 25m, exp_alerts: []}
+
+  - name: ReplicationStalled fires when records are due and no bytes flow, not for an idle leader
+    interval: 1m
+    input_series:
+      # a sends nothing from minute 5 to 15. b is idle, and one of its followers is dead. c is busy.
+      - {series: 'tidelog_replication_lag_records{job="tidelog",instance="a",follower="2"}', values: '0x5 40x9 0x10'}
+      - {series: 'tidelog_replication_lag_records{job="tidelog",instance="a",follower="3"}', values: '0x5 40x9 0x10'}
+      - {series: 'tidelog_replication_bytes_out_total{job="tidelog",instance="a"}', values: '0+1000x5 5000x9 6000+1000x10'}
+      - {series: 'tidelog_replication_lag_records{job="tidelog",instance="b",follower="1"}', values: '0x26'}
+      - {series: 'tidelog_replication_lag_records{job="tidelog",instance="b",follower="4"}', values: '70x26'}
+      - {series: 'tidelog_replication_bytes_out_total{job="tidelog",instance="b"}', values: '5000x26'}
+      - {series: 'tidelog_replication_lag_records{job="tidelog",instance="c",follower="1"}', values: '40x26'}
+      - {series: 'tidelog_replication_bytes_out_total{job="tidelog",instance="c"}', values: '0+1000x26'}
+    alert_rule_test:
+      - {alertname: ReplicationStalled, eval_time: 8m, exp_alerts: []}
+      - alertname: ReplicationStalled
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a}
+            exp_annotations:
+              summary: No node copies records from a
+              description: All of its followers lack records, and it has sent them nothing for five minutes. These records may be on this node only.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#replicationstalled
+      - {alertname: ReplicationStalled, eval_time: 17m, exp_alerts: []}
+
   - name: PartitionLeadersUnstable fires for a node that keeps going away, not for a restart of all
     interval: 1m
     input_series:
