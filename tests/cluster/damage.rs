@@ -1,4 +1,5 @@
-//! Bits that flip on a disk while the broker is down: what it then serves is right or refused.
+//! Files that change while the broker is down: what it then serves is right or refused, and
+//! partitions that the damage can't have touched work.
 
 use std::{
     fs,
@@ -17,30 +18,35 @@ use tidelog_tests::{
 };
 
 const TOPICS: [&str; 3] = ["alpha", "beta", "gamma"];
+/// A topic whose records are all in segments before the others get any.
+const IDLE: &str = "idle";
 const BATCHES: usize = 150;
-/// Directories that are damaged in an ordinary run; `FLIPS` sets another number.
-const FLIPS: usize = 60;
+/// Directories that are damaged in an ordinary run; `CHANGES` sets another number.
+const CHANGES: usize = 60;
+const BLOCK_BYTES: u64 = 4096;
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 
 /// One topic as it was before anything was damaged.
 struct Truth {
     topic: &'static str,
+    /// Where its files are, in the data directory.
+    folder: PathBuf,
     /// Base offset and bytes of every batch.
     batches: Vec<(i64, Bytes)>,
     end: i64,
 }
 
 #[test]
-fn a_flipped_bit_after_a_clean_stop_is_never_served_and_shortens_nothing_silently() {
-    let test = "a_flipped_bit_after_a_clean_stop_is_never_served_and_shortens_nothing_silently";
-    flip_bits(Random::new(test), |node| assert!(node.terminate().success()));
+fn damage_after_a_clean_stop_is_never_served_or_silent_and_spares_other_partitions() {
+    let test = "damage_after_a_clean_stop_is_never_served_or_silent_and_spares_other_partitions";
+    change_files(Random::new(test), Stop::Clean);
 }
 
 #[test]
-fn a_flipped_bit_after_a_kill_is_never_served_and_shortens_nothing_silently() {
-    let test = "a_flipped_bit_after_a_kill_is_never_served_and_shortens_nothing_silently";
-    flip_bits(Random::new(test), Node::kill);
+fn damage_after_a_kill_is_never_served_or_silent_and_spares_other_partitions() {
+    let test = "damage_after_a_kill_is_never_served_or_silent_and_spares_other_partitions";
+    change_files(Random::new(test), Stop::Kill);
 }
 
 #[test]
@@ -185,28 +191,67 @@ fn consume(node: &Node, topic: &str) -> String {
     run(command, "")
 }
 
-fn flip_bits(mut random: Random, stop: impl Fn(&mut Node)) {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    Clean,
+    Kill,
+}
+
+fn change_files(mut random: Random, stop: Stop) {
     // Damage is complained about; what it says is looked at below.
     let mut node = Node::start(Options::default().small_bounds().expect_log(""));
-    let truths = fill(&node);
-    stop(&mut node);
+    let truths = fill(&mut node, &mut random);
+    match stop {
+        Stop::Clean => assert!(node.terminate().success()),
+        Stop::Kill => node.kill(),
+    }
     let pristine = tempfile::tempdir().expect("a temporary directory");
     copy(node.dir(), pristine.path());
     let mut outcomes = [0; 3];
-    let flips = std::env::var("FLIPS").map_or(FLIPS, |flips| flips.parse().expect("a number"));
-    for _ in 0..flips {
+    let changes = std::env::var("CHANGES").map_or(CHANGES, |it| it.parse().expect("a number"));
+    for _ in 0..changes {
         fs::remove_dir_all(node.dir()).expect("a directory of ours");
         copy(pristine.path(), node.dir());
-        let flipped = flip_one_bit(node.dir(), &mut random);
+        let damage = damage_one_file(node.dir(), &mut random);
         let lines = node.log().len();
         node.spawn();
-        let outcome = judge(&mut node, &truths, lines, &flipped);
+        let reach = reach(&damage, stop, &truths);
+        let outcome = judge(&mut node, &truths, lines, &format!("{damage:?}"), reach);
         outcomes[outcome as usize] += 1;
     }
     let [unharmed, reported, refused] = outcomes;
-    eprintln!(
-        "{flips} flips: {unharmed} harmless, {reported} reported, {refused} kept it from starting"
-    );
+    eprintln!("{unharmed} harmless, {reported} reported, {refused} kept it from starting");
+}
+
+/// What damage may cost. All other partitions must serve everything and take a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    Nothing,
+    Topic(&'static str),
+    /// Any one of [`TOPICS`].
+    OneBusyTopic,
+    /// The node may even refuse to start.
+    Everything,
+}
+
+fn reach(damage: &Damage, stop: Stop, truths: &[Truth]) -> Reach {
+    let Damage { file, change } = damage;
+    if let Some(truth) = truths.iter().find(|truth| file.starts_with(&truth.folder)) {
+        return Reach::Topic(truth.topic);
+    }
+    let is_local = matches!(change, Change::BitFlipped { .. } | Change::BlockZeroed { .. });
+    let is_wal_file = file.extension().is_some_and(|extension| extension == "wal");
+    match file.iter().next().and_then(|folder| folder.to_str()) {
+        // All records are in segments.
+        Some("wal" | "early") if stop == Stop::Clean => Reach::Nothing,
+        // The checkpoint has a copy, and the headers of the WAL's files say what their list says.
+        Some("wal") if !is_wal_file => Reach::Nothing,
+        // Nobody can tell whose frames were there.
+        Some("wal") if !is_local => Reach::Everything,
+        // Each batch was written alone, so no block and no early file has records of two topics.
+        Some("wal" | "early") => Reach::OneBusyTopic,
+        _ => Reach::Everything,
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -216,36 +261,69 @@ enum Outcome {
     NotStarted = 2,
 }
 
-fn judge(node: &mut Node, truths: &[Truth], lines: usize, flipped: &str) -> Outcome {
-    let Some(mut wire) = wait_until_served_or_ended(node) else {
+fn judge(node: &mut Node, truths: &[Truth], lines: usize, damage: &str, reach: Reach) -> Outcome {
+    let Some(mut wire) = wait_until_served_or_ended(node, truths.len()) else {
         let said = node.log()[lines..].join("\n");
-        assert!(
-            said.contains("ERROR") || said.contains("tidelog: "),
-            "{flipped}: ended with {said:?}"
-        );
+        let says_why = said.contains("ERROR") || said.contains("tidelog: ");
+        assert!(says_why && reach == Reach::Everything, "{damage}: ended with {said:?}");
         return Outcome::NotStarted;
     };
-    let mut refused = 0;
-    let mut vanished = 0;
-    for truth in truths {
-        for (base_offset, expected) in &truth.batches {
-            match read(&mut wire, truth.topic, *base_offset) {
-                Served::Bytes(bytes) => {
-                    let at = format!("{flipped}: {} at {base_offset}", truth.topic);
-                    assert_eq!(bytes, expected, "{at}: wrong bytes");
-                }
-                Served::Refused => refused += 1,
-                Served::Nothing => vanished += 1,
-            }
-        }
-        let (code, end) = wire.list_offset(truth.topic, -1).expect("an answer");
-        vanished += usize::from(code == 0 && end < truth.end);
-    }
+    let harms = truths.iter().map(|truth| (truth.topic, examine(&mut wire, truth, damage)));
+    let harms: Vec<_> = harms.filter(|(_, harm)| *harm != Harm::default()).collect();
     node.kill(); // and with it, all that it said is read
     let said = node.log()[lines..].join("\n");
-    let reported = said.contains("WARN") || said.contains("ERROR");
-    assert!(vanished == 0 || reported, "{flipped}: {vanished} batches vanished, log:\n{said}");
-    if refused + vanished > 0 { Outcome::Reported } else { Outcome::Unharmed }
+    let is_reported = said.contains("WARN") || said.contains("ERROR");
+    let has_vanished = harms.iter().any(|(_, harm)| harm.vanished > 0);
+    assert!(is_reported || !has_vanished, "{damage}: silently {harms:?}, log:\n{said}");
+    let is_contained = match (reach, harms.as_slice()) {
+        (Reach::Everything, _) | (_, []) => true,
+        (Reach::Topic(touched), [(harmed, _)]) => *harmed == touched,
+        (Reach::OneBusyTopic, [(harmed, _)]) => *harmed != IDLE,
+        _ => false,
+    };
+    assert!(is_contained, "{damage} may cost {reach:?}, but: {harms:?}, log:\n{said}");
+    if harms.is_empty() { Outcome::Unharmed } else { Outcome::Reported }
+}
+
+/// How many requests for a topic went wrong.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Harm {
+    /// With an error.
+    refused: usize,
+    /// Answered as if some records had never been there.
+    vanished: usize,
+}
+
+/// Reads every batch of a topic, writes another one, and reads that too.
+fn examine(wire: &mut Wire, truth: &Truth, damage: &str) -> Harm {
+    let Truth { topic, batches, end, .. } = truth;
+    let mut harm = Harm::default();
+    for (base_offset, expected) in batches {
+        match read(wire, topic, *base_offset) {
+            Served::Bytes(bytes) => {
+                assert!(bytes == expected, "{damage}: {topic} at {base_offset}: wrong bytes");
+            }
+            Served::Refused => harm.refused += 1,
+            Served::Nothing => harm.vanished += 1,
+        }
+    }
+    let (code, told) = wire.list_offset(topic, -1).expect("an answer");
+    harm.refused += usize::from(code != 0);
+    harm.vanished += usize::from(code == 0 && told < *end);
+    let value = b"after the damage".to_vec();
+    let new = Batch::new(vec![value.clone()]).encode().freeze();
+    let (code, offset) = wire.produce(topic, new).expect("an answer");
+    if code != 0 {
+        harm.refused += 1;
+        return harm;
+    }
+    harm.vanished += usize::from(offset < *end);
+    let Served::Bytes(bytes) = read(wire, topic, offset) else {
+        panic!("{damage}: {topic} acknowledged {offset} and does not serve it");
+    };
+    let found: Vec<_> = batch::records(&bytes).into_iter().map(|it| (it.0, it.2)).collect();
+    assert_eq!(found, [(offset, Some(value))], "{damage}: {topic}");
+    harm
 }
 
 /// What a consumer that asks for one offset is told.
@@ -267,11 +345,13 @@ fn read(wire: &mut Wire, topic: &str, offset: i64) -> Served {
     }
 }
 
-fn wait_until_served_or_ended(node: &mut Node) -> Option<Wire> {
+fn wait_until_served_or_ended(node: &mut Node, partitions: usize) -> Option<Wire> {
     let mut has_ended = false;
     wait_until("it serves or ends", PATIENCE, || {
         has_ended = node.exit_status().is_some();
-        has_ended || node.is_ready()
+        // A node whose partitions all refuse everything answers clients, but is not ready.
+        let refusing = || node.metric("tidelog_partitions_unavailable");
+        has_ended || node.is_ready() || refusing().is_ok_and(|count| count == partitions as f64)
     });
     if has_ended {
         node.kill(); // and with it, all that it said is read
@@ -281,14 +361,22 @@ fn wait_until_served_or_ended(node: &mut Node) -> Option<Wire> {
 }
 
 /// Enough for several segments each, and a WAL that has gone round.
-fn fill(node: &Node) -> Vec<Truth> {
+fn fill(node: &mut Node, random: &mut Random) -> Vec<Truth> {
+    write(node, &[IDLE], BATCHES / 10, random);
+    assert!(node.terminate().success());
+    node.restart();
+    write(node, &TOPICS, BATCHES, random);
+    let busy = TOPICS.map(|topic| read_truth(node, topic, BATCHES));
+    busy.into_iter().chain([read_truth(node, IDLE, BATCHES / 10)]).collect()
+}
+
+fn write(node: &Node, topics: &[&str], batches: usize, random: &mut Random) {
     let mut wire = node.wire();
-    let mut random = Random::new("what the batches hold");
-    for topic in TOPICS {
+    for topic in topics {
         assert_eq!(wire.create_topic(topic, &[("segment.bytes", "300000")]).expect("an answer"), 0);
     }
-    for number in 0..BATCHES {
-        for topic in TOPICS {
+    for number in 0..batches {
+        for topic in topics {
             let filler = vec![random.bits().to_le_bytes()[0]; 1 + random.index(40_000)];
             let values = vec![format!("{topic} {number}").into_bytes(), filler];
             let (code, _) =
@@ -296,10 +384,10 @@ fn fill(node: &Node) -> Vec<Truth> {
             assert_eq!(code, 0, "{topic} {number}");
         }
     }
-    TOPICS.map(|topic| read_truth(&mut wire, topic)).into()
 }
 
-fn read_truth(wire: &mut Wire, topic: &'static str) -> Truth {
+fn read_truth(node: &Node, topic: &'static str, written: usize) -> Truth {
+    let mut wire = node.wire();
     let (_, end) = wire.list_offset(topic, -1).expect("an answer");
     let mut batches = Vec::new();
     let mut offset = 0;
@@ -311,27 +399,58 @@ fn read_truth(wire: &mut Wire, topic: &'static str) -> Truth {
             batches.push((base_offset, bytes));
         }
     }
-    assert_eq!(batches.len(), BATCHES);
-    Truth { topic, batches, end }
+    assert_eq!(batches.len(), written);
+    Truth { topic, folder: node.topic_folder(topic), batches, end }
 }
 
-/// Flips one bit in a file that chance chooses, small files as likely as large ones.
-fn flip_one_bit(dir: &Path, random: &mut Random) -> String {
+#[derive(Debug)]
+struct Damage {
+    /// In the data directory.
+    file: PathBuf,
+    change: Change,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Change {
+    BitFlipped { position: u64, bit: u64 },
+    BlockZeroed { position: u64 },
+    CutShort { length: u64 },
+    Deleted,
+}
+
+/// Changes a file that chance chooses, small files as likely as large ones.
+fn damage_one_file(dir: &Path, random: &mut Random) -> Damage {
+    // Partitions have most of the files, and get half of the damage.
+    let is_of_a_partition = random.below(2) == 0;
     let files: Vec<PathBuf> = files_below(dir)
         .into_iter()
+        .filter(|path| path.starts_with(dir.join("topics")) == is_of_a_partition)
         .filter(|path| fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0))
         .collect();
     let path = &files[random.index(files.len())];
     let file = fs::File::options().read(true).write(true).open(path).expect("a file of ours");
     let length = file.metadata().expect("a file of ours").len();
     let position = written_position(&file, length, random);
-    let bit = random.below(8);
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, position).expect("a byte");
-    byte[0] ^= 1 << bit;
-    file.write_all_at(&byte, position).expect("a byte");
-    let name = path.strip_prefix(dir).expect("below the directory").display();
-    format!("bit {bit} of byte {position} of {name} ({length} bytes)")
+    let change = match random.below(5) {
+        0 | 1 => Change::BitFlipped { position, bit: random.below(8) },
+        2 => Change::BlockZeroed { position: position - position % BLOCK_BYTES },
+        3 => Change::CutShort { length: position },
+        _ => Change::Deleted,
+    };
+    let changed = match change {
+        Change::BitFlipped { position, bit } => {
+            let mut byte = [0];
+            file.read_exact_at(&mut byte, position).expect("a byte");
+            file.write_all_at(&[byte[0] ^ (1 << bit)], position)
+        }
+        Change::BlockZeroed { position } => {
+            file.write_all_at(&vec![0; BLOCK_BYTES.min(length - position) as usize], position)
+        }
+        Change::CutShort { length } => file.set_len(length),
+        Change::Deleted => fs::remove_file(path),
+    };
+    changed.expect("a file of ours");
+    Damage { file: path.strip_prefix(dir).expect("below the directory").to_owned(), change }
 }
 
 /// A position with something written near it, if a few tries find one: most of a preallocated file
