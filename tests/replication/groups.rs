@@ -5,25 +5,25 @@ use tidelog_tests::{
     dialogue::Dialogue,
     groups::{coordinator, group_at},
     programs::python,
+    replicas::{Common, assert_agree},
     seed::Random,
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, short_sessions, sized};
+use crate::{REPLICAS, scene::OFFSETS_TOPIC, short_sessions, sized};
 
 const TOPIC: &str = "work";
 
 #[test]
 fn members_at_three_nodes_share_their_work_while_any_node_dies() {
     let mut random = Random::new("members_at_three_nodes_share_their_work");
-    let options = short_sessions().set("group.initial.rebalance.delay.ms", "0");
-    let mut cluster = Cluster::start(3, options);
+    let mut cluster = Cluster::start(3, short_sessions());
     NewTopic::new(TOPIC, 6, REPLICAS).create(&cluster[1]);
     let mut members = Members::start(&cluster);
     members.settle();
     let first = random.index(3);
     for round in 0..sized(3, 20) {
-        for topic in [TOPIC, "__consumer_offsets"] {
+        for topic in [TOPIC, OFFSETS_TOPIC] {
             wait_until_in_sync(&cluster, topic, REPLICAS);
         }
         // Each dies once, so the coordinator too.
@@ -34,6 +34,7 @@ fn members_at_three_nodes_share_their_work_while_any_node_dies() {
     }
     members.settle();
     members.finish();
+    assert_agree(&mut cluster, &[(TOPIC, Common::Bytes), (OFFSETS_TOPIC, Common::Bytes)]);
 }
 
 /// librdkafka asks again after a minute if it can't reach the coordinator that it was told.
@@ -42,7 +43,7 @@ fn a_client_that_has_lost_its_coordinator_is_told_of_no_dead_one() {
     let mut cluster = Cluster::start(3, short_sessions());
     let _ = group_at(&mut cluster[1].wire(), 1); // which has their topic made
     for (dies, asked) in [(1, 2), (2, 3), (3, 1)] {
-        wait_until_in_sync(&cluster, "__consumer_offsets", REPLICAS);
+        wait_until_in_sync(&cluster, OFFSETS_TOPIC, REPLICAS);
         let mut wire = cluster[asked].wire();
         let group = group_at(&mut wire, dies);
         cluster[dies].kill();

@@ -3,8 +3,10 @@
 //! Stock clients write and read while nodes are killed, cut off, wiped and moved. At the end each
 //! acknowledged record is there once and in order, and all replicas are the same.
 //!
-//! An ordinary run is small. `TIDELOG_TEST_FULL=1` asks for 20 kills and outages of a minute.
+//! An ordinary run is small. `TIDELOG_TEST_FULL=1` asks for 20 kills and outages of a minute, and
+//! for Java's clients beside librdkafka while nodes are silent, wiped or replaced.
 
+mod balance;
 mod cancelled;
 mod catch_up;
 mod churn;
@@ -25,6 +27,7 @@ mod requests;
 mod rolling;
 mod scene;
 mod silence;
+mod slow_follower;
 mod stalled;
 mod stopping;
 mod throttled;
@@ -47,7 +50,8 @@ fn sized<T>(ordinary: T, full: T) -> T {
 
 /// Nodes that acknowledge what two of them have, and expect others to be gone at times.
 fn options() -> Options {
-    Options::default().set("min.insync.replicas", "2").expect_torn_tails().expect_absences()
+    let options = Options::default().set("min.insync.replicas", "2");
+    options.set("group.initial.rebalance.delay.ms", "0").expect_torn_tails().expect_absences()
 }
 
 /// As [`options`], and nodes notice soon that one of them is silent.

@@ -18,9 +18,7 @@ const RECORDS: i64 = 50;
 
 #[test]
 fn a_member_reads_in_its_rack_and_keeps_its_place_when_that_node_dies() {
-    let options = short_sessions()
-        .set("replica.selector.class", RACK_AWARE)
-        .set("group.initial.rebalance.delay.ms", "0");
+    let options = short_sessions().set("replica.selector.class", RACK_AWARE);
     let mut cluster = Cluster::new(3, options);
     for node in cluster.numbers() {
         cluster[node].change(|options| options.set("broker.rack", &format!("rack-{node}")));

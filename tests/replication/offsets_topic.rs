@@ -1,15 +1,10 @@
 //! Groups that began on a single node don't depend on it once others have joined.
 
-use kafka_protocol::messages::{
-    OffsetFetchRequest,
-    offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics},
-};
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
-    groups::{await_coordinator, commit, group_id},
+    groups::{await_coordinator, commit, committed},
     programs::wait_until,
     topics::{NewTopic, wait_until_in_sync},
-    wire::{Wire, topic_name},
 };
 
 use crate::{REPLICAS, short_sessions};
@@ -43,7 +38,7 @@ fn goes_on(cluster: &Cluster, known: i64, next: i64) {
     wait_until("the group has a coordinator", PATIENCE, || {
         let running = cluster.numbers().filter(|node| cluster[*node].is_running());
         coordinator = running.map(|node| cluster[node].wire()).find_map(|mut wire| {
-            let found = committed(&mut wire);
+            let found = committed(&mut wire, GROUP, TOPIC);
             found.map(|offset| (wire, offset))
         });
         coordinator.is_some()
@@ -51,19 +46,5 @@ fn goes_on(cluster: &Cluster, known: i64, next: i64) {
     let (mut wire, offset) = coordinator.expect("it was waited for");
     assert_eq!(offset, known);
     assert_eq!(commit(&mut wire, GROUP, TOPIC, next).expect("an answer"), 0);
-    assert_eq!(committed(&mut wire), Some(next));
-}
-
-/// The group's offset; `None` from a node that doesn't look after it.
-fn committed(wire: &mut Wire) -> Option<i64> {
-    let topic = OffsetFetchRequestTopics::default()
-        .with_name(topic_name(TOPIC))
-        .with_partition_indexes(vec![0]);
-    let group = OffsetFetchRequestGroup::default()
-        .with_group_id(group_id(GROUP))
-        .with_topics(Some(vec![topic]));
-    let request = OffsetFetchRequest::default().with_groups(vec![group]);
-    let answer = wire.call(&request, 8).expect("an answer").groups.remove(0);
-    let is_here = answer.error_code == 0;
-    is_here.then(|| answer.topics[0].partitions[0].committed_offset)
+    assert_eq!(committed(&mut wire, GROUP, TOPIC), Some(next));
 }

@@ -1,7 +1,8 @@
 //! What administrators ask for, without their tools.
 
 use kafka_protocol::messages::{
-    AlterPartitionReassignmentsRequest, BrokerId, ElectLeadersRequest,
+    AlterPartitionReassignmentsRequest, BrokerId, ElectLeadersRequest, MetadataRequest,
+    UnregisterBrokerRequest,
     alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
     elect_leaders_request::TopicPartitions,
 };
@@ -12,6 +13,7 @@ use tidelog_tests::{
 };
 
 const ELECTION_NOT_NEEDED: i16 = 84;
+const BROKER_ID_NOT_REGISTERED: i16 = 102;
 
 /// Gives a topic's first partition these replicas, the preferred leader first.
 pub fn reassign(wire: &mut Wire, topic: &str, replicas: &[i32]) {
@@ -23,6 +25,46 @@ pub fn reassign(wire: &mut Wire, topic: &str, replicas: &[i32]) {
     let request = AlterPartitionReassignmentsRequest::default().with_topics(vec![topic]);
     let answer = wire.call(&request, 0).expect("an answer");
     assert_eq!((answer.error_code, answer.responses[0].partitions[0].error_code), (0, 0));
+}
+
+/// Starts to move every replica of a node to the one of `others` that has none of that partition.
+/// Returns whether the node was empty. Topics may come and go meanwhile, so the caller repeats it.
+pub fn move_away(wire: &mut Wire, node: i32, others: &[i32]) -> bool {
+    let known = wire.call(&MetadataRequest::default().with_topics(None), 12).expect("an answer");
+    let (mut is_empty, mut topics) = (true, Vec::new());
+    for topic in known.topics {
+        let mut moves = Vec::new();
+        for partition in topic.partitions {
+            let mut replicas = partition.replica_nodes;
+            let Some(place) = replicas.iter().position(|id| id.0 == node) else { continue };
+            is_empty = false;
+            // A partition that is already moving has a replica on each of them.
+            let Some(&heir) = others.iter().find(|id| !replicas.contains(&BrokerId(**id))) else {
+                continue;
+            };
+            replicas[place] = BrokerId(heir);
+            let wanted = ReassignablePartition::default().with_replicas(Some(replicas));
+            moves.push(wanted.with_partition_index(partition.partition_index));
+        }
+        if !moves.is_empty() {
+            let name = topic.name.expect("a name");
+            eprintln!("{} partitions of {} move", moves.len(), name.0);
+            topics.push(ReassignableTopic::default().with_name(name).with_partitions(moves));
+        }
+    }
+    if !topics.is_empty() {
+        let request = AlterPartitionReassignmentsRequest::default().with_topics(topics);
+        wire.call(&request, 0).expect("an answer");
+    }
+    is_empty
+}
+
+/// Asks the cluster to forget a node. Returns whether it did: not while the node has replicas.
+pub fn unregister(wire: &mut Wire, node: i32) -> bool {
+    let request = UnregisterBrokerRequest::default().with_broker_id(BrokerId(node));
+    let code = wire.call(&request, 0).expect("an answer").error_code;
+    // An earlier attempt may have done it.
+    code == 0 || code == BROKER_ID_NOT_REGISTERED
 }
 
 /// Has so many partitions of a topic led by the first of their replicas.

@@ -31,9 +31,11 @@ pub enum Silence {
 
 #[test]
 fn an_isolated_leader_acknowledges_nothing_and_clients_move_on() {
-    // A stopped node keeps its connections. By default, librdkafka leaves it only after a minute.
+    // A stopped node keeps its connections. By default, librdkafka leaves it only after a minute,
+    // and Java after half a minute.
     let impatient = ["--config", "socket.timeout.ms=2000"];
-    let mut scene = Scene::start(Cluster::start_linked(3, short_sessions()), &impatient);
+    let scene = Scene::start(Cluster::start_linked(3, short_sessions()), &impatient);
+    let mut scene = scene.with_java_at_full_size(&["request.timeout.ms=2000"]);
     let mut written = Vec::new();
     let mut all = vec![Silence::CutOff, Silence::Stopped, Silence::Mute, Silence::Deaf];
     // Two of them in an ordinary run, chosen by chance.
@@ -55,7 +57,7 @@ fn an_isolated_leader_acknowledges_nothing_and_clients_move_on() {
             isolate(&mut scene.cluster, leader, silence);
             send(&mut wire, &topic).expect("its kernel takes it");
             // Each partition, so also those that it led.
-            scene.load.wait_for_each(100);
+            scene.wait_for_each(100);
             let other = leader % 3 + 1;
             let now = leader_of(&scene.cluster[other], &topic, 0);
             assert_ne!(now, leader, "{silence:?}: clients move on");

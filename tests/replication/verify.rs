@@ -2,16 +2,19 @@
 
 use std::{
     process::{Command, Stdio},
+    sync::mpsc::{self, Receiver, TryRecvError},
     thread,
 };
 
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
+    node::Options,
     programs::{tidelog, wait_until},
     seed::Random,
 };
 
 use crate::{
+    requests::{move_away, unregister},
     short_sessions,
     silence::{Silence, heal, isolate},
     sized,
@@ -31,6 +34,8 @@ enum Trouble {
     Wiped,
     /// All lose power at the same moment.
     AllDie,
+    /// A fourth node joins, and the first one is emptied and removed.
+    Churn,
 }
 
 /// In this order, again and again.
@@ -49,17 +54,16 @@ fn bench_verify_finds_everything_there_whatever_befalls_the_nodes() {
     let mut random = Random::new("bench_verify_finds_everything_there_whatever_befalls");
     let options = short_sessions().small_bounds().held();
     let options = OF_THE_WIPED.iter().fold(options, |options, said| options.expect_log(said));
-    let mut cluster = Cluster::start_linked(3, options);
-    let mut command = Command::new(tidelog());
-    command.args(LOAD.split_whitespace()).arg(sized("8s", "10m"));
-    command.args(["--bootstrap-servers", &cluster.bootstrap()]);
-    // What it complains of belongs to a failure.
-    command.stderr(Stdio::inherit());
-    let load = thread::spawn(move || command.output().expect("it runs"));
-    let troubles = &TROUBLES[..sized(1, TROUBLES.len())];
-    let mut count = 0;
-    while !load.is_finished() {
-        let victim = 1 + random.index(3);
+    let mut cluster = Cluster::start_linked(3, options.clone());
+    let (more_load, is_wanted) = mpsc::sync_channel(0);
+    let bootstrap = cluster.bootstrap();
+    let load = thread::spawn(move || verify_while(&is_wanted, &bootstrap));
+    let round = &TROUBLES[..sized(1, TROUBLES.len())];
+    // Churn happens once. Each other trouble befalls the nodes before it, and again after it.
+    let troubles = round.iter().chain(&[Trouble::Churn]).chain(round.iter().cycle());
+    let (mut more_load, mut count) = (Some(more_load), 0);
+    for &trouble in troubles {
+        let victim = cluster.numbers().start() + random.index(3);
         let others: Vec<usize> = cluster.numbers().filter(|node| *node != victim).collect();
         let mut go_on = |cluster: &Cluster| {
             let requests =
@@ -73,7 +77,6 @@ fn bench_verify_finds_everything_there_whatever_befalls_the_nodes() {
         if load.is_finished() {
             break;
         }
-        let trouble = troubles[count % troubles.len()];
         eprintln!("{trouble:?}: node {victim}");
         match trouble {
             Trouble::Dies => cluster[victim].kill(),
@@ -87,15 +90,42 @@ fn bench_verify_finds_everything_there_whatever_befalls_the_nodes() {
                 cluster[victim].wipe();
             }
             Trouble::AllDie => cluster.kill(),
+            Trouble::Churn => replace_first(&mut cluster, options.clone()),
         }
         cluster.restart();
         count += 1;
+        more_load.take_if(|_| count > 2 * round.len());
     }
-    let output = load.join().expect("no panic");
-    let said = String::from_utf8_lossy(&output.stdout);
-    eprintln!("{count} troubles\n{said}");
-    assert!(output.status.success() && said.contains("PASSED"), "{said}");
-    assert!(count >= 2, "{count} troubles");
+    load.join().expect("it finds nothing wrong");
+    eprintln!("{count} troubles");
+}
+
+/// Runs the load again and again until the sender is dropped. One run of the full size outlasts
+/// the troubles that must happen; a short one may not.
+fn verify_while(is_wanted: &Receiver<()>, bootstrap: &str) {
+    let mut command = Command::new(tidelog());
+    command.args(LOAD.split_whitespace()).arg(sized("4s", "10m"));
+    // What it complains of belongs to a failure.
+    command.args(["--bootstrap-servers", bootstrap]).stderr(Stdio::inherit());
+    while is_wanted.try_recv() == Err(TryRecvError::Empty) {
+        let output = command.output().expect("it runs");
+        let said = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && said.contains("PASSED"), "{said}");
+        eprintln!("{said}");
+    }
+}
+
+fn replace_first(cluster: &mut Cluster, options: Options) {
+    let new = cluster.join(options);
+    let others = [2, 3, 4];
+    let mut wire = cluster[new].wire();
+    wait_until("node 1 is empty", PATIENCE, || move_away(&mut wire, 1, &others));
+    assert!(cluster[1].terminate().success());
+    // Each round of the load has a new topic, which may have got replicas there in between.
+    wait_until("node 1 is unregistered", PATIENCE, || {
+        move_away(&mut wire, 1, &others) && unregister(&mut wire, 1)
+    });
+    cluster.remove_first();
 }
 
 /// Those answered since the node started.

@@ -29,10 +29,10 @@ fn a_wiped_node_fills_up_by_itself_while_others_write() {
     let compacted = NewTopic::new(VALUES, 1, REPLICAS).set("cleanup.policy", "compact");
     compacted.set("segment.bytes", "65536").create(&cluster[1]);
     let updates = Updates::start(&cluster, VALUES);
-    let mut scene = Scene::start(cluster, &[]);
+    let mut scene = Scene::start(cluster, &[]).with_java_at_full_size(&[]);
     for _ in 0..sized(1, 6) {
         updates.wait_for_more(100);
-        scene.load.wait_for_each(RATE / 2);
+        scene.wait_for_each(RATE / 2);
         scene.wait_until_in_sync();
         let wiped = scene.leader_of(0);
         let has_removed = |node| {
@@ -47,6 +47,7 @@ fn a_wiped_node_fills_up_by_itself_while_others_write() {
         scene.wait_until_in_sync();
         wait_until_in_sync(&scene.cluster, VALUES, REPLICAS);
     }
+    scene.wait_for_each(1);
     updates.finish_and_verify(&scene.cluster, VALUES);
     scene.finish(&[(VALUES, Common::LastValues)]);
 }

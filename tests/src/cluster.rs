@@ -50,6 +50,8 @@ const LEADS: &str = "DEBUG leads the metadata term=";
 /// At its end no term may have had two metadata leaders.
 pub struct Cluster {
     nodes: Vec<Node>,
+    /// How many of the first nodes have left for good.
+    removed: usize,
     /// Where each node listens for the others.
     controller_ports: Vec<u16>,
     links: Option<Links>,
@@ -82,10 +84,10 @@ impl Cluster {
         Cluster::with(nodes, options, None)
     }
 
-    /// As [`Cluster::new`], over links that a test can break.
+    /// As [`Cluster::new`], over links that a test can break. One more node may join.
     #[must_use]
     pub fn new_linked(nodes: usize, options: Options) -> Cluster {
-        Cluster::with(nodes, options, Some(Links::start(nodes)))
+        Cluster::with(nodes, options, Some(Links::start(nodes + 1)))
     }
 
     fn with(nodes: usize, options: Options, links: Option<Links>) -> Cluster {
@@ -94,6 +96,7 @@ impl Cluster {
         let node = |number| Node::at(data_dir(&dir, number), options.clone());
         let mut cluster = Cluster {
             nodes: (1..=nodes).map(node).collect(),
+            removed: 0,
             controller_ports: (0..nodes).map(|_| ports::free()).collect(),
             links,
             has_forgotten: false,
@@ -106,15 +109,30 @@ impl Cluster {
     /// Another node joins. Returns its number once it serves clients.
     ///
     /// # Panics
-    /// If the nodes have links: those are made for a fixed number.
+    /// If the nodes have links, and one has joined before: links are made for a fixed number.
     pub fn join(&mut self, options: Options) -> usize {
-        assert!(self.links.is_none(), "a cluster with links doesn't grow");
         let number = self.nodes.len() + 1;
         self.nodes.push(Node::at(data_dir(&self.dir, number), options));
         self.controller_ports.push(ports::free());
         self.introduce(number);
         self[number].restart();
         number
+    }
+
+    /// The first node has stopped and was unregistered. It is never started again, and is no seed
+    /// of the others from their next start on. Waits until the metadata does without its vote.
+    pub fn remove_first(&mut self) {
+        assert!(!self.nodes[self.removed].has_process(), "the node has stopped");
+        self.removed += 1;
+        self.numbers().for_each(|number| self.introduce(number));
+        let members = |node: &Node| {
+            let count = |kind| node.metric(&format!("tidelog_raft_{kind}")).ok();
+            Some((count("voters")? + count("learners")?) as usize)
+        };
+        wait_until("the metadata's group has lost a member", PATIENCE, || {
+            self.members().iter().all(|node| members(node) == Some(self.members().len()))
+        });
+        self.wait_until_whole();
     }
 
     /// Tells a node who it is and where the others are, from its next start on.
@@ -156,25 +174,26 @@ impl Cluster {
 
     /// Starts every node that is down.
     pub fn spawn(&mut self) {
-        self.nodes.iter_mut().filter(|node| !node.has_process()).for_each(Node::spawn);
+        let members = self.nodes[self.removed..].iter_mut();
+        members.filter(|node| !node.has_process()).for_each(Node::spawn);
     }
 
     /// Waits until every node serves clients.
     pub fn wait_until_ready(&mut self) {
-        self.nodes.iter_mut().for_each(Node::wait_until_ready);
+        self.nodes[self.removed..].iter_mut().for_each(Node::wait_until_ready);
     }
 
     /// Waits until every node follows the same leader, and as many vote as can.
     pub fn wait_until_whole(&self) {
         // Three at most, and never an even number.
-        let voters = if self.nodes.len() < 3 { 1.0 } else { 3.0 };
+        let voters = if self.members().len() < 3 { 1.0 } else { 3.0 };
         let leader = |node: &Node| {
             let has_voters = node.metric("tidelog_raft_voters").ok()? == voters;
             node.metric("tidelog_raft_leader_id").ok().filter(|leader| has_voters && *leader != 0.0)
         };
         wait_until("the cluster is whole", PATIENCE, || {
-            let first = leader(&self.nodes[0]);
-            first.is_some() && self.nodes.iter().all(|node| leader(node) == first)
+            let first = leader(&self.members()[0]);
+            first.is_some() && self.members().iter().all(|node| leader(node) == first)
         });
     }
 
@@ -192,7 +211,7 @@ impl Cluster {
     /// One that does not lead the metadata.
     #[must_use]
     pub fn follower(&self) -> usize {
-        self.leader() % self.nodes.len() + 1
+        (self.leader() % self.nodes.len()).max(self.removed) + 1
     }
 
     /// The node that leads the metadata, as far as nodes that run know.
@@ -244,13 +263,17 @@ impl Cluster {
 
     /// Every node's number.
     pub fn numbers(&self) -> RangeInclusive<usize> {
-        1..=self.nodes.len()
+        self.removed + 1..=self.nodes.len()
+    }
+
+    fn members(&self) -> &[Node] {
+        &self.nodes[self.removed..]
     }
 
     /// Where clients find the cluster: every node.
     #[must_use]
     pub fn bootstrap(&self) -> String {
-        self.nodes.iter().map(Node::bootstrap).collect::<Vec<_>>().join(",")
+        self.members().iter().map(Node::bootstrap).collect::<Vec<_>>().join(",")
     }
 
     /// A place beside the data directories.

@@ -3,8 +3,9 @@
 use std::{io, time::Duration};
 
 use kafka_protocol::messages::{
-    FindCoordinatorRequest, GroupId, OffsetCommitRequest,
+    FindCoordinatorRequest, GroupId, OffsetCommitRequest, OffsetFetchRequest,
     offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+    offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics},
 };
 
 use crate::{
@@ -52,6 +53,23 @@ pub fn commit_request(
 pub fn commit(wire: &mut Wire, group: &str, topic: &str, offset: i64) -> io::Result<i16> {
     let answer = wire.call(&commit_request(group, topic, 1, offset), 8)?;
     Ok(answer.topics[0].partitions[0].error_code)
+}
+
+/// A group's offset in partition 0; `None` from a node that doesn't look after the group.
+///
+/// # Panics
+/// If there is no answer.
+pub fn committed(wire: &mut Wire, group: &str, topic: &str) -> Option<i64> {
+    let topic = OffsetFetchRequestTopics::default()
+        .with_name(topic_name(topic))
+        .with_partition_indexes(vec![0]);
+    let group = OffsetFetchRequestGroup::default()
+        .with_group_id(group_id(group))
+        .with_topics(Some(vec![topic]));
+    let request = OffsetFetchRequest::default().with_groups(vec![group]);
+    let answer = wire.call(&request, 8).expect("an answer").groups.remove(0);
+    let is_here = answer.error_code == 0;
+    is_here.then(|| answer.topics[0].partitions[0].committed_offset)
 }
 
 /// Has the offsets topic made and waits until groups are looked after; commits for that in `topic`.

@@ -9,8 +9,14 @@ impl Service {
     /// Writes to a new topic, and reads it as a member of this group.
     #[must_use]
     pub fn start(bootstrap: &str, topic: &str, group: &str) -> Service {
+        Service::start_with(bootstrap, topic, group, &[])
+    }
+
+    /// As [`Service::start`], with settings of its producer and consumer as `key=value`.
+    #[must_use]
+    pub fn start_with(bootstrap: &str, topic: &str, group: &str, settings: &[&str]) -> Service {
         let mut command = java("java", "clients.Outage");
-        command.args([bootstrap, topic, group]);
+        command.args([bootstrap, topic, group]).args(settings);
         Service(Dialogue::start(command))
     }
 

@@ -6,6 +6,7 @@ import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ExecutorService;
@@ -29,6 +30,8 @@ import org.apache.kafka.common.serialization.LongSerializer;
  * <p>Each line of standard input names partitions of the topic, which is new. It is answered once
  * records that were written later have been read from each of them. At the end of the input, each
  * partition must have every record once and in order.
+ *
+ * <p>Arguments: the brokers, the topic, the group, and any number of settings as key=value.
  */
 public final class Outage {
     /** Records that a partition's writer has under way. */
@@ -44,14 +47,14 @@ public final class Outage {
     private volatile boolean mayWrite = true;
     private volatile boolean mayWait = true;
 
-    private Outage(String bootstrap, String topic, String group) {
+    private Outage(String bootstrap, String topic, String group, List<String> more) {
         this.topic = topic;
-        this.producer = new KafkaProducer<>(
-                Map.of("bootstrap.servers", bootstrap), new LongSerializer(), new LongSerializer());
-        this.consumer = new KafkaConsumer<>(
-                Map.of("bootstrap.servers", bootstrap, "group.id", group,
-                        "auto.offset.reset", "earliest"),
-                new LongDeserializer(), new LongDeserializer());
+        Map<String, Object> settings = new HashMap<>(Map.of("bootstrap.servers", bootstrap));
+        more.stream().map(it -> it.split("=", 2)).forEach(it -> settings.put(it[0], it[1]));
+        this.producer = new KafkaProducer<>(settings, new LongSerializer(), new LongSerializer());
+        settings.putAll(Map.of("group.id", group, "auto.offset.reset", "earliest"));
+        this.consumer =
+                new KafkaConsumer<>(settings, new LongDeserializer(), new LongDeserializer());
         int partitions = producer.partitionsFor(topic).size();
         this.written = new AtomicLongArray(partitions);
         this.read = new AtomicLongArray(partitions);
@@ -59,7 +62,7 @@ public final class Outage {
 
     public static void main(String[] args) throws Exception {
         try {
-            new Outage(args[0], args[1], args[2]).run();
+            new Outage(args[0], args[1], args[2], List.of(args).subList(3, args.length)).run();
         } catch (Throwable failed) {
             failed.printStackTrace();
             // The other threads would go on.
