@@ -3,9 +3,12 @@
 use std::os::unix::fs::symlink;
 
 use tidelog_tests::{
+    batch::{self, Batch},
     cluster::{Cluster, PATIENCE},
-    load::PARTITIONS,
+    load::{Load, PARTITIONS},
+    node::Node,
     programs::wait_until,
+    replicas::Common,
     settings::{Whose, alter},
     small_disk::SmallDisk,
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
@@ -19,6 +22,13 @@ use crate::{
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 160 * MIB;
+/// The topic that fills the disk, and whose retention is lowered. The scene's keeps everything.
+const BULKY: &str = "bulky";
+/// A topic that only the full node has.
+const LONELY: &str = "lonely";
+const VALUE: &[u8] = b"still there";
+/// So many records of each partition are well within the lowered retention.
+const KEPT: usize = 500;
 
 #[test]
 fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
@@ -31,26 +41,57 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     std::fs::create_dir(&data).expect("room for a directory");
     symlink(data, cluster[3].dir()).expect("a place of the test's own");
     cluster.restart();
-    let topic = NewTopic::on(TOPIC, &[&[3, 1, 2][..]; PARTITIONS]);
-    topic.set("file.delete.delay.ms", "3600000").create(&cluster[1]);
+    for topic in [TOPIC, BULKY] {
+        let topic = NewTopic::on(topic, &[&[3, 1, 2][..]; PARTITIONS]);
+        topic.set("file.delete.delay.ms", "3600000").create(&cluster[1]);
+    }
+    NewTopic::on(LONELY, &[&[3]]).set("min.insync.replicas", "1").create(&cluster[1]);
+    let mut scene = Scene::start_on(cluster, &["--rate", "400"]);
     // Large values: what was there before is more than what is kept.
-    let mut scene = Scene::start_on(cluster, &["--size", "5000"]);
+    let large = ["--rate", "4000", "--size", "5000"];
+    let mut bulky = Load::start_with(&scene.cluster.bootstrap(), BULKY, &large);
     scene.wait_until_in_sync();
-    scene.load.wait_for_each(3000);
+    wait_until_in_sync(&scene.cluster, LONELY, 1);
+    let record = Batch::new(vec![VALUE.to_vec()]).encode().freeze();
+    assert_eq!(scene.cluster[3].wire().produce(LONELY, record).expect("an answer"), (0, 0));
+    bulky.wait_for_each(3000);
+
     let ballast = disk.fill(16 * MIB);
-    wait_until_all(&scene.cluster, TOPIC, "led by others", |partition| {
-        partition.leader.is_some_and(|leader| leader != 3)
-    });
-    scene.load.wait_for_each(100);
+    for topic in [TOPIC, BULKY] {
+        wait_until_all(&scene.cluster, topic, "led by others", |partition| {
+            partition.leader.is_some_and(|leader| leader != 3)
+        });
+    }
+    bulky.wait_for_each(100);
+    scene.load.wait_for_each(10);
+    bulky.finish_and_verify(&scene.cluster.bootstrap());
+    // Nobody else can lead this one, so the full node serves it.
+    let fetched = scene.cluster[3].wire().fetch(LONELY, 0, 1).expect("an answer");
+    assert_eq!(fetched.error_code, 0);
+    assert_eq!(batch::records(&fetched.records), [(0, None, Some(VALUE.to_vec()))]);
+    assert!(is_full(&scene.cluster[3]).expect("a metric"));
+
     // It starts, and obeys, while there is no room.
     scene.cluster[3].kill();
+    // Otherwise chance decides whether the node has left a few blocks free.
+    disk.fill_last_blocks(&ballast);
     scene.cluster.spawn();
     let mut wire = scene.cluster[1].wire();
-    assert_eq!(alter(&mut wire, Whose::Topic(TOPIC), "retention.bytes", Some("4194304")), 0);
+    assert_eq!(alter(&mut wire, Whose::Topic(BULKY), "retention.bytes", Some("4194304")), 0);
+    let full = &mut scene.cluster[3];
     wait_until("it has room again", PATIENCE, || {
-        scene.cluster[3].metric("tidelog_wal_disk_full").is_ok_and(|full| full == 0.0)
+        assert_eq!(full.exit_status(), None, "it starts on a full disk");
+        is_full(full) == Some(false)
     });
-    wait_until_in_sync(&scene.cluster, TOPIC, REPLICAS);
+    for topic in [TOPIC, BULKY] {
+        wait_until_in_sync(&scene.cluster, topic, REPLICAS);
+    }
     std::fs::remove_file(ballast).expect("the ballast");
-    scene.load.wait_for_each(100);
+    scene.load.wait_for_each(10);
+    let kept_from = bulky.acknowledged() / PARTITIONS - KEPT;
+    scene.finish(&[(BULKY, Common::BytesFrom(kept_from as i64))]);
+}
+
+fn is_full(node: &Node) -> Option<bool> {
+    node.metric("tidelog_wal_disk_full").ok().map(|full| full == 1.0)
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, BufRead as _, BufReader},
+    io::{self, BufRead as _, BufReader, Write as _},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
@@ -111,6 +111,19 @@ impl SmallDisk {
         }
         file.sync_all().expect("a disk that works");
         ballast
+    }
+
+    /// Makes the file of [`SmallDisk::fill`] longer until no block is left. ext4 refuses large
+    /// writes a little earlier.
+    pub fn fill_last_blocks(&self, ballast: &Path) {
+        let mut file = File::options().append(true).open(ballast).expect("the ballast");
+        loop {
+            let bytes = (self.free_bytes() / 2).max(1024) as usize;
+            match file.write_all(&vec![1; bytes]).and_then(|()| file.sync_all()) {
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => return,
+                written => written.expect("a disk that works"),
+            }
+        }
     }
 
     /// From now on every write of this broker fails. ext4 shuts itself down as after an error of
