@@ -361,6 +361,13 @@ fn inspection_table(
         writeln!(out, "\nempty and left out: {} (--output json lists all)", empty.len())?;
     }
     writeln!(out, "\n{files}")?;
+    if found.early_bytes > 0 {
+        let bytes = found.early_bytes;
+        writeln!(
+            out,
+            "\nfiles in early/ that have the newest records or wait for them: {bytes} bytes"
+        )?;
+    }
     if found.unneeded_bytes > 0 {
         let bytes = found.unneeded_bytes;
         writeln!(out, "\nfiles that wait to be used again or deleted: {bytes} bytes")?;
@@ -445,6 +452,7 @@ fn inspection_json(found: &wal::Inspection, names: &BTreeMap<TopicId, String>) -
     json!({
         "durable_sequence": found.durable_sequence,
         "oldest_needed": found.oldest_needed,
+        "early_bytes": found.early_bytes,
         "unneeded_bytes": found.unneeded_bytes,
         "partitions": found.partitions.iter().map(partition).collect::<Vec<_>>(),
         "files": found.files.iter().map(file).collect::<Vec<_>>(),

@@ -42,6 +42,8 @@ pub struct Inspection {
     pub files: Vec<FileView>,
     /// Bytes of segment files that no partition needs: they wait to be used again or deleted.
     pub unneeded_bytes: u64,
+    /// Bytes of early files that are no segment yet. They may have the only copy of a batch.
+    pub early_bytes: u64,
 }
 
 /// One partition as of the checkpoint.
@@ -136,9 +138,12 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
     let dir = data_dir.join("wal");
     let checkpoint = Checkpoint::read(fs, &dir)?.unwrap_or_default();
     let mut partitions = Vec::new();
-    let mut unneeded_bytes = bytes_in(&**fs, &early::dir_in(data_dir), |_| true)?;
+    let early_dir = early::dir_in(data_dir);
+    let early_bytes = bytes_in(&**fs, &early_dir, |path| !is_doomed(path))?;
+    let mut unneeded_bytes = bytes_in(&**fs, &early_dir, is_doomed)?;
     for (id, entry) in &checkpoint.partitions {
-        unneeded_bytes += bytes_in(&**fs, &partition_dir_in(data_dir, *id), is_doomed)?;
+        let is_unneeded = |path: &Path| entry.is_removed || is_doomed(path);
+        unneeded_bytes += bytes_in(&**fs, &partition_dir_in(data_dir, *id), is_unneeded)?;
         if !entry.is_removed {
             partitions.push(view(&**fs, data_dir, *id, entry)?);
         }
@@ -148,7 +153,14 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
     let free = found.free_files().map(|(path, bytes)| file_view(path, bytes, None));
     let files = chain.chain(free).collect();
     let Checkpoint { durable_sequence, oldest_needed, .. } = checkpoint;
-    Ok(Inspection { durable_sequence, oldest_needed, partitions, files, unneeded_bytes })
+    Ok(Inspection {
+        durable_sequence,
+        oldest_needed,
+        partitions,
+        files,
+        unneeded_bytes,
+        early_bytes,
+    })
 }
 
 /// Reads every WAL frame and every batch of every segment, and compares checksums and offsets.

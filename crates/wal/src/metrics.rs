@@ -35,7 +35,7 @@ metrics_table! {
         pub wal_tail_bytes: IntGauge = gauge("tidelog_wal_tail_bytes");
         /// Limit of the bytes not yet in segment files (wal.tail.max.bytes).
         pub wal_tail_limit: IntGauge = gauge("tidelog_wal_tail_bytes_limit");
-        /// Limit of the bytes of all write-ahead log files (wal.max.bytes).
+        /// Limit of the bytes of all write-ahead log files: wal.max.bytes in whole files.
         pub wal_bytes_limit: IntGauge = gauge("tidelog_wal_bytes_limit");
         /// Write-ahead log files that the next start would read.
         pub wal_segments: IntGauge = gauge("tidelog_wal_segments");

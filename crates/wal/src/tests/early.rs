@@ -13,10 +13,10 @@ use tidelog_journal::env::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{Log, WalConfig, threads::Step};
+use crate::{Log, WalConfig, inspect::inspect, threads::Step};
 
 /// Every file is worth it, and every batch large enough for a new one.
-fn config() -> WalConfig {
+pub(super) fn config() -> WalConfig {
     WalConfig { reused_bytes_min: 1, early_bytes_min: 400, ..small_config() }
 }
 
@@ -92,6 +92,20 @@ fn a_large_batch_is_written_once() {
     let written = test.faults.calls(Call::Write) - writes;
     assert_eq!(written, 5, "one segment, two indexes, and two copies of the checkpoint");
     test.check();
+}
+
+#[test]
+fn an_inspection_calls_no_file_unneeded_that_has_the_only_copy_of_a_batch() {
+    let mut test = Test::new();
+    test.append(1);
+    let fs: Arc<dyn FileSystem> = Arc::new(test.mem.clone());
+    let counted = || {
+        let found = inspect(&fs, &config().dir).unwrap();
+        (found.early_bytes, found.unneeded_bytes)
+    };
+    assert_eq!(counted(), (4096, 0));
+    test.node.spill().unwrap();
+    assert_eq!(counted(), (0, 0), "it is a segment");
 }
 
 #[test]
