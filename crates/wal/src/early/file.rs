@@ -168,17 +168,17 @@ impl EarlyFile {
         !self.is_released.load(Ordering::Acquire)
     }
 
-    /// Removes its own name: no frame needs it. What it holds is its segment's from now on.
+    /// Removes its own name: no frame needs it. What it holds is its segment's from now on, even if
+    /// the name stays: a truncation must be able to cut it.
     pub(crate) fn release(&self, fs: &dyn FileSystem) -> Result<(), DiskError> {
-        match fs.remove_file(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(DiskError::of("cannot remove", &self.path, error));
-            }
-            _ => {}
-        }
         lock(&self.handles).take();
         self.is_released.store(true, Ordering::Release);
-        Ok(())
+        match fs.remove_file(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(DiskError::of("cannot remove", &self.path, error))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Writes batches at `position`, where those before end. Returns what [`EarlyFile::go_on`] is

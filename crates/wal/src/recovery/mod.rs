@@ -28,7 +28,11 @@ use tidelog_types::{Entry, Offset, TopicIdPartition, Uuid};
 #[cfg(not(test))]
 use self::go_on::go_on;
 pub(crate) use self::payload::{batch_of, replay_needs};
-use self::{go_on::idle_from, own_checkpoint::write_checkpoint, replay::Replay};
+use self::{
+    go_on::idle_from,
+    own_checkpoint::{cut_files, write_checkpoint},
+    replay::Replay,
+};
 // The same, but for the rule that a test switches off.
 #[cfg(test)]
 use crate::tests::lapses::{go_on, judge, scan};
@@ -130,7 +134,7 @@ pub(crate) fn recover(
         ..Checkpoint::default()
     };
     let written = write_checkpoint(&mut replay, head, &mut chain, &fs, &dir)?;
-    cut_files(&mut replay, &mut segments)?;
+    cut_files(&*fs, &mut replay, &mut segments)?;
     remove_unnamed_snapshots(&config, &*fs, &dirs, &replay)?;
     let next_name = early::clean_up(&*fs, &config.dir, |number| replay.needs_early_file(number))?;
     let next_early_file = next_early_file.max(next_name);
@@ -190,7 +194,7 @@ fn read_directory(
             true => config.first_file_bytes,
             false => config.first_file_bytes.min(FULL_DISK_FILE_BYTES),
         },
-        files_max: (config.wal_bytes_max / config.file_bytes).max(4) as usize,
+        files_max: config.files_max(),
         files_ready: FILES_READY,
         files_recycled_max: usize::MAX,
         writes: match config.durability {
@@ -406,7 +410,8 @@ fn open_segments(
         let dir = partition_dir(config, *id);
         let ends = (entry.recovery_point, start, entry.holes_below);
         let early = replay.partitions.get(id).map_or(&[][..], |state| &state.early_files);
-        let (segments, report) = Segments::open_early(files, &dir, ends, segments_config, early)?;
+        let (segments, report) =
+            Segments::open_early(files, &dir, ends, segments_config, early, &entry.damaged)?;
         if let Some(state) = replay.partitions.get_mut(id) {
             for range in report.damaged {
                 note_segment_damage((*id, &dir), state, entry, range, &config.names);
@@ -519,22 +524,6 @@ fn sync_names<'a>(
         Some(parent) => sync(parent),
         None => Ok(()),
     }
-}
-
-fn cut_files(
-    replay: &mut Replay,
-    segments: &mut BTreeMap<TopicIdPartition, Segments>,
-) -> Result<(), DiskError> {
-    for (id, state) in &mut replay.partitions {
-        let Some(cut) = state.file_cut.take() else { continue };
-        let Some(segments) = segments.get_mut(id) else { continue };
-        if cut.all {
-            segments.reset(cut.to)?;
-        } else {
-            segments.cut(cut.to.max(segments.start_offset()))?;
-        }
-    }
-    Ok(())
 }
 
 fn remove_unnamed_snapshots(

@@ -1,4 +1,4 @@
-//! Recovery's own checkpoint: it covers everything that was kept.
+//! Recovery's own checkpoint: it covers everything that was kept, and allows files to be cut.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -6,7 +6,10 @@ use tidelog_journal::{chain::RecoveredChain, env::FileSystem, error::DiskError};
 use tidelog_types::TopicIdPartition;
 
 use super::replay::Replay;
-use crate::checkpoint::{Checkpoint, PartitionEntry};
+use crate::{
+    checkpoint::{Checkpoint, PartitionEntry},
+    segment::Segments,
+};
 
 /// Writes it, and returns it. On a full disk WAL files that hold nothing make room. `head` is what
 /// it says of the whole directory.
@@ -23,6 +26,26 @@ pub(super) fn write_checkpoint(
         written = checkpoint.write(fs, dir);
     }
     written.map(|()| checkpoint)
+}
+
+/// Makes the truncations and resets that the checkpoint has made durable.
+pub(super) fn cut_files(
+    fs: &dyn FileSystem,
+    replay: &mut Replay,
+    segments: &mut BTreeMap<TopicIdPartition, Segments>,
+) -> Result<(), DiskError> {
+    for (id, state) in &mut replay.partitions {
+        let Some(cut) = state.file_cut.take() else { continue };
+        // The checkpoint covers their frames, and a file that is held can't be cut.
+        state.take_early_files().iter().try_for_each(|file| file.release(fs))?;
+        let Some(segments) = segments.get_mut(id) else { continue };
+        if cut.all {
+            segments.reset(cut.to)?;
+        } else {
+            segments.cut(cut.to.max(segments.start_offset()))?;
+        }
+    }
+    Ok(())
 }
 
 /// What was played, as of the last frame that was kept.

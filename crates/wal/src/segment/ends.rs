@@ -17,6 +17,7 @@ use super::{
     batches::{LogFile, Stop, walk},
     disk::{SegmentError, remove_if_there, write_error},
     file::{Extent, Segment, base_of, index_base_of, long_base_of},
+    long::start_of_lost_end,
     lost::{is_lost, set_len},
     swap::settle_swaps,
 };
@@ -70,11 +71,11 @@ impl Segments {
         config: SegmentsConfig,
     ) -> Result<(Segments, SegmentsReport), SegmentError> {
         let ends = (recovery_point, log_start, holes_below);
-        Segments::open_early(files, dir, ends, config, &[])
+        Segments::open_early(files, dir, ends, config, &[], &[])
     }
 
     /// The same where frames of the WAL need some early files: segments may be among them, and stay
-    /// as they are.
+    /// as they are. `damaged` is what the checkpoint names.
     ///
     /// # Errors
     /// As [`SegmentError`] says.
@@ -84,6 +85,7 @@ impl Segments {
         (recovery_point, log_start, holes_below): (Offset, Offset, Offset),
         config: SegmentsConfig,
         early: &[Arc<EarlyFile>],
+        damaged: &[Range<Offset>],
     ) -> Result<(Segments, SegmentsReport), SegmentError> {
         assert!(log_start <= recovery_point, "a log starts behind its recovery point");
         let reader = SegmentReader::new(Arc::clone(files), log_start, recovery_point);
@@ -102,7 +104,7 @@ impl Segments {
             owes_sync_all: false,
             write_mark: 0,
             lost_end: None,
-            reused: None,
+            long_last: None,
             untrimmed: Vec::new(),
         };
         let mut report = SegmentsReport::default();
@@ -117,7 +119,11 @@ impl Segments {
             if long.contains(base) {
                 segments.find_early(&segment, early)?;
                 segment.set_marked(true);
-                match segment.extent(files, *next) {
+                let believed_end = |(_, last): (u64, Interval)| {
+                    start_of_lost_end(damaged, *base, *next).max(last.next)
+                };
+                let end = segment.last_entry_below(files, *next, u64::MAX).map(believed_end);
+                match end.and_then(|end| segment.extent(files, end)) {
                     Ok(extent) if extent.end() == *next => {
                         segments.trim_later(Arc::clone(&segment));
                     }
@@ -129,7 +135,7 @@ impl Segments {
             }
             segments.reader.view_mut().segments.push(segment);
         }
-        let end = segments.open_last(last, long.contains(&last), recovery_point, early)?;
+        let end = segments.open_last(last, long.contains(&last), recovery_point, early, damaged)?;
         if end < recovery_point {
             report.damaged.push(end.max(log_start)..recovery_point);
         }
@@ -160,7 +166,7 @@ impl Segments {
         let mut end = to;
         if let Some(last) = view.segments.last() {
             last.forget(&self.files);
-            let found = self.cut_segment(last, to)?;
+            let found = self.cut_segment(last, to, to)?;
             self.sync()?;
             self.must_roll = !found.can_go_on;
             end = if found.stop == Stop::Inside { found.offset } else { to };
@@ -311,11 +317,13 @@ impl Segments {
         is_marked: bool,
         recovery_point: Offset,
         early: &[Arc<EarlyFile>],
+        damaged: &[Range<Offset>],
     ) -> Result<Offset, SegmentError> {
         let segment = Arc::new(self.segment(base, None));
         self.find_early(&segment, early)?;
         segment.set_marked(is_marked);
-        let found = self.cut_segment(&segment, recovery_point)?;
+        let lost_from = start_of_lost_end(damaged, base, recovery_point);
+        let found = self.cut_segment(&segment, recovery_point, lost_from)?;
         if segment.is_marked() && found.can_go_on {
             self.trim_later(Arc::clone(&segment));
         }
@@ -325,8 +333,13 @@ impl Segments {
     }
 
     /// Finds `to` in a segment and cuts it there. A file whose batches end before, because one of
-    /// them is damaged, keeps its bytes.
-    fn cut_segment(&mut self, segment: &Segment, to: Offset) -> Result<CutEnd, SegmentError> {
+    /// them is damaged, keeps its bytes. A marked file is not searched from `lost_from` on.
+    fn cut_segment(
+        &mut self,
+        segment: &Segment,
+        to: Offset,
+        lost_from: Offset,
+    ) -> Result<CutEnd, SegmentError> {
         let failed = |error| write_error("cannot cut", &segment.log, error);
         let log = match self.files.write(&segment.log, Open::Write) {
             Err(error) if is_lost(&error) => return self.give_up_end(segment, to),
@@ -343,7 +356,11 @@ impl Segments {
         // What lies behind the last entry of such a segment is no part of the log.
         let has_last =
             entries > 0 && entries == segment.entries_on_disk(&self.files).map_err(failed)?;
-        let upper = if segment.is_marked() && has_last { to.min(start.next) } else { to };
+        let upper = match (segment.is_marked(), has_last) {
+            (true, true) => to.min(start.next),
+            (true, false) => to.min(lost_from.max(start.next)),
+            (false, _) => to,
+        };
         let mut found =
             walk(readable, start, upper, bytes, interval_bytes, segment.holes()).map_err(failed)?;
         if upper < to {

@@ -6,11 +6,13 @@
 //! cut later and a piece at a time: some disks do nothing else while they free much.
 
 use std::{
+    ops::Range,
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
 };
 
 use tidelog_journal::{env::Open, error::Fatal};
+use tidelog_types::Offset;
 
 use super::{
     Segments,
@@ -35,7 +37,7 @@ impl Segments {
             self.write_mark = self.files.write_mark();
             self.trim_unless_lost(last);
         }
-        self.reused = None;
+        self.long_last = None;
         Ok(())
     }
 
@@ -43,7 +45,7 @@ impl Segments {
     pub(super) fn may_be_long(&self, segment: &Segment) -> bool {
         segment.early().is_some()
             || segment.is_marked()
-            || self.reused.as_ref() == Some(&segment.log)
+            || self.long_last.as_ref() == Some(&segment.log)
     }
 
     /// Has a file cut once it need not be so long.
@@ -97,11 +99,12 @@ impl Segments {
         };
         let (end, there) = (segment.known_extent().bytes(), log.file.len().map_err(failed)?);
         let kept = there.saturating_sub(bytes_max).max(end);
-        if kept < there {
-            if !lost::set_len(&*log.file, kept).map_err(failed)? {
-                return Ok(true); // a part of a lost block stays, and what says so
-            }
-            // Else the disk may get all pieces back at once.
+        if kept < there && !lost::set_len(&*log.file, kept).map_err(failed)? {
+            return Ok(true); // a part of a lost block stays, and what says so
+        }
+        // Each piece is synced, or the disk frees them all at once. A marked file that looks short
+        // may have been cut by a process that was killed before its sync.
+        if kept < there || segment.is_marked() {
             log.file.sync().map_err(|error| Fatal::new("cannot sync", &segment.log, error))?;
         }
         if kept > end {
@@ -134,6 +137,14 @@ impl Segment {
     pub(super) fn set_marked(&self, is_marked: bool) {
         self.is_marked.store(is_marked, Ordering::Relaxed);
     }
+}
+
+/// The start of the damaged range that reaches a segment's end, else `end`. What a long file has
+/// there only looks like the batches that were lost.
+pub(super) fn start_of_lost_end(damaged: &[Range<Offset>], base: Offset, end: Offset) -> Offset {
+    let last =
+        damaged.iter().find(|range| base < range.start && range.start < end && end <= range.end);
+    last.map_or(end, |range| range.start)
 }
 
 /// Whether frames may need what lies behind a segment's batches in its file.

@@ -129,9 +129,9 @@ pub struct Segments {
     write_mark: u64,
     /// Until somebody asks.
     lost_end: Option<LostEnd>,
-    /// The last segment's file, if it was used before: it goes on behind the batches, with what is
-    /// no part of the log.
-    reused: Option<PathBuf>,
+    /// The last segment's file, if it goes on behind the batches with what is no part of the log:
+    /// it was used before, or a write to it or its index failed.
+    long_last: Option<PathBuf>,
     /// Segments whose files are to be cut to their batches.
     untrimmed: Vec<Arc<Segment>>,
 }
@@ -297,13 +297,14 @@ impl Segments {
             write::write_entries(&self.files, &segment.log, log, extent.bytes(), run.entries)
         };
         if let Err(error) = write() {
-            // Part of a batch only takes room. Where it stays, the next write takes it away.
-            if !may_be_long {
-                let _ = log.set_len(extent.bytes());
+            // Part of a batch only takes room. Where it stays, the file is long.
+            if !may_be_long && log.set_len(extent.bytes()).is_err() {
+                self.long_last = Some(segment.log.clone());
             }
             return Err(write_error("cannot write", &segment.log, error));
         }
-        self.publish_run(&segment, run.entries, !goes_on)
+        let published = self.publish_run(&segment, run.entries, !goes_on);
+        published.inspect_err(|_| self.long_last = Some(segment.log.clone()))
     }
 
     /// Makes batches that lie in a segment's file a part of the log.
@@ -407,7 +408,7 @@ impl Segments {
         let mut unusable = taken.unusable;
         if let Some(spare) = taken.used {
             match fs.rename(&spare, &segment.log) {
-                Ok(()) => self.reused = Some(segment.log.clone()),
+                Ok(()) => self.long_last = Some(segment.log.clone()),
                 Err(_) => unusable.push(spare),
             }
         }

@@ -8,7 +8,11 @@ use tidelog_journal::env::{
 };
 use tidelog_types::Offset;
 
-use super::{early::Test, known_damage::read, support::*};
+use super::{
+    early::{Test, config},
+    known_damage::read,
+    support::*,
+};
 use crate::{LogSettings, shard::DiskUser};
 
 /// Of a file that was used before. It is cut in five pieces and a rest.
@@ -140,17 +144,34 @@ fn no_batch_is_cut_off_that_the_index_has_lost() {
 /// The index alone says where a long file's batches end once the segment behind it is lost.
 #[test]
 fn a_lost_segment_does_not_bring_back_what_a_truncation_took() {
+    for batches_behind in [1, 5] {
+        let mut test = with_lost_segment_behind_a_stale_batch(batches_behind);
+        assert_offset_2_is_damaged(&mut test);
+        // Without the index, the checkpoint says it.
+        let index = test.segment_file("00001.seek");
+        test.mem.remove_file(&index).unwrap();
+        test.mem.sync_dir(index.parent().unwrap()).unwrap();
+        test = test.restart(1);
+        assert_offset_2_is_damaged(&mut test);
+        assert_eq!(read(&mut test.node, &test.log, 1).unwrap(), Offset(2));
+    }
+}
+
+fn with_lost_segment_behind_a_stale_batch(batches_behind: u64) -> Test {
     let mut test = Test::new();
     test.append(3);
     test.log.truncate(EPOCH, Offset(2)).unwrap();
-    test.append(5);
+    test.append(batches_behind);
     test.faults.inject(Fault::every(Call::SetLen, Effect::Error(libc::EROFS)).on_path("topics"));
     test.node.spill().unwrap_err();
     test.faults.clear();
     let lost = test.segment_file("00002.log");
     test.mem.remove_file(&lost).unwrap();
     test.mem.sync_dir(lost.parent().unwrap()).unwrap();
-    test = test.restart(1);
+    test.restart(1)
+}
+
+fn assert_offset_2_is_damaged(test: &mut Test) {
     for _ in 0..2 {
         read(&mut test.node, &test.log, 2).unwrap_err();
         test.node.spill().unwrap();
@@ -180,6 +201,87 @@ fn a_truncation_that_fails_halfway_takes_no_batch_below_it() {
         test = test.restart(seed);
         test.check();
     }
+}
+
+/// The same where a start makes the cut, and frames need the file until its checkpoint.
+#[test]
+fn a_start_that_fails_halfway_through_a_truncation_takes_no_batch_below_it() {
+    let (mut test, _) = Test::with_used_file();
+    let settings = LogSettings { segment_bytes: 4 * BATCH as u64, ..LogSettings::default() };
+    test.node.wal.update_settings(test.log.id(), settings);
+    for batches in [1, 2] {
+        test.append(batches);
+        test.node.spill().unwrap();
+    }
+    test.append(2);
+    let refuse = |part| Fault::every(Call::Write, Effect::Error(libc::EROFS)).on_path(part);
+    test.faults.inject(refuse("checkpoint"));
+    test.node.spill().unwrap_err();
+    test.faults.clear();
+    assert_eq!(test.files(".long").len(), 1);
+    test.log.truncate(EPOCH, Offset(3)).unwrap();
+    test.node.write().unwrap();
+    test.written.truncate(3 * BATCH);
+    test.mem.kill();
+    test.faults.inject(refuse("00001.seek"));
+    let fs: Arc<dyn FileSystem> = Arc::new(test.faults.clone());
+    assert!(Node::open(&fs, config()).is_err());
+    test.faults.clear();
+    test.mem.kill();
+    test = test.restart(1);
+    assert_eq!(test.log.damage(), None);
+    test.check();
+}
+
+#[test]
+fn an_early_name_that_cannot_be_removed_keeps_no_truncation_from_its_file() {
+    let (mut test, file) = Test::with_used_file();
+    test.append(2);
+    test.node.spill().unwrap();
+    test.log.truncate(EPOCH, Offset(2)).unwrap();
+    test.node.write().unwrap();
+    test.written.truncate(2 * BATCH);
+    test.faults.inject(Fault::enospc(Call::RemoveFile).on_path("early"));
+    test.node.spill().unwrap();
+    assert_eq!(file.len().unwrap(), BATCH as u64);
+    test.faults.clear();
+    test = test.restart(1);
+    test.check();
+}
+
+/// A process that was killed may have cut it.
+#[test]
+fn a_file_that_looks_short_is_synced_before_its_mark_goes() {
+    for seed in 0..8 {
+        let mut test = Test::with_long_segment();
+        let path = test.segment_file("00001.log");
+        let file = test.mem.open(&path, Open::Write, Caching::Buffered).unwrap();
+        file.set_len(2 * BATCH as u64).unwrap();
+        test.node.steppers.spill.step().unwrap();
+        assert_eq!(test.files(".long"), Vec::<PathBuf>::new());
+        test.mem.crash(seed);
+        assert_eq!(test.length(), 2 * BATCH as u64);
+    }
+}
+
+#[test]
+fn a_batch_that_got_no_index_entry_does_not_stay_in_a_closed_segment() {
+    let mut test = Test::new();
+    test.node.spill().unwrap();
+    test.node.append(&test.log, 1, 300, 7);
+    test.node.write().unwrap();
+    test.faults.inject(Fault::enospc(Call::Write).on_path(".seek"));
+    test.node.spill().unwrap();
+    test.faults.clear();
+    let length = |test: &Test| test.mem.contents(test.segment_file("00000.log")).unwrap().len();
+    test.log.truncate(EPOCH, Offset(1)).unwrap();
+    test.node.write().unwrap();
+    test.node.spill().unwrap();
+    test.append(1);
+    assert_eq!(test.early_bytes(), BATCH as u64, "it begins a segment");
+    (0..3).for_each(|_| test.node.spill().unwrap());
+    assert_eq!(length(&test), BATCH);
+    test.check();
 }
 
 #[test]
