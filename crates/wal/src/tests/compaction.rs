@@ -132,6 +132,8 @@ struct World {
     random: Random,
     node: Option<(Node, Log, Arc<Partition>, Cleaner)>,
     dedupe_bytes: u64,
+    /// It copies a leader whose log has holes already.
+    is_follower: bool,
     now_ms: i64,
     /// Every record that is durable, by offset.
     records: BTreeMap<i64, Record>,
@@ -170,6 +172,7 @@ impl World {
             random,
             node: None,
             dedupe_bytes,
+            is_follower: seed.is_multiple_of(3),
             now_ms: 1_000_000,
             records: BTreeMap::new(),
             producers: BTreeMap::new(),
@@ -206,7 +209,9 @@ impl World {
 
     fn append(&mut self, sealed_batch: bool) -> Result<(), Fatal> {
         let Some((node, log, partition, _)) = self.node.as_mut() else { return Ok(()) };
-        let base = log.log_end_offset().0;
+        let has_hole = self.is_follower && self.random.percent(30);
+        let hole = if has_hole { 1 + self.random.below(20) as i64 } else { 0 };
+        let base = log.log_end_offset().0 + hole;
         let count = 1 + self.random.below(5) as i64;
         let (mut bytes, mut appended) = (Vec::new(), Vec::new());
         for delta in 0..count {
@@ -231,7 +236,10 @@ impl World {
         let reserved = node.wal.try_reserve(entry.len() as u64).unwrap();
         let Some(mut reservation) = reserved else { return node.spill() };
         self.torn = Some(Torn { records: appended, producer, base, end: base + count });
-        log.append(EPOCH, vec![entry], &mut reservation).unwrap();
+        match self.is_follower {
+            true => log.append_copies(vec![entry], &mut reservation).unwrap(),
+            false => log.append(EPOCH, vec![entry], &mut reservation).unwrap(),
+        }
         drop(reservation);
         while log.durable_end_offset().0 < base + count {
             node.write()?;

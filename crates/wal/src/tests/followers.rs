@@ -59,16 +59,22 @@ fn a_follower_holds_what_its_leader_sent_through_crashes_and_truncations() {
         let sent = leader(&mut random, 30);
         let mem = MemFileSystem::new();
         let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
-        let config = WalConfig { reused_bytes_min: 1, ..small_config() };
+        let early_bytes_min = if seed % 2 == 0 { 150 } else { u64::MAX };
+        let config = WalConfig { reused_bytes_min: 1, early_bytes_min, ..small_config() };
         let mut node = Node::open(&fs, config.clone()).unwrap();
         let (mut log, _) = node.log(0);
         let mut held = 0;
         while held < sent.len() {
-            match random.below(10) {
+            match random.below(11) {
                 0..5 => {
                     let count = (1 + random.below(4) as usize).min(sent.len() - held);
                     copy(&node, &log, &sent[held..held + count]).unwrap();
                     held += count;
+                    // As followers read, up to the end, or consumers, up to a high watermark.
+                    let readable = 1 + random.below(held as u64) as usize;
+                    let upper = sent[readable - 1].facts().next_offset();
+                    let found = read_up_to(&mut node, &log, Offset(0), upper);
+                    assert!(found == bytes_of(&sent[..readable]), "seed {seed}");
                     rest(&mut node);
                 }
                 5..7 => node.spill().unwrap(),
@@ -90,6 +96,13 @@ fn a_follower_holds_what_its_leader_sent_through_crashes_and_truncations() {
                         assert!(is_whole, "seed {seed}: a hole is no damage: {found:?}");
                     }
                     (log, _) = node.log(0);
+                }
+                9 => {
+                    drop(log);
+                    (log, _) = node.log(0);
+                    let end = held.checked_sub(1).map(|last| sent[last].facts().next_offset());
+                    let found = log.describe().unwrap().log_end_offset;
+                    assert_eq!(found, end.unwrap_or(Offset(0)), "seed {seed}: it was given up");
                 }
                 _ => {
                     let found = read_all(&mut node, &log, log.log_start_offset());
