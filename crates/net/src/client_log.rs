@@ -17,11 +17,11 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// Remembers of which client what was said. `What` is the thing that is said once.
 #[derive(Debug)]
 pub struct ClientLog<What> {
-    told: Mutex<Told<What>>,
+    told: Mutex<LoggedClients<What>>,
 }
 
 #[derive(Debug)]
-struct Told<What> {
+struct LoggedClients<What> {
     known: BTreeSet<(IpAddr, What)>,
     by_age: VecDeque<(IpAddr, What)>,
     window_began: Option<Instant>,
@@ -33,7 +33,7 @@ struct Told<What> {
 impl<What: Copy + Ord> Default for ClientLog<What> {
     fn default() -> Self {
         let (known, by_age) = (BTreeSet::new(), VecDeque::new());
-        let told = Told { known, by_age, window_began: None, lines: 0, suppressed: 0 };
+        let told = LoggedClients { known, by_age, window_began: None, lines: 0, suppressed: 0 };
         ClientLog { told: Mutex::new(told) }
     }
 }
@@ -60,7 +60,7 @@ impl<What: Copy + Ord> ClientLog<What> {
     }
 }
 
-impl<What: Copy + Ord> Told<What> {
+impl<What: Copy + Ord> LoggedClients<What> {
     fn remember(&mut self, said: (IpAddr, What)) {
         if self.by_age.len() == REMEMBERED_MAX
             && let Some(oldest) = self.by_age.pop_front()

@@ -20,7 +20,7 @@ use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
 };
 use tidelog_protocol::{
-    frame::{FrameDecoder, FrameError},
+    frame::{FrameDecoder, FrameError, SpareFrame},
     stranger::Stranger,
 };
 use tokio::{io::Interest, net::TcpStream};
@@ -53,6 +53,8 @@ const NO_API: i16 = -1;
 thread_local! {
     /// What was just read. Empty again before anything else runs on this thread.
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH_BYTES]);
+    /// The last request's memory, if its handler kept nothing of it.
+    static SPARE: RefCell<SpareFrame> = RefCell::default();
 }
 
 type Waiting = Pin<Box<dyn Future<Output = Handled> + Send>>;
@@ -335,10 +337,14 @@ impl<S: Service> Connection<S> {
     /// Handles whole requests until a bound is reached or bytes are missing.
     fn handle_requests(&mut self, rest: &mut &[u8]) {
         while !rest.is_empty() && self.may_handle() {
-            match self.decoder.decode(rest) {
+            match SPARE.with_borrow_mut(|spare| self.decoder.decode_reusing(rest, spare)) {
                 Ok(Some(frame)) => {
                     let cost = self.service.cost(&frame);
+                    let kept = SpareFrame::is_worth(&frame).then(|| frame.clone());
                     self.handle_request(frame, cost);
+                    if let Some(frame) = kept {
+                        SPARE.with_borrow_mut(|spare| spare.offer(frame));
+                    }
                 }
                 Ok(None) => assert!(rest.is_empty(), "a decoder that asks for more took all"),
                 Err(error) => self.refuse(&error, rest),

@@ -23,8 +23,8 @@ pub trait Service: Send + Sync + 'static {
     /// Takes one request, header included, length prefix not. Called in the order of arrival, on
     /// the connection's own task: it must not block and should not compute for long.
     ///
-    /// `frame` owns exactly its bytes, so that keeping a slice of it keeps nothing else. `now` is
-    /// when it was taken.
+    /// `frame` shares its memory with no other, so that keeping a slice of it keeps nothing else.
+    /// `now` is when it was taken.
     fn handle(
         &self,
         connection: &ConnectionInfo,

@@ -12,6 +12,10 @@ const FRAME_BYTES_MIN: usize = 8;
 /// Up to here a frame gets all its memory at once; a larger one grows as its bytes arrive, so that
 /// an announcement costs nothing.
 const EAGER_BYTES: usize = 64 * 1024;
+/// The allocator has smaller frames at hand.
+const SPARE_BYTES_MIN: usize = 1024;
+/// Memory that is used again is larger than its frame by at most this share: no bound counts that.
+const SPARE_DIVISOR: usize = 16;
 
 /// Bytes that no frame starts with. The connection is to be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -74,6 +78,33 @@ struct Body {
     length: usize,
 }
 
+/// The memory of a frame that nobody needs any more. Most clients send frames of about one size,
+/// and the allocator is slow to find room for large ones.
+#[derive(Debug, Default)]
+pub struct SpareFrame(Vec<u8>);
+
+impl SpareFrame {
+    /// Whether a frame's memory is worth keeping.
+    #[must_use]
+    pub fn is_worth(frame: &Bytes) -> bool {
+        (SPARE_BYTES_MIN..=EAGER_BYTES).contains(&frame.len())
+    }
+
+    /// Keeps the memory of a frame, unless somebody else still has a part of it.
+    pub fn offer(&mut self, frame: Bytes) {
+        if let Ok(mut memory) = frame.try_into_mut() {
+            memory.clear();
+            self.0 = memory.into();
+        }
+    }
+
+    fn take(&mut self, length: usize) -> Option<Vec<u8>> {
+        let fits = (length..=length + length / SPARE_DIVISOR).contains(&self.0.capacity());
+        // A larger frame is read straight into its memory, which must end where the frame does.
+        (fits && length <= EAGER_BYTES).then(|| std::mem::take(&mut self.0))
+    }
+}
+
 impl FrameDecoder {
     /// Reads frames of at most `bytes_max` (`socket.request.max.bytes`).
     #[must_use]
@@ -88,7 +119,21 @@ impl FrameDecoder {
     /// # Errors
     /// The connection is to be closed; nothing more can be read from it.
     pub fn decode(&mut self, input: &mut &[u8]) -> Result<Option<Bytes>, FrameError> {
-        if self.body.is_none() && !self.begin(input).map_err(|error| self.recognise(error))? {
+        self.decode_reusing(input, &mut SpareFrame::default())
+    }
+
+    /// Decodes as [`FrameDecoder::decode`] does, into the memory of an earlier frame if that fits.
+    ///
+    /// # Errors
+    /// The connection is to be closed; nothing more can be read from it.
+    pub fn decode_reusing(
+        &mut self,
+        input: &mut &[u8],
+        spare: &mut SpareFrame,
+    ) -> Result<Option<Bytes>, FrameError> {
+        if self.body.is_none()
+            && !self.begin(input, spare).map_err(|error| self.recognise(error))?
+        {
             return Ok(None);
         }
         while !input.is_empty() {
@@ -154,7 +199,7 @@ impl FrameDecoder {
     }
 
     /// Reads length, API key and version. True once all are there and lawful.
-    fn begin(&mut self, input: &mut &[u8]) -> Result<bool, FrameError> {
+    fn begin(&mut self, input: &mut &[u8], spare: &mut SpareFrame) -> Result<bool, FrameError> {
         let count = (START_LEN - self.start_filled).min(input.len());
         let (taken, rest) = input.split_at(count);
         *input = rest;
@@ -169,7 +214,8 @@ impl FrameDecoder {
             return Ok(false);
         }
         check_api(api, length)?;
-        let mut bytes = Vec::with_capacity(length.min(EAGER_BYTES));
+        let mut bytes =
+            spare.take(length).unwrap_or_else(|| Vec::with_capacity(length.min(EAGER_BYTES)));
         bytes.extend_from_slice(&api);
         self.body = Some(Body { bytes, length });
         Ok(true)
@@ -216,6 +262,31 @@ mod tests {
     fn announced(length: i32, api_key: i16, api_version: i16) -> Vec<u8> {
         let api = [api_key.to_be_bytes(), api_version.to_be_bytes()].concat();
         [&length.to_be_bytes()[..], &api].concat()
+    }
+
+    #[test]
+    fn a_frame_gets_the_memory_of_the_last_one_if_that_is_free_and_hardly_larger() {
+        let decode = |length: usize, tag: u8, spare: &mut SpareFrame| {
+            let body = [&[0, 0, 0, 9][..], &vec![tag; length - 4]].concat();
+            let frame = FrameDecoder::new(BYTES_MAX).decode_reusing(&mut &framed(&body)[..], spare);
+            let frame = frame.unwrap().unwrap();
+            assert!(frame == body);
+            frame
+        };
+        for (length, is_shared, is_reused) in [
+            (17_000, false, true),
+            (16_000, false, true),
+            (15_999, false, false),
+            (17_001, false, false),
+            (17_000, true, false),
+        ] {
+            let mut spare = SpareFrame::default();
+            let first = decode(17_000, 1, &mut spare);
+            let (address, part) = (first.as_ptr(), is_shared.then(|| first.slice(10..20)));
+            spare.offer(first);
+            assert_eq!(decode(length, 2, &mut spare).as_ptr() == address, is_reused, "{length}");
+            assert!(part.is_none_or(|part| part == [1; 10][..]));
+        }
     }
 
     #[test]
