@@ -33,7 +33,7 @@ use crate::{
     compaction::{self, CompactionTimer},
     config::{BrokerSettings, NodeSettings, listeners::Listeners},
     controller_handle::{COMMANDS_MAX, ControllerHandle},
-    coordinator::{commands::Shared, groups::GroupCoordinator},
+    coordinator::{commands::GroupsMailbox, groups::GroupCoordinator},
     damage::DamagedPartitions,
     dynamic_config,
     fetch_sessions::FetchSessions,
@@ -303,7 +303,7 @@ impl Background {
         replicas: &Arc<ReplicaManager>,
         clock: &Arc<dyn Clock>,
         metrics: &Arc<BrokerMetrics>,
-        news: Arc<Shared>,
+        news: Arc<GroupsMailbox>,
     ) -> io::Result<Background> {
         let (replicas, clock) = (Arc::clone(replicas), Arc::clone(clock));
         let hosted = (Arc::clone(&replicas), wal.clone(), Arc::clone(&clock));
@@ -322,7 +322,7 @@ pub(crate) struct Followed {
     pub image: Arc<ArcSwap<MetadataImage>>,
     pub replicas: Arc<ReplicaManager>,
     pub metrics: Arc<BrokerMetrics>,
-    pub news: Arc<Shared>,
+    pub news: Arc<GroupsMailbox>,
     pub controller: ControllerHandle,
     cluster: Option<Arc<Cluster>>,
 }
@@ -364,7 +364,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
     let (image, metrics) = (Arc::new(ArcSwap::default()), Arc::new(parts.metrics));
     let told = Arc::clone(&clock);
     let replicas = ReplicaManager::new(identity.node_id, wal.clone(), told, Arc::clone(&metrics));
-    let (replicas, news) = (Arc::new(replicas), Arc::new(Shared::default()));
+    let (replicas, news) = (Arc::new(replicas), Arc::new(GroupsMailbox::default()));
     let (commands, command_queue) = bounded(COMMANDS_MAX);
     let (starter, registered) = Starter::new();
     let (starter, settings) = (Arc::new(starter), Arc::new(settings));

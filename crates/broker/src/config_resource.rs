@@ -67,7 +67,7 @@ fn resource(kind: i8, name: &str) -> Result<ConfigResource, Refusal> {
 }
 
 /// What becomes of one resource that a request wants altered.
-pub(crate) struct Told {
+pub(crate) struct AlterOutcome {
     pub kind: i8,
     pub name: StrBytes,
     pub error_code: i16,
@@ -81,7 +81,7 @@ pub(crate) fn alter<R: Encodable + 'static>(
     context: RequestContext,
     asked: Vec<Named<Alteration>>,
     validate_only: bool,
-    respond: fn(Vec<Told>) -> R,
+    respond: fn(Vec<AlterOutcome>) -> R,
 ) -> Handled {
     let (alterations, mut outcomes) = split(asked);
     let receiver = broker.controller_for(&context).alter_configs(alterations, validate_only);
@@ -91,7 +91,7 @@ pub(crate) fn alter<R: Encodable + 'static>(
         let tell = |outcome: Named<()>| {
             let refused = outcome.wanted.err();
             let code = refused.as_ref().map_or(ErrorCode::None, |(code, _)| *code);
-            Told {
+            AlterOutcome {
                 kind: outcome.kind,
                 name: outcome.name,
                 error_code: context.error(&broker.metrics, code),

@@ -43,11 +43,11 @@ type Cache = FetchSessionCache<Arc<Session>>;
 
 /// One session, as long as a client or a request of its has it.
 struct Session {
-    state: Mutex<State>,
+    state: Mutex<WatchedSession>,
     wait: Arc<FetchWait>,
 }
 
-struct State {
+struct WatchedSession {
     core: FetchSession<PartitionKey, FetchPartition>,
     /// Of those partitions that could be watched when they were looked at last.
     watches: BTreeMap<Slot, (TopicIdPartition, Watch)>,
@@ -110,7 +110,7 @@ impl FetchSessions {
     pub(crate) fn create(&self, opening: Opening, is_follower: bool) -> SessionId {
         let core = opening.finish();
         let partitions = core.len();
-        let state = Mutex::new(State { core, watches: BTreeMap::new() });
+        let state = Mutex::new(WatchedSession { core, watches: BTreeMap::new() });
         let session = Arc::new(Session { state, wait: Arc::default() });
         let (now, random) = (self.clock.elapsed(), random_uuid().0);
         let random = u64::from_be_bytes(*random.first_chunk().expect("sixteen bytes"));
@@ -253,7 +253,7 @@ impl SessionFetch {
         for slot in self.session.wait.begin_look() {
             state.core.mark(slot);
         }
-        let State { core, watches } = &mut *state;
+        let WatchedSession { core, watches } = &mut *state;
         let look = |(slot, key, request): (Slot, &PartitionKey, &FetchPartition)| {
             let topic = topics.find(&key.topic);
             let partition =
@@ -289,7 +289,7 @@ impl SessionFetch {
         Ok(found.map(|(slot, look)| state.core.answer(slot, &look)).collect())
     }
 
-    fn current(&self) -> Result<MutexGuard<'_, State>, Overtaken> {
+    fn current(&self) -> Result<MutexGuard<'_, WatchedSession>, Overtaken> {
         let state = self.session.state();
         if state.core.is_current(self.begun) { Ok(state) } else { Err(Overtaken) }
     }
@@ -306,13 +306,13 @@ impl Drop for SessionFetch {
 }
 
 impl Session {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, WatchedSession> {
         // Only an assertion of ours panics under this lock.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl WatchedSession {
     fn update(&mut self, request: &FetchRequest) {
         for (topic, partitions) in request.topics() {
             let mut owned_topic = None;
@@ -382,7 +382,7 @@ mod tests {
     #[test]
     fn a_client_that_is_killed_while_it_waits_is_not_told_for_ever() {
         let core = FetchSession::new(false);
-        let state = Mutex::new(State { core, watches: BTreeMap::new() });
+        let state = Mutex::new(WatchedSession { core, watches: BTreeMap::new() });
         let session = Arc::new(Session { state, wait: Arc::default() });
         let begin = |epoch: i32| {
             let id = SessionId(7);

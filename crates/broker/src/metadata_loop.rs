@@ -101,7 +101,7 @@ pub(crate) struct MetadataLoop {
 /// Runs until the Raft node stops.
 pub(crate) fn run_metadata_loop(given: MetadataLoop, publishing: Publishing) {
     let starter = Arc::clone(&given.starter);
-    let mut state = State::new(given, publishing);
+    let mut state = RunningLoop::new(given, publishing);
     let ended = state.run();
     state.publishing.finish();
     let Err(error) = ended else { return };
@@ -111,7 +111,7 @@ pub(crate) fn run_metadata_loop(given: MetadataLoop, publishing: Publishing) {
     }
 }
 
-struct State {
+struct RunningLoop {
     given: MetadataLoop,
     image: Arc<MetadataImage>,
     publishing: Publishing,
@@ -150,9 +150,9 @@ enum Reply {
     ProducerIds(ProducerIdBlock),
 }
 
-impl State {
-    fn new(given: MetadataLoop, publishing: Publishing) -> State {
-        State {
+impl RunningLoop {
+    fn new(given: MetadataLoop, publishing: Publishing) -> RunningLoop {
+        RunningLoop {
             publishing,
             given,
             image: Arc::new(MetadataImage::default()),

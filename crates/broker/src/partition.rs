@@ -37,7 +37,7 @@ use crate::waits::{FetchWaiter, ProduceWaiter};
 /// A partition with a log on this broker.
 pub struct Partition {
     log: Arc<Log>,
-    shared: Arc<Shared>,
+    shared: Arc<PartitionInner>,
 }
 
 /// Where an appended batch is.
@@ -71,7 +71,7 @@ pub struct View {
 }
 
 /// What the log's threads and the connections share.
-struct Shared {
+struct PartitionInner {
     id: TopicIdPartition,
     clock: Arc<dyn Clock>,
     /// The log knows this as its observer, so that neither may keep the other.
@@ -81,14 +81,14 @@ struct Shared {
     news: Mutex<()>,
     /// Held by whoever changes the role or the log of a follower.
     changes: Mutex<()>,
-    state: Mutex<State>,
+    state: Mutex<LockedReplica>,
 }
 
 /// Told what is on disk, as a follower's leader is to hear it.
 type OnHeld = Arc<dyn Fn(Held) + Send + Sync>;
 
 #[derive(Default)]
-struct State {
+struct LockedReplica {
     replica: Replica<ProduceWaiter, FetchWaiter>,
     /// Called while this broker follows.
     on_held: Option<OnHeld>,
@@ -284,8 +284,8 @@ impl Partition {
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl PartitionInner {
+    fn lock(&self) -> MutexGuard<'_, LockedReplica> {
         // Only an assertion of ours panics under this lock, and that ends the process.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -12,7 +12,7 @@ use crate::{
     introduction::Introduction,
     metrics::PeerMetrics,
     request::{Answer, AskError, Request},
-    shared::{Shared, Surroundings},
+    shared::{PeersInner, Surroundings},
 };
 
 /// Carries requests to other nodes, and their answers back.
@@ -42,7 +42,7 @@ impl Peers {
         runtime: Handle,
     ) -> Peers {
         let around = Surroundings { courier: Some(courier), ..Surroundings::default() };
-        Peers::new(Arc::new(Shared::new(me, metrics, runtime, around)), None)
+        Peers::new(Arc::new(PeersInner::new(me, metrics, runtime, around)), None)
     }
 
     /// The courier has found a node, or nobody where that was before. False where this node has not

@@ -8,7 +8,7 @@ use crate::{
     behind::Behind,
     connection::{Reader, Writer, split},
     introduction::Introduction,
-    shared::Shared,
+    shared::PeersInner,
     wire::{Broken, Hello, Kind, PROTOCOL_VERSION, Purpose, Welcome},
 };
 
@@ -20,7 +20,7 @@ const WELCOME_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Opens a connection to a node, wherever it is by now.
 pub(crate) async fn dial(
-    shared: &Arc<Shared>,
+    shared: &Arc<PeersInner>,
     raft_id: u64,
     purpose: Purpose,
 ) -> Result<(Reader, Writer), Broken> {
@@ -50,12 +50,12 @@ pub(crate) async fn dial(
 }
 
 /// Learns who is at an address.
-pub(crate) async fn greet(shared: &Arc<Shared>, address: &str) -> Result<Introduction, Broken> {
+pub(crate) async fn greet(shared: &Arc<PeersInner>, address: &str) -> Result<Introduction, Broken> {
     open(shared, address, Purpose::Greeting, None).await.map(|(_, it)| it)
 }
 
 async fn open(
-    shared: &Arc<Shared>,
+    shared: &Arc<PeersInner>,
     address: &str,
     purpose: Purpose,
     wanted: Option<u64>,
@@ -83,7 +83,7 @@ async fn open(
     Ok(((reader, writer), welcome.me))
 }
 
-async fn connect(shared: &Arc<Shared>, address: &str) -> Result<TcpStream, Broken> {
+async fn connect(shared: &Arc<PeersInner>, address: &str) -> Result<TcpStream, Broken> {
     let mut broken = Broken::NotThere(format!("{address} has no address"));
     for socket in shared.around.names.look_up(address).await? {
         match timeout(CONNECT_PATIENCE, TcpStream::connect(socket)).await {

@@ -24,7 +24,7 @@ use crate::{
     introduction::Introduction,
     questions::{PLACES_MAX, places},
     request::{Answer, Request},
-    shared::{Shared, lock},
+    shared::{PeersInner, lock},
     wire::{
         Broken, Frame, GROUP, Hello, Kind, Purpose, Question, Reply, Welcome, raft_messages,
         refusal,
@@ -91,7 +91,7 @@ impl Accepted {
 }
 
 /// Accepts connections until the node stops.
-pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
+pub(crate) async fn listen(shared: Arc<PeersInner>, listener: TcpListener) {
     tokio::spawn(forget_lost_parts(Arc::clone(&shared)));
     let strangers = Arc::new(Semaphore::new(STRANGERS_MAX));
     loop {
@@ -110,7 +110,7 @@ pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
 
 /// Frees the memory of snapshots whose sender does not come back. No connection can do that: it
 /// ends when the next one takes its place.
-async fn forget_lost_parts(shared: Arc<Shared>) {
+async fn forget_lost_parts(shared: Arc<PeersInner>) {
     let mut seen = None;
     loop {
         sleep(SNAPSHOT_KEPT).await;
@@ -120,7 +120,7 @@ async fn forget_lost_parts(shared: Arc<Shared>) {
 
 /// Learns who opened a connection, and lets it speak if it may.
 async fn meet(
-    shared: Arc<Shared>,
+    shared: Arc<PeersInner>,
     socket: TcpStream,
     from: SocketAddr,
     place: OwnedSemaphorePermit,
@@ -158,7 +158,7 @@ async fn meet(
 
 /// Answers a hello. A node that looks for another one is told who is here, and no more.
 async fn admit(
-    shared: &Arc<Shared>,
+    shared: &Arc<PeersInner>,
     hello: &Hello,
     from: SocketAddr,
     writer: &mut Writer,
@@ -192,12 +192,12 @@ async fn admit(
 
 /// Counts a node as present while one of its connections is open.
 struct Presence {
-    shared: Arc<Shared>,
+    shared: Arc<PeersInner>,
     raft_id: u64,
 }
 
 impl Presence {
-    fn new(shared: Arc<Shared>, raft_id: u64) -> Presence {
+    fn new(shared: Arc<PeersInner>, raft_id: u64) -> Presence {
         shared.book().count(raft_id, true);
         Presence { shared, raft_id }
     }
@@ -211,7 +211,7 @@ impl Drop for Presence {
 }
 
 async fn talk(
-    shared: Arc<Shared>,
+    shared: Arc<PeersInner>,
     connection: (Reader, Writer),
     it: Introduction,
     purpose: Purpose,
@@ -233,7 +233,7 @@ async fn talk(
 }
 
 /// Says once a minute what somebody does wrong.
-fn complain(shared: &Shared, from: SocketAddr, why: &str) {
+fn complain(shared: &PeersInner, from: SocketAddr, why: &str) {
     shared.metrics.refused.inc();
     if shared.complaints.may_say(from.ip(), why, Instant::now()) {
         warn!(%from, why, "ended a connection to the controller listener");
@@ -242,7 +242,7 @@ fn complain(shared: &Shared, from: SocketAddr, why: &str) {
 
 /// Hands Raft's messages on.
 async fn hear_raft(
-    shared: &Shared,
+    shared: &PeersInner,
     (mut reader, mut writer): (Reader, Writer),
     it: &Introduction,
 ) -> Result<(), Broken> {
@@ -262,7 +262,7 @@ async fn hear_raft(
 }
 
 async fn hear_records(
-    shared: &Shared,
+    shared: &PeersInner,
     connection: (Reader, Writer),
     it: &Introduction,
 ) -> Result<(), Broken> {
@@ -272,7 +272,7 @@ async fn hear_records(
 
 /// Answers questions, many at a time, in the order in which their answers are ready.
 async fn hear_questions(
-    shared: &Arc<Shared>,
+    shared: &Arc<PeersInner>,
     (mut reader, mut writer): (Reader, Writer),
     it: &Introduction,
 ) -> Result<(), Broken> {
@@ -314,7 +314,11 @@ async fn hear_questions(
 }
 
 /// Answers a request of another node, or of this one.
-pub(crate) async fn answer(shared: Arc<Shared>, from: Introduction, request: Request) -> Answer {
+pub(crate) async fn answer(
+    shared: Arc<PeersInner>,
+    from: Introduction,
+    request: Request,
+) -> Answer {
     let Ok(_place) = shared.requests.try_acquire() else {
         let message = "too many requests of other nodes are under way".to_owned();
         return Answer::Refused { code: ErrorCode::ThrottlingQuotaExceeded, message };
@@ -343,7 +347,7 @@ pub(crate) fn reply_frame(number: u64, reply: Reply) -> Frame {
     Reply::Answer(Answer::Refused { code: ErrorCode::MessageTooLarge, message }).frame(number)
 }
 
-fn take_snapshot(shared: &Shared, from: u64, question: Question) -> Result<Reply, Broken> {
+fn take_snapshot(shared: &PeersInner, from: u64, question: Question) -> Result<Reply, Broken> {
     let to = shared.me().raft_id;
     let mut arriving = lock(&shared.arriving);
     let (reply, message) = match question {

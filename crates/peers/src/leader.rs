@@ -14,7 +14,7 @@ use crate::{
     incoming::answer,
     pace::Backoff,
     request::{Answer, AskError, Request},
-    shared::Shared,
+    shared::PeersInner,
     wire::{Question, Reply},
 };
 
@@ -25,7 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Asks the node with this `node.id`.
 pub(crate) async fn ask_node(
-    shared: &Arc<Shared>,
+    shared: &Arc<PeersInner>,
     node: BrokerId,
     request: Request,
     deadline: Instant,
@@ -40,7 +40,7 @@ pub(crate) async fn ask_node(
     })
 }
 
-async fn ask(shared: &Arc<Shared>, raft_id: u64, request: Request) -> Result<Answer, AskError> {
+async fn ask(shared: &Arc<PeersInner>, raft_id: u64, request: Request) -> Result<Answer, AskError> {
     let me = shared.me();
     let why = format!("no answer for {ANSWER_PATIENCE:?}");
     let answered = async {
@@ -70,7 +70,7 @@ async fn ask(shared: &Arc<Shared>, raft_id: u64, request: Request) -> Result<Ans
 }
 
 pub(crate) async fn ask_leader(
-    shared: &Arc<Shared>,
+    shared: &Arc<PeersInner>,
     request: Request,
     deadline: Instant,
 ) -> Result<Answer, AskError> {
@@ -108,7 +108,7 @@ pub(crate) async fn ask_leader(
 }
 
 /// A node's welcome says where the others are, as far as it knows by then.
-async fn ask_for_addresses(shared: &Arc<Shared>, raft_id: u64) {
+async fn ask_for_addresses(shared: &Arc<PeersInner>, raft_id: u64) {
     let addresses = shared.book().addresses(raft_id);
     if let Some(address) = addresses.first().filter(|_| shared.around.courier.is_none()) {
         let _ = greet(shared, address).await; // the next round finds out
@@ -118,7 +118,7 @@ async fn ask_for_addresses(shared: &Arc<Shared>, raft_id: u64) {
 /// The metadata leader as far as Raft knows it. Without one, everybody in turn who can be reached:
 /// a node that has just joined is in no group yet. Neither is one that was removed, and there Raft
 /// names for ever who led then. That node may be gone, or lead no more.
-fn whom_to_ask(shared: &Shared, asked_last: Option<u64>, turn: &mut usize) -> Option<u64> {
+fn whom_to_ask(shared: &PeersInner, asked_last: Option<u64>, turn: &mut usize) -> Option<u64> {
     let leader = shared.attached().and_then(|attached| attached.group.leader());
     if let Some(raft_id) = leader
         && leader != asked_last

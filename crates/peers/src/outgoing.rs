@@ -25,7 +25,7 @@ use crate::{
     pace::{Backoff, Repeats},
     questions::{Asker, asker},
     round_trips::RoundTrips,
-    shared::{Shared, lock},
+    shared::{PeersInner, lock},
     snapshots::{Snapshots, snapshots},
     wire::{Broken, Frame, Lane, Purpose},
 };
@@ -60,7 +60,7 @@ pub(crate) struct LinkState {
 }
 
 impl Outgoing {
-    pub(crate) fn start(shared: &Arc<Shared>, raft_id: u64) -> Arc<Outgoing> {
+    pub(crate) fn start(shared: &Arc<PeersInner>, raft_id: u64) -> Arc<Outgoing> {
         let link = Arc::new(LinkState {
             raft_id,
             is_up: AtomicBool::new(false),
@@ -87,7 +87,7 @@ impl Outgoing {
     }
 
     /// Asks for records, on the runtime that serves clients. `None` before this node takes part.
-    pub(crate) fn records(&self, shared: &Arc<Shared>) -> Option<&Asker> {
+    pub(crate) fn records(&self, shared: &Arc<PeersInner>) -> Option<&Asker> {
         let runtime = &shared.attached()?.runtime;
         Some(self.records.get_or_init(|| {
             let (asker, asked, answers) = asker();
@@ -97,7 +97,7 @@ impl Outgoing {
     }
 
     /// Sends a message without waiting. What does not fit is dropped, and Raft is told.
-    pub(crate) fn post(&self, shared: &Shared, lane: Lane, message: Message) {
+    pub(crate) fn post(&self, shared: &PeersInner, lane: Lane, message: Message) {
         let is_taken = match lane {
             Lane::Urgent => self.urgent.post(message),
             Lane::Appends => self.appends.post(message),
@@ -132,7 +132,7 @@ impl Outgoing {
 }
 
 /// Counts lost messages, and tells Raft, which would otherwise wait for their acknowledgement.
-fn dropped(shared: &Shared, raft_id: u64, messages: u64) {
+fn dropped(shared: &PeersInner, raft_id: u64, messages: u64) {
     let node_id = shared.book().node_id(raft_id);
     node_id.iter().for_each(|id| shared.metrics.messages_dropped(*id).inc_by(messages));
     shared.report(Report::Unreachable { raft_id });
@@ -150,7 +150,7 @@ pub(crate) trait Cargo: Traffic {
 
 /// One connection, which is opened again for as long as somebody wants it.
 struct Line {
-    shared: Arc<Shared>,
+    shared: Arc<PeersInner>,
     link: Arc<LinkState>,
     purpose: Purpose,
     backoff: Backoff,
@@ -160,7 +160,7 @@ struct Line {
 }
 
 impl Line {
-    fn new(shared: &Arc<Shared>, link: &Arc<LinkState>, purpose: Purpose) -> Line {
+    fn new(shared: &Arc<PeersInner>, link: &Arc<LinkState>, purpose: Purpose) -> Line {
         Line {
             shared: Arc::clone(shared),
             link: Arc::clone(link),
@@ -265,7 +265,7 @@ impl Line {
 
 /// Hears what comes back on a connection for Raft messages.
 struct RaftEars {
-    shared: Arc<Shared>,
+    shared: Arc<PeersInner>,
     link: Arc<LinkState>,
     purpose: Purpose,
 }
@@ -296,7 +296,7 @@ struct News {
 }
 
 impl News {
-    fn up(&mut self, shared: &Shared, raft_id: u64) {
+    fn up(&mut self, shared: &PeersInner, raft_id: u64) {
         let name = shared.book().name(raft_id);
         if let Some((node_id, addresses)) = name {
             info!(node_id, raft_id, addresses, "connected to another node");
@@ -304,7 +304,7 @@ impl News {
         self.repeats.forget();
     }
 
-    fn down(&mut self, shared: &Shared, raft_id: u64, broken: &Broken) {
+    fn down(&mut self, shared: &PeersInner, raft_id: u64, broken: &Broken) {
         // Raft speaks for a while to directories that others have replaced. Nobody misses them.
         let Some((node_id, addresses)) = shared.book().name(raft_id) else { return };
         let why = broken.to_string();

@@ -26,7 +26,7 @@ use crate::{
     names::NAMES_AT_ONCE,
     request::{Answer, AskError, PeerService, Request},
     seeds,
-    shared::{Attached, Group, Shared, Surroundings, lock},
+    shared::{Attached, Group, PeersInner, Surroundings, lock},
     transport::PeerTransport,
     wire::can_be_said,
 };
@@ -73,7 +73,7 @@ pub enum FormError {
 /// The other nodes. Clones reach the same thread.
 #[derive(Clone)]
 pub struct Peers {
-    shared: Arc<Shared>,
+    shared: Arc<PeersInner>,
     thread: Arc<Mutex<Option<JoinHandle<()>>>>,
 }
 
@@ -111,7 +111,7 @@ impl Peers {
             tokio::net::TcpListener::from_std(listener)?
         };
         let has_cluster = me.cluster_id.is_some();
-        let shared = Arc::new(Shared::new(me, metrics, runtime.handle().clone(), around));
+        let shared = Arc::new(PeersInner::new(me, metrics, runtime.handle().clone(), around));
         let listening = incoming::listen(Arc::clone(&shared), listener);
         let stopping = shared.stopping.clone();
         let thread = thread::Builder::new().name("peers".to_owned()).spawn(move || {
@@ -132,11 +132,11 @@ impl Peers {
         Ok(peers)
     }
 
-    pub(crate) fn new(shared: Arc<Shared>, thread: Option<JoinHandle<()>>) -> Peers {
+    pub(crate) fn new(shared: Arc<PeersInner>, thread: Option<JoinHandle<()>>) -> Peers {
         Peers { shared, thread: Arc::new(Mutex::new(thread)) }
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<PeersInner> {
         &self.shared
     }
 

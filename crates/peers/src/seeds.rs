@@ -10,7 +10,7 @@ use crate::{
     dial::greet,
     forming::{ClusterAt, Decision, SeedAnswer, Unknown, Waiting, decide},
     pace::{Backoff, Repeats},
-    shared::Shared,
+    shared::PeersInner,
     wire::Broken,
 };
 
@@ -21,7 +21,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(10);
 
 /// Asks all seeds, round after round, until it is clear what a new node does. With that comes the
 /// generation of the cluster that it joins.
-pub(crate) async fn form(shared: &Arc<Shared>) -> Result<(Decision, u32), [ClusterAt; 2]> {
+pub(crate) async fn form(shared: &Arc<PeersInner>) -> Result<(Decision, u32), [ClusterAt; 2]> {
     let me = shared.me();
     let mut backoff = Backoff::new(PAUSE_MAX);
     let mut repeats = Repeats::new(REPEAT_AFTER);
@@ -58,7 +58,7 @@ pub(crate) async fn form(shared: &Arc<Shared>) -> Result<(Decision, u32), [Clust
 }
 
 /// Asks all seeds once who they are. What they say of this node is kept by whoever hears it.
-pub(crate) async fn greet_once(shared: &Arc<Shared>) {
+pub(crate) async fn greet_once(shared: &Arc<PeersInner>) {
     let me = shared.me();
     let others = me.seeds.iter().filter(|seed| **seed != me.address);
     join_all(others.map(|seed| greet(shared, seed))).await;
@@ -66,7 +66,7 @@ pub(crate) async fn greet_once(shared: &Arc<Shared>) {
 
 /// Keeps in touch with one seed, whoever it is: this is how nodes find each other whose addresses
 /// have all changed.
-pub(crate) async fn keep_greeting(shared: Arc<Shared>, seed: String) {
+pub(crate) async fn keep_greeting(shared: Arc<PeersInner>, seed: String) {
     let mut backoff = Backoff::new(PAUSE_MAX);
     let mut told = None;
     loop {

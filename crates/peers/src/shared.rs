@@ -84,7 +84,7 @@ pub(crate) struct Attached {
     pub(crate) runtime: Handle,
 }
 
-pub(crate) struct Shared {
+pub(crate) struct PeersInner {
     me: Mutex<Introduction>,
     book: Mutex<Book>,
     outgoing: Mutex<BTreeMap<u64, Arc<Outgoing>>>,
@@ -110,14 +110,14 @@ pub(crate) struct Shared {
     pub(crate) stopping: CancellationToken,
 }
 
-impl Shared {
+impl PeersInner {
     pub(crate) fn new(
         me: Introduction,
         metrics: PeerMetrics,
         runtime: Handle,
         around: Surroundings,
-    ) -> Shared {
-        Shared {
+    ) -> PeersInner {
+        PeersInner {
             me: Mutex::new(me),
             book: Mutex::default(),
             outgoing: Mutex::default(),
@@ -163,7 +163,7 @@ impl Shared {
     }
 
     /// The connections to a node, opened when there is something to say.
-    pub(crate) fn outgoing(self: &Arc<Shared>, raft_id: u64) -> Arc<Outgoing> {
+    pub(crate) fn outgoing(self: &Arc<PeersInner>, raft_id: u64) -> Arc<Outgoing> {
         let mut outgoing = lock(&self.outgoing);
         let made = outgoing.entry(raft_id).or_insert_with(|| Outgoing::start(self, raft_id));
         Arc::clone(made)
@@ -235,7 +235,7 @@ impl Shared {
     }
 
     /// Takes what another node says of itself and others. Only members of the same cluster count.
-    pub(crate) fn learn(self: &Arc<Shared>, it: &Introduction, known: Vec<KnownPeer>) {
+    pub(crate) fn learn(self: &Arc<PeersInner>, it: &Introduction, known: Vec<KnownPeer>) {
         let me = self.me();
         if me.cluster_id.is_none() || it.cluster_id != me.cluster_id {
             return;
@@ -284,7 +284,7 @@ impl Shared {
     }
 
     /// Takes what metadata says, and connects to who is new.
-    pub(crate) fn record(self: &Arc<Shared>, mut members: Vec<KnownPeer>) {
+    pub(crate) fn record(self: &Arc<PeersInner>, mut members: Vec<KnownPeer>) {
         let my_raft_id = self.me().raft_id;
         members.retain(|member| member.raft_id != my_raft_id);
         let mut book = self.book();
@@ -323,7 +323,7 @@ mod tests {
         let around = Surroundings { names, stranger_patience, ..Surroundings::default() };
         let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
         let me = member(1, "host1:1");
-        let shared = Arc::new(Shared::new(me, metrics, Handle::current(), around));
+        let shared = Arc::new(PeersInner::new(me, metrics, Handle::current(), around));
         let Introduction { raft_id, node_id, address, .. } = member(2, "host2:1");
         shared.record(vec![KnownPeer { raft_id, node_id, address }]);
         shared.learn(&member(3, "host3:1"), Vec::new());

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 use crate::{
     questions::Asker,
     request::Answer,
-    shared::Shared,
+    shared::PeersInner,
     wire::{GROUP, Question, Reply},
 };
 
@@ -37,14 +37,14 @@ impl Snapshots {
     }
 }
 
-pub(crate) fn snapshots(shared: &Arc<Shared>, raft_id: u64, asker: Asker) -> Snapshots {
+pub(crate) fn snapshots(shared: &Arc<PeersInner>, raft_id: u64, asker: Asker) -> Snapshots {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
     shared.runtime.spawn(deliver_all(Arc::clone(shared), raft_id, asker, receiver));
     Snapshots { queue: sender }
 }
 
 async fn deliver_all(
-    shared: Arc<Shared>,
+    shared: Arc<PeersInner>,
     raft_id: u64,
     asker: Asker,
     mut queue: mpsc::Receiver<Message>,

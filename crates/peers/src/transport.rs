@@ -5,11 +5,11 @@ use std::sync::Arc;
 use tidelog_raft::{Transport, eraftpb::Message};
 use tracing::error;
 
-use crate::{shared::Shared, wire::Lane};
+use crate::{shared::PeersInner, wire::Lane};
 
 /// Sends Raft's messages to other nodes.
 pub(crate) struct PeerTransport {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<PeersInner>,
 }
 
 impl Transport for PeerTransport {

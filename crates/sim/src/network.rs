@@ -56,9 +56,9 @@ pub struct Place {
 }
 
 /// What is between all nodes, by their Raft ids.
-pub struct Network(Mutex<State>);
+pub struct Network(Mutex<Traffic>);
 
-struct State {
+struct Traffic {
     random: StdRng,
     now: Duration,
     weather: Weather,
@@ -130,7 +130,7 @@ enum Packet {
 
 impl Network {
     pub fn new(seed: u64) -> Arc<Network> {
-        Arc::new(Network(Mutex::new(State {
+        Arc::new(Network(Mutex::new(Traffic {
             random: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
             weather: FAIR,
@@ -238,7 +238,7 @@ impl Network {
         }
     }
 
-    fn arrive(self: &Arc<Self>, state: &mut State, packet: Packet) -> Option<Asked> {
+    fn arrive(self: &Arc<Self>, state: &mut Traffic, packet: Packet) -> Option<Asked> {
         match packet {
             Packet::Raft(message) => state.hand_over(message),
             Packet::Request(sent) => self.hear(state, sent),
@@ -272,7 +272,7 @@ impl Network {
         None
     }
 
-    fn hear(self: &Arc<Self>, state: &mut State, sent: Box<Sent>) {
+    fn hear(self: &Arc<Self>, state: &mut Traffic, sent: Box<Sent>) {
         let way = (sent.from.raft_id, sent.to);
         let is_asked = state.asked.contains_key(&sent.ticket);
         if state.is_cut(way.0, way.1) && is_asked {
@@ -345,12 +345,12 @@ impl Network {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, Traffic> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl Traffic {
     fn post(&mut self, after: Duration, packet: Packet) {
         let number = self.next_number;
         self.next_number += 1;

@@ -48,7 +48,7 @@ pub(crate) type Asks<Request, Response> = Vec<Ask<Request, Response>>;
 /// A way to the loop that can be cloned. The loop ends with the last of them.
 pub(crate) struct CoordinatorHandle<Request, Response> {
     commands: mpsc::Sender<Asks<Request, Response>>,
-    shared: Arc<Shared>,
+    shared: Arc<GroupsMailbox>,
 }
 
 impl<Request, Response> Clone for CoordinatorHandle<Request, Response> {
@@ -59,7 +59,7 @@ impl<Request, Response> Clone for CoordinatorHandle<Request, Response> {
 
 /// What the loop, its clients and the metadata thread share.
 #[derive(Debug, Default)]
-pub(crate) struct Shared {
+pub(crate) struct GroupsMailbox {
     /// Partitions of the internal topic; 0 while there is none.
     partitions: AtomicI32,
     /// Rung when metadata has changed, or the loop is to stop.
@@ -76,7 +76,7 @@ pub(crate) struct News {
     pub is_stopping: bool,
 }
 
-impl Shared {
+impl GroupsMailbox {
     /// How many partitions the internal topic has, 0 while there is none.
     pub fn partitions(&self) -> i32 {
         self.partitions.load(Ordering::Acquire)
@@ -108,7 +108,7 @@ impl Shared {
 
 /// The queue from handlers to the loop.
 pub(crate) fn commands<Request, Response>(
-    shared: Arc<Shared>,
+    shared: Arc<GroupsMailbox>,
 ) -> (CoordinatorHandle<Request, Response>, mpsc::Receiver<Asks<Request, Response>>) {
     let (commands, queue) = mpsc::channel(COMMANDS_MAX);
     (CoordinatorHandle { commands, shared }, queue)

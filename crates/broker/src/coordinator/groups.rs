@@ -14,7 +14,7 @@ use tokio::runtime::Builder;
 use tracing::warn;
 
 use super::{
-    commands::{CoordinatorHandle, Shared, commands},
+    commands::{CoordinatorHandle, GroupsMailbox, commands},
     lag::{LagMeter, Measurements, OFFSETS_MAX, Progress},
     metrics::{CoordinatorMetrics, STATES},
     run::{Coordinator, Survey, run_coordinator},
@@ -24,7 +24,7 @@ use crate::{config::BrokerSettings, metrics::BrokerMetrics, replica_manager::Rep
 /// The way to all groups that this broker looks after.
 pub(crate) struct GroupCoordinator {
     pub handle: CoordinatorHandle<GroupRequest, GroupResponse>,
-    shared: Arc<Shared>,
+    shared: Arc<GroupsMailbox>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -35,7 +35,7 @@ impl GroupCoordinator {
     /// When the system gives no thread.
     pub fn start(
         settings: &BrokerSettings,
-        shared: Arc<Shared>,
+        shared: Arc<GroupsMailbox>,
         replicas: Arc<ReplicaManager>,
         wal: Wal,
         clock: Arc<dyn Clock>,
@@ -74,7 +74,7 @@ impl GroupCoordinator {
 /// The loop over all groups, for whoever runs it, and the way to it.
 pub(crate) fn coordinator(
     settings: &BrokerSettings,
-    shared: &Arc<Shared>,
+    shared: &Arc<GroupsMailbox>,
     (replicas, wal, clock): (Arc<ReplicaManager>, Wal, Arc<dyn Clock>),
     metrics: &BrokerMetrics,
     survey: Survey<GroupShard>,

@@ -18,7 +18,7 @@ use tokio::{sync::mpsc, time::sleep};
 use tracing::{debug, error, info};
 
 use super::{
-    commands::{Ask, Asks, Shared},
+    commands::{Ask, Asks, GroupsMailbox},
     loading::{LoadError, Loading},
     memory::Memory,
     serving::{Lost, Serving},
@@ -47,7 +47,7 @@ pub(crate) struct Coordinator<S: Shard> {
     pub wal: Wal,
     pub clock: Arc<dyn Clock>,
     pub metrics: Arc<CoordinatorMetrics>,
-    pub shared: Arc<Shared>,
+    pub shared: Arc<GroupsMailbox>,
     pub commands: mpsc::Receiver<Asks<S::Request, S::Response>>,
     /// Looks at all shards, now and then.
     pub survey: Survey<S>,
@@ -172,7 +172,7 @@ impl<S: Shard> Shards<S> {
     }
 
     /// Takes over what this broker has come to lead, and gives up what it does not lead any more.
-    fn follow(&mut self, replicas: &ReplicaManager, shared: &Shared) -> Follow {
+    fn follow(&mut self, replicas: &ReplicaManager, shared: &GroupsMailbox) -> Follow {
         if shared.news(|news| news.is_stopping) {
             return Follow::Stop;
         }
@@ -219,7 +219,7 @@ impl<S: Shard> Shards<S> {
     }
 
     /// Tells all shards which topics were deleted since they last heard, and returns those.
-    fn hear_of_deletions(&mut self, shared: &Shared) -> Names {
+    fn hear_of_deletions(&mut self, shared: &GroupsMailbox) -> Names {
         let deleted = Names::new(shared.news(|news| std::mem::take(&mut news.deleted)));
         if !deleted.is_empty() {
             self.owned.values_mut().for_each(|owned| owned.deleted.push(Names::clone(&deleted)));
@@ -232,7 +232,7 @@ impl<S: Shard> Shards<S> {
     /// done: nobody would forget it again. The client asks anew, and is told what there is.
     fn ask_all(
         &mut self,
-        shared: &Shared,
+        shared: &GroupsMailbox,
         replicas: &ReplicaManager,
         asks: impl IntoIterator<Item = Ask<S::Request, S::Response>>,
     ) {

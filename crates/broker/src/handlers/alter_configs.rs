@@ -15,7 +15,7 @@ use tidelog_types::ErrorCode;
 
 use crate::{
     broker::Broker,
-    config_resource::{self, Named, Refusal, Told},
+    config_resource::{self, AlterOutcome, Named, Refusal},
     request_context::RequestContext,
 };
 
@@ -48,8 +48,8 @@ fn alteration(resource: &AlterConfigsResource) -> Result<Alteration, Refusal> {
     Ok(Alteration::ReplaceAll(values))
 }
 
-fn respond(told: Vec<Told>) -> AlterConfigsResponse {
-    let response = |told: Told| {
+fn respond(told: Vec<AlterOutcome>) -> AlterConfigsResponse {
+    let response = |told: AlterOutcome| {
         AlterConfigsResourceResponse::default()
             .with_error_code(told.error_code)
             .with_error_message(told.error_message)

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use kafka_protocol::{
     messages::{
         DescribeGroupsRequest, DescribeGroupsResponse, GroupId,
-        describe_groups_response::{DescribedGroup as Told, DescribedGroupMember as ToldMember},
+        describe_groups_response::{
+            DescribedGroup as WireGroup, DescribedGroupMember as WireMember,
+        },
     },
     protocol::StrBytes,
 };
@@ -63,20 +65,20 @@ pub(crate) fn handle(
     }))
 }
 
-fn answer(broker: &Broker, context: &RequestContext, group_id: GroupId, said: Said) -> Told {
+fn answer(broker: &Broker, context: &RequestContext, group_id: GroupId, said: Said) -> WireGroup {
     let described = match said {
         Ok(GroupResponse::Describe(described)) => described,
         Ok(other) => Err(unexpected(&other)),
         Err(code) => Err(code),
     };
-    let answer = Told::default().with_group_id(group_id);
+    let answer = WireGroup::default().with_group_id(group_id);
     match described {
         Ok(described) => found(context.version(), answer, described),
         Err(code) => missed(broker, context, answer, code),
     }
 }
 
-fn found(version: i16, answer: Told, described: DescribedGroup) -> Told {
+fn found(version: i16, answer: WireGroup, described: DescribedGroup) -> WireGroup {
     let members = described.members.into_iter().map(|described| member(version, described));
     answer
         .with_group_state(StrBytes::from_static_str(described.state))
@@ -86,7 +88,12 @@ fn found(version: i16, answer: Told, described: DescribedGroup) -> Told {
 }
 
 /// Old versions tell of an unknown group as of one that is dead.
-fn missed(broker: &Broker, context: &RequestContext, answer: Told, code: ErrorCode) -> Told {
+fn missed(
+    broker: &Broker,
+    context: &RequestContext,
+    answer: WireGroup,
+    code: ErrorCode,
+) -> WireGroup {
     let dead = || StrBytes::from_static_str("Dead");
     if code != ErrorCode::GroupIdNotFound {
         return answer.with_error_code(context.error(&broker.metrics, code));
@@ -101,9 +108,9 @@ fn missed(broker: &Broker, context: &RequestContext, answer: Told, code: ErrorCo
         .with_error_message(Some(crate::request_context::message(words)))
 }
 
-fn member(version: i16, described: DescribedMember) -> ToldMember {
+fn member(version: i16, described: DescribedMember) -> WireMember {
     let instance_id = described.group_instance_id.filter(|_| version >= INSTANCE_ID_FROM);
-    ToldMember::default()
+    WireMember::default()
         .with_member_id(text(described.member_id))
         .with_group_instance_id(instance_id.map(text))
         .with_client_id(text(described.client_id))

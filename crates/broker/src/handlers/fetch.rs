@@ -89,7 +89,7 @@ struct Fetch {
     is_next: bool,
     subject: Subject,
     wanted: Vec<Wanted>,
-    state: State,
+    state: FetchPhase,
     /// `None` once it has passed: whatever is there is the answer.
     deadline: Option<Instant>,
     /// Until when room is waited for beyond that; `None` once it has passed.
@@ -120,7 +120,7 @@ impl Wanted {
     }
 }
 
-enum State {
+enum FetchPhase {
     /// A round is to begin.
     Idle,
     Reading(Round),
@@ -150,7 +150,7 @@ impl Fetch {
             is_next: false,
             subject,
             wanted,
-            state: State::Idle,
+            state: FetchPhase::Idle,
             deadline,
             patience,
             waker: Waker::noop().clone(),
@@ -160,19 +160,23 @@ impl Fetch {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Outgoing> {
         self.waker.clone_from(context.waker());
         loop {
-            match mem::replace(&mut self.state, State::Answered) {
-                State::Idle => match self.subject.begin_round(&self.broker) {
+            match mem::replace(&mut self.state, FetchPhase::Answered) {
+                FetchPhase::Idle => match self.subject.begin_round(&self.broker) {
                     Ok(wanted) => {
                         self.wanted = wanted.unwrap_or_else(|| mem::take(&mut self.wanted));
                         let round = Round::new(&self.replies, self.connection_id);
-                        self.state = State::Reading(round);
+                        self.state = FetchPhase::Reading(round);
                     }
                     Err(_) => return Poll::Ready(self.encode(self.subject.refusal())),
                 },
-                State::Reading(mut round) => {
+                FetchPhase::Reading(mut round) => {
                     if self.read(&mut round, context).is_pending() {
                         // What others wait for is for the next reply only.
-                        self.state = if self.is_next { State::Reading(round) } else { State::Idle };
+                        self.state = if self.is_next {
+                            FetchPhase::Reading(round)
+                        } else {
+                            FetchPhase::Idle
+                        };
                         return Poll::Pending;
                     }
                     self.broker.metrics.fetch.looks.inc_by(round.answers.len() as u64);
@@ -181,16 +185,16 @@ impl Fetch {
                     }
                     let missing = self.limits.min_bytes.saturating_sub(round.bytes) as u64;
                     let wait = self.subject.wait(&mut self.wanted, &round, missing);
-                    self.state = wait.map_or(State::Idle, State::Waiting);
+                    self.state = wait.map_or(FetchPhase::Idle, FetchPhase::Waiting);
                 }
-                State::Waiting(wait) => {
+                FetchPhase::Waiting(wait) => {
                     if self.subject.poll(&wait, context).is_pending() {
-                        self.state = State::Waiting(wait);
+                        self.state = FetchPhase::Waiting(wait);
                         return Poll::Pending;
                     }
-                    self.state = State::Idle;
+                    self.state = FetchPhase::Idle;
                 }
-                State::Answered => unreachable!("a reply is polled until it is ready, once"),
+                FetchPhase::Answered => unreachable!("a reply is polled until it is ready, once"),
             }
         }
     }
@@ -225,8 +229,8 @@ impl PendingReply for Fetch {
         if self.deadline.take().is_none() {
             self.patience = None;
         }
-        if matches!(self.state, State::Waiting(..)) {
-            self.state = State::Idle;
+        if matches!(self.state, FetchPhase::Waiting(..)) {
+            self.state = FetchPhase::Idle;
         }
         let waker = self.waker.clone();
         self.poll(&mut Context::from_waker(&waker)).map(Ok)

@@ -15,7 +15,7 @@ use tidelog_types::ErrorCode;
 
 use crate::{
     broker::Broker,
-    config_resource::{self, Named, Refusal, Told},
+    config_resource::{self, AlterOutcome, Named, Refusal},
     request_context::RequestContext,
 };
 
@@ -61,8 +61,8 @@ fn operation(config: &AlterableConfig) -> Result<ConfigOperation, Refusal> {
     }
 }
 
-fn respond(told: Vec<Told>) -> IncrementalAlterConfigsResponse {
-    let response = |told: Told| {
+fn respond(told: Vec<AlterOutcome>) -> IncrementalAlterConfigsResponse {
+    let response = |told: AlterOutcome| {
         AlterConfigsResourceResponse::default()
             .with_error_code(told.error_code)
             .with_error_message(told.error_message)

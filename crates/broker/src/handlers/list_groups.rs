@@ -5,7 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
-        GroupId, ListGroupsRequest, ListGroupsResponse, list_groups_response::ListedGroup as Told,
+        GroupId, ListGroupsRequest, ListGroupsResponse,
+        list_groups_response::ListedGroup as WireGroup,
     },
     protocol::StrBytes,
 };
@@ -71,12 +72,12 @@ fn listed(said: Said) -> Result<Vec<ListedGroup>, ErrorCode> {
     }
 }
 
-fn told(version: i16, group: ListedGroup) -> Told {
+fn told(version: i16, group: ListedGroup) -> WireGroup {
     let since = |since: i16, word: &'static str| match version >= since {
         true => StrBytes::from_static_str(word),
         false => StrBytes::default(),
     };
-    Told::default()
+    WireGroup::default()
         .with_group_id(GroupId(text(group.group_id)))
         .with_protocol_type(text(group.protocol_type))
         .with_group_state(since(STATE_FROM, group.state))

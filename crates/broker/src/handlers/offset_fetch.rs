@@ -266,7 +266,7 @@ fn group(
 ) -> OffsetFetchResponseGroup {
     let topics = answered.topics.into_iter().map(|answered| {
         let partitions = answered.partitions.into_iter().map(|(index, answer)| {
-            let said = Told::of(broker, context, answer);
+            let said = OffsetAnswer::of(broker, context, answer);
             OffsetFetchResponsePartitions::default()
                 .with_partition_index(index)
                 .with_committed_offset(said.offset)
@@ -293,7 +293,7 @@ fn old_topic(
     answered: AnsweredTopic,
 ) -> OffsetFetchResponseTopic {
     let partitions = answered.partitions.into_iter().map(|(index, answer)| {
-        let said = Told::of(broker, context, answer);
+        let said = OffsetAnswer::of(broker, context, answer);
         let leader_epoch = match context.version() {
             LEADER_EPOCH_FROM.. => said.leader_epoch,
             _ => LeaderEpoch::NONE.0,
@@ -310,19 +310,19 @@ fn old_topic(
 }
 
 /// What is told of one partition.
-struct Told {
+struct OffsetAnswer {
     offset: i64,
     leader_epoch: i32,
     metadata: String,
     error_code: i16,
 }
 
-impl Told {
+impl OffsetAnswer {
     fn of(
         broker: &Broker,
         context: &RequestContext,
         answer: Result<FetchedOffset, ErrorCode>,
-    ) -> Told {
+    ) -> OffsetAnswer {
         let none = (-1, LeaderEpoch::NONE.0, String::new());
         let ((offset, leader_epoch, metadata), code) = match answer {
             Err(code) => (none, code),
@@ -332,7 +332,7 @@ impl Told {
             }) => ((offset.0, leader_epoch.0, metadata), error_code),
         };
         let error_code = context.error(&broker.metrics, code);
-        Told { offset, leader_epoch, metadata, error_code }
+        OffsetAnswer { offset, leader_epoch, metadata, error_code }
     }
 }
 

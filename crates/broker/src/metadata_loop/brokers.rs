@@ -6,10 +6,10 @@ use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, replication::DamagedReplic
 use tokio::sync::oneshot;
 use tracing::{debug, info};
 
-use super::{Reply, State};
+use super::{Reply, RunningLoop};
 use crate::cluster::BrokerRequest;
 
-impl State {
+impl RunningLoop {
     /// Plans what a broker asks for. Where this one does not lead, the reply is dropped, and the
     /// broker is told to look for who does.
     pub(super) fn on_broker_request(&mut self, request: BrokerRequest) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tracing::info;
 
-use super::State;
+use super::RunningLoop;
 
 /// Most leaders that change in one step: clients have to find each of them.
 const MOVES_MAX: usize = 1000;
@@ -15,7 +15,7 @@ pub(super) struct Balanced {
     at: Duration,
 }
 
-impl State {
+impl RunningLoop {
     /// Looks whether brokers' own topics lack replicas, and whether leaders are where they should
     /// be.
     pub(super) fn do_chores(&mut self) {

@@ -16,7 +16,7 @@ use tidelog_types::{BrokerEpoch, BrokerId};
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use super::{State, members::Members};
+use super::{RunningLoop, members::Members};
 
 /// Ticks of Raft within which every living node gives a sign: two election timeouts.
 const SILENT_TICKS: u32 = 30;
@@ -128,7 +128,7 @@ impl Members {
     }
 }
 
-impl State {
+impl RunningLoop {
     /// A broker's process has ended: nobody waits for its session's end.
     pub(super) fn on_death(&mut self, broker_id: BrokerId) {
         let members = self.given.members.as_mut().expect("it is one of them");

@@ -39,7 +39,7 @@ pub(crate) struct Hosted {
     /// What is on disk and not opened yet.
     pub recovered: BTreeMap<TopicIdPartition, RecoveredPartition>,
     /// Told whenever metadata has changed.
-    pub groups: Arc<coordinator::commands::Shared>,
+    pub groups: Arc<coordinator::commands::GroupsMailbox>,
     /// Heeds what `logging.level` was changed to.
     pub on_settings: OnSettings,
     /// Told once this broker is registered and leads its partitions.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use crossbeam::channel::{Receiver, bounded};
 
 use super::{
-    MetadataLoop, MetadataLoopError, Publisher, Publishing, State,
+    MetadataLoop, MetadataLoopError, Publisher, Publishing, RunningLoop,
     beside::{PUBLICATIONS_MAX, Publication},
 };
 
 /// Both, and what is on its way from one to the other.
 pub(crate) struct SteppedLoop {
-    state: State,
+    state: RunningLoop,
     publisher: Publisher,
     publications: Receiver<Publication>,
 }
@@ -22,7 +22,7 @@ impl SteppedLoop {
     pub fn new(given: MetadataLoop, publisher: Publisher) -> SteppedLoop {
         let (queue, publications) = bounded(PUBLICATIONS_MAX);
         let publishing = Publishing::Beside { queue, thread: None };
-        SteppedLoop { state: State::new(given, publishing), publisher, publications }
+        SteppedLoop { state: RunningLoop::new(given, publishing), publisher, publications }
     }
 
     /// The metadata thread takes one event, command or request; false where there is none.

@@ -21,15 +21,16 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::{
     broker::random_uuid, clock::SystemClock, controller_handle::plan,
-    coordinator::commands::Shared, handlers, partition::Partition, replica_manager::ReplicaManager,
+    coordinator::commands::GroupsMailbox, handlers, partition::Partition,
+    replica_manager::ReplicaManager,
 };
 
 /// The state, and the real node whose events it gets only when the test hands them on.
 struct LoopTest {
-    state: State,
+    state: RunningLoop,
     wal: Wal,
     replicas: Arc<ReplicaManager>,
-    groups: Arc<Shared>,
+    groups: Arc<GroupsMailbox>,
     withheld: Receiver<Event>,
     ready: Receiver<Result<(), MetadataLoopError>>,
     term: u64,
@@ -81,7 +82,7 @@ impl LoopTest {
             starter: Arc::clone(&starter),
             members: None,
         };
-        let (replicas, groups) = (Arc::new(replicas), Arc::new(Shared::default()));
+        let (replicas, groups) = (Arc::new(replicas), Arc::new(GroupsMailbox::default()));
         let hosted = Hosted {
             wal: wal.clone(),
             replicas: Arc::clone(&replicas),
@@ -94,7 +95,7 @@ impl LoopTest {
             cluster: None,
         };
         let publisher = Publisher::new(hosted, &given.registration);
-        let state = State::new(given, Publishing::here(publisher));
+        let state = RunningLoop::new(given, Publishing::here(publisher));
         LoopTest { state, wal, replicas, groups, withheld, ready: told, term }
     }
 

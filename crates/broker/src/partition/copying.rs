@@ -13,7 +13,7 @@ use tidelog_wal::Reservation;
 use tracing::{info, warn};
 
 use super::{
-    Partition, State, TakeError,
+    LockedReplica, Partition, TakeError,
     open::{replay, restore},
     tell,
 };
@@ -149,7 +149,7 @@ impl Partition {
 
     fn copy(
         &self,
-        mut state: MutexGuard<'_, State>,
+        mut state: MutexGuard<'_, LockedReplica>,
         mut entries: Vec<Entry>,
         fetched: &Fetched,
         reservation: &mut Reservation,
@@ -190,7 +190,7 @@ impl Partition {
     /// Only queues the frame that says so, so that it may be done under the lock.
     fn begin_anew_at(
         &self,
-        state: &mut State,
+        state: &mut LockedReplica,
         leader_epoch: LeaderEpoch,
         at: Offset,
     ) -> Result<(), TakeError> {

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use tidelog_types::{ErrorCode, Offset};
 use tidelog_wal::{LogObserver, Snapshot};
 
-use super::{Shared, tell};
+use super::{PartitionInner, tell};
 use crate::waits::FetchWaiter;
 
-impl LogObserver for Shared {
+impl LogObserver for PartitionInner {
     /// What is on disk is asked anew: since the sync, the log may have been cut and written again.
     fn on_durable(&self, _: Offset) {
         let Some(log) = self.log() else { return };

@@ -7,7 +7,7 @@ use tidelog_types::{Clock, Offset, TopicIdPartition};
 use tidelog_wal::{Log, LogObserver, LogSettings, RecoveredPartition, Wal, WalError};
 use tracing::{debug, warn};
 
-use super::{Partition, Shared, State};
+use super::{LockedReplica, Partition, PartitionInner};
 
 impl Partition {
     /// Opens a partition's log and brings its state up to the log's end. It neither leads nor
@@ -24,13 +24,13 @@ impl Partition {
     ) -> Result<Partition, WalError> {
         let now_ms = clock.wall_ms();
         let replica = recovered.map_or_else(Replica::default, |found| restore(found, now_ms));
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(PartitionInner {
             id,
             clock,
             log: OnceLock::new(),
             news: Mutex::default(),
             changes: Mutex::default(),
-            state: Mutex::new(State { replica, on_held: None }),
+            state: Mutex::new(LockedReplica { replica, on_held: None }),
         });
         let observer: Arc<dyn LogObserver> = Arc::clone(&shared) as Arc<dyn LogObserver>;
         let log = Arc::new(wal.open_log(id, settings, observer)?);

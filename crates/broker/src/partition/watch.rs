@@ -5,13 +5,13 @@ use std::sync::{Arc, Weak};
 use tidelog_replica::{Purgatory, Ticket, Watchers};
 use tidelog_types::{LeaderEpoch, Offset};
 
-use super::{Partition, Shared};
+use super::{Partition, PartitionInner};
 use crate::waits::{FetchWaiter, ProduceWaiter};
 
 /// A place among those who are told of what happens to the partition; leaving it is dropping it.
 pub struct Watch {
     /// A session may watch a partition long after it is gone.
-    shared: Weak<Shared>,
+    shared: Weak<PartitionInner>,
     ticket: Ticket,
     among: Among,
     /// The epoch in which it holds.

@@ -6,7 +6,7 @@ use tidelog_types::ErrorCode;
 
 use super::member::Member;
 use super::offsets::{Offsets, tombstone};
-use super::{Group, State};
+use super::{Group, GroupState};
 use crate::record::GroupRecord;
 use crate::request::{DescribedGroup, DescribedMember, ListGroups, ListedGroup};
 
@@ -35,7 +35,7 @@ impl Group {
     /// was assigned last is told during a rebalance too, as by Kafka 4.
     pub(crate) fn described(&self) -> DescribedGroup {
         let protocol_name = self.protocol_name.as_deref();
-        let protocol_name = protocol_name.filter(|_| self.state == State::Stable);
+        let protocol_name = protocol_name.filter(|_| self.state == GroupState::Stable);
         DescribedGroup {
             state: self.state.name(),
             protocol_type: self.protocol_type.as_deref().unwrap_or_default().to_owned(),
@@ -65,7 +65,7 @@ pub(crate) fn delete(
     group: &Group,
     offsets: &Offsets,
 ) -> Result<Vec<GroupRecord>, ErrorCode> {
-    if group.state != State::Empty {
+    if group.state != GroupState::Empty {
         return Err(ErrorCode::NonEmptyGroup);
     }
     let offsets = offsets.iter();

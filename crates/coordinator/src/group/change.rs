@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::member::{Member, Protocols};
-use super::{Group, Initial, State, Timer};
+use super::{Group, GroupState, Initial, Timer};
 use crate::memory::GIVEN_ID_BYTES;
 use crate::request::RequestId;
 
@@ -79,7 +79,7 @@ impl Group {
             }
             Change::RebalanceExtended { deadline, initial } => {
                 assert!(self.is_preparing(), "only a rebalance under way is extended");
-                self.set_state(State::PreparingRebalance { initial: *initial }, self.state_ms);
+                self.set_state(GroupState::PreparingRebalance { initial: *initial }, self.state_ms);
                 self.set_timer(Timer::Rebalance, Some(*deadline));
             }
             Change::GenerationBegan(generation) => self.begin_generation(generation),
@@ -120,7 +120,7 @@ impl Group {
         if self.reserved.contains_key(&member.member_id) {
             self.take_back_id(&member.member_id);
         }
-        if let State::PreparingRebalance { initial: Some(initial) } = &mut self.state {
+        if let GroupState::PreparingRebalance { initial: Some(initial) } = &mut self.state {
             initial.someone_joined = true;
         }
         self.insert(member.clone());
@@ -150,13 +150,13 @@ impl Group {
 
     fn begin_rebalance(&mut self, at_ms: i64, deadline: Duration, initial: Option<Initial>) {
         assert!(!self.is_preparing(), "a rebalance begins once");
-        if self.state == State::CompletingRebalance {
+        if self.state == GroupState::CompletingRebalance {
             self.update_all(|member| {
                 assert_eq!(member.sync, None, "a sync is answered before its generation ends");
                 member.assignment.clear();
             });
         }
-        self.set_state(State::PreparingRebalance { initial }, Some(at_ms));
+        self.set_state(GroupState::PreparingRebalance { initial }, Some(at_ms));
         self.set_timer(Timer::Sync, None);
         self.set_timer(Timer::Rebalance, Some(deadline));
     }
@@ -173,7 +173,7 @@ impl Group {
             member.has_synced = false;
             member.deadline = Some(began.at + member.session_timeout);
         });
-        self.set_state(State::CompletingRebalance, Some(began.at_ms));
+        self.set_state(GroupState::CompletingRebalance, Some(began.at_ms));
         self.set_timer(Timer::Rebalance, None);
         self.set_timer(Timer::Sync, Some(began.deadline));
     }

@@ -24,7 +24,7 @@ use member::{Member, Protocols};
 /// A group. The default is one that nobody has heard of.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Group {
-    pub(crate) state: State,
+    pub(crate) state: GroupState,
     /// When it came into its state, in milliseconds since 1970, as the log has it.
     pub(crate) state_ms: Option<i64>,
     /// 0 before the first; then rises by one.
@@ -57,7 +57,7 @@ pub(crate) struct Group {
 
 /// Where a group is between two generations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum GroupState {
     /// No members.
     #[default]
     Empty,
@@ -96,14 +96,14 @@ pub(crate) enum Timer {
     Session(Arc<str>),
 }
 
-impl State {
+impl GroupState {
     /// As Kafka writes it.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            State::Empty => "Empty",
-            State::PreparingRebalance { .. } => "PreparingRebalance",
-            State::CompletingRebalance => "CompletingRebalance",
-            State::Stable => "Stable",
+            GroupState::Empty => "Empty",
+            GroupState::PreparingRebalance { .. } => "PreparingRebalance",
+            GroupState::CompletingRebalance => "CompletingRebalance",
+            GroupState::Stable => "Stable",
         }
     }
 }
@@ -115,7 +115,7 @@ impl Group {
     }
 
     pub(crate) fn is_preparing(&self) -> bool {
-        matches!(self.state, State::PreparingRebalance { .. })
+        matches!(self.state, GroupState::PreparingRebalance { .. })
     }
 
     /// Whether nothing would be lost if it were forgotten, but for its offsets.
@@ -123,7 +123,7 @@ impl Group {
         !self.is_recorded
             && self.members.is_empty()
             && self.reserved.is_empty()
-            && self.state == State::Empty
+            && self.state == GroupState::Empty
     }
 
     /// What its members and the ids that it gave take in memory, near enough.
@@ -194,7 +194,7 @@ impl Group {
         self.replay_members(value);
         let leader = value.leader.as_ref().filter(|leader| self.members.contains_key(*leader));
         self.leader = leader.or(self.members.keys().next()).cloned();
-        let state = if self.members.is_empty() { State::Empty } else { State::Stable };
+        let state = if self.members.is_empty() { GroupState::Empty } else { GroupState::Stable };
         self.set_state(state, value.state_timestamp_ms);
         self.set_timer(Timer::Rebalance, None);
         if self.members.is_empty() {
@@ -306,7 +306,7 @@ impl Group {
         }
     }
 
-    fn set_state(&mut self, state: State, since_ms: Option<i64>) {
+    fn set_state(&mut self, state: GroupState, since_ms: Option<i64>) {
         self.state = state;
         self.state_ms = since_ms;
     }

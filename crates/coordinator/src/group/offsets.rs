@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tidelog_types::{ErrorCode, LeaderEpoch, TopicId};
 
-use super::{Group, State};
+use super::{Group, GroupState};
 use crate::memory::{OFFSET_BYTES, TOPIC_BYTES};
 use crate::record::{GroupRecord, OffsetCommitValue, STRING_BYTES_MAX};
 use crate::request::{
@@ -119,7 +119,7 @@ pub(crate) fn check_commit(
     let Some(group) = group else {
         return if is_outsider { Ok(()) } else { Err(request.unknown_group) };
     };
-    if is_outsider && group.state == State::Empty {
+    if is_outsider && group.state == GroupState::Empty {
         return Ok(());
     }
     if is_outsider && request.member_id.is_empty() && request.group_instance_id.is_none() {
@@ -129,7 +129,7 @@ pub(crate) fn check_commit(
     if request.generation_id != group.generation_id {
         return Err(ErrorCode::IllegalGeneration);
     }
-    if group.state == State::CompletingRebalance {
+    if group.state == GroupState::CompletingRebalance {
         return Err(ErrorCode::RebalanceInProgress);
     }
     Ok(())
@@ -228,7 +228,7 @@ fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> Fe
 /// Whether offsets may be deleted at all: with members, only where we know what they consume.
 pub(crate) fn check_delete(group: Option<&Group>) -> Result<&Group, ErrorCode> {
     let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
-    if group.state != State::Empty && !group.is_of_consumers() {
+    if group.state != GroupState::Empty && !group.is_of_consumers() {
         return Err(ErrorCode::NonEmptyGroup);
     }
     Ok(group)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::offsets::{Offsets, tombstone};
 use super::subscription::Subscription;
-use super::{Group, State};
+use super::{Group, GroupState};
 use crate::record::{GroupRecord, OffsetCommitValue};
 use crate::request::Now;
 use crate::settings::GroupSettings;
@@ -39,7 +39,7 @@ pub(crate) fn expire(
             records.push(tombstone(group_id, topic, partition));
         }
     }
-    let is_over = group.state == State::Empty && group.reserved.is_empty();
+    let is_over = group.state == GroupState::Empty && group.reserved.is_empty();
     if is_over && group.is_recorded && records.len() == offsets.len() {
         let group_id = group_id.clone();
         records.push(GroupRecord::GroupMetadata { group_id, value: None });
@@ -53,8 +53,8 @@ impl Group {
     fn unneeded(&self, subscription: &Subscription) -> Unneeded {
         match (self.state, subscription) {
             _ if self.protocol_type.is_none() => Unneeded::SinceCommit,
-            (State::Empty, _) => Unneeded::SinceState,
-            (State::Stable, Subscription::Topics(_)) => Unneeded::SinceCommit,
+            (GroupState::Empty, _) => Unneeded::SinceState,
+            (GroupState::Stable, Subscription::Topics(_)) => Unneeded::SinceCommit,
             _ => Unneeded::Never,
         }
     }

@@ -39,13 +39,13 @@ type Place = u64;
 struct Remembered<K, W> {
     key: K,
     wanted: W,
-    told: Told,
+    told: ToldOffsets,
     place: Place,
 }
 
 /// What the client was told last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Told {
+struct ToldOffsets {
     high_watermark: Offset,
     log_start_offset: Offset,
 }
@@ -125,7 +125,7 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
 
     /// Adds a partition behind all others.
     pub fn add(&mut self, key: K, wanted: W) -> Slot {
-        let told = Told { high_watermark: Offset(-1), log_start_offset: Offset(-1) };
+        let told = ToldOffsets { high_watermark: Offset(-1), log_start_offset: Offset(-1) };
         let place = self.take_place();
         let slot = self.free.pop().unwrap_or_else(|| {
             let slot = u32::try_from(self.partitions.len()).expect("a session is bounded");
@@ -235,7 +235,7 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
 }
 
 impl Look {
-    fn told(&self) -> Told {
-        Told { high_watermark: self.high_watermark, log_start_offset: self.log_start_offset }
+    fn told(&self) -> ToldOffsets {
+        ToldOffsets { high_watermark: self.high_watermark, log_start_offset: self.log_start_offset }
     }
 }

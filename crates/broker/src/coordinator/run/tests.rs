@@ -37,7 +37,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// The loop's state with the only partition of the offsets topic, and what metadata tells it.
 struct ShardsTest {
     shards: Shards<GroupShard>,
-    shared: Shared,
+    shared: GroupsMailbox,
     replicas: Arc<ReplicaManager>,
     partition: Arc<Partition>,
 }
@@ -69,7 +69,7 @@ impl ShardsTest {
             not_before: Duration::ZERO,
         };
         let partition = partition.expect("led here");
-        let (shared, replicas) = (Shared::default(), Arc::new(replicas));
+        let (shared, replicas) = (GroupsMailbox::default(), Arc::new(replicas));
         let mut test = ShardsTest { shards, shared, replicas, partition };
         test.follow();
         test

@@ -43,7 +43,7 @@ pub(super) struct Round {
 }
 
 /// Tells a fetch what the disk gave.
-struct Told(oneshot::Sender<Result<ToSend, ReadError>>);
+struct ColdReadReply(oneshot::Sender<Result<ToSend, ReadError>>);
 
 /// A partition whose batches the disk is asked for.
 struct Cold {
@@ -250,7 +250,7 @@ impl Read {
     }
 }
 
-impl ColdReply<ToSend> for Told {
+impl ColdReply<ToSend> for ColdReadReply {
     fn is_abandoned(&self) -> bool {
         self.0.is_closed()
     }
@@ -291,7 +291,7 @@ fn ask_the_disk(
     request: &FetchPartition,
 ) -> Read {
     let (sender, receiver) = oneshot::channel();
-    match partition.log().send_cold(read, Box::new(Told(sender))) {
+    match partition.log().send_cold(read, Box::new(ColdReadReply(sender))) {
         Ok(()) => Read::Cold(Cold { view, receiver }),
         Err(error) => Read::failed(request, errors::read(&error)),
     }

@@ -47,7 +47,7 @@ enum Step {
 }
 
 /// Tells a client what was found, unless it has gone: then nothing is searched for or opened.
-struct Told {
+struct SearchReply {
     sender: oneshot::Sender<Result<Step, ErrorCode>>,
     walker: RecordWalker,
     room: WalkerRoom,
@@ -78,7 +78,7 @@ impl Search {
     ) {
         let log = self.partition.log().clone();
         let Search { sought, from, upper, .. } = self;
-        let done = Box::new(Told { sender, walker, room, search: self });
+        let done = Box::new(SearchReply { sender, walker, room, search: self });
         match sought {
             Sought::AtOrAfter(timestamp_ms) => {
                 log.find_by_timestamp(timestamp_ms, from, upper, done);
@@ -169,13 +169,13 @@ fn bytes_max(batch: &Entry) -> usize {
     OPENED_BYTES_MAX.max(batch.records.len())
 }
 
-impl ColdReply<Vec<Entry>> for Told {
+impl ColdReply<Vec<Entry>> for SearchReply {
     fn is_abandoned(&self) -> bool {
         self.sender.is_closed()
     }
 
     fn done(self: Box<Self>, found: Result<Vec<Entry>, ReadError>) {
-        let Told { sender, walker, room, search } = *self;
+        let SearchReply { sender, walker, room, search } = *self;
         // A client may have gone, and needs no answer.
         match found {
             Ok(batches) => walker.queue(room, move || {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::group::change::Change;
 use crate::group::draft::Draft;
-use crate::group::{Initial, State, Timer};
+use crate::group::{GroupState, Initial, Timer};
 use crate::shard::RebalanceCause;
 
 impl Draft<'_> {
@@ -46,7 +46,7 @@ impl Draft<'_> {
 
     fn end_wait_for_joins(&mut self) {
         match self.group.state {
-            State::PreparingRebalance { initial: Some(initial) }
+            GroupState::PreparingRebalance { initial: Some(initial) }
                 if initial.someone_joined && !initial.remaining.is_zero() =>
             {
                 let delay = self.settings.initial_rebalance_delay.min(initial.remaining);
@@ -55,8 +55,8 @@ impl Draft<'_> {
                 let deadline = self.after(delay);
                 self.change(Change::RebalanceExtended { deadline, initial: Some(next) });
             }
-            State::PreparingRebalance { .. } => self.complete_join(),
-            State::Empty | State::CompletingRebalance | State::Stable => {
+            GroupState::PreparingRebalance { .. } => self.complete_join(),
+            GroupState::Empty | GroupState::CompletingRebalance | GroupState::Stable => {
                 unreachable!("only a rebalance waits for joins");
             }
         }

@@ -4,7 +4,7 @@ use tidelog_types::ErrorCode;
 
 use super::check_group_id;
 use crate::group::change::Change;
-use crate::group::{Group, State};
+use crate::group::{Group, GroupState};
 use crate::request::{Heartbeat, Now};
 
 /// What a member is told, and what it changes. The most frequent request of all: nothing is copied.
@@ -29,10 +29,10 @@ fn check<'a>(group: Option<&'a Group>, request: &Heartbeat) -> Result<&'a Group,
     Ok(group)
 }
 
-fn told(state: State) -> ErrorCode {
+fn told(state: GroupState) -> ErrorCode {
     match state {
-        State::Empty => ErrorCode::UnknownMemberId,
-        State::PreparingRebalance { .. } => ErrorCode::RebalanceInProgress,
-        State::CompletingRebalance | State::Stable => ErrorCode::None,
+        GroupState::Empty => ErrorCode::UnknownMemberId,
+        GroupState::PreparingRebalance { .. } => ErrorCode::RebalanceInProgress,
+        GroupState::CompletingRebalance | GroupState::Stable => ErrorCode::None,
     }
 }

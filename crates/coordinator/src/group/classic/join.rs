@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidelog_types::{ErrorCode, Uuid};
 
 use super::check_group_id;
-use crate::group::State;
+use crate::group::GroupState;
 use crate::group::change::{Change, Rejoined};
 use crate::group::draft::Draft;
 use crate::group::member::{Member, protocols_of};
@@ -85,12 +85,12 @@ impl Draft<'_> {
         let member = self.group.members.get(member_id);
         let size_max = self.settings.group_size_max;
         match self.group.state {
-            State::Empty => true,
-            State::PreparingRebalance { .. } => {
+            GroupState::Empty => true,
+            GroupState::PreparingRebalance { .. } => {
                 member.is_some_and(|member| member.join.is_some())
                     || self.group.joins_waiting() < size_max
             }
-            State::CompletingRebalance | State::Stable => {
+            GroupState::CompletingRebalance | GroupState::Stable => {
                 member.is_some() || self.group.members.len() < size_max
             }
         }
@@ -155,10 +155,10 @@ impl Draft<'_> {
         }
         let member = self.group.members.get(request.member_id.as_str()).expect("checked above");
         let must_agree = match self.group.state {
-            State::Empty | State::PreparingRebalance { .. } => true,
-            State::CompletingRebalance => !member.says_the_same(request),
+            GroupState::Empty | GroupState::PreparingRebalance { .. } => true,
+            GroupState::CompletingRebalance => !member.says_the_same(request),
             // A leader joins when what it assigns has changed, not what it said.
-            State::Stable => {
+            GroupState::Stable => {
                 self.group.is_led_by(&request.member_id) || !member.says_the_same(request)
             }
         };
@@ -198,7 +198,7 @@ impl Draft<'_> {
         let until = self.after(request.session_timeout);
         let (member_id, by) = (old.clone(), new.clone());
         self.change(Change::Replaced { member_id, by, until });
-        if self.group.state != State::Stable {
+        if self.group.state != GroupState::Stable {
             self.update_member(new, request, Some(id));
             return self.agree_on_replaced();
         }
@@ -231,7 +231,7 @@ impl Draft<'_> {
 
     /// The leader may be assigning to the old id right now: then all has to begin again.
     fn agree_on_replaced(&mut self) {
-        if self.group.state == State::CompletingRebalance {
+        if self.group.state == GroupState::CompletingRebalance {
             self.begin_rebalance(RebalanceCause::StaticMemberReplaced);
         } else {
             self.complete_join_if_all_are_there();

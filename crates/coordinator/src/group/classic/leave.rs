@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tidelog_types::ErrorCode;
 
 use super::{refused_join, refused_sync};
-use crate::group::State;
+use crate::group::GroupState;
 use crate::group::change::Change;
 use crate::group::draft::Draft;
 use crate::request::{GroupResponse, LeaveGroup, LeavingMember, Left, RequestId};
@@ -25,7 +25,7 @@ impl Draft<'_> {
             leaving.map(|member| self.leave_one(member).err().unwrap_or(ErrorCode::None)).collect();
         let has_anyone_left = members.contains(&ErrorCode::None);
         self.reply(id, GroupResponse::Leave(Left { error_code: ErrorCode::None, members }));
-        if has_anyone_left && self.group.state != State::Empty {
+        if has_anyone_left && self.group.state != GroupState::Empty {
             self.rebalance_or_complete(RebalanceCause::MemberLeft);
         }
     }

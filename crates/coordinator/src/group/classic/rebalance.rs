@@ -10,7 +10,7 @@ use super::refused_sync;
 use crate::group::change::{Change, Generation};
 use crate::group::draft::Draft;
 use crate::group::member::Member;
-use crate::group::{Group, Initial, State};
+use crate::group::{Group, GroupState, Initial};
 use crate::record::GroupMetadataValue;
 use crate::request::{GroupResponse, Joined, JoinedMember, RequestId};
 use crate::shard::RebalanceCause;
@@ -32,11 +32,11 @@ impl Draft<'_> {
     /// Sends everybody back to join. A group that was empty first waits for whoever else comes.
     pub(crate) fn begin_rebalance(&mut self, cause: RebalanceCause) {
         self.note_rebalance(cause);
-        if self.group.state == State::CompletingRebalance {
+        if self.group.state == GroupState::CompletingRebalance {
             self.refuse_syncs(ErrorCode::RebalanceInProgress);
         }
         let timeout = self.group.rebalance_timeout();
-        let initial = (self.group.state == State::Empty).then(|| self.initial_delay(timeout));
+        let initial = (self.group.state == GroupState::Empty).then(|| self.initial_delay(timeout));
         let deadline = self.after(initial.map_or(timeout, |initial| initial.delay));
         self.change(Change::RebalanceBegan { at_ms: self.now.wall_ms, deadline, initial });
         self.complete_join_if_all_are_there();
@@ -44,7 +44,7 @@ impl Draft<'_> {
 
     /// Ends the wait for members, unless it is the first one, which lasts its time.
     pub(crate) fn complete_join_if_all_are_there(&mut self) {
-        let is_waiting = self.group.state == State::PreparingRebalance { initial: None };
+        let is_waiting = self.group.state == GroupState::PreparingRebalance { initial: None };
         if is_waiting && self.group.has_everyone_joined() {
             self.complete_join();
         }

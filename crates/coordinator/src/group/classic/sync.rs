@@ -9,7 +9,7 @@ use super::check_group_id;
 use crate::group::change::Change;
 use crate::group::draft::Draft;
 use crate::group::member::Member;
-use crate::group::{Group, State};
+use crate::group::{Group, GroupState};
 use crate::request::{GroupResponse, RequestId, SyncGroup, Synced};
 use crate::shard::RebalanceCause;
 
@@ -24,7 +24,7 @@ impl Draft<'_> {
         if let Err(error) = self.group.check_sync(request) {
             return self.reply(id, GroupResponse::Sync(refused_sync(error)));
         }
-        if self.group.state == State::Stable {
+        if self.group.state == GroupState::Stable {
             return self.tell_assignment(id, request);
         }
         self.await_assignment(id, request);
@@ -93,9 +93,9 @@ impl Group {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
         match self.state {
-            State::Empty => Err(ErrorCode::UnknownMemberId),
-            State::PreparingRebalance { .. } => Err(ErrorCode::RebalanceInProgress),
-            State::CompletingRebalance | State::Stable => Ok(()),
+            GroupState::Empty => Err(ErrorCode::UnknownMemberId),
+            GroupState::PreparingRebalance { .. } => Err(ErrorCode::RebalanceInProgress),
+            GroupState::CompletingRebalance | GroupState::Stable => Ok(()),
         }
     }
 
