@@ -23,5 +23,6 @@ pub mod error;
 mod lock;
 pub mod metrics;
 pub mod recovery;
+pub mod staging;
 
 pub use lock::lock;

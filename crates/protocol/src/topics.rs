@@ -29,6 +29,15 @@ pub enum TopicRef {
 }
 
 impl TopicRef {
+    /// A copy that doesn't keep the request's frame in memory.
+    #[must_use]
+    pub fn detached(&self) -> TopicRef {
+        match self {
+            TopicRef::Name(name) => TopicRef::Name(StrBytes::from_string(name.as_str().to_owned())),
+            TopicRef::Id(id) => TopicRef::Id(*id),
+        }
+    }
+
     /// Appends the topic as the request named it.
     pub(crate) fn put(&self, flexible: bool, out: &mut Vec<u8>) {
         match self {

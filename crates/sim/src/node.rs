@@ -442,6 +442,7 @@ fn wal_config(tail_bytes_max: u64) -> WalConfig {
         snapshot_interval_bytes: 16 << 10,
         reused_bytes_min: 4 << 10,
         early_bytes_min: 1 << 10,
+        early_sync_factor: 2,
         early_rest_bytes: 8 << 10,
         open_files_max: SEGMENT_FILES_MAX,
         ..WalConfig::new("/data")

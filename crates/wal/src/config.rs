@@ -50,9 +50,10 @@ pub struct WalConfig {
     /// Freed segment files of so many bytes are kept for a while, to be written again.
     pub reused_bytes_min: u64,
     /// Bytes of one partition on their way at once from which on they are written straight to its
-    /// segment, if that is a file to be used again. A new one has to be worth more. `u64::MAX`:
-    /// never.
+    /// segment, if that is a file to be used again. `u64::MAX`: never.
     pub early_bytes_min: u64,
+    /// Multiplies `early_bytes_min` for files that need a sync of their own.
+    pub early_sync_factor: u64,
     /// Bytes that go through the WAL when there were fewer for a while, before that begins anew:
     /// each time a segment begins.
     pub early_rest_bytes: u64,
@@ -79,6 +80,7 @@ impl WalConfig {
             removal_bytes: 4 << 20,
             reused_bytes_min: 4 << 20,
             early_bytes_min: 256 << 10,
+            early_sync_factor: 8,
             early_rest_bytes: 32 << 20,
             names: TopicNames::default(),
         }

@@ -38,6 +38,7 @@ mod shard;
 mod snapshot;
 mod spares;
 mod spill;
+mod staging;
 #[cfg(any(test, feature = "test-fs"))]
 mod stepped;
 mod swap_desk;

@@ -260,8 +260,9 @@ impl Log {
         if state.is_suspect {
             return Err(StorageError::Suspect);
         }
+        let entries = self.shard.staging.stage(&mut state, entries);
         let mut queue = self.open_queue()?;
-        for entry in entries {
+        for (entry, staged) in entries {
             let facts = entry.facts();
             let leader_epoch = leader_epoch(&facts, state.log_end);
             let early = early::place(&self.shard, &self.inner, &mut state, &facts);
@@ -280,7 +281,8 @@ impl Log {
                 state.tail.set_early(header.sequence, place.clone());
             }
             reservation.take(entry.memory_bytes());
-            queue.push(Queued { log: Arc::clone(&self.inner), header, entry: Some(entry), early });
+            let log = Arc::clone(&self.inner);
+            queue.push(Queued { log, header, entry: Some(entry), early, staged });
         }
         drop(queue);
         drop(state);
@@ -519,7 +521,8 @@ impl Log {
         (header.base_offset, header.last_offset) = (to, to);
         header.previous_sequence = state.note_frame(header.sequence);
         let bytes = change(&mut state, header.sequence);
-        queue.push(Queued { log: Arc::clone(&self.inner), header, entry: None, early: None });
+        let log = Arc::clone(&self.inner);
+        queue.push(Queued { log, header, entry: None, early: None, staged: None });
         drop(queue);
         self.inner.publish(state.durable_end);
         drop(state);

@@ -12,6 +12,7 @@ use crate::{
     cache::{Tail, TailEntry},
     checkpoint::{PartitionEntry, SnapshotName},
     early::{EarlyFile, EarlyFill},
+    staging::LogStager,
 };
 
 /// A truncation or reset that is enqueued and not durable.
@@ -79,6 +80,7 @@ pub(crate) struct LogState {
     pub(crate) early_rest: u64,
     /// Bytes of batches that were appended here and are not durable.
     pub(crate) unsynced_bytes: u64,
+    pub(crate) stager: LogStager,
 }
 
 impl LogState {

@@ -11,7 +11,7 @@ use std::{
     time::Instant,
 };
 
-use tidelog_journal::{chain::FilePool, env::FileSystem, error::DiskError, lock};
+use tidelog_journal::{chain::FilePool, env::FileSystem, error::DiskError, lock, staging::Staged};
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 
 use crate::{
@@ -27,6 +27,7 @@ use crate::{
     reader::ColdJob,
     reservations::Budget,
     segment::SegmentReader,
+    staging::TailStaging,
     swap_desk::{SwapDesk, SwapJob, SwapOutcome},
 };
 
@@ -46,6 +47,7 @@ pub(crate) struct Shard {
     pub(crate) pool: Arc<FilePool>,
     /// `None` where every batch goes through the WAL.
     pub(crate) early_files: Option<EarlyFiles>,
+    pub(crate) staging: TailStaging,
     queue: Mutex<Queue>,
     logs: Mutex<BTreeMap<TopicIdPartition, Arc<LogInner>>>,
     cold: Mutex<ColdQueue>,
@@ -56,6 +58,8 @@ pub(crate) struct Shard {
     /// Whether a page-cache shard should sync before the next spill.
     pub(crate) sync_wanted: AtomicBool,
     pub(crate) spill_wanted: AtomicBool,
+    /// With fewer bytes in the tail, the spill has no need to make room.
+    pub(crate) spill_due_bytes: AtomicU64,
     /// Some logs say that what they have in memory only is to be moved.
     log_spills_wanted: AtomicBool,
     /// One of them says so because a client has deleted records, and waits.
@@ -145,6 +149,8 @@ pub(crate) struct Queued {
     pub(crate) entry: Option<Entry>,
     /// Where the batch goes, if not behind the header.
     pub(crate) early: Option<EarlyPlace>,
+    /// The whole batch, where the disk may take it from.
+    pub(crate) staged: Option<Staged>,
 }
 
 /// Who found the disk full.
@@ -224,6 +230,7 @@ impl Shard {
             config.durability == Durability::Synced && config.early_bytes_min < u64::MAX;
         Shard {
             early_files: has_early.then(|| EarlyFiles::new(&config, next_early_file)),
+            staging: TailStaging::new(&config),
             config,
             fs,
             metrics,
@@ -236,6 +243,7 @@ impl Shard {
             writing_since: Mutex::default(),
             sync_wanted: AtomicBool::new(false),
             spill_wanted: AtomicBool::new(false),
+            spill_due_bytes: AtomicU64::new(0),
             log_spills_wanted: AtomicBool::new(false),
             is_client_waiting: AtomicBool::new(false),
             snapshot_ahead: AtomicBool::new(false),

@@ -7,6 +7,7 @@
 mod add;
 mod aside;
 mod measure;
+mod memory;
 mod pick;
 mod place;
 pub(crate) mod plan;
@@ -31,6 +32,7 @@ pub(crate) use self::aside::was_set_aside;
 use self::plan::{from_checkpoint_on, select, settle};
 use self::{
     add::add_batches,
+    memory::Evictable,
     pick::{Begun, Quiet, Reach},
     plan::{Again, Effect, Fate, Moved, NewEntry, Occasion, Settled, Standing, up_to_checkpoint},
     retain::Retaining,
@@ -46,7 +48,6 @@ use crate::{
     file_cache::FileCache,
     log::Snapshot,
     partition::FileCut,
-    reservations::Pressure,
     segment::{Adopted, LostEnd, SegmentError, Segments, SegmentsConfig},
     shard::{DiskUser, LogInner, Shard, partition_dir},
     threads::Step,
@@ -73,6 +74,8 @@ pub(crate) struct Spill {
     /// Spilled batches still in memory for readers, in the order in which they may go.
     evictable: VecDeque<Evictable>,
     evictable_bytes: u64,
+    /// Most of what the last pass moved was in its segment already.
+    is_mostly_early: bool,
     /// The passes that began last.
     begun: Begun,
     /// Durable sequence of the last pass that was checkpointed.
@@ -107,17 +110,11 @@ struct Pass {
 #[derive(Debug)]
 struct Part {
     moved: Moved,
-    /// What the tail is charged with.
-    tail_bytes: u64,
+    evictable: Vec<Evictable>,
+    /// Bytes of batches that were in their segment already.
+    early_bytes: u64,
     /// Until it is written.
     snapshot: Option<Snapshot>,
-}
-
-#[derive(Debug)]
-struct Evictable {
-    log: Arc<LogInner>,
-    through: Offset,
-    bytes: u64,
 }
 
 impl Spill {
@@ -148,6 +145,7 @@ impl Spill {
             retaining: None,
             evictable: VecDeque::new(),
             evictable_bytes: 0,
+            is_mostly_early: false,
             is_flushed: false,
         }
     }
@@ -160,6 +158,7 @@ impl Spill {
             None => {
                 let is_searching =
                     !self.shard.is_writer_done() && (self.retain_some() | self.measure_some());
+                self.evict_if_due();
                 match self.wanted(is_searching) {
                     Ok(reach) => self.begin(reach),
                     Err(_) if is_searching => return Ok(Step::Worked),
@@ -265,6 +264,7 @@ impl Spill {
                 pass.parts.insert(log.id, part);
             }
         }
+        self.note_share_of_early(pass);
         Ok(())
     }
 
@@ -284,8 +284,10 @@ impl Spill {
         };
         let observer = log.observer().filter(|_| selected.wants_snapshot);
         let snapshot = observer.and_then(|observer| observer.snapshot());
-        let tail_bytes = selected.entries.iter().map(TailEntry::bytes).sum();
+        let evictable = self.eviction_steps(log, &selected.entries);
         let batches = selected.entries;
+        let early = batches.iter().filter(|batch| batch.early.is_some());
+        let early_bytes = early.map(|batch| batch.entry.len() as u64).sum();
         if !batches.is_empty() {
             self.append(log, selected.spilled_end, &batches)?;
         }
@@ -303,7 +305,7 @@ impl Spill {
             snapshot_tag: snapshot.as_ref().map(|snapshot| snapshot.tag),
             snapshot_name: None,
         };
-        Ok(Some(Part { moved, tail_bytes, snapshot }))
+        Ok(Some(Part { moved, evictable, early_bytes, snapshot }))
     }
 
     fn append(
@@ -452,21 +454,18 @@ impl Spill {
         }
         drop(state);
         if let Some(part) = part.filter(|_| settled.is_moved) {
-            self.note_spilled(log, &part);
+            self.note_spilled(log, part);
         }
         settled
     }
 
-    fn note_spilled(&mut self, log: &Arc<LogInner>, part: &Part) {
+    fn note_spilled(&mut self, log: &Arc<LogInner>, part: Part) {
         self.shard.metrics.spill_bytes.inc_by(part.moved.batch_bytes);
         if let Some(segments) = self.segments.get(&log.id) {
             log.segment_bytes.store(segments.bytes(), Ordering::Release);
         }
-        if part.tail_bytes > 0 {
-            self.evictable_bytes += part.tail_bytes;
-            let (log, through) = (Arc::clone(log), part.moved.end.plus(-1));
-            self.evictable.push_back(Evictable { log, through, bytes: part.tail_bytes });
-        }
+        self.evictable_bytes += part.evictable.iter().map(|step| step.bytes).sum::<u64>();
+        self.evictable.extend(part.evictable);
     }
 
     fn write_checkpoint(&mut self, checkpoint: &Checkpoint, pass: &Pass) -> Result<(), DiskError> {
@@ -556,23 +555,6 @@ impl Spill {
             self.is_flushed = has_given_up || self.shard.all_logs().iter().all(is_clean);
         }
         Ok(())
-    }
-
-    /// Spilled batches stay in memory for readers that are a little behind, while there is room.
-    fn evict(&mut self) {
-        while self.can_evict(self.shard.budget.pressure())
-            && let Some(next) = self.evictable.pop_front()
-        {
-            assert!(next.bytes <= self.evictable_bytes, "what was noted is counted");
-            self.evictable_bytes -= next.bytes;
-            let bytes = next.log.state().tail.evict(next.through);
-            self.shard.budget.release(0, bytes);
-        }
-    }
-
-    fn can_evict(&self, pressure: Pressure) -> bool {
-        let is_tight = pressure.tail_bytes > self.shard.config.tail_bytes_max / 2;
-        (is_tight || pressure.waits_for_tail) && !self.evictable.is_empty()
     }
 }
 

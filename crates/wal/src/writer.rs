@@ -391,7 +391,7 @@ impl Writer {
         let (queue, tail) = self.shard.budget.used();
         self.shard.metrics.wal_queue_depth_bytes.set(queue as i64);
         self.shard.metrics.wal_tail_bytes.set(tail as i64);
-        let is_tail_long = tail >= self.shard.config.tail_bytes_max / 4;
+        let is_tail_long = tail >= self.shard.spill_due_bytes.load(Ordering::SeqCst);
         if is_tail_long || self.shard.budget.pressure().waits_for_tail {
             self.shard.bells.spill.ring();
         }

@@ -88,10 +88,13 @@ struct Failure {
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
-    context: RequestContext,
+    mut context: RequestContext,
     refusals: &Arc<Refusals>,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
+    // The reply keeps nothing of the frame. Where the log copies the batches, the next request gets
+    // the same memory, which the processor's cache still has.
+    context.header.client_id = None;
     let frame = body.clone();
     let request = ProduceRequest::decode(context.version(), body)?;
     let Some(acks) = Acks::from_wire(request.acks) else {
@@ -141,7 +144,7 @@ fn plan(
             plan.bytes += one.memory_bytes();
             planned.push(one);
         }
-        plan.topics.push((topic.clone(), planned));
+        plan.topics.push((topic.detached(), planned));
     }
     plan
 }

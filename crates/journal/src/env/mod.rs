@@ -6,6 +6,7 @@
 mod cached;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod fault;
+pub mod heap;
 #[cfg(any(test, feature = "held"))]
 pub mod held;
 mod lease;

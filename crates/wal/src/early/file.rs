@@ -16,12 +16,11 @@ use tidelog_journal::{
     error::{DiskError, Fatal},
     lock,
 };
-use tidelog_types::{Entry, Offset};
+use tidelog_types::Offset;
+
+use crate::config::WalConfig;
 
 static ZEROS: [u8; DIRECT_ALIGN] = [0; DIRECT_ALIGN];
-
-/// One more sync for each group has to be worth it: so many times as many bytes are.
-const SYNC_WORTH: u64 = 2;
 
 /// A segment file that the writer fills.
 #[derive(Debug)]
@@ -128,9 +127,10 @@ impl EarlyFile {
         EarlyPlace { file: Arc::clone(self), position }
     }
 
-    /// How many bytes on their way are worth it, if so many are where it needs no sync of its own.
-    pub(crate) fn worth_bytes(&self, bytes_min: u64) -> u64 {
-        if self.filled() < self.covered_below { bytes_min } else { SYNC_WORTH * bytes_min }
+    /// Unsynced bytes from which this file is used: more where it needs a sync of its own.
+    pub(crate) fn worth_bytes(&self, config: &WalConfig) -> u64 {
+        let factor = if self.filled() < self.covered_below { 1 } else { config.early_sync_factor };
+        factor * config.early_bytes_min
     }
 
     /// Notes that a batch up to `end` was found in it, and that this frame needs it.
@@ -181,25 +181,24 @@ impl EarlyFile {
         }
     }
 
-    /// Writes batches at `position`, where those before end. Returns what [`EarlyFile::go_on`] is
-    /// to be told if the batches need not be written again.
+    /// Writes the bytes of batches at `position`, where those before end. Returns what
+    /// [`EarlyFile::go_on`] is to be told if the batches need not be written again.
     pub(crate) fn write(
         &self,
         buffer: &mut DiskBuffer,
         position: u64,
-        entries: &[&Entry],
+        parts: &[&[u8]],
     ) -> Result<Unfinished, DiskError> {
         let mut handles = lock(&self.handles);
         let handles = handles.as_mut().expect("a file is open while frames wait for it");
         let mut end = handles.end.clone();
         assert!(end.position + end.bytes.len() as u64 == position, "batches follow each other");
-        let parts = || entries.iter().flat_map(|entry| [&entry.header[..], &entry.records[..]]);
-        parts().for_each(|part| end.add(part));
+        parts.iter().for_each(|part| end.add(part));
         let mut written = handles.direct.as_ref().map(|direct| {
             let at_once = buffer.as_ref().len();
             let mut write = DirectWrite::new(&**direct, buffer, at_once, handles.end.position);
             write.add(&handles.end.bytes)?;
-            parts().try_for_each(|part| write.add(part))?;
+            parts.iter().try_for_each(|part| write.add_in_place(part))?;
             let within = end.bytes.len();
             write.add(&ZEROS[..if within == 0 { 0 } else { DIRECT_ALIGN - within }])?;
             write.finish().map(|_| ())
@@ -211,7 +210,7 @@ impl EarlyFile {
         let written_to = end.position + if end.bytes.is_empty() { 0 } else { DIRECT_ALIGN as u64 };
         handles.needs_sync |= written.is_none() || written_to > self.covered_below;
         let buffered = || {
-            let mut slices: Vec<IoSlice<'_>> = parts().map(IoSlice::new).collect();
+            let mut slices: Vec<IoSlice<'_>> = parts.iter().copied().map(IoSlice::new).collect();
             write_all_at(&*handles.file, &mut slices, position)
         };
         written
@@ -258,6 +257,7 @@ impl Unfinished {
 #[cfg(test)]
 mod tests {
     use tidelog_journal::env::{fault::*, mem::MemFileSystem, read_exact_at};
+    use tidelog_types::Entry;
 
     use super::*;
     use crate::tests::support::batch;
@@ -266,9 +266,10 @@ mod tests {
     fn a_sync_of_its_own_has_to_be_worth_it() {
         let known = EarlyFile::known(Path::new("1.log"), 1);
         let file = Arc::new(EarlyFile { covered_below: 5000, ..known });
-        assert_eq!(file.worth_bytes(100), 100);
+        let config = WalConfig::new("data");
+        assert_eq!(file.worth_bytes(&config), 256 << 10);
         file.place(Offset(0), 5000);
-        assert_eq!(file.worth_bytes(100), 200, "what was there is written over");
+        assert_eq!(file.worth_bytes(&config), 2 << 20, "what was there is written over");
     }
 
     #[test]
@@ -290,14 +291,13 @@ mod tests {
                 let places = entries.iter().map(|entry| file.place(base, entry.len()).position);
                 let position = places.min().unwrap();
                 assert_eq!(position, expected.len() as u64);
-                let entries: Vec<&Entry> = entries.iter().collect();
+                let parts: Vec<&[u8]> =
+                    entries.iter().flat_map(|entry| [&entry.header[..], &entry.records]).collect();
                 // As often as it takes until there is room.
-                file.write(&mut buffer, position, &entries).unwrap();
-                let end = file.write(&mut buffer, position, &entries).unwrap();
+                file.write(&mut buffer, position, &parts).unwrap();
+                let end = file.write(&mut buffer, position, &parts).unwrap();
                 file.go_on(end);
-                for entry in entries {
-                    expected.extend([&entry.header[..], &entry.records].concat());
-                }
+                expected.extend(parts.concat());
                 base = base.plus(1);
             }
             file.sync().unwrap();

@@ -8,6 +8,7 @@ use tidelog_types::BatchHeader;
 
 use super::{EarlyFile, EarlyPlace};
 use crate::{
+    config::WalConfig,
     partition::LogState,
     segment::{Filling, SegmentLimits},
 };
@@ -27,6 +28,11 @@ pub(crate) struct EarlyFill {
 }
 
 impl LogState {
+    /// The file that batches go to.
+    pub(crate) fn early_file(&self) -> Option<&EarlyFile> {
+        Some(&self.early_fill.as_ref()?.file)
+    }
+
     /// Whether the next batch may begin an early file. A log that is not whole, or that a cut is on
     /// its way to, has none.
     pub(crate) fn may_begin_early_file(&self, batch: &BatchHeader) -> bool {
@@ -49,7 +55,7 @@ impl LogState {
     pub(crate) fn place_early(
         &mut self,
         batch: &BatchHeader,
-        bytes_min: u64,
+        config: &WalConfig,
     ) -> Option<EarlyPlace> {
         let bytes = batch.batch_bytes() as u64;
         let on_their_way = self.unsynced_bytes + bytes;
@@ -58,7 +64,7 @@ impl LogState {
             self.early_rest = self.early_rest.saturating_sub(bytes);
             return None;
         };
-        let is_busy = on_their_way >= fill.file.worth_bytes(bytes_min) / 2;
+        let is_busy = on_their_way >= fill.file.worth_bytes(config) / 2;
         fill.quiet = if is_busy { 0 } else { fill.quiet + 1 };
         if !can_be_early || fill.quiet >= QUIET_MAX {
             self.rest_from_early_files();

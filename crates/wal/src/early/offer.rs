@@ -21,12 +21,11 @@ pub(crate) fn place(
         state.rest_from_early_files();
         return None;
     }
-    let bytes_min = shard.config.early_bytes_min;
     let on_their_way = state.unsynced_bytes + batch.batch_bytes() as u64;
-    if on_their_way >= bytes_min && state.may_begin_early_file(batch) {
+    if on_their_way >= shard.config.early_bytes_min && state.may_begin_early_file(batch) {
         let settings = log.settings();
         let is_worth_a_file = settings.segment_bytes >= shard.config.reused_bytes_min;
-        if is_worth_a_file && let Some(file) = early_files.take(on_their_way, bytes_min) {
+        if is_worth_a_file && let Some(file) = early_files.take(on_their_way, &shard.config) {
             let dir = partition_dir(&shard.config, log.id);
             let limits = SegmentLimits::new(&settings.into(), &dir);
             state.begin_early_file(file, limits, shard.config.early_rest_bytes);
@@ -35,5 +34,5 @@ pub(crate) fn place(
             shard.bells.filler.ring();
         }
     }
-    state.place_early(batch, bytes_min)
+    state.place_early(batch, &shard.config)
 }

@@ -78,10 +78,10 @@ impl EarlyFiles {
 
     /// A file, if one is ready that so many bytes on their way are worth. If there is none, there
     /// will soon be one.
-    pub(crate) fn take(&self, on_their_way: u64, bytes_min: u64) -> Option<Arc<EarlyFile>> {
+    pub(crate) fn take(&self, on_their_way: u64, config: &WalConfig) -> Option<Arc<EarlyFile>> {
         let mut ready = self.ready();
         ready.asked = Some(Instant::now());
-        ready.files.pop_front_if(|file| on_their_way >= file.worth_bytes(bytes_min))
+        ready.files.pop_front_if(|file| on_their_way >= file.worth_bytes(config))
     }
 
     /// From now on batches go through the WAL: the file system gives no second names, or not to the

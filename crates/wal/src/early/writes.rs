@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tidelog_journal::{
     disk_buffers::{DiskBuffer, HUGE_PAGE_BYTES},
     error::{DiskError, Fatal},
+    staging::Staged,
 };
 use tidelog_types::Entry;
 
@@ -23,8 +24,14 @@ pub(crate) struct EarlyWrites {
 /// Batches that lie behind each other in one file.
 struct Run<'a> {
     place: &'a EarlyPlace,
-    entries: Vec<&'a Entry>,
+    parts: Vec<RunPart<'a>>,
     bytes: u64,
+}
+
+enum RunPart<'a> {
+    /// Batches that lie behind each other in memory too.
+    Staged(Staged),
+    Loose(&'a [u8]),
 }
 
 impl EarlyWrites {
@@ -37,21 +44,20 @@ impl EarlyWrites {
         frames: impl Iterator<Item = &'a Queued>,
     ) -> Result<(), DiskError> {
         self.written.clear();
-        let early = frames.filter_map(|frame| frame.early.as_ref().zip(frame.entry.as_ref()));
         let mut runs: Vec<Run<'_>> = Vec::new();
-        for (place, entry) in early {
-            let run = runs.iter_mut().find(|run| run.place.file.number == place.file.number);
-            match run {
-                Some(run) => {
-                    run.entries.push(entry);
-                    run.bytes += entry.len() as u64;
-                }
-                None => runs.push(Run { place, entries: vec![entry], bytes: entry.len() as u64 }),
-            }
+        for frame in frames {
+            let (Some(place), Some(entry)) = (&frame.early, &frame.entry) else { continue };
+            let found = runs.iter().position(|run| Arc::ptr_eq(&run.place.file, &place.file));
+            let at = found.unwrap_or_else(|| {
+                runs.push(Run { place, parts: Vec::new(), bytes: 0 });
+                runs.len() - 1
+            });
+            runs[at].add(entry, frame.staged.as_ref());
         }
-        for Run { place, entries, bytes } in runs {
+        for Run { place, parts, bytes } in runs {
+            let parts: Vec<&[u8]> = parts.iter().map(RunPart::bytes).collect();
             let buffer = self.buffer.get_or_insert_with(|| DiskBuffer::alone(HUGE_PAGE_BYTES));
-            let end = place.file.write(buffer, place.position, &entries)?;
+            let end = place.file.write(buffer, place.position, &parts)?;
             self.written.push((Arc::clone(&place.file), end, bytes));
         }
         Ok(())
@@ -71,5 +77,30 @@ impl EarlyWrites {
     /// Makes durable what was written. A sync of the WAL has to follow.
     pub(crate) fn sync(&mut self) -> Result<(), Fatal> {
         self.unsynced.drain(..).try_for_each(|file| file.sync())
+    }
+}
+
+impl<'a> Run<'a> {
+    fn add(&mut self, entry: &'a Entry, staged: Option<&Staged>) {
+        self.bytes += entry.len() as u64;
+        let Some(staged) = staged else {
+            self.parts.extend([RunPart::Loose(&entry.header), RunPart::Loose(&entry.records)]);
+            return;
+        };
+        if let Some(RunPart::Staged(last)) = self.parts.last_mut()
+            && last.join(staged)
+        {
+            return;
+        }
+        self.parts.push(RunPart::Staged(staged.clone()));
+    }
+}
+
+impl RunPart<'_> {
+    fn bytes(&self) -> &[u8] {
+        match self {
+            RunPart::Staged(staged) => staged.as_ref(),
+            RunPart::Loose(bytes) => bytes,
+        }
     }
 }

@@ -91,7 +91,7 @@ impl Spill {
         let unspilled = pressure.tail_bytes.saturating_sub(self.evictable_bytes);
         let is_wal_long = shard.pool.live_bytes() > shard.config.wal_bytes_max / 2
             && shard.durable_sequence() > self.last_pass;
-        let is_tail_long = unspilled >= shard.config.tail_bytes_max / 4;
+        let is_tail_long = unspilled >= self.unspilled_bytes_max();
         let is_short = is_tail_long || pressure.waits_for_tail;
         // A search that goes on may find more logs that ask: they are moved together. Clients who
         // deleted records do not wait for that.

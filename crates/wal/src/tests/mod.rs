@@ -24,6 +24,7 @@ mod reuse;
 mod room;
 mod rules;
 mod spill;
+mod staged;
 pub(crate) mod support;
 mod threads;
 mod unreadable;

@@ -34,6 +34,7 @@ pub(crate) fn small_config() -> WalConfig {
         snapshot_interval_bytes: 1,
         removal_bytes: 600,
         early_bytes_min: u64::MAX,
+        early_sync_factor: 2,
         early_rest_bytes: 500,
         ..WalConfig::new("/data")
     }
