@@ -8,9 +8,10 @@ use std::{
     fmt::Write as _,
     io::{self, IoSlice},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
-use tidelog_journal::env::{Caching, FileSystem, Open, read_exact_at, write_all_at};
+use tidelog_journal::env::{Caching, File, FileSystem, Open, read_exact_at, write_all_at};
 use tidelog_peers::{incarnation, start_number};
 use tidelog_types::{BrokerId, Uuid};
 
@@ -20,6 +21,9 @@ const HEADING_ALONE: &str = "tidelog identity 1";
 /// The same with a line that no release may skip: how the node came to its cluster.
 const HEADING: &str = "tidelog identity 2";
 const FILE: &str = "identity";
+/// What is renamed to it. In between, it keeps a block of the disk.
+const NEXT_FILE: &str = "identity.new";
+const NEXT_TEXT: &str = "keeps room for the next start on a full disk\n";
 /// That of before, where a start without `raft/` replaced it.
 const KEPT_FILE: &str = "identity.old";
 /// What says whose data a directory of Apache Kafka's holds.
@@ -216,14 +220,16 @@ impl Identity {
     }
 
     fn write(&self, fs: &dyn FileSystem, dir: &Path, name: &str) -> io::Result<()> {
-        let temporary = dir.join("identity.new");
-        let file = fs.open(&temporary, Open::CreateOrOpen, Caching::Buffered)?;
-        file.set_len(0)?;
-        let text = self.encode();
-        write_all_at(&*file, &mut [IoSlice::new(text.as_bytes())], 0)?;
+        let temporary = dir.join(NEXT_FILE);
+        let file = write_over(fs, &temporary, &self.encode())?;
         file.sync()?;
         fs.rename(&temporary, &dir.join(name))?;
         fs.sync_dir(dir)?;
+        if self.incarnation_id.is_some() {
+            // The next start writes again, and the disk may be full then. Without this block, it
+            // only needs a free one.
+            let _ = write_over(fs, &temporary, NEXT_TEXT);
+        }
         match dir.parent() {
             Some(parent) if parent != Path::new("") => fs.sync_dir(parent),
             Some(_) => fs.sync_dir(Path::new(".")),
@@ -257,6 +263,19 @@ impl Identity {
         assert!(written.is_ok(), "writing to a String cannot fail");
         text
     }
+}
+
+/// Replaces a file's text in the block that it has.
+fn write_over(fs: &dyn FileSystem, path: &Path, text: &str) -> io::Result<Arc<dyn File>> {
+    let mut file = fs.open(path, Open::CreateOrOpen, Caching::Buffered)?;
+    if file.has_other_names() {
+        // A backup's hard link would get this text too.
+        fs.remove_file(path)?;
+        file = fs.open(path, Open::CreateNew, Caching::Buffered)?;
+    }
+    write_all_at(&*file, &mut [IoSlice::new(text.as_bytes())], 0)?;
+    file.set_len(text.len() as u64)?;
+    Ok(file)
 }
 
 /// Refuses a directory that Apache Kafka keeps its data in.
