@@ -148,7 +148,11 @@ fn a_partition_that_may_have_lost_records_is_counted_and_named_after_each_start(
             wire.produce("lost", batch(b'n', 10)).expect("an answer").0,
             KAFKA_STORAGE_ERROR
         );
-        assert_eq!(wire.fetch("lost", 0, 1).expect("an answer").error_code, KAFKA_STORAGE_ERROR);
+        // Also at the end that it seems to have, and behind it.
+        for offset in [0, 21, 1000] {
+            let fetched = wire.fetch("lost", offset, 1).expect("an answer");
+            assert_eq!(fetched.error_code, KAFKA_STORAGE_ERROR, "at {offset}");
+        }
         assert_eq!(wire.produce("whole", batch(b'n', 10)).expect("an answer").0, 0);
         assert!(node.log_text().contains("partition=\"lost-0\""), "{}", node.log_text());
         node.kill();
