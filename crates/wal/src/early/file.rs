@@ -127,10 +127,21 @@ impl EarlyFile {
         EarlyPlace { file: Arc::clone(self), position }
     }
 
-    /// Unsynced bytes from which this file is used: more where it needs a sync of its own.
-    pub(crate) fn worth_bytes(&self, config: &WalConfig) -> u64 {
-        let factor = if self.filled() < self.covered_below { 1 } else { config.early_sync_factor };
-        factor * config.early_bytes_min
+    /// Unsynced bytes from which a partition begins to use this file: more where it needs a sync of
+    /// its own.
+    pub(crate) fn bytes_to_begin(&self, config: &WalConfig) -> u64 {
+        config.early_bytes_min * if self.is_covered() { 1 } else { config.early_sync_factor }
+    }
+
+    /// Unsynced bytes from which a partition goes on using it. They are few, so that a short file
+    /// that is used again grows: else all files would become short, and all segments.
+    pub(crate) fn bytes_to_go_on(&self, config: &WalConfig) -> u64 {
+        config.early_bytes_min / if self.is_covered() { 2 } else { 1 }
+    }
+
+    /// Whether the sync of the WAL makes the next batch durable.
+    fn is_covered(&self) -> bool {
+        self.filled() < self.covered_below
     }
 
     /// Notes that a batch up to `end` was found in it, and that this frame needs it.
@@ -267,9 +278,10 @@ mod tests {
         let known = EarlyFile::known(Path::new("1.log"), 1);
         let file = Arc::new(EarlyFile { covered_below: 5000, ..known });
         let config = WalConfig::new("data");
-        assert_eq!(file.worth_bytes(&config), 256 << 10);
+        let limits = || (file.bytes_to_begin(&config), file.bytes_to_go_on(&config));
+        assert_eq!(limits(), (256 << 10, 128 << 10));
         file.place(Offset(0), 5000);
-        assert_eq!(file.worth_bytes(&config), 2 << 20, "what was there is written over");
+        assert_eq!(limits(), (2 << 20, 256 << 10), "what was there is written over");
     }
 
     #[test]

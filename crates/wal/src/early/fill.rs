@@ -64,7 +64,7 @@ impl LogState {
             self.early_rest = self.early_rest.saturating_sub(bytes);
             return None;
         };
-        let is_busy = on_their_way >= fill.file.worth_bytes(config) / 2;
+        let is_busy = on_their_way >= fill.file.bytes_to_go_on(config);
         fill.quiet = if is_busy { 0 } else { fill.quiet + 1 };
         if !can_be_early || fill.quiet >= QUIET_MAX {
             self.rest_from_early_files();

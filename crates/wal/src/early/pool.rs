@@ -81,7 +81,7 @@ impl EarlyFiles {
     pub(crate) fn take(&self, on_their_way: u64, config: &WalConfig) -> Option<Arc<EarlyFile>> {
         let mut ready = self.ready();
         ready.asked = Some(Instant::now());
-        ready.files.pop_front_if(|file| on_their_way >= file.worth_bytes(config))
+        ready.files.pop_front_if(|file| on_their_way >= file.bytes_to_begin(config))
     }
 
     /// From now on batches go through the WAL: the file system gives no second names, or not to the
