@@ -129,9 +129,15 @@ impl Spill {
 
     /// Whether a checkpoint alone would let something go.
     pub(super) fn has_relief(&self) -> bool {
-        let is_removed = |log: &Arc<LogInner>| log.is_removed() && !log.is_leaving();
+        let frees_files = |log: &Arc<LogInner>| match log.is_removed() {
+            true => !log.is_leaving(),
+            false => {
+                let state = log.state();
+                state.file_cut.is_some() && !state.has_pending_cut()
+            }
+        };
         !self.shard.is_writer_done()
-            && (self.shard.has_log_start_waits() || self.shard.all_logs().iter().any(is_removed))
+            && (self.shard.has_log_start_waits() || self.shard.all_logs().iter().any(frees_files))
     }
 
     /// Removes what a pass wrote before the disk was full: it counts for nothing and is written

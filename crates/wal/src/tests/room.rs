@@ -79,6 +79,29 @@ fn whoever_keeps_the_oldest_file_from_being_recycled_gets_another() {
     }
 }
 
+/// As a follower does whose leader has deleted all that it has.
+#[test]
+fn a_reset_makes_room_for_what_others_have_to_spill() {
+    let (mem, fs) = machine();
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let [(reset, _), (other, _)] = [0, 1].map(|partition| node.log(partition));
+    for tag in 0..20 {
+        node.append(&reset, 1, 1500, tag);
+        step_all(&mut node);
+    }
+    (0..8).for_each(|tag| drop(node.append(&other, 1, 1500, tag)));
+    reset.reset(EPOCH, Offset(100)).unwrap();
+    for _ in 0..3 {
+        node.write().unwrap();
+        while node.steppers.filler.step().unwrap() == Step::Worked {}
+    }
+    assert!(is_written(&node));
+    mem.set_capacity(used_bytes(&mem) + 2000); // enough for a checkpoint
+    (0..3).for_each(|_| node.spill().unwrap());
+    assert!(!node.wal.shard().is_disk_full());
+    assert_eq!(node.wal.shard().logs()[&id(1)].state().spilled_end, Offset(8));
+}
+
 fn step_all(node: &mut Node) {
     node.write().unwrap();
     node.spill().unwrap();
