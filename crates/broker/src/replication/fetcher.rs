@@ -340,7 +340,10 @@ impl Fetcher {
             // It may follow in another epoch by now.
             Ok(_) => self.tell_position(id),
             Err(error) => {
-                warn!(partition = %id, %error, "a leader's news could not be carried out");
+                // The node stops, or the replica was removed.
+                if !matches!(error, TakeError::Storage(StorageError::Closed)) {
+                    warn!(partition = %id, %error, "a leader's news could not be carried out");
+                }
                 self.left.push(id);
                 let again = self.pause.next();
                 self.leave_alone(id, again);
