@@ -69,7 +69,7 @@ impl SteppedLog {
             let reserved = self.stepped.wal().try_reserve(batch.memory_bytes());
             let mut reserved = reserved.expect("a disk with room").expect("a log that has rested");
             self.bytes_since_rest += batch.memory_bytes();
-            log.append(EPOCH, vec![batch], &mut reserved).expect("an open log");
+            log.append(EPOCH, [batch], &mut reserved).expect("an open log");
         }
     }
 
