@@ -143,12 +143,12 @@ settings! {
         /// sets no limit.
         log_retention_bytes: i64 = "log.retention.bytes",
             Kind::Long { min: -1, max: i64::MAX }, "-1", dynamic;
-        /// Time between two searches for records to delete, because of their age or because of their
-        /// partition's size, in milliseconds.
+        /// Time between two searches for records to delete, because of their age or because of
+        /// their partition's size, in milliseconds.
         log_retention_check_interval_ms: i64 = "log.retention.check.interval.ms",
             Kind::Long { min: 1, max: i64::MAX }, "300000";
-        /// How long the files of a deleted segment stay on disk at least, in milliseconds. Some stay
-        /// for five minutes more, to be used again.
+        /// How long the files of a deleted segment stay on disk at least, in milliseconds. Some
+        /// stay for five minutes more, to be used again.
         log_segment_delete_delay_ms: i64 = "log.segment.delete.delay.ms",
             Kind::Long { min: 0, max: i64::MAX }, "60000", dynamic;
         /// What happens to old records: `delete` removes whole segments, `compact` keeps the last

@@ -36,8 +36,8 @@ settings! {
         /// Lets share groups write records that they could not deliver to this topic (KIP-1191).
         errors_deadletterqueue_group_enable: bool =
             "errors.deadletterqueue.group.enable", Kind::Boolean, "false";
-        /// How long the files of a deleted segment stay on disk at least, in milliseconds. Some stay
-        /// for five minutes more, to be used again.
+        /// How long the files of a deleted segment stay on disk at least, in milliseconds. Some
+        /// stay for five minutes more, to be used again.
         file_delete_delay_ms: i64 = "file.delete.delay.ms", COUNT_LONG, "60000";
         /// Records after which Kafka syncs the log.
         flush_messages: i64 =

@@ -84,6 +84,7 @@ impl TailStaging {
             position = position.map(|position| position + entry.len() as u64);
             *busy_bytes = busy_bytes.saturating_sub(entry.len() as u64);
             if let Some(staged) = &staged {
+                assert!(staged.as_ref().len() == entry.len(), "a batch is staged whole");
                 entry.records = Bytes::from_owner(staged.clone());
                 entry.records.advance(BATCH_HEADER_LEN);
             }

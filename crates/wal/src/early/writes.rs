@@ -1,6 +1,6 @@
 //! The writer's part of a group that goes to early files.
 
-use std::sync::Arc;
+use std::{ptr, sync::Arc};
 
 use tidelog_journal::{
     disk_buffers::{DiskBuffer, HUGE_PAGE_BYTES},
@@ -87,6 +87,9 @@ impl<'a> Run<'a> {
             self.parts.extend([RunPart::Loose(&entry.header), RunPart::Loose(&entry.records)]);
             return;
         };
+        let (header, records) = staged.as_ref().split_at(entry.header.len());
+        let is_the_batch = header == entry.header && ptr::eq(records, &*entry.records);
+        assert!(is_the_batch, "the disk gets what readers get");
         if let Some(RunPart::Staged(last)) = self.parts.last_mut()
             && last.join(staged)
         {

@@ -36,6 +36,7 @@ impl Spill {
         let mut steps: Vec<Evictable> = Vec::new();
         for batch in batches {
             let (through, bytes) = (batch.last, batch.bytes());
+            assert!(steps.last().is_none_or(|step| step.through < through), "batches are in order");
             match steps.last_mut().filter(|step| step.bytes < step_bytes) {
                 Some(step) => (step.through, step.bytes) = (through, step.bytes + bytes),
                 None => steps.push(Evictable { log: Arc::clone(log), through, bytes }),
