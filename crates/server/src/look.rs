@@ -352,9 +352,8 @@ fn inspection_table(
         let header = file.header.map(|header| [header.number, header.first_sequence]);
         let header =
             header.map_or(["blank".to_owned(), "-".to_owned()], |h| h.map(|n| n.to_string()));
-        files.add_row(
-            [std::slice::from_ref(&file.name), &header[..], &[file.bytes.to_string()]].concat(),
-        );
+        let bytes = if file.is_missing { "MISSING".to_owned() } else { file.bytes.to_string() };
+        files.add_row([std::slice::from_ref(&file.name), &header[..], &[bytes]].concat());
     }
     writeln!(out, "{partitions}")?;
     if !empty.is_empty() {
@@ -445,6 +444,7 @@ fn inspection_json(found: &wal::Inspection, names: &BTreeMap<TopicId, String>) -
         json!({
             "name": file.name,
             "bytes": file.bytes,
+            "missing": file.is_missing,
             "number": file.header.map(|header| header.number),
             "first_sequence": file.header.map(|header| header.first_sequence),
         })

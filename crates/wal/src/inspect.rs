@@ -85,6 +85,8 @@ pub struct FileView {
     pub bytes: u64,
     /// What its header says; `None` for a file that holds nothing needed.
     pub header: Option<FileHeader>,
+    /// Only the list of files has it.
+    pub is_missing: bool,
 }
 
 /// What [`verify`] read, and what was wrong with it.
@@ -149,8 +151,8 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
         }
     }
     let found = FoundFiles::look(&**fs, &dir, OWNER, checkpoint.oldest_needed)?;
-    let chain = found.chain.iter().map(|f| file_view(&f.path, f.bytes, Some(f.header)));
-    let free = found.free_files().map(|(path, bytes)| file_view(path, bytes, None));
+    let chain = found.chain.iter().map(|f| file_view(&**fs, &f.path, f.bytes, Some(f.header)));
+    let free = found.free_files().map(|(path, bytes)| file_view(&**fs, path, bytes, None));
     let files = chain.chain(free).collect();
     let Checkpoint { durable_sequence, oldest_needed, .. } = checkpoint;
     Ok(Inspection {
@@ -239,9 +241,10 @@ fn bytes_in(
     files.sum()
 }
 
-fn file_view(path: &Path, bytes: u64, header: Option<FileHeader>) -> FileView {
+fn file_view(fs: &dyn FileSystem, path: &Path, bytes: u64, header: Option<FileHeader>) -> FileView {
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
-    FileView { name: name.unwrap_or_default(), bytes, header }
+    let is_missing = fs.exists(path).is_ok_and(|exists| !exists);
+    FileView { name: name.unwrap_or_default(), bytes, header, is_missing }
 }
 
 fn verify_wal(

@@ -109,6 +109,18 @@ fn an_inspection_calls_no_file_unneeded_that_has_the_only_copy_of_a_batch() {
 }
 
 #[test]
+fn an_inspection_says_which_wal_file_is_missing() {
+    let test = Test::new();
+    let fs: Arc<dyn FileSystem> = Arc::new(test.mem.clone());
+    let files = || inspect(&fs, &config().dir).unwrap().files;
+    let name = files().swap_remove(0).name;
+    assert!(files().iter().all(|file| !file.is_missing));
+    test.mem.remove_file(&test.files(&name)[0]).unwrap();
+    let missing = files().into_iter().filter(|file| file.is_missing);
+    assert_eq!(missing.map(|file| file.name).collect::<Vec<_>>(), [name]);
+}
+
+#[test]
 fn an_early_file_takes_no_room_that_the_wal_may_need() {
     let mut test = Test::new();
     let free_min = 4 * config().wal_bytes_max;
