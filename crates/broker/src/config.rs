@@ -286,7 +286,7 @@ settings! {
         /// Memory for recent records that are not in segment files yet, in bytes. Consumers that
         /// keep up read from it. When it is full, producers wait.
         wal_tail_max_bytes: i64 = "wal.tail.max.bytes",
-            Kind::Long { min: 65536, max: i64::MAX }, "67108864";
+            Kind::Long { min: 65536, max: i64::MAX }, "50331648";
         /// Bytes of records that may wait to be written to the write-ahead log. Beyond that,
         /// producers wait.
         wal_queue_max_bytes: i64 = "wal.queue.max.bytes",

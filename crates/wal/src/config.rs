@@ -67,7 +67,7 @@ impl WalConfig {
     pub fn new(dir: impl Into<PathBuf>) -> WalConfig {
         WalConfig {
             dir: dir.into(),
-            tail_bytes_max: 64 << 20,
+            tail_bytes_max: 48 << 20,
             queue_bytes_max: 32 << 20,
             wal_bytes_max: 1 << 30,
             file_bytes: 64 << 20,
