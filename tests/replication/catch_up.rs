@@ -16,7 +16,9 @@ const TOPIC: &str = "bulk";
 
 #[test]
 fn nodes_that_were_cut_off_or_dead_get_every_record() {
-    let mut cluster = Cluster::start_linked(3, short_sessions());
+    // Said where the silence lasts two seconds.
+    let options = short_sessions().expect_log("ended a connection to the controller listener");
+    let mut cluster = Cluster::start_linked(3, options);
     let brokers = cluster.bootstrap();
     let produce = |records: &str| {
         let mut script = python("scripts/produce_bulk.py");
