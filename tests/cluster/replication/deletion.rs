@@ -41,7 +41,7 @@ fn records_deleted_while_a_node_was_away_stay_deleted_whoever_leads() {
     wait_until_all(&cluster, TOPIC, "led by another node", |partition| {
         partition.leader.is_some_and(|leader| leader != AWAY) && !partition.isr.contains(&AWAY)
     });
-    let mut command = python("tests/replication/deletion.py");
+    let mut command = python("tests/cluster/replication/deletion.py");
     command.args([&cluster.bootstrap(), TOPIC]);
     let mut client = Dialogue::start(command);
     assert_eq!(client.ask(&format!("delete {DELETED}")), DELETED.to_string());

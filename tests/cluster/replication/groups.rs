@@ -58,7 +58,7 @@ struct Members(Dialogue);
 
 impl Members {
     fn start(cluster: &Cluster) -> Members {
-        let mut command = python("tests/replication/members.py");
+        let mut command = python("tests/cluster/replication/members.py");
         command.arg(TOPIC).args(cluster.numbers().map(|node| cluster[node].bootstrap()));
         Members(Dialogue::start(command))
     }

@@ -28,7 +28,7 @@ fn a_member_reads_in_its_rack_and_keeps_its_place_when_that_node_dies() {
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     // Its coordinator dies with the replica that it reads.
     let group = group_at(&mut cluster[1].wire(), 3);
-    let mut command = python("tests/replication/near.py");
+    let mut command = python("tests/cluster/replication/near.py");
     command.args([&cluster.bootstrap(), TOPIC, "rack-3", &group]);
     let mut consumer = Dialogue::start(command);
     let mut read_to =
