@@ -153,6 +153,12 @@ fn a_partition_that_may_have_lost_records_is_counted_and_named_after_each_start(
             let fetched = wire.fetch("lost", offset, 1).expect("an answer");
             assert_eq!(fetched.error_code, KAFKA_STORAGE_ERROR, "at {offset}");
         }
+        let mut consume = Command::new(tidelog());
+        consume.args(["consume", "lost", "-b", &node.bootstrap()]);
+        let output = consume.output().expect("tidelog runs");
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{said}");
+        assert!(said.contains("tidelog wal accept-loss") && !said.contains("--from"), "{said}");
         assert_eq!(wire.produce("whole", batch(b'n', 10)).expect("an answer").0, 0);
         assert!(node.log_text().contains("partition=\"lost-0\""), "{}", node.log_text());
         node.kill();

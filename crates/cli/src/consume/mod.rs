@@ -211,8 +211,11 @@ async fn print(
     if stop::is_asked() && !args.follow {
         return Err(Failure::Silent(Exit::Interrupted));
     }
-    match reader.given_up.as_slice() {
-        [first, others @ ..] if left > 0 => Err(unreadable(args, first, others)),
+    match std::mem::take(&mut reader.given_up).as_slice() {
+        [first, others @ ..] if left > 0 => {
+            let is_all_refused = reader.is_all_refused(first.partition).await;
+            Err(unreadable(args, first, others, is_all_refused))
+        }
         _ => Ok(()),
     }
 }
@@ -233,7 +236,12 @@ async fn keep_up(
 }
 
 /// Says where partitions could not be read on, and how to get past that.
-fn unreadable(args: &ConsumeArgs, first: &GivenUp, others: &[GivenUp]) -> Failure {
+fn unreadable(
+    args: &ConsumeArgs,
+    first: &GivenUp,
+    others: &[GivenUp],
+    is_all_refused: bool,
+) -> Failure {
     let topic = &args.topic;
     let said = |GivenUp { partition, offset, why }: &GivenUp| {
         format!("cannot read partition {partition} of {topic} at offset {offset}: {why}")
@@ -246,6 +254,14 @@ fn unreadable(args: &ConsumeArgs, first: &GivenUp, others: &[GivenUp]) -> Failur
         what += &format!("\n  and {} more partitions", others.len() - GIVEN_UP_TOLD);
     }
     let partition = first.partition;
+    if is_all_refused {
+        return Failure::new(Exit::Failed, what).tip(format!(
+            "the broker refuses all of {topic}-{partition}, so no other offset helps. On its \
+             machine, `tidelog wal inspect` says what is damaged. If no replica or backup has the \
+             records, `tidelog wal accept-loss` on the stopped node gives them up. See LogDamaged \
+             in docs/operations/runbooks.md"
+        ));
+    }
     let go_on = match &args.group {
         Some(group) => {
             format!(

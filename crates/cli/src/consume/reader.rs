@@ -195,6 +195,17 @@ impl Reader {
         Ok(())
     }
 
+    /// Whether the leader refuses the whole partition for damage. It then also refuses an offset
+    /// beyond the end, which is otherwise only out of range.
+    pub async fn is_all_refused(&mut self, partition: i32) -> bool {
+        let Some(leader) = self.cluster.leader(&self.topic, partition) else { return false };
+        let Ok(client) = self.cluster.broker(leader).await else { return false };
+        let request = fetch(topic_name(&self.topic), [(partition, i64::MAX)], PARTITION_BYTES.0);
+        let Ok(answer) = client.call(&request, FETCH_VERSION).await else { return false };
+        let mut partitions = answer.responses.iter().flat_map(|topic| &topic.partitions);
+        partitions.any(|found| found.error_code == ErrorCode::KafkaStorageError.code())
+    }
+
     async fn ask(&mut self) -> Result<(), Failure> {
         let mut wanted: BTreeMap<BrokerId, Vec<(i32, i64)>> = BTreeMap::new();
         for log in self.logs.values().filter(|log| log.is_empty() && !log.is_done()) {
