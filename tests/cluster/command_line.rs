@@ -25,6 +25,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tidelog_tests::{
     groups::{await_coordinator, group_id},
     node::{Node, Options},
+    ports,
     programs::{finish, tidelog},
     wire::{Wire, topic_name},
 };
@@ -283,6 +284,28 @@ fn a_status_names_a_server_that_belongs_to_another_cluster() {
 }
 
 #[test]
+fn a_status_says_what_to_do_where_a_cluster_has_not_formed() {
+    let [own, second, third] = [(); 3].map(|()| format!("127.0.0.1:{}", ports::free()));
+    let options = Options::default()
+        .listen(&format!("CONTROLLER://{own}"))
+        .set("cluster.seeds", &format!("{own},{second},{third}"));
+    let dir = tempfile::tempdir().expect("a folder");
+    let mut node = Node::at(dir.path().join("data"), options);
+    node.spawn();
+    node.wait_for_log("waiting for the seeds");
+    let admin = format!("127.0.0.1:{}", node.admin_port());
+    let both = format!("{},127.0.0.1:{}", node.bootstrap(), ports::free());
+    for (more, expected) in [
+        (&[][..], "once all nodes in cluster.seeds run: start the others"),
+        (&["-b", &both], "once all nodes in cluster.seeds run: start the others"),
+        (&["--admin", &admin], "tip: start the other nodes in cluster.seeds"),
+    ] {
+        let said = fails(&node, 4, &[&["status", "--timeout", "1s"], more].concat(), "");
+        assert!(said.contains(expected), "{more:?}: {said}");
+    }
+}
+
+#[test]
 fn topics_are_made_described_and_deleted() {
     let node = Node::start(Options::default());
     let (_, beside, _) = say(&node, &["topic", "list"], "");
@@ -309,6 +332,8 @@ fn topics_are_made_described_and_deleted() {
     assert!(unknown.contains("there is no topic bb"), "{unknown}");
     let refused = fails(&node, 1, &["topic", "create", "c", "-c", "retention.mss=1"], "");
     assert!(refused.contains("retention.mss"), "the broker's own words: {refused}");
+    let made = done(&node, &["topic", "create", "d", "-p", "2", "-r", "1"], "");
+    assert_eq!(made, "created topic d with 2 partitions and 1 replica\n");
 }
 
 #[test]
@@ -382,7 +407,7 @@ fn who_cannot_be_reached_is_told_with_what_to_do() {
             .set("advertised.listeners", "PLAINTEXT://no-such-host.invalid:9092")
             .expect_log("admin port"),
     );
-    let (admin, free) = (format!("127.0.0.1:{}", node.admin_port()), tidelog_tests::ports::free());
+    let (admin, free) = (format!("127.0.0.1:{}", node.admin_port()), ports::free());
     let nobody = format!("127.0.0.1:{free}");
     for (server, code, expected) in [
         (nobody.as_str(), 4, "nothing listens there"),
@@ -411,7 +436,7 @@ fn a_status_says_whether_all_is_well_and_who_lags() {
     {
         assert!(status.contains(line), "no {line:?}: {status}");
     }
-    let nobody = format!("127.0.0.1:{}", tidelog_tests::ports::free());
+    let nobody = format!("127.0.0.1:{}", ports::free());
     let (status, _, code) = say(&node, &["status", "--admin", &nobody, "-o", "json"], "");
     assert_eq!(code, Some(5), "{status}");
     assert!(status.contains("\"well\": false") && status.contains("does not answer"), "{status}");

@@ -42,6 +42,11 @@ pub(crate) const DISK_PATIENCE: Duration = Duration::from_secs(2);
 const DEATH_PATIENCE: Duration = Duration::from_secs(5);
 /// A server that says nothing for so long is not waited for alone: the next one is tried too.
 const GREETING_PATIENCE: Duration = Duration::from_secs(1);
+/// For a server that accepts a connection and then says nothing.
+const SILENCE_TIP: &str = "a node answers no client while it starts or waits for its cluster. A \
+                           new cluster forms once all nodes in cluster.seeds run: start the \
+                           others. The node's log says what it waits for, and so does `tidelog \
+                           status --admin HOST:PORT` (port 9644 unless it was set)";
 
 /// A cluster, as the broker that answered first tells of it.
 #[derive(Debug)]
@@ -510,6 +515,7 @@ async fn greet(server: &str, config: &ClientConfig) -> Result<(Client, ServedVer
                  speak. Or all connections are in use: `tidelog status --admin HOST:PORT` tells, \
                  and so do tidelog_connections and tidelog_connections_limit in /metrics",
             ),
+            ClientError::TimedOut(_) => failure.tip(SILENCE_TIP),
             _ => failure,
         }
     })?;
@@ -549,7 +555,10 @@ fn nobody(mut failures: Vec<Failure>) -> Failure {
         _ => None,
     });
     let told: Vec<&str> = told.collect();
-    Failure::new(Exit::NoAnswer, format!("no broker answers: {}", told.join("; ")))
+    let failure = Failure::new(Exit::NoAnswer, format!("no broker answers: {}", told.join("; ")));
+    let is_silent =
+        |one: &Failure| matches!(one, Failure::Told { tip: Some(tip), .. } if tip == SILENCE_TIP);
+    if failures.iter().any(is_silent) { failure.tip(SILENCE_TIP) } else { failure }
 }
 
 #[cfg(test)]

@@ -21,6 +21,8 @@ const EXIT_CODES: &str = "Exits with 0 if all is well, 5 if there are problems, 
                           answers.";
 /// Groups that are shown at most: those that lag most.
 const GROUPS_MAX: usize = 10;
+/// What `/readyz` says of a node that has not joined its cluster yet.
+const WAITS_FOR_CLUSTER: &str = "waiting for the cluster of ";
 
 /// Whom to ask, and how to print it.
 #[derive(Debug, Args)]
@@ -143,7 +145,14 @@ async fn explain_silence(failure: Failure, admin: Option<&str>) -> Failure {
         }
         (Failure::Told { exit, what, .. }, None) if !pages.problems.is_empty() => {
             let known = pages.problems.iter().map(|problem| format!("\n  {problem}"));
-            Failure::new(exit, what + &known.collect::<String>())
+            let failure = Failure::new(exit, what + &known.collect::<String>());
+            match pages.problems.iter().any(|problem| problem.contains(WAITS_FOR_CLUSTER)) {
+                true => failure.tip(
+                    "start the other nodes in cluster.seeds: a new cluster forms once all of them \
+                     run; later, a majority of the voters is enough",
+                ),
+                false => failure,
+            }
         }
         (other, _) => other,
     }

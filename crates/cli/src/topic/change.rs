@@ -32,7 +32,13 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
         let made = create_one(&mut cluster, &new, args.if_not_exists).await?;
         let partitions = count(cluster.partitions(name).len() as u64, "partition");
         let what = if made { "created topic" } else { "there already: topic" };
-        output::text(&format!("{what} {name} with {partitions}\n"))?;
+        let replicas = match cluster.topic(name).and_then(|topic| topic.partitions.first()) {
+            Some(first) if args.replication_factor.is_some() => {
+                format!(" and {}", count(first.replica_nodes.len() as u64, "replica"))
+            }
+            _ => String::new(),
+        };
+        output::text(&format!("{what} {name} with {partitions}{replicas}\n"))?;
     }
     Ok(())
 }
