@@ -62,11 +62,11 @@ pub(crate) fn format_table(
     table.lines().map(|line| format!("{}\n", line.trim_end())).collect()
 }
 
-/// The first numbers of many, such as partitions.
-pub(crate) fn some_of(numbers: &[i32]) -> String {
+/// The first of many, such as partitions.
+pub(crate) fn some_of(all: &[impl ToString]) -> String {
     const SHOWN_MAX: usize = 10;
-    let shown: Vec<String> = numbers.iter().take(SHOWN_MAX).map(i32::to_string).collect();
-    let more = if numbers.len() > SHOWN_MAX { ", ..." } else { "" };
+    let shown: Vec<String> = all.iter().take(SHOWN_MAX).map(ToString::to_string).collect();
+    let more = if all.len() > SHOWN_MAX { ", ..." } else { "" };
     shown.join(", ") + more
 }
 

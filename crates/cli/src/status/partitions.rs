@@ -23,6 +23,11 @@ impl Of {
     pub fn to_json(&self) -> Value {
         json!({ "topic": self.topic, "partitions": self.partitions })
     }
+
+    /// As Kafka writes them, such as `orders-0`.
+    fn names(&self) -> Vec<String> {
+        self.partitions.iter().map(|partition| format!("{}-{partition}", self.topic)).collect()
+    }
 }
 
 /// Partitions that nobody can use.
@@ -65,7 +70,7 @@ fn find(
 
 fn name(found: &[Of]) -> String {
     let shown = found.iter().take(TOPICS_MAX);
-    let shown = shown.map(|of| format!("{} {}", of.topic, some_of(&of.partitions)));
+    let shown = shown.map(|of| some_of(&of.names()));
     let mut shown: Vec<String> = shown.collect();
     if let more @ 1.. = found.len().saturating_sub(TOPICS_MAX) {
         shown.push(format!("and {}", count(more as u64, "more topic")));
@@ -96,14 +101,14 @@ mod tests {
 
     #[test]
     fn every_topic_is_named_whatever_others_have_many_partitions() {
-        let topics = [topic("__internal", &[-1; 12]), topic("b", &[1, -1, 2]), topic("a", &[-1])];
+        let topics = [topic("__i", &[-1; 12]), topic("b", &[1, -1, 2]), topic("a", &[-1])];
         let leaderless = without_leader(&topics);
         assert_eq!(
             problems(&topics, &leaderless),
             [
-                "14 partitions without a leader: a 0; b 1; \
-                 __internal 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, ...",
-                "1 partition with fewer copies than they should have: b 2",
+                "14 partitions without a leader: a-0; b-1; __i-0, __i-1, __i-2, __i-3, __i-4, \
+                 __i-5, __i-6, __i-7, __i-8, __i-9, ...",
+                "1 partition with fewer copies than they should have: b-2",
             ]
         );
         assert_eq!(leaderless[1].to_json(), json!({ "topic": "b", "partitions": [1] }));
@@ -115,9 +120,9 @@ mod tests {
         let topics: Vec<_> = (10..22).map(|n| topic(&format!("t{n}"), &[-1])).collect();
         let found = problems(&topics, &without_leader(&topics));
         assert!(
-            found[0].starts_with("12 partitions without a leader: t10 0; t11 0; "),
+            found[0].starts_with("12 partitions without a leader: t10-0; t11-0; "),
             "{found:?}"
         );
-        assert!(found[0].ends_with("; t19 0; and 2 more topics"), "{found:?}");
+        assert!(found[0].ends_with("; t19-0; and 2 more topics"), "{found:?}");
     }
 }
