@@ -126,8 +126,13 @@ impl Book {
 
     /// Whether a node doesn't know of a start of its own directory that the metadata knows of.
     pub(crate) fn has_forgotten(&self, it: &Introduction) -> bool {
-        let registered = self.nodes.get(&it.raft_id).and_then(|node| node.registered);
-        registered.is_some_and(|registered| has_forgotten(&it.incarnation_id, &registered))
+        self.is_forgetful(it.raft_id, &it.incarnation_id)
+    }
+
+    /// As [`Book::has_forgotten`], of the directory with this Raft id in this start.
+    pub(crate) fn is_forgetful(&self, raft_id: u64, start: &Uuid) -> bool {
+        let registered = self.nodes.get(&raft_id).and_then(|node| node.registered);
+        registered.is_some_and(|registered| has_forgotten(start, &registered))
     }
 
     /// Why a node of this one's cluster may not take part, if that is so. It may ask who is here,

@@ -19,6 +19,7 @@ use tokio::{
 use tracing::{error, warn};
 
 use crate::{
+    book::Book,
     connection::{Heard, Reader, Writer, split, take_over},
     followers::hear_follower,
     introduction::Introduction,
@@ -75,6 +76,16 @@ impl Accepted {
         let older = by_node.insert((it.raft_id, purpose), accepted)?.task;
         older.abort();
         Some(older)
+    }
+
+    /// Ends the connections of directories that were put back. Whoever said hello before this node
+    /// had read its metadata was let in; it calls again, and is told.
+    pub(crate) fn end_forgetful(&self, book: &Book) {
+        for ((raft_id, _), accepted) in &*lock(&self.by_node) {
+            if book.is_forgetful(*raft_id, &accepted.incarnation_id) {
+                accepted.task.abort();
+            }
+        }
     }
 
     /// When something last came from a node.
@@ -150,6 +161,8 @@ async fn meet(
                 talk.await;
             });
             let _ = older.send(shared.accepted.insert(&it, purpose, (heard, task)));
+            // The metadata may have been read between the welcome and here.
+            shared.accepted.end_forgetful(&shared.book());
         }
         Err(broken) => complain(&shared, from, &broken.to_string()),
     }

@@ -266,6 +266,7 @@ impl Peers {
     pub fn remember(&self, starts: impl IntoIterator<Item = (u64, Uuid)>) {
         let mut book = self.shared.book();
         starts.into_iter().for_each(|(raft_id, start)| book.remember(raft_id, start));
+        self.shared.accepted.end_forgetful(&book);
     }
 
     /// Asks one node. What runs this must be a tokio runtime, any one. Once nobody waits for an

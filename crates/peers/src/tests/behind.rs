@@ -1,8 +1,9 @@
 //! Nodes whose directories are behind what others know of them are told so, and take no part.
 
 use tidelog_types::Uuid;
+use tokio::time::timeout;
 
-use super::harness::{Node, eventually, listener, member};
+use super::harness::{Node, PATIENCE, clients, eventually, listener, member};
 use crate::{Behind, Introduction, KnownPeer, incarnation};
 
 /// The member 2 in this start of its directory, and the member 1, which remembers the fifth one.
@@ -27,6 +28,17 @@ fn a_directory_hears_what_it_has_forgotten_and_begins_anew_under_another_raft_id
     assert_eq!(two.peers.ask_whether_behind(), None, "it has promised nothing");
     two.me.raft_id = 999;
     two.reaches(&one);
+}
+
+/// A node listens before it has read its metadata.
+#[test]
+fn a_directory_that_was_let_in_hears_what_is_remembered_later() {
+    let (one, two, by) = start(6, 1);
+    two.attach();
+    two.reaches(&one);
+    one.peers.remember([(two.me.raft_id, incarnation(7, Uuid([7; 16])))]);
+    let told = clients().block_on(async { timeout(PATIENCE, two.peers.behind()).await });
+    assert_eq!(told, Ok(Behind::PutBack { by }));
 }
 
 #[test]

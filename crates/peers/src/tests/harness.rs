@@ -35,11 +35,14 @@ use crate::{
 
 pub(super) use crate::introduction::member;
 
+/// What takes longer than this never happens.
+pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+
 /// Waits until something is so. What never is fails the test.
 pub(super) fn eventually(what: &str, mut is_so: impl FnMut() -> bool) -> Duration {
     let began = Instant::now();
     while !is_so() {
-        assert!(began.elapsed() < Duration::from_secs(20), "never: {what}");
+        assert!(began.elapsed() < PATIENCE, "never: {what}");
         thread::sleep(Duration::from_millis(2));
     }
     began.elapsed()
