@@ -9,18 +9,31 @@ use std::{
 };
 
 use bytes::Bytes;
+use kafka_protocol::messages::{
+    OffsetForLeaderEpochRequest,
+    offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
+};
 use tidelog_tests::{
     batch::Batch,
     http,
     node::{Node, Options, PATIENCE},
     programs::{files_below, tidelog, wait_until},
-    wire::{Wire, produce_request},
+    wire::{Wire, produce_request, topic_name},
 };
 
 const KAFKA_STORAGE_ERROR: i16 = 56;
 /// What `tidelog status` says where something is not well.
 const UNWELL: Option<i32> = Some(5);
 const VALUE_BYTES: usize = 100_000;
+
+/// As a consumer asks before it reads from a new leader (KIP-320). Returns the error code.
+fn ask_where_epoch_ends(wire: &mut Wire, topic: &str) -> i16 {
+    let topic = OffsetForLeaderTopic::default()
+        .with_topic(topic_name(topic))
+        .with_partitions(vec![OffsetForLeaderPartition::default()]);
+    let request = OffsetForLeaderEpochRequest::default().with_topics(vec![topic]);
+    wire.call(&request, 4).expect("an answer").topics[0].partitions[0].error_code
+}
 
 fn batch(filler: u8, bytes: usize) -> Bytes {
     Batch::new(vec![vec![filler; bytes]]).encode().freeze()
@@ -153,6 +166,8 @@ fn a_partition_that_may_have_lost_records_is_counted_and_named_after_each_start(
             let fetched = wire.fetch("lost", offset, 1).expect("an answer");
             assert_eq!(fetched.error_code, KAFKA_STORAGE_ERROR, "at {offset}");
         }
+        assert_eq!(ask_where_epoch_ends(&mut wire, "lost"), KAFKA_STORAGE_ERROR);
+        assert_eq!(ask_where_epoch_ends(&mut wire, "whole"), 0);
         let mut consume = Command::new(tidelog());
         consume.args(["consume", "lost", "-b", &node.bootstrap()]);
         let output = consume.output().expect("tidelog runs");

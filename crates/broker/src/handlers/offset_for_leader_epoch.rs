@@ -10,8 +10,9 @@ use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_replica::EpochEnd;
 use tidelog_types::{ErrorCode, LeaderEpoch};
+use tidelog_wal::ReadError;
 
-use crate::{broker::Broker, replica_manager::Topics, request_context::RequestContext};
+use crate::{broker::Broker, errors, replica_manager::Topics, request_context::RequestContext};
 
 pub(crate) fn handle(
     broker: &Broker,
@@ -49,6 +50,9 @@ fn epoch_end(
     let partition = topic.partition(wanted.partition).map_err(|error| error.error_code())?;
     let client_epoch = LeaderEpoch(wanted.current_leader_epoch);
     let view = partition.view(client_epoch).map_err(|error| error.error_code())?;
+    if partition.is_end_unknown() {
+        return Err(errors::read(&ReadError::Suspect));
+    }
     let mut end = partition.epoch_end(LeaderEpoch(wanted.leader_epoch));
     if end.leader_epoch == view.leader_epoch {
         // The log may end above what consumers can have read.

@@ -20,6 +20,13 @@ impl Partition {
         state.replica.leader().into_iter().flat_map(|leader| leader.whole_followers()).collect()
     }
 
+    /// Whether records may be missing at the end of the log. A consumer that was told where it ends
+    /// would take that for a truncation, and skip or repeat records.
+    #[must_use]
+    pub fn is_end_unknown(&self) -> bool {
+        self.log.damage().is_some_and(|damage| damage.is_suspect)
+    }
+
     /// As [`Partition::view`], and also where this broker follows: then up to its own high
     /// watermark, which is never told as the latest offset.
     ///

@@ -104,8 +104,7 @@ impl Fetch {
         if request.fetch_offset < view.log_start_offset {
             return failed(ErrorCode::OffsetOutOfRange);
         }
-        // Nobody knows where such a log ends. A consumer that was told so would skip what is lost.
-        if partition.log().damage().is_some_and(|damage| damage.is_suspect) {
+        if partition.is_end_unknown() {
             return failed(errors::read(&ReadError::Suspect));
         }
         match diverging(partition, request) {
