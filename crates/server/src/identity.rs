@@ -228,7 +228,10 @@ impl Identity {
         if self.incarnation_id.is_some() {
             // The next start writes again, and the disk may be full then. Without this block, it
             // only needs a free one.
-            let _ = write_over(fs, &temporary, NEXT_TEXT);
+            if let Err(error) = write_over(fs, &temporary, NEXT_TEXT).and_then(|file| file.sync()) {
+                let path = temporary.display();
+                tracing::warn!(%path, %error, "the next start needs a free block on the disk");
+            }
         }
         match dir.parent() {
             Some(parent) if parent != Path::new("") => fs.sync_dir(parent),
