@@ -11,24 +11,25 @@ use tidelog_tests::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Kills in an ordinary run; `KILLS` sets another number.
+/// Kills in an ordinary run.
 const KILLS: u32 = 20;
 
-fn kills() -> u32 {
+/// `KILLS` sets another number than the ordinary one.
+pub fn kills_or(ordinary: u32) -> u32 {
     let number = std::env::var("KILLS").ok();
-    number.map_or(KILLS, |number| number.parse().expect("KILLS is a number"))
+    number.map_or(ordinary, |number| number.parse().expect("KILLS is a number"))
 }
 
 #[test]
 fn acknowledged_records_survive_kills_under_load() {
     let random = Random::new("acknowledged_records_survive_kills_under_load");
-    kill_under_load(Options::default().small_bounds(), kills(), random);
+    kill_under_load(Options::default().small_bounds(), kills_or(KILLS), random);
 }
 
 #[test]
 fn acknowledged_records_survive_power_losses_under_load() {
     let random = Random::new("acknowledged_records_survive_power_losses_under_load");
-    kill_under_load(Options::default().small_bounds().held(), kills(), random);
+    kill_under_load(Options::default().small_bounds().held(), kills_or(KILLS), random);
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod groups;
 mod hostile;
 mod idempotence;
 mod kill;
+mod kill_early;
 mod large;
 mod lifecycle;
 mod load;

@@ -1,0 +1,132 @@
+//! `kill -9` while large batches go straight to their segments, new ones and those that retention
+//! freed: what was acknowledged is there, and every byte is right.
+
+use std::{
+    io,
+    sync::atomic::{AtomicI64, Ordering},
+    thread,
+};
+
+use kafka_protocol::messages::ProduceRequest;
+use tidelog_tests::{
+    batch::{self, Batch},
+    node::{Node, Options, PATIENCE},
+    programs::wait_until,
+    seed::Random,
+    wire::{Wire, produce_request},
+};
+
+use crate::kill::kills_or;
+
+const TOPICS: [&str; 3] = ["a", "b", "c"];
+/// Kills in an ordinary run.
+const KILLS: u32 = 4;
+/// Requests in flight for each topic.
+const IN_FLIGHT: i64 = 64;
+/// Batches of each topic between two kills, at least: retention frees some files meanwhile.
+const BATCHES_MIN: i64 = 200;
+const VERSION: i16 = 9;
+const OFFSET_OUT_OF_RANGE: i16 = 1;
+
+#[test]
+fn large_batches_survive_kills() {
+    kill_under_load(Options::default(), Random::new("large_batches_survive_kills"));
+}
+
+#[test]
+fn large_batches_survive_power_losses() {
+    kill_under_load(Options::default().held(), Random::new("large_batches_survive_power_losses"));
+}
+
+fn kill_under_load(options: Options, mut random: Random) {
+    let options = options.set("log.retention.check.interval.ms", "50").expect_torn_tails();
+    let mut node = Node::start(options);
+    let settings = [
+        ("segment.bytes", "6291456"),
+        ("retention.bytes", "12582912"),
+        ("max.message.bytes", "3145728"),
+        ("file.delete.delay.ms", "0"),
+    ];
+    for topic in TOPICS {
+        assert_eq!(node.wire().create_topic(topic, &settings).expect("an answer"), 0);
+    }
+    let ends = TOPICS.map(|_| AtomicI64::new(0));
+    let mut early_bytes = 0.0;
+    for _ in 0..kills_or(KILLS) {
+        let more = BATCHES_MIN + random.below(BATCHES_MIN as u64) as i64;
+        let wanted = ends[0].load(Ordering::Relaxed) + more;
+        let wires = TOPICS.map(|_| node.wire());
+        thread::scope(|scope| {
+            for ((topic, end), wire) in TOPICS.iter().zip(&ends).zip(wires) {
+                scope.spawn(move || produce(wire, topic, end).expect_err("the node dies"));
+            }
+            let node = KillsAtLast(&mut node);
+            wait_until("enough is written", PATIENCE, || ends[0].load(Ordering::Relaxed) >= wanted);
+            early_bytes += node.0.metric("tidelog_wal_early_bytes_total").expect("a metric");
+        });
+        node.restart();
+        for (topic, end) in TOPICS.iter().zip(&ends) {
+            let found = read_all(&mut node.wire(), topic);
+            let acknowledged = end.swap(found, Ordering::Relaxed);
+            assert!(found >= acknowledged, "{topic} ends at {found}, not {acknowledged}");
+        }
+    }
+    assert!(early_bytes > 0.0, "no batch went to an early file");
+    eprintln!("{:.0} MB went to early files", early_bytes / 1e6);
+}
+
+/// Ends the producers with their node, also when the test fails.
+struct KillsAtLast<'a>(&'a mut Node);
+
+impl Drop for KillsAtLast<'_> {
+    fn drop(&mut self) {
+        self.0.kill();
+    }
+}
+
+/// Writes one record a batch from `end` on, and moves `end` behind each that is acknowledged.
+fn produce(mut wire: Wire, topic: &str, end: &AtomicI64) -> io::Result<()> {
+    let first = end.load(Ordering::Relaxed);
+    for offset in first.. {
+        let records = Batch::new(vec![value(topic, offset)]).encode().freeze();
+        wire.send(&produce_request(topic, records, -1), VERSION)?;
+        if offset - first >= IN_FLIGHT {
+            let response = wire.receive::<ProduceRequest>(VERSION)?;
+            let answer = &response.responses[0].partition_responses[0];
+            assert_eq!((answer.error_code, answer.base_offset), (0, offset - IN_FLIGHT));
+            end.store(answer.base_offset + 1, Ordering::Relaxed);
+        }
+    }
+    Ok(())
+}
+
+/// Compares every record that retention has left, and returns where they end.
+fn read_all(wire: &mut Wire, topic: &str) -> i64 {
+    let mut next = 0;
+    loop {
+        let fetched = wire.fetch(topic, next, 4 << 20).expect("an answer");
+        if fetched.error_code == OFFSET_OUT_OF_RANGE {
+            let (_, start) = wire.list_offset(topic, -2).expect("an answer");
+            assert!(start > next, "{topic} begins at {start}, and lacks {next}");
+            next = start;
+            continue;
+        }
+        assert_eq!(fetched.error_code, 0, "{topic} at {next}");
+        for (_, whole) in batch::split(fetched.records) {
+            let is_right = batch::records(&whole) == [(next, None, Some(value(topic, next)))];
+            assert!(is_right, "{topic} at {next}");
+            next += 1;
+        }
+        if next == fetched.high_watermark {
+            return next;
+        }
+    }
+}
+
+/// Most are small enough for the staging area. A few are so large that they begin a new early file,
+/// however slow the producer is.
+fn value(topic: &str, offset: i64) -> Vec<u8> {
+    let word = format!("{topic}{offset:011} ");
+    let words = if offset % 40 == 0 { 170_000 } else { 2000 + offset as usize * 7919 % 4000 };
+    word.repeat(words).into_bytes()
+}
