@@ -4,37 +4,41 @@
 //! acknowledged record is there once and in order, and all replicas are the same.
 //!
 //! An ordinary run is small. `TIDELOG_TEST_FULL=1` asks for 20 kills and outages of a minute, and
-//! for Java's clients beside librdkafka while nodes are silent, wiped or replaced.
+//! for Java's clients beside librdkafka while nodes are silent, catch up, or are wiped or replaced.
 
-mod balance;
-mod cancelled;
-mod catch_up;
-mod churn;
-mod damage;
-mod deletion;
-mod disk_full;
-mod failover;
-mod groups;
-mod hanging_disk;
-mod hints;
-mod kills;
-mod metadata_leader;
-mod nearest;
-mod offsets_topic;
-mod outage;
-mod power;
+// What the scenarios share. No scenario imports from another.
+mod faults;
 mod requests;
-mod rolling;
 mod scene;
-mod silence;
-mod slow_follower;
-mod stalled;
-mod stopping;
-mod throttled;
-mod together;
-mod tools;
-mod verify;
-mod wiped;
+
+// The scenarios, each named after its claim.
+mod a_cancelled_move_loses_nothing;
+mod a_full_disk_stops_no_partition;
+mod a_hanging_disk_stops_no_partition;
+mod a_java_service_outlives_any_node;
+mod a_node_is_replaced_under_load;
+mod a_returned_node_leads_again;
+mod a_slow_follower_slows_producers;
+mod a_wiped_node_refills;
+mod absent_nodes_catch_up;
+mod an_unfollowed_leader_is_replaced;
+mod bench_verify_finds_nothing;
+mod consumers_read_in_their_rack;
+mod damaged_replicas_are_repaired;
+mod deleted_records_stay_deleted;
+mod either_dead_replica_may_lead_again;
+mod groups_outlive_any_node;
+mod kafka_tools_describe_and_move;
+mod kills_lose_nothing;
+mod moves_keep_to_their_throttle;
+mod offsets_outlive_the_first_node;
+mod partitions_need_no_metadata_leader;
+mod power_loss_loses_nothing;
+mod rolling_restarts_lose_nothing;
+mod silence_loses_nothing;
+mod stopping_nodes_wait_for_nobody;
+mod waiting_clients_hear_of_the_new_leader;
+mod writing_goes_on_soon_after_a_failure;
 
 use std::env;
 

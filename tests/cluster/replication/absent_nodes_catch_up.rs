@@ -7,12 +7,18 @@ use tidelog_tests::{
     links::Way,
     programs::{finish, python, run},
     replicas::{Common, assert_agree},
-    topics::NewTopic,
+    service::Service,
+    topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, short_sessions};
+use crate::{
+    REPLICAS,
+    scene::{JAVA_TOPIC, OFFSETS_TOPIC},
+    short_sessions, sized,
+};
 
 const TOPIC: &str = "bulk";
+const JAVA_PARTITIONS: [usize; 3] = [0, 1, 2];
 
 #[test]
 fn nodes_that_were_cut_off_or_dead_get_every_record() {
@@ -26,17 +32,30 @@ fn nodes_that_were_cut_off_or_dead_get_every_record() {
         run(script, "");
     };
     NewTopic::new(TOPIC, 1, REPLICAS).create(&cluster[1]);
+    // Node 3 must know the topic before the cut, or a script that asks it tries to create it.
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    // Not in an ordinary run: starting Java takes seconds.
+    let mut java = sized(false, true).then(|| start_java(&cluster));
 
     cluster.links().set_around(3, Way::Silent);
     produce("50000");
+    if let Some(java) = &mut java {
+        java.expect_news(&JAVA_PARTITIONS);
+    }
     let early = wait_for_catchup(&brokers, 3, "50000", "0.5");
     assert!(!early.status.success(), "it is cut off: {early:?}");
     cluster.links().set_around(3, Way::Open);
     let caught_up = wait_for_catchup(&brokers, 3, "50000", "60");
     assert!(caught_up.status.success(), "{caught_up:?}");
 
+    if java.is_some() {
+        wait_until_java_is_replicated(&cluster);
+    }
     cluster[2].kill();
     produce("30000");
+    if let Some(java) = &mut java {
+        java.expect_news(&JAVA_PARTITIONS);
+    }
     cluster.restart();
     let caught_up = wait_for_catchup(&brokers, 2, "80000", "60");
     assert!(caught_up.status.success(), "{caught_up:?}");
@@ -45,7 +64,29 @@ fn nodes_that_were_cut_off_or_dead_get_every_record() {
     verify.args(["--bootstrap-server", &brokers, "--topic", TOPIC]);
     let said = run(verify, "");
     assert!(said.starts_with("consumed 80000 records"), "{said}");
-    assert_agree(&mut cluster, &[(TOPIC, Common::Bytes)]);
+    let mut topics = vec![(TOPIC, Common::Bytes)];
+    if let Some(java) = java {
+        java.finish();
+        topics.extend([(JAVA_TOPIC, Common::Bytes), (OFFSETS_TOPIC, Common::Bytes)]);
+    }
+    assert_agree(&mut cluster, &topics);
+}
+
+/// Each node leads one of Java's partitions, so the cut and the death both hit a leader.
+fn start_java(cluster: &Cluster) -> Service {
+    NewTopic::on(JAVA_TOPIC, &[&[1, 2, 3], &[2, 3, 1], &[3, 1, 2]]).create(&cluster[1]);
+    // Without it, the producer takes all the processor time that there is.
+    let settings = ["linger.ms=50"];
+    let mut java = Service::start_with(&cluster.bootstrap(), JAVA_TOPIC, "service", &settings);
+    java.expect_news(&JAVA_PARTITIONS);
+    wait_until_java_is_replicated(cluster);
+    java
+}
+
+fn wait_until_java_is_replicated(cluster: &Cluster) {
+    for topic in [JAVA_TOPIC, OFFSETS_TOPIC] {
+        wait_until_in_sync(cluster, topic, REPLICAS);
+    }
 }
 
 fn wait_for_catchup(brokers: &str, node: usize, records: &str, seconds: &str) -> Output {

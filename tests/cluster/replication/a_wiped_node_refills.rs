@@ -9,13 +9,11 @@ use tidelog_tests::{
 
 use crate::{
     REPLICAS,
+    faults::OF_THE_WIPED,
     scene::{RATE, Scene},
     short_sessions, sized,
 };
 
-/// What is said while an empty directory wants a `node.id` whose old owner may be alive.
-pub const OF_THE_WIPED: [&str; 3] =
-    ["a broker is refused", "has no cluster yet", "which has another data directory"];
 const VALUES: &str = "values";
 
 #[test]

@@ -14,11 +14,9 @@ use tidelog_tests::{
 };
 
 use crate::{
+    faults::{OF_THE_WIPED, Silence, heal, isolate},
     requests::{move_away, unregister},
-    short_sessions,
-    silence::{Silence, heal, isolate},
-    sized,
-    wiped::OF_THE_WIPED,
+    short_sessions, sized,
 };
 
 const LOAD: &str = "bench verify --concurrency 6 --partitions 3 --replication-factor 3 \

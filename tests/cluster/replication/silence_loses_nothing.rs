@@ -7,27 +7,18 @@ use kafka_protocol::messages::ProduceRequest;
 use tidelog_tests::{
     batch::Batch,
     cluster::Cluster,
-    links::Way,
     replicas::Common,
     seed::Random,
     topics::{NewTopic, leader_of, wait_until_in_sync},
     wire::{Wire, produce_request},
 };
 
-use crate::{REPLICAS, scene::Scene, short_sessions, sized};
-
-/// What befalls a leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Silence {
-    /// It stands still.
-    Stopped,
-    /// What it sends is lost.
-    Mute,
-    /// What others send to it is lost.
-    Deaf,
-    /// Both.
-    CutOff,
-}
+use crate::{
+    REPLICAS,
+    faults::{Silence, heal, isolate},
+    scene::Scene,
+    short_sessions, sized,
+};
 
 #[test]
 fn an_isolated_leader_acknowledges_nothing_and_clients_move_on() {
@@ -71,30 +62,6 @@ fn an_isolated_leader_acknowledges_nothing_and_clients_move_on() {
     }
     let written: Vec<_> = written.iter().map(|topic| (topic.as_str(), Common::Bytes)).collect();
     scene.finish(&written);
-}
-
-pub fn isolate(cluster: &mut Cluster, node: usize, silence: Silence) {
-    match silence {
-        Silence::Stopped => cluster[node].pause(),
-        Silence::Mute => set_one_way(cluster, node, Way::Silent, Way::Open),
-        Silence::Deaf => set_one_way(cluster, node, Way::Open, Way::Silent),
-        Silence::CutOff => cluster.links().set_around(node, Way::Silent),
-    }
-}
-
-pub fn heal(cluster: &mut Cluster, node: usize, silence: Silence) {
-    match silence {
-        Silence::Stopped => cluster[node].resume(),
-        _ => cluster.links().set_around(node, Way::Open),
-    }
-}
-
-/// Decides what becomes of what a node sends, and of what others send to it.
-fn set_one_way(cluster: &Cluster, node: usize, sent: Way, received: Way) {
-    for other in cluster.numbers().filter(|other| *other != node) {
-        cluster.links().set_one_way(node, other, sent);
-        cluster.links().set_one_way(other, node, received);
-    }
 }
 
 fn record(value: &str) -> Bytes {

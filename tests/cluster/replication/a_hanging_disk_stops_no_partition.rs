@@ -14,9 +14,9 @@ use crate::{
     scene::{Scene, TOPIC},
 };
 
-/// What a write may take (`raft.sync.timeout.ms`), then a session in which nobody follows the node
-/// any more, after which it sends its clients away, and time for them to find the others.
-const LIMIT: Duration = Duration::from_secs(15);
+/// Writing goes on after about 5 s: a write may take 2 s (`raft.sync.timeout.ms`), and the node
+/// sends its clients away within one more session of 3 s. The rest is for a loaded machine.
+const LIMIT: Duration = Duration::from_secs(8);
 
 #[test]
 fn others_lead_the_partitions_of_a_node_whose_disk_hangs() {
@@ -34,9 +34,11 @@ fn others_lead_the_partitions_of_a_node_whose_disk_hangs() {
         let known = partitions(other, TOPIC).expect("an answer");
         known.iter().all(|partition| partition.leader.is_some_and(|leader| leader != stuck))
     });
+    eprintln!("others led after {:?}", hung.elapsed());
     scene.load.wait_for_each(50);
-    eprintln!("all partitions went on after {:?}", hung.elapsed());
-    assert!(hung.elapsed() < LIMIT, "{:?}", hung.elapsed());
+    let took = hung.elapsed();
+    eprintln!("all partitions went on after {took:?}");
+    assert!(took < LIMIT, "writing went on only after {took:?}");
     disks[stuck - 1].unlock().expect("it is held here");
     scene.wait_until_in_sync();
     scene.finish(&[]);
