@@ -16,9 +16,12 @@ import argparse
 import select
 import sys
 import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import TypeVar
 
 try:
-    from confluent_kafka import Consumer, Producer, TopicPartition
+    from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
     from confluent_kafka.admin import AdminClient, NewTopic
 except ImportError:
     sys.exit("This script needs confluent-kafka: pip install confluent-kafka")
@@ -26,6 +29,16 @@ except ImportError:
 RECORDS_BETWEEN_POLLS = 500
 RATE_SLICE_SECONDS = 0.02
 PAUSE_SECONDS = 1.0
+RETRY_SECONDS = 0.1
+PASSING_ERRORS = {
+    KafkaError._TRANSPORT,
+    KafkaError._ALL_BROKERS_DOWN,
+    KafkaError.LEADER_NOT_AVAILABLE,
+    KafkaError.NOT_LEADER_FOR_PARTITION,
+    KafkaError.OFFSET_NOT_AVAILABLE,
+}
+
+Answer = TypeVar("Answer")
 
 
 class Acknowledgements:
@@ -132,12 +145,25 @@ def send(producer, topic, partition, number, filler, acknowledgements):
             acknowledgements.flush()
 
 
+def ask(question: Callable[[], Answer], patience: float) -> Answer:
+    """Asks again if the node that was asked went away, or leads no more."""
+    deadline = time.monotonic() + patience
+    while True:
+        try:
+            return question()
+        except KafkaException as error:
+            if error.args[0].code() not in PASSING_ERRORS or time.monotonic() > deadline:
+                raise
+            time.sleep(RETRY_SECONDS)
+
+
 def create_topic(arguments):
     """Returns the first number to be written to each partition."""
     admin = AdminClient({"bootstrap.servers": arguments.bootstrap_server})
+    patience = arguments.patience
     # Writing goes on where topics can't be created, such as without a metadata leader.
-    if arguments.topic in admin.list_topics(timeout=arguments.patience).topics:
-        return ends(arguments)
+    if arguments.topic in ask(lambda: admin.list_topics(timeout=patience), patience).topics:
+        return ask(lambda: ends(arguments), patience)
     settings = dict(setting.split("=", 1) for setting in arguments.topic_config)
     replicas = arguments.replication_factor
     topic = NewTopic(arguments.topic, arguments.partitions, replicas, config=settings)
@@ -149,11 +175,10 @@ def ends(arguments):
     settings = {"bootstrap.servers": arguments.bootstrap_server, "group.id": "produce-bulk"}
     consumer = Consumer(settings)
     topic, patience = arguments.topic, arguments.patience
-    partitions = consumer.list_topics(topic, timeout=patience).topics[topic].partitions
-    places = [TopicPartition(topic, partition) for partition in sorted(partitions)]
-    offsets = [consumer.get_watermark_offsets(place, patience)[1] for place in places]
-    consumer.close()
-    return offsets
+    with closing(consumer):
+        partitions = consumer.list_topics(topic, timeout=patience).topics[topic].partitions
+        places = [TopicPartition(topic, partition) for partition in sorted(partitions)]
+        return [consumer.get_watermark_offsets(place, patience)[1] for place in places]
 
 
 def producer_settings(arguments):

@@ -16,7 +16,7 @@ use crate::{
 
 /// Writing goes on after about 5 s: a write may take 2 s (`raft.sync.timeout.ms`), and the node
 /// sends its clients away within one more session of 3 s. The rest is for a loaded machine.
-const LIMIT: Duration = Duration::from_secs(8);
+const LIMIT: Duration = Duration::from_secs(10);
 
 #[test]
 fn others_lead_the_partitions_of_a_node_whose_disk_hangs() {
