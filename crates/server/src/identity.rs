@@ -228,7 +228,8 @@ impl Identity {
         if self.incarnation_id.is_some() {
             // The next start writes again, and the disk may be full then. Without this block, it
             // only needs a free one.
-            if let Err(error) = write_over(fs, &temporary, NEXT_TEXT).and_then(|file| file.sync()) {
+            let kept = write_over(fs, &temporary, NEXT_TEXT).and_then(|file| file.sync());
+            if let Err(error) = kept.and_then(|()| fs.sync_dir(dir)) {
                 let path = temporary.display();
                 tracing::warn!(%path, %error, "the next start needs a free block on the disk");
             }

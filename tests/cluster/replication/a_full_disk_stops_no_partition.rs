@@ -36,6 +36,7 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     let options = short_sessions().small_bounds().set("log.retention.check.interval.ms", "100");
     let options =
         options.expect_log("disk full: appends are refused").expect_log("error=disk full");
+    let options = options.expect_log("the next start needs a free block");
     let mut cluster = Cluster::new(3, options);
     let data = disk.path().join("data");
     std::fs::create_dir(&data).expect("room for a directory");
