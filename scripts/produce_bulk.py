@@ -36,6 +36,7 @@ PASSING_ERRORS = {
     KafkaError.LEADER_NOT_AVAILABLE,
     KafkaError.NOT_LEADER_FOR_PARTITION,
     KafkaError.OFFSET_NOT_AVAILABLE,
+    KafkaError.UNKNOWN_TOPIC_OR_PART,
 }
 
 Answer = TypeVar("Answer")
@@ -176,8 +177,10 @@ def ends(arguments):
     consumer = Consumer(settings)
     topic, patience = arguments.topic, arguments.patience
     with closing(consumer):
-        partitions = consumer.list_topics(topic, timeout=patience).topics[topic].partitions
-        places = [TopicPartition(topic, partition) for partition in sorted(partitions)]
+        known = consumer.list_topics(topic, timeout=patience).topics[topic]
+        if known.error is not None:
+            raise KafkaException(known.error)
+        places = [TopicPartition(topic, partition) for partition in sorted(known.partitions)]
         return [consumer.get_watermark_offsets(place, patience)[1] for place in places]
 
 
