@@ -25,6 +25,7 @@ const KILLS: u32 = 4;
 const IN_FLIGHT: i64 = 64;
 /// Batches of each topic between two kills, at least: retention frees some files meanwhile.
 const BATCHES_MIN: i64 = 200;
+const RETENTION_BYTES: usize = 12 << 20;
 const VERSION: i16 = 9;
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 
@@ -41,9 +42,10 @@ fn large_batches_survive_power_losses() {
 fn kill_under_load(options: Options, mut random: Random) {
     let options = options.set("log.retention.check.interval.ms", "50").expect_torn_tails();
     let mut node = Node::start(options);
+    let retention_bytes = RETENTION_BYTES.to_string();
     let settings = [
         ("segment.bytes", "6291456"),
-        ("retention.bytes", "12582912"),
+        ("retention.bytes", &*retention_bytes),
         ("max.message.bytes", "3145728"),
         ("file.delete.delay.ms", "0"),
     ];
@@ -54,14 +56,16 @@ fn kill_under_load(options: Options, mut random: Random) {
     let mut early_bytes = 0.0;
     for _ in 0..kills_or(KILLS) {
         let more = BATCHES_MIN + random.below(BATCHES_MIN as u64) as i64;
-        let wanted = ends[0].load(Ordering::Relaxed) + more;
+        let wanted = ends.each_ref().map(|end| end.load(Ordering::Relaxed) + more);
+        let is_enough =
+            || ends.iter().zip(wanted).all(|(end, wanted)| end.load(Ordering::Relaxed) >= wanted);
         let wires = TOPICS.map(|_| node.wire());
         thread::scope(|scope| {
             for ((topic, end), wire) in TOPICS.iter().zip(&ends).zip(wires) {
                 scope.spawn(move || produce(wire, topic, end).expect_err("the node dies"));
             }
             let node = KillsAtLast(&mut node);
-            wait_until("enough is written", PATIENCE, || ends[0].load(Ordering::Relaxed) >= wanted);
+            wait_until("enough is written", PATIENCE, is_enough);
             early_bytes += node.0.metric("tidelog_wal_early_bytes_total").expect("a metric");
         });
         node.restart();
@@ -102,7 +106,7 @@ fn produce(mut wire: Wire, topic: &str, end: &AtomicI64) -> io::Result<()> {
 
 /// Compares every record that retention has left, and returns where they end.
 fn read_all(wire: &mut Wire, topic: &str) -> i64 {
-    let mut next = 0;
+    let (mut next, mut bytes) = (0, 0);
     loop {
         let fetched = wire.fetch(topic, next, 4 << 20).expect("an answer");
         if fetched.error_code == OFFSET_OUT_OF_RANGE {
@@ -112,12 +116,16 @@ fn read_all(wire: &mut Wire, topic: &str) -> i64 {
             continue;
         }
         assert_eq!(fetched.error_code, 0, "{topic} at {next}");
+        assert!(!fetched.records.is_empty(), "{topic} has nothing at {next}");
         for (_, whole) in batch::split(fetched.records) {
+            bytes += whole.len();
             let is_right = batch::records(&whole) == [(next, None, Some(value(topic, next)))];
             assert!(is_right, "{topic} at {next}");
             next += 1;
         }
         if next == fetched.high_watermark {
+            // Retention may have counted on bytes that were not synced yet.
+            assert!(bytes >= RETENTION_BYTES / 2, "only {bytes} bytes of {topic} are left");
             return next;
         }
     }

@@ -124,7 +124,7 @@ fn a_wiped_voter_returns_to_its_place_and_nothing_of_it_is_served_empty() {
         if was_there {
             assert_eq!(partition.leader, None, "kept-{number} is offline");
             let named = status.lines().find(|line| line.contains("without a leader: kept-"));
-            let named = named.is_some_and(|line| line.contains(&number.to_string()));
+            let named = named.is_some_and(|line| line.contains(&format!("kept-{number}")));
             assert!(named, "kept-{number} is named: {status}");
             assert!(code != 0 && refusal != 0, "kept-{number}: {code} {refusal}");
         } else {
