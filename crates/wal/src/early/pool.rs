@@ -1,7 +1,8 @@
 //! Early files that are ready, so that no append waits for one.
 //!
 //! Their names are durable before a frame points into them. Segment files that retention freed come
-//! first: their blocks are there, and a sync need not write down which ones they are.
+//! first: their blocks are there, and a sync need not write down which ones they are. The longest
+//! is taken first, because a file needs a sync of its own from where it has to grow.
 
 use std::{
     collections::VecDeque,
@@ -23,8 +24,8 @@ use super::EarlyFile;
 use crate::{config::WalConfig, removals::is_doomed, shard::wal_dir};
 /// Files kept ready while somebody takes them.
 const FILES_READY: usize = 4;
-/// Beside them so many that were used before, which take no more than a part of what is free.
-const USED_FILES_MAX: usize = 8;
+/// Files kept with those that were used before, which take no more than a part of what is free.
+const FILES_MAX: usize = 12;
 const FREE_FOR_USED: u64 = 4;
 /// The disk has to have room for so much as the WAL may take, so many times.
 const FREE_FOR_WAL: u64 = 4;
@@ -50,7 +51,7 @@ pub(crate) struct EarlyFiles {
 
 #[derive(Debug)]
 struct ReadyFiles {
-    /// Those that were used before are in front.
+    /// The longest is in front.
     files: VecDeque<Arc<EarlyFile>>,
     next_number: u64,
     /// When somebody asked for one last.
@@ -133,15 +134,11 @@ impl EarlyFiles {
         if !self.is_wanted() {
             return Ok(false);
         }
-        let (files, kept) = {
-            let ready = self.ready();
-            (ready.files.len(), ready.files.iter().map(|file| file.bytes_there).sum::<u64>())
-        };
         let Ok(file) = fs.open(used, Open::Write, Caching::Buffered) else { return Ok(false) };
         let is_free = !file.has_other_names() && file.is_only_opener();
         let bytes = file.len().unwrap_or(0);
-        let has_room = files < FILES_READY + USED_FILES_MAX
-            && kept + bytes <= fs.free_bytes(used).unwrap_or(u64::MAX) / FREE_FOR_USED;
+        let kept_max = fs.free_bytes(used).unwrap_or(u64::MAX) / FREE_FOR_USED;
+        let has_room = self.ready().has_room_for(bytes, kept_max);
         if bytes < bytes_min || !is_free || !has_room {
             return Ok(false);
         }
@@ -152,7 +149,9 @@ impl EarlyFiles {
             return Ok(false); // it may lie on another disk
         }
         let file = self.open(fs, &path, number)?;
-        self.ready().files.push_front(file);
+        let mut ready = self.ready();
+        let place = ready.place_of(file.bytes_there);
+        ready.files.insert(place, file);
         Ok(true)
     }
 
@@ -162,10 +161,14 @@ impl EarlyFiles {
         self.has_room.load(Ordering::Relaxed)
     }
 
-    /// Takes away those that nobody asks for any more, or all: they are to be deleted.
+    /// Takes away the shortest where there are too many, and all where nobody asks for one any
+    /// more: they are to be deleted.
     pub(crate) fn give_up(&self, all: bool) -> Vec<PathBuf> {
         let is_over = all || !self.has_room() || !self.is_asked();
-        let files = if is_over { std::mem::take(&mut self.ready().files) } else { VecDeque::new() };
+        let mut ready = self.ready();
+        let kept = if is_over { 0 } else { ready.files.len().min(FILES_MAX) };
+        let files = ready.files.split_off(kept);
+        drop(ready); // appends don't wait while the files are closed
         files.iter().map(|file| file.path.clone()).collect()
     }
 
@@ -203,6 +206,20 @@ impl EarlyFiles {
     }
 }
 
+impl ReadyFiles {
+    /// Whether a file is one of the longest, and all together are small enough.
+    fn has_room_for(&self, bytes: u64, kept_max: u64) -> bool {
+        let kept: u64 = self.files.iter().map(|file| file.bytes_there).sum();
+        self.place_of(bytes) < FILES_MAX && kept + bytes <= kept_max
+    }
+
+    /// Where a file of this length belongs.
+    fn place_of(&self, bytes: u64) -> usize {
+        assert!(self.files.iter().rev().is_sorted_by_key(|file| file.bytes_there), "longest first");
+        self.files.partition_point(|file| file.bytes_there >= bytes)
+    }
+}
+
 /// Where the early files of a data directory are.
 pub(crate) fn dir_in(data_dir: &Path) -> PathBuf {
     data_dir.join("early")
@@ -237,4 +254,34 @@ pub(crate) fn clean_up(
         }
     }
     Ok(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::IoSlice;
+
+    use tidelog_journal::env::{mem::MemFileSystem, write_all_at};
+
+    use super::*;
+
+    #[test]
+    fn the_longest_file_is_taken_first_and_the_shortest_is_given_up() {
+        let (fs, config) = (MemFileSystem::new(), WalConfig::new("/data"));
+        fs.create_dir_all(&dir_in(&config.dir)).unwrap();
+        let pool = EarlyFiles::new(&config, 0);
+        assert!(pool.take(u64::MAX, &config).is_none());
+        let offer = |bytes: usize| {
+            let path = config.dir.join(format!("{bytes}.deleted"));
+            let file = fs.open(&path, Open::CreateNew, Caching::Buffered).unwrap();
+            write_all_at(&*file, &mut [IoSlice::new(&vec![1; bytes])], 0).unwrap();
+            drop(file);
+            pool.reuse(&fs, &path, 1).unwrap()
+        };
+        assert_eq!([7, 2, 9, 4, 13, 6, 3, 12, 5, 10, 8, 11].map(offer), [true; FILES_MAX]);
+        assert_eq!([1, 14].map(offer), [false, true]);
+        assert_eq!(pool.give_up(false), [path_in(&pool.dir, 1)], "the one of 2 bytes");
+        let taken = std::iter::from_fn(|| pool.take(u64::MAX, &config));
+        let lengths: Vec<u64> = taken.map(|file| file.bytes_there).collect();
+        assert_eq!(lengths, (3..=14).rev().collect::<Vec<u64>>());
+    }
 }
