@@ -2,7 +2,8 @@
 //!
 //! To visit a partition's files costs as much as to write some hundred kilobytes to them. So a pass
 //! that is only to make room in memory goes to those partitions that have most there, and lets the
-//! others gather more.
+//! others gather more. Where batches are in their segments already, the checkpoint costs most, so
+//! a pass leaves out only partitions that have little.
 
 use std::{
     collections::VecDeque,
@@ -156,7 +157,7 @@ impl Spill {
         let candidates: Vec<_> =
             logs.into_iter().filter_map(|log| Some((of(&log, through)?, log))).collect();
         let facts: Vec<Candidate> = candidates.iter().map(|(candidate, _)| *candidate).collect();
-        let picked = fullest(&facts, self.begun.overdue_through());
+        let picked = fullest(&facts, self.is_mostly_early, self.begun.overdue_through());
         let both = candidates.into_iter().zip(picked);
         both.filter_map(|((_, log), is_picked)| is_picked.then_some(log))
     }
@@ -173,16 +174,18 @@ fn of(log: &LogInner, movable_through: u64) -> Option<Candidate> {
     Some(Candidate { unspilled_bytes, oldest_needed: state.oldest_needed? })
 }
 
-/// The fewest that have half of all bytes, and whoever was left out long enough.
-fn fullest(candidates: &[Candidate], overdue_through: u64) -> Vec<bool> {
+/// The fewest that have half of all bytes, or seven eighths where little is to be copied, and
+/// whoever was left out long enough.
+fn fullest(candidates: &[Candidate], is_mostly_early: bool, overdue_through: u64) -> Vec<bool> {
     let total: u64 = candidates.iter().map(|candidate| candidate.unspilled_bytes).sum();
+    let enough = total - total / if is_mostly_early { 8 } else { 2 };
     let mut order: Vec<usize> = (0..candidates.len()).collect();
     order.sort_by_key(|place| std::cmp::Reverse(candidates[*place].unspilled_bytes));
     let is_overdue = |candidate: &Candidate| candidate.oldest_needed <= overdue_through;
     let mut picked: Vec<bool> = candidates.iter().map(is_overdue).collect();
     let mut bytes = 0;
     for place in order {
-        if bytes >= total.div_ceil(2) {
+        if bytes >= enough {
             break;
         }
         picked[place] = true;
@@ -202,7 +205,7 @@ mod tests {
     fn picked(candidates: &[(u64, u64)], overdue_through: u64) -> Vec<usize> {
         let of = |&(unspilled_bytes, oldest_needed)| Candidate { unspilled_bytes, oldest_needed };
         let candidates: Vec<Candidate> = candidates.iter().map(of).collect();
-        let picked = fullest(&candidates, overdue_through);
+        let picked = fullest(&candidates, false, overdue_through);
         (0..picked.len()).filter(|place| picked[*place]).collect()
     }
 
@@ -227,6 +230,13 @@ mod tests {
         ] {
             assert_eq!(picked(candidates, 0), expected, "{candidates:?}");
         }
+    }
+
+    #[test]
+    fn a_pass_that_copies_little_leaves_out_only_partitions_with_little() {
+        let of = |unspilled_bytes| Candidate { unspilled_bytes, oldest_needed: 1 };
+        let picked = fullest(&[6, 1, 7, 6, 1, 5].map(of), true, 0);
+        assert_eq!(picked, [true, false, true, true, false, true]);
     }
 
     #[test]
