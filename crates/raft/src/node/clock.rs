@@ -13,6 +13,9 @@ const STRETCH_MAX: u64 = 16;
 /// Time without an election after which somebody leads for good, and a lengthened timeout is
 /// forgotten.
 const LASTING: Duration = Duration::from_secs(60);
+/// Time between the ticks of a node that has nothing to time. Waking for each would take more than
+/// a hundredth of a processor.
+const REST: Duration = Duration::from_secs(1);
 
 /// A node's time, in ticks of a length that all members share.
 #[derive(Debug)]
@@ -48,11 +51,6 @@ impl Clock {
             was_answered: false,
             last_election: Duration::ZERO,
         }
-    }
-
-    /// When the next tick is due.
-    pub(super) fn next(&self) -> Instant {
-        self.next
     }
 
     /// Ticks so far.
@@ -106,6 +104,23 @@ impl Clock {
 }
 
 impl Node {
+    /// When the node wants to be stepped at the latest.
+    pub(crate) fn next_tick(&self) -> Instant {
+        if self.has_nothing_to_time() { self.clock.next + REST } else { self.clock.next }
+    }
+
+    /// Whether this node leads a group of one, and waits for neither its disk nor its owner.
+    /// Whatever ends that wakes it.
+    fn has_nothing_to_time(&self) -> bool {
+        let raft = &self.raw.raft;
+        let is_alone = raft.state == StateRole::Leader && raft.prs().iter().len() == 1;
+        let waits_for_disk = self.unpersisted.oldest().is_some()
+            || self.raw.has_ready()
+            || self.snapshot.to_name.is_some()
+            || self.disk.is_overdue();
+        is_alone && !waits_for_disk && self.undelivered.is_empty() && !self.watch.is_due
+    }
+
     pub(super) fn tick(&mut self, now: Instant) {
         if !self.clock.advance(now) {
             return;

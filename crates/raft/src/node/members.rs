@@ -28,7 +28,7 @@ pub(super) struct GroupWatch {
     wanted: Option<Wanted>,
     peers: BTreeMap<u64, WatchedPeer>,
     /// Something happened that may call for a change of members.
-    is_due: bool,
+    pub(super) is_due: bool,
     /// The published status is out of date.
     is_changed: bool,
 }

@@ -179,17 +179,12 @@ impl Node {
         is_more
     }
 
-    /// When the node wants to be stepped at the latest.
-    pub(crate) fn next_tick(&self) -> Instant {
-        self.clock.next()
-    }
-
     /// Steps until it is told to stop.
     pub(crate) fn run(mut self) {
         while !self.shared.stop.load(Ordering::Acquire) {
             if !self.step(Instant::now()) {
                 // Woken or not: the step looks at everything.
-                let _ = self.inbox.wake.recv_deadline(self.clock.next());
+                let _ = self.inbox.wake.recv_deadline(self.next_tick());
             }
         }
         self.step(Instant::now());

@@ -154,3 +154,25 @@ fn a_sole_voter_leads_on_and_commits_once_its_disk_works_again() {
     cluster.converge();
     assert_eq!(cluster.peer(1).status().term, term);
 }
+
+#[test]
+fn a_node_alone_ticks_seldom_unless_it_waits_for_its_disk_or_has_company() {
+    let ticks_seldom = |cluster: &mut Cluster, leader| {
+        cluster.run(100);
+        let next = cluster.peer(leader).running.as_ref().expect("it runs").parts.next_tick();
+        (next - cluster.now).as_millis() > 500
+    };
+    let mut cluster = Cluster::found(|_| {});
+    let leader = cluster.leader();
+    assert!(ticks_seldom(&mut cluster, leader));
+    cluster.peer(leader).disk_hangs = true;
+    let begun = cluster.now;
+    propose_in_vain(&mut cluster, leader);
+    cluster.until("it notices", |cluster| cluster.peer(leader).status().is_sync_overdue);
+    assert_soon((cluster.now - begun).as_millis());
+    cluster.peer(leader).disk_hangs = false;
+    assert!(ticks_seldom(&mut cluster, leader));
+    cluster.join();
+    cluster.converge();
+    assert!(!ticks_seldom(&mut cluster, leader));
+}
