@@ -35,7 +35,7 @@ fn response() -> ProduceResponse {
         ..ProducePartitionResponse::failed(3, ErrorCode::None)
     };
     let topic = TopicRef::Name(StrBytes::from_static_str("events"));
-    let topics = vec![ProduceTopicResponse { topic, partitions: vec![partition] }];
+    let topics = [ProduceTopicResponse { topic, partitions: [partition].into() }].into();
     ProduceResponse { topics, ..ProduceResponse::default() }
 }
 

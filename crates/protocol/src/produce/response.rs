@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
 use tidelog_types::{ErrorCode, Offset};
 
 use crate::{
@@ -21,11 +22,12 @@ const LEADER_HINT_VERSION: i16 = 10; // KIP-951
 const PARTITION_BYTES: usize = 40;
 const TOPIC_BYTES: usize = 24;
 
-/// What became of a Produce request.
+/// What became of a Produce request. The answer for one partition needs no memory of its own: it
+/// waits for a sync, and leaves the processor's cache meanwhile.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProduceResponse {
     /// In the request's order.
-    pub topics: Vec<ProduceTopicResponse>,
+    pub topics: SmallVec<[ProduceTopicResponse; 1]>,
     /// How long the client is to wait before it sends again, in milliseconds.
     pub throttle_time_ms: i32,
     /// How to reach the leaders that partitions point to; told from version 10 on.
@@ -38,7 +40,7 @@ pub struct ProduceTopicResponse {
     /// As the request named it.
     pub topic: TopicRef,
     /// In the request's order.
-    pub partitions: Vec<ProducePartitionResponse>,
+    pub partitions: SmallVec<[ProducePartitionResponse; 1]>,
 }
 
 /// One partition's part.
