@@ -308,8 +308,13 @@ fn verify_partition(
     let mut expected: Option<Offset> = None;
     for ((path, base), end) in files.into_iter().zip(ends) {
         // The first one may begin below the log start.
-        if expected.map_or(base > entry.log_start, |expected| expected != base) {
-            let what = format!("offsets before {} are missing", base.0);
+        let from = expected.unwrap_or(entry.log_start.min(base));
+        if from < base {
+            let what = format!("offsets {} to {} are in no batch that reads", from.0, base.0 - 1);
+            verified.report(dir, None, Some(id), what);
+        } else if from > base {
+            let what =
+                format!("the segment before it has offsets {} to {} too", base.0, from.0 - 1);
             verified.report(&path, None, Some(id), what);
         }
         verified.segments += 1;

@@ -17,7 +17,7 @@ use tidelog_journal::{
 use tidelog_types::{BATCH_HEADER_LEN, Offset};
 
 use super::{
-    batches::{Holes, LogFile, Stop, header_at, walk},
+    batches::{Holes, header_at},
     lost::{LostBlocks, is_lost},
     plan::timestamp_of,
     sendable::Checked,
@@ -188,14 +188,21 @@ impl Segment {
             None => None,
         };
         let found = match last {
-            // What lies behind the last entry of a long file is no part of the log.
-            Some(last) if last.next == end || (self.is_marked() && last.next < end) => {
+            Some(last)
+                if last.next == end || (last.next < end && self.ends_with(files, &last)?) =>
+            {
                 Extent { entries, open: last.following() }
             }
             _ => self.rebuild(files, end, None)?,
         };
         *extent = Some(found);
         Ok(found)
+    }
+
+    /// Whether no batch follows this entry, so that the index isn't to blame for missing offsets.
+    /// What lies behind the last entry of a long file is no part of the log.
+    fn ends_with(&self, files: &FileCache, last: &Interval) -> io::Result<bool> {
+        Ok(self.is_marked() || files.read(self.log_id, &self.log)?.len()? == last.end_position())
     }
 
     /// Bytes of its batches, none where the file is gone. Looks at no more than its length and the
@@ -504,72 +511,7 @@ impl Segment {
         Ok(Extent { entries: rebuilt.entries, open })
     }
 
-    /// Makes the index anew for the batches below `end`. Entries that are whole stay: they vouch
-    /// for headers that may be damaged by now. What no entry vouches for and no batch fills gets
-    /// an entry that fails every read.
-    fn rebuild(&self, files: &FileCache, end: Offset, limit: Option<u64>) -> io::Result<Extent> {
-        let log = files.read(self.log_id, &self.log)?;
-        let path = self.index.display();
-        tracing::warn!(%path, "segment index damaged or missing; rebuilding");
-        let log = LogFile { file: &*log, lost: &self.lost };
-        // The file may have lost its end, however far it went once.
-        let limit = log.file.len()?.min(limit.unwrap_or(u64::MAX));
-        let mut entries: Vec<Interval> = Vec::new();
-        let mut at = Interval::first(self.base);
-        for old in self.whole_entries(files)?.into_iter().filter(|e| e.next <= end) {
-            if old.position < at.position || old.base < at.base || old.end_position() > limit {
-                continue;
-            }
-            self.fill(log, &mut entries, &mut at, old.base, old.position)?;
-            if (at.position, at.next) == (old.position, old.base) {
-                entries.push(old);
-                at = old.following();
-            }
-        }
-        self.fill(log, &mut entries, &mut at, end, limit)?;
-        self.replace_index(files, &entries)?;
-        Ok(Extent { entries: entries.len() as u64, open: at })
-    }
-
-    /// Makes entries for what lies between `at` and the given place.
-    fn fill(
-        &self,
-        log: LogFile<'_>,
-        entries: &mut Vec<Interval>,
-        at: &mut Interval,
-        upper: Offset,
-        limit: u64,
-    ) -> io::Result<()> {
-        let mut found = walk(log, *at, upper, limit, self.interval_bytes, self.holes())?;
-        found.close();
-        entries.extend(found.complete);
-        *at = found.open;
-        if found.stop != Stop::Upper && limit > at.position {
-            let end = Interval { next: upper, position: limit, ..*at };
-            entries.push(at.refused_up_to(&end));
-            *at = entries[entries.len() - 1].following();
-        }
-        Ok(())
-    }
-
-    fn whole_entries(&self, files: &FileCache) -> io::Result<Vec<Interval>> {
-        let (mut whole, tells_times) = (Vec::new(), self.tells_times(files)?);
-        let count = self.entries_on_disk(files)?;
-        for start in (0..count).step_by(ENTRIES_AT_ONCE as usize) {
-            let entries = self.read_entries(files, start..count.min(start + ENTRIES_AT_ONCE))?;
-            whole.extend(entries.into_iter().flatten().map(|old| Interval { tells_times, ..old }));
-        }
-        Ok(whole)
-    }
-
-    fn replace_index(&self, files: &FileCache, entries: &[Interval]) -> io::Result<()> {
-        let handle = files.write(&self.index, Open::CreateOrOpen)?;
-        handle.file.set_len(0)?;
-        self.lost_index.cut(0);
-        self.write_entries(&*handle.file, 0, entries)
-    }
-
-    fn write_entries(
+    pub(super) fn write_entries(
         &self,
         index: &dyn File,
         ordinal: u64,

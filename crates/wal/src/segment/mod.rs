@@ -17,6 +17,7 @@ mod lost;
 mod pieces;
 mod plan;
 mod reader;
+mod rebuild;
 mod region;
 mod sendable;
 mod swap;

@@ -135,9 +135,9 @@ fn what_is_missing_at_the_front_is_no_whole_log() {
     drop((node, log));
     let damage = |mem: &MemFileSystem| {
         let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
-        verify(&fs, Path::new("/data")).unwrap().damage.len()
+        verify(&fs, Path::new("/data")).unwrap().damage
     };
-    assert_eq!(damage(&mem), 0);
+    assert_eq!(damage(&mem), []);
     let first = |name: &str| {
         let files = mem.files();
         let found = files.iter().filter(|path| path.to_string_lossy().ends_with(name)).min();
@@ -146,8 +146,13 @@ fn what_is_missing_at_the_front_is_no_whole_log() {
     for name in [".log", ".wal"] {
         let mem = mem.fork();
         mem.remove_file(&first(name)).unwrap();
-        assert!(damage(&mem) > 0, "{name}");
+        assert_ne!(damage(&mem), [], "{name}");
     }
+    let lost = Path::new("/").join(first(".log"));
+    let dir = lost.with_file_name("");
+    mem.remove_file(&lost).unwrap();
+    let told: Vec<_> = damage(&mem).into_iter().map(|found| (found.path, found.what)).collect();
+    assert_eq!(told, [(dir, "offsets 0 to 3 are in no batch that reads".to_owned())]);
 }
 
 /// A signal may interrupt any call of a file system in user space, or across a network.

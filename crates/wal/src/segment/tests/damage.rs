@@ -209,6 +209,18 @@ fn a_first_segment_that_is_missing_is_damage() {
 }
 
 #[test]
+fn a_whole_index_is_left_alone_where_the_next_segment_is_missing() {
+    let (machine, entries) = synced();
+    machine.remove_file(Path::new(&log_path(24))).unwrap();
+    let faults = FaultFileSystem::new(Arc::new(machine.clone()));
+    let (segments, _) = open_with(Arc::new(faults.clone()), 0, 60, CONFIG);
+    let writes = faults.calls(Call::Write);
+    let whole = [bytes_of(&entries[..12]), bytes_of(&entries[24..])].concat();
+    assert_eq!(read_all(&segments), (whole, vec![24..48]));
+    assert_eq!(faults.calls(Call::Write), writes, "no index was made anew");
+}
+
+#[test]
 fn damage_in_the_middle_of_headers_is_told_once_and_passed_over() {
     let (machine, entries) = synced();
     machine.flip(log_path(24), 3 * 161 + 100, 0).unwrap();
