@@ -14,6 +14,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT / "scripts"))
 
+from compare_builds import answered, table
 from compare_documents import markers, part_in, parts_of, put_into
 from compare_loads import LOADS, half_of_slowest_best, warming
 from compare_summary import headlines
@@ -72,6 +73,19 @@ class WarmUp(unittest.TestCase):
         for load in LOADS:
             self.assertIn(warming(load), [None, "32x100", "32x1", "trip", "fetch"], load)
         self.assertEqual([warming("256x100"), warming("1x1")], ["32x100", "32x1"])
+
+
+class Builds(unittest.TestCase):
+    def test_a_ratio_is_taken_within_each_round(self) -> None:
+        row = table({"time": {"before": [10, 20, 40], "after": [9, 10, 30]}}).splitlines()[-1]
+        self.assertEqual(row, "| time | 20.0 | 10.0 | **0.750×** | 0.90 0.50 0.75 |")
+
+    def test_only_produce_requests_count_and_none_may_be_refused(self) -> None:
+        page = 'tidelog_requests_total{api="Fetch"} 3\ntidelog_requests_total{api="Produce"} 7\n'
+        self.assertEqual(answered(page), 7)
+        with self.assertRaisesRegex(SystemExit, "KAFKA_STORAGE_ERROR"):
+            answered(page + 'tidelog_request_errors_total{api="Produce",'
+                            'error="KAFKA_STORAGE_ERROR"} 1\n')
 
 
 class Schedule(unittest.TestCase):

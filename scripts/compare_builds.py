@@ -1,0 +1,208 @@
+"""Whether this build of Tidelog is better than another one: `scripts/compare builds`.
+
+A machine's speed changes within seconds, and a node needs half a minute of unbroken load until it
+reuses files. So each build gets a load of its own that never ends, and they take turns of half a
+second: the node and the load tool of the other build are stopped meanwhile. Each round has fresh
+nodes. Both builds get their load from this build's tool.
+"""
+
+import argparse
+import os
+import re
+import shutil
+import signal
+import statistics
+import subprocess
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+from compare import ENDING, end, rotated, say
+from compare_brokers import PARTITIONS, TOPIC, Broker, killed_and_started_again, tidelog
+from compare_loads import LOADS
+from compare_tables import amount
+
+TURN_SECONDS = 0.5
+# Fresh starts of each build in a round.
+STARTS = 10
+# A node counts as idle so long after its start.
+IDLE_SECONDS = 2
+BEFORE, AFTER = "before", "after"
+# For each row, one figure of each build for each round.
+Figures = dict[str, dict[str, list[float]]]
+
+
+@dataclass
+class Contestant:
+    """A node and its load."""
+
+    node: Broker
+    load: subprocess.Popen[bytes]
+    seconds: float = 0
+
+    def take_turn(self) -> None:
+        self.send(signal.SIGCONT)
+        begun = time.monotonic()
+        time.sleep(TURN_SECONDS)
+        self.seconds += time.monotonic() - begun
+        self.send(signal.SIGSTOP)
+        if self.load.poll() is not None:
+            raise SystemExit(f"the load tool has ended with {self.load.returncode}")
+
+    def send(self, what: signal.Signals) -> None:
+        os.kill(self.node.pid, what)
+        self.load.send_signal(what)
+
+    def counters(self) -> tuple[float, float, float]:
+        """Requests, processor seconds and seconds so far."""
+        os.kill(self.node.pid, signal.SIGCONT)
+        with build_opener(ProxyHandler({})).open(self.node.metrics, timeout=60) as page:
+            requests = answered(page.read().decode())
+        os.kill(self.node.pid, signal.SIGSTOP)
+        return requests, self.node.cpu_seconds(), self.seconds
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    for ending in ENDING:
+        signal.signal(ending, end)
+    figures: Figures = defaultdict(lambda: defaultdict(list))
+    with tempfile.TemporaryDirectory(dir=arguments.dir) as copies:
+        # How much of a program counts as resident depends on how it got into the page cache.
+        builds = {name: Path(shutil.copy(program, Path(copies, name)))
+                  for name, program in [(BEFORE, arguments.before), (AFTER, arguments.tidelog)]}
+        for number in range(arguments.rounds):
+            in_turn = {name: builds[name] for name in rotated([*builds], number)}
+            measure_starts(arguments, in_turn, figures)
+            for what in arguments.loads:
+                say(f"round {number + 1}, {what}")
+                measure_load(arguments, in_turn, what, figures)
+    print(table(figures))
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="scripts/compare builds", description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--before", type=Path, required=True, metavar="PROGRAM",
+                        help="a release build to compare with")
+    parser.add_argument("--loads", default="32x100,128x100",
+                        help="connections x records a request (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=3, help="(default: %(default)s)")
+    parser.add_argument("--warmup", type=int, default=25, metavar="SECONDS",
+                        help="load for each build before it is measured (default: %(default)s)")
+    parser.add_argument("--duration", type=int, default=20, metavar="SECONDS",
+                        help="measured load for each build (default: %(default)s)")
+    parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
+                        help="where data directories go: on the disk that is to be measured")
+    parser.add_argument("--tidelog", type=Path, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    possible = [name for name in LOADS if name[0].isdigit()]
+    arguments.loads = arguments.loads.split(",")
+    if not set(arguments.loads) <= set(possible):
+        parser.error(f"--loads: expected some of {', '.join(possible)}")
+    if arguments.rounds < 1 or arguments.duration < 1 or arguments.warmup < 0:
+        parser.error("--rounds and --duration must be at least 1, --warmup at least 0")
+    if not shutil.which(arguments.before.absolute()):
+        parser.error(f"--before {arguments.before}: there is no such program")
+    if not arguments.dir.is_dir():
+        parser.error(f"--dir {arguments.dir}: there is no such directory")
+    return arguments
+
+
+def measure_starts(arguments: argparse.Namespace, builds: dict[str, Path],
+                   figures: Figures) -> None:
+    starts = defaultdict(list)
+    for number in range(STARTS):
+        for name, program in builds.items():
+            with fresh_node(arguments, program) as node:
+                starts[name].append(node.start_ms)
+                if number == 0:
+                    time.sleep(IDLE_SECONDS)
+                    resident = node.process("status", "VmRSS") * 1024 / 1e6
+                    figures["idle memory, MB"][name].append(resident)
+    for name, times in starts.items():
+        figures["fresh start, ms"][name].append(statistics.median(times))
+
+
+def measure_load(arguments: argparse.Namespace, builds: dict[str, Path], what: str,
+                 figures: Figures) -> None:
+    title = LOADS[what][0]
+    with ExitStack() as stack:
+        both = {name: stack.enter_context(under_load(arguments, program, what))
+                for name, program in builds.items()}
+        take_turns(both, arguments.warmup)
+        begun = {name: one.counters() for name, one in both.items()}
+        take_turns(both, arguments.duration)
+        for name, one in both.items():
+            requests, used, seconds = (
+                now - then for now, then in zip(one.counters(), begun[name], strict=True))
+            if not requests:
+                raise SystemExit(f"{what}: the build {name} has answered no request")
+            figures[f"{title}: requests/s"][name].append(requests / seconds)
+            figures[f"{title}: processor time, µs a request"][name].append(1e6 * used / requests)
+        for name, one in both.items():
+            os.sync()  # what the last start wrote is not to slow this one down
+            with killed_and_started_again(one.node) as again:
+                figures[f"{title}: start after `kill -9`, ms"][name].append(again.start_ms)
+
+
+def take_turns(contestants: dict[str, Contestant], seconds: int) -> None:
+    for _ in range(round(seconds / TURN_SECONDS)):
+        for contestant in contestants.values():
+            contestant.take_turn()
+
+
+@contextmanager
+def fresh_node(arguments: argparse.Namespace, program: Path) -> Iterator[Broker]:
+    settings = [f"log.{key}={value}" for key, value in TOPIC.items()]
+    with (tempfile.TemporaryDirectory(dir=arguments.dir) as home,
+          tidelog(argparse.Namespace(tidelog=program), Path(home), *settings) as node):
+        yield node
+
+
+@contextmanager
+def under_load(arguments: argparse.Namespace, program: Path, what: str) -> Iterator[Contestant]:
+    """A fresh node and its load, both stopped."""
+    with fresh_node(arguments, program) as node:
+        command = [arguments.tidelog, "bench", "-b", node.address, "--partitions", PARTITIONS,
+                   *LOADS[what][1], "--duration", "1440m", "--quiet"]
+        with subprocess.Popen([str(part) for part in command], stdout=subprocess.DEVNULL,
+                              start_new_session=True) as load:
+            contestant = Contestant(node, load)
+            try:
+                contestant.take_turn()
+                yield contestant
+            finally:
+                load.kill()
+                os.kill(node.pid, signal.SIGKILL)  # a stopped process hears nothing else
+
+
+def answered(metrics: str) -> float:
+    """Produce requests that a node has answered. Refused ones would be cheap, so they end all."""
+    refused = re.search(r'^tidelog_request_errors_total\{api="Produce".*', metrics, re.MULTILINE)
+    if refused:
+        raise SystemExit(f"a node has refused records: {refused[0]}")
+    found = re.search(r'^tidelog_requests_total\{api="Produce"\} (\S+)', metrics, re.MULTILINE)
+    return float(found[1]) if found else 0
+
+
+def table(figures: Figures) -> str:
+    """Medians of the rounds. A ratio is taken within each round."""
+    lines = [f"| | {BEFORE} | {AFTER} | {AFTER} over {BEFORE} | in each round |",
+             "| --- | --: | --: | --: | --- |"]
+    for title, of in figures.items():
+        ratios = [after / before for before, after in zip(of[BEFORE], of[AFTER], strict=True)]
+        cells = [amount(statistics.median(each)) for each in [of[BEFORE], of[AFTER], ratios]]
+        rounds = " ".join(f"{ratio:.2f}" for ratio in ratios)
+        lines.append(f"| {title} | {cells[0]} | {cells[1]} | **{cells[2]}×** | {rounds} |")
+    return "\n".join(lines)
+
+
+if __name__ == "__main__":
+    main()
