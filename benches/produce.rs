@@ -35,7 +35,7 @@ fn response() -> ProduceResponse {
         ..ProducePartitionResponse::failed(3, ErrorCode::None)
     };
     let topic = TopicRef::Name(StrBytes::from_static_str("events"));
-    let topics = [ProduceTopicResponse { topic, partitions: [partition].into() }].into();
+    let topics = vec![ProduceTopicResponse { topic, partitions: vec![partition] }];
     ProduceResponse { topics, ..ProduceResponse::default() }
 }
 

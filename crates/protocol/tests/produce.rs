@@ -193,15 +193,14 @@ fn sample_response(version: i16, random: &mut Random) -> ProduceResponse {
             leader_epoch: LeaderEpoch(random.int32()),
         }),
     };
-    let topic = |random: &mut Random| ProduceTopicResponse {
-        topic: match version >= 13 {
-            true => TopicRef::Id(Uuid(*uuid(random).as_bytes())),
-            false => TopicRef::Name(text(random)),
-        },
-        partitions: random.list(partition).into(),
-    };
     ProduceResponse {
-        topics: random.list(topic).into(),
+        topics: random.list(|random| ProduceTopicResponse {
+            topic: match version >= 13 {
+                true => TopicRef::Id(Uuid(*uuid(random).as_bytes())),
+                false => TopicRef::Name(text(random)),
+            },
+            partitions: random.list(partition),
+        }),
         throttle_time_ms: random.int32(),
         node_endpoints: random.list(|random| NodeEndpoint {
             node_id: BrokerId(random.int32()),

@@ -38,9 +38,8 @@ impl Mock {
         let (log, records) = (&self.logs[index as usize], partition.records.clone());
         if self.config.fault == Fault::RefusesOne && index == 1 {
             let partition = ProducePartitionResponse::failed(index, ErrorCode::MessageTooLarge);
-            let topic =
-                ProduceTopicResponse { topic: topic.clone(), partitions: [partition].into() };
-            let response = ProduceResponse { topics: [topic].into(), ..ProduceResponse::default() };
+            let topic = ProduceTopicResponse { topic: topic.clone(), partitions: vec![partition] };
+            let response = ProduceResponse { topics: vec![topic], ..ProduceResponse::default() };
             let response = response.encode(header.api_version, header.correlation_id);
             return Handled::Reply(Reply::Ready(response));
         }
@@ -244,9 +243,8 @@ impl PendingReply for Wait {
             }
             Err(code) => ProducePartitionResponse::failed(self.index, code),
         };
-        let topic =
-            ProduceTopicResponse { topic: self.topic.clone(), partitions: [partition].into() };
-        let response = ProduceResponse { topics: [topic].into(), ..ProduceResponse::default() };
+        let topic = ProduceTopicResponse { topic: self.topic.clone(), partitions: vec![partition] };
+        let response = ProduceResponse { topics: vec![topic], ..ProduceResponse::default() };
         Poll::Ready(Ok(response.encode(self.version, self.correlation_id)))
     }
 

@@ -12,7 +12,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 use tidelog_metadata::is_internal_topic;
 use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{
@@ -333,11 +332,11 @@ fn act(
     mut reservation: Option<Reservation>,
 ) -> Handled {
     let wait = wait_for(&plan);
-    let topics = SmallVec::with_capacity(plan.topics.len());
+    let topics = Vec::with_capacity(plan.topics.len());
     let mut response = ProduceResponse { topics, ..ProduceResponse::default() };
     let mut slot = 0;
     for (topic, planned) in plan.topics {
-        let mut partitions = SmallVec::with_capacity(planned.len());
+        let mut partitions = Vec::with_capacity(planned.len());
         for PlannedPartition { index, batch, .. } in planned {
             let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot };
             let placed = batch.and_then(|(partition, entry)| {

@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 
-use smallvec::SmallVec;
 use tidelog_types::{ErrorCode, Offset};
 
 use crate::{
@@ -22,12 +21,11 @@ const LEADER_HINT_VERSION: i16 = 10; // KIP-951
 const PARTITION_BYTES: usize = 40;
 const TOPIC_BYTES: usize = 24;
 
-/// What became of a Produce request. The answer for one partition needs no memory of its own: it
-/// waits for a sync, and leaves the processor's cache meanwhile.
+/// What became of a Produce request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProduceResponse {
     /// In the request's order.
-    pub topics: SmallVec<[ProduceTopicResponse; 1]>,
+    pub topics: Vec<ProduceTopicResponse>,
     /// How long the client is to wait before it sends again, in milliseconds.
     pub throttle_time_ms: i32,
     /// How to reach the leaders that partitions point to; told from version 10 on.
@@ -40,7 +38,7 @@ pub struct ProduceTopicResponse {
     /// As the request named it.
     pub topic: TopicRef,
     /// In the request's order.
-    pub partitions: SmallVec<[ProducePartitionResponse; 1]>,
+    pub partitions: Vec<ProducePartitionResponse>,
 }
 
 /// One partition's part.
