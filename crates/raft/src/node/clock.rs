@@ -13,9 +13,9 @@ const STRETCH_MAX: u64 = 16;
 /// Time without an election after which somebody leads for good, and a lengthened timeout is
 /// forgotten.
 const LASTING: Duration = Duration::from_secs(60);
-/// Time between the ticks of a node that has nothing to time. Waking for each would take more than
-/// a hundredth of a processor.
-const REST: Duration = Duration::from_secs(1);
+/// A node that has nothing to time ticks so much later. At the usual rate, ticks take more than a
+/// hundredth of a processor.
+const IDLE_TICK_DELAY: Duration = Duration::from_secs(1);
 
 /// A node's time, in ticks of a length that all members share.
 #[derive(Debug)]
@@ -106,11 +106,11 @@ impl Clock {
 impl Node {
     /// When the node wants to be stepped at the latest.
     pub(crate) fn next_tick(&self) -> Instant {
-        if self.has_nothing_to_time() { self.clock.next + REST } else { self.clock.next }
+        self.clock.next + if self.has_nothing_to_time() { IDLE_TICK_DELAY } else { Duration::ZERO }
     }
 
     /// Whether this node leads a group of one, and waits for neither its disk nor its owner.
-    /// Whatever ends that wakes it.
+    /// Whoever gives it work wakes its thread.
     fn has_nothing_to_time(&self) -> bool {
         let raft = &self.raw.raft;
         let is_alone = raft.state == StateRole::Leader && raft.prs().iter().len() == 1;
@@ -118,7 +118,10 @@ impl Node {
             || self.raw.has_ready()
             || self.snapshot.to_name.is_some()
             || self.disk.is_overdue();
-        is_alone && !waits_for_disk && self.undelivered.is_empty() && !self.watch.is_due
+        // What is left of earlier company ends after a number of ticks.
+        let counts_ticks = !self.snapshots_out.is_empty() || self.clock.stretch > 1;
+        let has_work = !self.undelivered.is_empty() || self.watch.is_due;
+        is_alone && !waits_for_disk && !counts_ticks && !has_work
     }
 
     pub(super) fn tick(&mut self, now: Instant) {
