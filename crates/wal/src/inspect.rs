@@ -310,7 +310,7 @@ fn verify_partition(
         // The first one may begin below the log start.
         let from = expected.unwrap_or(entry.log_start.min(base));
         if from < base {
-            let what = format!("offsets {} to {} are in no batch that reads", from.0, base.0 - 1);
+            let what = format!("offsets {} to {} are missing or unreadable", from.0, base.0 - 1);
             verified.report(dir, None, Some(id), what);
         } else if from > base {
             let what =

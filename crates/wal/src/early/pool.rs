@@ -24,8 +24,9 @@ use super::EarlyFile;
 use crate::{config::WalConfig, removals::is_doomed, shard::wal_dir};
 /// Files kept ready while somebody takes them.
 const FILES_READY: usize = 4;
-/// Files kept with those that were used before, which take no more than a part of what is free.
+/// Most files kept ready, those that were used before included.
 const FILES_MAX: usize = 12;
+/// Used files take at most this share of the disk's free space.
 const FREE_FOR_USED: u64 = 4;
 /// The disk has to have room for so much as the WAL may take, so many times.
 const FREE_FOR_WAL: u64 = 4;

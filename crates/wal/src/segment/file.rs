@@ -188,9 +188,17 @@ impl Segment {
             None => None,
         };
         let found = match last {
-            Some(last)
-                if last.next == end || (last.next < end && self.ends_with(files, &last)?) =>
-            {
+            // What lies behind the last entry of a long file is no part of the log.
+            Some(last) if last.next == end || (self.is_marked() && last.next < end) => {
+                Extent { entries, open: last.following() }
+            }
+            Some(last) if last.next < end && self.ends_with(files, &last)? => {
+                tracing::warn!(
+                    first_offset = last.next.0,
+                    last_offset = end.0 - 1,
+                    behind = %self.log.display(),
+                    "no segment has these offsets; `tidelog wal verify` lists all damage"
+                );
                 Extent { entries, open: last.following() }
             }
             _ => self.rebuild(files, end, None)?,
@@ -200,9 +208,8 @@ impl Segment {
     }
 
     /// Whether no batch follows this entry, so that the index isn't to blame for missing offsets.
-    /// What lies behind the last entry of a long file is no part of the log.
     fn ends_with(&self, files: &FileCache, last: &Interval) -> io::Result<bool> {
-        Ok(self.is_marked() || files.read(self.log_id, &self.log)?.len()? == last.end_position())
+        Ok(files.read(self.log_id, &self.log)?.len()? == last.end_position())
     }
 
     /// Bytes of its batches, none where the file is gone. Looks at no more than its length and the

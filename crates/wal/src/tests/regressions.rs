@@ -150,9 +150,17 @@ fn what_is_missing_at_the_front_is_no_whole_log() {
     }
     let lost = Path::new("/").join(first(".log"));
     let dir = lost.with_file_name("");
+    let overlapping = mem.fork();
+    let [second, earlier] = [4, 3].map(|base| dir.join(format!("{base:020}.log")));
+    overlapping.rename(&second, &earlier).unwrap();
+    let found = damage(&overlapping).remove(0);
+    assert_eq!(
+        (found.path, &*found.what),
+        (earlier, "the segment before it has offsets 3 to 3 too")
+    );
     mem.remove_file(&lost).unwrap();
     let told: Vec<_> = damage(&mem).into_iter().map(|found| (found.path, found.what)).collect();
-    assert_eq!(told, [(dir, "offsets 0 to 3 are in no batch that reads".to_owned())]);
+    assert_eq!(told, [(dir, "offsets 0 to 3 are missing or unreadable".to_owned())]);
 }
 
 /// A signal may interrupt any call of a file system in user space, or across a network.
