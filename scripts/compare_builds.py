@@ -1,9 +1,9 @@
 """Whether this build of Tidelog is better than another one: `scripts/compare builds`.
 
-A machine's speed changes within seconds, and a node needs half a minute of unbroken load until it
-reuses files. So each build gets a load of its own that never ends, and they take turns of half a
-second: the node and the load tool of the other build are stopped meanwhile. Each round has fresh
-nodes. Both builds get their load from this build's tool.
+A machine's speed changes within seconds, and a node needs a long, unbroken load until it reuses
+files. So each build gets a load of its own, and they take turns of half a second: the node and the
+load tool of the other build are stopped meanwhile. Each round has fresh nodes. Both builds get
+their load from this build's tool.
 """
 
 import argparse
@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
-from compare import ENDING, end, rotated, say
+from compare import ENDING, check_disk, end, rotated, say
 from compare_brokers import PARTITIONS, TOPIC, Broker, killed_and_started_again, tidelog
 from compare_loads import LOADS
 from compare_tables import amount
@@ -69,7 +69,8 @@ class Contestant:
 
 def main() -> None:
     arguments = parse_arguments()
-    for ending in ENDING:
+    check_disk(arguments.dir, arguments.in_memory)
+    for ending in [*ENDING, signal.SIGQUIT]:
         signal.signal(ending, end)
     figures: Figures = defaultdict(lambda: defaultdict(list))
     with tempfile.TemporaryDirectory(dir=arguments.dir) as copies:
@@ -93,13 +94,15 @@ def parse_arguments() -> argparse.Namespace:
                         help="a release build to compare with")
     parser.add_argument("--loads", default="32x100,128x100",
                         help="connections x records a request (default: %(default)s)")
-    parser.add_argument("--rounds", type=int, default=3, help="(default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=4,
+                        help="an even number lets each build go first as often (default: 4)")
     parser.add_argument("--warmup", type=int, default=25, metavar="SECONDS",
                         help="load for each build before it is measured (default: %(default)s)")
     parser.add_argument("--duration", type=int, default=20, metavar="SECONDS",
                         help="measured load for each build (default: %(default)s)")
     parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
                         help="where data directories go: on the disk that is to be measured")
+    parser.add_argument("--in-memory", action="store_true", help="let --dir be a tmpfs")
     parser.add_argument("--tidelog", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     possible = [name for name in LOADS if name[0].isdigit()]
@@ -110,6 +113,8 @@ def parse_arguments() -> argparse.Namespace:
         parser.error("--rounds and --duration must be at least 1, --warmup at least 0")
     if not shutil.which(arguments.before.absolute()):
         parser.error(f"--before {arguments.before}: there is no such program")
+    if arguments.before.samefile(arguments.tidelog):
+        parser.error(f"--before {arguments.before} is this build: name a copy of the other one")
     if not arguments.dir.is_dir():
         parser.error(f"--dir {arguments.dir}: there is no such directory")
     return arguments
@@ -163,15 +168,21 @@ def fresh_node(arguments: argparse.Namespace, program: Path) -> Iterator[Broker]
     settings = [f"log.{key}={value}" for key, value in TOPIC.items()]
     with (tempfile.TemporaryDirectory(dir=arguments.dir) as home,
           tidelog(argparse.Namespace(tidelog=program), Path(home), *settings) as node):
-        yield node
+        try:
+            yield node
+        except (OSError, SystemExit):
+            say(f"The build {program.name} said:\n{Path(home, 'log').read_text()[-1000:]}")
+            raise
 
 
 @contextmanager
 def under_load(arguments: argparse.Namespace, program: Path, what: str) -> Iterator[Contestant]:
     """A fresh node and its load, both stopped."""
     with fresh_node(arguments, program) as node:
+        # Longer than all turns, and no longer than needed if this program is killed.
+        seconds = 4 * (arguments.warmup + arguments.duration) + 60
         command = [arguments.tidelog, "bench", "-b", node.address, "--partitions", PARTITIONS,
-                   *LOADS[what][1], "--duration", "1440m", "--quiet"]
+                   *LOADS[what][1], "--duration", f"{seconds}s", "--quiet"]
         with subprocess.Popen([str(part) for part in command], stdout=subprocess.DEVNULL,
                               start_new_session=True) as load:
             contestant = Contestant(node, load)
@@ -184,7 +195,7 @@ def under_load(arguments: argparse.Namespace, program: Path, what: str) -> Itera
 
 
 def answered(metrics: str) -> float:
-    """Produce requests that a node has answered. Refused ones would be cheap, so they end all."""
+    """Produce requests that a node has answered. Refusing is cheap, so a refusal is an error."""
     refused = re.search(r'^tidelog_request_errors_total\{api="Produce".*', metrics, re.MULTILINE)
     if refused:
         raise SystemExit(f"a node has refused records: {refused[0]}")
