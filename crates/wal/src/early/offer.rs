@@ -9,6 +9,9 @@ use crate::{
     shard::{LogInner, Shard, partition_dir},
 };
 
+/// A file that has to grow may be left once it has this share of `segment.bytes`.
+const SEGMENT_DIVISOR: u64 = 4;
+
 /// Where a batch goes that is about to be appended; `None`: to the WAL.
 pub(crate) fn place(
     shard: &Shard,
@@ -19,6 +22,14 @@ pub(crate) fn place(
     let early_files = shard.early_files.as_ref()?;
     if !early_files.has_room() {
         state.rest_from_early_files();
+        return None;
+    }
+    // Growing costs three more trips to the disk in each group.
+    if let Some(file) = state.early_file().filter(|file| !file.is_covered())
+        && file.filled() >= log.settings().segment_bytes / SEGMENT_DIVISOR
+        && early_files.is_next_covered()
+    {
+        state.end_early_file();
         return None;
     }
     let on_their_way = state.unsynced_bytes + batch.batch_bytes() as u64;

@@ -6,7 +6,6 @@
 
 use std::{
     collections::VecDeque,
-    io,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -21,7 +20,13 @@ use tidelog_journal::{
 };
 
 use super::EarlyFile;
-use crate::{config::WalConfig, removals::is_doomed, shard::wal_dir};
+use crate::{
+    config::WalConfig,
+    removals::{Removals, is_doomed},
+    segment::remove_if_there,
+    shard::wal_dir,
+};
+
 /// Files kept ready while somebody takes them.
 const FILES_READY: usize = 4;
 /// Most files kept ready, those that were used before included.
@@ -84,6 +89,11 @@ impl EarlyFiles {
         let mut ready = self.ready();
         ready.asked = Some(Instant::now());
         ready.files.pop_front_if(|file| on_their_way >= file.bytes_to_begin(config))
+    }
+
+    /// Whether the next file needs no sync of its own.
+    pub(super) fn is_next_covered(&self) -> bool {
+        self.ready().files.front().is_some_and(|file| file.is_covered())
     }
 
     /// From now on batches go through the WAL: the file system gives no second names, or not to the
@@ -230,14 +240,16 @@ pub(super) fn path_in(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}.{EXTENSION}"))
 }
 
-/// Removes the early files that an earlier life left and no frame needs. Returns the first number
-/// that no name has.
+/// Hands the early files that an earlier life left and no frame needs to `removals`: deleting a
+/// large file takes longer than all the rest of a start. Without `removals` they go at once.
+/// Returns the first number that no name has.
 ///
 /// # Errors
 /// As the file system fails.
 pub(crate) fn clean_up(
     fs: &dyn FileSystem,
     data_dir: &Path,
+    removals: Option<&Removals>,
     is_needed: impl Fn(u64) -> bool,
 ) -> Result<u64, DiskError> {
     let dir = dir_in(data_dir);
@@ -245,13 +257,13 @@ pub(crate) fn clean_up(
     for path in fs.list(&dir).map_err(|error| DiskError::of("cannot list", &dir, error))? {
         let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
         next = next.max(number.map_or(0, |number: u64| number + 1));
-        if is_doomed(&path) || number.is_some_and(|number| !is_needed(number)) {
-            match fs.remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(DiskError::of("cannot remove", &path, error));
-                }
-                _ => {}
-            }
+        if !is_doomed(&path) && number.is_none_or(&is_needed) {
+            continue;
+        }
+        match removals {
+            Some(removals) if is_doomed(&path) => removals.add(path, Duration::ZERO),
+            Some(removals) => removals.doom(fs, &path, Duration::ZERO)?,
+            None => remove_if_there(fs, &path)?,
         }
     }
     Ok(next)

@@ -1,19 +1,21 @@
 //! Large batches that go straight to their segment.
 
 use std::{
+    io::IoSlice,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use tidelog_journal::env::{
-    FileSystem,
+    Caching, FileSystem, Open,
     fault::{Call, Effect, Fault, FaultFileSystem},
     mem::MemFileSystem,
+    write_all_at,
 };
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{Log, WalConfig, inspect::inspect, threads::Step};
+use crate::{Log, LogSettings, WalConfig, inspect::inspect, threads::Step};
 
 /// Every file is worth it, and every batch large enough for a new one.
 pub(super) fn config() -> WalConfig {
@@ -297,4 +299,44 @@ fn a_name_that_could_not_be_removed_is_removed_later() {
     test.node.spill().unwrap();
     assert_eq!(test.files("early/").len(), ready - 1);
     test.check();
+}
+
+#[test]
+fn a_start_does_not_wait_until_unneeded_files_are_deleted() {
+    let mut test = Test::new();
+    let ready = test.files("early/").len();
+    assert!(ready > 0);
+    for seed in 0..2 {
+        test = test.restart(seed);
+        assert_eq!(test.files("early/").len(), ready);
+    }
+    test.node.remove().unwrap();
+    assert_eq!(test.files("early/"), Vec::<PathBuf>::new());
+    test.check();
+}
+
+#[test]
+fn a_file_that_has_to_grow_is_left_for_one_that_need_not_once_it_is_long_enough() {
+    // A quarter of a segment is reached with the fifth batch.
+    for (is_freed, expected) in [(false, "EEEEEEEE"), (true, "EEEEEwEE")] {
+        let mut test = Test::new();
+        let settings = LogSettings { segment_bytes: 16_000, ..LogSettings::default() };
+        test.node.wal.update_settings(id(0), settings);
+        let mut ways = String::new();
+        for number in 0..8 {
+            let before = test.early_bytes();
+            test.append(1);
+            ways.push(if test.early_bytes() > before { 'E' } else { 'w' });
+            if is_freed && number == 0 {
+                let path = Path::new("/data/freed.deleted");
+                let file = test.mem.open(path, Open::CreateNew, Caching::Buffered).unwrap();
+                write_all_at(&*file, &mut [IoSlice::new(&[7; 16_000])], 0).unwrap();
+                drop(file);
+                let pool = test.node.wal.shard().early_files.as_ref().unwrap();
+                assert!(pool.reuse(&test.mem, path, 1).unwrap());
+            }
+        }
+        assert_eq!(ways, expected);
+        test.restart(1).check();
+    }
 }
