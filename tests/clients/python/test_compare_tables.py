@@ -107,7 +107,7 @@ class Tables(unittest.TestCase):
         class Measured:
             pairs = {"X": ["tidelog", "kafka"]}
             rounds = {}
-            rates = {"1x100": 4, "8x100": 3.5, "32x100": 3.4, "32x1": 1, "1x1": 2}
+            rates = {"128x100": 2, "256x100": 1.9, "32x100": 3.4, "32x1": 1, "1x1": 2}
 
             def quotient(self, load, pair, key):
                 return self.rates.get(load) if pair == self.pairs["X"] and key == "rate" else None
@@ -117,9 +117,9 @@ class Tables(unittest.TestCase):
 
         shown = [" | ".join(cells) for cells in goals(Measured(), every=True)]
         for line in [
-            "Produce, 100 × 100 B | requests/s: 1, 8, 32 connections | X | ≥ 3.5× | "
-            "4.00× / 3.50× / 3.40× | **no**",
-            " | requests/s: 128, 256 connections | X | ≥ 4× | – / – | –",
+            "Produce, 100 × 100 B | requests/s: 32 connections | X | ≥ 2.5× | 3.40× | yes",
+            " | requests/s: 128, 256 connections | X | ≥ 2× | 2.00× / 1.90× | **no**",
+            " | requests/s: 128, 256 connections | F | ≥ 18× | – / – | –",
             "Produce, 1 × 100 B | requests/s: 32 connections | X | ≥ 1× | 1.00× | yes",
             " | median: 1 connection |  | ≤ 0.3 ms | 0.200 ms | yes",
             " | bytes/s |  | ≥ 1.8 GB/s | 2.10 GB/s | yes",
