@@ -222,7 +222,8 @@ impl File for StdFile {
     }
 
     fn has_other_names(&self) -> bool {
-        self.0.metadata().is_ok_and(|metadata| metadata.nlink() > 1)
+        // In doubt it has: then nobody shortens it or writes over it.
+        !self.0.metadata().is_ok_and(|metadata| metadata.nlink() <= 1)
     }
 
     fn is_only_opener(&self) -> bool {

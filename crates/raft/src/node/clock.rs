@@ -118,7 +118,7 @@ impl Node {
             || self.raw.has_ready()
             || self.snapshot.to_name.is_some()
             || self.disk.is_overdue();
-        // What is left of earlier company ends after a number of ticks.
+        // A snapshot for a peer that has left, and a lengthened timeout, end after so many ticks.
         let counts_ticks = !self.snapshots_out.is_empty() || self.clock.stretch > 1;
         let has_work = !self.undelivered.is_empty() || self.watch.is_due;
         is_alone && !waits_for_disk && !counts_ticks && !has_work

@@ -134,7 +134,7 @@ impl EarlyFile {
     }
 
     /// Unsynced bytes from which a partition goes on using it. They are few, so that a short file
-    /// that is used again grows: else all files would become ever shorter, and all segments.
+    /// that is used again can grow: else all files would become ever shorter, and all segments.
     pub(crate) fn bytes_to_go_on(&self, config: &WalConfig) -> u64 {
         config.early_bytes_min / if self.is_covered() { 2 } else { 1 }
     }

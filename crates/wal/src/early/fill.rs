@@ -99,7 +99,7 @@ impl LogState {
         Some(fill.rest_bytes)
     }
 
-    fn can_be_early(&self, batch: &BatchHeader) -> bool {
+    pub(super) fn can_be_early(&self, batch: &BatchHeader) -> bool {
         batch.base_offset == self.log_end
             && !self.has_pending_cut()
             && self.file_cut.is_none()

@@ -91,9 +91,11 @@ impl EarlyFiles {
         ready.files.pop_front_if(|file| on_their_way >= file.bytes_to_begin(config))
     }
 
-    /// Whether the next file needs no sync of its own.
-    pub(super) fn is_next_covered(&self) -> bool {
-        self.ready().files.front().is_some_and(|file| file.is_covered())
+    /// A file that needs no sync of its own for so many bytes, if one is ready.
+    pub(super) fn take_covered(&self, bytes_min: u64) -> Option<Arc<EarlyFile>> {
+        let mut ready = self.ready();
+        ready.asked = Some(Instant::now());
+        ready.files.pop_front_if(|file| file.is_covered() && file.bytes_there >= bytes_min)
     }
 
     /// From now on batches go through the WAL: the file system gives no second names, or not to the
@@ -240,30 +242,31 @@ pub(super) fn path_in(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}.{EXTENSION}"))
 }
 
-/// Hands the early files that an earlier life left and no frame needs to `removals`: deleting a
-/// large file takes longer than all the rest of a start. Without `removals` they go at once.
+/// Hands the early files that an earlier process left and no frame needs to `removals`: deleting a
+/// large file takes longer than all the rest of a start. Where space is short, they go at once.
 /// Returns the first number that no name has.
 ///
 /// # Errors
 /// As the file system fails.
 pub(crate) fn clean_up(
     fs: &dyn FileSystem,
-    data_dir: &Path,
-    removals: Option<&Removals>,
+    config: &WalConfig,
+    removals: &Removals,
     is_needed: impl Fn(u64) -> bool,
 ) -> Result<u64, DiskError> {
-    let dir = dir_in(data_dir);
+    let dir = dir_in(&config.dir);
+    let may_wait = fs.free_bytes(&dir).unwrap_or(u64::MAX) >= FREE_FOR_WAL * config.wal_bytes_max;
     let mut next = 0;
     for path in fs.list(&dir).map_err(|error| DiskError::of("cannot list", &dir, error))? {
-        let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
+        let number = path.file_prefix().and_then(|stem| stem.to_str()?.parse().ok());
         next = next.max(number.map_or(0, |number: u64| number + 1));
         if !is_doomed(&path) && number.is_none_or(&is_needed) {
             continue;
         }
-        match removals {
-            Some(removals) if is_doomed(&path) => removals.add(path, Duration::ZERO),
-            Some(removals) => removals.doom(fs, &path, Duration::ZERO)?,
-            None => remove_if_there(fs, &path)?,
+        match may_wait {
+            true if is_doomed(&path) => removals.add(path, Duration::ZERO),
+            true => removals.doom(fs, &path, Duration::ZERO)?,
+            false => remove_if_there(fs, &path)?,
         }
     }
     Ok(next)

@@ -136,8 +136,8 @@ pub(crate) fn recover(
     let written = write_checkpoint(&mut replay, head, &mut chain, &fs, &dir)?;
     cut_files(&*fs, &mut replay, &mut segments)?;
     remove_unnamed_snapshots(&config, &*fs, &dirs, &replay)?;
-    let later = has_room(&fs, &config, config.first_file_bytes).then(|| files.removals());
-    let next_name = early::clean_up(&*fs, &config.dir, later, |n| replay.needs_early_file(n))?;
+    let is_needed = |number| replay.needs_early_file(number);
+    let next_name = early::clean_up(&*fs, &config, files.removals(), is_needed)?;
     let next_early_file = next_early_file.max(next_name);
 
     tracing::debug!(

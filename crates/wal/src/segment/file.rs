@@ -196,7 +196,7 @@ impl Segment {
                 tracing::warn!(
                     first_offset = last.next.0,
                     last_offset = end.0 - 1,
-                    behind = %self.log.display(),
+                    after_segment = %self.log.display(),
                     "no segment has these offsets; `tidelog wal verify` lists all damage"
                 );
                 Extent { entries, open: last.following() }

@@ -15,7 +15,7 @@ use tidelog_journal::env::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{Log, LogSettings, WalConfig, inspect::inspect, threads::Step};
+use crate::{Log, LogSettings, WalConfig, inspect::inspect, segment::base_of, threads::Step};
 
 /// Every file is worth it, and every batch large enough for a new one.
 pub(super) fn config() -> WalConfig {
@@ -317,26 +317,40 @@ fn a_start_does_not_wait_until_unneeded_files_are_deleted() {
 
 #[test]
 fn a_file_that_has_to_grow_is_left_for_one_that_need_not_once_it_is_long_enough() {
-    // A quarter of a segment is reached with the fifth batch.
-    for (is_freed, expected) in [(false, "EEEEEEEE"), (true, "EEEEEwEE")] {
+    // A quarter of a segment is reached with the sixth batch.
+    for (freed_bytes, expected) in [(4096, &[0, 1][..]), (20_000, &[0, 1, 7])] {
         let mut test = Test::new();
-        let settings = LogSettings { segment_bytes: 16_000, ..LogSettings::default() };
+        let settings = LogSettings { segment_bytes: 20_000, ..LogSettings::default() };
         test.node.wal.update_settings(id(0), settings);
-        let mut ways = String::new();
-        for number in 0..8 {
-            let before = test.early_bytes();
-            test.append(1);
-            ways.push(if test.early_bytes() > before { 'E' } else { 'w' });
-            if is_freed && number == 0 {
-                let path = Path::new("/data/freed.deleted");
-                let file = test.mem.open(path, Open::CreateNew, Caching::Buffered).unwrap();
-                write_all_at(&*file, &mut [IoSlice::new(&[7; 16_000])], 0).unwrap();
-                drop(file);
-                let pool = test.node.wal.shard().early_files.as_ref().unwrap();
-                assert!(pool.reuse(&test.mem, path, 1).unwrap());
-            }
-        }
-        assert_eq!(ways, expected);
+        test.append(1);
+        let path = Path::new("/data/freed.deleted");
+        let file = test.mem.open(path, Open::CreateNew, Caching::Buffered).unwrap();
+        write_all_at(&*file, &mut [IoSlice::new(&vec![7; freed_bytes])], 0).unwrap();
+        drop(file);
+        let pool = test.node.wal.shard().early_files.as_ref().unwrap();
+        assert!(pool.reuse(&test.mem, path, 1).unwrap());
+        test.append(7);
+        assert_eq!(test.early_bytes(), 8 * 961);
+        test.node.spill().unwrap();
+        let bases: Vec<i64> =
+            test.files("topics").iter().filter_map(|path| Some(base_of(path)?.0)).collect();
+        assert_eq!(bases, expected);
         test.restart(1).check();
     }
+}
+
+#[test]
+fn a_name_that_a_start_gives_up_takes_nothing_from_its_segment() {
+    let mut test = Test::new();
+    test.append(2);
+    test.node.spill().unwrap();
+    test.node.spill().unwrap(); // the file has ended, and lost its own name
+    let segment = test.files("topics").into_iter().rfind(|path| base_of(path).is_some()).unwrap();
+    let name = Path::new("/data/early/00000000000000000000.log");
+    test.mem.link(&segment, name).unwrap();
+    test.mem.sync_dir(name.parent().unwrap()).unwrap();
+    test = test.restart(1);
+    test.node.remove().unwrap();
+    assert_eq!(test.files("early/"), Vec::<PathBuf>::new());
+    test.check();
 }

@@ -1,7 +1,9 @@
 //! Flips bits that somebody vouches for, so that they must be missed.
 
+use std::path::Path;
+
 use tidelog_journal::{
-    env::Caching,
+    env::{Caching, Open},
     recovery::{self, Extent, Item, Place},
 };
 
@@ -91,10 +93,24 @@ impl World {
             return;
         }
         let (at, bit) = (self.random.below(bytes), self.random.below(8) as u8);
-        if self.mem.flip(&path, at, bit).is_ok() {
+        if !self.may_look_torn(&path) && self.mem.flip(&path, at, bit).is_ok() {
             trace!(self, "FLIP {} at {at}", path.display());
             self.flipped += 1;
         }
+    }
+
+    /// Rule 21: a segment that is still an early file may hold the newest group. If nothing vouches
+    /// for that yet, damage there is cut off as a torn tail.
+    fn may_look_torn(&self, segment: &Path) -> bool {
+        let fs: Arc<dyn FileSystem> = Arc::new(self.mem.fork());
+        let opened = fs.open(segment, Open::Read, Caching::Buffered);
+        if !opened.is_ok_and(|file| file.has_other_names()) {
+            return false;
+        }
+        let Some((_, frames, vouched)) = frames_on_disk(&fs, &self.config) else { return true };
+        let witnesses = frames.iter().filter(|frame| frame.sequence <= self.floor);
+        let vouched = witnesses.map(|frame| frame.durable_through).fold(vouched, u64::max);
+        self.models.iter().any(|model| model.has_frame_between(vouched, self.floor))
     }
 }
 
