@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use crossbeam::channel::Receiver;
-use tidelog_coordinator::{GroupRequest, GroupResponse, partition_for};
+use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_metadata::{CreateTopic, CreateTopicResult, MetadataImage};
 use tidelog_types::ErrorCode;
 use tokio::sync::oneshot;
@@ -18,6 +18,7 @@ use crate::{
     coordinator::{
         commands::{Ask, Asked, CoordinatorHandle, ReplyTo},
         groups::coordinator,
+        offsets_topic::partition_of,
         run::run_coordinator,
     },
     metadata_loop::{MetadataLoopError, SteppedLoop},
@@ -125,7 +126,7 @@ impl SteppedBroker {
     /// has a place yet, or too many wait.
     #[must_use]
     pub fn ask_group(&self, group_id: &str, request: GroupRequest) -> Option<Asked<GroupResponse>> {
-        let partition = partition_for(group_id, self.groups.partitions()?);
+        let partition = partition_of(&self.published.load(), group_id)?;
         let (sender, answer) = oneshot::channel();
         let ask = Ask { partition, request, reply: ReplyTo(sender) };
         self.groups.try_ask(vec![ask]).is_ok().then_some(answer)

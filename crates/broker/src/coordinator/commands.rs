@@ -2,10 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicI32, Ordering},
-    },
+    sync::{Mutex, PoisonError},
 };
 
 use tidelog_types::ErrorCode;
@@ -48,20 +45,17 @@ pub(crate) type Asks<Request, Response> = Vec<Ask<Request, Response>>;
 /// A way to the loop that can be cloned. The loop ends with the last of them.
 pub(crate) struct CoordinatorHandle<Request, Response> {
     commands: mpsc::Sender<Asks<Request, Response>>,
-    shared: Arc<GroupsMailbox>,
 }
 
 impl<Request, Response> Clone for CoordinatorHandle<Request, Response> {
     fn clone(&self) -> Self {
-        CoordinatorHandle { commands: self.commands.clone(), shared: Arc::clone(&self.shared) }
+        CoordinatorHandle { commands: self.commands.clone() }
     }
 }
 
-/// What the loop, its clients and the metadata thread share.
+/// What the loop and the metadata thread share.
 #[derive(Debug, Default)]
 pub(crate) struct GroupsMailbox {
-    /// Partitions of the internal topic; 0 while there is none.
-    partitions: AtomicI32,
     /// Rung when metadata has changed, or the loop is to stop.
     pub bell: Notify,
     news: Mutex<News>,
@@ -69,28 +63,22 @@ pub(crate) struct GroupsMailbox {
 
 /// What the metadata thread has to say.
 #[derive(Debug, Default)]
-pub(crate) struct News {
-    /// Topics that were deleted since the loop last looked.
-    pub deleted: BTreeSet<String>,
-    /// Whether the broker stops.
-    pub is_stopping: bool,
+struct News {
+    /// Where metadata has changed since the loop last looked, the topics that were deleted.
+    change: Option<BTreeSet<String>>,
+    is_stopping: bool,
 }
 
 impl GroupsMailbox {
-    /// How many partitions the internal topic has, 0 while there is none.
-    pub fn partitions(&self) -> i32 {
-        self.partitions.load(Ordering::Acquire)
-    }
-
-    /// The loop follows the topic as it is now.
-    pub fn set_partitions(&self, partitions: i32) {
-        self.partitions.store(partitions, Ordering::Release);
-    }
-
-    /// Metadata has changed; these topics are gone.
+    /// Metadata has changed; these topics are gone. To be said before any client can see that.
     pub fn published(&self, deleted: BTreeSet<String>) {
-        self.news(|news| news.deleted.extend(deleted));
+        self.news(|news| news.change.get_or_insert_default().extend(deleted));
         self.bell.notify_one();
+    }
+
+    /// The topics that were deleted since the last call; `None` where metadata has not changed.
+    pub fn take_change(&self) -> Option<BTreeSet<String>> {
+        self.news(|news| news.change.take())
     }
 
     /// Has the loop end: whoever waits is told to look for another coordinator.
@@ -99,27 +87,25 @@ impl GroupsMailbox {
         self.bell.notify_one();
     }
 
-    /// Looks at what happened, or adds to it.
-    pub fn news<T>(&self, look: impl FnOnce(&mut News) -> T) -> T {
+    /// Whether the loop is to end.
+    pub fn is_stopping(&self) -> bool {
+        self.news(|news| news.is_stopping)
+    }
+
+    fn news<T>(&self, look: impl FnOnce(&mut News) -> T) -> T {
         // Nothing panics under this lock.
         look(&mut self.news.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// The queue from handlers to the loop.
-pub(crate) fn commands<Request, Response>(
-    shared: Arc<GroupsMailbox>,
-) -> (CoordinatorHandle<Request, Response>, mpsc::Receiver<Asks<Request, Response>>) {
+pub(crate) fn commands<Request, Response>()
+-> (CoordinatorHandle<Request, Response>, mpsc::Receiver<Asks<Request, Response>>) {
     let (commands, queue) = mpsc::channel(COMMANDS_MAX);
-    (CoordinatorHandle { commands, shared }, queue)
+    (CoordinatorHandle { commands }, queue)
 }
 
 impl<Request, Response> CoordinatorHandle<Request, Response> {
-    /// Partitions of the internal topic; `None` while there is none.
-    pub fn partitions(&self) -> Option<i32> {
-        Some(self.shared.partitions()).filter(|partitions| *partitions > 0)
-    }
-
     /// Asks, and gives everything back where the queue is full.
     pub fn try_ask(&self, asks: Asks<Request, Response>) -> Result<(), Asks<Request, Response>> {
         match self.commands.try_send(asks) {

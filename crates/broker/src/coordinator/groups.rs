@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard, partition_for};
+use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard};
 use tidelog_types::Clock;
 use tidelog_wal::Wal;
 use tokio::runtime::Builder;
@@ -56,11 +56,6 @@ impl GroupCoordinator {
         Ok(GroupCoordinator { handle, shared, thread: Mutex::new(Some(thread)) })
     }
 
-    /// The partition of the offsets topic that looks after a group; `None` while there is no topic.
-    pub fn partition_of(&self, group_id: &str) -> Option<i32> {
-        self.handle.partitions().map(|partitions| partition_for(group_id, partitions))
-    }
-
     /// Stops: whoever waits is told to look for another coordinator.
     pub fn stop(&self) {
         self.shared.stop();
@@ -79,7 +74,7 @@ pub(crate) fn coordinator(
     metrics: &BrokerMetrics,
     survey: Survey<GroupShard>,
 ) -> (CoordinatorHandle<GroupRequest, GroupResponse>, Coordinator<GroupShard>) {
-    let (handle, commands) = commands(Arc::clone(shared));
+    let (handle, commands) = commands();
     let given = Coordinator {
         settings: group_settings(settings),
         memory_bytes_max: usize::try_from(settings.group_memory_max_bytes).unwrap_or(0),

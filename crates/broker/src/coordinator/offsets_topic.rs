@@ -1,5 +1,6 @@
 //! The topic that groups and their offsets live in: created when the first client needs it.
 
+use tidelog_coordinator::partition_for;
 use tidelog_metadata::{CreateTopic, CreateTopicResult, MetadataImage};
 use tidelog_types::TopicId;
 use tracing::{info, warn};
@@ -16,6 +17,16 @@ const REPLICATION_FACTOR: &str = "offsets.topic.replication.factor";
 /// The topic, if it is there.
 pub(crate) fn find(image: &MetadataImage) -> Option<TopicId> {
     image.topics().get(OFFSETS_TOPIC).map(|topic| topic.topic_id())
+}
+
+/// How many partitions it has; `None` while it is not there.
+pub(crate) fn partition_count(image: &MetadataImage) -> Option<i32> {
+    image.topics().get(OFFSETS_TOPIC).map(|topic| topic.partition_count())
+}
+
+/// The partition that looks after a group; `None` while there is no topic.
+pub(crate) fn partition_of(image: &MetadataImage, group_id: &str) -> Option<i32> {
+    partition_count(image).map(|partitions| partition_for(group_id, partitions))
 }
 
 /// Has the topic created. It may be there by the time that is done: others ask too.

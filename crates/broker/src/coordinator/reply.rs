@@ -14,7 +14,10 @@ use tidelog_protocol::Outgoing;
 use tidelog_types::ErrorCode;
 use tokio::sync::oneshot;
 
-use super::commands::{Ask, Asked, ReplyTo};
+use super::{
+    commands::{Ask, Asked, ReplyTo},
+    offsets_topic::partition_of,
+};
 use crate::broker::Broker;
 
 /// How long the log may take to make an answer safe. Joins and syncs wait for others besides, and
@@ -45,12 +48,14 @@ pub(crate) fn ask<F>(
 where
     F: FnOnce(Vec<Said>) -> Result<Outgoing, CloseReason> + Send + Unpin + 'static,
 {
+    // The image that FindCoordinator answers from, or a newer one.
+    let image = broker.image.load();
     let mut asks = Vec::with_capacity(questions.len());
     let answers = questions.into_iter().map(|question| {
         let (partition, request) = match question {
             Question::Known(code) => return Answer::Known(Err(code)),
             Question::At(partition, request) => (partition, request),
-            Question::Of(group_id, request) => match broker.groups.partition_of(&group_id) {
+            Question::Of(group_id, request) => match partition_of(&image, &group_id) {
                 Some(partition) => (partition, request),
                 // The client looks for the coordinator, which makes the topic.
                 None => return Answer::Known(Err(ErrorCode::NotCoordinator)),

@@ -4,7 +4,7 @@
 //! of requests asks is planned without a lock and appended together.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     future::poll_fn,
     sync::Arc,
     task::{Context, Poll},
@@ -81,9 +81,10 @@ pub(crate) async fn run_coordinator<S: Shard>(given: Coordinator<S>) {
         tokio::select! {
             biased;
             () = shared.bell.notified() => {
-                if shards.follow(&replicas, &shared) == Follow::Stop {
+                if shared.is_stopping() {
                     return shards.stop();
                 }
+                shards.follow(&replicas, &shared);
             }
             () = poll_fn(|context| shards.poll(context)) => {}
             received = commands.recv_many(&mut batch, ASKS_A_TURN), if shards.have_room() => {
@@ -102,13 +103,6 @@ pub(crate) async fn run_coordinator<S: Shard>(given: Coordinator<S>) {
             survey(&mut shards.serving().map(Serving::shard));
         }
     }
-}
-
-/// What the news ask for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Follow {
-    Continue,
-    Stop,
 }
 
 /// All shards whose partitions this broker leads.
@@ -172,11 +166,9 @@ impl<S: Shard> Shards<S> {
     }
 
     /// Takes over what this broker has come to lead, and gives up what it does not lead any more.
-    fn follow(&mut self, replicas: &ReplicaManager, shared: &GroupsMailbox) -> Follow {
-        if shared.news(|news| news.is_stopping) {
-            return Follow::Stop;
-        }
-        let deleted = self.hear_of_deletions(shared);
+    fn follow(&mut self, replicas: &ReplicaManager, shared: &GroupsMailbox) {
+        let Some(deleted) = shared.take_change() else { return };
+        let deleted = self.hear_of(deleted);
         let topics = replicas.topics();
         let topic = topics.named(S::TOPIC).ok();
         let led = topic.map(|topic| led(topic)).unwrap_or_default();
@@ -202,9 +194,7 @@ impl<S: Shard> Shards<S> {
         for (index, led) in led {
             self.own(index, led, &gone);
         }
-        shared.set_partitions(topic.map_or(0, |topic| topic.partition_count()));
         self.count();
-        Follow::Continue
     }
 
     fn own(&mut self, index: i32, led: Led, deleted: &Names) {
@@ -214,29 +204,34 @@ impl<S: Shard> Shards<S> {
         }
         let phase = load(&self.settings, &partition);
         let deleted = vec![Names::clone(deleted)];
-        let owned = Owned { partition, leader_epoch, batch_bytes_max, deleted, phase };
+        let mut owned = Owned { partition, leader_epoch, batch_bytes_max, deleted, phase };
+        // The first group of a cluster is not sent away while nothing is read.
+        if matches!(&owned.phase, Phase::Loading(loading) if loading.is_complete()) {
+            owned.serve(index, self.now(), &self.metrics);
+        }
         self.owned.insert(index, owned);
     }
 
-    /// Tells all shards which topics were deleted since they last heard, and returns those.
-    fn hear_of_deletions(&mut self, shared: &GroupsMailbox) -> Names {
-        let deleted = Names::new(shared.news(|news| std::mem::take(&mut news.deleted)));
+    /// Tells all shards which topics were deleted, and returns those.
+    fn hear_of(&mut self, deleted: BTreeSet<String>) -> Names {
+        let deleted = Names::new(deleted);
         if !deleted.is_empty() {
             self.owned.values_mut().for_each(|owned| owned.deleted.push(Names::clone(&deleted)));
         }
         deleted
     }
 
-    /// Takes what clients ask, after what was deleted before they asked: a topic may be there again
-    /// by now, with offsets that are to last. What was asked of a topic that has gone since is not
-    /// done: nobody would forget it again. The client asks anew, and is told what there is.
+    /// Takes what clients ask, after the metadata that they may have seen: it may have sent them
+    /// here, or a deleted topic may be there again, with offsets that are to last. What was asked
+    /// of a topic that has gone since is not done: nobody would forget it again. The client asks
+    /// anew, and is told what there is.
     fn ask_all(
         &mut self,
         shared: &GroupsMailbox,
         replicas: &ReplicaManager,
         asks: impl IntoIterator<Item = Ask<S::Request, S::Response>>,
     ) {
-        self.hear_of_deletions(shared);
+        self.follow(replicas, shared);
         // Looked at after that: what goes from now on is still to be heard of.
         let topics = replicas.topics();
         for ask in asks {

@@ -20,7 +20,10 @@ use tidelog_types::ErrorCode;
 
 use crate::{
     broker::Broker,
-    coordinator::reply::{PATIENCE, Question, Said, ask},
+    coordinator::{
+        offsets_topic,
+        reply::{PATIENCE, Question, Said, ask},
+    },
     handlers::groups::{string, text, unexpected},
     request_context::RequestContext,
 };
@@ -41,7 +44,7 @@ pub(crate) fn handle(
         states: request.states_filter.iter().map(string).collect(),
         types: request.types_filter.iter().map(string).collect(),
     };
-    let shards = 0..broker.groups.handle.partitions().unwrap_or(0);
+    let shards = 0..offsets_topic::partition_count(&broker.image.load()).unwrap_or(0);
     let questions = shards.map(|shard| Question::At(shard, GroupRequest::List(list.clone())));
     let questions = questions.collect();
     let told = Arc::clone(broker);

@@ -2,10 +2,7 @@
 
 mod deaths;
 
-use std::{
-    mem,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 use kafka_protocol::protocol::StrBytes;
@@ -121,7 +118,7 @@ impl LoopTest {
     }
 
     fn told_of_deletions(&self) -> Vec<String> {
-        self.groups.news(|news| mem::take(&mut news.deleted).into_iter().collect())
+        self.groups.take_change().into_iter().flatten().collect()
     }
 
     fn has_topic(&self, name: &str) -> bool {

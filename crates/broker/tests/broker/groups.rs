@@ -45,7 +45,7 @@ const GROUP_ID_NOT_FOUND: i16 = 69;
 pub fn with_groups() -> BrokerTest {
     let test = BrokerTest::with(&[("group.initial.rebalance.delay.ms", "0")]);
     assert_eq!(find_coordinator(&test), (NONE, 1));
-    settle(&test);
+    assert_eq!(fetch(&test, "nobody").0, NONE, "whoever is named as the coordinator answers");
     test
 }
 
@@ -61,8 +61,6 @@ fn until(what: &str, holds: impl Fn() -> bool) {
 fn settle(test: &BrokerTest) {
     const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
     let list = || test.call(4, &ListGroupsRequest::default()).error_code;
-    // Until the loop has heard of its partitions, none of them is loading.
-    until("the topic is followed", || fetch(test, "nobody").0 != NOT_COORDINATOR);
     until("all shards are loaded", || list() != COORDINATOR_LOAD_IN_PROGRESS);
 }
 

@@ -77,7 +77,8 @@ impl ShardsTest {
 
     /// Has the loop look at what metadata says.
     fn follow(&mut self) {
-        assert_eq!(self.shards.follow(&self.replicas, &self.shared), Follow::Continue);
+        self.shared.published(BTreeSet::new());
+        self.shards.follow(&self.replicas, &self.shared);
         self.settle();
     }
 
@@ -173,6 +174,19 @@ fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
     }
 }
 
+/// FindCoordinator answers from the image, which a client may see before the loop hears its bell.
+#[test]
+fn a_new_shard_answers_whoever_was_sent_to_it_before_the_bell_was_heard() {
+    let mut test = ShardsTest::new();
+    test.shards.owned.clear();
+    test.shared.published(BTreeSet::new());
+    let topic_id = test.replicas.topics().named("topic").expect("it is there").id;
+    let mut answer = test.commit_to("topic", topic_id, 7);
+    assert_eq!(answer.try_recv(), Err(oneshot::error::TryRecvError::Empty), "not refused");
+    test.settle();
+    assert_eq!(test.offsets(), [("topic", 7)]);
+}
+
 #[test]
 fn a_deleted_topic_is_forgotten_though_the_log_refused_that_at_first() {
     let mut test = ShardsTest::new();
@@ -180,7 +194,7 @@ fn a_deleted_topic_is_forgotten_though_the_log_refused_that_at_first() {
     test.commit("topic", 8);
     test.settle();
     test.delete("gone", None);
-    test.shards.hear_of_deletions(&test.shared);
+    test.shards.follow(&test.replicas, &test.shared);
     test.shards.advance();
     assert_eq!(test.offsets(), [("topic", 8)], "planned");
     test.lose();
@@ -194,7 +208,7 @@ fn a_deletion_comes_before_the_offsets_of_a_topic_that_is_there_again_and_never_
     test.settle();
     test.delete("topic", Some(9));
     test.commit("topic", 3);
-    test.shards.hear_of_deletions(&test.shared); // the bell is heard only now
+    test.shards.follow(&test.replicas, &test.shared); // the bell is heard only now
     test.settle();
     assert_eq!(test.offsets(), [("topic", 3)]);
     test.commit("topic", 4);
