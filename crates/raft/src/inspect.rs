@@ -69,7 +69,8 @@ impl Inspection {
         let everything = EntryCache::new(0, u64::MAX, usize::MAX);
         let largest = chain.iter().map(|file| file.bytes).max().unwrap_or(0);
         let mut replay = Replay::new(everything, OffsetTable::new(largest));
-        read_files(&chain, group, &mut replay)?;
+        // A record that is being written looks torn, and nothing is cut here.
+        read_files(&chain, group, &mut replay, |_, _, _| {})?;
         let Replay { hard_state, snapshot, terms, cache, .. } = replay;
         let snapshots_dir = group_dir.join("snapshots");
         let data = |meta| snapshot::read_data(fs, &snapshots_dir, group, meta).ok();

@@ -64,7 +64,11 @@ pub(crate) fn recover(
     let settings = &config.settings;
     let cache = EntryCache::new(0, settings.entries_memory_bytes, settings.entries_memory_max);
     let mut replay = Replay::new(cache, OffsetTable::new(settings.segment_bytes));
-    let (next_sequence, headers) = read_files(&chain.files, config.group, &mut replay)?;
+    let torn = |path: &Path, position, sequence| {
+        let path = path.display();
+        warn!(%path, position, sequence, "cut a torn record off the end of the Raft log");
+    };
+    let (next_sequence, headers) = read_files(&chain.files, config.group, &mut replay, torn)?;
     free_files(&mut chain, &mut replay);
     let (pool, chain) = chain.resume(next_sequence, headers)?;
     Ok(RecoveredLog { replay, pool, chain, next_sequence, is_fresh: next_sequence == 1 })
@@ -102,11 +106,13 @@ pub(crate) fn look(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<Arc<ChainFile>
 }
 
 /// Reads all files, oldest first, and changes nothing; returns the sequence that the next record
-/// gets, and the headers that whoever goes on has to write.
+/// gets, and the headers that whoever goes on has to write. `torn` is given the file, position and
+/// sequence of a record that was not written to its end.
 pub(crate) fn read_files(
     files: &[Arc<ChainFile>],
     group: u32,
     replay: &mut Replay,
+    torn: impl Fn(&Path, u64, u64),
 ) -> Result<(u64, HeaderCopies), RaftError> {
     let (mut next_sequence, mut damage) = (1, None);
     let mut headers = HeaderCopies::default();
@@ -123,10 +129,7 @@ pub(crate) fn read_files(
         next_sequence = judged.next_sequence;
         headers.go_on_with(judged.headers);
         if let Some((_, place)) = judged.cut.first() {
-            warn!(
-                path = %file.path.display(), position = place.position, sequence = next_sequence,
-                "cut a torn record off the end of the Raft log"
-            );
+            torn(&file.path, place.position, next_sequence);
         }
         let kept = judged.kept.into_iter();
         let played = kept.map(|(item, place)| {
