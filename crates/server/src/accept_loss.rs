@@ -93,7 +93,10 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     }
     log.accept(&losses).context("the partitions are as they were")?;
     if args.place.output == Output::Table {
-        done(writeln!(out, "done: the next start opens these partitions"))?;
+        done(writeln!(
+            out,
+            "done: start the node, and it serves all that is left of these partitions"
+        ))?;
     }
     Ok(ExitCode::SUCCESS)
 }
