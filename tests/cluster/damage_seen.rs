@@ -128,6 +128,59 @@ fn a_damaged_record_is_counted_and_named_once_it_was_read_and_after_a_restart() 
 }
 
 #[test]
+fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
+    let options = Options::default()
+        .small_bounds()
+        .expect_log("idempotent producers must start over")
+        .expect_log("no segment has these offsets")
+        .expect_log("a segment is missing or cut short: reads of these offsets are refused")
+        .expect_log("a partition refuses reads of damaged records");
+    for which in ["first", "second", "last"] {
+        let mut node = Node::start(options.clone());
+        let mut wire = node.wire();
+        let small = [("segment.bytes", "1048576")];
+        assert_eq!(wire.create_topic("orders", &small).expect("an answer"), 0);
+        for _ in 0..40 {
+            assert_eq!(wire.produce("orders", batch(b'o', VALUE_BYTES)).expect("an answer").0, 0);
+        }
+        assert!(node.terminate().success());
+        let mut segments = files_below(&node.dir().join("topics"));
+        segments.retain(|path| path.extension().is_some_and(|found| found == "log"));
+        segments.sort();
+        assert!(segments.len() >= 3, "{segments:?}");
+        let gone = match which {
+            "first" => &segments[0],
+            "second" => &segments[1],
+            _ => &segments[segments.len() - 1],
+        };
+        fs::remove_file(gone).expect("a file");
+
+        node.restart();
+        let mut wire = node.wire();
+        let refused =
+            (0..40).filter(|at| wire.fetch("orders", *at, 1).expect("it").error_code != 0);
+        assert!((1..=10).contains(&refused.count()), "{which}");
+        assert_told(&node, "orders-0");
+        let said = node.log_text();
+        assert!(said.contains(&format!(" file={}", gone.display())), "{which}: {said}");
+        assert!(node.terminate().success());
+        let wal = |arguments: &[&str]| {
+            let mut command = Command::new(tidelog());
+            command.arg("wal").args(arguments).arg("--data-dir").arg(node.dir());
+            let output = command.output().expect("tidelog runs");
+            assert!(output.status.success(), "{which}: {output:?}");
+            String::from_utf8(output.stdout).expect("text")
+        };
+        let inspected = wal(&["inspect"]);
+        assert!(inspected.contains(&format!("there is no {}", gone.display())), "{inspected}");
+        wal(&["accept-loss", "--yes"]);
+        let copies = files_below(&node.dir().join("topics"));
+        assert!(!copies.iter().any(|path| path.to_string_lossy().ends_with(".damaged")), "{which}");
+        wal(&["verify"]);
+    }
+}
+
+#[test]
 fn a_partition_that_may_have_lost_records_is_counted_and_named_after_each_start() {
     let options = Options::default()
         .expect_torn_tails()

@@ -23,7 +23,10 @@ use tidelog_raft::{
     eraftpb::{Entry, EntryType},
 };
 use tidelog_types::{TopicId, TopicIdPartition};
-use tidelog_wal::inspect::{self as wal, Damage, DamagedRange, inspect, verify};
+use tidelog_wal::{
+    inspect::{self as wal, Damage, DamagedRange, inspect, verify},
+    segment::Whereabouts,
+};
 
 use crate::{identity::Identity, topic_names};
 
@@ -385,10 +388,16 @@ fn damage_lines(
         let what = "refuses all reads and writes, because records may be missing";
         writeln!(out, "DAMAGED {name}: {what}")?;
     }
-    for DamagedRange { offsets, file } in &partition.damaged {
+    for DamagedRange { offsets, place } in &partition.damaged {
         let (first, last) = (offsets.start.0, offsets.end.0 - 1);
-        let place = file.as_ref().map(|file| format!(", in {}", file.display()));
-        let place = place.unwrap_or_default();
+        let place = match place {
+            Whereabouts::In(file) => format!(", in {}", file.display()),
+            Whereabouts::Gap { missing, after } => {
+                let after = after.as_deref().and_then(Path::file_name);
+                let after = after.map(|name| format!(", and {} ends before", name.display()));
+                format!(": there is no {}{}", missing.display(), after.unwrap_or_default())
+            }
+        };
         let offsets = match first == last {
             true => format!("offset {first}"),
             false => format!("offsets {first} to {last}"),
@@ -420,10 +429,7 @@ fn inspection_json(found: &wal::Inspection, names: &BTreeMap<TopicId, String>) -
         offsets.map(|range| json!([range.start.0, range.end.0])).collect()
     };
     let files = |damaged: &[DamagedRange]| -> Vec<Value> {
-        damaged
-            .iter()
-            .map(|range| json!(range.file.as_ref().map(|f| f.display().to_string())))
-            .collect()
+        damaged.iter().map(|range| json!(range.place.file().display().to_string())).collect()
     };
     let partition = |partition: &wal::PartitionView| {
         json!({

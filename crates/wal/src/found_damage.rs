@@ -8,8 +8,8 @@ use tidelog_types::Offset;
 use crate::{
     error::ReadError,
     partition::LogState,
-    segment::base_of,
-    shard::{LogInner, Shard},
+    segment::{Whereabouts, base_of},
+    shard::{LogInner, Shard, partition_dir},
 };
 
 /// Damaged ranges of one partition that reads add to; others are found anew after a start.
@@ -46,16 +46,28 @@ impl Shard {
         }
         if log.note_reported(range.clone()) {
             self.metrics.damaged_ranges.inc();
-            let file = log.reader().and_then(|reader| reader.file_at(range.start));
-            tracing::error!(
-                partition = self.config.names.partition(log.id),
-                first_offset = range.start.0,
-                last_offset = range.end.0 - 1,
-                file = %file.unwrap_or_default().display(),
-                "a segment is damaged: reads of these offsets are refused"
-            );
+            let dir = partition_dir(&self.config, log.id);
+            let place = log.reader().map(|reader| reader.whereabouts(&dir, range.start));
+            let place = place.unwrap_or(Whereabouts::In(dir));
+            tell(&self.config.names.partition(log.id), range, &place);
         }
     }
+}
+
+/// Tells the operator of offsets that segments should hold and do not.
+pub(crate) fn tell(partition: &str, range: &Range<Offset>, place: &Whereabouts) {
+    let what = match place {
+        Whereabouts::In(_) => "damaged",
+        Whereabouts::Gap { .. } => "missing or cut short",
+    };
+    tracing::error!(
+        partition,
+        first_offset = range.start.0,
+        last_offset = range.end.0 - 1,
+        file = %place.file().display(),
+        after_segment = place.after().map(|file| display(file.display())),
+        "a segment is {what}: reads of these offsets are refused"
+    );
 }
 
 /// Notes damage that a read has found in segments; false where it was known.

@@ -18,16 +18,19 @@ use tidelog_types::{BATCH_HEADER_LEN, Offset, TopicIdPartition};
 use crate::{
     checkpoint::{Checkpoint, Copies, PartitionEntry},
     early::{self, EarlyReader},
+    file_cache::FileCache,
     frame::{FrameHeader, FrameKind},
     recovery::{OWNER, batch_of, replay_needs},
     removals::is_doomed,
-    segment::{Holes, base_of, header_at, is_whole},
+    segment::{Holes, Segment, Whereabouts, base_of, header_at, is_whole},
     shard::partition_dir_in,
     spill::was_set_aside,
 };
 
 /// Bytes of the largest batch that a Kafka client can send.
 const BATCH_BYTES_MAX: i64 = i32::MAX as i64;
+/// Enough to look at one segment and its index.
+const OPEN_FILES_MAX: usize = 8;
 
 /// What a data directory says of itself, without looking at every record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,8 +75,8 @@ pub struct PartitionView {
 pub struct DamagedRange {
     /// The offsets.
     pub offsets: Range<Offset>,
-    /// The segment file that holds the first of them, or should; `None` where there is none.
-    pub file: Option<PathBuf>,
+    /// Where the first of them belongs.
+    pub place: Whereabouts,
 }
 
 /// One WAL file.
@@ -147,7 +150,7 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
         let is_unneeded = |path: &Path| entry.is_removed || is_doomed(path);
         unneeded_bytes += bytes_in(&**fs, &partition_dir_in(data_dir, *id), is_unneeded)?;
         if !entry.is_removed {
-            partitions.push(view(&**fs, data_dir, *id, entry)?);
+            partitions.push(view(fs, data_dir, *id, entry)?);
         }
     }
     let found = FoundFiles::look(&**fs, &dir, OWNER, checkpoint.oldest_needed)?;
@@ -195,21 +198,26 @@ pub fn verify(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Verified, Dis
 }
 
 fn view(
-    fs: &dyn FileSystem,
+    fs: &Arc<dyn FileSystem>,
     data_dir: &Path,
     id: TopicIdPartition,
     entry: &PartitionEntry,
 ) -> Result<PartitionView, DiskError> {
-    let segments = segment_files(fs, &partition_dir_in(data_dir, id))?;
+    let dir = partition_dir_in(data_dir, id);
+    let segments = segment_files(&**fs, &dir)?;
     let mut bytes = 0;
     for (path, _) in &segments {
-        let file = open(fs, path)?;
+        let file = open(&**fs, path)?;
         bytes += file.len().map_err(|error| DiskError::of("cannot read", path, error))?;
     }
     let is_there = |range: &&Range<Offset>| range.end > entry.log_start;
     let damaged = entry.damaged.iter().filter(is_there).map(|offsets| {
         let before = segments.iter().rev().find(|(_, base)| *base <= offsets.start);
-        DamagedRange { offsets: offsets.clone(), file: before.map(|(path, _)| path.clone()) }
+        let files = FileCache::new(Arc::clone(fs), OPEN_FILES_MAX);
+        let before =
+            before.map(|(_, base)| Segment::new(&files, &dir, *base, 0, Holes::None, None));
+        let place = Whereabouts::of(&files, &dir, before.as_ref(), offsets.start);
+        DamagedRange { offsets: offsets.clone(), place }
     });
     Ok(PartitionView {
         id,

@@ -41,6 +41,7 @@ use crate::{
     config::{Durability, LogSettings, WalConfig},
     early::{self, EarlyReader},
     file_cache::FileCache,
+    found_damage,
     frame::{FrameHeader, FrameKind},
     log::{RecoveredPartition, Snapshot},
     metrics::WalMetrics,
@@ -415,7 +416,10 @@ fn open_segments(
             Segments::open_early(files, &dir, ends, segments_config, early, &entry.damaged)?;
         if let Some(state) = replay.partitions.get_mut(id) {
             for range in report.damaged {
-                note_segment_damage((*id, &dir), state, entry, range, &config.names);
+                if let Some(new) = note_segment_damage(state, entry, range) {
+                    let place = segments.reader().whereabouts(&dir, new.start);
+                    found_damage::tell(&config.names.partition(*id), &new, &place);
+                }
             }
         }
         opened.insert(*id, segments);
@@ -424,31 +428,21 @@ fn open_segments(
 }
 
 /// Segments report what is missing as of the checkpoint; a cut at replay may have taken it, and
-/// the checkpoint may have recorded it.
+/// the checkpoint may have recorded it. Returns what nobody was told of yet.
 fn note_segment_damage(
-    (id, dir): (TopicIdPartition, &Path),
     state: &mut LogState,
     entry: &PartitionEntry,
     range: std::ops::Range<Offset>,
-    names: &TopicNames,
-) {
+) -> Option<std::ops::Range<Offset>> {
     let range = range.start.max(state.log_start)..range.end.min(state.spilled_end);
     let is_reset = state.file_cut.is_some_and(|cut| cut.all);
     if range.start >= range.end || is_reset {
-        return;
+        return None;
     }
     let is_known =
         entry.damaged.iter().any(|known| known.start <= range.start && range.end <= known.end);
-    if !is_known {
-        tracing::error!(
-            partition = names.partition(id),
-            first_offset = range.start.0,
-            last_offset = range.end.0 - 1,
-            directory = %dir.display(),
-            "segments are damaged or missing"
-        );
-    }
-    state.damage(range);
+    state.damage(range.clone());
+    (!is_known).then_some(range)
 }
 
 /// The newest snapshot of each partition that can be used; those that cannot are dropped.

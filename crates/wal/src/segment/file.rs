@@ -208,7 +208,7 @@ impl Segment {
     }
 
     /// Whether no batch follows this entry, so that the index isn't to blame for missing offsets.
-    fn ends_with(&self, files: &FileCache, last: &Interval) -> io::Result<bool> {
+    pub(super) fn ends_with(&self, files: &FileCache, last: &Interval) -> io::Result<bool> {
         Ok(files.read(self.log_id, &self.log)?.len()? == last.end_position())
     }
 
@@ -274,6 +274,11 @@ impl Segment {
     /// Bytes of batches between two entries of its index.
     pub(crate) fn interval_bytes(&self) -> u32 {
         self.interval_bytes
+    }
+
+    /// How far it goes, if anybody has asked or written.
+    pub(super) fn extent_if_known(&self) -> Option<Extent> {
+        *self.lock()
     }
 
     /// What the writer knows it to be; only for the segment that is written to.

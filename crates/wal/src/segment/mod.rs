@@ -22,6 +22,7 @@ mod region;
 mod sendable;
 mod swap;
 mod times;
+mod whereabouts;
 mod write;
 
 #[cfg(test)]
@@ -54,6 +55,7 @@ use self::{
 pub use self::{
     disk::{SegmentError, remove_dir},
     reader::{Headers, SegmentReader},
+    whereabouts::Whereabouts,
 };
 pub(crate) use self::{
     file::Segment,

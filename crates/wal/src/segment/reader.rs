@@ -7,7 +7,6 @@ use std::{
     collections::VecDeque,
     io,
     ops::Range,
-    path::PathBuf,
     sync::{
         Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicI64, Ordering},
@@ -162,13 +161,6 @@ impl SegmentReader {
         // A file that cannot be looked at counts for nothing; reading it says why.
         let bytes = |segment: &Arc<Segment>| segment.bytes(&self.files).unwrap_or(0);
         view.segments.iter().map(bytes).sum()
-    }
-
-    /// The file that holds this offset, or should.
-    pub(crate) fn file_at(&self, offset: Offset) -> Option<PathBuf> {
-        let view = self.view();
-        let before = view.segments.iter().rev().find(|segment| segment.base <= offset);
-        before.map(|segment| segment.log.clone())
     }
 
     pub(crate) fn set_end(&self, end: Offset) {

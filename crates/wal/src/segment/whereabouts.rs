@@ -1,0 +1,87 @@
+//! Which file to name for offsets that cannot be read.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use tidelog_types::Offset;
+
+use super::{
+    SegmentReader,
+    file::{Segment, paths_of},
+};
+use crate::file_cache::FileCache;
+
+/// Where a damaged offset belongs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Whereabouts {
+    /// In this segment file.
+    In(PathBuf),
+    /// In no file that is there. Nothing tells a segment that is gone from one that was never
+    /// written, or from one in front that was cut between two batches, so both are named.
+    Gap {
+        /// The file that would begin where the gap does.
+        missing: PathBuf,
+        /// The segment file that ends there; `None` at the log's start.
+        after: Option<PathBuf>,
+    },
+}
+
+impl Whereabouts {
+    /// Of an offset in `dir`, where `before` is the last segment that begins at or below it.
+    pub(crate) fn of(
+        files: &FileCache,
+        dir: &Path,
+        before: Option<&Segment>,
+        offset: Offset,
+    ) -> Whereabouts {
+        let gap = |start, after| {
+            let [missing, _] = paths_of(dir, start);
+            Whereabouts::Gap { missing, after }
+        };
+        let Some(before) = before else { return gap(offset, None) };
+        match before.clean_end(files) {
+            Ok(Some(end)) if end <= offset => gap(end, Some(before.log.clone())),
+            // A file that cannot be looked at is the one to name.
+            Ok(_) | Err(_) => Whereabouts::In(before.log.clone()),
+        }
+    }
+
+    /// The file that holds the offset, or should.
+    #[must_use]
+    pub fn file(&self) -> &Path {
+        match self {
+            Whereabouts::In(file) | Whereabouts::Gap { missing: file, .. } => file,
+        }
+    }
+
+    /// The segment file in front of a gap.
+    #[must_use]
+    pub fn after(&self) -> Option<&Path> {
+        match self {
+            Whereabouts::In(_) => None,
+            Whereabouts::Gap { after, .. } => after.as_deref(),
+        }
+    }
+}
+
+impl Segment {
+    /// The offset behind its batches, if it has some and its file ends with them.
+    fn clean_end(&self, files: &FileCache) -> io::Result<Option<Offset>> {
+        let last = match self.extent_if_known() {
+            Some(extent) => extent.open,
+            None => self.last_entry_below(files, Offset(i64::MAX), u64::MAX)?.1,
+        };
+        Ok((last.next > self.base && self.ends_with(files, &last)?).then_some(last.next))
+    }
+}
+
+impl SegmentReader {
+    /// Where an offset belongs among these segments, which lie in `dir`.
+    pub(crate) fn whereabouts(&self, dir: &Path, offset: Offset) -> Whereabouts {
+        let view = self.view();
+        let before = view.segments.iter().rev().find(|segment| segment.base <= offset);
+        Whereabouts::of(self.files(), dir, before.map(|segment| &**segment), offset)
+    }
+}
