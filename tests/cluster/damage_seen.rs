@@ -135,7 +135,7 @@ fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
         .expect_log("no segment has these offsets")
         .expect_log("a segment is missing or cut short: reads of these offsets are refused")
         .expect_log("a partition refuses reads of damaged records");
-    for which in ["first", "second", "last"] {
+    for which in ["first", "second", "second with its index", "last"] {
         let mut node = Node::start(options.clone());
         let mut wire = node.wire();
         let small = [("segment.bytes", "1048576")];
@@ -150,12 +150,19 @@ fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
         assert!(segments.len() >= 3, "{segments:?}");
         let gone = match which {
             "first" => &segments[0],
-            "second" => &segments[1],
-            _ => &segments[segments.len() - 1],
+            "last" => &segments[segments.len() - 1],
+            _ => &segments[1],
         };
         fs::remove_file(gone).expect("a file");
+        let leaves_no_trace = which.ends_with("index");
+        if leaves_no_trace {
+            fs::remove_file(gone.with_extension("seek")).expect("a file");
+        }
 
         node.restart();
+        if !leaves_no_trace {
+            assert_eq!(counted(&node), (0.0, 1.0), "{which}: known before anybody reads");
+        }
         let mut wire = node.wire();
         let refused =
             (0..40).filter(|at| wire.fetch("orders", *at, 1).expect("it").error_code != 0);

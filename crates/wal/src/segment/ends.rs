@@ -39,6 +39,17 @@ struct CutEnd {
     can_go_on: bool,
 }
 
+/// The base offsets that a partition's directory names.
+#[derive(Debug, Default)]
+struct Listed {
+    /// Of the segments that stay, in order.
+    bases: Vec<Offset>,
+    /// Of those that are marked.
+    long: BTreeSet<Offset>,
+    /// Of indexes that had no log.
+    orphans: BTreeSet<Offset>,
+}
+
 impl Segments {
     /// Opens what lies in `dir`, cut to `recovery_point` and without what lies wholly below
     /// `log_start`; that is durable before the next [`Segments::sync`] returns, so before the
@@ -108,7 +119,7 @@ impl Segments {
             untrimmed: Vec::new(),
         };
         let mut report = SegmentsReport::default();
-        let (bases, long) = segments.remove_outside(log_start, recovery_point)?;
+        let Listed { bases, long, orphans } = segments.remove_outside(log_start, recovery_point)?;
         let first = bases.first().copied().unwrap_or(recovery_point);
         if first > log_start {
             report.damaged.push(log_start..first);
@@ -132,6 +143,13 @@ impl Segments {
                     Err(error) if is_lost(&error) => {}
                     Err(error) => return Err(write_error("cannot read", &segment.index, error)),
                 }
+            }
+            // A crash leaves an index without its log too, so the segment in front has to tell.
+            if orphans.range(*base..*next).next().is_some()
+                && let Ok(Some(end)) = segment.clean_end(files)
+                && end < *next
+            {
+                report.damaged.push(end.max(log_start)..*next);
             }
             segments.reader.view_mut().segments.push(segment);
         }
@@ -265,19 +283,18 @@ impl Segments {
         })
     }
 
-    /// Unlinks what an earlier process left outside of the log; returns the base offsets of what
-    /// stays, and those of marked segments. The directory is synced before the
+    /// Unlinks what an earlier process left outside of the log. The directory is synced before the
     /// recovery point can rise, even if nothing is unlinked here: an earlier process may have
     /// unlinked and died.
     fn remove_outside(
         &mut self,
         log_start: Offset,
         recovery_point: Offset,
-    ) -> Result<(Vec<Offset>, BTreeSet<Offset>), SegmentError> {
+    ) -> Result<Listed, SegmentError> {
         let fs = Arc::clone(self.files.fs());
         let list = || fs.list(&self.dir).map_err(|e| write_error("cannot list", &self.dir, e));
         let mut names = match fs.list(&self.dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Default::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Listed::default()),
             listed => listed.map_err(|error| write_error("cannot list", &self.dir, error))?,
         };
         if settle_swaps(&self.files, &self.dir, &names)? {
@@ -308,7 +325,10 @@ impl Segments {
         self.touched_dirs.insert(self.dir.clone());
         self.write_mark = self.files.write_mark();
         let long = names.iter().filter_map(|path| long_base_of(path)).collect();
-        Ok((bases.iter().copied().filter(|base| stays(*base)).collect(), long))
+        let indexes = names.iter().filter_map(|path| index_base_of(path));
+        let orphans = indexes.filter(|base| bases.binary_search(base).is_err()).collect();
+        let bases = bases.iter().copied().filter(|base| stays(*base)).collect();
+        Ok(Listed { bases, long, orphans })
     }
 
     fn open_last(

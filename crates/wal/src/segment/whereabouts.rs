@@ -68,7 +68,7 @@ impl Whereabouts {
 
 impl Segment {
     /// The offset behind its batches, if it has some and its file ends with them.
-    fn clean_end(&self, files: &FileCache) -> io::Result<Option<Offset>> {
+    pub(super) fn clean_end(&self, files: &FileCache) -> io::Result<Option<Offset>> {
         let last = match self.extent_if_known() {
             Some(extent) => extent.open,
             None => self.last_entry_below(files, Offset(i64::MAX), u64::MAX)?.1,

@@ -213,11 +213,49 @@ fn a_whole_index_is_left_alone_where_the_next_segment_is_missing() {
     let (machine, entries) = synced();
     machine.remove_file(Path::new(&log_path(24))).unwrap();
     let faults = FaultFileSystem::new(Arc::new(machine.clone()));
-    let (segments, _) = open_with(Arc::new(faults.clone()), 0, 60, CONFIG);
+    let (segments, report) = open_with(Arc::new(faults.clone()), 0, 60, CONFIG);
+    assert_eq!(report.damaged, [Offset(24)..Offset(48)], "its index was still there");
     let writes = faults.calls(Call::Write);
     let whole = [bytes_of(&entries[..12]), bytes_of(&entries[24..])].concat();
     assert_eq!(read_all(&segments), (whole, vec![24..48]));
     assert_eq!(faults.calls(Call::Write), writes, "no index was made anew");
+}
+
+#[test]
+fn an_index_that_a_crash_left_inside_of_another_segment_is_no_damage() {
+    let (machine, entries) = synced();
+    machine.open(Path::new(&index_path(30)), Open::CreateNew, Caching::Buffered).unwrap();
+    let (segments, report) = open_at(&machine, 0, 60);
+    assert_eq!(report.damaged, []);
+    assert_eq!(read_all(&segments), (bytes_of(&entries), vec![]));
+}
+
+#[test]
+fn a_file_is_named_for_what_it_lacks_unless_it_ends_with_its_index() {
+    let path = |base| PathBuf::from(log_path(base));
+    let gap =
+        |base, after: Option<i64>| Whereabouts::Gap { missing: path(base), after: after.map(path) };
+    for (base, kept_bytes, offset, expected) in [
+        (0, None, 5, gap(5, None)),
+        (24, None, 30, gap(24, Some(0))),
+        (48, None, 48, gap(48, Some(24))),
+        (24, Some(0), 24, Whereabouts::In(path(24))),
+        (24, Some(4 * 161), 40, Whereabouts::In(path(24))),
+        (48, Some(4 * 161 + 30), 56, Whereabouts::In(path(48))),
+        (48, Some(4 * 161), 56, gap(56, Some(48))),
+    ] {
+        let (machine, _) = synced();
+        match kept_bytes {
+            None => machine.remove_file(&path(base)).unwrap(),
+            Some(bytes) => {
+                let log = machine.open(&path(base), Open::Write, Caching::Buffered);
+                log.unwrap().set_len(bytes).unwrap();
+            }
+        }
+        let (segments, _) = open_at(&machine, 0, 60);
+        let found = segments.reader().whereabouts(Path::new(DIR), Offset(offset));
+        assert_eq!(found, expected, "{kept_bytes:?} bytes of {base}");
+    }
 }
 
 #[test]
