@@ -126,6 +126,7 @@ impl Publisher {
         let specs: Vec<_> = topics.map(|topic| self.spec(topic)).collect();
         if !specs.is_empty() {
             self.given.replicas.apply(specs, &[], &mut |_| None);
+            self.given.groups.published(BTreeSet::new());
         }
     }
 
