@@ -316,6 +316,31 @@ fn a_start_does_not_wait_until_unneeded_files_are_deleted() {
 }
 
 #[test]
+fn a_start_deletes_unneeded_files_itself_where_the_wal_may_need_their_room() {
+    let test = Test::new();
+    assert!(!test.files("early/").is_empty());
+    let capacity = 1 << 40;
+    test.mem.set_capacity(capacity);
+    let used = capacity - test.mem.free_bytes(Path::new("data")).unwrap();
+    test.mem.set_capacity(used + 2 * config().wal_bytes_max);
+    let mut test = test.restart(1);
+    assert_eq!(test.files("early/"), Vec::<PathBuf>::new());
+    test.check();
+}
+
+#[test]
+fn the_batch_that_a_full_file_has_no_room_for_begins_the_next() {
+    let mut test = Test::new();
+    let three_batches = LogSettings { segment_bytes: 3000, ..LogSettings::default() };
+    test.node.wal.update_settings(id(0), three_batches);
+    test.append(3);
+    while test.node.steppers.filler.step().unwrap() == Step::Worked {}
+    test.append(2);
+    assert_eq!(test.early_bytes(), 5 * 961);
+    test.restart(1).check();
+}
+
+#[test]
 fn a_file_that_has_to_grow_is_left_for_one_that_need_not_once_it_is_long_enough() {
     // A quarter of a segment is reached with the sixth batch.
     for (freed_bytes, expected) in [(4096, &[0, 1][..]), (20_000, &[0, 1, 7])] {
