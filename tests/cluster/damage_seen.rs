@@ -181,8 +181,6 @@ fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
         let inspected = wal(&["inspect"]);
         assert!(inspected.contains(&format!("there is no {}", gone.display())), "{inspected}");
         wal(&["accept-loss", "--yes"]);
-        let copies = files_below(&node.dir().join("topics"));
-        assert!(!copies.iter().any(|path| path.to_string_lossy().ends_with(".damaged")), "{which}");
         wal(&["verify"]);
     }
 }

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     checkpoint::{PartitionEntry, write_synced},
     index::{Interval, file_header},
-    segment::{CompactedWriter, SegmentReader, Segments, Whereabouts, paths_of, remove_if_there},
+    segment::{CompactedWriter, SegmentReader, Segments, paths_of, remove_if_there},
     shard::partition_dir,
 };
 
@@ -52,10 +52,7 @@ pub(super) fn mend(
     };
     segments.append(&fillers(end..goes_on_at, found.last_epoch))?;
     for damaged in &found.segments {
-        // A segment in front of a gap loses nothing by being written anew.
-        if let Whereabouts::In(_) = segments.reader().whereabouts(&dir, damaged.from) {
-            keep_aside(log, &dir, &segments.reader(), damaged.range.start)?;
-        }
+        keep_aside(log, &dir, &segments.reader(), damaged.range.start)?;
         rewrite(log, &dir, &mut segments, damaged, &entry.damaged)?;
     }
     segments.sync()?;
@@ -95,7 +92,8 @@ fn keep_aside(
     match reader.copy_log(base, &path) {
         Ok(true) => tracing::warn!(
             file = %path.display(),
-            "a damaged segment is written anew; delete this copy of it when nobody needs it"
+            "a segment with damage in it or behind it is written anew; delete this copy of it \
+             when nobody needs it"
         ),
         Ok(false) => {}
         Err(error) => {
@@ -131,7 +129,7 @@ fn fill(
     damaged: &DamagedSegment,
     known: &[Range<Offset>],
 ) -> Result<(), DiskError> {
-    let DamagedSegment { range, mut leader_epoch, .. } = damaged.clone();
+    let DamagedSegment { range, mut leader_epoch } = damaged.clone();
     // What lies below the log's start is not read.
     let mut unread_from = Some(range.start);
     let offsets = range.start.max(reader.start_offset())..range.end;

@@ -60,8 +60,6 @@ impl Found {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DamagedSegment {
     pub(super) range: Range<Offset>,
-    /// The first offset that no read gives.
-    pub(super) from: Offset,
     /// That of the batch in front of it; of the log's first one where there is none.
     pub(super) leader_epoch: LeaderEpoch,
 }
@@ -81,12 +79,10 @@ pub(super) fn find(segments: &Segments, entry: &PartitionEntry) -> Result<Found,
     let mut known: Vec<Range<Offset>> = known.collect();
     let is_known = !known.is_empty();
     for range in ranges {
-        let (leader_epoch, mut damaged_from) = (last_epoch, None);
+        let (leader_epoch, mut is_damaged) = (last_epoch, false);
         let offsets = range.start.max(start)..range.end;
         walk(&reader, offsets, &entry.damaged, leader_epoch, |part| {
-            if !matches!(part, Part::Whole(_)) {
-                damaged_from.get_or_insert(part.start());
-            }
+            is_damaged |= !matches!(part, Part::Whole(_));
             match part {
                 Part::Whole(batch) | Part::Salvaged(batch) => {
                     let facts = batch.facts();
@@ -100,14 +96,16 @@ pub(super) fn find(segments: &Segments, entry: &PartitionEntry) -> Result<Found,
             }
             Ok(())
         })?;
-        damaged.extend(damaged_from.map(|from| (range, from, leader_epoch)));
+        if is_damaged {
+            damaged.push((range, leader_epoch));
+        }
     }
     // Known to be lost, though a batch without records may have taken its place.
     lost.extend(known);
     let first_epoch = first_epoch.unwrap_or(LeaderEpoch(0));
-    let damaged = damaged.into_iter().map(|(range, from, leader_epoch)| {
+    let damaged = damaged.into_iter().map(|(range, leader_epoch)| {
         let leader_epoch = leader_epoch.unwrap_or(first_epoch);
-        DamagedSegment { range, from, leader_epoch }
+        DamagedSegment { range, leader_epoch }
     });
     Ok(Found {
         lost: joined(lost),
