@@ -394,7 +394,7 @@ fn damage_lines(
             Whereabouts::In(file) => format!(", in {}", file.display()),
             Whereabouts::Gap { missing, after } => {
                 let after = after.as_deref().and_then(Path::file_name);
-                let after = after.map(|name| format!(", and {} ends before", name.display()));
+                let after = after.map(|name| format!(", and {} ends before them", name.display()));
                 format!(": there is no {}{}", missing.display(), after.unwrap_or_default())
             }
         };

@@ -216,6 +216,7 @@ fn view(
         let files = FileCache::new(Arc::clone(fs), OPEN_FILES_MAX);
         let before =
             before.map(|(_, base)| Segment::new(&files, &dir, *base, 0, Holes::None, None));
+        before.iter().for_each(|segment| segment.find_mark(&**fs));
         let place = Whereabouts::of(&files, &dir, before.as_ref(), offsets.start);
         DamagedRange { offsets: offsets.clone(), place }
     });

@@ -205,7 +205,7 @@ impl<S: Shard> Shards<S> {
         let phase = load(&self.settings, &partition);
         let deleted = vec![Names::clone(deleted)];
         let mut owned = Owned { partition, leader_epoch, batch_bytes_max, deleted, phase };
-        // The first group of a cluster is not sent away while nothing is read.
+        // An empty log needs no loading: a cluster's first group is answered at once.
         if matches!(&owned.phase, Phase::Loading(loading) if loading.is_complete()) {
             owned.serve(index, self.now(), &self.metrics);
         }

@@ -53,8 +53,9 @@ struct Listed {
 impl Segments {
     /// Opens what lies in `dir`, cut to `recovery_point` and without what lies wholly below
     /// `log_start`; that is durable before the next [`Segments::sync`] returns, so before the
-    /// recovery point can rise. Reads the names and the last segment's end, no more. Afterwards
-    /// the end is `recovery_point`, whatever is missing below it.
+    /// recovery point can rise. Reads the names and the last segment's end; of another segment only
+    /// if it is marked, or the next one's log is gone. Afterwards the end is `recovery_point`,
+    /// whatever is missing below it.
     ///
     /// # Errors
     /// As [`SegmentError`] says.
@@ -144,7 +145,7 @@ impl Segments {
                     Err(error) => return Err(write_error("cannot read", &segment.index, error)),
                 }
             }
-            // A crash leaves an index without its log too, so the segment in front has to tell.
+            // A crash can leave an index without its log too, so check where this one ends.
             if orphans.range(*base..*next).next().is_some()
                 && let Ok(Some(end)) = segment.clean_end(files)
                 && end < *next

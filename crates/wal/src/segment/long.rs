@@ -11,7 +11,10 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use tidelog_journal::{env::Open, error::Fatal};
+use tidelog_journal::{
+    env::{FileSystem, Open},
+    error::Fatal,
+};
 use tidelog_types::Offset;
 
 use super::{
@@ -132,6 +135,11 @@ impl Segment {
     /// Whether that file is there.
     pub(super) fn is_marked(&self) -> bool {
         self.is_marked.load(Ordering::Relaxed)
+    }
+
+    /// Asks the disk for that, where no start has.
+    pub(crate) fn find_mark(&self, fs: &dyn FileSystem) {
+        self.set_marked(fs.exists(&self.mark()).unwrap_or(false));
     }
 
     pub(super) fn set_marked(&self, is_marked: bool) {

@@ -67,13 +67,14 @@ impl Whereabouts {
 }
 
 impl Segment {
-    /// The offset behind its batches, if it has some and its file ends with them.
+    /// The offset behind its batches, if it has some and nothing else of the log is in its file.
     pub(super) fn clean_end(&self, files: &FileCache) -> io::Result<Option<Offset>> {
         let last = match self.extent_if_known() {
             Some(extent) => extent.open,
             None => self.last_entry_below(files, Offset(i64::MAX), u64::MAX)?.1,
         };
-        Ok((last.next > self.base && self.ends_with(files, &last)?).then_some(last.next))
+        let is_all = self.is_marked() || self.ends_with(files, &last)?;
+        Ok((is_all && last.next > self.base).then_some(last.next))
     }
 }
 

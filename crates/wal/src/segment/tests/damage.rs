@@ -259,6 +259,19 @@ fn a_file_is_named_for_what_it_lacks_unless_it_ends_with_its_index() {
 }
 
 #[test]
+fn a_segment_is_missed_behind_one_whose_file_is_still_long() {
+    let (machine, _) = synced();
+    let (before, missing) = (PathBuf::from(log_path(0)), PathBuf::from(log_path(24)));
+    machine.open(&before, Open::Write, Caching::Buffered).unwrap().set_len(10_000).unwrap();
+    machine.open(&before.with_extension("long"), Open::CreateNew, Caching::Buffered).unwrap();
+    machine.remove_file(&missing).unwrap();
+    let (segments, report) = open_at(&machine, 0, 60);
+    assert_eq!(report.damaged, [Offset(24)..Offset(48)]);
+    let found = segments.reader().whereabouts(Path::new(DIR), Offset(24));
+    assert_eq!(found, Whereabouts::Gap { missing, after: Some(before) });
+}
+
+#[test]
 fn damage_in_the_middle_of_headers_is_told_once_and_passed_over() {
     let (machine, entries) = synced();
     machine.flip(log_path(24), 3 * 161 + 100, 0).unwrap();
