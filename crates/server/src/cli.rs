@@ -74,7 +74,7 @@ pub enum LogCommand {
     /// Commands that change nothing.
     #[command(flatten)]
     Look(WalCommand),
-    /// Gives up the lost records of a stopped node, so that it opens their partitions again.
+    /// Gives up the lost records of a stopped node, so that their partitions refuse nothing.
     AcceptLoss(AcceptLoss),
 }
 

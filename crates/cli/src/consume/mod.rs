@@ -45,7 +45,7 @@ pub struct ConsumeArgs {
     #[arg(long, value_name = "PLACE", default_value = "start", value_parser = position::parse,
           allow_hyphen_values = true)]
     pub from: Position,
-    /// Where to stop, as for --from; end is where a partition ended when the command started
+    /// The first place not to print, as for --from; end is a partition's end when this began
     #[arg(long, value_name = "PLACE", default_value = "end", value_parser = position::parse,
           allow_hyphen_values = true, conflicts_with = "follow")]
     pub until: Position,
@@ -271,7 +271,7 @@ fn unreadable(
         None => format!("tidelog consume {topic} --partition {partition} --from OFFSET"),
     };
     Failure::new(Exit::Failed, what).tip(format!(
-        "`{go_on}` goes on behind the damage, which the broker's log names; `tidelog status` says \
+        "`{go_on}` goes on after the damage, which the broker's log names; `tidelog status` says \
          what else is wrong"
     ))
 }

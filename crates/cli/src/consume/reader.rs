@@ -148,7 +148,7 @@ impl Reader {
         self.given_up.push(GivenUp { partition, offset, why });
         if is_first && !self.is_done() {
             note(&format!(
-                "partition {partition} cannot be read at offset {offset}; the rest follows"
+                "partition {partition} cannot be read at offset {offset}; other partitions go on"
             ));
         }
     }
