@@ -482,11 +482,14 @@ fn verified_text(
     }
     for Damage { path, position, partition, what } in damage {
         let place = position.map(|position| format!(" at byte {position}")).unwrap_or_default();
-        let whose = partition.map(|id| format!(" of {}", partition_name(id, names)));
+        let whose = partition.map(|id| format!(" ({})", partition_name(id, names)));
         let whose = whose.unwrap_or_default();
         writeln!(out, "DAMAGED {}{place}{whose}: {what}", path.display())?;
     }
-    let verdict = if damage.is_empty() { "everything that was synced reads" } else { "damaged" };
+    let verdict = match damage.is_empty() {
+        true => "no damage: everything that was synced reads",
+        false => "damaged: LogDamaged in docs/operations/runbooks.md says what to do",
+    };
     writeln!(out, "{verdict}")
 }
 

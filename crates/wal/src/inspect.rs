@@ -112,7 +112,7 @@ pub struct Verified {
 /// Something that was synced and does not read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// The file, or the directory for what spans files.
+    /// The file, which may be missing; or the directory, for what spans files.
     pub path: PathBuf,
     /// Where in the file, in bytes, if that is known.
     pub position: Option<u64>,
@@ -191,7 +191,7 @@ pub fn verify(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Verified, Dis
     for (id, entry) in checkpoint.partitions.iter().filter(|(_, entry)| !entry.is_removed) {
         if !was_set_aside(&**fs, data_dir, *id, entry)? {
             let dir = partition_dir_in(data_dir, *id);
-            verify_partition(&**fs, &dir, *id, entry, &mut verified)?;
+            verify_partition(fs, &dir, *id, entry, &mut verified)?;
         }
     }
     Ok(verified)
@@ -212,12 +212,8 @@ fn view(
     }
     let is_there = |range: &&Range<Offset>| range.end > entry.log_start;
     let damaged = entry.damaged.iter().filter(is_there).map(|offsets| {
-        let before = segments.iter().rev().find(|(_, base)| *base <= offsets.start);
-        let files = FileCache::new(Arc::clone(fs), OPEN_FILES_MAX);
-        let before =
-            before.map(|(_, base)| Segment::new(&files, &dir, *base, 0, Holes::None, None));
-        before.iter().for_each(|segment| segment.find_mark(&**fs));
-        let place = Whereabouts::of(&files, &dir, before.as_ref(), offsets.start);
+        let before = segments.iter().map(|(_, base)| *base).rfind(|base| *base <= offsets.start);
+        let place = whereabouts(fs, &dir, before, offsets.start);
         DamagedRange { offsets: offsets.clone(), place }
     });
     Ok(PartitionView {
@@ -230,6 +226,21 @@ fn view(
         damaged: damaged.collect(),
         is_suspect: entry.is_suspect,
     })
+}
+
+/// Where an offset belongs that follows the beginning of the segment `before`, if of any.
+fn whereabouts(
+    fs: &Arc<dyn FileSystem>,
+    dir: &Path,
+    before: Option<Offset>,
+    offset: Offset,
+) -> Whereabouts {
+    let files = FileCache::new(Arc::clone(fs), OPEN_FILES_MAX);
+    let before = before.map(|base| Segment::new(&files, dir, base, 0, Holes::None, None));
+    if let Some(segment) = &before {
+        segment.find_mark(&**fs);
+    }
+    Whereabouts::of(&files, dir, before.as_ref(), offset)
 }
 
 /// Bytes of files of a directory, but for those that a segment shares.
@@ -303,38 +314,39 @@ fn verify_wal(
 }
 
 fn verify_partition(
-    fs: &dyn FileSystem,
+    fs: &Arc<dyn FileSystem>,
     dir: &Path,
     id: TopicIdPartition,
     entry: &PartitionEntry,
     verified: &mut Verified,
 ) -> Result<(), DiskError> {
     // What was spilled and not checkpointed is in the WAL as well.
-    let mut files = segment_files(fs, dir)?;
+    let mut files = segment_files(&**fs, dir)?;
     files.retain(|(_, base)| *base < entry.recovery_point);
     let ends: Vec<Offset> = files.iter().skip(1).map(|(_, base)| *base).collect();
     let ends = ends.into_iter().chain([entry.recovery_point]);
-    let mut expected: Option<Offset> = None;
+    let report_gap = |verified: &mut Verified, before, gap: Range<Offset>| {
+        let what = format!("offsets {} to {} are missing or unreadable", gap.start, gap.end.0 - 1);
+        verified.report(whereabouts(fs, dir, before, gap.start).file(), None, Some(id), what);
+    };
+    let (mut before, mut expected) = (None, None);
     for ((path, base), end) in files.into_iter().zip(ends) {
         // The first one may begin below the log start.
         let from = expected.unwrap_or(entry.log_start.min(base));
         if from < base {
-            let what = format!("offsets {} to {} are missing or unreadable", from.0, base.0 - 1);
-            verified.report(dir, None, Some(id), what);
+            report_gap(verified, before, from..base);
         } else if from > base {
             let what =
                 format!("the segment before it has offsets {} to {} too", base.0, from.0 - 1);
             verified.report(&path, None, Some(id), what);
         }
         verified.segments += 1;
-        expected = Some(verify_segment(fs, &path, id, base..end, entry.holes_below, verified)?);
+        before = Some(base);
+        expected = Some(verify_segment(&**fs, &path, id, base..end, entry.holes_below, verified)?);
     }
     let end = expected.unwrap_or(entry.log_start);
-    if end < entry.recovery_point
-        && !verified.damage.iter().any(|found| found.path.starts_with(dir))
-    {
-        let what = format!("segments end at offset {}, expected {}", end.0, entry.recovery_point.0);
-        verified.report(dir, None, Some(id), what);
+    if end < entry.recovery_point {
+        report_gap(verified, before, end..entry.recovery_point);
     }
     Ok(())
 }

@@ -160,7 +160,7 @@ fn what_is_missing_at_the_front_is_no_whole_log() {
     );
     mem.remove_file(&lost).unwrap();
     let told: Vec<_> = damage(&mem).into_iter().map(|found| (found.path, found.what)).collect();
-    assert_eq!(told, [(dir, "offsets 0 to 3 are missing or unreadable".to_owned())]);
+    assert_eq!(told, [(lost, "offsets 0 to 3 are missing or unreadable".to_owned())]);
 }
 
 /// A signal may interrupt any call of a file system in user space, or across a network.
