@@ -3,7 +3,8 @@
 
 use std::{
     fs,
-    path::Path,
+    ops::Range,
+    path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
 };
@@ -25,6 +26,8 @@ const KAFKA_STORAGE_ERROR: i16 = 56;
 /// What `tidelog status` says where something is not well.
 const UNWELL: Option<i32> = Some(5);
 const VALUE_BYTES: usize = 100_000;
+/// Records of the topic that has several segments.
+const ORDERS: i64 = 40;
 
 /// As a consumer asks before it reads from a new leader (KIP-320). Returns the error code.
 fn ask_where_epoch_ends(wire: &mut Wire, topic: &str) -> i16 {
@@ -127,27 +130,61 @@ fn a_damaged_record_is_counted_and_named_once_it_was_read_and_after_a_restart() 
     }
 }
 
+/// A stopped node with the topic `orders`, and its segment files in order: ten records in each.
+fn stopped_with_segments(options: Options) -> (Node, Vec<PathBuf>) {
+    let mut node = Node::start(options);
+    let mut wire = node.wire();
+    let small = [("segment.bytes", "1048576")];
+    assert_eq!(wire.create_topic("orders", &small).expect("an answer"), 0);
+    for _ in 0..ORDERS {
+        assert_eq!(wire.produce("orders", batch(b'o', VALUE_BYTES)).expect("an answer").0, 0);
+    }
+    assert!(node.terminate().success());
+    let mut segments = files_below(&node.dir().join("topics"));
+    segments.retain(|path| path.extension().is_some_and(|found| found == "log"));
+    segments.sort();
+    assert_eq!(segments.len(), 4, "{segments:?}");
+    (node, segments)
+}
+
+/// Those of these offsets of `orders` that cannot be read.
+fn refused(node: &Node, offsets: Range<i64>) -> Vec<i64> {
+    let mut wire = node.wire();
+    offsets.filter(|at| wire.fetch("orders", *at, 1).expect("an answer").error_code != 0).collect()
+}
+
+#[test]
+fn all_that_a_segment_cut_short_has_lost_is_named_at_once_and_is_back_with_its_file() {
+    let options = Options::default()
+        .small_bounds()
+        .expect_log("idempotent producers must start over")
+        .expect_log("a segment is damaged: reads of these offsets are refused")
+        .expect_log("a partition refuses reads of damaged records");
+    let (mut node, segments) = stopped_with_segments(options);
+    let whole = fs::read(&segments[1]).expect("a file");
+    fs::write(&segments[1], &whole[..VALUE_BYTES * 9 / 2]).expect("a file");
+    node.restart();
+    assert_eq!(refused(&node, 16..17), [16]);
+    assert!(node.log_text().contains("first_offset=14 last_offset=19"), "{}", node.log_text());
+    assert_eq!(refused(&node, 0..ORDERS), [14, 15, 16, 17, 18, 19]);
+    assert_eq!(node.log_text().matches("a segment is damaged").count(), 1);
+
+    assert!(node.terminate().success());
+    fs::write(&segments[1], whole).expect("a file");
+    node.restart();
+    assert_eq!(refused(&node, 0..ORDERS), [0; 0]);
+    assert_eq!(counted(&node), (0.0, 0.0));
+}
+
 #[test]
 fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
     let options = Options::default()
         .small_bounds()
         .expect_log("idempotent producers must start over")
-        .expect_log("no segment has these offsets")
         .expect_log("a segment is missing or cut short: reads of these offsets are refused")
         .expect_log("a partition refuses reads of damaged records");
     for which in ["first", "second", "second with its index", "last"] {
-        let mut node = Node::start(options.clone());
-        let mut wire = node.wire();
-        let small = [("segment.bytes", "1048576")];
-        assert_eq!(wire.create_topic("orders", &small).expect("an answer"), 0);
-        for _ in 0..40 {
-            assert_eq!(wire.produce("orders", batch(b'o', VALUE_BYTES)).expect("an answer").0, 0);
-        }
-        assert!(node.terminate().success());
-        let mut segments = files_below(&node.dir().join("topics"));
-        segments.retain(|path| path.extension().is_some_and(|found| found == "log"));
-        segments.sort();
-        assert!(segments.len() >= 3, "{segments:?}");
+        let (mut node, segments) = stopped_with_segments(options.clone());
         let gone = match which {
             "first" => &segments[0],
             "last" => &segments[segments.len() - 1],
@@ -163,10 +200,7 @@ fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
         if !leaves_no_trace {
             assert_eq!(counted(&node), (0.0, 1.0), "{which}: known before anybody reads");
         }
-        let mut wire = node.wire();
-        let refused =
-            (0..40).filter(|at| wire.fetch("orders", *at, 1).expect("it").error_code != 0);
-        assert!((1..=10).contains(&refused.count()), "{which}");
+        assert!((1..=10).contains(&refused(&node, 0..ORDERS).len()), "{which}");
         assert_told(&node, "orders-0");
         let said = node.log_text();
         assert!(said.contains(&format!(" file={}", gone.display())), "{which}: {said}");
@@ -180,6 +214,11 @@ fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
         };
         let inspected = wal(&["inspect"]);
         assert!(inspected.contains(&format!("there is no {}", gone.display())), "{inspected}");
+        let mut verify = Command::new(tidelog());
+        let verified = verify.args(["wal", "verify", "--data-dir"]).arg(node.dir()).output();
+        let verified = String::from_utf8(verified.expect("tidelog runs").stdout).expect("text");
+        let line = format!("DAMAGED {} (orders-0): offsets ", gone.display());
+        assert!(verified.contains(&line), "{verified}");
         wal(&["accept-loss", "--yes"]);
         wal(&["verify"]);
     }

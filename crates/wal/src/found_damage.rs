@@ -19,7 +19,10 @@ impl Shard {
     /// Segments could not be read. `cuts` is the partition's count of cuts from before that.
     pub(crate) fn report(&self, log: &LogInner, cuts: u64, error: &ReadError) {
         match error {
-            ReadError::Damaged { range } => self.report_damage(log, cuts, range),
+            ReadError::Damaged { range } => {
+                let all = log.reader().map(|reader| reader.with_lost_end(range));
+                self.report_damage(log, cuts, all.as_ref().unwrap_or(range));
+            }
             ReadError::Io { path, source } => {
                 let base = base_of(path).unwrap_or_default();
                 if log.note_reported(base..base) {

@@ -192,13 +192,8 @@ impl Segment {
             Some(last) if last.next == end || (self.is_marked() && last.next < end) => {
                 Extent { entries, open: last.following() }
             }
+            // The next segment is missing, which the read that meets the gap reports.
             Some(last) if last.next < end && self.ends_with(files, &last)? => {
-                tracing::warn!(
-                    first_offset = last.next.0,
-                    last_offset = end.0 - 1,
-                    after_segment = %self.log.display(),
-                    "no segment has these offsets; `tidelog wal verify` lists all damage"
-                );
                 Extent { entries, open: last.following() }
             }
             _ => self.rebuild(files, end, None)?,

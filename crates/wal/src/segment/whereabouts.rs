@@ -1,7 +1,8 @@
-//! Which file to name for offsets that cannot be read.
+//! Which offsets and which file to name where a read has met damage.
 
 use std::{
     io,
+    ops::Range,
     path::{Path, PathBuf},
 };
 
@@ -79,6 +80,29 @@ impl Segment {
 }
 
 impl SegmentReader {
+    /// A read finds the damage of one interval. Where that lies in the end that a file has lost,
+    /// this adds all other offsets that went with it.
+    pub(crate) fn with_lost_end(&self, damaged: &Range<Offset>) -> Range<Offset> {
+        match self.lost_end(damaged.start).filter(|lost| lost.start < damaged.end) {
+            Some(lost) => damaged.start.min(lost.start)..damaged.end.max(lost.end),
+            None => damaged.clone(),
+        }
+    }
+
+    /// What the file that holds an offset is too short for, as far as the disk tells.
+    fn lost_end(&self, offset: Offset) -> Option<Range<Offset>> {
+        let (view, files) = (self.view(), self.files());
+        let (segment, end) = self.locate(&view, offset).ok()??;
+        // Before the length: the file may be growing.
+        let extent = segment.extent(files, end).ok()?;
+        let bytes = files.read(segment.log_id, &segment.log).and_then(|log| log.len()).ok()?;
+        if bytes >= extent.bytes() {
+            return None;
+        }
+        let first = segment.first_interval(files, end, |found| found.end_position() > bytes);
+        Some(first.ok()??.base..extent.end())
+    }
+
     /// Where an offset belongs among these segments, which lie in `dir`.
     pub(crate) fn whereabouts(&self, dir: &Path, offset: Offset) -> Whereabouts {
         let view = self.view();
