@@ -142,6 +142,20 @@ pub(crate) struct LogFile<'a> {
     pub(crate) lost: &'a LostBlocks,
 }
 
+impl LogFile<'_> {
+    /// Whether the batch that a walk has found here is the one that its own checksum was made of.
+    pub(crate) fn is_whole_at(&self, position: u64) -> io::Result<bool> {
+        let mut header = [0; BATCH_HEADER_LEN];
+        self.lost.read_exact(self.file, &mut header, position)?;
+        let Some((_, facts)) = header_at(&header, Offset::ZERO, Holes::Allowed) else {
+            return Ok(false);
+        };
+        let mut batch = vec![0; facts.batch_bytes() as usize];
+        self.lost.read_exact(self.file, &mut batch, position)?;
+        Ok(is_whole(&batch, &facts))
+    }
+}
+
 /// Walks batches from `start` (which may hold batches already) to the offset `upper`, looking at
 /// no byte from `limit` on.
 pub(crate) fn walk(

@@ -388,12 +388,9 @@ impl Segments {
             found.stop = Stop::NoBatch;
         }
         found.close();
-        // An entry of the index that is cut vouched for what stays of its batches, and nobody else.
-        if !found.complete.is_empty()
-            && found.open.end_position() < bytes
-            && segment.has_strayed(&self.files, entries, &start, bytes).map_err(failed)?
-        {
-            found.complete = vec![start.refused_up_to(&found.open)];
+        if found.open.end_position() < bytes {
+            let begun = (entries, &start);
+            segment.check_cut(&self.files, readable, begun, bytes, &mut found).map_err(failed)?;
         }
         let mut can_go_on = found.stop != Stop::NoBatch;
         let end = found.open.end_position();

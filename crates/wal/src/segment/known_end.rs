@@ -6,7 +6,7 @@ use tidelog_types::Offset;
 
 use super::{
     Region,
-    batches::{are_whole, batches_of},
+    batches::{LogFile, Stop, Walk, are_whole, batches_of},
     file::{ENTRIES_AT_ONCE, Segment},
     lost::BLOCK_BYTES,
 };
@@ -35,24 +35,49 @@ impl Segment {
         Ok((0, Interval::first(self.base)))
     }
 
-    /// Whether the batches behind `start`, though whole, are not those that entry number `ordinal`
-    /// was made of: then one has another leader epoch, which its own checksum does not cover.
-    pub(super) fn has_strayed(
+    /// Takes back what a walk from `start`, behind so many entries, believed of damaged headers.
+    pub(super) fn check_cut(
+        &self,
+        files: &FileCache,
+        log: LogFile<'_>,
+        (entries, start): (u64, &Interval),
+        limit: u64,
+        found: &mut Walk,
+    ) -> io::Result<()> {
+        let (keeps_some, is_inside) = (!found.complete.is_empty(), found.stop == Stop::Inside);
+        if !keeps_some && !is_inside {
+            return Ok(());
+        }
+        let changed = self.changed_entry(files, entries, start, limit)?;
+        // An entry of the index that is cut vouched for what stays of its batches, and nobody else.
+        // If all are whole, one has another offset or epoch, which its own checksum does not cover.
+        if keeps_some && changed.as_ref().is_some_and(|region| are_whole(&region.bytes)) {
+            found.complete = vec![start.refused_up_to(&found.open)];
+        }
+        // A header that only seems to reach past the cut must not take the batches below it along.
+        if is_inside && (changed.is_some() || !log.is_whole_at(found.open.end_position())?) {
+            found.stop = Stop::NoBatch;
+        }
+        Ok(())
+    }
+
+    /// The bytes behind `start`, if entry number `ordinal` was made of other headers than theirs.
+    fn changed_entry(
         &self,
         files: &FileCache,
         ordinal: u64,
         start: &Interval,
         limit: u64,
-    ) -> io::Result<bool> {
+    ) -> io::Result<Option<Region>> {
         let is_there = ordinal < self.entries_on_disk(files)?;
         let entry = if is_there { self.entry(files, ordinal)? } else { None };
         let is_next = |entry: &Interval| {
             (entry.base, entry.position) == (start.next, start.end_position())
                 && entry.end_position() <= limit
         };
-        let Some(entry) = entry.filter(is_next) else { return Ok(false) };
+        let Some(entry) = entry.filter(is_next) else { return Ok(None) };
         let region = Region::read(files, self, &[entry])?;
-        Ok(batches_of(&region.bytes, &entry).is_none() && are_whole(&region.bytes))
+        Ok(batches_of(&region.bytes, &entry).is_none().then_some(region))
     }
 
     /// The offsets whose batches reach into the last block.

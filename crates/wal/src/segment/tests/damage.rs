@@ -137,6 +137,29 @@ fn a_leader_epoch_that_has_changed_is_noticed_when_its_index_entry_is_cut() {
     }
 }
 
+#[test]
+fn no_bit_of_a_header_makes_a_cut_take_more_than_it_was_asked_to() {
+    let machine = MemFileSystem::new();
+    let entries = batches(0, 12, 100);
+    drop(filled(&machine, &entries));
+    let bits = (0..BATCH_HEADER_LEN as u64).flat_map(|byte| (0..8).map(move |bit| (byte, bit)));
+    // An entry of the index has two batches: the cut goes through the second entry.
+    for ((byte, bit), holes_below) in bits.flat_map(|bit| [(bit, 0), (bit, 24)]) {
+        let machine = machine.fork();
+        machine.flip(log_path(0), 2 * 161 + byte, bit).unwrap();
+        let files = FileCache::new(Arc::new(machine), 8);
+        let (end, holes_below) = (Offset(24), Offset(holes_below));
+        let opened =
+            Segments::open_compacted(&files, Path::new(DIR), end, Offset(0), holes_below, CONFIG);
+        let mut segments = opened.unwrap().0;
+        let what = format!("bit {bit} of byte {byte}, holes below {holes_below}");
+        assert_eq!(segments.cut(Offset(6)).unwrap(), Offset(6), "{what}");
+        let (read, damaged) = read_all(&segments);
+        assert!(read == bytes_of(&entries[..2]), "{what}");
+        assert_eq!(damaged.into_iter().flatten().collect::<Vec<_>>(), [4, 5], "{what}");
+    }
+}
+
 /// The disk lost a write: batches of an earlier history, valid in themselves, are in its place.
 #[test]
 fn batches_of_another_history_are_refused() {
