@@ -108,11 +108,9 @@ pub(crate) fn are_whole(mut bytes: &[u8]) -> bool {
 pub(crate) enum Stop {
     /// At the offset where it was to end.
     Upper,
-    /// In front of a batch that holds the offset where it was to end, but begins before it; or of
-    /// a hole that does.
-    Inside,
-    /// In front of bytes that are no batch, or the end of the file.
-    NoBatch,
+    /// Earlier: at the end of the file, or in front of bytes that are no batch or one that reaches
+    /// past that offset. Walks go to where a batch ended, so such a header is not to be believed.
+    Short,
 }
 
 /// What a walk found.
@@ -142,20 +140,6 @@ pub(crate) struct LogFile<'a> {
     pub(crate) lost: &'a LostBlocks,
 }
 
-impl LogFile<'_> {
-    /// Whether the batch that a walk has found here is the one that its own checksum was made of.
-    pub(crate) fn is_whole_at(&self, position: u64) -> io::Result<bool> {
-        let mut header = [0; BATCH_HEADER_LEN];
-        self.lost.read_exact(self.file, &mut header, position)?;
-        let Some((_, facts)) = header_at(&header, Offset::ZERO, Holes::Allowed) else {
-            return Ok(false);
-        };
-        let mut batch = vec![0; facts.batch_bytes() as usize];
-        self.lost.read_exact(self.file, &mut batch, position)?;
-        Ok(is_whole(&batch, &facts))
-    }
-}
-
 /// Walks batches from `start` (which may hold batches already) to the offset `upper`, looking at
 /// no byte from `limit` on.
 pub(crate) fn walk(
@@ -170,18 +154,14 @@ pub(crate) fn walk(
     let mut window = Window { log, limit, start: 0, bytes: Vec::new() };
     while found.open.next < upper {
         let at = found.open.end_position();
-        let Some((header, facts)) = header_at(window.header(at)?, found.open.next, holes) else {
-            found.stop = Stop::NoBatch;
+        let fits = |(_, facts): &(_, BatchHeader)| {
+            at + facts.batch_bytes() as u64 <= limit && facts.next_offset() <= upper
+        };
+        let next = header_at(window.header(at)?, found.open.next, holes);
+        let Some((header, facts)) = next.filter(fits) else {
+            found.stop = Stop::Short;
             break;
         };
-        if at + facts.batch_bytes() as u64 > limit {
-            found.stop = Stop::NoBatch;
-            break;
-        }
-        if facts.next_offset() > upper {
-            found.stop = Stop::Inside;
-            break;
-        }
         found.open.add(header, &facts);
         if found.open.bytes >= u64::from(interval_bytes) {
             found.complete.push(found.open);

@@ -34,7 +34,6 @@ use crate::{
 struct CutEnd {
     /// Where its batches end.
     offset: Offset,
-    stop: Stop,
     /// Whether more can be written there.
     can_go_on: bool,
 }
@@ -161,16 +160,16 @@ impl Segments {
         Ok((segments, report))
     }
 
-    /// Removes everything from `to` on, durably; returns the new end: `to`, or the base offset of
-    /// the batch that it lies in. Waits for the reads that run.
+    /// Removes everything from `to` on, durably. That is where a batch ends, or the log's start:
+    /// offsets below it that no whole batch has read as damaged. Waits for the reads that run.
     ///
     /// # Errors
     /// As [`SegmentError`] says.
-    pub fn cut(&mut self, to: Offset) -> Result<Offset, SegmentError> {
+    pub fn cut(&mut self, to: Offset) -> Result<(), SegmentError> {
         assert!(to >= self.start_offset(), "a log is cut in front of its start");
         self.finish_swap()?;
         if to >= self.end_offset() {
-            return Ok(self.end_offset());
+            return Ok(());
         }
         self.sync()?;
         let reader = Arc::clone(&self.reader);
@@ -182,20 +181,17 @@ impl Segments {
             self.unlink(&last)?;
         }
         self.sync_own_dir()?;
-        let mut end = to;
         if let Some(last) = view.segments.last() {
             last.forget(&self.files);
             let found = self.cut_segment(last, to, to)?;
             self.sync()?;
             self.must_roll = !found.can_go_on;
-            end = if found.stop == Stop::Inside { found.offset } else { to };
         } else {
             self.must_roll = false;
         }
-        view.start = view.start.min(end);
-        self.holes_below = self.holes_below.min(end);
-        self.reader.set_end(end);
-        Ok(end)
+        self.holes_below = self.holes_below.min(to);
+        self.reader.set_end(to);
+        Ok(())
     }
 
     /// Removes everything and goes on at `start`, durably.
@@ -348,7 +344,7 @@ impl Segments {
         if segment.is_marked() && found.can_go_on {
             self.trim_later(Arc::clone(&segment));
         }
-        self.must_roll = !found.can_go_on || found.stop != Stop::Upper;
+        self.must_roll = !found.can_go_on;
         self.reader.view_mut().segments.push(segment);
         Ok(found.offset)
     }
@@ -384,15 +380,16 @@ impl Segments {
         };
         let mut found =
             walk(readable, start, upper, bytes, interval_bytes, segment.holes()).map_err(failed)?;
-        if upper < to {
-            found.stop = Stop::NoBatch;
-        }
         found.close();
-        if found.open.end_position() < bytes {
-            let begun = (entries, &start);
-            segment.check_cut(&self.files, readable, begun, bytes, &mut found).map_err(failed)?;
+        // An entry of the index that is cut vouched for what stays of its batches, and nobody else.
+        let kept = [&start, &found.open];
+        if !found.complete.is_empty()
+            && found.open.end_position() < bytes
+            && segment.has_strayed(&self.files, entries, kept, bytes).map_err(failed)?
+        {
+            found.complete = vec![start.refused_up_to(&found.open)];
         }
-        let mut can_go_on = found.stop != Stop::NoBatch;
+        let mut can_go_on = found.stop == Stop::Upper && upper == to;
         let end = found.open.end_position();
         if can_go_on && (end < bytes || segment.is_marked()) && !segment.is_held() {
             can_go_on = set_len(&*log.file, end).map_err(failed)?;
@@ -405,7 +402,7 @@ impl Segments {
             self.touch(&segment.log, log)?;
         }
         can_go_on &= self.cut_index(segment, entries, &found.complete, found.open)?;
-        Ok(CutEnd { offset: found.open.next, stop: found.stop, can_go_on })
+        Ok(CutEnd { offset: found.open.next, can_go_on })
     }
 
     /// The file is gone, or the disk cannot open it. What its index tells of is refused by whoever
@@ -416,7 +413,7 @@ impl Segments {
             segment.last_entry_below(&self.files, to, u64::MAX).map_err(failed)?;
         let open = if entries == 0 { last } else { last.following() };
         segment.set_extent(Extent { entries, open });
-        Ok(CutEnd { offset: open.next, stop: Stop::NoBatch, can_go_on: false })
+        Ok(CutEnd { offset: open.next, can_go_on: false })
     }
 
     /// Leaves the index so many entries and adds those found behind them: an entry of batches that

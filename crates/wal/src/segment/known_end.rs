@@ -6,7 +6,7 @@ use tidelog_types::Offset;
 
 use super::{
     Region,
-    batches::{LogFile, Stop, Walk, are_whole, batches_of},
+    batches::{are_whole, batches_of},
     file::{ENTRIES_AT_ONCE, Segment},
     lost::BLOCK_BYTES,
 };
@@ -35,49 +35,27 @@ impl Segment {
         Ok((0, Interval::first(self.base)))
     }
 
-    /// Takes back what a walk from `start`, behind so many entries, believed of damaged headers.
-    pub(super) fn check_cut(
-        &self,
-        files: &FileCache,
-        log: LogFile<'_>,
-        (entries, start): (u64, &Interval),
-        limit: u64,
-        found: &mut Walk,
-    ) -> io::Result<()> {
-        let (keeps_some, is_inside) = (!found.complete.is_empty(), found.stop == Stop::Inside);
-        if !keeps_some && !is_inside {
-            return Ok(());
-        }
-        let changed = self.changed_entry(files, entries, start, limit)?;
-        // An entry of the index that is cut vouched for what stays of its batches, and nobody else.
-        // If all are whole, one has another offset or epoch, which its own checksum does not cover.
-        if keeps_some && changed.as_ref().is_some_and(|region| are_whole(&region.bytes)) {
-            found.complete = vec![start.refused_up_to(&found.open)];
-        }
-        // A header that only seems to reach past the cut must not take the batches below it along.
-        if is_inside && (changed.is_some() || !log.is_whole_at(found.open.end_position())?) {
-            found.stop = Stop::NoBatch;
-        }
-        Ok(())
-    }
-
-    /// The bytes behind `start`, if entry number `ordinal` was made of other headers than theirs.
-    fn changed_entry(
+    /// Whether a header is damaged among the batches from `start` to `kept`, which stay of entry
+    /// number `ordinal` when that is cut. A crash may have torn those behind them: that is no damage.
+    pub(super) fn has_strayed(
         &self,
         files: &FileCache,
         ordinal: u64,
-        start: &Interval,
+        [start, kept]: [&Interval; 2],
         limit: u64,
-    ) -> io::Result<Option<Region>> {
+    ) -> io::Result<bool> {
         let is_there = ordinal < self.entries_on_disk(files)?;
         let entry = if is_there { self.entry(files, ordinal)? } else { None };
         let is_next = |entry: &Interval| {
             (entry.base, entry.position) == (start.next, start.end_position())
                 && entry.end_position() <= limit
         };
-        let Some(entry) = entry.filter(is_next) else { return Ok(None) };
-        let region = Region::read(files, self, &[entry])?;
-        Ok(batches_of(&region.bytes, &entry).is_none().then_some(region))
+        let Some(entry) = entry.filter(is_next) else { return Ok(false) };
+        let bytes = Region::read(files, self, &[entry])?.bytes;
+        let stays = bytes.get(..(kept.end_position() - entry.position) as usize);
+        // If all are whole, one has another offset or epoch, which its own checksum does not cover.
+        let is_in_kept = || are_whole(&bytes) || !stays.is_some_and(are_whole);
+        Ok(batches_of(&bytes, &entry).is_none() && is_in_kept())
     }
 
     /// The offsets whose batches reach into the last block.

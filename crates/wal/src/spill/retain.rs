@@ -156,7 +156,7 @@ impl Spill {
             match segments.cut(spilled_end) {
                 Err(SegmentError::Fatal(fatal)) => return Err(fatal),
                 Err(error) => tracing::warn!(partition = %log.id, %error, "cannot make room now"),
-                Ok(_) => {}
+                Ok(()) => {}
             }
         }
         Ok(())

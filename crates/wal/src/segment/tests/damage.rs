@@ -152,12 +152,29 @@ fn no_bit_of_a_header_makes_a_cut_take_more_than_it_was_asked_to() {
         let opened =
             Segments::open_compacted(&files, Path::new(DIR), end, Offset(0), holes_below, CONFIG);
         let mut segments = opened.unwrap().0;
-        let what = format!("bit {bit} of byte {byte}, holes below {holes_below}");
-        assert_eq!(segments.cut(Offset(6)).unwrap(), Offset(6), "{what}");
-        let (read, damaged) = read_all(&segments);
-        assert!(read == bytes_of(&entries[..2]), "{what}");
-        assert_eq!(damaged.into_iter().flatten().collect::<Vec<_>>(), [4, 5], "{what}");
+        // The second time, the index has no entry that tells what the header was.
+        for round in 0..2 {
+            segments.cut(Offset(6)).unwrap();
+            segments.append(&entries[3..4]).unwrap();
+            let (read, damaged) = read_all(&segments);
+            let what = format!("bit {bit} of byte {byte}, holes below {holes_below}, cut {round}");
+            assert!(read == [bytes_of(&entries[..2]), bytes_of(&entries[3..4])].concat(), "{what}");
+            assert_eq!(damaged.into_iter().flatten().collect::<Vec<_>>(), [4, 5], "{what}");
+        }
     }
+}
+
+#[test]
+fn a_cut_gives_no_new_entry_to_a_header_that_has_fewer_offsets_than_it_had() {
+    let machine = MemFileSystem::new();
+    drop(filled(&machine, &batches(0, 12, 10)));
+    // Its last offset would look like a hole.
+    machine.flip(log_path(0), 26, 0).unwrap();
+    let (files, end) = (FileCache::new(Arc::new(machine), 8), Offset(24));
+    let opened = Segments::open_compacted(&files, Path::new(DIR), end, Offset(0), end, CONFIG);
+    let mut segments = opened.unwrap().0;
+    segments.cut(Offset(4)).unwrap();
+    assert_eq!(read_all(&segments), (Vec::new(), vec![0..4]));
 }
 
 /// The disk lost a write: batches of an earlier history, valid in themselves, are in its place.

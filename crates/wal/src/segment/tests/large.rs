@@ -115,7 +115,8 @@ proptest! {
                     entries.extend(more);
                 }
                 Step::Cut { to } => {
-                    let end = segments.cut(Offset((end as f64 * to) as i64)).unwrap();
+                    let end = reader.batch_boundary(Offset((end as f64 * to) as i64)).unwrap();
+                    segments.cut(end).unwrap();
                     entries.retain(|entry| entry.facts().next_offset() <= end);
                 }
                 Step::Reopen => segments = open_large(Arc::new(machine.clone()), end),

@@ -96,7 +96,7 @@ fn a_log_is_cut_wherever_a_block_is_lost() {
             machine.lose_page(log_path(80), position).unwrap();
             machine.lose_page(log_path(40), position).unwrap();
             let mut segments = open(&machine, 2 * count, config);
-            assert_eq!(segments.cut(Offset(to)).unwrap(), Offset(to));
+            segments.cut(Offset(to)).unwrap();
             let mut expected = entries[..to as usize / 2].to_vec();
             expected.extend(batches(to, 4, 700));
             segments.append(&expected[to as usize / 2..]).unwrap();
