@@ -162,6 +162,8 @@ fn all_that_a_segment_cut_short_has_lost_is_named_at_once_and_is_back_with_its_f
         .expect_log("a partition refuses reads of damaged records");
     let (mut node, segments) = stopped_with_segments(options);
     let whole = fs::read(&segments[1]).expect("a file");
+    let index = segments[1].with_extension("seek");
+    let whole_index = fs::read(&index).expect("a file");
     fs::write(&segments[1], &whole[..VALUE_BYTES * 9 / 2]).expect("a file");
     node.restart();
     assert_eq!(refused(&node, 16..17), [16]);
@@ -171,6 +173,7 @@ fn all_that_a_segment_cut_short_has_lost_is_named_at_once_and_is_back_with_its_f
 
     assert!(node.terminate().success());
     fs::write(&segments[1], whole).expect("a file");
+    fs::write(&index, whole_index).expect("a file");
     node.restart();
     assert_eq!(refused(&node, 0..ORDERS), [0; 0]);
     assert_eq!(counted(&node), (0.0, 0.0));

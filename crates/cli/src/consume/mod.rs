@@ -45,7 +45,7 @@ pub struct ConsumeArgs {
     #[arg(long, value_name = "PLACE", default_value = "start", value_parser = position::parse,
           allow_hyphen_values = true)]
     pub from: Position,
-    /// The first place not to print, as for --from; end is a partition's end when this began
+    /// Stop before this place, given as for --from; end is where a partition ends right now
     #[arg(long, value_name = "PLACE", default_value = "end", value_parser = position::parse,
           allow_hyphen_values = true, conflicts_with = "follow")]
     pub until: Position,
