@@ -39,7 +39,7 @@ use std::{
 use tidelog_types::{Entry, Offset};
 
 pub(crate) use self::{
-    batches::{Holes, header_at, hold_records, is_whole},
+    batches::{Holes, batches_of, header_at, hold_records, is_whole},
     damaged::DamagedInterval,
     disk::{remove_dirs, remove_if_there, sync_error, write_error},
     early::Adopted,
@@ -63,7 +63,7 @@ pub(crate) use self::{
     plan::{Filling, SegmentLimits},
     reader::{SegmentRead, Take},
     region::Region,
-    swap::{Compacted, CompactedWriter},
+    swap::{Compacted, CompactedWriter, intended_by},
     times::{Candidates, LatestCandidates},
 };
 use tidelog_journal::{env::Open, error::Fatal};

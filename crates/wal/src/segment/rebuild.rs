@@ -65,7 +65,8 @@ impl Segment {
         Ok(())
     }
 
-    fn whole_entries(&self, files: &FileCache) -> io::Result<Vec<Interval>> {
+    /// The entries of its index that match their checksums.
+    pub(crate) fn whole_entries(&self, files: &FileCache) -> io::Result<Vec<Interval>> {
         let (mut whole, tells_times) = (Vec::new(), self.tells_times(files)?);
         let count = self.entries_on_disk(files)?;
         for start in (0..count).step_by(ENTRIES_AT_ONCE as usize) {

@@ -7,6 +7,7 @@
 
 use std::{
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -363,6 +364,11 @@ impl Segments {
     fn intent(&self, range: ReplacedRange, kind: &str) -> PathBuf {
         range.path(&self.dir, kind, INTENDED)
     }
+}
+
+/// The offsets of the segments that a file is about to replace; `None` if it is no intent.
+pub(crate) fn intended_by(path: &Path) -> Option<Range<Offset>> {
+    ReplacedRange::of_intent(path).map(|range| range.base..range.end)
 }
 
 /// Completes what an earlier process intended, and removes what it only prepared; whether names

@@ -30,23 +30,10 @@ pub enum Whereabouts {
 }
 
 impl Whereabouts {
-    /// Of an offset in `dir`, where `before` is the last segment that begins at or below it.
-    pub(crate) fn of(
-        files: &FileCache,
-        dir: &Path,
-        before: Option<&Segment>,
-        offset: Offset,
-    ) -> Whereabouts {
-        let gap = |start, after| {
-            let [missing, _] = paths_of(dir, start);
-            Whereabouts::Gap { missing, after }
-        };
-        let Some(before) = before else { return gap(offset, None) };
-        match before.clean_end(files) {
-            Ok(Some(end)) if end <= offset => gap(end, Some(before.log.clone())),
-            // A file that cannot be looked at is the one to name.
-            Ok(_) | Err(_) => Whereabouts::In(before.log.clone()),
-        }
+    /// Of an offset in `dir` that lies in front of all segments.
+    pub(crate) fn at_start(dir: &Path, offset: Offset) -> Whereabouts {
+        let [missing, _] = paths_of(dir, offset);
+        Whereabouts::Gap { missing, after: None }
     }
 
     /// The file that holds the offset, or should.
@@ -68,6 +55,18 @@ impl Whereabouts {
 }
 
 impl Segment {
+    /// Where an offset belongs, if this is the last segment in `dir` that begins at or below it.
+    pub(crate) fn whereabouts(&self, files: &FileCache, dir: &Path, offset: Offset) -> Whereabouts {
+        match self.clean_end(files) {
+            Ok(Some(end)) if end <= offset => {
+                let [missing, _] = paths_of(dir, end);
+                Whereabouts::Gap { missing, after: Some(self.log.clone()) }
+            }
+            // A file that cannot be looked at is the one to name.
+            Ok(_) | Err(_) => Whereabouts::In(self.log.clone()),
+        }
+    }
+
     /// The offset behind its batches, if it has some and nothing else of the log is in its file.
     pub(super) fn clean_end(&self, files: &FileCache) -> io::Result<Option<Offset>> {
         let last = match self.extent_if_known() {
@@ -106,7 +105,9 @@ impl SegmentReader {
     /// Where an offset belongs among these segments, which lie in `dir`.
     pub(crate) fn whereabouts(&self, dir: &Path, offset: Offset) -> Whereabouts {
         let view = self.view();
-        let before = view.segments.iter().rev().find(|segment| segment.base <= offset);
-        Whereabouts::of(self.files(), dir, before.map(|segment| &**segment), offset)
+        match view.segments.iter().rfind(|segment| segment.base <= offset) {
+            Some(before) => before.whereabouts(self.files(), dir, offset),
+            None => Whereabouts::at_start(dir, offset),
+        }
     }
 }

@@ -448,6 +448,11 @@ impl World {
         for seed in 0..20 {
             let seed = self.random.below(u64::MAX / 2).wrapping_add(seed);
             self.mem.crash(seed);
+            let fs: Arc<dyn FileSystem> = Arc::new(self.mem.fork());
+            let verified = crate::inspect::verify(&fs, &small_config().dir).unwrap_or_default();
+            if let Some(damage) = verified.damage.iter().find(|found| found.partition.is_some()) {
+                return Err(format!("a crash is taken for damage: {damage:?}"));
+            }
             if self.random.percent(30) {
                 self.mem.crash_at(self.mem.calls() + 1 + self.random.below(60));
             }

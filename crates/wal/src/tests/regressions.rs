@@ -1,7 +1,7 @@
 //! What went wrong once, each with the smallest history that shows it.
 
 use std::{
-    path::Path,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicI64, Ordering},
@@ -24,7 +24,7 @@ use tidelog_types::{Entry, Offset};
 use super::support::*;
 use crate::{
     ColdRead, ColdReply, Log, LogSettings, ReadError, Wal, WalConfig, inspect::verify,
-    threads::Step,
+    segment::base_of, threads::Step,
 };
 
 /// Steps all threads until none has anything to do, or long enough.
@@ -306,4 +306,31 @@ fn search_from(log: &Log, timestamp_ms: i64, from: Offset) -> Option<Offset> {
     let done = Box::new(move |found| sender.send(found).unwrap());
     log.find_by_timestamp(timestamp_ms, from, log.log_end_offset(), done);
     receiver.recv().unwrap().unwrap().first().map(|found| found.facts().base_offset)
+}
+
+#[test]
+fn verify_names_a_changed_header_with_its_neighbours_and_nothing_else() {
+    let mem = MemFileSystem::new();
+    let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let (log, _) = node.log(0);
+    let settings = LogSettings { segment_bytes: 10_000, ..LogSettings::default() };
+    node.wal.update_settings(id(0), settings);
+    for tag in 0..6 {
+        node.append(&log, 2, 3000, tag);
+        settle(&mut node);
+    }
+    node.spill().unwrap();
+    drop((node, log));
+    let is_segment = |path: &&PathBuf| base_of(path).is_some();
+    let first = mem.files().iter().filter(is_segment).min().unwrap().clone();
+    // The leader epoch, which only the index vouches for; the last offset, far into the next file.
+    for byte in [15, 24] {
+        let mem = mem.fork();
+        mem.flip(&first, byte, 0).unwrap();
+        let found = verify(&(Arc::new(mem) as Arc<dyn FileSystem>), Path::new("/data")).unwrap();
+        let told: Vec<_> = found.damage.iter().map(|found| &*found.what).collect();
+        assert_eq!(told, ["the headers of offsets 0 to 3 do not match the index"], "byte {byte}");
+        assert_eq!(found.batches, 4);
+    }
 }

@@ -53,7 +53,13 @@ impl World {
     pub(super) fn check_checkpoint(&self) -> Result<(), Stop> {
         let dir = self.config.dir.join("wal");
         let Ok(copies) = Copies::read(&self.mem.fork(), &dir) else { return Ok(()) };
-        copies.whole.iter().try_for_each(|checkpoint| self.check_copy(checkpoint))
+        copies.whole.iter().try_for_each(|checkpoint| self.check_copy(checkpoint))?;
+        let fs: Arc<dyn FileSystem> = Arc::new(self.mem.fork());
+        let found = crate::inspect::verify(&fs, &self.config.dir).unwrap_or_default().damage;
+        match found.iter().find(|damage| damage.path.starts_with(self.config.dir.join("topics"))) {
+            Some(damage) => violation(format!("a crash is taken for damage: {damage:?}")),
+            None => Ok(()),
+        }
     }
 
     fn check_copy(&self, checkpoint: &Checkpoint) -> Result<(), Stop> {

@@ -7,7 +7,7 @@ use tidelog_journal::{checksum::crc32c, env::mem::MemFileSystem, lock};
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
 
 use super::{
-    survey::{Served, open, survey},
+    survey::{Served, open, survey, verified},
     wal_frames::WalFrames,
 };
 use crate::{
@@ -63,6 +63,7 @@ impl Image {
         }
         mem.kill();
         let whole = survey(&mut Life::begin(&mem.fork())).expect("nothing is damaged");
+        assert_eq!(verified(&mem), Ok(Vec::new()), "history {seed}");
         let frames = WalFrames::of(&mem);
         Image { mem, whole, frames }
     }

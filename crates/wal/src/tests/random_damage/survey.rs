@@ -20,7 +20,7 @@ use super::{
     wal_frames::{MayLack, WalFrames},
 };
 use crate::{
-    Log, LogSettings, ReadError, ReadOutcome, Recovered, SteppedWal, WalConfig,
+    Log, LogSettings, ReadError, ReadOutcome, Recovered, SteppedWal, WalConfig, inspect,
     segment::base_of,
     tests::{
         model::Random,
@@ -63,14 +63,25 @@ pub(super) fn check(
     damage: &Damage,
     random: &mut Random,
 ) -> Result<(), String> {
+    let named = verified(mem)?;
     let mut life = start(mem)?;
     let found = survey(&mut life)?;
+    if named.is_empty() && found.values().any(|served| !served.refused.is_empty()) {
+        return Err("verify finds nothing, and reads are refused".to_owned());
+    }
     for (partition, whole) in &image.whole {
         let excused = Excused::new(image, damage, *partition);
         excused.check(whole, &found[partition]).map_err(|what| format!("p{partition} {what}"))?;
     }
     let may_turn_suspect = damage.places.iter().any(WalFrames::may_hide_frames);
     go_on(mem, life, (found, &image.whole), may_turn_suspect, random)
+}
+
+/// What `tidelog wal verify` names.
+pub(super) fn verified(mem: &MemFileSystem) -> Result<Vec<inspect::Damage>, String> {
+    let fs: Arc<dyn FileSystem> = Arc::new(mem.fork());
+    let found = inspect::verify(&fs, &small_config().dir);
+    found.map(|found| found.damage).map_err(|error| format!("verify fails: {error}"))
 }
 
 fn start(mem: &MemFileSystem) -> Result<Life, String> {

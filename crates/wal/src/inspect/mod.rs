@@ -1,5 +1,7 @@
 //! Looks into a data directory and changes nothing: for `tidelog wal inspect` and `wal verify`.
 
+mod segments;
+
 use std::{
     io,
     ops::Range,
@@ -9,12 +11,13 @@ use std::{
 
 use tidelog_journal::{
     chain::{FileHeader, FoundFiles},
-    env::{Caching, FileSystem, Open, read_exact_at},
-    error::{DiskError, is_unreadable},
+    env::{Caching, FileSystem, Open},
+    error::DiskError,
     recovery::{self, End, Extent, Item},
 };
-use tidelog_types::{BATCH_HEADER_LEN, Offset, TopicIdPartition};
+use tidelog_types::{Offset, TopicIdPartition};
 
+use self::segments::verify_partition;
 use crate::{
     checkpoint::{Checkpoint, Copies, PartitionEntry},
     early::{self, EarlyReader},
@@ -22,13 +25,11 @@ use crate::{
     frame::{FrameHeader, FrameKind},
     recovery::{OWNER, batch_of, replay_needs},
     removals::is_doomed,
-    segment::{Holes, Segment, Whereabouts, base_of, header_at, is_whole},
+    segment::{Holes, Segment, Whereabouts, base_of},
     shard::partition_dir_in,
     spill::was_set_aside,
 };
 
-/// Bytes of the largest batch that a Kafka client can send.
-const BATCH_BYTES_MAX: i64 = i32::MAX as i64;
 /// Enough to look at one segment and its index.
 const OPEN_FILES_MAX: usize = 8;
 
@@ -168,7 +169,7 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
     })
 }
 
-/// Reads every WAL frame and every batch of every segment, and compares checksums and offsets.
+/// Reads every WAL frame and every batch of the log, and compares checksums, offsets and indexes.
 /// Takes the directory's lock: what a running node writes would look like damage.
 ///
 /// # Errors
@@ -235,12 +236,21 @@ fn whereabouts(
     before: Option<Offset>,
     offset: Offset,
 ) -> Whereabouts {
+    let Some(base) = before else { return Whereabouts::at_start(dir, offset) };
+    look_at(fs, dir, base, |files, segment| segment.whereabouts(files, dir, offset))
+}
+
+/// Has a segment looked at, with its index and its mark, that no start has opened.
+fn look_at<T>(
+    fs: &Arc<dyn FileSystem>,
+    dir: &Path,
+    base: Offset,
+    look: impl FnOnce(&FileCache, &Segment) -> T,
+) -> T {
     let files = FileCache::new(Arc::clone(fs), OPEN_FILES_MAX);
-    let before = before.map(|base| Segment::new(&files, dir, base, 0, Holes::None, None));
-    if let Some(segment) = &before {
-        segment.find_mark(&**fs);
-    }
-    Whereabouts::of(&files, dir, before.as_ref(), offset)
+    let segment = Segment::new(&files, dir, base, 0, Holes::None, None);
+    segment.find_mark(&**fs);
+    look(&files, &segment)
 }
 
 /// Bytes of files of a directory, but for those that a segment shares.
@@ -311,108 +321,6 @@ fn verify_wal(
         verified.torn_frames = last.last_sequence() + 1 - judged.next_sequence;
     }
     Ok(())
-}
-
-fn verify_partition(
-    fs: &Arc<dyn FileSystem>,
-    dir: &Path,
-    id: TopicIdPartition,
-    entry: &PartitionEntry,
-    verified: &mut Verified,
-) -> Result<(), DiskError> {
-    // What was spilled and not checkpointed is in the WAL as well.
-    let mut files = segment_files(&**fs, dir)?;
-    files.retain(|(_, base)| *base < entry.recovery_point);
-    let ends: Vec<Offset> = files.iter().skip(1).map(|(_, base)| *base).collect();
-    let ends = ends.into_iter().chain([entry.recovery_point]);
-    let report_gap = |verified: &mut Verified, before, gap: Range<Offset>| {
-        let what = format!("offsets {} to {} are missing or unreadable", gap.start, gap.end.0 - 1);
-        verified.report(whereabouts(fs, dir, before, gap.start).file(), None, Some(id), what);
-    };
-    let (mut before, mut expected) = (None, None);
-    for ((path, base), end) in files.into_iter().zip(ends) {
-        // The first one may begin below the log start.
-        let from = expected.unwrap_or(entry.log_start.min(base));
-        if from < base {
-            report_gap(verified, before, from..base);
-        } else if from > base {
-            let what =
-                format!("the segment before it has offsets {} to {} too", base.0, from.0 - 1);
-            verified.report(&path, None, Some(id), what);
-        }
-        verified.segments += 1;
-        before = Some(base);
-        expected = Some(verify_segment(&**fs, &path, id, base..end, entry.holes_below, verified)?);
-    }
-    let end = expected.unwrap_or(entry.log_start);
-    if end < entry.recovery_point {
-        report_gap(verified, before, end..entry.recovery_point);
-    }
-    Ok(())
-}
-
-/// Returns the offset behind the last batch that reads.
-fn verify_segment(
-    fs: &dyn FileSystem,
-    path: &Path,
-    id: TopicIdPartition,
-    range: Range<Offset>,
-    holes_below: Offset,
-    verified: &mut Verified,
-) -> Result<Offset, DiskError> {
-    let Range { start: base, end: upper } = range;
-    let holes = if base < holes_below { Holes::Allowed } else { Holes::None };
-    let file = open(fs, path)?;
-    let length = file.len().map_err(|error| DiskError::of("cannot read", path, error))?;
-    let (mut position, mut expected) = (0, base);
-    let mut batch = Vec::new();
-    while position < length && expected < upper {
-        let mut header = [0; BATCH_HEADER_LEN];
-        let header_len = (length - position).min(BATCH_HEADER_LEN as u64) as usize;
-        if let Some(error) = read(&*file, path, &mut header[..header_len], position)? {
-            let what = format!("cannot be read from offset {} on: {error}", expected.0);
-            verified.report(path, Some(position), Some(id), what);
-            return Ok(expected);
-        }
-        let found = header_at(&header[..header_len], expected, holes).map(|(_, facts)| facts);
-        let fits = |bytes: i64| bytes <= BATCH_BYTES_MAX && position + bytes as u64 <= length;
-        let Some(facts) = found.filter(|facts| fits(facts.batch_bytes())) else {
-            let what = format!("no batch that begins at offset {}", expected.0);
-            verified.report(path, Some(position), Some(id), what);
-            return Ok(expected);
-        };
-        batch.resize(facts.batch_bytes() as usize, 0);
-        let (first, last) = (facts.base_offset.0, facts.last_offset().0);
-        if let Some(error) = read(&*file, path, &mut batch, position)? {
-            let what = format!("the batch at offsets {first} to {last} cannot be read: {error}");
-            verified.report(path, Some(position), Some(id), what);
-        } else if is_whole(&batch, &facts) {
-            verified.batches += 1;
-            verified.bytes += batch.len() as u64;
-        } else {
-            let what =
-                format!("the batch at offsets {first} to {last} does not match its checksum");
-            verified.report(path, Some(position), Some(id), what);
-        }
-        assert!(facts.next_offset() > expected && !batch.is_empty(), "each batch is a step ahead");
-        position += batch.len() as u64;
-        expected = facts.next_offset();
-    }
-    Ok(expected)
-}
-
-/// Fills the buffer; the error, if the disk has lost what was there.
-fn read(
-    file: &dyn tidelog_journal::env::File,
-    path: &Path,
-    buffer: &mut [u8],
-    position: u64,
-) -> Result<Option<io::Error>, DiskError> {
-    match read_exact_at(file, buffer, position) {
-        Ok(()) => Ok(None),
-        Err(error) if is_unreadable(&error) => Ok(Some(error)),
-        Err(error) => Err(DiskError::of("cannot read", path, error)),
-    }
 }
 
 /// Segment files of a partition with their base offsets, in order.
