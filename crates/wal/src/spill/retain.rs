@@ -150,7 +150,8 @@ impl Spill {
                 (state.spilled_end, state.file_cut.is_some())
             };
             // What a cut leaves over goes once the checkpoint does not count on it any more.
-            if is_cut || segments.end_offset() <= spilled_end {
+            let has_more = (segments.start_offset()..segments.end_offset()).contains(&spilled_end);
+            if is_cut || !has_more {
                 continue;
             }
             match segments.cut(spilled_end) {
