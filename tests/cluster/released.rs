@@ -30,6 +30,9 @@ fn opens_whole(archive: &str) {
     // Its groups committed long ago.
     let options = Options::default().set("offsets.retention.minutes", "2147483647");
     let mut node = Node::at(unpacked.path().join("data"), options);
+    let mut verify = Command::new(tidelog());
+    verify.args(["wal", "verify", "--data-dir"]).arg(node.dir());
+    assert!(run(verify, "").contains("no damage"));
     let stored = metadata_records(node.dir());
     assert!(stored.len() > 10, "the log has records: {stored:?}");
     holds_what_was_stored(&mut node);

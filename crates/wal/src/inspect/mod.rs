@@ -169,7 +169,7 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
     })
 }
 
-/// Reads every WAL frame and every batch of the log, and compares checksums, offsets and indexes.
+/// Reads every WAL frame and every batch of the log, and compares checksums and offsets.
 /// Takes the directory's lock: what a running node writes would look like damage.
 ///
 /// # Errors
@@ -240,7 +240,7 @@ fn whereabouts(
     look_at(fs, dir, base, |files, segment| segment.whereabouts(files, dir, offset))
 }
 
-/// Has a segment looked at, with its index and its mark, that no start has opened.
+/// Opens a segment for reading, without recovery, and calls `look`.
 fn look_at<T>(
     fs: &Arc<dyn FileSystem>,
     dir: &Path,

@@ -1,5 +1,5 @@
-//! Verifies a partition's segments as reads would: by their index where that is whole, and else
-//! from one header to the next.
+//! Verifies a partition's segments: by their index where that is whole, and else from one header to
+//! the next.
 
 use std::{
     io,
@@ -58,7 +58,8 @@ pub(super) fn verify_partition(
         let file = open(&**fs, &path)?;
         let length = file.len().map_err(|error| DiskError::of("cannot read", &path, error))?;
         verified.segments += 1;
-        let mut check = Check { file: &*file, path: &path, length, holes, id, verified };
+        let log_start = entry.log_start;
+        let mut check = Check { file: &*file, path: &path, length, holes, log_start, id, verified };
         (before, expected) = (Some(base), check.segment(base..end, &index)?);
     }
     report_gap(verified, before, expected..entry.recovery_point);
@@ -92,6 +93,8 @@ struct Check<'a> {
     path: &'a Path,
     length: u64,
     holes: Holes,
+    /// Damage below it was deleted with its records.
+    log_start: Offset,
     id: TopicIdPartition,
     verified: &'a mut Verified,
 }
@@ -112,6 +115,9 @@ impl Check<'_> {
             while entries.next_if(|entry| entry.position < position).is_some() {}
             let vouched = entries.next_if(|e| (e.position, e.base) == (position, expected));
             let next = match vouched {
+                Some(entry) if entry.next <= self.log_start => {
+                    Some((entry.end_position(), entry.next))
+                }
                 Some(entry) => Some(self.interval(entry)?),
                 None => self.batch((position, expected), offsets.end)?,
             };
@@ -128,7 +134,8 @@ impl Check<'_> {
         if let Some(error) = self.read(&mut bytes, entry.position)? {
             self.report(entry.position, format!("{offsets} cannot be read: {error}"));
         } else if let Some(batches) = batches_of(&bytes, entry) {
-            for (range, facts) in batches {
+            let log_start = self.log_start;
+            for (range, facts) in batches.into_iter().filter(|(_, f)| f.next_offset() > log_start) {
                 self.checksum(entry.position + range.start as u64, &bytes[range], &facts);
             }
         } else {

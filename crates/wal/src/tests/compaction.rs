@@ -449,7 +449,7 @@ impl World {
             let seed = self.random.below(u64::MAX / 2).wrapping_add(seed);
             self.mem.crash(seed);
             let fs: Arc<dyn FileSystem> = Arc::new(self.mem.fork());
-            let verified = crate::inspect::verify(&fs, &small_config().dir).unwrap_or_default();
+            let verified = crate::inspect::verify(&fs, &small_config().dir).expect("it is read");
             if let Some(damage) = verified.damage.iter().find(|found| found.partition.is_some()) {
                 return Err(format!("a crash is taken for damage: {damage:?}"));
             }

@@ -54,8 +54,12 @@ impl World {
         let dir = self.config.dir.join("wal");
         let Ok(copies) = Copies::read(&self.mem.fork(), &dir) else { return Ok(()) };
         copies.whole.iter().try_for_each(|checkpoint| self.check_copy(checkpoint))?;
+        if copies.whole.is_empty() {
+            return Ok(());
+        }
         let fs: Arc<dyn FileSystem> = Arc::new(self.mem.fork());
-        let found = crate::inspect::verify(&fs, &self.config.dir).unwrap_or_default().damage;
+        let found = crate::inspect::verify(&fs, &self.config.dir);
+        let found = found.map_err(|error| Stop::Violation(format!("verify: {error}")))?.damage;
         match found.iter().find(|damage| damage.path.starts_with(self.config.dir.join("topics"))) {
             Some(damage) => violation(format!("a crash is taken for damage: {damage:?}")),
             None => Ok(()),
