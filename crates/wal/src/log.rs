@@ -555,7 +555,7 @@ impl Log {
             if let Some(boundary) = state.boundary_in_memory(to) {
                 return Ok(boundary);
             }
-            if to <= state.log_start {
+            if to < state.log_start {
                 return Ok(to);
             }
         }

@@ -160,8 +160,8 @@ impl Segments {
         Ok((segments, report))
     }
 
-    /// Removes everything from `to` on, durably. That is where a batch ends, or the log's start:
-    /// offsets below it that no whole batch has read as damaged. Waits for the reads that run.
+    /// Removes everything from `to` on, durably. `to` must be a boundary between batches. If a
+    /// header says otherwise, its offsets read as damaged. Waits for the reads that run.
     ///
     /// # Errors
     /// As [`SegmentError`] says.
@@ -381,11 +381,11 @@ impl Segments {
         let mut found =
             walk(readable, start, upper, bytes, interval_bytes, segment.holes()).map_err(failed)?;
         found.close();
-        // An entry of the index that is cut vouched for what stays of its batches, and nobody else.
+        // Only the entry that is cut can tell whether the headers that stay are right.
         let kept = [&start, &found.open];
         if !found.complete.is_empty()
             && found.open.end_position() < bytes
-            && segment.has_strayed(&self.files, entries, kept, bytes).map_err(failed)?
+            && segment.has_damaged_header(&self.files, entries, kept, bytes).map_err(failed)?
         {
             found.complete = vec![start.refused_up_to(&found.open)];
         }

@@ -35,9 +35,9 @@ impl Segment {
         Ok((0, Interval::first(self.base)))
     }
 
-    /// Whether a header is damaged among the batches from `start` to `kept`, which stay of entry
-    /// number `ordinal` when that is cut. A crash may have torn those behind them: that is no damage.
-    pub(super) fn has_strayed(
+    /// Whether a header is damaged among the batches from `start` to `kept`: those that a cut
+    /// through entry number `ordinal` keeps. A crash may have torn the others, which is no damage.
+    pub(super) fn has_damaged_header(
         &self,
         files: &FileCache,
         ordinal: u64,

@@ -328,9 +328,40 @@ fn verify_names_a_changed_header_with_its_neighbours_and_nothing_else() {
     for byte in [15, 24] {
         let mem = mem.fork();
         mem.flip(&first, byte, 0).unwrap();
-        let found = verify(&(Arc::new(mem) as Arc<dyn FileSystem>), Path::new("/data")).unwrap();
+        let fs: Arc<dyn FileSystem> = Arc::new(mem);
+        let found = verify(&fs, Path::new("/data")).unwrap();
         let told: Vec<_> = found.damage.iter().map(|found| &*found.what).collect();
         assert_eq!(told, ["the headers of offsets 0 to 3 do not match the index"], "byte {byte}");
         assert_eq!(found.batches, 4);
+        let mut node = Node::open(&fs, small_config()).unwrap();
+        node.log(0).0.advance_log_start(Offset(4), Box::new(|| {}));
+        node.spill().unwrap();
+        drop(node);
+        assert_eq!(verify(&fs, Path::new("/data")).unwrap().damage, [], "it was deleted");
+    }
+}
+
+#[test]
+fn a_truncation_to_a_log_start_inside_of_a_batch_leaves_nothing_of_that_batch() {
+    for is_in_memory in [true, false] {
+        let mem = MemFileSystem::new();
+        let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
+        let mut node = Node::open(&fs, small_config()).unwrap();
+        let (mut log, _) = node.log(0);
+        node.append(&log, 10, 100, 0);
+        settle(&mut node);
+        log.advance_log_start(Offset(5), Box::new(|| {}));
+        node.spill().unwrap();
+        if !is_in_memory {
+            drop((node, log));
+            node = Node::open(&fs, small_config()).unwrap();
+            log = node.log(0).0;
+        }
+        assert_eq!(log.truncate(EPOCH, Offset(5)), Ok(Offset(5)));
+        settle(&mut node);
+        node.spill().unwrap();
+        assert_eq!(log.damage(), None, "in memory: {is_in_memory}");
+        let segments: Vec<_> = mem.files().iter().filter_map(|path| base_of(path)).collect();
+        assert_eq!(segments, [], "in memory: {is_in_memory}");
     }
 }
