@@ -59,12 +59,22 @@ impl SteppedWal {
     ///
     /// # Errors
     /// As [`Wal::flush_and_close`].
-    pub fn close(mut self) -> Result<(), DiskError> {
+    pub fn close(self) -> Result<(), DiskError> {
         let shard = Arc::clone(self.wal.shard());
         shard.close();
-        while self.steppers.writer.step()? != Step::Done {}
+        let Steppers { mut writer, mut spill, mut filler, mut reader, mut remover } = self.steppers;
+        loop {
+            match writer.step()? {
+                Step::Done => break,
+                // It waits for a file.
+                Step::Idle => {
+                    filler.step()?;
+                    spill.step()?;
+                }
+                Step::Worked | Step::Pause => {}
+            }
+        }
         shard.set_writer_done();
-        let Steppers { mut spill, mut filler, mut reader, mut remover, .. } = self.steppers;
         while spill.step()? != Step::Done {}
         while filler.step()? != Step::Done {}
         while reader.step()? != Step::Done {}
