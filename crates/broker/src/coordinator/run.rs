@@ -396,6 +396,8 @@ impl<S: Shard> Owned<S> {
     fn fail(&mut self, index: i32, failure: &Failure, now: Now, settings: &S::Settings) {
         let again = Phase::Failed(now.elapsed + LOAD_AGAIN_AFTER);
         let phase = match failure {
+            // Its log may be cut or removed by now. The metadata that says so is on its way here.
+            Failure::Load(_) if self.partition.view(self.leader_epoch).is_err() => again,
             Failure::Load(error) => {
                 error!(
                     topic = S::TOPIC,

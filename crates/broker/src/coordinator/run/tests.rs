@@ -14,6 +14,7 @@ use tidelog_types::{
 };
 use tidelog_wal::{WalConfig, WalMetrics};
 use tokio::sync::oneshot;
+use tracing::subscriber::with_default;
 
 use super::*;
 use crate::{
@@ -185,6 +186,29 @@ fn a_new_shard_answers_whoever_was_sent_to_it_before_the_bell_was_heard() {
     assert_eq!(answer.try_recv(), Err(oneshot::error::TryRecvError::Empty), "not refused");
     test.settle();
     assert_eq!(test.offsets(), [("topic", 7)]);
+}
+
+#[test]
+fn a_log_that_goes_while_it_is_loaded_is_an_error_only_if_this_broker_still_leads() {
+    for is_led in [true, false] {
+        let mut test = ShardsTest::new();
+        test.commit("topic", 7);
+        test.settle();
+        test.shards.owned.clear();
+        test.shared.published(BTreeSet::new());
+        test.shards.follow(&test.replicas, &test.shared);
+        if !is_led {
+            test.partition.resign();
+        }
+        test.shards.wal.remove_log(test.partition.id()).expect("an open log");
+        let said = tempfile::NamedTempFile::new().expect("a file");
+        let writer = said.reopen().expect("a file");
+        let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(writer)).finish();
+        let has_failed = |shards: &Shards<_>| matches!(shards.owned[&0].phase, Phase::Failed(_));
+        with_default(subscriber, || test.step_until("the load fails", has_failed));
+        let said = std::fs::read_to_string(said.path()).expect("text");
+        assert_eq!(said.contains("cannot read this partition"), is_led, "{said}");
+    }
 }
 
 #[test]
