@@ -1,10 +1,12 @@
 //! Ports for brokers that must come back on the same address after a restart.
 
 use std::{
-    net::{Ipv4Addr, TcpListener},
+    net::Ipv4Addr,
     process,
     sync::atomic::{AtomicU32, Ordering},
 };
+
+use tokio::net::TcpSocket;
 
 /// Below the range from which the kernel takes the near end of outgoing connections, so that no
 /// client of a broker that is down can take its port.
@@ -23,9 +25,17 @@ pub fn free() -> u16 {
         let tried = TRIED.fetch_add(1, Ordering::Relaxed);
         let port = FIRST + start.wrapping_add(tried) % COUNT;
         let port = u16::try_from(port).expect("the range lies below 65,536");
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
+        if can_bind(port) {
             return port;
         }
     }
     panic!("no free port from {FIRST} to {}", FIRST + COUNT);
+}
+
+/// Does not listen: a process that another test starts just now has this socket too until it has
+/// begun, and one that listens would keep the port from the broker.
+fn can_bind(port: u16) -> bool {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_reuseaddr(true).expect("an option of every socket");
+    socket.bind((Ipv4Addr::LOCALHOST, port).into()).is_ok()
 }
