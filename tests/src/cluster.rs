@@ -87,6 +87,7 @@ impl Cluster {
     /// As [`Cluster::new`], over links that a test can break. One more node may join.
     #[must_use]
     pub fn new_linked(nodes: usize, options: Options) -> Cluster {
+        let options = options.expect_log("no sign of life for");
         Cluster::with(nodes, options, Some(Links::start(nodes + 1)))
     }
 
