@@ -12,7 +12,7 @@ use tidelog_types::{BrokerId, Uuid};
 use crate::{
     behind::{has_forgotten, left_out},
     introduction::{Introduction, KnownPeer},
-    wire::{Hello, PROTOCOL_VERSION, Purpose},
+    wire::{Hello, PROTOCOL_VERSION_MIN, Purpose},
 };
 
 /// Most nodes that are remembered, beside those that are connected.
@@ -241,11 +241,11 @@ impl Book {
         let it = &hello.me;
         let [mine, its] =
             [me, it].map(|node| format!("node.id {} at {}", node.node_id, node.address));
-        if hello.version != PROTOCOL_VERSION {
+        if !(PROTOCOL_VERSION_MIN..=me.version_max).contains(&hello.version) {
             return Err(format!(
-                "{its} speaks version {} of the protocol between nodes, and {mine} version \
-                 {PROTOCOL_VERSION}: run the same release on both",
-                hello.version,
+                "{its} speaks version {} of the protocol between nodes, and {mine} versions \
+                 {PROTOCOL_VERSION_MIN} to {}: upgrade the older of the two",
+                hello.version, me.version_max,
             ));
         }
         // Whoever asks who is here learns it from the answer, and can tell its operator.
@@ -396,7 +396,7 @@ mod tests {
         ] {
             let me = it.clone();
             let hello =
-                Hello { version: PROTOCOL_VERSION, purpose: Some(purpose), me, wanted: None };
+                Hello { version: PROTOCOL_VERSION_MIN, purpose: Some(purpose), me, wanted: None };
             assert_eq!(book.judge(&node(1), &hello).is_ok(), may, "{purpose:?} of {it:?}");
         }
     }
@@ -450,7 +450,7 @@ mod tests {
             (&replaced, Purpose::Greeting, true),
             (&without_cluster, Purpose::Greeting, false),
         ] {
-            let (version, me) = (PROTOCOL_VERSION, it.clone());
+            let (version, me) = (PROTOCOL_VERSION_MIN, it.clone());
             let hello = Hello { version, purpose: Some(purpose), me, wanted: None };
             let judged = book.judge(&node(1), &hello);
             assert_eq!(judged.is_ok(), may, "{purpose:?} of {it:?}: {judged:?}");
@@ -464,7 +464,7 @@ mod tests {
         book.count(102, true);
         book.hear(&node(3)); // gone since
         let hello = |me: Introduction| Hello {
-            version: PROTOCOL_VERSION,
+            version: PROTOCOL_VERSION_MIN,
             purpose: Some(Purpose::Urgent),
             me,
             wanted: None,
@@ -478,7 +478,7 @@ mod tests {
         let without_cluster = Introduction { cluster_id: None, ..node(4) };
         let greeting = Some(Purpose::Greeting);
         let who_is_here = |me| Hello { purpose: greeting, ..hello(me) };
-        let my_version = format!("version {PROTOCOL_VERSION}");
+        let my_version = format!("versions 3 to {}", crate::PROTOCOL_VERSION);
         for (hello, expected) in [
             (hello(node(4)), Ok(Purpose::Urgent)),
             (hello(moved(2, 2)), Ok(Purpose::Urgent)),

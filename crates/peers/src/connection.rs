@@ -22,7 +22,9 @@ use tokio_util::{
 
 use crate::{
     metrics::PeerMetrics,
-    wire::{Broken, FETCH_BYTES_MAX, Frame, FrameCodec, Kind, Purpose, Sending},
+    wire::{
+        Broken, FETCH_BYTES_MAX, Frame, FrameCodec, Kind, PROTOCOL_VERSION_MIN, Purpose, Sending,
+    },
 };
 
 /// How long the opener of a connection waits for a sign of life. Two election time-outs where
@@ -42,6 +44,8 @@ type Inspect = Box<dyn FnMut(&[u8]) + Send>;
 pub(crate) struct Reader {
     frames: FramedRead<InspectReader<OwnedReadHalf, Inspect>, FrameCodec>,
     heard: Heard,
+    /// The protocol version of the connection, which hello and welcome determine.
+    pub(crate) version: u32,
 }
 
 /// Writes frames.
@@ -83,7 +87,8 @@ pub(crate) fn split(
     let on_write: Inspect = Box::new(move |bytes| sent.inc_by(bytes.len() as u64));
     let read_half = InspectReader::new(read_half, on_read);
     let write_half = InspectWriter::new(write_half, on_write);
-    let reader = Reader { frames: FramedRead::new(read_half, FrameCodec::new(accepts)), heard };
+    let frames = FramedRead::new(read_half, FrameCodec::new(accepts));
+    let reader = Reader { frames, heard, version: PROTOCOL_VERSION_MIN };
     Ok((reader, Writer { socket: write_half }))
 }
 
@@ -102,7 +107,8 @@ pub(crate) fn take_over(
     }
     let read_half = reader.frames.into_inner().into_inner();
     let socket = read_half.reunite(writer.socket.into_inner()).expect("two halves of one socket");
-    split(TcpStream::from_std(socket.into_std()?)?, &[], metrics)
+    let (moved, writer) = split(TcpStream::from_std(socket.into_std()?)?, &[], metrics)?;
+    Ok((Reader { version: reader.version, ..moved }, writer))
 }
 
 impl Reader {

@@ -9,7 +9,7 @@ use crate::{
     connection::{Reader, Writer, split},
     introduction::Introduction,
     shared::PeersInner,
-    wire::{Broken, Hello, Kind, PROTOCOL_VERSION, Purpose, Welcome},
+    wire::{Broken, Hello, Kind, PROTOCOL_VERSION_MIN, Purpose, Welcome},
 };
 
 /// How long a connection may take to open. Less than the kernel waits before it asks again, so that
@@ -63,7 +63,8 @@ async fn open(
     let socket = connect(shared, address).await?;
     let (mut reader, mut writer) = split(socket, &[Kind::Welcome, Kind::Refusal], &shared.metrics)?;
     let me = shared.me();
-    let hello = Hello { version: PROTOCOL_VERSION, purpose: Some(purpose), me: me.clone(), wanted };
+    let hello =
+        Hello { version: PROTOCOL_VERSION_MIN, purpose: Some(purpose), me: me.clone(), wanted };
     let exchange = async {
         writer.write(hello.frame()).await?;
         Welcome::parse(&reader.read().await?)
@@ -79,6 +80,7 @@ async fn open(
     if let Some(why) = behind.filter(|_| purpose != Purpose::Greeting) {
         return Err(Broken::Refused(why));
     }
+    reader.version = me.version_with(&welcome.me);
     reader.accept_replies(purpose);
     Ok(((reader, writer), welcome.me))
 }

@@ -55,6 +55,7 @@ async fn hear(
     replies: mpsc::Sender<Waiting>,
 ) -> Result<(), Broken> {
     reader.accept(&[Kind::Ping, Kind::Question]);
+    let version = reader.version;
     let fetches = Arc::new(Semaphore::new(FETCHES_MAX));
     let mut under_way = FuturesUnordered::new();
     let mut asked = Asked::default();
@@ -63,12 +64,12 @@ async fn hear(
             biased;
             Some((number, answered)) = under_way.next(), if !under_way.is_empty() => {
                 asked.end(number);
-                reply(number, answered)
+                reply(version, number, answered)
             }
             frame = reader.read_from_living() => {
                 let frame = frame?;
                 if frame.kind == Kind::Question {
-                    match Question::parse(&frame)? {
+                    match Question::parse(&frame, version)? {
                         (number, Question::GiveUp) => asked.give_up(number),
                         (number, Question::Request(request)) => {
                             let gives_up = asked.begin(number, places(frame.body_bytes()))?;
@@ -102,12 +103,12 @@ async fn answer(
 }
 
 /// Every question has one reply, also where nobody waits for it.
-fn reply(number: u64, answered: Result<Answered, Aborted>) -> Waiting {
+fn reply(version: u32, number: u64, answered: Result<Answered, Aborted>) -> Waiting {
     let (answer, place) = answered.unwrap_or_else(|Aborted| {
         let message = "whoever asked has given up".to_owned();
         (Answer::Refused { code: ErrorCode::RequestTimedOut, message }, None)
     });
-    (reply_frame(number, Reply::Answer(answer)), place)
+    (reply_frame(version, number, Reply::Answer(answer)), place)
 }
 
 /// Writes whatever has gathered in one go.

@@ -178,6 +178,7 @@ mod tests {
             seeds: seeds.iter().map(|seed| format!("host{seed}:1")).collect(),
             is_new: true,
             generation: 0,
+            version_max: crate::PROTOCOL_VERSION,
         }
     }
 

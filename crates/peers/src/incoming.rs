@@ -140,6 +140,7 @@ async fn meet(
         let (mut reader, mut writer) = split(socket, &[Kind::Hello], &shared.metrics)?;
         let hello = Hello::parse(&reader.read().await?)?;
         let purpose = admit(&shared, &hello, from, &mut writer).await?;
+        reader.version = shared.me().version_with(&hello.me);
         Ok((reader, writer, hello.me, purpose))
     };
     let silent = Broken::Silent(HELLO_PATIENCE);
@@ -290,6 +291,7 @@ async fn hear_questions(
     it: &Introduction,
 ) -> Result<(), Broken> {
     reader.accept(&[Kind::Ping, Kind::Question]);
+    let version = reader.version;
     let mut under_way = FuturesUnordered::new();
     let mut places_taken = 0;
     loop {
@@ -297,7 +299,8 @@ async fn hear_questions(
             biased;
             Some((number, places, answer)) = under_way.next(), if !under_way.is_empty() => {
                 places_taken -= places;
-                writer.write_to_living(reply_frame(number, Reply::Answer(answer))).await?;
+                let reply = reply_frame(version, number, Reply::Answer(answer));
+                writer.write_to_living(reply).await?;
                 continue;
             }
             frame = reader.read_from_living() => frame?,
@@ -306,7 +309,7 @@ async fn hear_questions(
         if frame.kind == Kind::Ping {
             continue;
         }
-        match Question::parse(&frame)? {
+        match Question::parse(&frame, version)? {
             (number, Question::Request(request)) => {
                 let places = places(frame.body.len());
                 places_taken += places;
@@ -320,7 +323,7 @@ async fn hear_questions(
             }
             (number, question) => {
                 let reply = take_snapshot(shared, it.raft_id, question)?;
-                writer.write_to_living(reply_frame(number, reply)).await?;
+                writer.write_to_living(reply_frame(version, number, reply)).await?;
             }
         }
     }
@@ -350,14 +353,22 @@ fn finished(answer: Result<Answer, tokio::task::JoinError>) -> Answer {
     })
 }
 
-pub(crate) fn reply_frame(number: u64, reply: Reply) -> Frame {
-    let frame = reply.frame(number);
-    let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
-    if bytes <= limit {
-        return frame;
-    }
-    let message = format!("the answer has {bytes} bytes, too many between nodes ({limit})");
-    Reply::Answer(Answer::Refused { code: ErrorCode::MessageTooLarge, message }).frame(number)
+/// A reply that can't be sent in this protocol version, or in one frame, becomes a refusal.
+pub(crate) fn reply_frame(version: u32, number: u64, reply: Reply) -> Frame {
+    let (code, message) = match reply.frame_in(version, number) {
+        Some(frame) if frame.body_bytes() <= frame.kind.bytes_max() => return frame,
+        Some(frame) => {
+            let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
+            let text = format!("the answer has {bytes} bytes, too many between nodes ({limit})");
+            (ErrorCode::MessageTooLarge, text)
+        }
+        None => {
+            let text = format!("version {version} of the peer protocol lacks the response");
+            (ErrorCode::UnsupportedVersion, text)
+        }
+    };
+    let refusal = Reply::Answer(Answer::Refused { code, message });
+    refusal.frame_in(version, number).expect("every version has refusals")
 }
 
 fn take_snapshot(shared: &PeersInner, from: u64, question: Question) -> Result<Reply, Broken> {

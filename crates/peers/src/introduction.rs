@@ -23,6 +23,15 @@ pub struct Introduction {
     pub is_new: bool,
     /// How often an operator has let its cluster go on without a majority.
     pub generation: u32,
+    /// The newest version of the peer protocol that it speaks.
+    pub version_max: u32,
+}
+
+impl Introduction {
+    /// The protocol version of a connection between this node and `peer`.
+    pub(crate) fn version_with(&self, peer: &Introduction) -> u32 {
+        self.version_max.min(peer.version_max)
+    }
 }
 
 /// The member `number` of a cluster, at an address.
@@ -38,6 +47,7 @@ pub(crate) fn member(number: u8, address: &str) -> Introduction {
         seeds: Vec::new(),
         is_new: false,
         generation: 0,
+        version_max: crate::PROTOCOL_VERSION,
     }
 }
 

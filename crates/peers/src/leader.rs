@@ -59,7 +59,7 @@ async fn ask(shared: &Arc<PeersInner>, raft_id: u64, request: Request) -> Result
             let why = "this node has only begun to start".to_owned();
             AskError::NotAsked { why }
         })?;
-        match asker.ask(&Question::Request(request)).await? {
+        match asker.ask(Question::Request(request)).await? {
             Reply::Answer(answer) => Ok(answer),
             Reply::SnapshotHeld(_) => {
                 Err(AskError::NoAnswer { why: "the answer is that to a snapshot".to_owned() })

@@ -79,7 +79,7 @@ impl Letters {
 }
 
 impl Traffic for Letters {
-    async fn next(&mut self) -> Option<Frame> {
+    async fn next(&mut self, _version: u32) -> Option<Frame> {
         if !self.wait().await {
             return None;
         }
@@ -145,7 +145,7 @@ mod tests {
         }
         drop(letterbox);
         let mut frames = Vec::new();
-        while let Some(frame) = letters.next().await {
+        while let Some(frame) = letters.next(crate::PROTOCOL_VERSION).await {
             let messages = raft_messages(&frame, 1, 2).expect("what was written");
             frames.push(messages.iter().map(|message| message.index).collect::<Vec<_>>());
         }

@@ -44,7 +44,7 @@ pub use introduction::{Introduction, KnownPeer};
 pub use metrics::PeerMetrics;
 pub use peers::{FormError, Formed, Peers};
 pub use request::{Answer, AskError, Heartbeat, PeerService, Request};
-pub use wire::FETCH_BYTES_MAX;
+pub use wire::{FETCH_BYTES_MAX, PROTOCOL_VERSION};
 
 // Fuzz bodies name the crate from outside.
 #[cfg(test)]

@@ -25,8 +25,9 @@ const UNACKNOWLEDGED_MAX: usize = 1 << 16;
 
 /// Where the frames of a connection come from, and where its replies go.
 pub(crate) trait Traffic: Send {
-    /// The next frame; `None` when there will never be one again. May be dropped while it waits.
-    fn next(&mut self) -> impl Future<Output = Option<Frame>> + Send;
+    /// The next frame, in this protocol version; `None` when there will never be one again. May be
+    /// dropped while it waits.
+    fn next(&mut self, version: u32) -> impl Future<Output = Option<Frame>> + Send;
 }
 
 /// Hears what comes back.
@@ -34,7 +35,7 @@ pub(crate) trait Hears: Send + Sync {
     /// A frame was acknowledged after this time.
     fn round_trip(&self, round_trip: Duration);
     /// The other side answers a question.
-    fn reply(&self, frame: Frame) -> Result<(), Broken>;
+    fn reply(&self, frame: Frame, version: u32) -> Result<(), Broken>;
 }
 
 /// Runs until the connection breaks. `may_rest`: it is closed when nothing was sent for long.
@@ -45,10 +46,11 @@ pub(crate) async fn run(
     may_rest: bool,
 ) -> Broken {
     let pulse = Pulse { heard: reader.heard(), unacknowledged: Mutex::default() };
+    let version = reader.version;
     let broken = tokio::select! {
         biased; // what has come counts before the time that it took
         broken = read(&mut reader, hears, &pulse) => broken,
-        broken = write(&mut writer, traffic, &pulse, may_rest) => broken,
+        broken = write(&mut writer, version, traffic, &pulse, may_rest) => broken,
         broken = pulse.stops() => Err(broken),
     };
     let Err(broken) = broken;
@@ -64,20 +66,21 @@ async fn read(
         let frame = reader.read().await?;
         match frame.kind {
             Kind::Ack => hears.round_trip(pulse.acknowledged()?),
-            _ => hears.reply(frame)?,
+            _ => hears.reply(frame, reader.version)?,
         }
     }
 }
 
 async fn write(
     writer: &mut Writer,
+    version: u32,
     traffic: &mut impl Traffic,
     pulse: &Pulse,
     may_rest: bool,
 ) -> Result<std::convert::Infallible, Broken> {
     let mut used = Instant::now();
     loop {
-        let frame = match timeout(PING_EVERY, traffic.next()).await {
+        let frame = match timeout(PING_EVERY, traffic.next(version)).await {
             Ok(Some(frame)) => {
                 used = Instant::now();
                 frame

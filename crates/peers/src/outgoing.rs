@@ -285,7 +285,7 @@ impl Hears for RaftEars {
         }
     }
 
-    fn reply(&self, _frame: Frame) -> Result<(), Broken> {
+    fn reply(&self, _frame: Frame, _version: u32) -> Result<(), Broken> {
         Err(Broken::Bad("answered, and nobody had asked".to_owned()))
     }
 }

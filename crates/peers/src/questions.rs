@@ -16,7 +16,7 @@ use crate::{
     outgoing::Cargo,
     request::{AskError, Request},
     shared::lock,
-    wire::{Broken, Frame, Question, Reply},
+    wire::{Broken, Frame, PROTOCOL_VERSION, Question, Reply},
 };
 
 /// Most questions that may wait for a connection.
@@ -41,7 +41,9 @@ pub(crate) struct Asker {
 
 struct Asked {
     number: u64,
-    question: Frame,
+    question: Question,
+    /// The question in the newest protocol version.
+    frame: Frame,
     waits: Waits,
 }
 
@@ -81,7 +83,7 @@ pub(crate) fn asker() -> (Asker, AskedQuestions, Answers) {
 }
 
 impl Asker {
-    pub(crate) async fn ask(&self, question: &Question) -> Result<Reply, AskError> {
+    pub(crate) async fn ask(&self, question: Question) -> Result<Reply, AskError> {
         let stopped = || AskError::NotAsked { why: "this node is stopping".to_owned() };
         let number = self.answers.0.numbers.fetch_add(1, Ordering::Relaxed);
         let frame = question.frame(number);
@@ -94,10 +96,10 @@ impl Asker {
         let places = places.map_err(|_| stopped())?;
         let (reply, answer) = oneshot::channel();
         let waits = Waits { reply, _places: places };
-        let asked = Asked { number, question: frame, waits };
-        self.queue.send(asked).await.map_err(|_| stopped())?;
         // What else is asked is done at once, or done though nobody waits.
         let is_long = matches!(question, Question::Request(Request::Fetch(_)));
+        let asked = Asked { number, question, frame, waits };
+        self.queue.send(asked).await.map_err(|_| stopped())?;
         let _patience = is_long.then(|| Patience { answers: &self.answers.0, number });
         answer
             .await
@@ -121,11 +123,11 @@ impl Drop for Patience<'_> {
 }
 
 impl Traffic for AskedQuestions {
-    async fn next(&mut self) -> Option<Frame> {
+    async fn next(&mut self, version: u32) -> Option<Frame> {
         let answers = Arc::clone(&self.answers.0);
         loop {
             if let Some(number) = lock(&answers.given_up).pop() {
-                return Some(Question::GiveUp.frame(number));
+                return Question::GiveUp.frame_in(version, number);
             }
             tokio::select! {
                 is_there = self.wait() => if !is_there {
@@ -133,11 +135,21 @@ impl Traffic for AskedQuestions {
                 },
                 () = answers.gave_up.notified() => continue,
             }
-            let Some(Asked { number, question, waits }) = self.first.take() else { continue };
+            let Some(Asked { number, question, frame, waits }) = self.first.take() else {
+                continue;
+            };
+            let frame = match version {
+                PROTOCOL_VERSION => Some(frame),
+                older => question.frame_in(older, number),
+            };
+            let Some(frame) = frame else {
+                let _ = waits.reply.send(Err(AskError::Unsupported { version }));
+                continue;
+            };
             // Whoever gives up after this look finds the question among those that wait.
             let mut waiting = lock(&answers.waiting);
             if !waiting.entry(number).insert_entry(waits).get().reply.is_closed() {
-                return Some(question);
+                return Some(frame);
             }
             waiting.remove(&number);
         }
@@ -178,8 +190,8 @@ impl Cargo for AskedQuestions {
 impl Hears for Answers {
     fn round_trip(&self, _round_trip: Duration) {}
 
-    fn reply(&self, frame: Frame) -> Result<(), Broken> {
-        let (number, reply) = Reply::parse(&frame)?;
+    fn reply(&self, frame: Frame, version: u32) -> Result<(), Broken> {
+        let (number, reply) = Reply::parse(&frame, version)?;
         let Some(waits) = lock(&self.0.waiting).remove(&number) else {
             return Err(Broken::Bad("answered a question that nobody asked".to_owned()));
         };

@@ -154,4 +154,10 @@ pub enum AskError {
         /// What went wrong.
         why: String,
     },
+    /// The request was not sent: the peer runs an older release that lacks it.
+    #[error("the peer speaks only version {version} of the protocol between nodes")]
+    Unsupported {
+        /// The protocol version of the connection.
+        version: u32,
+    },
 }

@@ -101,7 +101,7 @@ async fn deliver(
         if let Ok(newer) = queue.try_recv() {
             return Outcome::Replaced(newer);
         }
-        let Ok(reply) = timeout_at(deadline, asker.ask(&question)).await else {
+        let Ok(reply) = timeout_at(deadline, asker.ask(question)).await else {
             return Outcome::Failed(why);
         };
         question = match reply {

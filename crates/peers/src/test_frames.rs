@@ -6,6 +6,7 @@ use bytes::BytesMut;
 use tokio_util::codec::Decoder as _;
 
 use crate::{
+    PROTOCOL_VERSION,
     arriving::Arriving,
     wire::{
         Broken, Frame, FrameCodec, Hello, Kind, Question, Reply, Welcome, raft_frame, raft_messages,
@@ -100,9 +101,9 @@ fn understand(speech: Speech, arriving: &mut Arriving, frame: &Frame) -> Result<
             assert_eq!(raft_messages(&raft_frame(&messages), FROM, TO)?, messages);
         }
         Speech::Questions => {
-            let (number, question) = Question::parse(frame)?;
+            let (number, question) = Question::parse(frame, PROTOCOL_VERSION)?;
             let again = joined(question.frame(number));
-            assert_eq!(Question::parse(&again)?, (number, question.clone()));
+            assert_eq!(Question::parse(&again, PROTOCOL_VERSION)?, (number, question.clone()));
             match question {
                 Question::Request(_) | Question::GiveUp => {}
                 Question::SnapshotBegin { message, data_bytes, data_crc, .. } => {
@@ -114,8 +115,9 @@ fn understand(speech: Speech, arriving: &mut Arriving, frame: &Frame) -> Result<
             }
         }
         Speech::Replies | Speech::Records => {
-            let (number, reply) = Reply::parse(frame)?;
-            assert_eq!(Reply::parse(&joined(reply.frame(number)))?, (number, reply));
+            let (number, reply) = Reply::parse(frame, PROTOCOL_VERSION)?;
+            let again = reply.frame_in(PROTOCOL_VERSION, number).expect("it was read");
+            assert_eq!(Reply::parse(&joined(again), PROTOCOL_VERSION)?, (number, reply));
         }
     }
     Ok(())

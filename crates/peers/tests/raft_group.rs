@@ -65,6 +65,7 @@ impl Node {
             seeds,
             is_new: true,
             generation: 0,
+            version_max: tidelog_peers::PROTOCOL_VERSION,
         };
         let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
         let peers = Peers::start(me, listener, metrics).expect("a thread");

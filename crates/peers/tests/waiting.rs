@@ -88,6 +88,7 @@ fn start(number: u8, node_id: i32, listener: &TcpListener, seeds: &[&str]) -> Pe
         seeds: seeds.iter().map(|seed| (*seed).to_owned()).collect(),
         is_new: true,
         generation: 0,
+        version_max: tidelog_peers::PROTOCOL_VERSION,
     };
     let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
     Peers::start(me, listener.try_clone().expect("a socket"), metrics).expect("a thread")

@@ -137,6 +137,7 @@ pub fn meet(
         seeds,
         is_new: begun.is_none(),
         generation: drawn.generation,
+        version_max: tidelog_peers::PROTOCOL_VERSION,
     };
     let peers = Peers::start(me, nodes.socket, PeerMetrics::register(registry)?)?;
     let identity = if begun.is_none() {

@@ -321,6 +321,7 @@ impl Node {
             seeds: Vec::new(),
             is_new: false,
             generation: 0,
+            version_max: tidelog_peers::PROTOCOL_VERSION,
         }
     }
 }

@@ -181,6 +181,7 @@ async fn ask(
                 debug!(api = api_key.name(), %error, "a request was not forwarded");
                 match error {
                     AskError::NotAsked { .. } => return Err(ErrorCode::NotController),
+                    AskError::Unsupported { .. } => return Err(ErrorCode::UnsupportedVersion),
                     AskError::NoAnswer { .. }
                         if is_repeatable(api_key) && Instant::now() < deadline => {}
                     AskError::NoAnswer { .. } => return Err(ErrorCode::RequestTimedOut),

@@ -96,6 +96,7 @@ fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>) -> Node {
         seeds,
         is_new: true,
         generation: 0,
+        version_max: tidelog_peers::PROTOCOL_VERSION,
     };
     let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
     let peers = Peers::start(me, listener, metrics).expect("a thread");

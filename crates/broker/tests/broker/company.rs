@@ -224,6 +224,7 @@ fn introduction(node: i32) -> Introduction {
         seeds: Vec::new(),
         is_new: false,
         generation: 0,
+        version_max: tidelog_peers::PROTOCOL_VERSION,
     }
 }
 

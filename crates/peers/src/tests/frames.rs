@@ -14,7 +14,7 @@ use tokio_util::codec::Decoder as _;
 
 use super::strangers::{Seed, seeds};
 use crate::{
-    Answer, Heartbeat, Request,
+    Answer, Heartbeat, PROTOCOL_VERSION, Request,
     wire::{Frame, FrameCodec, Kind, Question, Reply, Sending},
 };
 
@@ -224,9 +224,13 @@ fn questions_and_replies_read_back_as_they_were() {
         let number = author.0.next_u64();
         let question = author.question(seed);
         let frame = author.travel(question.frame(number));
-        assert_eq!(Question::parse(&frame).expect("a question"), (number, question));
+        assert_eq!(
+            Question::parse(&frame, PROTOCOL_VERSION).expect("a question"),
+            (number, question)
+        );
         let reply = author.reply(seed);
-        let frame = author.travel(reply.frame(number));
-        assert_eq!(Reply::parse(&frame).expect("a reply"), (number, reply));
+        let frame =
+            author.travel(reply.frame_in(PROTOCOL_VERSION, number).expect("the newest version"));
+        assert_eq!(Reply::parse(&frame, PROTOCOL_VERSION).expect("a reply"), (number, reply));
     }
 }

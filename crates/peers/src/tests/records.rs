@@ -26,7 +26,7 @@ use super::{
     strangers::{hello, welcomed, written},
 };
 use crate::{
-    Answer, AskError, Introduction, KnownPeer, PeerService, Request,
+    Answer, AskError, Introduction, KnownPeer, PROTOCOL_VERSION, PeerService, Request,
     shared::lock,
     wire::{Frame, FrameCodec, Kind, Purpose, Question, Reply},
 };
@@ -288,7 +288,7 @@ async fn a_slow_follower_gets_everything_and_keeps_no_other_waiting() {
     while said.len() < 2 {
         let frame = replies.next();
         if frame.kind != Kind::Ack {
-            said.push(Reply::parse(&frame).expect("a reply"));
+            said.push(Reply::parse(&frame, PROTOCOL_VERSION).expect("a reply"));
         }
     }
     said.sort_by_key(|(number, _)| *number);

@@ -18,7 +18,7 @@ use super::harness::{Node, listener, member, nobody};
 use crate::{
     AskError, Introduction, KnownPeer, Request,
     wire::{
-        Frame, FrameCodec, GROUP, Hello, Kind, PROTOCOL_VERSION, Purpose, Question, Sending,
+        Frame, FrameCodec, GROUP, Hello, Kind, PROTOCOL_VERSION_MIN, Purpose, Question, Sending,
         Welcome, raft_frame,
     },
 };
@@ -27,7 +27,7 @@ use crate::{
 const SPOILED: u64 = 300;
 
 pub(super) fn hello(me: Introduction, purpose: Purpose) -> Frame {
-    Hello { version: PROTOCOL_VERSION, purpose: Some(purpose), me, wanted: None }.frame()
+    Hello { version: PROTOCOL_VERSION_MIN, purpose: Some(purpose), me, wanted: None }.frame()
 }
 
 pub(super) fn written(frames: &[Frame]) -> Vec<u8> {

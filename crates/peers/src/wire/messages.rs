@@ -9,8 +9,11 @@ use tidelog_types::{
 use super::{Broken, Frame, Kind, proto};
 use crate::introduction::{Introduction, KnownPeer};
 
-/// Raised by every change that an older node would misunderstand.
-pub(crate) const PROTOCOL_VERSION: u32 = 3;
+/// The newest version of the peer protocol. Raised by every change that an older node would
+/// misunderstand.
+pub const PROTOCOL_VERSION: u32 = 4;
+/// The oldest version of the peer protocol that this release speaks. Every hello names it.
+pub(crate) const PROTOCOL_VERSION_MIN: u32 = 3;
 
 const HELLO: Shape = Shape(&[(3, FLAT)]);
 const WELCOME: Shape = Shape(&[(1, FLAT), (2, FLAT)]);
@@ -50,6 +53,7 @@ impl Purpose {
 /// The first frame of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Hello {
+    /// The oldest protocol version that the sender speaks.
     pub(crate) version: u32,
     /// `None` for one that this version does not know.
     pub(crate) purpose: Option<Purpose>,
@@ -83,7 +87,7 @@ impl Hello {
 /// Whether other nodes will read this introduction.
 pub(crate) fn can_be_said(me: &Introduction) -> bool {
     let purpose = Some(Purpose::Greeting);
-    let hello = Hello { version: PROTOCOL_VERSION, purpose, me: me.clone(), wanted: Some(0) };
+    let hello = Hello { version: PROTOCOL_VERSION_MIN, purpose, me: me.clone(), wanted: Some(0) };
     let frame = hello.frame();
     frame.body.len() <= Kind::Hello.bytes_max() && Hello::parse(&frame).is_ok()
 }
@@ -153,6 +157,7 @@ fn introduction_to_proto(me: &Introduction) -> proto::Introduction {
     out.set_seeds(me.seeds.clone().into());
     out.set_is_new(me.is_new);
     out.set_generation(me.generation);
+    out.set_version_max(me.version_max);
     out
 }
 
@@ -167,6 +172,7 @@ fn introduction(mut me: proto::Introduction) -> Result<Introduction, Broken> {
         seeds: me.take_seeds().into_vec(),
         is_new: me.get_is_new(),
         generation: me.get_generation(),
+        version_max: me.get_version_max().max(PROTOCOL_VERSION_MIN),
     })
 }
 

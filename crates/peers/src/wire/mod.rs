@@ -12,7 +12,8 @@ use std::{io, time::Duration};
 
 pub use codec::FETCH_BYTES_MAX;
 pub(crate) use codec::{Frame, FrameCodec, Kind};
-pub(crate) use messages::{Hello, PROTOCOL_VERSION, Purpose, Welcome, can_be_said, refusal};
+pub use messages::PROTOCOL_VERSION;
+pub(crate) use messages::{Hello, PROTOCOL_VERSION_MIN, Purpose, Welcome, can_be_said, refusal};
 pub(crate) use questions::{Question, Reply};
 pub(crate) use raft::{
     GROUP, Lane, RAFT_BYTES_MAX, RAFT_MESSAGES_MAX, raft_frame, raft_messages, snapshot_message,

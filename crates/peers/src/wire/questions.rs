@@ -6,8 +6,8 @@ use tidelog_types::replication::{
 };
 
 use super::{
-    Broken, Frame, Kind,
-    fields::{Field, Pieces, enums, structs},
+    Broken, Frame, Kind, PROTOCOL_VERSION,
+    fields::{Field, Pieces, Source, enums, structs},
 };
 use crate::request::{Answer, Heartbeat, Request};
 
@@ -44,36 +44,45 @@ pub(crate) enum Reply {
 impl Question {
     /// `number` is the question's on its connection. The reply repeats it.
     pub(crate) fn frame(&self, number: u64) -> Frame {
-        frame(Kind::Question, number, self)
+        self.frame_in(PROTOCOL_VERSION, number).expect("the newest version has every question")
     }
 
-    pub(crate) fn parse(frame: &Frame) -> Result<(u64, Question), Broken> {
-        parse(frame)
+    /// `None` if this protocol version lacks the question.
+    pub(crate) fn frame_in(&self, version: u32, number: u64) -> Option<Frame> {
+        frame(Kind::Question, version, number, self)
+    }
+
+    pub(crate) fn parse(frame: &Frame, version: u32) -> Result<(u64, Question), Broken> {
+        parse(frame, version)
     }
 }
 
 impl Reply {
-    pub(crate) fn frame(&self, number: u64) -> Frame {
+    /// `None` if this protocol version lacks the reply.
+    pub(crate) fn frame_in(&self, version: u32, number: u64) -> Option<Frame> {
         let has_records = matches!(self, Reply::Answer(Answer::Fetched(_)));
-        frame(if has_records { Kind::Records } else { Kind::Reply }, number, self)
+        frame(if has_records { Kind::Records } else { Kind::Reply }, version, number, self)
     }
 
-    pub(crate) fn parse(frame: &Frame) -> Result<(u64, Reply), Broken> {
-        parse(frame)
+    pub(crate) fn parse(frame: &Frame, version: u32) -> Result<(u64, Reply), Broken> {
+        parse(frame, version)
     }
 }
 
-fn frame(kind: Kind, number: u64, said: &impl Field) -> Frame {
-    let mut out = Pieces::default();
+fn frame(kind: Kind, version: u32, number: u64, said: &impl Field) -> Option<Frame> {
+    let mut out = Pieces::new(version);
     number.write(&mut out);
     said.write(&mut out);
+    if out.is_too_new {
+        return None;
+    }
     let mut pieces = out.finish().into_iter();
-    Frame { kind, body: pieces.next().unwrap_or_default(), more: pieces.collect() }
+    Some(Frame { kind, body: pieces.next().unwrap_or_default(), more: pieces.collect() })
 }
 
-fn parse<T: Field>(frame: &Frame) -> Result<(u64, T), Broken> {
-    let mut body = frame.body.clone();
-    let read = <(u64, T)>::read(&mut body).filter(|_| body.is_empty());
+fn parse<T: Field>(frame: &Frame, version: u32) -> Result<(u64, T), Broken> {
+    let mut body = Source { bytes: frame.body.clone(), version };
+    let read = <(u64, T)>::read(&mut body).filter(|_| body.bytes.is_empty());
     read.ok_or_else(|| {
         let (kind, bytes) = (frame.kind, frame.body.len());
         Broken::Bad(format!("sent a {kind:?} of {bytes} bytes that can't be read"))

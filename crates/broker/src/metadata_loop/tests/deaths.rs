@@ -79,6 +79,7 @@ impl Trio {
             seeds: Vec::new(),
             is_new: false,
             generation: 0,
+            version_max: tidelog_peers::PROTOCOL_VERSION,
         };
         let metrics = PeerMetrics::register(&registry).expect("new names");
         let heard = Arc::new(Heard::default());

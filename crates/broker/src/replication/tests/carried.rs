@@ -76,6 +76,7 @@ impl Around {
             seeds: Vec::new(),
             is_new: false,
             generation: 0,
+            version_max: tidelog_peers::PROTOCOL_VERSION,
         };
         let metrics = PeerMetrics::register(&registry).expect("new names");
         let peers =
