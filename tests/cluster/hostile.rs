@@ -560,7 +560,7 @@ fn describe_quorum() -> DescribeQuorumRequest {
 fn update_features(version: i16) -> UpdateFeaturesRequest {
     let update = FeatureUpdateKey::default()
         .with_feature(text("tidelog.metadata.version"))
-        .with_max_version_level(1);
+        .with_max_version_level(3);
     UpdateFeaturesRequest::default()
         .with_feature_updates(vec![update])
         .with_timeout_ms(1_000)

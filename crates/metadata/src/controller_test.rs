@@ -10,7 +10,7 @@ use crate::{
     MetadataImage, RegisterBrokerRequest, TopicReference,
     control::features::{METADATA_FEATURE, supported_features},
     decode_records, encode_records,
-    record::{Endpoint, PartitionRegistration, SecurityProtocol},
+    record::{Endpoint, MetadataRecord, PartitionRegistration, SecurityProtocol},
     snapshot,
 };
 
@@ -27,17 +27,30 @@ pub(crate) struct ControllerTest {
 }
 
 impl ControllerTest {
-    /// Brokers 1 to `brokers` of a cluster that is at the level of a single node; the first one
-    /// leads the metadata.
+    /// Brokers 1 to `brokers` of a new cluster that no other node has joined; the first one is the
+    /// controller.
     pub(crate) fn with_brokers(brokers: i32) -> ControllerTest {
-        let mut test = ControllerTest::empty();
-        let result = test.controller.bootstrap(CLUSTER);
-        test.play(result);
+        let test = ControllerTest::empty();
+        let bootstrap = test.controller.bootstrap(CLUSTER);
+        test.bootstrapped(bootstrap, brokers)
+    }
+
+    /// The same, as a release wrote it that started new clusters at metadata level 1.
+    pub(crate) fn at_level_1(brokers: i32) -> ControllerTest {
+        let records = vec![
+            MetadataRecord::FeatureLevel { name: METADATA_FEATURE.to_owned(), level: 1 },
+            MetadataRecord::Cluster { cluster_id: CLUSTER },
+        ];
+        ControllerTest::empty().bootstrapped(ControllerResult { records, response: () }, brokers)
+    }
+
+    fn bootstrapped(mut self, bootstrap: ControllerResult<()>, brokers: i32) -> ControllerTest {
+        self.play(bootstrap);
         for id in 1..=brokers {
-            test.register(id, 1).expect("a lawful registration");
+            self.register(id, 1).expect("a lawful registration");
         }
-        test.own = registration(1, 1);
-        test
+        self.own = registration(1, 1);
+        self
     }
 
     pub(crate) fn empty() -> ControllerTest {
@@ -60,8 +73,8 @@ impl ControllerTest {
         let between = MetadataDelta::between(&self.image, &image);
         assert!(names_all(&delta, &between), "{delta:?} lacks some of {between:?}");
         assert_eq!(snapshot::decode(&snapshot::encode(&image)), Ok(image.clone()));
-        let is_alone = image.features().level(METADATA_FEATURE) < 2;
-        assert!(!is_alone || bytes.starts_with(&[8, 1]), "an older release reads version 1 only");
+        let (version, level) = (bytes[1], image.features().level(METADATA_FEATURE).max(1));
+        assert!(i16::from(version) <= level, "an older release can't read version {version}");
         assert_eq!(image.topics(), self.controller.image().topics());
         assert_eq!(image.cluster(), self.controller.image().cluster());
         assert_eq!(image.configs(), self.controller.image().configs());

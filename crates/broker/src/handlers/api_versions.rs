@@ -1,6 +1,7 @@
 //! ApiVersions: what is served, from the table that the dispatcher's match is made of.
 
 use bytes::Bytes;
+use tidelog_metadata::control::features::FEATURES;
 use tidelog_net::service::{CloseReason, ConnectionInfo, Handled, Reply};
 use tidelog_protocol::{
     RequestError,
@@ -17,10 +18,14 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let image = broker.image.load();
-    let features: Vec<Feature<'_>> = image
-        .features()
+    let features: Vec<Feature<'_>> = FEATURES
         .iter()
-        .map(|(name, level)| Feature { name, min: level, max: level, finalized: Some(level) })
+        .map(|feature| Feature {
+            name: feature.name,
+            min: feature.min_level,
+            max: feature.max_level,
+            finalized: Some(image.features().level(feature.name)).filter(|level| *level > 0),
+        })
         .collect();
     let answer = api_versions::respond(&context.header, body, &features, image.features().epoch())?;
     if let Some(software) = answer.software {

@@ -354,13 +354,14 @@ fn feature_levels_are_what_this_release_supports() {
     };
     let ours = "tidelog.metadata.version";
     for (version, feature, level, upgrade_type, expected) in [
-        (0, ours, 1, 1, (0, 1)),
-        (1, ours, 1, 1, (0, 1)),
-        (2, ours, 1, 1, (0, 0)),
+        (0, ours, 3, 1, (0, 1)),
+        (1, ours, 3, 1, (0, 1)),
+        (2, ours, 3, 1, (0, 0)),
         (2, ours, 2, 1, (95, 0)),
+        (2, ours, 4, 1, (95, 0)),
         (1, ours, 0, 3, (95, 0)),
-        (2, ours, 1, 0, (95, 0)),
-        (2, ours, 1, 9, (95, 0)),
+        (2, ours, 3, 0, (95, 0)),
+        (2, ours, 3, 9, (95, 0)),
         (2, "metadata.version", 25, 1, (95, 0)),
     ] {
         let answer = update(version, feature, level, upgrade_type);

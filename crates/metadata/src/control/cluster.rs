@@ -77,7 +77,7 @@ impl Controller {
         self.check_identity(request)?;
         let level = self.image.features().level(METADATA_FEATURE);
         self.check_features(request.broker_id, &request.features, level)?;
-        let registration = self.registration(request, level);
+        let registration = self.registration(request, self.is_cluster());
         let registration = BrokerRegistration { fenced: false, ..registration };
         let broker_epoch = registration.broker_epoch;
         let known = self.image.cluster().broker(request.broker_id);
@@ -87,7 +87,7 @@ impl Controller {
             true => BrokerNews::Changed,
             false => BrokerNews::Restarted,
         };
-        let mut records = match level >= CLUSTER_LEVEL {
+        let mut records = match self.is_cluster() {
             true => self.share_min_insync(),
             false => Vec::new(),
         };
@@ -113,7 +113,7 @@ impl Controller {
         self.check_addresses(request.broker_id, &request.endpoints)?;
 
         let mut records = self.plan_cluster_level(own)?;
-        let registration = self.registration(request, level);
+        let registration = self.registration(request, true);
         let broker_epoch = registration.broker_epoch;
         let known = self.image.cluster().broker(request.broker_id);
         if known.is_some_and(|known| **known == registration) {
@@ -158,32 +158,37 @@ impl Controller {
         &self,
         own: &RegisterBrokerRequest,
     ) -> Result<Vec<MetadataRecord>, ControllerError> {
-        if self.image.features().level(METADATA_FEATURE) >= CLUSTER_LEVEL {
+        if self.is_cluster() {
             return Ok(Vec::new());
         }
-        for broker in self.image.cluster().brokers() {
-            self.check_features(broker.broker_id, &broker.features, CLUSTER_LEVEL)?;
+        let mut records = Vec::new();
+        if !self.image.features().has_level(CLUSTER_LEVEL) {
+            for broker in self.image.cluster().brokers() {
+                self.check_features(broker.broker_id, &broker.features, CLUSTER_LEVEL)?;
+            }
+            let name = METADATA_FEATURE.to_owned();
+            records.push(MetadataRecord::FeatureLevel { name, level: CLUSTER_LEVEL });
         }
         let known = self.image.cluster().broker(own.broker_id);
         let known = known.filter(|known| known.incarnation_id == own.incarnation_id);
         let known = known.ok_or(ControllerError::NotBootstrapped)?.as_ref().clone();
-        let name = METADATA_FEATURE.to_owned();
         let with_raft_id = BrokerRegistration { raft_id: Some(own.raft_id), ..known };
-        let mut records = vec![
-            MetadataRecord::FeatureLevel { name, level: CLUSTER_LEVEL },
-            MetadataRecord::RegisterBroker(with_raft_id),
-        ];
+        records.push(MetadataRecord::RegisterBroker(with_raft_id));
         records.append(&mut self.share_min_insync());
         Ok(records)
     }
 
     /// What the metadata will say of this broker: a process keeps how it stands, a new one begins
     /// fenced.
-    fn registration(&self, request: &RegisterBrokerRequest, level: i16) -> BrokerRegistration {
+    fn registration(
+        &self,
+        request: &RegisterBrokerRequest,
+        is_cluster: bool,
+    ) -> BrokerRegistration {
         let cluster = self.image.cluster();
         let known = cluster.broker(request.broker_id);
         let same_process = known.filter(|known| known.incarnation_id == request.incarnation_id);
-        let raft_id = (level >= CLUSTER_LEVEL).then_some(request.raft_id);
+        let raft_id = is_cluster.then_some(request.raft_id);
         let replaced_raft_id = match known.map(|known| (known.raft_id, known.replaced_raft_id)) {
             Some((Some(old), _)) if raft_id.is_some_and(|new| new != old) => Some(old),
             Some((_, replaced)) => replaced,

@@ -27,14 +27,22 @@ pub struct Feature {
 /// Which kinds of metadata records and which of their fields may be written.
 pub const METADATA_FEATURE: &str = "tidelog.metadata.version";
 
-/// The least level of the metadata in a cluster of several nodes. It is raised when the first other
-/// node joins, so that a node that stays alone can go back to an older release.
+/// The least level of the metadata in a cluster of several nodes. A node at level 1 raises it when
+/// the first other node joins.
 pub const CLUSTER_LEVEL: i16 = 2;
+
+/// The newest level of the metadata. New clusters start with it. Upgraded clusters keep their level,
+/// so that nodes can be downgraded, until an operator finalizes the upgrade.
+pub const NEWEST_LEVEL: i16 = 3;
 
 /// Every feature that this release knows. `transaction.version` is not among them for as long as
 /// there are no transactions: clients choose their dialect by it.
-pub const FEATURES: &[Feature] =
-    &[Feature { name: METADATA_FEATURE, min_level: 1, max_level: 2, bootstrap_level: 1 }];
+pub const FEATURES: &[Feature] = &[Feature {
+    name: METADATA_FEATURE,
+    min_level: 1,
+    max_level: NEWEST_LEVEL,
+    bootstrap_level: NEWEST_LEVEL,
+}];
 
 /// A feature level that a request wants.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,7 +148,13 @@ impl Controller {
         for broker in self.image.cluster().brokers() {
             let supported = broker.features.iter().find(|feature| feature.name == *name);
             let (min, max) = supported.map_or((0, 0), |range| (range.min_level, range.max_level));
-            check_range(*level, min, max, &format!("Broker {}", broker.broker_id))?;
+            let remedy = match (*level > max, broker.fenced) {
+                (false, _) => "",
+                (true, false) => ". Upgrade that node first.",
+                (true, true) => ". It is down: start it with this release, or unregister it.",
+            };
+            check_range(*level, min, max, &format!("Broker {}", broker.broker_id))
+                .map_err(|reason| reason + remedy)?;
         }
         let now = self.image.features().level(name);
         match (level.cmp(&now), upgrade_type) {
@@ -150,11 +164,13 @@ impl Controller {
             (Ordering::Greater, UpgradeType::SafeDowngrade | UpgradeType::UnsafeDowngrade) => {
                 Err("Can't downgrade to a newer version.".to_owned())
             }
-            (Ordering::Less | Ordering::Greater, _)
-                if name == METADATA_FEATURE && now.max(*level) >= CLUSTER_LEVEL =>
-            {
+            (Ordering::Less, _) if name == METADATA_FEATURE => Err(format!(
+                "Level {now} can't be lowered: nodes may have stored data in its formats."
+            )),
+            (Ordering::Greater, _) if name == METADATA_FEATURE && *level == CLUSTER_LEVEL => {
                 Err(format!(
-                    "Level {CLUSTER_LEVEL} comes by itself when a second node joins, and stays."
+                    "Level {CLUSTER_LEVEL} is set when a second node joins. To finalize an upgrade, \
+                     set level {NEWEST_LEVEL}."
                 ))
             }
             (Ordering::Less | Ordering::Equal | Ordering::Greater, _) => Ok(()),
@@ -178,20 +194,21 @@ mod tests {
     fn a_new_cluster_begins_with_its_feature_levels_once() {
         let mut test = ControllerTest::empty();
         let planned = test.controller.bootstrap(CLUSTER);
-        let level = MetadataRecord::FeatureLevel { name: METADATA_FEATURE.to_owned(), level: 1 };
+        let level = MetadataRecord::FeatureLevel { name: METADATA_FEATURE.to_owned(), level: 3 };
         let cluster = MetadataRecord::Cluster { cluster_id: CLUSTER };
         assert_eq!(planned.records, [level, cluster]);
         test.play(planned);
-        assert_eq!(test.image.features().iter().collect::<Vec<_>>(), [(METADATA_FEATURE, 1)]);
+        assert_eq!(test.image.features().iter().collect::<Vec<_>>(), [(METADATA_FEATURE, 3)]);
         assert_eq!(test.image.features().level("transaction.version"), 0);
         assert_eq!(test.controller.bootstrap(CLUSTER).records, vec![]);
     }
 
     #[test]
     fn a_feature_level_changes_only_to_what_everybody_supports() {
-        let mut test = ControllerTest::with_brokers(2);
-        let range = "The controller only supports versions 1-2";
-        let joining = "Level 2 comes by itself when a second node joins, and stays.";
+        let mut test = ControllerTest::at_level_1(2);
+        let range = "The controller only supports versions 1-3";
+        let joining =
+            "Level 2 is set when a second node joins. To finalize an upgrade, set level 3.";
         let unknown = "The controller does not support this feature.";
         let negative = "A feature version cannot be less than 0.";
         use UpgradeType::{SafeDowngrade, UnsafeDowngrade, Upgrade};
@@ -199,7 +216,7 @@ mod tests {
             (METADATA_FEATURE, 1, Upgrade, None),
             (METADATA_FEATURE, 1, SafeDowngrade, None),
             (METADATA_FEATURE, 2, Upgrade, Some(joining)),
-            (METADATA_FEATURE, 3, Upgrade, Some(range)),
+            (METADATA_FEATURE, 4, Upgrade, Some(range)),
             (METADATA_FEATURE, 0, UnsafeDowngrade, Some(range)),
             (METADATA_FEATURE, -1, UnsafeDowngrade, Some(negative)),
             ("metadata.version", 29, Upgrade, Some(unknown)),
@@ -218,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_feature_level_that_goes_the_wrong_way_is_refused() {
-        let mut test = ControllerTest::with_brokers(1);
+        let mut test = ControllerTest::at_level_1(1);
         let level =
             |level| MetadataRecord::FeatureLevel { name: METADATA_FEATURE.to_owned(), level };
         let update = |upgrade_type| FeatureUpdate {
@@ -246,8 +263,39 @@ mod tests {
     }
 
     #[test]
+    fn an_upgrade_is_finalized_once_every_registered_broker_supports_it_and_for_good() {
+        let mut test = ControllerTest::at_level_1(1);
+        let mut old = registration(2, 1);
+        old.features[0].max_level = 2;
+        let planned = test.controller.register_broker(&old, &test.own);
+        test.play(planned).expect("the cluster is at level 2");
+        let update = |level, upgrade_type| FeatureUpdate {
+            name: METADATA_FEATURE.to_owned(),
+            level,
+            upgrade_type,
+        };
+        let finalize = [update(NEWEST_LEVEL, UpgradeType::Upgrade)];
+        let refused = test.controller.check_update(&finalize[0]).expect_err("broker 2 is old");
+        assert!(
+            refused.starts_with("Broker 2 only supports versions 1-2. It is down"),
+            "{refused}"
+        );
+
+        test.join(2, 2, 0).expect("the upgraded node");
+        assert!(!test.image.features().has_level(3), "an upgrade alone raises no level");
+        let planned = test.controller.update_features(&finalize, false);
+        test.play(planned).expect("all brokers support it");
+        assert!(test.image.features().has_level(3));
+
+        assert!(test.controller.check_update(&update(2, UpgradeType::UnsafeDowngrade)).is_err());
+        old.incarnation_id = Uuid([9; 16]);
+        let downgraded = test.controller.register_broker(&old, &test.own).response;
+        assert!(matches!(downgraded, Err(ControllerError::UnsupportedFeature(_))));
+    }
+
+    #[test]
     fn a_level_that_a_broker_does_not_support_is_refused_with_its_id() {
-        let mut test = ControllerTest::with_brokers(1);
+        let mut test = ControllerTest::at_level_1(1);
         let mut later = registration(2, 1);
         later.features[0].min_level = 2;
         let planned = ControllerResult {
@@ -265,7 +313,7 @@ mod tests {
             level: 1,
             upgrade_type: UpgradeType::SafeDowngrade,
         };
-        let refused = Err("Broker 2 only supports versions 2-2".to_owned());
+        let refused = Err("Broker 2 only supports versions 2-3".to_owned());
         assert_eq!(test.controller.check_update(&update), refused);
     }
 }

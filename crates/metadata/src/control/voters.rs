@@ -2,7 +2,6 @@
 
 use tidelog_types::{BrokerId, Uuid};
 
-use super::features::{CLUSTER_LEVEL, METADATA_FEATURE};
 use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
@@ -34,8 +33,7 @@ impl Controller {
     /// Gives the ticks of all nodes this length. A node that is alone keeps its own.
     pub fn set_tick_length(&self, tick_ms: u32) -> ControllerResult<()> {
         assert!(tick_ms > 0, "a tick takes time");
-        let is_cluster = self.image.features().level(METADATA_FEATURE) >= CLUSTER_LEVEL;
-        if !is_cluster || self.image.cluster().tick_ms() == Some(tick_ms) {
+        if !self.is_cluster() || self.image.cluster().tick_ms() == Some(tick_ms) {
             return ControllerResult::unchanged(());
         }
         ControllerResult { records: vec![MetadataRecord::TickLength { tick_ms }], response: () }

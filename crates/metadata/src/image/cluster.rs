@@ -58,6 +58,12 @@ impl ClusterImage {
         self.brokers().filter(|broker| !broker.fenced)
     }
 
+    /// Whether a second node has ever joined. From then on, registrations carry their Raft ids.
+    #[must_use]
+    pub fn has_had_peers(&self) -> bool {
+        self.brokers().any(|broker| broker.raft_id.is_some())
+    }
+
     /// Whether a broker may lead and be in sync.
     #[must_use]
     pub fn is_active(&self, id: BrokerId) -> bool {

@@ -2,7 +2,7 @@
 
 use imbl::OrdMap;
 
-use crate::record::MetadataRecord;
+use crate::{control::features::METADATA_FEATURE, record::MetadataRecord};
 
 /// Finalized feature levels. A feature that is not here has level 0.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -16,6 +16,13 @@ impl FeaturesImage {
     #[must_use]
     pub fn level(&self, name: &str) -> i16 {
         self.levels.get(name).copied().unwrap_or(0)
+    }
+
+    /// Whether the cluster has finalized this level of the metadata, or a higher one. Until then,
+    /// no node stores anything that a release without the level can't read.
+    #[must_use]
+    pub fn has_level(&self, level: i16) -> bool {
+        self.level(METADATA_FEATURE) >= level
     }
 
     /// All finalized features, by name.

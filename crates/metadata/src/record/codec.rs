@@ -9,7 +9,7 @@ use crate::error::DecodeError;
 
 /// The newest version of records that this release reads. It writes the oldest that can say what
 /// is to be said, so that a node that never was in a cluster can go back to an older release.
-pub const RECORD_VERSION: u32 = 2;
+pub const RECORD_VERSION: u32 = 3;
 
 /// The bytes of one Raft entry.
 #[must_use]

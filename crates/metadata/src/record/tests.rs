@@ -197,7 +197,7 @@ fn what_a_later_release_writes_is_refused_and_never_skipped() {
     later.set_version(RECORD_VERSION + 1);
     assert_eq!(
         refusal(&later),
-        "metadata records have version 3; this release reads versions up to 2"
+        "metadata records have version 4; this release reads versions up to 3"
     );
 
     let mut kind = proto::Record::new();

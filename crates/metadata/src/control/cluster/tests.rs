@@ -103,7 +103,7 @@ fn a_registration_that_does_not_fit_the_cluster_is_refused() {
 
 #[test]
 fn the_first_other_node_raises_the_metadata_to_the_level_of_clusters_in_one_entry() {
-    let mut test = ControllerTest::with_brokers(1);
+    let mut test = ControllerTest::at_level_1(1);
     test.create(&[topic("one", 2, 1)]);
     test.register(1, 2).expect("a restart");
     assert_eq!(test.image.features().level(METADATA_FEATURE), 1, "a node that is alone");
@@ -161,7 +161,7 @@ fn refusal(test: &ControllerTest, request: RegisterBrokerRequest) -> (ErrorCode,
 
 #[test]
 fn a_release_that_is_too_old_or_too_new_for_the_cluster_is_named() {
-    let mut test = ControllerTest::with_brokers(1);
+    let mut test = ControllerTest::at_level_1(1);
     let supports = |broker_id, min_level, max_level| {
         let mut request = registration(broker_id, 1);
         (request.features[0].min_level, request.features[0].max_level) = (min_level, max_level);

@@ -9,7 +9,6 @@ use tidelog_types::{BrokerId, PartitionEpoch};
 
 use super::settle::{ElectionRules, change, settle};
 use crate::{
-    control::features::{CLUSTER_LEVEL, METADATA_FEATURE},
     controller::Controller,
     error::ControllerError,
     image::TopicImage,
@@ -74,7 +73,7 @@ impl Controller {
     }
 
     pub(crate) fn is_cluster(&self) -> bool {
-        self.image.features().level(METADATA_FEATURE) >= CLUSTER_LEVEL
+        self.image.cluster().has_had_peers()
     }
 
     /// Adds to changes of settings what follows for partitions: an election that was not allowed
