@@ -4,10 +4,12 @@
 //! neither touches a disk nor waits for another node, but for one thing: a node that is alone
 //! publishes here too.
 
+mod alter_isr;
 mod beside;
 mod brokers;
 mod chores;
 mod deaths;
+mod election_log;
 mod election_pace;
 mod members;
 mod producer_ids;
@@ -23,9 +25,10 @@ use crossbeam::{
     select,
 };
 use tidelog_metadata::{
-    Controller, ControllerConfig, ControllerError, ControllerResult, DecodeError, MetadataDelta,
-    MetadataImage, MetadataRecord, ProducerIdBlock, RegisterBrokerRequest, cut_records,
-    decode_records, encode_records, record::ConfigResource, snapshot,
+    Controller, ControllerConfig, ControllerError, ControllerResult, DecodeError, ElectionReason,
+    LeaderChange, MetadataDelta, MetadataImage, MetadataRecord, ProducerIdBlock,
+    RegisterBrokerRequest, cut_records, decode_records, encode_records, record::ConfigResource,
+    snapshot,
 };
 use tidelog_raft::{Event, ProposeError, RaftHandle};
 use tidelog_types::{ErrorCode, ProducerId};
@@ -148,6 +151,8 @@ enum Reply {
     /// To another broker, which waits for its own image. It is told the index of this one.
     ToBroker(Box<dyn FnOnce(Result<u64, ErrorCode>) + Send>),
     ProducerIds(ProducerIdBlock),
+    /// To the log: the proposal changes these leaders.
+    Elections(Vec<LeaderChange>),
 }
 
 impl RunningLoop {
@@ -355,6 +360,7 @@ impl RunningLoop {
                 Reply::Planned(settle) => planned.push(settle),
                 Reply::ToBroker(settle) => settle(Ok(self.image.index())),
                 Reply::ProducerIds(block) => self.producer_ids.refill(block),
+                Reply::Elections(changes) => election_log::log_elections(&changes),
             }
         }
         planned
@@ -404,7 +410,22 @@ impl RunningLoop {
     /// Proposes a plan's records and parks its replies until they are committed. A plan without
     /// records waits for all that it could have seen.
     fn propose(&mut self, records: Vec<MetadataRecord>, replies: Vec<Reply>) {
+        self.propose_for(None, records, replies);
+    }
+
+    /// Proposes a plan whose records don't show why it changes leaders: `cause` says it.
+    fn propose_for(
+        &mut self,
+        cause: Option<ElectionReason>,
+        records: Vec<MetadataRecord>,
+        mut replies: Vec<Reply>,
+    ) {
         let leading = self.leading.as_mut().expect("only a leader plans");
+        // A node that is alone holds no elections.
+        if self.given.members.is_some() {
+            let changes = leading.controller.image().leader_changes(&records, cause);
+            replies.extend((!changes.is_empty()).then_some(Reply::Elections(changes)));
+        }
         if records.is_empty() {
             if let Some(parked) = leading.parked.back_mut() {
                 return parked.replies.extend(replies);
@@ -459,7 +480,7 @@ impl RunningLoop {
     }
 
     fn refuse(&mut self, replies: Vec<Reply>, error: &ProposeError) {
-        if replies.is_empty() {
+        if replies.iter().all(|reply| matches!(reply, Reply::Elections(_))) {
             error!(%error, "the metadata log does not take a change of brokers");
         }
         let code = errors::propose(error);
@@ -482,6 +503,7 @@ impl Reply {
             Reply::Planned(settle) => settle(Err(code)),
             Reply::ToBroker(settle) => settle(Err(code)),
             Reply::ProducerIds(_) => {} // whoever waits for one is told by the block's owner
+            Reply::Elections(_) => {}
         }
     }
 }

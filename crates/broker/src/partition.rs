@@ -134,6 +134,7 @@ impl Partition {
         reservation: &mut Reservation,
     ) -> Result<Placed, AppendError> {
         let now_ms = self.shared.clock.wall_ms();
+        let now = self.shared.clock.elapsed();
         let mut batch = entry.facts();
         let bytes = entry.len() as u64;
         let mut state = self.shared.lock();
@@ -149,7 +150,7 @@ impl Partition {
             batch.base_offset = base_offset;
             batch.leader_epoch = leader_epoch;
             self.log.append(leader_epoch, [entry], reservation)?;
-            followers = replica.on_append(&batch, bytes, now_ms);
+            followers = replica.on_append(&batch, bytes, now_ms, now);
         }
         let placed = placed(verdict, &batch, self.log.log_start_offset());
         let end_offset = base_offset.plus(i64::from(batch.last_offset_delta) + 1);

@@ -135,7 +135,7 @@ impl ReplicaManager {
         let mut lags: BTreeMap<BrokerId, i64> = BTreeMap::new();
         let topics = self.topics();
         let led = topics.iter().flat_map(|topic| topic.hosted_here());
-        for replication in led.filter_map(Partition::replication) {
+        for replication in led.filter_map(|partition| partition.replication()) {
             under_replicated += i64::from(replication.in_sync <= replication.lags.len());
             under_min_isr += i64::from(replication.is_under_min_isr);
             for (follower, lag) in replication.lags {

@@ -30,8 +30,8 @@ pub use control::{
     producer_ids::ProducerIdBlock,
     replication::{
         CreatePartitions, CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic,
-        DamagedReplicas, DeleteTopicResult, DeletedTopic, Election, Reassignment,
-        ReplicaAssignment, TopicReference, is_internal_topic,
+        DamagedReplicas, DeleteTopicResult, DeletedTopic, Election, ElectionReason, LeaderChange,
+        LeaderIsolation, Reassignment, ReplicaAssignment, TopicReference, is_internal_topic,
     },
 };
 pub use controller::{Controller, ControllerConfig, ControllerResult};

@@ -50,6 +50,8 @@ pub enum Request {
         broker_epoch: BrokerEpoch,
         /// One for each partition.
         wishes: Vec<IsrRequest>,
+        /// The followers that have stopped fetching from this broker.
+        silent: Vec<BrokerId>,
     },
 }
 

@@ -10,7 +10,7 @@ use tidelog_types::{
 use crate::{
     error::{EpochError, FollowerError},
     isr::Isr,
-    progress::Progress,
+    progress::{Progress, Uncommitted},
 };
 
 /// Stands for the registration of a member that hasn't spoken yet. The controller doesn't compare
@@ -87,11 +87,14 @@ impl Leader {
         if self.is_under_min_isr() {
             return None;
         }
-        let counts = |(id, follower): &(&BrokerId, &Progress)| {
-            follower.is_joining || self.isr.may_have(**id)
-        };
-        let others = self.followers.iter().filter(counts).map(|(_, follower)| follower.held);
+        let others = self.awaited().map(|(_, follower)| follower.held);
         Some(others.fold(durable_end_offset, Offset::min))
+    }
+
+    /// The longest lag among the followers that the high watermark waits for.
+    pub(crate) fn longest_lag(&self, uncommitted: &Uncommitted<'_>, now: Duration) -> Duration {
+        let lags = self.awaited().filter_map(|(_, follower)| follower.lag(uncommitted, now));
+        lags.max().unwrap_or_default()
     }
 
     /// Everything below is deleted, here as on whoever is in sync or may be by now.
@@ -162,16 +165,15 @@ impl Leader {
     /// became of the last question.
     pub(crate) fn wish(
         &mut self,
-        ends: (Offset, Offset),
+        uncommitted: &Uncommitted<'_>,
         (now, lag_max): (Duration, Duration),
         eligible: &dyn Fn(BrokerId) -> Option<BrokerEpoch>,
     ) -> Option<Vec<(BrokerId, BrokerEpoch)>> {
-        let (high_watermark, log_end_offset) = ends;
-        let floor = high_watermark.max(self.start_offset);
+        let Uncommitted { start_offset: floor, log_end_offset, .. } = *uncommitted;
         let (mut joining, mut leaving) = (Vec::new(), Vec::new());
         for (id, follower) in &mut self.followers {
             follower.look(log_end_offset, now);
-            let is_caught_up = follower.is_caught_up(now, lag_max);
+            let is_caught_up = follower.lag(uncommitted, now).is_some_and(|lag| lag <= lag_max);
             if self.isr.confirmed().contains(id) {
                 follower.is_joining = false;
                 if !is_caught_up {
@@ -191,7 +193,7 @@ impl Leader {
         }
         if self.isr.propose(&joining, &leaving) {
             for id in &joining {
-                self.followers.get_mut(id).expect("it was just looked at").excuse(now);
+                self.followers.get_mut(id).expect("it was just looked at").on_join(now);
             }
         }
         let proposed = self.isr.proposed().filter(|_| !self.awaits_metadata)?;
@@ -293,6 +295,13 @@ impl Leader {
     pub fn whole_followers(&self) -> impl Iterator<Item = (BrokerId, Offset)> {
         let whole = self.followers.iter().filter(|(_, follower)| !follower.is_damaged);
         whole.map(|(id, follower)| (*id, follower.held))
+    }
+
+    /// The followers that are in the ISR, may be in it by now, or are about to join it.
+    fn awaited(&self) -> impl Iterator<Item = (&BrokerId, &Progress)> {
+        self.followers
+            .iter()
+            .filter(|(id, follower)| follower.is_joining || self.isr.may_have(**id))
     }
 
     fn commit(

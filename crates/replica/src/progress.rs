@@ -1,6 +1,6 @@
 //! What a leader knows of one follower, from its own word in this leader epoch.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use tidelog_types::{BrokerEpoch, Offset};
 
@@ -23,6 +23,26 @@ pub(crate) struct Progress {
     caught_up_at: Option<Duration>,
     /// What it has yet to reach.
     goal: Option<Goal>,
+    /// When the leader last proposed to add it to the ISR. Earlier lag doesn't count.
+    joined_at: Option<Duration>,
+}
+
+/// The records that the leader appended in its epoch and that are above the high watermark.
+pub(crate) struct Uncommitted<'a> {
+    /// The high watermark, or the start of the leader epoch if that is higher.
+    pub(crate) start_offset: Offset,
+    pub(crate) log_end_offset: Offset,
+    /// Their batches, oldest first.
+    pub(crate) batches: &'a VecDeque<UncommittedBatch>,
+}
+
+/// A batch above the high watermark, or several adjacent ones.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UncommittedBatch {
+    pub(crate) end_offset: Offset,
+    pub(crate) bytes: u64,
+    /// When the leader appended it, or the last of them.
+    pub(crate) appended_at: Duration,
 }
 
 /// The log's end at some moment.
@@ -44,6 +64,7 @@ impl Progress {
             is_joining: false,
             caught_up_at: is_member.then_some(now),
             goal: Some(Goal { log_end_offset, at: now }),
+            joined_at: None,
         }
     }
 
@@ -73,13 +94,23 @@ impl Progress {
         }
     }
 
-    /// Whether it had everything at some time in the last `lag_max`.
-    pub(crate) fn is_caught_up(&self, now: Duration, lag_max: Duration) -> bool {
-        self.caught_up_at.is_some_and(|at| now.saturating_sub(at) <= lag_max)
+    /// How long ago the follower last had the whole log on disk; `None` if it never had.
+    ///
+    /// At or above the high watermark this is exact: the age of the oldest batch that it lacks.
+    /// Below, append times aren't kept, and the sampled log ends give an upper bound.
+    pub(crate) fn lag(&self, uncommitted: &Uncommitted<'_>, now: Duration) -> Option<Duration> {
+        let caught_up_at = if self.is_matched && self.held >= uncommitted.start_offset {
+            let batches = uncommitted.batches;
+            let missing = batches.partition_point(|batch| batch.end_offset <= self.held);
+            Some(batches.get(missing).map_or(now, |batch| batch.appended_at))
+        } else {
+            self.caught_up_at
+        };
+        caught_up_at.max(self.joined_at).map(|at| now.saturating_sub(at))
     }
 
-    /// It is let into the ISR and has from now on to catch up.
-    pub(crate) fn excuse(&mut self, now: Duration) {
-        self.caught_up_at = Some(now);
+    /// The leader proposes to add it to the ISR. Its lag counts from now.
+    pub(crate) fn on_join(&mut self, now: Duration) {
+        self.joined_at = Some(now);
     }
 }

@@ -1,9 +1,6 @@
-//! Followers can't fetch from a leader that the cluster hears well; then it dies.
+//! Followers can't fetch from a leader that the controller hears well: one of them takes over.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
@@ -11,7 +8,7 @@ use tidelog_tests::{
     load::{Load, PARTITIONS},
     programs::wait_until,
     replicas::Common,
-    topics::{NewTopic, partitions, wait_until_in_sync},
+    topics::{NewTopic, Partition, partitions, wait_until_in_sync},
 };
 
 use crate::{
@@ -23,10 +20,12 @@ use crate::{
 /// A topic whose last in-sync replica may acknowledge alone.
 const LENIENT: &str = "lenient";
 
-/// With a minimum of 2 nothing is written meanwhile, and the others may lead. With 1, one of them
-/// has to lead before the last one is alone.
+/// Writing goes on after about 2 s. The rest is for a loaded machine.
+const LIMIT: Duration = Duration::from_secs(10);
+
+/// The same for a minimum of 2 and of 1. The old leader's death then stops nothing.
 #[test]
-fn others_lead_at_once_when_a_leader_dies_that_nobody_could_follow() {
+fn a_follower_replaces_a_leader_from_which_nobody_can_fetch() {
     let cluster = Cluster::start_linked(3, short_sessions());
     for (topic, min_insync) in [(TOPIC, "2"), (LENIENT, "1")] {
         let topic = NewTopic::on(topic, &[&[1, 2, 3][..]; PARTITIONS]);
@@ -38,16 +37,28 @@ fn others_lead_at_once_when_a_leader_dies_that_nobody_could_follow() {
     scene.wait_until_in_sync();
     wait_until_in_sync(&scene.cluster, LENIENT, REPLICAS);
     scene.cluster.links().set_records_around(1, Way::Silent);
-    // What is tested here is what this time does to the partitions.
-    thread::sleep(Duration::from_secs(sized(4, 10)));
-    wait_until("others lead", PATIENCE, || do_others_lead(&scene, LENIENT));
-    lenient.wait_for_each(10);
-    scene.cluster[1].kill();
-    let died = Instant::now();
+    let cut = Instant::now();
+    for topic in [TOPIC, LENIENT] {
+        wait_until("others lead", PATIENCE, || do_others_lead(&scene, topic));
+    }
+    let elected = partitions(&scene.cluster[2], TOPIC).expect("a response");
     scene.load.wait_for_each(10);
-    eprintln!("writing went on {:?} after the leader's death", died.elapsed());
     lenient.wait_for_each(10);
-    wait_until("others lead", PATIENCE, || do_others_lead(&scene, TOPIC));
+    let took = cut.elapsed();
+    eprintln!("writing went on {took:?} after the cut");
+    assert!(took < LIMIT, "writing went on only after {took:?}");
+    let line = format!(
+        "partition leader changed partition={TOPIC}-0 from=1 to=2 leader_epoch=1 \
+         reason=\"the followers stopped fetching from the leader\""
+    );
+    scene.cluster[scene.cluster.leader()].wait_for_log(&line);
+    scene.load.wait_for_each(sized(1000, 10_000));
+    let epochs = |known: Vec<Partition>| Vec::from_iter(known.iter().map(|it| it.leader_epoch));
+    let later = partitions(&scene.cluster[2], TOPIC).expect("a response");
+    assert_eq!(epochs(later), epochs(elected), "leadership moves once");
+    scene.cluster[1].kill();
+    scene.load.wait_for_each(10);
+    lenient.wait_for_each(10);
     scene.cluster.links().set_records_around(1, Way::Open);
     scene.cluster.restart();
     lenient.finish_and_verify(&scene.cluster.bootstrap());

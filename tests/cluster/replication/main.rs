@@ -30,6 +30,7 @@ mod either_dead_replica_may_lead_again;
 mod groups_outlive_any_node;
 mod kafka_tools_describe_and_move;
 mod kills_lose_nothing;
+mod lagging_followers_never_take_over;
 mod many_partitions_change_together;
 mod moves_keep_to_their_throttle;
 mod offsets_outlive_the_first_node;

@@ -57,6 +57,7 @@ pub(crate) enum BrokerRequest {
         broker_id: BrokerId,
         broker_epoch: BrokerEpoch,
         wishes: Vec<IsrRequest>,
+        silent: Vec<BrokerId>,
         reply: oneshot::Sender<Answer>,
     },
     /// A broker's process has ended, as far as this node can see.

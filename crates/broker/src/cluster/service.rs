@@ -67,8 +67,8 @@ async fn plan(cluster: &Cluster, from: &Introduction, request: Request) -> Answe
         Request::ProducerIds { broker_id, broker_epoch } => {
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply }
         }
-        Request::AlterIsr { broker_id, broker_epoch, wishes } => {
-            BrokerRequest::AlterIsr { broker_id, broker_epoch, wishes, reply }
+        Request::AlterIsr { broker_id, broker_epoch, wishes, silent } => {
+            BrokerRequest::AlterIsr { broker_id, broker_epoch, wishes, silent, reply }
         }
         Request::Fetch(_) | Request::Held { .. } | Request::Forward { .. } => {
             unreachable!("the metadata thread isn't asked")

@@ -1,6 +1,6 @@
 //! What the metadata leader plans for the brokers of the cluster.
 
-use tidelog_metadata::{ControllerError, ControllerResult, RegisterBrokerRequest};
+use tidelog_metadata::{ControllerError, ControllerResult, ElectionReason, RegisterBrokerRequest};
 use tidelog_peers::{Answer, Heartbeat};
 use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, replication::DamagedReplica};
 use tokio::sync::oneshot;
@@ -25,14 +25,8 @@ impl RunningLoop {
             BrokerRequest::Died(broker_id) => self.on_death(broker_id),
             BrokerRequest::Register { registration, reply } => self.admit(registration, reply),
             BrokerRequest::Heartbeat(heartbeat, reply) => self.hear(heartbeat, reply),
-            BrokerRequest::AlterIsr { broker_id, broker_epoch, wishes, reply } => {
-                let leading = self.leading.as_ref().expect("who does not lead was sorted out");
-                let members = self.given.members.as_ref().expect("it was asked by one of them");
-                let sessions = members.sessions.as_ref().expect("a leader has sessions");
-                let in_touch = |id| sessions.is_in_touch(id);
-                let controller = &leading.controller;
-                let planned = controller.alter_isr(broker_id, broker_epoch, &wishes, &in_touch);
-                self.settle(planned, reply, |answers, index| Answer::IsrAltered { answers, index });
+            BrokerRequest::AlterIsr { broker_id, broker_epoch, wishes, silent, reply } => {
+                self.alter_isr((broker_id, broker_epoch), &wishes, silent, reply);
             }
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
                 let leading = self.leading.as_ref().expect("who does not lead was sorted out");
@@ -115,7 +109,7 @@ impl RunningLoop {
         if !planned.records.is_empty() {
             let partitions = planned.response;
             info!(%broker_id, partitions, "others take the place of damaged replicas");
-            self.propose(planned.records, Vec::new());
+            self.propose_for(Some(ElectionReason::Damaged), planned.records, Vec::new());
         }
     }
 
@@ -128,7 +122,7 @@ impl RunningLoop {
         let records = controller.hand_over_leaders(broker_id, broker_epoch).records;
         if !records.is_empty() {
             info!(%broker_id, "a broker's disk takes nothing: others lead what it led");
-            self.propose(records, Vec::new());
+            self.propose_for(Some(ElectionReason::CannotWrite), records, Vec::new());
         }
     }
 
@@ -201,6 +195,17 @@ impl RunningLoop {
         answer: impl FnOnce(T, u64) -> Answer + Send + 'static,
     ) {
         let ControllerResult { records, response } = planned;
+        self.propose(records, vec![Reply::to_broker(response, reply, answer)]);
+    }
+}
+
+impl Reply {
+    /// Sends a plan's response to the broker that requested it, once the plan is committed.
+    pub(super) fn to_broker<T: Send + 'static>(
+        response: Result<T, ControllerError>,
+        reply: oneshot::Sender<Answer>,
+        answer: impl FnOnce(T, u64) -> Answer + Send + 'static,
+    ) -> Reply {
         let settle = move |settled: Result<u64, ErrorCode>| {
             // Without an answer the broker asks whoever leads by then.
             let Ok(index) = settled else { return };
@@ -212,6 +217,6 @@ impl RunningLoop {
             };
             let _ = reply.send(answer); // it may have gone
         };
-        self.propose(records, vec![Reply::ToBroker(Box::new(settle))]);
+        Reply::ToBroker(Box::new(settle))
     }
 }

@@ -49,6 +49,8 @@ pub(crate) struct Members {
     /// Brokers that wait to be registered.
     pub(super) arriving: Arriving,
     pub(super) damaged: DamagedReplicas,
+    /// When each broker was last replaced as a leader because no follower fetched from it.
+    pub(super) isolated_at: BTreeMap<BrokerId, Duration>,
     pub(super) pace: ElectionPace,
     pub(super) balanced: Balanced,
     /// Whether a block of producer ids is on its way.
@@ -88,6 +90,7 @@ impl Members {
             signs: Signs::default(),
             arriving: Arriving::new(),
             damaged: DamagedReplicas::default(),
+            isolated_at: BTreeMap::new(),
             pace: ElectionPace::new(tick_min),
             balanced: Balanced::default(),
             asks_for_ids: false,

@@ -21,6 +21,15 @@ pub struct Replication {
     pub lags: Vec<(BrokerId, i64)>,
 }
 
+/// What the leader's periodic ISR check needs to know of a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IsrStatus {
+    /// The longest lag among the followers that the high watermark waits for.
+    pub lag: Duration,
+    /// Too few replicas are in sync for `acks=all`.
+    pub is_under_min_isr: bool,
+}
+
 impl Partition {
     /// Compares a follower's log with this one, by where it reads on.
     ///
@@ -95,6 +104,14 @@ impl Partition {
         drop(state);
         tell(wakes);
         wish
+    }
+
+    /// The state of the ISR; `None` unless this broker leads.
+    #[must_use]
+    pub fn isr_status(&self, now: Duration) -> Option<IsrStatus> {
+        let state = self.shared.lock();
+        let is_under_min_isr = state.replica.leader()?.is_under_min_isr();
+        Some(IsrStatus { lag: state.replica.isr_lag(now)?, is_under_min_isr })
     }
 
     /// Whether a follower could join the in-sync replicas, if the controller were asked at once.

@@ -177,9 +177,9 @@ impl Topic {
     }
 
     /// The partitions that this broker leads, by number.
-    pub fn hosted_here(&self) -> impl Iterator<Item = &Partition> {
+    pub fn hosted_here(&self) -> impl Iterator<Item = &Arc<Partition>> {
         self.partitions.iter().filter_map(|hosted| match hosted {
-            Hosted::Led(partition) => Some(partition.as_ref()),
+            Hosted::Led(partition) => Some(partition),
             _ => None,
         })
     }

@@ -76,6 +76,12 @@ impl AtLeader {
     pub fn join(&self, partition: &Arc<Partition>) {
         lock(&self.news).followed.insert(partition.id(), Arc::clone(partition));
         self.tell(partition.id(), Some(Arc::clone(partition)));
+        self.held_bell.notify_one(); // starts the keepalives
+    }
+
+    /// Whether this broker follows any partition at this leader.
+    pub fn is_following(&self) -> bool {
+        !lock(&self.news).followed.is_empty()
     }
 
     /// The partition isn't followed any more.

@@ -11,7 +11,7 @@ use tidelog_types::{ErrorCode, Offset, replication::Held};
 use tokio::time::sleep_until;
 use tracing::debug;
 
-use super::{Surroundings, followed::AtLeader, pause::Pause};
+use super::{Surroundings, fetcher::WAIT, followed::AtLeader, pause::Pause};
 
 /// Most partitions in one message.
 const HELD_MAX: usize = 10_000;
@@ -19,22 +19,29 @@ const HELD_MAX: usize = 10_000;
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Runs until the node stops. What has gathered while one message is under way goes with the next.
+///
+/// After [`WAIT`] without a message it sends an empty one. A follower with a slow disk has no room
+/// to fetch more, and the leader must not take that for a lost connection.
 pub(super) async fn keep_telling(around: Arc<Surroundings>, at: Arc<AtLeader>) {
     let (mut failures, mut refusals) = (Pause::default(), Pause::default());
     // The leader has to hear newer metadata first. Others need not wait for that.
     let (mut refused, mut again) = (Vec::new(), Instant::now());
+    let mut keepalive_at = Instant::now() + WAIT;
     loop {
         let held = at.take_held(HELD_MAX);
-        if held.is_empty() {
+        let is_following = at.is_following();
+        if held.is_empty() && !(is_following && Instant::now() >= keepalive_at) {
             tokio::select! {
                 biased;
                 () = at.held_bell.notified() => {}
                 () = sleep_until(again.into()), if !refused.is_empty() => {
                     at.hold(mem::take(&mut refused));
                 }
+                () = sleep_until(keepalive_at.into()), if is_following => {}
             }
             continue;
         }
+        keepalive_at = Instant::now() + WAIT;
         let ids: Vec<_> = held.iter().map(|held| held.id).collect();
         let Some(results) = around.tell_leader(&at, held).await else {
             at.hold(ids);

@@ -20,7 +20,7 @@ use tokio::{
 };
 use tracing::{debug, info};
 
-use super::{Surroundings, fetcher::WAIT};
+use super::{Surroundings, activity::FetchActivity, fetcher::WAIT};
 use crate::partition::Partition;
 
 /// Most partitions in one request.
@@ -31,6 +31,16 @@ const GATHERING: Duration = Duration::from_millis(5);
 const LOOKS_A_TURN: usize = 1000;
 /// How long the metadata leader may take. Until somebody knows, the larger set counts.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// The same for a request that reports silent followers. A late report could move leadership away
+/// from a leader whose followers are back.
+const SILENCE_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often all partitions are checked within `replica.lag.time.max.ms`.
+const SCANS_PER_LIMIT: u32 = 2;
+/// How often lagging partitions are checked within that time.
+const RECHECKS_PER_LIMIT: u32 = 15;
+/// A check that is later than this follows a stall of this broker. It waits as long again, so that
+/// the followers' queued requests are handled first.
+const STALL_GRACE: Duration = Duration::from_millis(50);
 
 /// Partitions where somebody can get in sync.
 #[derive(Default)]
@@ -53,25 +63,95 @@ impl Candidates {
 
 /// Runs until the node stops.
 pub(super) async fn keep_in_sync(around: Arc<Surroundings>, candidates: Arc<Candidates>) {
-    let interval = around.lag_max / 2;
-    let mut next = Instant::now() + interval;
+    let mut checks = LagChecks::default();
+    let mut scan_at = Instant::now() + around.lag_max / SCANS_PER_LIMIT;
+    let mut check_at = scan_at;
     loop {
         // Else a bell that never rests would keep it from looking at the others.
-        let is_rung = Instant::now() < next
-            && timeout_at(next.into(), candidates.bell.notified()).await.is_ok();
-        let wishes = match is_rung {
-            true => {
-                sleep(GATHERING).await;
-                around.wishes_of(candidates.take())
+        let is_rung = Instant::now() < check_at
+            && timeout_at(check_at.into(), candidates.bell.notified()).await.is_ok();
+        let (wishes, silent) = if is_rung {
+            sleep(GATHERING).await;
+            (around.wishes_of(candidates.take()), Vec::new())
+        } else {
+            if check_at.elapsed() > STALL_GRACE {
+                sleep(STALL_GRACE).await;
             }
-            false => {
-                next = Instant::now() + interval;
-                around.all_wishes().await
+            let (now, is_scan) = (Instant::now(), Instant::now() >= scan_at);
+            if is_scan {
+                scan_at = now + around.lag_max / SCANS_PER_LIMIT;
             }
+            let wishes = checks.run(&around, is_scan).await;
+            check_at = match checks.lagging.is_empty() {
+                true => scan_at,
+                false => scan_at.min(now + around.lag_max / RECHECKS_PER_LIMIT),
+            };
+            (wishes, checks.activity.silent())
         };
         for wishes in wishes.chunks(WISHES_MAX) {
-            around.ask_for(wishes.to_vec()).await;
+            around.ask_for(wishes.to_vec(), silent.clone()).await;
         }
+    }
+}
+
+/// Finds the followers that have to leave the ISR.
+#[derive(Default)]
+struct LagChecks {
+    activity: FetchActivity,
+    /// Partitions where a follower may exceed the lag limit before the next scan.
+    lagging: Vec<Arc<Partition>>,
+}
+
+impl LagChecks {
+    /// Checks all partitions if `is_scan`, else the lagging ones. Yields now and then, because
+    /// other tasks run on this thread too.
+    async fn run(&mut self, around: &Surroundings, is_scan: bool) -> Vec<IsrRequest> {
+        let (image, now) = (around.image.load_full(), around.clock.elapsed());
+        let mut partitions = mem::take(&mut self.lagging);
+        if is_scan {
+            let topics = around.replicas.topics();
+            partitions = topics.iter().flat_map(|topic| topic.hosted_here()).cloned().collect();
+            self.activity.on_metadata(&image, around.me, now);
+        }
+        self.activity.update(now, |id, within| around.cluster.touch.has_asked(id, within));
+        let mut requests = Vec::new();
+        for (checked, partition) in (1..).zip(partitions) {
+            requests.extend(self.check(around, &image, &partition, now));
+            if checked % LOOKS_A_TURN == 0 {
+                yield_now().await;
+            }
+        }
+        requests
+    }
+
+    fn check(
+        &mut self,
+        around: &Surroundings,
+        image: &MetadataImage,
+        partition: &Arc<Partition>,
+        now: Duration,
+    ) -> Option<IsrRequest> {
+        let (id, status) = (partition.id(), partition.isr_status(now)?);
+        let state = || image.topics().partition(id).filter(|state| state.leader == Some(around.me));
+        if status.lag + around.lag_max / SCANS_PER_LIMIT >= around.lag_max {
+            self.lagging.push(Arc::clone(partition));
+            if state().is_some_and(|state| self.activity.may_become_isolated(state)) {
+                return None;
+            }
+        }
+        let request = partition.isr_wish(now, around.lag_max, &|id| around.eligible(image, id));
+        if request.is_some() || !status.is_under_min_isr {
+            return request;
+        }
+        // The ISR stays as it is. The request only reports the silent followers.
+        let state = state().filter(|state| self.activity.has_silent_candidate(state))?;
+        let member = |id: &BrokerId| Some((*id, image.cluster().broker(*id)?.broker_epoch));
+        Some(IsrRequest {
+            id,
+            leader_epoch: state.leader_epoch,
+            partition_epoch: state.partition_epoch,
+            isr: state.isr.iter().map(member).collect::<Option<_>>()?,
+        })
     }
 }
 
@@ -83,22 +163,9 @@ impl Surroundings {
         ids.into_iter().filter_map(wish).collect()
     }
 
-    /// Looks at everything that is led here, a part at a time: others run on this thread too.
-    async fn all_wishes(&self) -> Vec<IsrRequest> {
-        let (image, topics) = (self.image.load_full(), Arc::clone(&self.replicas.topics()));
-        let (now, mut wishes) = (self.clock.elapsed(), Vec::new());
-        let led = topics.iter().flat_map(|topic| topic.hosted_here());
-        for (looked_at, partition) in (1..).zip(led) {
-            wishes.extend(partition.isr_wish(now, self.lag_max, &|id| self.eligible(&image, id)));
-            if looked_at % LOOKS_A_TURN == 0 {
-                yield_now().await;
-            }
-        }
-        wishes
-    }
-
     /// Asks, and tells each partition what became of it.
-    pub(super) async fn ask_for(&self, wishes: Vec<IsrRequest>) {
+    pub(super) async fn ask_for(&self, wishes: Vec<IsrRequest>, silent: Vec<BrokerId>) {
+        let epochs: Vec<_> = wishes.iter().map(|wish| wish.partition_epoch).collect();
         let ids: Vec<_> = wishes.iter().map(|wish| wish.id).collect();
         for wish in &wishes {
             let isr: Vec<_> = wish.isr.iter().map(|(id, _)| id.0).collect();
@@ -107,8 +174,10 @@ impl Surroundings {
         let Some(broker_epoch) = self.broker_epoch() else {
             return self.are_unanswered(&ids);
         };
-        let request = Request::AlterIsr { broker_id: self.me, broker_epoch, wishes };
-        let asked = self.cluster.peers.ask_leader(request, Instant::now() + PATIENCE).await;
+        let deadline =
+            Instant::now() + if silent.is_empty() { PATIENCE } else { SILENCE_REPORT_TIMEOUT };
+        let request = Request::AlterIsr { broker_id: self.me, broker_epoch, wishes, silent };
+        let asked = self.cluster.peers.ask_leader(request, deadline).await;
         match asked {
             Ok(Answer::IsrAltered { answers, index }) => {
                 // What else changed with the ISR counts no later than the ISR itself.
@@ -118,7 +187,10 @@ impl Surroundings {
                     return self.are_unanswered(&ids);
                 }
                 answers.iter().for_each(|answer| self.tell(answer));
-                let partitions = answers.iter().filter(|answer| answer.result.is_ok()).count();
+                let is_changed = |(answer, before): &(&IsrAnswer, _)| {
+                    answer.result.as_ref().is_ok_and(|state| state.partition_epoch > *before)
+                };
+                let partitions = answers.iter().zip(epochs).filter(is_changed).count();
                 if partitions > 0 {
                     info!(partitions, "in-sync replicas changed");
                 }

@@ -5,6 +5,7 @@
 //! * No rule of replication is decided here: partitions decide, this carries.
 //! * A task waits for a disk or another node, and never blocks.
 
+mod activity;
 mod fetcher;
 mod followed;
 mod followers;

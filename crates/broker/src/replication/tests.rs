@@ -1,6 +1,7 @@
 //! A leader's partitions as a follower reads them, without a network.
 
 mod carried;
+mod silence;
 
 use std::time::Instant;
 

@@ -288,7 +288,8 @@ fn a_follower_serves_consumers_only_while_it_is_in_sync() {
         isr: vec![two, three],
     };
     let ((broker_id, broker_epoch), wishes) = (two, vec![wish]);
-    let altered = company.ask(2, Request::AlterIsr { broker_id, broker_epoch, wishes });
+    let altered =
+        company.ask(2, Request::AlterIsr { broker_id, broker_epoch, wishes, silent: Vec::new() });
     assert!(matches!(altered, Answer::IsrAltered { .. }), "{altered:?}");
     wait_until("two are in sync", || company.isr("topic") == [2, 3]);
     assert_eq!(code(), NOT_LEADER_OR_FOLLOWER);

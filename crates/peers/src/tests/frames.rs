@@ -150,6 +150,7 @@ impl Author {
             _ => Request::AlterIsr {
                 broker_id,
                 broker_epoch,
+                silent: self.many(|author| author.broker_id()),
                 wishes: self.many(|author| IsrRequest {
                     id: author.id(),
                     leader_epoch: author.epoch(),

@@ -103,7 +103,7 @@ enums! {
         4 => ProducerIds { broker_id, broker_epoch },
         5 => Fetch(fetch),
         6 => Held { broker_epoch, held },
-        7 => AlterIsr { broker_id, broker_epoch, wishes },
+        7 => AlterIsr { broker_id, broker_epoch, wishes, silent @ 4 },
     }
     Reply {
         1 => Answer(answer),

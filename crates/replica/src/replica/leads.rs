@@ -12,6 +12,7 @@ use crate::{
     error::{AppendRefusal, FollowerError},
     leader_epoch_cache::EpochEnd,
     producer_state::Verdict,
+    progress::{Uncommitted, UncommittedBatch},
     waiting::{Fetch, Produce, Wakes},
 };
 
@@ -40,18 +41,26 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
     }
 
     /// The batch was appended, with its place in its header. Returns followers to be woken.
+    /// `now_ms` is the time of day, `now` the monotonic time by which followers' lag is measured.
     #[must_use]
-    pub fn on_append(&mut self, batch: &BatchHeader, bytes: u64, now_ms: i64) -> Vec<F> {
+    pub fn on_append(
+        &mut self,
+        batch: &BatchHeader,
+        bytes: u64,
+        now_ms: i64,
+        now: Duration,
+    ) -> Vec<F> {
         assert!(self.leader().is_some(), "only a leader appends");
         assert_eq!(batch.base_offset, self.log_end_offset, "a batch was not placed at the end");
         self.include(batch, now_ms);
         let are_many = self.unreadable.len() >= UNREADABLE_MAX;
+        let appended =
+            UncommittedBatch { end_offset: self.log_end_offset, bytes, appended_at: now };
         match self.unreadable.back_mut() {
-            Some((end_offset, all_bytes)) if are_many => {
-                *end_offset = self.log_end_offset;
-                *all_bytes += bytes;
+            Some(last) if are_many => {
+                *last = UncommittedBatch { bytes: last.bytes + bytes, ..appended };
             }
-            Some(_) | None => self.unreadable.push_back((self.log_end_offset, bytes)),
+            Some(_) | None => self.unreadable.push_back(appended),
         }
         tell(&mut self.purgatory.copies, bytes)
     }
@@ -158,12 +167,17 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
         (now, lag_max): (Duration, Duration),
         eligible: &dyn Fn(BrokerId) -> Option<BrokerEpoch>,
     ) -> (Option<IsrRequest>, Wakes<P, F>) {
-        let (ends, is_suspect) = ((self.high_watermark, self.log_end_offset), self.is_suspect());
+        let is_suspect = self.is_suspect();
         let Role::Leads(leader) = &mut self.role else { return (None, Wakes::NONE) };
         if is_suspect {
             return (None, Wakes::NONE);
         }
-        let wish = leader.wish(ends, (now, lag_max), eligible).map(|isr| IsrRequest {
+        let uncommitted = Uncommitted {
+            start_offset: self.high_watermark.max(leader.start_offset()),
+            log_end_offset: self.log_end_offset,
+            batches: &self.unreadable,
+        };
+        let wish = leader.wish(&uncommitted, (now, lag_max), eligible).map(|isr| IsrRequest {
             id,
             leader_epoch: leader.leader_epoch(),
             partition_epoch: leader.partition_epoch(),
@@ -171,6 +185,19 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
         });
         self.asked_in = wish.as_ref().map(|wish| wish.leader_epoch);
         (wish, self.raise_watermarks())
+    }
+
+    /// The longest lag among the followers that the high watermark waits for; `None` unless this
+    /// broker leads.
+    #[must_use]
+    pub fn isr_lag(&self, now: Duration) -> Option<Duration> {
+        let leader = self.leader()?;
+        let uncommitted = Uncommitted {
+            start_offset: self.high_watermark.max(leader.start_offset()),
+            log_end_offset: self.log_end_offset,
+            batches: &self.unreadable,
+        };
+        Some(leader.longest_lag(&uncommitted, now))
     }
 
     /// Whether a follower could join the ISR, if the controller were asked.
@@ -212,7 +239,7 @@ mod tests {
         let _ = replica.lead(BrokerId(1), &led((0, 0), &[1], others, 2), now);
         for _ in 0..10_000 {
             let batch = batch(replica.log_end_offset(), 1, LeaderEpoch(0));
-            let _ = replica.on_append(&batch, 3, 0);
+            let _ = replica.on_append(&batch, 3, 0, now);
         }
         assert_eq!(
             (replica.unreadable.len(), replica.unreadable_bytes()),

@@ -20,6 +20,7 @@ use crate::{
     leader_epoch_cache::LeaderEpochCache,
     partition_snapshot,
     producer_state::ProducerState,
+    progress::UncommittedBatch,
     purgatory::Purgatory,
     waiting::{Fetch, Heard, Produce, Wakes},
 };
@@ -48,9 +49,8 @@ pub struct Replica<P, F> {
     /// the log's end, which isn't known then.
     doubted_below: Option<Offset>,
     purgatory: Purgatory<P, F>,
-    /// Batches above the high watermark, the last ones together where they are many: the offset
-    /// after them, and their bytes.
-    unreadable: VecDeque<(Offset, u64)>,
+    /// Batches above the high watermark, the last ones together where they are many.
+    unreadable: VecDeque<UncommittedBatch>,
     /// The epoch in which the controller was last asked for another ISR. What it answers says
     /// nothing of a later epoch.
     asked_in: Option<LeaderEpoch>,
@@ -202,12 +202,8 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
     /// Bytes of the batches that the high watermark has passed.
     fn take_readable(&mut self, high_watermark: Offset) -> u64 {
         let mut bytes = 0;
-        while let Some((end_offset, batch_bytes)) = self.unreadable.front() {
-            if *end_offset > high_watermark {
-                break;
-            }
-            bytes += batch_bytes;
-            self.unreadable.pop_front();
+        while let Some(batch) = self.unreadable.pop_front_if(|it| it.end_offset <= high_watermark) {
+            bytes += batch.bytes;
         }
         bytes
     }
@@ -271,7 +267,7 @@ impl<P, F> Replica<P, F> {
     /// Bytes of the batches that consumers may not read yet.
     #[must_use]
     pub fn unreadable_bytes(&self) -> u64 {
-        self.unreadable.iter().map(|(_, bytes)| bytes).sum()
+        self.unreadable.iter().map(|batch| batch.bytes).sum()
     }
 
     /// Who wrote here.

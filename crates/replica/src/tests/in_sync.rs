@@ -31,12 +31,12 @@ impl Leading {
         let now = Duration::from_secs(100);
         let before = led((4, 1), &[1, 2], &[1, 2, 3], 1);
         let _ = replica.lead(ME, &before, now);
-        let _ = replica.on_append(&batch(Offset(0), 4, LeaderEpoch(4)), 1, 0);
+        let _ = replica.on_append(&batch(Offset(0), 4, LeaderEpoch(4)), 1, 0, now);
         let _ = replica.on_durable(Offset(4));
         let mut leading = Leading { replica, now, registered: 7 };
         leading.read_on(B, 0, -1).expect("all is well");
         leading.hold_in(LeaderEpoch(4), B, 4).expect("all is well");
-        let _ = leading.replica.on_append(&batch(Offset(4), 6, LeaderEpoch(4)), 1, 0);
+        let _ = leading.replica.on_append(&batch(Offset(4), 6, LeaderEpoch(4)), 1, 0, now);
         let _ = leading.replica.on_durable(Offset(10));
         assert_eq!(leading.high_watermark(), 4);
         leading.hear(&led((5, 2), isr, &[1, 2, 3], min_insync_replicas));
@@ -53,7 +53,7 @@ impl Leading {
 
     fn append(&mut self, count: i32) {
         let batch = batch(self.replica.log_end_offset(), count, self.replica.leader_epoch());
-        let _ = self.replica.on_append(&batch, 1, 0);
+        let _ = self.replica.on_append(&batch, 1, 0, self.now);
     }
 
     /// The same, synced at once.
@@ -243,8 +243,9 @@ fn a_member_that_is_not_caught_up_for_the_longest_lag_leaves() {
     leading.pass(700);
     leading.hold(B, 15).expect("it has the same log");
     assert_eq!(leading.wish(), None, "3 is seen to be late");
-    leading.pass(1500);
+    leading.pass(800);
     assert_eq!(leading.wish(), None);
+    assert_eq!(leading.replica.isr_lag(leading.now), Some(LAG_MAX), "counted from the append");
     leading.pass(1);
     assert_eq!(leading.wish(), Some(vec![1, 2]));
     assert_eq!(leading.high_watermark(), 10, "the controller may still elect 3");
@@ -273,6 +274,39 @@ fn a_member_that_is_always_one_sync_late_stays() {
         leading.hold(B, leading.replica.log_end_offset().0 - 1).expect("it has the same log");
         assert_eq!(leading.wish(), None);
     }
+}
+
+/// A record that arrives just after a sync began is on disk two syncs later.
+#[test]
+fn steady_syncs_drop_a_follower_only_if_records_wait_longer_than_the_limit() {
+    for (sync_ms, stays) in [(450, true), (700, true), (850, false), (1200, false)] {
+        let mut leading = Leading::new(&[1, 2], 1);
+        leading.match_at(B, 10);
+        let (mut syncing, mut is_dropped) = (10, false);
+        for ms in (0..20_000).step_by(50) {
+            let received = leading.replica.log_end_offset().0;
+            leading.write(1);
+            if ms % sync_ms == 0 {
+                let synced = std::mem::replace(&mut syncing, received);
+                leading.hold(B, synced).expect("it has the same log");
+            }
+            is_dropped |= leading.wish().is_some();
+            leading.pass(50);
+        }
+        assert_eq!(!is_dropped, stays, "syncs of {sync_ms} ms");
+    }
+}
+
+#[test]
+fn a_stuck_follower_does_not_take_a_healthy_one_with_it_behind_many_batches() {
+    let mut leading = Leading::new(&[1, 2, 3], 1);
+    leading.match_at(B, 10);
+    leading.match_at(C, 10);
+    (0..5000).for_each(|_| leading.write(1));
+    leading.pass(1501);
+    leading.hold(B, 5010).expect("it has the same log");
+    leading.write(1);
+    assert_eq!(leading.wish(), Some(vec![1, 2]));
 }
 
 #[test]

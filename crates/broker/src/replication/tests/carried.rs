@@ -217,7 +217,7 @@ async fn the_isr_changes_once_what_changed_with_it_is_published() {
     let Around { around, _events } = Around::new(LEADER, &node, agrees);
     around.cluster.touch.hear(FOLLOWER, &Request::Fetch(first(1, 0)));
     let in_sync = || partition.replication().expect("it leads").in_sync;
-    let mut asks = pin!(around.ask_for(around.wishes_of([id(0)].into())));
+    let mut asks = pin!(around.ask_for(around.wishes_of([id(0)].into()), Vec::new()));
     for published in 0..9 {
         around.cluster.published.send_replace(published);
         // The answer is there at once: whoever still waits does so for metadata.
@@ -263,6 +263,22 @@ async fn a_partition_that_its_leader_refuses_holds_up_no_other() {
     });
     assert_eq!(heard.await.expect("no panic"), [vec![0, 1], vec![1], vec![0]]);
     telling.abort();
+}
+
+#[tokio::test]
+async fn a_follower_that_has_nothing_to_report_sends_keepalives() {
+    let node = Node::follower(1);
+    let (sent, received) = std::sync::mpsc::sync_channel(100);
+    let records_reports = move |request| {
+        let Request::Held { held, .. } = request else { panic!("{request:?}") };
+        sent.send(held).expect("the test waits");
+        Some(Answer::Held(Vec::new()))
+    };
+    let Around { around, _events } = Around::new(FOLLOWER, &node, records_reports);
+    let task = tokio::spawn(holding::keep_telling(around, node.replicas.followed().at(LEADER)));
+    let first = spawn_blocking(move || received.recv_timeout(PATIENCE));
+    assert_eq!(first.await.expect("no panic"), Ok(Vec::new()));
+    task.abort();
 }
 
 #[tokio::test]

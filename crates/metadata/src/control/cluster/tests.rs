@@ -383,7 +383,7 @@ fn a_broker_leads_nothing_of_which_it_may_have_lost_records_where_another_is_com
         partition_epoch: copied.partition_epoch,
         isr: vec![member(3), member(2)],
     };
-    let planned = test.controller.alter_isr(BrokerId(3), member(3).1, &[wish], &|_| true);
+    let planned = test.controller.alter_isr(BrokerId(3), member(3).1, &[wish], &Default::default());
     test.play(planned).expect("its present registration");
     for broker_id in [3, 2] {
         test.fence(broker_id).expect("its present registration");

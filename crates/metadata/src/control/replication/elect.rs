@@ -211,7 +211,8 @@ mod tests {
             isr: [1, 2].map(|id| (BrokerId(id), epoch(id))).to_vec(),
         });
         let wishes: Vec<_> = wishes.collect();
-        let planned = test.controller.alter_isr(BrokerId(1), epoch(1), &wishes, &|_| true);
+        let planned =
+            test.controller.alter_isr(BrokerId(1), epoch(1), &wishes, &Default::default());
         test.play(planned).expect("its present registration");
         let planned = test.controller.elect_leaders(&wanted, Election::Preferred);
         assert_eq!(test.play(planned), [Ok(())]);

@@ -7,7 +7,10 @@ use tidelog_types::{
     replication::{IsrAnswer, IsrRequest, IsrState},
 };
 
-use super::settle::{ElectionRules, change, settle};
+use super::{
+    isolation::LeaderIsolation,
+    settle::{change, settle},
+};
 use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
@@ -18,15 +21,14 @@ impl Controller {
     /// Plans what a broker asks for the partitions that it leads, each for itself. Answers come in
     /// the order of the wishes.
     ///
-    /// `in_touch` says whether the metadata leader has just heard of a broker. With a minimum of
-    /// one, a leader that would be the only one in sync hands over to a replica that is: were it
-    /// the leader that others cannot reach, its end would leave nobody.
+    /// A follower that fetches but lags leaves the ISR. If the followers have stopped fetching
+    /// altogether, one of them may become leader instead: see [`LeaderIsolation`].
     pub fn alter_isr(
         &self,
         from: BrokerId,
         broker_epoch: BrokerEpoch,
         wishes: &[IsrRequest],
-        in_touch: &dyn Fn(BrokerId) -> bool,
+        isolation: &LeaderIsolation,
     ) -> ControllerResult<Result<Vec<IsrAnswer>, ControllerError>> {
         if let Err(error) = self.check_broker_epoch(from, broker_epoch) {
             return ControllerResult::unchanged(Err(error));
@@ -35,7 +37,7 @@ impl Controller {
         let (mut records, mut answers) = (Vec::new(), Vec::new());
         for wish in wishes {
             let planned = match seen.insert((wish.id.topic_id, wish.id.partition)) {
-                true => self.plan_isr(from, wish, in_touch),
+                true => self.plan_isr(from, wish, isolation),
                 // What it builds on has just changed.
                 false => Err(ErrorCode::InvalidUpdateVersion),
             };
@@ -53,7 +55,7 @@ impl Controller {
         &self,
         from: BrokerId,
         wish: &IsrRequest,
-        in_touch: &dyn Fn(BrokerId) -> bool,
+        isolation: &LeaderIsolation,
     ) -> Result<(Option<PartitionChange>, Result<IsrState, ErrorCode>), ErrorCode> {
         let topic = self.image.topics().get_by_id(wish.id.topic_id);
         let topic = topic.ok_or(ErrorCode::UnknownTopicId)?;
@@ -66,9 +68,8 @@ impl Controller {
         let mut after = before.as_ref().clone();
         after.elr = before.complete().collect();
         after.isr = wish.isr.iter().map(|(id, _)| *id).collect();
-        if let Some(heir) = heir(before, &after, rules, in_touch) {
-            after.isr.clone_from(&before.isr);
-            after.leader = Some(heir);
+        if let Some((successor, isr)) = self.successor_of_isolated(before, rules, isolation) {
+            (after.leader, after.isr) = (Some(successor), isr);
         }
         settle(&mut after, self.image.cluster(), rules);
         let change = change(wish.id.topic_id, wish.id.partition, before, &after);
@@ -137,22 +138,6 @@ fn check_epochs(
         true => Err(ErrorCode::InvalidUpdateVersion),
         false => Ok(()),
     }
-}
-
-/// Who leads instead of a leader that would stand alone. Each is asked once, in the order of the
-/// replicas: where nobody can follow anybody, the last one stands alone after all.
-fn heir(
-    before: &PartitionRegistration,
-    after: &PartitionRegistration,
-    rules: ElectionRules,
-    in_touch: &dyn Fn(BrokerId) -> bool,
-) -> Option<BrokerId> {
-    let stands_alone = after.isr.len() == 1 && before.isr.len() > 1;
-    if !stands_alone || before.min_insync_replicas(rules.min_insync_replicas) > 1 {
-        return None;
-    }
-    let later = before.replicas.iter().skip_while(|id| Some(**id) != before.leader).skip(1);
-    later.copied().find(|id| before.isr.contains(id) && in_touch(*id))
 }
 
 #[cfg(test)]

@@ -8,7 +8,9 @@ mod grow;
 #[cfg(test)]
 mod history;
 mod internal;
+mod isolation;
 mod isr;
+mod leader_changes;
 mod leaders;
 mod name;
 mod reassign;
@@ -25,6 +27,8 @@ pub use damaged::DamagedReplicas;
 pub use delete::{DeleteTopicResult, DeletedTopic, TopicReference};
 pub use elect::Election;
 pub use grow::{CreatePartitions, CreatePartitionsResult};
+pub use isolation::LeaderIsolation;
+pub use leader_changes::{ElectionReason, LeaderChange};
 pub(crate) use leaders::{BrokerNews, Held};
 pub use name::{TOPIC_NAME_BYTES_MAX, check_topic_name, is_internal_topic};
 pub use reassign::Reassignment;

@@ -203,10 +203,12 @@ impl World {
                 isr: isr.iter().map(|id| (*id, registered(id))).collect(),
             });
         }
-        let in_touch: BTreeSet<_> =
-            self.nodes.iter().filter(|(_, node)| node.is_alive).map(|(id, _)| *id).collect();
-        let is_in_touch = |id| in_touch.contains(&id);
-        let planned = self.test.controller.alter_isr(id, broker_epoch, &wishes, &is_in_touch);
+        let alive = self.nodes.iter().filter(|(_, node)| node.is_alive).map(|(id, _)| *id);
+        // A leader that keeps nobody who lags reports all others as silent.
+        let silent = self.nodes.keys().copied().filter(|other| !keeps && *other != id).collect();
+        let isolation =
+            crate::LeaderIsolation { silent, responsive: alive.collect(), ..Default::default() };
+        let planned = self.test.controller.alter_isr(id, broker_epoch, &wishes, &isolation);
         for answer in self.test.play(planned).into_iter().flatten() {
             let node = self.nodes.get_mut(&id).expect("it asked");
             let partition = (answer.id.topic_id, answer.id.partition);

@@ -147,7 +147,7 @@ impl World {
             ..batch(Offset::ZERO, count, LeaderEpoch::NONE)
         };
         let token = self.appended.len() as u64;
-        match self.nodes[node].append(header, value_of(id, base_sequence), token) {
+        match self.nodes[node].append(header, value_of(id, base_sequence), token, self.now) {
             Ok((base_offset, done)) => {
                 producer.sent += 1;
                 self.appended.push((id, base_offset, base_sequence));
@@ -168,7 +168,7 @@ impl World {
             self.next_value += 1;
             let header = batch(Offset::ZERO, 1 + self.random.below(3) as i32, LeaderEpoch::NONE);
             let value = checks::NOISE + self.next_value;
-            let _ = self.nodes[node].append(header, value, NOBODY);
+            let _ = self.nodes[node].append(header, value, NOBODY, self.now);
         }
     }
 

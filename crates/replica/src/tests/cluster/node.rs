@@ -82,6 +82,7 @@ impl Node {
         mut batch: BatchHeader,
         value: u64,
         token: u64,
+        now: Duration,
     ) -> Result<(Offset, Option<u64>), AppendRefusal> {
         let (leader_epoch, verdict) = self.replica.check_append(&batch, Acks::All, NOW_MS)?;
         let base_offset = match verdict {
@@ -90,7 +91,7 @@ impl Node {
                 batch.base_offset = self.replica.log_end_offset();
                 batch.leader_epoch = leader_epoch;
                 self.disk.append(Written { batch, value });
-                let _ = self.replica.on_append(&batch, 1, NOW_MS);
+                let _ = self.replica.on_append(&batch, 1, NOW_MS, now);
                 batch.base_offset
             }
         };

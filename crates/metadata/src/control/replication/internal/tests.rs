@@ -49,7 +49,8 @@ fn catch_up(test: &mut ControllerTest) {
             partition_epoch: state.partition_epoch,
             isr: state.replicas.iter().map(|id| (*id, epoch(*id))).collect(),
         };
-        let planned = test.controller.alter_isr(leader, epoch(leader), &[wish], &|_| true);
+        let planned =
+            test.controller.alter_isr(leader, epoch(leader), &[wish], &Default::default());
         let answers = test.play(planned).expect("its present registration");
         assert!(answers[0].result.is_ok(), "{answers:?}");
     }

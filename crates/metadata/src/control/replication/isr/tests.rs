@@ -48,12 +48,29 @@ fn wish(test: &ControllerTest, isr: &[i32]) -> IsrRequest {
     }
 }
 
-fn ask(test: &mut ControllerTest, isr: &[i32], in_touch: &[i32]) -> Result<IsrState, ErrorCode> {
+/// The leader requests this ISR while all followers fetch.
+fn ask(test: &mut ControllerTest, isr: &[i32]) -> Result<IsrState, ErrorCode> {
+    ask_isolated(test, isr, &LeaderIsolation::default())
+}
+
+fn ask_isolated(
+    test: &mut ControllerTest,
+    isr: &[i32],
+    isolation: &LeaderIsolation,
+) -> Result<IsrState, ErrorCode> {
     let wish = wish(test, isr);
     let from = test.partition("topic", 0).leader.expect("a leader");
-    let is_in_touch = |id: BrokerId| in_touch.contains(&id.0);
-    let planned = test.controller.alter_isr(from, epoch(test, from.0), &[wish], &is_in_touch);
+    let planned = test.controller.alter_isr(from, epoch(test, from.0), &[wish], isolation);
     test.play(planned).expect("its present registration").remove(0).result
+}
+
+fn isolation(silent: &[i32], responsive: &[i32], recently_isolated: &[i32]) -> LeaderIsolation {
+    let ids = |ids: &[i32]| ids.iter().copied().map(BrokerId).collect();
+    LeaderIsolation {
+        silent: ids(silent),
+        responsive: ids(responsive),
+        recently_isolated: ids(recently_isolated),
+    }
 }
 
 #[test]
@@ -82,24 +99,30 @@ fn a_wish_is_refused_with_kafkas_code() {
         (1, with(&|it| it.isr.push((BrokerId(3), broker_epoch(3)))), ErrorCode::IneligibleReplica),
         (1, with(&|it| it.isr[1].1.0 -= 1), ErrorCode::IneligibleReplica),
     ] {
-        let planned =
-            test.controller.alter_isr(BrokerId(from), broker_epoch(from), &[wish], &|_| true);
+        let planned = test.controller.alter_isr(
+            BrokerId(from),
+            broker_epoch(from),
+            &[wish],
+            &Default::default(),
+        );
         assert_eq!(planned.records, []);
         let answers = planned.response.expect("its present registration");
         assert_eq!(answers[0].result, Err(code), "{answers:?}");
     }
     // A new leader names members that it hasn't heard of.
     let unheard = with(&|it| it.isr[1].1 = BrokerEpoch(-1));
-    let planned =
-        test.controller.alter_isr(BrokerId(1), broker_epoch(1), &[unheard], &|_| true).response;
+    let planned = test
+        .controller
+        .alter_isr(BrokerId(1), broker_epoch(1), &[unheard], &Default::default())
+        .response;
     assert!(planned.expect("its present registration")[0].result.is_ok());
-    let planned = test.controller.alter_isr(BrokerId(1), BrokerEpoch(9), &[], &|_| true);
+    let planned = test.controller.alter_isr(BrokerId(1), BrokerEpoch(9), &[], &Default::default());
     assert_eq!(planned.response, Err(ControllerError::StaleBrokerEpoch { broker_id: BrokerId(1) }));
     let planned = test.controller.alter_isr(
         BrokerId(1),
         broker_epoch(1),
         &[right.clone(), right.clone()],
-        &|_| true,
+        &Default::default(),
     );
     assert_eq!(planned.records, [], "they are in sync already");
     let answers = planned.response.expect("its present registration");
@@ -110,9 +133,9 @@ fn a_wish_is_refused_with_kafkas_code() {
 #[test]
 fn whoever_leaves_below_the_minimum_may_still_be_elected() {
     let mut test = three(2);
-    ask(&mut test, &[1, 2], &[1, 2, 3]).expect("a smaller ISR");
+    ask(&mut test, &[1, 2]).expect("a smaller ISR");
     assert_eq!(state(&test), (Some(1), vec![1, 2], vec![]), "two are enough to go on without 3");
-    let granted = ask(&mut test, &[1], &[1, 2, 3]).expect("a smaller ISR");
+    let granted = ask(&mut test, &[1]).expect("a smaller ISR");
     assert_eq!(state(&test), (Some(1), vec![1], vec![2]));
     assert_eq!(granted.isr, [BrokerId(1)]);
     assert_eq!(granted.partition_epoch, test.partition("topic", 0).partition_epoch);
@@ -121,35 +144,62 @@ fn whoever_leaves_below_the_minimum_may_still_be_elected() {
     let planned = test.controller.begin_shutdown(BrokerId(1), epoch(&test, 1));
     assert_eq!(test.play(planned), Ok(0));
     assert_eq!(state(&test), (Some(2), vec![2], vec![1]));
-    ask(&mut test, &[2, 3], &[]).expect("a larger ISR");
+    ask(&mut test, &[2, 3]).expect("a larger ISR");
     assert_eq!(state(&test), (Some(2), vec![2, 3], vec![]), "the others go on without 1");
 }
 
 #[test]
-fn with_a_minimum_of_one_the_leadership_moves_before_the_leader_stands_alone() {
+fn leadership_moves_only_if_all_followers_stopped_fetching_and_can_go_on_together() {
     let all = [1, 2, 3];
-    let mut test = three(1);
-    assert_eq!(ask(&mut test, &[1], &[1, 3]), Err(ErrorCode::NewLeaderElected), "2 is silent");
-    assert_eq!(state(&test), (Some(3), vec![1, 2, 3], vec![]));
-    ask(&mut test, &[3], &all).expect("nobody is left to ask");
-    assert_eq!(state(&test), (Some(3), vec![3], vec![]));
+    for (minimum, silent, responsive, expected) in [
+        (1, &[][..], &all[..], (Some(1), vec![1], vec![])), // slow disks, or a burst
+        (2, &[], &all, (Some(1), vec![1], vec![2, 3])),
+        (1, &[3], &all, (Some(1), vec![1], vec![])),
+        (1, &[2, 3], &all, (Some(2), vec![2, 3], vec![])),
+        (2, &[2, 3], &all, (Some(2), vec![2, 3], vec![])),
+        (1, &[2, 3], &[1], (Some(1), vec![1], vec![])), // they may have crashed
+        (2, &[2, 3], &[1, 2], (Some(1), vec![1], vec![2, 3])), // 2 would be alone too
+        (3, &[2, 3], &all, (Some(1), vec![1], vec![2, 3])), // two are too few
+    ] {
+        let mut test = three(minimum);
+        let result = ask_isolated(&mut test, &[1], &isolation(silent, responsive, &[]));
+        assert_eq!(result.err(), (expected.0 != Some(1)).then_some(ErrorCode::NewLeaderElected));
+        assert_eq!(state(&test), expected, "{minimum} {silent:?} {responsive:?}");
+    }
+}
 
-    let mut test = three(1);
-    ask(&mut test, &[1], &[1]).expect("the others are gone");
-    assert_eq!(state(&test), (Some(1), vec![1], vec![]));
-    let mut test = three(1);
-    ask(&mut test, &[1, 3], &all).expect("two remain");
-    assert_eq!(state(&test), (Some(1), vec![1, 3], vec![]));
+#[test]
+fn an_eligible_replica_replaces_an_isolated_leader_whose_isr_has_already_shrunk() {
+    let mut test = three(2);
+    ask(&mut test, &[1, 3]).expect("a smaller ISR");
+    ask(&mut test, &[1]).expect("a smaller ISR");
+    let result = ask_isolated(&mut test, &[1], &isolation(&[2, 3], &[1, 2, 3], &[]));
+    assert_eq!(result, Err(ErrorCode::NewLeaderElected));
+    assert_eq!(state(&test), (Some(3), vec![3], vec![1]), "2 may lack records");
+}
+
+#[test]
+fn leadership_comes_to_rest_where_no_replica_can_fetch_from_any_other() {
+    for minimum in [1, 2] {
+        let (mut test, mut leaders) = (three(minimum), Vec::new());
+        for _ in 0..5 {
+            let leader = state(&test).0.expect("a leader");
+            let silent: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
+            let _ = ask_isolated(&mut test, &[leader], &isolation(&silent, &[1, 2, 3], &leaders));
+            leaders.push(leader);
+        }
+        assert_eq!(leaders, [1, 2, 3, 3, 3], "with a minimum of {minimum}");
+    }
 }
 
 #[test]
 fn a_leader_that_stops_hands_over_to_whoever_catches_up() {
     let mut test = three(1);
-    ask(&mut test, &[1], &[]).expect("the others are gone");
+    ask(&mut test, &[1]).expect("the others are gone");
     let planned = test.controller.begin_shutdown(BrokerId(1), epoch(&test, 1));
     assert_eq!(test.play(planned), Ok(1), "nobody else has the records");
     assert_eq!(state(&test), (Some(1), vec![1], vec![]));
-    assert_eq!(ask(&mut test, &[1, 2], &[]), Err(ErrorCode::NewLeaderElected));
+    assert_eq!(ask(&mut test, &[1, 2]), Err(ErrorCode::NewLeaderElected));
     assert_eq!(state(&test), (Some(2), vec![2], vec![]));
     let planned = test.controller.begin_shutdown(BrokerId(1), epoch(&test, 1));
     assert_eq!((&planned.records[..], planned.response), (&[][..], Ok(0)));

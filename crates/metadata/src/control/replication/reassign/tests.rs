@@ -59,7 +59,7 @@ fn in_sync(test: &mut ControllerTest, isr: &[i32]) {
         partition_epoch: state.partition_epoch,
         isr: isr.iter().map(|id| epoch(BrokerId(*id))).collect(),
     };
-    let planned = test.controller.alter_isr(leader, epoch(leader).1, &[wish], &|_| false);
+    let planned = test.controller.alter_isr(leader, epoch(leader).1, &[wish], &Default::default());
     let answers = test.play(planned).expect("its present registration");
     let result = &answers[0].result;
     assert!(matches!(result, Ok(_) | Err(ErrorCode::NewLeaderElected)), "{result:?}");

@@ -1,0 +1,31 @@
+//! Logs committed leader changes: which partition, from which broker to which, and why.
+
+use std::collections::BTreeMap;
+
+use tidelog_metadata::LeaderChange;
+use tidelog_types::BrokerId;
+use tracing::{debug, info};
+
+/// Leader changes of one plan that get a line of their own at INFO.
+const LINES_MAX: usize = 50;
+
+/// Logs the leader changes of one plan. Those beyond [`LINES_MAX`] are counted by old leader and
+/// reason, and named at DEBUG.
+pub(super) fn log_elections(changes: &[LeaderChange]) {
+    let id = |leader: Option<BrokerId>| leader.map_or(-1, |leader| leader.0);
+    let mut unnamed = BTreeMap::new();
+    for (number, change) in changes.iter().enumerate() {
+        let LeaderChange { partition, from, to, leader_epoch, reason } = change;
+        let (from, to, leader_epoch, reason) =
+            (id(*from), id(*to), leader_epoch.0, reason.to_string());
+        if number < LINES_MAX {
+            info!(%partition, from, to, leader_epoch, reason, "partition leader changed");
+        } else {
+            debug!(%partition, from, to, leader_epoch, reason, "partition leader changed");
+            *unnamed.entry((from, reason)).or_insert(0_usize) += 1;
+        }
+    }
+    for ((from, reason), partitions) in unnamed {
+        info!(partitions, from, reason, "more partition leaders changed; DEBUG lines name them");
+    }
+}

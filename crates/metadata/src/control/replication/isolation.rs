@@ -1,0 +1,57 @@
+//! Replaces a leader that reaches the controller, but from which its followers can't fetch.
+
+use tidelog_types::BrokerId;
+
+use super::settle::ElectionRules;
+use crate::{controller::Controller, record::PartitionRegistration};
+
+/// What the controller knows about the followers of a leader that requests ISR changes. The default
+/// says that all of them fetch.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LeaderIsolation {
+    /// The brokers that have stopped fetching from the leader, by the leader's report.
+    pub silent: Vec<BrokerId>,
+    /// The brokers that the controller has just heard from. A silent follower that isn't among
+    /// them may have crashed, so it must not take over.
+    pub responsive: Vec<BrokerId>,
+    /// The brokers that recently lost a leadership because they were isolated. They take over only
+    /// partitions whose ISR they have rejoined, so that leadership doesn't go back and forth.
+    pub recently_isolated: Vec<BrokerId>,
+}
+
+impl Controller {
+    /// Returns the next leader and its ISR if too few followers fetch from the present leader, and
+    /// a complete replica can reach enough of the other replicas.
+    ///
+    /// The old leader leaves the ISR. So the successor's writes don't wait for it, and it is not
+    /// elected as preferred leader before it has fetched from the successor.
+    pub(super) fn successor_of_isolated(
+        &self,
+        state: &PartitionRegistration,
+        rules: ElectionRules,
+        isolation: &LeaderIsolation,
+    ) -> Option<(BrokerId, Vec<BrokerId>)> {
+        let LeaderIsolation { silent, responsive, recently_isolated } = isolation;
+        // With a minimum of one, two connected replicas are still better than one.
+        let followers_needed = state.min_insync_replicas(rules.min_insync_replicas).max(2) - 1;
+        let is_follower =
+            |id: &BrokerId| state.leader != Some(*id) && self.image.cluster().is_active(*id);
+        let followers = || state.replicas.iter().copied().filter(is_follower);
+        if followers().filter(|id| !silent.contains(id)).count() >= followers_needed {
+            return None;
+        }
+        let is_usable = |id: &BrokerId| is_follower(id) && responsive.contains(id);
+        let can_follow = |id: BrokerId, leader: BrokerId| id != leader && is_usable(&id);
+        let has_enough_followers = |leader: &BrokerId| {
+            followers().filter(|id| can_follow(*id, *leader)).count() >= followers_needed
+        };
+        let candidates = state
+            .complete()
+            .filter(is_usable)
+            .filter(|id| state.isr.contains(id) || !recently_isolated.contains(id));
+        let successor =
+            candidates.filter(has_enough_followers).min_by_key(|id| !state.isr.contains(id))?;
+        let in_sync = state.isr.iter().copied().filter(|id| can_follow(*id, successor));
+        Some((successor, [successor].into_iter().chain(in_sync).collect()))
+    }
+}

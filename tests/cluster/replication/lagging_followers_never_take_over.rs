@@ -1,0 +1,44 @@
+//! Followers that fetch but don't sync leave the ISR, and the leader stays.
+
+use std::time::{Duration, Instant};
+
+use tidelog_tests::{
+    batch::Batch,
+    cluster::Cluster,
+    disks::hanging_disks,
+    topics::{NewTopic, partitions, wait_until_in_sync},
+};
+
+use crate::{REPLICAS, options};
+
+const TOPIC: &str = "lenient";
+/// `replica.lag.time.max.ms` is 1.5 s. The rest is for a loaded machine.
+const LIMIT: Duration = Duration::from_secs(4);
+
+/// A burst on a busy machine has the same effect as slow disks: all followers lag at once.
+#[test]
+fn the_leader_stays_when_all_followers_lag() {
+    let options = options().held().expect_log("the disk hangs");
+    // The metadata log needs no disk but that of node 1.
+    let mut cluster = Cluster::new(3, options.set("controller.quorum.voters.max", "1"));
+    let disks = hanging_disks(&mut cluster);
+    cluster.spawn();
+    cluster.wait_until_ready();
+    NewTopic::on(TOPIC, &[&[1, 2, 3]]).set("min.insync.replicas", "1").create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    let mut wire = cluster[1].wire();
+    let batch = || Batch::new(vec![b"value".to_vec()]).encode().freeze();
+    assert_eq!(wire.produce(TOPIC, batch()).expect("a response"), (0, 0));
+
+    disks[1..].iter().for_each(|disk| disk.lock().expect("an unlocked file"));
+    let began = Instant::now();
+    let produced = wire.produce(TOPIC, batch()).expect("a response");
+    let took = began.elapsed();
+    let state = partitions(&cluster[1], TOPIC).expect("a response").remove(0);
+    disks[1..].iter().for_each(|disk| disk.unlock().expect("a locked file"));
+    eprintln!("the write waited for {took:?}");
+    assert_eq!((produced, state.leader, state.isr), ((0, 1), Some(1), vec![1]));
+    assert!(took < LIMIT, "the write waited for {took:?}");
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    assert_eq!(partitions(&cluster[1], TOPIC).expect("a response")[0].leader_epoch, 0);
+}
