@@ -44,10 +44,15 @@ impl Retention {
     fn run(&self, interval: Duration, stopped: &Receiver<()>) {
         let mut pause = interval.min(FIRST_AFTER);
         while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(pause) {
-            self.wal.run_retention(self.clock.wall_ms());
-            self.measure();
+            self.search();
             pause = interval;
         }
+    }
+
+    /// One round of the thread.
+    pub fn search(&self) {
+        self.wal.run_retention(self.clock.wall_ms());
+        self.measure();
     }
 
     fn measure(&self) {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use crossbeam::channel::Receiver;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_metadata::{CreateTopic, CreateTopicResult, MetadataImage};
+use tidelog_metadata::{
+    CreateTopic, CreateTopicResult, MetadataImage, Reassignment, TopicReference,
+};
 use tidelog_types::ErrorCode;
 use tokio::sync::oneshot;
 
@@ -24,6 +26,7 @@ use crate::{
     metadata_loop::{MetadataLoopError, SteppedLoop},
     replica_manager::ReplicaManager,
     replication::Surroundings,
+    retention::Retention,
 };
 
 /// One broker of a cluster. It serves no clients: whoever steps it appends and reads.
@@ -34,6 +37,7 @@ pub struct SteppedBroker {
     replicas: Arc<ReplicaManager>,
     cluster: Arc<Cluster>,
     groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+    retention: Retention,
     registered: Receiver<Result<(), MetadataLoopError>>,
     /// Taken when it begins to copy: once it is registered.
     around: Option<Surroundings>,
@@ -52,6 +56,12 @@ impl SteppedBroker {
         let (registering, around) = joining.expect("a simulation has more than one node");
         let cluster = Arc::clone(&around.cluster);
         cluster.join(registering);
+        let retention = Retention {
+            wal: wal.clone(),
+            replicas: Arc::clone(&followed.replicas),
+            clock: Arc::clone(&clock),
+            metrics: Arc::clone(&followed.metrics),
+        };
         let hosted = (Arc::clone(&followed.replicas), wal, clock);
         let survey = Box::new(|_: &mut dyn Iterator<Item = &_>| {});
         let (groups, given) =
@@ -64,6 +74,7 @@ impl SteppedBroker {
             replicas: followed.replicas,
             cluster,
             groups,
+            retention,
             registered,
             around: Some(around),
         }
@@ -96,6 +107,16 @@ impl SteppedBroker {
         Ok(has_published)
     }
 
+    /// One round of the retention thread.
+    pub fn run_retention(&self) {
+        self.retention.search();
+    }
+
+    /// One round of the compaction timer.
+    pub fn run_compaction(&self) {
+        self.retention.wal.run_compaction(self.retention.clock.wall_ms());
+    }
+
     /// The metadata as this broker's metadata thread has it.
     #[must_use]
     pub fn image(&self) -> &Arc<MetadataImage> {
@@ -120,6 +141,17 @@ impl SteppedBroker {
         topics: Vec<CreateTopic>,
     ) -> oneshot::Receiver<Result<Vec<CreateTopicResult>, ErrorCode>> {
         self.controller.create_topics(topics, false)
+    }
+
+    /// Deletes a topic if this broker is the controller. Only the metadata shows the result.
+    pub fn delete_topic(&self, topic: TopicReference) {
+        drop(self.controller.delete_topics(vec![topic]));
+    }
+
+    /// Starts or cancels a reassignment if this broker is the controller. Only the metadata shows
+    /// the result.
+    pub fn reassign(&self, reassignment: Reassignment) {
+        drop(self.controller.alter_reassignments(vec![reassignment], true));
     }
 
     /// Asks whoever looks after this group here, as a client's request does. `None` where no group

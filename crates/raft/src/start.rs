@@ -167,6 +167,12 @@ impl SteppedNode {
         self.node.next_tick()
     }
 
+    /// Whether the log writer has something to write in its next turn.
+    #[must_use]
+    pub fn has_writes(&self) -> bool {
+        self.writer.has_requests()
+    }
+
     /// The log writer's turn.
     ///
     /// # Errors

@@ -59,7 +59,7 @@ pub use names::TopicNames;
 pub use reservations::{Reservation, ReserveTicket};
 pub use segment::{SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport};
 #[cfg(any(test, feature = "test-fs"))]
-pub use stepped::SteppedWal;
+pub use stepped::{SteppedCleaner, SteppedWal};
 pub use wal::{CutReport, Recovered, Wal};
 
 // Fuzz bodies name the crate from outside.

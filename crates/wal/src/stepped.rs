@@ -7,7 +7,10 @@ use tidelog_journal::{
     error::{DiskError, Fatal},
 };
 
-use crate::{Recovered, Wal, WalConfig, WalMetrics, threads::Step, wal::Steppers};
+use crate::{
+    BatchRewriter, CleanerConfig, Recovered, Wal, WalConfig, WalMetrics,
+    compaction::cleaner::Cleaner, threads::Step, wal::Steppers,
+};
 
 /// The bodies of the threads get their turns in an order that never changes, so that the same calls
 /// over the same machine in memory leave the same bytes.
@@ -15,6 +18,20 @@ use crate::{Recovered, Wal, WalConfig, WalMetrics, threads::Step, wal::Steppers}
 pub struct SteppedWal {
     wal: Wal,
     pub(crate) steppers: Steppers,
+}
+
+/// The cleaner without its thread.
+pub struct SteppedCleaner(Cleaner);
+
+impl SteppedCleaner {
+    /// Compacts until the cleaner is idle, or waits for another thread.
+    ///
+    /// # Errors
+    /// The process would have ended.
+    pub fn run(&mut self) -> Result<(), Fatal> {
+        while self.0.step()? == Step::Worked {}
+        Ok(())
+    }
 }
 
 impl SteppedWal {
@@ -44,6 +61,45 @@ impl SteppedWal {
     pub fn write(&mut self) -> Result<(), Fatal> {
         while self.steppers.writer.step()? == Step::Worked {}
         Ok(())
+    }
+
+    /// Starts a sync of the queued frames, which lasts until [`SteppedWal::finish_sync`]. False if
+    /// no frame is queued.
+    pub fn begin_sync(&mut self) -> bool {
+        self.steppers.writer.begin_sync()
+    }
+
+    /// Completes the sync in flight. Frames that were queued after it began wait for the next one.
+    ///
+    /// # Errors
+    /// The process would have ended.
+    pub fn finish_sync(&mut self) -> Result<(), Fatal> {
+        self.steppers.writer.finish_sync()
+    }
+
+    /// Runs the reader until no read is queued.
+    ///
+    /// # Errors
+    /// The process would have ended.
+    pub fn run_reader(&mut self) -> Result<(), Fatal> {
+        while self.steppers.reader.step()? == Step::Worked {}
+        Ok(())
+    }
+
+    /// Runs the spill, filler and remover threads until all three are idle.
+    ///
+    /// # Errors
+    /// The process would have ended.
+    pub fn run_background(&mut self) -> Result<(), Fatal> {
+        let Steppers { spill, filler, remover, .. } = &mut self.steppers;
+        while [spill.step()?, filler.step()?, remover.step()?].contains(&Step::Worked) {}
+        Ok(())
+    }
+
+    /// The cleaner that [`Wal::start_cleaner`] would run on a thread.
+    #[must_use]
+    pub fn cleaner(&self, rewriter: Arc<dyn BatchRewriter>) -> SteppedCleaner {
+        SteppedCleaner(self.wal.cleaner(rewriter, CleanerConfig::default()))
     }
 
     /// Lets everybody work until nobody has anything to do.

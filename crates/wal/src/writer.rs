@@ -113,6 +113,23 @@ impl Writer {
         }
     }
 
+    /// Takes the queued frames as a group whose sync is in flight. False if none are queued.
+    #[cfg(any(test, feature = "test-fs"))]
+    pub(crate) fn begin_sync(&mut self) -> bool {
+        self.take_queue();
+        let has_frames = !self.pending.is_empty();
+        *lock(&self.shard.writing_since) = has_frames.then(Instant::now);
+        has_frames
+    }
+
+    /// Writes and syncs the frames that [`Writer::begin_sync`] took, and no later ones.
+    #[cfg(any(test, feature = "test-fs"))]
+    pub(crate) fn finish_sync(&mut self) -> Result<(), Fatal> {
+        while !self.pending.is_empty() && self.step()? == Step::Worked {}
+        *lock(&self.shard.writing_since) = None;
+        Ok(())
+    }
+
     fn take_queue(&mut self) -> bool {
         let mut queue = self.shard.queue();
         if self.pending.is_empty() {

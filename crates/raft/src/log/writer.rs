@@ -194,6 +194,11 @@ impl LogWriter {
         Ok(Step::Worked)
     }
 
+    /// Whether a request waits to be written.
+    pub(crate) fn has_requests(&self) -> bool {
+        !self.taken.is_empty() || !self.links.requests.is_empty()
+    }
+
     /// Writes and syncs what is left, and vouches for it, so that the next start sees a clean end.
     ///
     /// # Errors
