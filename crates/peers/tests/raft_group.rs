@@ -168,7 +168,7 @@ fn three_new_nodes_become_one_group_that_outlives_its_leader() {
     eventually("the founder leads", || nodes[0].leads());
     let all: Vec<&Node> = nodes.iter().collect();
     (0..20).for_each(|number| commit(&all, number));
-    let member = |raft_id| WantedMember { raft_id, may_vote: true, replaces: None };
+    let member = |raft_id| WantedMember { raft_id, may_vote: true, replaces: None, rack: None };
     let wanted = Wanted { members: [101, 102, 103].map(member).to_vec() };
     eventually("all vote", || {
         // Each leader has to be told.

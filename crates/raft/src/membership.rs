@@ -28,6 +28,8 @@ pub struct WantedMember {
     pub may_vote: bool,
     /// The id of the wiped directory whose place among the voters it takes once it has caught up.
     pub replaces: Option<u64>,
+    /// A number that the members of one rack share; `None` for a member without a rack.
+    pub rack: Option<usize>,
 }
 
 /// The group's members, and on the leader how far each of the others is.
@@ -165,6 +167,21 @@ pub(crate) fn successor(members: &ConfState, peers: &BTreeMap<u64, PeerView>) ->
     able.max_by_key(|(id, peer)| (peer.matched, u64::MAX - id)).map(|(id, _)| id)
 }
 
+/// Reorders candidates so that no rack has its second before every rack has its first, and so on.
+/// Otherwise the order stays. A candidate without a rack counts as a rack of its own.
+fn spread_over_racks(mut candidates: Vec<u64>, wanted: &Wanted) -> Vec<u64> {
+    let mut seen: BTreeMap<usize, usize> = BTreeMap::new();
+    let mut position_in_rack = |id: u64| {
+        let is_it = |member: &&WantedMember| member.raft_id == id || member.replaces == Some(id);
+        let rack = wanted.members.iter().find(is_it).and_then(|member| member.rack);
+        rack.map_or(0, |rack| *seen.entry(rack).and_modify(|count| *count += 1).or_default())
+    };
+    let positions: BTreeMap<u64, usize> =
+        candidates.iter().map(|id| (*id, position_in_rack(*id))).collect();
+    candidates.sort_by_key(|id| positions[id]);
+    candidates
+}
+
 fn single((raft_id, place): &(u64, Place)) -> ConfChangeSingle {
     let mut change = ConfChangeSingle { node_id: *raft_id, ..ConfChangeSingle::default() };
     change.set_change_type(match place {
@@ -208,8 +225,8 @@ impl GroupView<'_> {
         promoted.chain(demoted).collect()
     }
 
-    /// Whoever may vote, the ones to keep first. Nobody who votes loses its place to somebody who
-    /// is merely as good.
+    /// Whoever may vote, the ones to keep first. A voter loses its place to a learner only if it is
+    /// lost, or if the learner's rack has fewer voters.
     ///
     /// For each one that is still catching up, a voter that nobody wants any more keeps its place,
     /// behind all others. Without it their number might be even, and one of them would have to go.
@@ -235,7 +252,10 @@ impl GroupView<'_> {
                 late += 1;
             }
         }
-        let mut candidates: Vec<u64> = ranked.into_iter().map(|(_, _, id)| id).collect();
+        let (lost, usable): (Vec<u64>, Vec<u64>) =
+            ranked.into_iter().map(|(_, _, id)| id).partition(|id| self.is_lost(*id));
+        let mut candidates = spread_over_racks(usable, wanted);
+        candidates.extend(lost);
         let mut unwanted = voters.clone();
         unwanted.retain(|id| !candidates.contains(id));
         unwanted.sort_unstable_by_key(|id| self.rank_of_voter(*id));

@@ -152,9 +152,13 @@ impl Members {
     }
 
     fn tell_raft(&self, image: &MetadataImage) {
+        let cluster = image.cluster();
         let wanted = |member: QuorumMember| {
-            let QuorumMember { raft_id, may_vote, replaces, .. } = member;
-            WantedMember { raft_id, may_vote, replaces }
+            let QuorumMember { broker_id, raft_id, may_vote, replaces } = member;
+            let name = cluster.broker(broker_id).and_then(|broker| broker.rack.as_ref());
+            // A rack's number is the position of its first broker.
+            let rack = name.and_then(|_| cluster.brokers().position(|of| of.rack.as_ref() == name));
+            WantedMember { raft_id, may_vote, replaces, rack }
         };
         let members = image.wanted_members().into_iter().map(wanted).collect();
         self.raft.want(Wanted { members });

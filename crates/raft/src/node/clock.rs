@@ -36,6 +36,8 @@ pub(super) struct Clock {
     pub(super) was_answered: bool,
     /// When the last of them began.
     last_election: Duration,
+    /// Ticks that this candidate still adds to its election timeout for the syncs of the voters.
+    vote_sync_ticks: u64,
 }
 
 impl Clock {
@@ -50,6 +52,7 @@ impl Clock {
             elections: 0,
             was_answered: false,
             last_election: Duration::ZERO,
+            vote_sync_ticks: 0,
         }
     }
 
@@ -143,7 +146,7 @@ impl Node {
     }
 
     fn tick_raft(&mut self) {
-        if !self.can_stand() {
+        if !self.can_stand() || self.waits_for_vote_sync() {
             return;
         }
         let was_leader = self.raw.raft.state == StateRole::Leader;
@@ -163,6 +166,21 @@ impl Node {
             self.metrics.elections.inc();
             self.clock.on_election();
         }
+    }
+
+    /// Whether this tick doesn't count towards the election timeout. A vote is sent only after its
+    /// sync, so the timeout pauses during that. A candidate then waits as long again, because the
+    /// voters' disks are probably as slow as its own.
+    fn waits_for_vote_sync(&mut self) -> bool {
+        let ticks = self.clock.vote_sync_ticks;
+        let (waits, ticks) = match self.raw.raft.state {
+            StateRole::Leader => (false, 0),
+            StateRole::Candidate if self.unpersisted.has_promise() => (true, ticks + 1),
+            StateRole::Candidate => (ticks > 0, ticks.saturating_sub(1)),
+            StateRole::Follower | StateRole::PreCandidate => (self.unpersisted.has_promise(), 0),
+        };
+        self.clock.vote_sync_ticks = ticks;
+        waits
     }
 
     /// This voter's place in the order of their ids: the lower, the sooner it stands for election.

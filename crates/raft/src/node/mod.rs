@@ -161,6 +161,7 @@ impl Node {
         self.tick(now);
         let drained_bytes = self.take_proposals();
         self.manage_members();
+        self.send_heartbeats();
         while self.raw.has_ready() && !self.links.requests.is_full() {
             self.handle_ready();
         }
@@ -322,6 +323,26 @@ impl Node {
         if self.snapshots_out.is_empty() {
             self.raw.mut_store().unload_snapshot();
         }
+    }
+
+    /// Sends heartbeats and their responses ahead of the Ready that would carry them. They promise
+    /// nothing about the log, and behind a slow sync they would cost the leader its term.
+    ///
+    /// A node whose sync is overdue leaves them queued, so that its peers notice. A leader's
+    /// heartbeats wait until its term is durable, for the reason given at [`effects`].
+    fn send_heartbeats(&mut self) {
+        if self.disk.is_overdue() {
+            return;
+        }
+        let is_term_durable =
+            self.raw.store().promised().0 == self.raw.raft.term && !self.unpersisted.has_promise();
+        let may_overtake = |message: &mut Message| match message.get_msg_type() {
+            MessageType::MsgHeartbeat => is_term_durable,
+            MessageType::MsgHeartbeatResponse => true,
+            _ => false,
+        };
+        let heartbeats = self.raw.raft.msgs.extract_if(.., may_overtake).collect();
+        self.send(heartbeats);
     }
 
     fn handle_ready(&mut self) {

@@ -582,5 +582,5 @@ impl Peer {
 
 /// A member that may vote.
 pub(super) fn member(raft_id: u64) -> WantedMember {
-    WantedMember { raft_id, may_vote: true, replaces: None }
+    WantedMember { raft_id, may_vote: true, replaces: None, rack: None }
 }

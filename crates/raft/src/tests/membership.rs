@@ -541,3 +541,33 @@ fn a_look_inside_tells_of_a_joiner_without_members() {
     let nobody: Vec<WantedMember> = Vec::new();
     cluster.want(|members| *members = nobody);
 }
+
+/// Nodes 1 to 3 are the first voters, and two of them share a rack.
+#[test]
+fn voters_spread_over_racks_and_stay_there() {
+    for (racks, voters_max, expected) in [
+        (&[0, 0, 1, 1, 2, 2][..], 3, &[0, 1, 2][..]),
+        (&[0, 0, 0, 1], 3, &[0, 0, 1]),
+        (&[0, 0, 0, 0, 1, 1, 2], 5, &[0, 0, 1, 1, 2]),
+    ] {
+        let mut cluster = group_of(3, move |config| config.settings.voters_max = voters_max);
+        (3..racks.len()).for_each(|_| {
+            cluster.join();
+        });
+        let rack = |raft_id: u64| racks[raft_id as usize - 1];
+        cluster.want(|members| members.iter_mut().for_each(|of| of.rack = Some(rack(of.raft_id))));
+        cluster.until("the voters are spread", |cluster| {
+            let group = cluster.group();
+            let mut found: Vec<usize> = group.voters.iter().map(|id| rack(*id)).collect();
+            found.sort_unstable();
+            !group.is_joint && found == expected
+        });
+        cluster.converge();
+
+        let (before, leader) = (cluster.group(), cluster.leader());
+        cluster.crash(leader, 1);
+        cluster.pass(5_000);
+        cluster.propose(3, 8);
+        assert_eq!(cluster.group().voters, before.voters, "a short outage moves no vote");
+    }
+}

@@ -15,6 +15,7 @@ mod messages;
 mod promotion;
 mod regressions;
 mod restarts;
+mod slow_disks;
 mod sole_voter;
 mod store;
 mod stuck;
