@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use crate::{
     consume::ConsumeArgs, group::GroupCommand, later::Later, produce::ProduceArgs,
-    status::StatusArgs, topic::TopicCommand,
+    status::StatusArgs, topic::TopicCommand, upgrade::ClusterCommand,
 };
 
 /// What a client of a broker can do.
@@ -24,6 +24,9 @@ pub enum ClientCommand {
     Group(Later<GroupCommand>),
     /// Checks a broker: problems, free disk space, and groups that lag.
     Status(Later<StatusArgs>),
+    /// Finalizes the upgrade of a cluster.
+    #[command(subcommand)]
+    Cluster(Later<ClusterCommand>),
 }
 
 /// Which brokers to ask.

@@ -1,7 +1,8 @@
 //! Commands for people: topics, records and groups of any Kafka-compatible broker.
 //!
 //! Architecture invariant: it speaks only Kafka's protocol, so that every command works against
-//! Apache Kafka too. Only `status` also asks Tidelog's admin port, and does without it.
+//! Apache Kafka too. Only `status` also asks Tidelog's admin port, and does without it. Only
+//! `cluster finalize-upgrade` names a feature of Tidelog.
 //!
 //! Architecture invariant: what programs read goes to standard output, what people are told beside
 //! it to standard error. Nothing is printed in colour.
@@ -25,6 +26,7 @@ mod quorum;
 mod scripted;
 mod status;
 mod topic;
+mod upgrade;
 
 use std::{
     io::{self, Write as _},
@@ -81,6 +83,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Consume(args) => consume::run(&args.0).await,
         ClientCommand::Topic(command) => interruptible(topic::run(&command.0)).await,
         ClientCommand::Group(command) => interruptible(group::run(&command.0)).await,
+        ClientCommand::Cluster(command) => interruptible(upgrade::run(&command.0)).await,
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,
     }
 }

@@ -10,6 +10,7 @@ use std::{
 use arc_swap::ArcSwap;
 use tidelog_metadata::{
     MetadataDelta, MetadataImage, RegisterBrokerRequest, TopicDelta,
+    control::features::METADATA_FEATURE,
     image::{BrokerRegistration, TopicImage},
     record::{ConfigResource, PartitionRegistration},
 };
@@ -82,7 +83,10 @@ impl Publisher {
 
     /// Takes the next image. The order is: open and lead partitions, then swap the image.
     pub fn publish(&mut self, image: Arc<MetadataImage>, delta: &MetadataDelta) {
-        self.image = image;
+        let before = mem::replace(&mut self.image, image);
+        if self.is_registered && delta.features {
+            self.log_raised_level(&before);
+        }
         let is_own_id = self.image.cluster().broker(self.me).is_some_and(|known| self.is_me(known));
         let all_changed = self.follow_defaults(delta) | (is_own_id != self.is_own_id);
         self.is_own_id = is_own_id;
@@ -116,6 +120,17 @@ impl Publisher {
         }
         if !was_registered {
             self.on_registered();
+        }
+    }
+
+    fn log_raised_level(&self, before: &MetadataImage) {
+        let [from, to] = [before, &self.image].map(|of| of.features().level(METADATA_FEATURE));
+        if to > from {
+            info!(
+                from,
+                to,
+                "the metadata level was raised: no node can be downgraded to a release without it"
+            );
         }
     }
 

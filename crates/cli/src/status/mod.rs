@@ -13,6 +13,7 @@ use crate::{
     failure::{Exit, Failure},
     group::ask::{self, Listed, Listing},
     output::{self, Align, NONE, count, format_table},
+    upgrade::Level,
 };
 use admin::AdminPages;
 use brokers::Broker;
@@ -43,6 +44,7 @@ pub struct StatusArgs {
 struct Status {
     server: String,
     brokers: Vec<Broker>,
+    level: Option<Level>,
     topics: usize,
     partitions: usize,
     without_leader: Vec<partitions::Of>,
@@ -77,6 +79,8 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
     let missing = brokers.iter().filter(|broker| !broker.answers);
     let missing = missing.filter_map(|broker| broker.address.clone());
     problems.extend(cluster.strangers(missing).await);
+    let responding = brokers.iter().filter(|broker| broker.answers).map(|broker| broker.id.into());
+    let level = Level::of(&mut cluster, responding.collect()).await;
     let without_leader = partitions::without_leader(&cluster.metadata.topics);
     problems.extend(partitions::problems(&cluster.metadata.topics, &without_leader));
     let own = cluster.metadata.topics.iter().filter(|topic| !topic.is_internal);
@@ -113,7 +117,17 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
         Err(other) => return Err(other),
     };
     let server = cluster.server;
-    Ok(Status { server, brokers, topics, partitions, without_leader, admin, groups, problems })
+    Ok(Status {
+        server,
+        brokers,
+        level,
+        topics,
+        partitions,
+        without_leader,
+        admin,
+        groups,
+        problems,
+    })
 }
 
 async fn ask_admin(address: String) -> Result<AdminPages, String> {
@@ -208,6 +222,7 @@ impl Status {
             "well": self.problems.is_empty(),
             "problems": self.problems,
             "brokers": self.brokers.iter().map(broker).collect::<Vec<_>>(),
+            "level": self.level.map(Level::to_json),
             "topics": self.topics,
             "partitions": self.partitions,
             "without_leader":
@@ -228,6 +243,9 @@ impl Status {
         let answering = self.brokers.iter().filter(|broker| broker.answers).count();
         let partitions = count(self.partitions as u64, "partition");
         text += &format!("\nbrokers  {answering} of {} answer\n", self.brokers.len());
+        if let Some(level) = self.level {
+            text += &format!("level    {}\n", level.to_text());
+        }
         text += &format!("topics   {} with {partitions}\n", self.topics);
         if let Some(admin) = &self.admin
             && let (Some(free), Some(total)) = (admin.free_bytes, admin.total_bytes)

@@ -9,3 +9,4 @@ mod links;
 mod questions;
 mod records;
 mod strangers;
+mod versions;

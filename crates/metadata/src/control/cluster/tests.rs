@@ -181,7 +181,7 @@ fn a_release_that_is_too_old_or_too_new_for_the_cluster_is_named() {
     assert_eq!(refusal(&test, supports(2, 1, 1)), too_old);
     assert_eq!(refusal(&test, supports(2, 3, 4)), too_new);
 
-    let mut test = ControllerTest::with_brokers(1);
+    let mut test = ControllerTest::at_level_1(1);
     let old = supports(2, 1, 1);
     let planned = test.controller.register_broker(&old, &old);
     test.play(planned).expect("a level that it supports");
