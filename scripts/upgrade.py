@@ -134,7 +134,8 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
     with under_load(cluster, f"node {KILLED} restarts at level {level['finalized']}"):
         restart(cluster, KILLED, new)
     for node in NODES:
-        errors = re.findall(r"^.*\b(?:ERROR|panicked)\b.*", cluster.log(node).read_text(), re.MULTILINE)
+        log = cluster.log(node).read_text()
+        errors = re.findall(r"^.*\b(?:ERROR|panicked)\b.*", log, re.MULTILINE)
         if errors:
             raise Failed(f"node {node} logged: {errors[0]}")
 
@@ -166,7 +167,8 @@ def under_load(cluster: Cluster, step: str) -> Iterator[None]:
     if load.returncode != 0 or not counts:
         raise Failed(f"{step}: bench verify reported:\n{report}")
     check_kept_records(cluster)
-    print(f"{step}: {counts[1]} records acknowledged and found", flush=True)
+    pause = re.findall(r"^longest time without an acknowledgement: (.*) in ", report, re.MULTILINE)
+    print(f"{step}: {counts[1]} records found, longest pause {pause[0]}", flush=True)
 
 
 def check_kept_records(cluster: Cluster) -> None:
