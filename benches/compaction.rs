@@ -14,8 +14,8 @@ use tidelog_journal::env::std::StdFileSystem;
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::{Compression, LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tidelog_wal::{
-    CleanerConfig, Compaction, Log, LogObserver, LogSettings, Snapshot, SteppedWal, Wal, WalConfig,
-    WalMetrics,
+    CleanerConfig, Compaction, CompactionTime, Log, LogObserver, LogSettings, Snapshot, SteppedWal,
+    Wal, WalConfig, WalMetrics,
 };
 
 /// Bytes of the log before it is compacted.
@@ -118,11 +118,11 @@ fn pass(codec: Compression) -> Duration {
     let (_log, searched) = open_partition(&wal);
     wal.start_cleaner(Arc::new(Rewriter), CleanerConfig::default()).expect("a thread");
     let began = Instant::now();
-    wal.run_compaction(1);
+    wal.run_compaction(CompactionTime::at(1));
     while metrics.cleaner_passes.get() == 0 {
         searched.recv_timeout(PATIENCE).expect("the cleaner works");
         // The next search begins once the pass has ended, and tells of it.
-        wal.run_compaction(1);
+        wal.run_compaction(CompactionTime::at(1));
     }
     let took = began.elapsed();
     assert!(metrics.cleaner_removed_records.get() > 0, "there were older records");

@@ -9,7 +9,7 @@ use tidelog_coordinator::{
 };
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId};
 
-const NOW: Now = Now { elapsed: Duration::from_secs(1), wall_ms: 1_700_000_000_000 };
+const NOW: Now = Now { elapsed: Duration::from_secs(1), wall_ms: 1_700_000_000_000, expiry_ms: 0 };
 /// Groups of the shard, one of which commits.
 const GROUPS: usize = 1000;
 

@@ -63,6 +63,14 @@ groups:
           summary: "Partitions keep changing their leaders"
           description: "{{ $value | humanize }} changes in half an hour. Each interrupts clients for a moment. Some node keeps failing and returning."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#partitionleadersunstable"
+      - alert: ClockSkewed
+        expr: abs(tidelog_clock_skew_seconds{job="tidelog"}) > 30
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
+          description: "Retention and expiry use the earlier time, so nothing is deleted early yet. A second wrong clock could delete records."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#clockskewed"
       - alert: OpenFilesNearLimit
         expr: process_open_fds{job="tidelog"} / process_max_fds{job="tidelog"} > 0.8
         for: 5m

@@ -142,6 +142,29 @@ tests:
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#partitionleadersunstable
       - {alertname: PartitionLeadersUnstable, eval_time: 130m, exp_alerts: []}
 
+  - name: ClockSkewed fires for a clock that is ahead or behind, and not for a small skew
+    interval: 15s
+    input_series:
+      - {series: 'tidelog_clock_skew_seconds{job="tidelog",instance="a"}', values: '0x8 2592000x16 0x20'}
+      - {series: 'tidelog_clock_skew_seconds{job="tidelog",instance="b"}', values: '0x8 -90x16 0x20'}
+      - {series: 'tidelog_clock_skew_seconds{job="tidelog",instance="c"}', values: '2x44'}
+    alert_rule_test:
+      - {alertname: ClockSkewed, eval_time: 3m, exp_alerts: []}
+      - alertname: ClockSkewed
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: The clock of a is off by 30d 0h 0m 0s
+              description: Retention and expiry use the earlier time, so nothing is deleted early yet. A second wrong clock could delete records.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#clockskewed
+          - exp_labels: {severity: warning, job: tidelog, instance: b}
+            exp_annotations:
+              summary: The clock of b is off by 1m 30s
+              description: Retention and expiry use the earlier time, so nothing is deleted early yet. A second wrong clock could delete records.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#clockskewed
+      - {alertname: ClockSkewed, eval_time: 8m, exp_alerts: []}
+
   - name: OpenFilesNearLimit
     interval: 1m
     input_series:

@@ -29,6 +29,7 @@ use tokio::runtime::Handle;
 
 use crate::{
     absent::Absent,
+    clock::ClusterClock,
     cluster::{self, BrokerRequest, Cluster, Registering},
     compaction::{self, CompactionTimer},
     config::{BrokerSettings, NodeSettings, listeners::Listeners},
@@ -153,11 +154,11 @@ impl Broker {
     pub fn start(parts: BrokerParts) -> Result<Arc<Broker>, StartError> {
         let walker = RecordWalker::start().map_err(StartError::Thread)?;
         let recompressor = Recompressor::start().map_err(StartError::Thread)?;
-        let BrokerParts { settings, identity, wal, raft, clock, .. } = &parts;
+        let BrokerParts { settings, identity, wal, raft, .. } = &parts;
         let (settings, identity) = (settings.clone(), identity.clone());
-        let (wal, raft, clock) = (wal.clone(), raft.clone(), Arc::clone(clock));
+        let (wal, raft) = (wal.clone(), raft.clone());
         let (followed, thread) = follow(parts)?;
-        let Followed { image, replicas, metrics, news, controller, cluster } = followed;
+        let Followed { image, replicas, metrics, news, controller, clock, cluster } = followed;
         let background =
             Background::start(&settings.broker, &wal, &replicas, &clock, &metrics, news);
         let Background { groups, retention, compaction } =
@@ -324,6 +325,7 @@ pub(crate) struct Followed {
     pub metrics: Arc<BrokerMetrics>,
     pub news: Arc<GroupsMailbox>,
     pub controller: ControllerHandle,
+    pub clock: Arc<dyn Clock>,
     cluster: Option<Arc<Cluster>>,
 }
 
@@ -362,6 +364,9 @@ fn follow(parts: BrokerParts) -> Result<(Followed, JoinHandle<()>), StartError> 
 pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
     let BrokerParts { settings, identity, wal, raft, clock, .. } = parts;
     let (image, metrics) = (Arc::new(ArcSwap::default()), Arc::new(parts.metrics));
+    let skew = metrics.clock_skew_seconds.clone();
+    let cluster_clock = Arc::new(ClusterClock::new(clock, parts.joining.is_none(), skew));
+    let clock = Arc::clone(&cluster_clock) as Arc<dyn Clock>;
     let told = Arc::clone(&clock);
     let replicas = ReplicaManager::new(identity.node_id, wal.clone(), told, Arc::clone(&metrics));
     let (replicas, news) = (Arc::new(replicas), Arc::new(GroupsMailbox::default()));
@@ -373,7 +378,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
     let registration = registration(&settings, &identity, raft.status().raft_id, suspects);
     let joined = parts.joining.map(|joining| {
         let (requests, queue) = bounded(cluster::REQUESTS_MAX);
-        let cluster = Arc::new(Cluster::new(joining, raft.clone(), requests));
+        let cluster = Arc::new(Cluster::new(joining, raft.clone(), cluster_clock, requests));
         let members = members(&settings, Arc::clone(&cluster), raft.clone(), queue);
         (cluster, members)
     });
@@ -412,7 +417,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
             replicas: Arc::clone(&replicas),
             image: Arc::clone(&image),
             wal: wal.clone(),
-            clock,
+            clock: Arc::clone(&clock),
             metrics: Arc::clone(&metrics),
             queue_bytes_max: settings.broker.wal_queue_max_bytes.try_into().unwrap_or(usize::MAX),
             lag_max: Duration::from_millis(lag_max.try_into().expect("a positive setting")),
@@ -420,7 +425,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
         (registering(&settings, cluster, registration, starter, wal), around)
     });
     let controller = ControllerHandle::new(commands);
-    let followed = Followed { image, replicas, metrics, news, controller, cluster };
+    let followed = Followed { image, replicas, metrics, news, controller, clock, cluster };
     Assembled { followed, metadata_loop, publisher, joining, registered }
 }
 

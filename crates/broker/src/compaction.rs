@@ -8,7 +8,7 @@ use std::{io, sync::Arc, thread, time::Duration};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tidelog_protocol::compaction::{self, RecordPlace};
 use tidelog_types::{Clock, Entry};
-use tidelog_wal::{BatchRewriter, CleanerConfig, OpenedBatch, OpenedRecord, Wal};
+use tidelog_wal::{BatchRewriter, CleanerConfig, CompactionTime, OpenedBatch, OpenedRecord, Wal};
 
 use crate::{config::BrokerSettings, record_walker::OPENED_BYTES_MAX};
 
@@ -75,8 +75,13 @@ pub(crate) fn start(
 
 fn run(wal: &Wal, clock: &dyn Clock, pause: Duration, stopped: &Receiver<()>) {
     while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(pause) {
-        wal.run_compaction(clock.wall_ms());
+        search(wal, clock);
     }
+}
+
+/// Starts one search for logs that need compaction.
+pub(crate) fn search(wal: &Wal, clock: &dyn Clock) {
+    wal.run_compaction(CompactionTime { wall_ms: clock.wall_ms(), expiry_ms: clock.expiry_ms() });
 }
 
 /// Opened batches are far smaller than 4 GiB.

@@ -13,6 +13,7 @@ mod blocking;
 pub mod broker;
 pub mod clock;
 mod cluster;
+mod cluster_time;
 pub mod compaction;
 pub mod config;
 pub mod config_doc;

@@ -36,6 +36,8 @@ pub struct BrokerMetrics {
     pub replication: ReplicationMetrics,
     /// Whether this broker is the metadata leader.
     pub is_controller: IntGauge,
+    /// How far this node's clock is ahead of the time that it trusts.
+    pub clock_skew_seconds: IntGauge,
     /// The group coordinator's.
     pub coordinator: Arc<CoordinatorMetrics>,
 }
@@ -133,6 +135,8 @@ impl BrokerMetrics {
     /// When a name is registered already.
     pub fn register(registry: &Registry) -> Result<BrokerMetrics, prometheus::Error> {
         let help = "1 while this node leads the metadata and decides about topics and settings.";
+        let skew_help = "Seconds by which this node's clock is ahead of a majority of voters; \
+                         negative if it is behind. On a single node, the forward jump that it ignores.";
         Ok(BrokerMetrics {
             apis: register_apis(registry)?,
             produce: ProduceMetrics::register(registry)?,
@@ -140,6 +144,7 @@ impl BrokerMetrics {
             logs: LogMetrics::register(registry)?,
             replication: ReplicationMetrics::register(registry)?,
             is_controller: gauge(registry, "tidelog_controller_active", help)?,
+            clock_skew_seconds: gauge(registry, "tidelog_clock_skew_seconds", skew_help)?,
             coordinator: Arc::new(CoordinatorMetrics::register(registry)?),
         })
     }

@@ -133,13 +133,13 @@ impl Partition {
         waiter: Option<ProduceWaiter>,
         reservation: &mut Reservation,
     ) -> Result<Placed, AppendError> {
-        let now_ms = self.shared.clock.wall_ms();
+        let (now_ms, expiry_ms) = (self.shared.clock.wall_ms(), self.shared.clock.expiry_ms());
         let now = self.shared.clock.elapsed();
         let mut batch = entry.facts();
         let bytes = entry.len() as u64;
         let mut state = self.shared.lock();
         let replica = &mut state.replica;
-        let (leader_epoch, verdict) = replica.check_append(&batch, acks, now_ms)?;
+        let (leader_epoch, verdict) = replica.check_append(&batch, acks, expiry_ms)?;
         let mut followers = Vec::new();
         let base_offset = match verdict {
             Verdict::Append => replica.log_end_offset(),
@@ -229,8 +229,8 @@ impl Partition {
     /// The producers that are remembered, by id.
     #[must_use]
     pub fn producers(&self) -> Vec<ActiveProducer> {
-        let now_ms = self.shared.clock.wall_ms();
-        self.shared.lock().replica.producers().active(now_ms).collect()
+        let expiry_ms = self.shared.clock.expiry_ms();
+        self.shared.lock().replica.producers().active(expiry_ms).collect()
     }
 
     /// Whether a batch needs no protection from what was refused before it: nothing is missing

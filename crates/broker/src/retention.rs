@@ -51,7 +51,7 @@ impl Retention {
 
     /// One round of the thread.
     pub fn search(&self) {
-        self.wal.run_retention(self.clock.wall_ms());
+        self.wal.run_retention(self.clock.expiry_ms());
         self.measure();
     }
 

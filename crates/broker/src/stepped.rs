@@ -16,6 +16,7 @@ use crate::{
     blocking,
     broker::{Assembled, BrokerParts, assemble},
     cluster::Cluster,
+    compaction,
     controller_handle::ControllerHandle,
     coordinator::{
         commands::{Ask, Asked, CoordinatorHandle, ReplyTo},
@@ -50,9 +51,10 @@ impl SteppedBroker {
     pub fn open(parts: BrokerParts) -> SteppedBroker {
         blocking::have_one_thread();
         let settings = parts.settings.broker.clone();
-        let (wal, clock) = (parts.wal.clone(), Arc::clone(&parts.clock));
+        let wal = parts.wal.clone();
         let runtime = parts.joining.as_ref().map(|joining| joining.runtime.clone());
         let Assembled { followed, metadata_loop, publisher, joining, registered } = assemble(parts);
+        let clock = Arc::clone(&followed.clock);
         let (registering, around) = joining.expect("a simulation has more than one node");
         let cluster = Arc::clone(&around.cluster);
         cluster.join(registering);
@@ -114,7 +116,7 @@ impl SteppedBroker {
 
     /// One round of the compaction timer.
     pub fn run_compaction(&self) {
-        self.retention.wal.run_compaction(self.retention.clock.wall_ms());
+        compaction::search(&self.retention.wal, &*self.retention.clock);
     }
 
     /// The metadata as this broker's metadata thread has it.

@@ -18,6 +18,8 @@ pub struct Now {
     pub elapsed: Duration,
     /// For what is written down: milliseconds since 1970. May jump.
     pub wall_ms: i64,
+    /// For what expires: milliseconds since 1970, never after `wall_ms`.
+    pub expiry_ms: i64,
 }
 
 /// A request of one group, or of all groups of the shard.

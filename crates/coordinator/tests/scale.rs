@@ -25,7 +25,7 @@ struct Shard {
 
 impl Shard {
     fn new(initial_rebalance_delay: Duration) -> Shard {
-        let now = Now { elapsed: Duration::ZERO, wall_ms: 1_700_000_000_000 };
+        let now = Now { elapsed: Duration::ZERO, wall_ms: 1_700_000_000_000, expiry_ms: 0 };
         let settings = GroupSettings { initial_rebalance_delay, ..GroupSettings::default() };
         let shard = GroupShard::new(settings);
         Shard { shard, now, asked: 0, replies: Vec::new() }

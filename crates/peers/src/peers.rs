@@ -269,6 +269,12 @@ impl Peers {
         self.shared.accepted.end_forgetful(&book);
     }
 
+    /// The `node.id` of another member of the metadata group, if its address is known.
+    #[must_use]
+    pub fn node_id(&self, raft_id: u64) -> Option<BrokerId> {
+        self.shared.book().node_id(raft_id)
+    }
+
     /// Asks one node. What runs this must be a tokio runtime, any one. Once nobody waits for an
     /// answer to [`Request::Fetch`], the other node is told.
     ///

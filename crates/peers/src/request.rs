@@ -53,6 +53,8 @@ pub enum Request {
         /// The followers that have stopped fetching from this broker.
         silent: Vec<BrokerId>,
     },
+    /// A node requests a voter's time of day.
+    Time,
 }
 
 /// A broker's sign of life.
@@ -112,6 +114,11 @@ pub enum Answer {
         answers: Vec<IsrAnswer>,
         /// Of the metadata image.
         index: u64,
+    },
+    /// The time of day on the node's own machine.
+    Time {
+        /// Milliseconds since 1970.
+        wall_ms: i64,
     },
     /// Nothing was done: another node leads the metadata.
     NotLeader {

@@ -5,6 +5,7 @@ mod admin_http;
 mod banner;
 mod claim;
 mod cli;
+mod clock;
 mod cluster;
 mod dev;
 mod identity;

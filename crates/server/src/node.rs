@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc, thread, time::Instant};
 use prometheus::Registry;
 use tidelog_broker::{
     Broker, BrokerIdentity, BrokerMetrics, BrokerParts, Joining, NodeSettings, OnSettings,
-    SystemClock, config::BrokerSettings, metadata_events,
+    config::BrokerSettings, metadata_events,
 };
 use tidelog_journal::{env::FileSystem, error::DiskError};
 use tidelog_metadata::record::Endpoint;
@@ -21,6 +21,7 @@ use tokio::{
 use tracing::info;
 
 use crate::{
+    clock::machine_clock,
     cluster::{self, Nobody},
     identity::{Beginning, Identity},
     signals::Start,
@@ -110,7 +111,7 @@ impl Parts<'_> {
             joining: peers
                 .clone()
                 .map(|peers| Joining { peers, runtime: runtime.handle().clone() }),
-            clock: Arc::new(SystemClock::default()),
+            clock: machine_clock(),
             metrics: BrokerMetrics::register(registry)?,
             on_settings: self.on_settings,
         };

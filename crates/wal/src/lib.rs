@@ -46,7 +46,9 @@ mod threads;
 pub mod wal;
 mod writer;
 
-pub use compaction::{BatchRewriter, CleanerConfig, Compaction, OpenedBatch, OpenedRecord};
+pub use compaction::{
+    BatchRewriter, CleanerConfig, Compaction, CompactionTime, OpenedBatch, OpenedRecord,
+};
 pub use config::{Durability, LogSettings, WalConfig};
 pub use error::{ReadError, StorageError, WalError};
 pub use file_cache::SegmentFilesMax;

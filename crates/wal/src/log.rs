@@ -34,6 +34,11 @@ pub trait LogObserver: Send + Sync {
     fn high_watermark(&self) -> Offset;
     /// The partition's producers and leader epochs as of the tag; `None` if there are none.
     fn snapshot(&self) -> Option<Snapshot>;
+    /// Whether this replica leads. Only the leader applies retention by time; its followers delete
+    /// below its log start offset.
+    fn is_leader(&self) -> bool {
+        true
+    }
     /// The first offset that may not be compacted yet, for a reader may still be told that it does
     /// not count: the last stable offset.
     fn stable_offset(&self) -> Offset {

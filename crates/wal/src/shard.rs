@@ -15,6 +15,7 @@ use tidelog_journal::{chain::FilePool, env::FileSystem, error::DiskError, lock, 
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 
 use crate::{
+    compaction::CompactionTime,
     config::{Durability, LogSettings, WalConfig},
     doorbell::Doorbell,
     durable_waits::DurableWaits,
@@ -75,7 +76,7 @@ pub(crate) struct Shard {
     /// The time of a search for old records that is wanted, in milliseconds since 1970.
     retention_wanted: Mutex<Option<i64>>,
     /// The time of a search for logs to compact that is wanted, in milliseconds since 1970.
-    compaction_wanted: Mutex<Option<i64>>,
+    compaction_wanted: Mutex<Option<CompactionTime>>,
     /// Between the cleaner and the spill thread.
     swaps: Mutex<SwapDesk>,
     disk_full: Mutex<DiskFull>,
@@ -366,12 +367,12 @@ impl Shard {
     }
 
     /// Has every log looked at that may be compacted.
-    pub(crate) fn want_compaction(&self, now_ms: i64) {
-        *lock(&self.compaction_wanted) = Some(now_ms);
+    pub(crate) fn want_compaction(&self, time: CompactionTime) {
+        *lock(&self.compaction_wanted) = Some(time);
         self.bells.cleaner.ring();
     }
 
-    pub(crate) fn take_compaction(&self) -> Option<i64> {
+    pub(crate) fn take_compaction(&self) -> Option<CompactionTime> {
         lock(&self.compaction_wanted).take()
     }
 

@@ -15,7 +15,7 @@ use tidelog_types::{TopicIdPartition, replication::DamagedReplica};
 
 use crate::{
     checkpoint::PartitionEntry,
-    compaction::{BatchRewriter, CleanerConfig, cleaner::Cleaner},
+    compaction::{BatchRewriter, CleanerConfig, CompactionTime, cleaner::Cleaner},
     config::{Durability, LogSettings, WalConfig},
     error::{StorageError, WalError},
     file_cache::FileCache,
@@ -208,10 +208,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Begins a search for logs that are due to be compacted, as of `now_ms`, in milliseconds since
-    /// 1970. Returns at once.
-    pub fn run_compaction(&self, now_ms: i64) {
-        self.shard.want_compaction(now_ms);
+    /// Begins a search for logs that are due to be compacted. Returns at once.
+    pub fn run_compaction(&self, time: CompactionTime) {
+        self.shard.want_compaction(time);
     }
 
     /// Changes a partition's settings: for its next batch and its next search for old records.

@@ -20,6 +20,7 @@ mod a_node_is_replaced_under_load;
 mod a_returned_node_leads_again;
 mod a_slow_follower_slows_producers;
 mod a_wiped_node_refills;
+mod a_wrong_clock_deletes_nothing;
 mod absent_nodes_catch_up;
 mod an_unfollowed_leader_is_replaced;
 mod bench_verify_finds_nothing;

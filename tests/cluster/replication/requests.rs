@@ -7,7 +7,9 @@ use kafka_protocol::messages::{
     elect_leaders_request::TopicPartitions,
 };
 use tidelog_tests::{
+    batch::Batch,
     cluster::PATIENCE,
+    node::Node,
     programs::wait_until,
     wire::{Wire, topic_name},
 };
@@ -79,4 +81,14 @@ pub fn elect_preferred(wire: &mut Wire, topic: &str, partitions: usize) {
         let leads = |code: i16| code == 0 || code == ELECTION_NOT_NEEDED;
         answer.error_code == 0 && results.clone().all(|result| leads(result.error_code))
     });
+}
+
+/// Writes a batch to a topic's first partition, as soon as this node leads it. Returns its offset.
+pub fn produce_to(leader: &Node, topic: &str, batch: &Batch) -> i64 {
+    let mut response = (-1, -1);
+    wait_until("the leader acknowledges a batch", PATIENCE, || {
+        response = leader.wire().produce(topic, batch.encode().freeze()).unwrap_or((-1, -1));
+        response.0 == 0
+    });
+    response.1
 }

@@ -9,6 +9,7 @@ mod registering;
 mod service;
 mod successors;
 mod touch;
+mod voter_clocks;
 
 use std::{
     sync::{
@@ -33,9 +34,11 @@ use tokio::{
 pub(crate) use self::registering::Registering;
 use self::{
     registering::keep_registered, service::ClusterService, successors::Departed, touch::Touch,
+    voter_clocks::poll_voter_clocks,
 };
 use crate::{
     broker::{Broker, Joining},
+    clock::ClusterClock,
     replication::{Replication, Surroundings},
 };
 
@@ -72,6 +75,7 @@ pub(crate) struct Cluster {
     /// Where requests of clients are handled.
     runtime: Handle,
     raft: RaftHandle,
+    clock: Arc<ClusterClock>,
     /// The term in which the metadata thread plans; 0 while it does not.
     leading_term: AtomicU64,
     /// Index of the newest image that the metadata thread has made.
@@ -99,12 +103,18 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(joining: Joining, raft: RaftHandle, requests: Sender<BrokerRequest>) -> Cluster {
+    pub fn new(
+        joining: Joining,
+        raft: RaftHandle,
+        clock: Arc<ClusterClock>,
+        requests: Sender<BrokerRequest>,
+    ) -> Cluster {
         let Joining { peers, runtime } = joining;
         Cluster {
             peers,
             runtime,
             raft,
+            clock,
             leading_term: AtomicU64::new(0),
             followed: watch::Sender::new(0),
             coming: ArcSwap::default(),
@@ -125,6 +135,7 @@ impl Cluster {
         let service = Arc::new(ClusterService(Arc::clone(self)));
         self.peers.attach(self.raft.clone(), service, self.runtime.clone());
         self.peers.runtime().spawn(watch_deaths(Arc::clone(self)));
+        self.peers.runtime().spawn(poll_voter_clocks(Arc::clone(self)));
         let task = self.peers.runtime().spawn(keep_registered(registering));
         *self.registering.lock().unwrap_or_else(PoisonError::into_inner) = Some(task);
     }

@@ -44,6 +44,7 @@ async fn answer(cluster: &Arc<Cluster>, from: &Introduction, request: Request) -
         (Request::Held { broker_epoch, held }, Some(followers)) => {
             followers.held(from.node_id, broker_epoch, &held)
         }
+        (Request::Time, _) => Answer::Time { wall_ms: cluster.clock.machine_wall_ms() },
         _ if !cluster.leads() => cluster.not_leader(),
         (Request::Forward { frame, listener, client }, _) => {
             // Whoever answers here carries Raft's messages too.
@@ -70,7 +71,7 @@ async fn plan(cluster: &Cluster, from: &Introduction, request: Request) -> Answe
         Request::AlterIsr { broker_id, broker_epoch, wishes, silent } => {
             BrokerRequest::AlterIsr { broker_id, broker_epoch, wishes, silent, reply }
         }
-        Request::Fetch(_) | Request::Held { .. } | Request::Forward { .. } => {
+        Request::Fetch(_) | Request::Held { .. } | Request::Forward { .. } | Request::Time => {
             unreachable!("the metadata thread isn't asked")
         }
     };

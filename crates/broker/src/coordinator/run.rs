@@ -137,7 +137,8 @@ enum Phase<S: Shard> {
 
 impl<S: Shard> Shards<S> {
     fn now(&self) -> Now {
-        Now { elapsed: self.clock.elapsed(), wall_ms: self.clock.wall_ms() }
+        let clock = &self.clock;
+        Now { elapsed: clock.elapsed(), wall_ms: clock.wall_ms(), expiry_ms: clock.expiry_ms() }
     }
 
     fn serving(&self) -> impl Iterator<Item = &Serving<S>> {

@@ -230,15 +230,15 @@ impl Partition {
     /// The last batches of some producers were cut, and the ones before are only in the log. Nobody
     /// changes that meanwhile: neither a leader's news nor an election comes between.
     fn read_back(&self) {
-        let now_ms = self.shared.clock.wall_ms();
+        let (now_ms, expiry_ms) = (self.shared.clock.wall_ms(), self.shared.clock.expiry_ms());
         let mut found: Replica<ProduceWaiter, FetchWaiter> = match self.log.describe() {
-            Ok(recovered) => restore(&recovered, now_ms),
+            Ok(recovered) => restore(&recovered, expiry_ms),
             Err(error) => {
                 warn!(partition = self.log.name(), %error, "reading the log, not a snapshot");
                 let (log_start_offset, log_end_offset) =
                     (self.log.log_start_offset(), self.log.log_end_offset());
                 let found = Restored { log_start_offset, log_end_offset, ..Restored::default() };
-                Replica::restore(found, now_ms)
+                Replica::restore(found, expiry_ms)
             }
         };
         replay(&mut found, &self.log, now_ms);

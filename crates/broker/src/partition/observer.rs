@@ -38,9 +38,13 @@ impl LogObserver for PartitionInner {
     }
 
     fn snapshot(&self) -> Option<Snapshot> {
-        let now_ms = self.clock.wall_ms();
-        let (tag, bytes) = self.lock().replica.snapshot(now_ms)?;
+        let expiry_ms = self.clock.expiry_ms();
+        let (tag, bytes) = self.lock().replica.snapshot(expiry_ms)?;
         Some(Snapshot { tag, bytes })
+    }
+
+    fn is_leader(&self) -> bool {
+        self.lock().replica.leader().is_some()
     }
 
     fn stable_offset(&self) -> Offset {

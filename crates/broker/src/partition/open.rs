@@ -22,8 +22,8 @@ impl Partition {
         settings: LogSettings,
         clock: Arc<dyn Clock>,
     ) -> Result<Partition, WalError> {
-        let now_ms = clock.wall_ms();
-        let replica = recovered.map_or_else(Replica::default, |found| restore(found, now_ms));
+        let (now_ms, expiry_ms) = (clock.wall_ms(), clock.expiry_ms());
+        let replica = recovered.map_or_else(Replica::default, |found| restore(found, expiry_ms));
         let shared = Arc::new(PartitionInner {
             id,
             clock,
@@ -41,7 +41,7 @@ impl Partition {
 }
 
 /// What the newest snapshot knows; what follows it is replayed later.
-pub(super) fn restore<P, F>(recovered: &RecoveredPartition, now_ms: i64) -> Replica<P, F> {
+pub(super) fn restore<P, F>(recovered: &RecoveredPartition, expiry_ms: i64) -> Replica<P, F> {
     let snapshot =
         recovered.snapshot.as_ref().and_then(|snapshot| {
             match PartitionSnapshot::decode(&snapshot.bytes) {
@@ -54,7 +54,7 @@ pub(super) fn restore<P, F>(recovered: &RecoveredPartition, now_ms: i64) -> Repl
         });
     let RecoveredPartition { log_start_offset, log_end_offset, high_watermark, .. } = *recovered;
     let found = Restored { log_start_offset, log_end_offset, high_watermark, snapshot };
-    Replica::restore(found, now_ms)
+    Replica::restore(found, expiry_ms)
 }
 
 /// Takes in the batches behind the snapshot. Where some cannot be read, producers whose last

@@ -70,6 +70,8 @@ pub const REPLY_BYTES_MAX: u64 = 64 << 20;
 /// Wall time that moves only when told; waiting is real.
 pub struct TestClock {
     wall_ms: AtomicI64,
+    /// Time that has passed without waiting.
+    skipped_ms: AtomicI64,
     started: Instant,
 }
 
@@ -79,7 +81,8 @@ impl Clock for TestClock {
     }
 
     fn elapsed(&self) -> Duration {
-        self.started.elapsed()
+        let skipped_ms = self.skipped_ms.load(Ordering::SeqCst).unsigned_abs();
+        self.started.elapsed() + Duration::from_millis(skipped_ms)
     }
 }
 
@@ -118,8 +121,11 @@ impl BrokerTest {
         let metrics = RaftMetrics::register(&registry).expect("new names");
         let raft = RaftNode::start(config, shared, transport, events, metrics);
         let raft = raft.expect("a node");
-        let clock =
-            Arc::new(TestClock { wall_ms: AtomicI64::new(NOW_MS), started: Instant::now() });
+        let clock = Arc::new(TestClock {
+            wall_ms: AtomicI64::new(NOW_MS),
+            skipped_ms: AtomicI64::new(0),
+            started: Instant::now(),
+        });
         let broker = Broker::start(BrokerParts {
             settings,
             identity,
@@ -164,7 +170,14 @@ impl BrokerTest {
         metric.get_counter().get_value() + metric.get_gauge().get_value()
     }
 
+    /// Lets time pass on both clocks.
     pub fn advance_ms(&self, milliseconds: i64) {
+        self.jump_ms(milliseconds);
+        self.clock.skipped_ms.fetch_add(milliseconds, Ordering::SeqCst);
+    }
+
+    /// Sets the wall clock ahead.
+    pub fn jump_ms(&self, milliseconds: i64) {
         self.clock.wall_ms.fetch_add(milliseconds, Ordering::SeqCst);
     }
 

@@ -185,6 +185,22 @@ fn records_older_than_the_topic_keeps_them_are_gone_for_good() {
 }
 
 #[test]
+fn a_node_alone_deletes_nothing_for_an_hour_after_its_clock_jumps_forward() {
+    const MONTH_MS: i64 = 30 * 86_400_000;
+    let test = BrokerTest::with(&[("log.retention.check.interval.ms", "10")]);
+    test.create_topic("topic", 1, &[]);
+    produce(&test, "topic", batch(&["a"]));
+    test.jump_ms(MONTH_MS);
+    test.advance_ms(60_000);
+    let searched = || test.metric("tidelog_log_retention_last_run_timestamp_seconds");
+    until("a search", || searched() >= (NOW_MS / 1000 + 50) as f64);
+    assert_eq!(earliest(&test), 0);
+    assert!(test.metric("tidelog_clock_skew_seconds") > 29.0 * 86_400.0);
+    test.advance_ms(3_600_000);
+    until("old records go", || earliest(&test) == 1);
+}
+
+#[test]
 fn the_nodes_own_retention_holds_where_a_topic_has_none() {
     let settings = [("log.retention.check.interval.ms", "10"), ("log.retention.minutes", "2")];
     let test = BrokerTest::with(&settings);

@@ -68,5 +68,5 @@ fn has_expired(
 ) -> bool {
     let retention_ms = i64::try_from(settings.offsets_retention.as_millis()).unwrap_or(i64::MAX);
     let until_ms = value.expire_timestamp_ms.unwrap_or(since_ms.saturating_add(retention_ms));
-    now.wall_ms >= until_ms
+    now.expiry_ms >= until_ms
 }

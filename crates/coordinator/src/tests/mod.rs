@@ -56,7 +56,8 @@ impl GroupTest {
     }
 
     fn with(settings: GroupSettings) -> GroupTest {
-        let now = Now { elapsed: Duration::from_secs(1_000), wall_ms: START_MS };
+        let now =
+            Now { elapsed: Duration::from_secs(1_000), wall_ms: START_MS, expiry_ms: START_MS };
         let mut test = GroupTest {
             shard: GroupShard::new(settings.clone()),
             settings,
@@ -118,6 +119,7 @@ impl GroupTest {
     fn pass(&mut self, duration: Duration) {
         self.now.elapsed += duration;
         self.now.wall_ms += i64::try_from(duration.as_millis()).unwrap();
+        self.now.expiry_ms += i64::try_from(duration.as_millis()).unwrap();
     }
 
     /// The shard as another broker would load it.

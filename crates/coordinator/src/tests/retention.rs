@@ -24,6 +24,17 @@ fn a_group_that_only_keeps_offsets_keeps_each_for_its_time() {
 }
 
 #[test]
+fn a_clock_that_is_ahead_of_the_cluster_expires_no_offset() {
+    let mut test = GroupTest::new();
+    test.commit(outsider(GROUP, "topic", 0, 1));
+    test.now.wall_ms += 30 * 86_400_000;
+    test.advance(HOUR);
+    assert_eq!(test.offsets(GROUP), [("topic".into(), 0, 1)]);
+    test.advance(RETENTION);
+    assert_eq!(test.offsets(GROUP), []);
+}
+
+#[test]
 fn a_group_that_lost_its_members_keeps_all_offsets_from_then_on() {
     for is_restarted in [false, true] {
         let mut test = GroupTest::new();

@@ -104,6 +104,7 @@ enums! {
         5 => Fetch(fetch),
         6 => Held { broker_epoch, held },
         7 => AlterIsr { broker_id, broker_epoch, wishes, silent @ 4 },
+        10 @ 4 => Time,
     }
     Reply {
         1 => Answer(answer),
@@ -119,6 +120,7 @@ enums! {
         7 => Fetched(fetched),
         8 => Held(held),
         9 => IsrAltered { answers, index },
+        10 @ 4 => Time { wall_ms },
     }
     News {
         1 => Records { high_watermark, log_start_offset, batches },

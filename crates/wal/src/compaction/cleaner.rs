@@ -11,7 +11,7 @@ use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::TopicIdPartition;
 
 use super::{
-    BatchRewriter, CleanerConfig, Compaction,
+    BatchRewriter, CleanerConfig, Compaction, CompactionTime,
     keys::KeyMap,
     pass::{DirtyLog, Pass, PassError, Progress, Tools},
     plan::{Bounds, SegmentFacts, dirty},
@@ -42,7 +42,7 @@ pub(crate) struct Cleaner {
 /// One search for logs that are due, and what it found.
 struct Run {
     /// The time when it was asked for, and on the cleaner's own clock.
-    asked_ms: i64,
+    time: CompactionTime,
     began: Duration,
     /// The dirtiest first.
     due: VecDeque<Arc<LogInner>>,
@@ -52,9 +52,11 @@ struct Run {
 impl Run {
     /// The time now, to the second: a run over large logs takes hours, and what a late pass does
     /// not delete yet is to be kept from then on.
-    fn now_ms(&self, now: Duration) -> i64 {
+    fn time_at(&self, now: Duration) -> CompactionTime {
         let seconds = i64::try_from(now.saturating_sub(self.began).as_secs()).unwrap_or(0);
-        self.asked_ms.saturating_add(1000 * seconds)
+        let [wall_ms, expiry_ms] =
+            [self.time.wall_ms, self.time.expiry_ms].map(|ms| ms.saturating_add(1000 * seconds));
+        CompactionTime { wall_ms, expiry_ms }
     }
 }
 
@@ -93,7 +95,7 @@ impl Cleaner {
         let Some(pass) = run.pass.as_mut() else {
             run.pass = self.next_pass(&mut run);
             if run.pass.is_none() && run.due.is_empty() {
-                self.shard.metrics.cleaner_last_run.set(run.now_ms(began) / 1000);
+                self.shard.metrics.cleaner_last_run.set(run.time_at(began).wall_ms / 1000);
                 return Ok(Step::Worked);
             }
             self.run = Some(run);
@@ -180,7 +182,7 @@ impl Cleaner {
 
     /// Looks at all logs, if somebody wants that.
     fn begin_run(&mut self) -> Option<Run> {
-        let now_ms = self.shard.take_compaction()?;
+        let time = self.shard.take_compaction()?;
         let began = self.started.elapsed();
         self.forget_removed();
         let mut due: Vec<(f64, Arc<LogInner>)> = Vec::new();
@@ -188,7 +190,9 @@ impl Cleaner {
         for log in self.shard.all_logs() {
             let Some(limits) = self.may_clean(&log) else { continue };
             wants_spills |= self.have_spilled(&log);
-            let Some(DirtyLog { dirty, .. }) = self.look(&log, &limits, now_ms) else { continue };
+            let Some(DirtyLog { dirty, .. }) = self.look(&log, &limits, time.expiry_ms) else {
+                continue;
+            };
             greatest = greatest.max(dirty.ratio);
             if dirty.is_due(&limits) {
                 backlog = backlog.saturating_add(dirty.bytes);
@@ -202,7 +206,7 @@ impl Cleaner {
         due.sort_by(|(a, _), (b, _)| b.total_cmp(a));
         self.shard.metrics.cleaner_dirty_ratio.set(greatest);
         let due = due.into_iter().map(|(_, log)| log).collect();
-        Some(Run { asked_ms: now_ms, began, due, pass: None })
+        Some(Run { time, began, due, pass: None })
     }
 
     /// A damaged log that was deleted, or copied anew, needs nobody's care any more.
@@ -217,10 +221,10 @@ impl Cleaner {
     fn next_pass(&self, run: &mut Run) -> Option<Pass> {
         let log = run.due.pop_front()?;
         let limits = self.may_clean(&log)?;
-        let now_ms = run.now_ms(self.started.elapsed());
-        let found = self.look(&log, &limits, now_ms)?;
+        let time = run.time_at(self.started.elapsed());
+        let found = self.look(&log, &limits, time.expiry_ms)?;
         let keys = KeyMap::new(self.config.dedupe_bytes, secret());
-        let pass = Pass::begin(log, limits, now_ms, found, keys);
+        let pass = Pass::begin(log, limits, time, found, keys);
         if pass.is_none() {
             // A removal may have seen the pass that did not begin, and waits for its end.
             self.shard.want_log_spills();
@@ -309,9 +313,13 @@ mod tests {
     #[test]
     fn a_late_pass_knows_what_time_it_is() {
         let began = Duration::from_secs(50);
-        let run = Run { asked_ms: 1_000_000, began, due: VecDeque::new(), pass: None };
+        let time = CompactionTime::at(1_000_000);
+        let run = Run { time, began, due: VecDeque::new(), pass: None };
         for (later_ms, now_ms) in [(0, 1_000_000), (999, 1_000_000), (7_200_000, 8_200_000)] {
-            assert_eq!(run.now_ms(began + Duration::from_millis(later_ms)), now_ms);
+            assert_eq!(
+                run.time_at(began + Duration::from_millis(later_ms)),
+                CompactionTime::at(now_ms)
+            );
         }
     }
 }

@@ -48,6 +48,24 @@ impl Default for CleanerConfig {
     }
 }
 
+/// The time of a compaction run, in milliseconds since 1970. The two differ on a node whose clock
+/// is wrong, so that tombstones stay longer and never shorter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CompactionTime {
+    /// New delete horizons count from this time.
+    pub wall_ms: i64,
+    /// Delete horizons and the ages of records are compared with this time.
+    pub expiry_ms: i64,
+}
+
+impl CompactionTime {
+    /// The time on a node whose clock is right.
+    #[must_use]
+    pub fn at(now_ms: i64) -> CompactionTime {
+        CompactionTime { wall_ms: now_ms, expiry_ms: now_ms }
+    }
+}
+
 /// Understands the records of a batch, which to the log are bytes.
 pub trait BatchRewriter: Send + Sync {
     /// Opens a batch's records into `opened`, whatever it held before. False where they take too

@@ -14,7 +14,7 @@ use tidelog_journal::error::DiskError;
 use tidelog_types::{BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset};
 
 use super::{
-    BatchRewriter, Compaction, OpenedBatch, OpenedRecord,
+    BatchRewriter, Compaction, CompactionTime, OpenedBatch, OpenedRecord,
     keys::{KeyHash, KeyMap},
     plan::{Dirty, Group, SegmentFacts, groups},
     retain::{Candidate, Retain, Sight},
@@ -48,7 +48,7 @@ pub(super) struct Pass {
     /// The partition's count of cuts when the pass began.
     pub(super) cuts: u64,
     limits: Compaction,
-    now_ms: i64,
+    time: CompactionTime,
     pieces: Vec<SegmentFacts>,
     upper: Offset,
     keys: KeyMap,
@@ -146,7 +146,7 @@ impl Pass {
     pub(super) fn begin(
         log: Arc<LogInner>,
         limits: Compaction,
-        now_ms: i64,
+        time: CompactionTime,
         DirtyLog { cuts, dirty, pieces }: DirtyLog,
         keys: KeyMap,
     ) -> Option<Pass> {
@@ -158,7 +158,7 @@ impl Pass {
             log,
             reader,
             limits,
-            now_ms,
+            time,
             pieces,
             upper: dirty.upper,
             keys,
@@ -374,7 +374,7 @@ impl Pass {
         }
         let (kept, starts_horizon) = self.choose(facts.base_offset, facts.delete_horizon_ms());
         metrics(tools).cleaner_removed_records.inc_by((self.keeps.len() - kept) as u64);
-        let horizon_ms = self.now_ms.saturating_add(self.limits.delete_retention_ms);
+        let horizon_ms = self.time.wall_ms.saturating_add(self.limits.delete_retention_ms);
         let horizon_ms = starts_horizon.then_some(horizon_ms);
         match kept {
             0 => is_needed.then(|| tools.rewriter.empty(batch)),
@@ -394,7 +394,7 @@ impl Pass {
     /// begins.
     fn choose(&mut self, base: Offset, delete_horizon_ms: Option<i64>) -> (usize, bool) {
         let Pass { opened, keys, hashes, keeps, .. } = self;
-        let (end, now_ms, keeps_tombstones) = (self.end, self.now_ms, self.has_unread);
+        let (end, now_ms, keeps_tombstones) = (self.end, self.time.expiry_ms, self.has_unread);
         let retain = Retain { keys, end, now_ms, keeps_tombstones };
         keeps.clear();
         let mut starts_horizon = false;
@@ -416,7 +416,7 @@ impl Pass {
 
     fn retain(&self, end: Offset) -> Retain<'_> {
         let keeps_tombstones = self.has_unread;
-        Retain { keys: &self.keys, end, now_ms: self.now_ms, keeps_tombstones }
+        Retain { keys: &self.keys, end, now_ms: self.time.expiry_ms, keeps_tombstones }
     }
 
     // ---- fourth: in their place

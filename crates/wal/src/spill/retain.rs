@@ -80,8 +80,9 @@ impl Spill {
     /// Raises one log's start above what need not be kept.
     fn retain(&self, log: &Arc<LogInner>, now_ms: i64) {
         let settings = log.settings();
+        let is_leader = log.observer().is_some_and(|observer| observer.is_leader());
         let limits = RetentionLimits {
-            retention_ms: settings.retention_ms,
+            retention_ms: if is_leader { settings.retention_ms } else { -1 },
             retention_bytes: settings.retention_bytes,
         };
         if !limits.are_any() || log.is_removed() {

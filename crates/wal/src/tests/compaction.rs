@@ -21,8 +21,8 @@ use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, LeaderEpoch, Offset, P
 
 use super::{model::Random, support::*};
 use crate::{
-    BatchRewriter, CleanerConfig, Compaction, Log, LogObserver, LogSettings, OpenedBatch,
-    OpenedRecord, ReadOutcome, Snapshot, WalConfig, compaction::cleaner::Cleaner,
+    BatchRewriter, CleanerConfig, Compaction, CompactionTime, Log, LogObserver, LogSettings,
+    OpenedBatch, OpenedRecord, ReadOutcome, Snapshot, WalConfig, compaction::cleaner::Cleaner,
     metrics::WalMetrics, segment::hold_records, threads::Step,
 };
 
@@ -280,7 +280,7 @@ impl World {
     fn compact(&mut self) -> Result<(), Fatal> {
         let Some((node, _, _, cleaner)) = self.node.as_mut() else { return Ok(()) };
         node.spill()?;
-        node.wal.run_compaction(self.now_ms);
+        node.wal.run_compaction(CompactionTime::at(self.now_ms));
         // It rests by the clock, however often it is asked.
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(60) {

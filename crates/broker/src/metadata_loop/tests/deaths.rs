@@ -16,6 +16,7 @@ use tokio::runtime::Runtime;
 use super::*;
 use crate::{
     broker::Joining,
+    clock::ClusterClock,
     cluster::{BrokerRequest, Cluster},
     metadata_loop::MembersConfig,
 };
@@ -87,7 +88,8 @@ impl Trio {
         let peers = Peers::carried(me, courier, metrics, runtime.handle().clone());
         let joining = Joining { peers, runtime: runtime.handle().clone() };
         let (asked, requests) = bounded(8);
-        let cluster = Arc::new(Cluster::new(joining, given.raft.clone(), asked));
+        let cluster =
+            Arc::new(Cluster::new(joining, given.raft.clone(), ClusterClock::for_test(), asked));
         given.members = Some(Members::new(MembersConfig {
             cluster: Arc::clone(&cluster),
             requests,

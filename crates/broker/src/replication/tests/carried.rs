@@ -20,6 +20,7 @@ use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::*;
 use crate::broker::Joining;
+use crate::clock::ClusterClock;
 
 /// How long anything may take before a test fails.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -93,7 +94,12 @@ impl Around {
         let joining = Joining { peers, runtime };
         let around = Surroundings {
             me,
-            cluster: Arc::new(Cluster::new(joining, raft.expect("a node"), requests)),
+            cluster: Arc::new(Cluster::new(
+                joining,
+                raft.expect("a node"),
+                ClusterClock::for_test(),
+                requests,
+            )),
             replicas: Arc::clone(&node.replicas),
             image: Arc::new(ArcSwap::from_pointee(image(3, &[LEADER], &[]))),
             wal: node.wal.clone(),

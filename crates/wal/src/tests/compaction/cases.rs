@@ -162,7 +162,7 @@ fn write(world: &mut World, timestamp_ms: i64) {
 /// Searches for logs that are due, and lets everybody do what he finds to do.
 fn search(world: &mut World, now_ms: i64) {
     let Some((node, _, _, cleaner)) = world.node.as_mut() else { unreachable!() };
-    node.wal.run_compaction(now_ms);
+    node.wal.run_compaction(CompactionTime::at(now_ms));
     let started = Instant::now();
     while cleaner.step().unwrap() != Step::Idle {
         while node.steppers.spill.step().unwrap() == Step::Worked {}

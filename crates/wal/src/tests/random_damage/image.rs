@@ -166,7 +166,7 @@ impl Life {
         self.spill();
         let config = CleanerConfig { dedupe_bytes: 1 << 20, io_bytes_per_second: f64::MAX };
         let mut cleaner = self.wal.wal().cleaner(Arc::new(OneRecord), config);
-        self.wal.wal().run_compaction(1_000_000);
+        self.wal.wal().run_compaction(crate::CompactionTime::at(1_000_000));
         while cleaner.step().expect("a disk that works") != Step::Idle {
             while self.wal.steppers.spill.step().expect("a disk that works") == Step::Worked {}
         }

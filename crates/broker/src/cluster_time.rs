@@ -1,0 +1,186 @@
+//! Which time of day a node may delete by, given its own clock and the clocks of the voters.
+//!
+//! Architecture invariant: pure. Each clock is kept as its offset from this node's monotonic clock,
+//! so a reading stays valid while its voter is unreachable, and no local jump changes it.
+
+use std::{collections::BTreeMap, time::Duration};
+
+/// A larger skew or forward jump is a fault. Time synchronization corrects far smaller ones.
+pub(crate) const SKEW_MAX_MS: i64 = 30_000;
+/// How long a node that relies on its own clock ignores a forward jump.
+const JUMP_IGNORED_FOR: Duration = Duration::from_secs(3600);
+
+/// The wall clocks of this node and of the voters.
+#[derive(Debug)]
+pub(crate) struct ClusterTime {
+    is_voter: bool,
+    /// The voters other than this node, by Raft id.
+    voters: BTreeMap<u64, VoterClock>,
+    /// This node's clock without the ignored jump.
+    trusted_offset_ms: i64,
+    jump: Option<ForwardJump>,
+}
+
+/// The last response of a voter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VoterClock {
+    /// It has not responded since this node started.
+    Unknown,
+    /// Its wall clock minus this node's monotonic clock, in milliseconds.
+    Offset(i64),
+    /// It runs a release that does not report its time.
+    Unsupported,
+}
+
+/// What limits the time by which this node deletes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TimeSource {
+    /// No majority of voters has reported a time, so nothing expires.
+    Unknown,
+    /// The offset that a majority of voters has reached.
+    Majority(i64),
+    /// The offset of this node's own clock, without a recent forward jump.
+    OwnClock(i64),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ForwardJump {
+    offset_ms: i64,
+    since: Duration,
+}
+
+impl ClusterTime {
+    /// A node that is alone is its only voter. A node of a cluster knows no voters yet.
+    pub fn new(is_alone: bool, own_offset_ms: i64) -> ClusterTime {
+        let voters = BTreeMap::new();
+        ClusterTime { is_voter: is_alone, voters, trusted_offset_ms: own_offset_ms, jump: None }
+    }
+
+    /// Sets the voters by Raft id, and forgets the clocks of former voters.
+    pub fn set_voters(&mut self, me: u64, voters: &[u64]) {
+        let known = |id: &u64| (*id, self.voters.get(id).copied().unwrap_or(VoterClock::Unknown));
+        self.voters = voters.iter().filter(|id| **id != me).map(known).collect();
+        self.is_voter = voters.contains(&me);
+    }
+
+    /// Records a voter's response.
+    pub fn on_response(&mut self, voter: u64, clock: VoterClock) {
+        self.voters.entry(voter).and_modify(|known| *known = clock);
+    }
+
+    /// Takes a reading of this node's own clock, and returns what limits deletions from now on.
+    pub fn update(&mut self, own_offset_ms: i64, elapsed: Duration) -> TimeSource {
+        self.track_jump(own_offset_ms, elapsed);
+        let voters = self.voters.len() + usize::from(self.is_voter);
+        let majority = voters / 2 + 1;
+        let unsupported = self.voters.values().filter(|clock| **clock == VoterClock::Unsupported);
+        let is_sole_voter = self.is_voter && voters == 1;
+        if is_sole_voter || unsupported.count() > voters.saturating_sub(majority) {
+            return TimeSource::OwnClock(self.trusted_offset_ms);
+        }
+        let reported = self.voters.values().filter_map(|clock| match clock {
+            VoterClock::Offset(offset_ms) => Some(*offset_ms),
+            VoterClock::Unknown | VoterClock::Unsupported => None,
+        });
+        let mut offsets: Vec<_> = reported.chain(self.is_voter.then_some(own_offset_ms)).collect();
+        offsets.sort_unstable();
+        offsets.into_iter().nth_back(majority - 1).map_or(TimeSource::Unknown, TimeSource::Majority)
+    }
+
+    fn track_jump(&mut self, offset_ms: i64, elapsed: Duration) {
+        let is_beyond = |from_ms: i64| offset_ms.saturating_sub(from_ms) > SKEW_MAX_MS;
+        // A further jump starts the hour again.
+        let jump = self.jump.filter(|jump| !is_beyond(jump.offset_ms));
+        let jump = jump.unwrap_or(ForwardJump { offset_ms, since: elapsed });
+        let is_recent = elapsed.saturating_sub(jump.since) < JUMP_IGNORED_FOR;
+        self.jump = (is_beyond(self.trusted_offset_ms) && is_recent).then_some(jump);
+        if self.jump.is_none() {
+            self.trusted_offset_ms = offset_ms;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        TimeSource::{Majority, OwnClock},
+        VoterClock::{Offset, Unknown, Unsupported},
+        *,
+    };
+
+    const MONTH_MS: i64 = 30 * 86_400_000;
+    const ME: u64 = 0;
+
+    fn source(is_voter: bool, own_offset_ms: i64, others: &[VoterClock]) -> TimeSource {
+        let mut time = ClusterTime::new(false, own_offset_ms);
+        let voters: Vec<u64> = (u64::from(!is_voter)..=others.len() as u64).collect();
+        time.set_voters(ME, &voters);
+        (1..).zip(others).for_each(|(voter, clock)| time.on_response(voter, *clock));
+        time.update(own_offset_ms, Duration::ZERO)
+    }
+
+    #[test]
+    fn one_wrong_clock_does_not_move_the_majority_ahead() {
+        for (is_voter, own, others, expected) in [
+            (true, MONTH_MS, &[Offset(1), Offset(2)][..], Majority(2)),
+            (true, -MONTH_MS, &[Offset(1), Offset(2)], Majority(1)),
+            (true, 0, &[Offset(MONTH_MS), Offset(2)], Majority(2)),
+            (true, MONTH_MS, &[Offset(1), Unknown], Majority(1)),
+            (true, MONTH_MS, &[Unknown, Unknown], TimeSource::Unknown),
+            (true, 5, &[Offset(4), Offset(3), Offset(2), Offset(1)], Majority(3)),
+            // A learner's own clock does not count.
+            (false, MONTH_MS, &[Offset(MONTH_MS), Offset(1), Offset(2)], Majority(2)),
+            (false, 0, &[Offset(1), Unknown, Unknown], TimeSource::Unknown),
+            (false, MONTH_MS, &[Offset(1)], Majority(1)),
+            (false, 0, &[], TimeSource::Unknown),
+        ] {
+            assert_eq!(source(is_voter, own, others), expected, "{is_voter} {own} {others:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_relies_on_its_own_clock_only_if_no_majority_can_report() {
+        for (is_voter, others, expected) in [
+            (true, &[][..], OwnClock(7)),
+            (true, &[Unsupported, Unsupported], OwnClock(7)),
+            (false, &[Unsupported], OwnClock(7)),
+            (true, &[Unsupported, Offset(1)], Majority(1)),
+            (true, &[Unsupported, Unknown], TimeSource::Unknown),
+        ] {
+            assert_eq!(source(is_voter, 7, others), expected, "{is_voter} {others:?}");
+        }
+    }
+
+    #[test]
+    fn the_clock_of_a_former_voter_is_forgotten() {
+        let mut time = ClusterTime::new(false, 5);
+        time.set_voters(ME, &[ME, 1, 2]);
+        time.on_response(1, Offset(1));
+        time.set_voters(ME, &[ME, 1, 3]);
+        assert_eq!(time.update(5, Duration::ZERO), Majority(1));
+        time.set_voters(ME, &[ME, 2, 3]);
+        time.on_response(1, Offset(1));
+        assert_eq!(time.update(5, Duration::ZERO), TimeSource::Unknown);
+    }
+
+    #[test]
+    fn a_node_alone_ignores_a_forward_jump_for_an_hour() {
+        let mut time = ClusterTime::new(true, 0);
+        for (seconds, own, trusted) in [
+            (1, SKEW_MAX_MS, SKEW_MAX_MS), // a small step
+            (2, 0, 0),
+            (10, MONTH_MS, 0),
+            (20, 0, 0), // corrected
+            (100, MONTH_MS, 0),
+            (3699, MONTH_MS, 0),
+            (3700, MONTH_MS, MONTH_MS),
+            (4000, 2 * MONTH_MS, MONTH_MS),
+            (7000, 3 * MONTH_MS, MONTH_MS),
+            (10_599, 3 * MONTH_MS, MONTH_MS),
+            (10_600, 3 * MONTH_MS, 3 * MONTH_MS),
+        ] {
+            let source = time.update(own, Duration::from_secs(seconds));
+            assert_eq!(source, OwnClock(trusted), "after {seconds} s");
+        }
+    }
+}
