@@ -18,7 +18,6 @@ fn commit(group: usize, partitions: i32) -> GroupRequest {
     let offset = |partition| OffsetToCommit {
         topic: "orders".to_owned(),
         topic_id: TopicId::ZERO,
-        is_named_by_id: false,
         partition,
         offset: Offset(1_000_000),
         leader_epoch: LeaderEpoch(3),

@@ -128,6 +128,22 @@ impl Partition {
     /// As [`AppendError`] says; nothing has changed then.
     pub fn append(
         &self,
+        entry: Entry,
+        acks: Acks,
+        waiter: Option<ProduceWaiter>,
+        reservation: &mut Reservation,
+    ) -> Result<Placed, AppendError> {
+        self.append_in_epoch(LeaderEpoch::NONE, entry, acks, waiter, reservation)
+    }
+
+    /// As [`Partition::append`], but only while this broker leads in `expected_epoch`.
+    /// [`LeaderEpoch::NONE`] accepts any epoch.
+    ///
+    /// # Errors
+    /// As [`Partition::append`]; [`AppendError::NotLeader`] in another epoch.
+    pub fn append_in_epoch(
+        &self,
+        expected_epoch: LeaderEpoch,
         mut entry: Entry,
         acks: Acks,
         waiter: Option<ProduceWaiter>,
@@ -138,6 +154,9 @@ impl Partition {
         let mut batch = entry.facts();
         let bytes = entry.len() as u64;
         let mut state = self.shared.lock();
+        if !state.leads_in(expected_epoch) {
+            return Err(AppendError::NotLeader);
+        }
         let replica = &mut state.replica;
         let (leader_epoch, verdict) = replica.check_append(&batch, acks, expiry_ms)?;
         let mut followers = Vec::new();
@@ -164,11 +183,10 @@ impl Partition {
     }
 
     /// Completes the waiter once everything that the log holds now is on all in-sync replicas, or
-    /// this broker does not lead any more.
-    pub fn await_safe(&self, waiter: ProduceWaiter) {
+    /// this broker does not lead in `expected_epoch` any more. [`LeaderEpoch::NONE`] accepts any.
+    pub fn await_safe(&self, expected_epoch: LeaderEpoch, waiter: ProduceWaiter) {
         let mut state = self.shared.lock();
-        let (end_offset, leads) =
-            (state.replica.log_end_offset(), state.replica.leader().is_some());
+        let (end_offset, leads) = (state.replica.log_end_offset(), state.leads_in(expected_epoch));
         let (done, code) = match leads {
             true => (state.replica.wait(Acks::All, end_offset, waiter), ErrorCode::None),
             false => (Some(waiter), ErrorCode::NotLeaderOrFollower),
@@ -282,6 +300,13 @@ impl Partition {
     #[must_use]
     pub fn log(&self) -> &Log {
         &self.log
+    }
+}
+
+impl LockedReplica {
+    fn leads_in(&self, expected_epoch: LeaderEpoch) -> bool {
+        let leader = self.replica.leader();
+        leader.is_some_and(|leader| leader.check_leader_epoch(expected_epoch).is_ok())
     }
 }
 

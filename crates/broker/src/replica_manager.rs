@@ -270,7 +270,7 @@ impl ReplicaManager {
             Role::Leads(leadership) => {
                 let partition = self.open(place, recovered(place.id))?;
                 partition.lead(self.me, &leadership);
-                Ok(Hosted::Led(partition))
+                Ok(Hosted::Led(partition, leadership.leader_epoch))
             }
             Role::Follows(following) => {
                 let partition = self.open(place, recovered(place.id))?;
@@ -338,7 +338,7 @@ impl ReplicaManager {
     }
 
     fn count_led(&self, before: &Hosted, now: &Hosted) {
-        match (matches!(before, Hosted::Led(_)), matches!(now, Hosted::Led(_))) {
+        match (matches!(before, Hosted::Led(..)), matches!(now, Hosted::Led(..))) {
             (false, true) => {
                 self.metrics.logs.partitions.inc();
                 self.metrics.replication.elections.inc();

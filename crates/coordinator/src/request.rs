@@ -1,7 +1,5 @@
 //! What a group shard is asked and what it answers, free of API versions.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,11 +49,6 @@ pub enum GroupRequest {
         /// The group.
         group_id: String,
     },
-    /// Topics that no longer exist: their offsets go in all groups of the shard.
-    ForgetTopics {
-        /// Their names.
-        topics: Arc<BTreeSet<String>>,
-    },
 }
 
 /// The answer to a [`GroupRequest`], variant for variant.
@@ -82,8 +75,6 @@ pub enum GroupResponse {
     Describe(Result<DescribedGroup, ErrorCode>),
     /// To [`GroupRequest::Delete`].
     Delete(ErrorCode),
-    /// To [`GroupRequest::ForgetTopics`].
-    ForgetTopics,
 }
 
 /// A client asks to become, or to stay, a member.
@@ -250,9 +241,6 @@ pub struct OffsetToCommit {
     pub topic: String,
     /// The topic of that name that the client means: one created later is another.
     pub topic_id: TopicId,
-    /// Whether the client knows it by its id. Only such an id is kept: older tools do not read
-    /// offsets that are kept with one.
-    pub is_named_by_id: bool,
     /// The partition.
     pub partition: i32,
     /// The next record to consume.

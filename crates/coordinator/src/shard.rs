@@ -5,14 +5,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidelog_types::{ErrorCode, Offset};
+use tidelog_types::{ErrorCode, Offset, TopicId};
 
 use crate::event::{Event, ShardChange, Volatile};
 use crate::group::admin::{self, CLASSIC};
 use crate::group::change::Change;
 use crate::group::classic::{check_group_id, check_join, heartbeat, left_nothing, refused_join};
 use crate::group::draft::{Draft, volatile};
-use crate::group::offsets::{self, Offsets, tombstone};
+use crate::group::offsets::{self, Offsets};
 use crate::group::{Group, retention};
 use crate::memory::{GROUP_BYTES, Growth};
 use crate::record::GroupRecord;
@@ -202,7 +202,6 @@ impl GroupShard {
                 self.only(id, GroupResponse::Describe(group.map(Group::described)))
             }
             GroupRequest::Delete { group_id } => self.plan_delete(id, group_id),
-            GroupRequest::ForgetTopics { topics } => self.plan_forget(id, topics),
         }
     }
 
@@ -248,6 +247,18 @@ impl GroupShard {
         let next = now.elapsed + self.settings.offsets_retention_check_interval;
         planned.events.push(swept(None, next));
         planned
+    }
+
+    /// Makes the offsets agree with the topics that exist: deletes the offsets of all other topics,
+    /// and stores the topic id with offsets that have none.
+    ///
+    /// `topic_id_of` looks a topic up by name. Its metadata must be at least as new as any that an
+    /// offset in this shard was committed with.
+    #[must_use]
+    pub fn plan_reconcile(&self, topic_id_of: impl Fn(&str) -> Option<TopicId>) -> Planned {
+        let groups = self.groups.iter();
+        let records = groups.flat_map(|(id, held)| held.offsets.reconcile(id, &topic_id_of));
+        Planned::default().with_records(records.collect())
     }
 
     /// When [`GroupShard::plan_due`] will have something to do.
@@ -377,15 +388,6 @@ impl GroupShard {
             }
             Err(error) => self.only(id, GroupResponse::Delete(error)),
         }
-    }
-
-    fn plan_forget(&self, id: RequestId, topics: &BTreeSet<String>) -> Planned {
-        let mut records = Vec::new();
-        for (group_id, held) in &self.groups {
-            let gone = held.offsets.of_topics(topics);
-            records.extend(gone.map(|(topic, partition)| tombstone(group_id, topic, partition)));
-        }
-        self.only(id, GroupResponse::ForgetTopics).with_records(records)
     }
 
     fn plan_sweep(&self, after: Option<&Arc<str>>, now: Now) -> Planned {

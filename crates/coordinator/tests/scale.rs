@@ -176,7 +176,6 @@ fn commit(group_id: &str, joined: &Joined) -> GroupRequest {
     let offset = |partition| OffsetToCommit {
         topic: "topic-of-orders".into(),
         topic_id: TopicId::ZERO,
-        is_named_by_id: false,
         partition,
         offset: Offset(1_000_000),
         leader_epoch: LeaderEpoch(3),

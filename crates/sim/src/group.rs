@@ -284,7 +284,6 @@ fn offset(offset: i64, metadata: &MetadataImage) -> OffsetToCommit {
     OffsetToCommit {
         topic: TOPIC.to_owned(),
         topic_id: metadata.topics().get(TOPIC).map(|topic| topic.topic_id()).unwrap_or_default(),
-        is_named_by_id: false,
         partition: 0,
         offset: Offset(offset),
         leader_epoch: LeaderEpoch::NONE,

@@ -34,6 +34,7 @@ mod kills_lose_nothing;
 mod lagging_followers_never_take_over;
 mod many_partitions_change_together;
 mod moves_keep_to_their_throttle;
+mod offsets_belong_to_a_topic_id;
 mod offsets_outlive_the_first_node;
 mod partitions_need_no_metadata_leader;
 mod power_loss_loses_nothing;

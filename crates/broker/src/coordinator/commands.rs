@@ -1,9 +1,6 @@
 //! The way to a coordinator's loop: one bounded queue, one answer for each request.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, PoisonError},
-};
+use std::sync::{Mutex, PoisonError};
 
 use tidelog_types::ErrorCode;
 use tokio::sync::{
@@ -64,20 +61,20 @@ pub(crate) struct GroupsMailbox {
 /// What the metadata thread has to say.
 #[derive(Debug, Default)]
 struct News {
-    /// Where metadata has changed since the loop last looked, the topics that were deleted.
-    change: Option<BTreeSet<String>>,
+    /// Where metadata has changed since the loop last looked, whether topics were deleted.
+    change: Option<bool>,
     is_stopping: bool,
 }
 
 impl GroupsMailbox {
-    /// Metadata has changed; these topics are gone. To be said before any client can see that.
-    pub fn published(&self, deleted: BTreeSet<String>) {
-        self.news(|news| news.change.get_or_insert_default().extend(deleted));
+    /// Metadata has changed. Call this before any client can see the change.
+    pub fn published(&self, has_deletions: bool) {
+        self.news(|news| *news.change.get_or_insert_default() |= has_deletions);
         self.bell.notify_one();
     }
 
-    /// The topics that were deleted since the last call; `None` where metadata has not changed.
-    pub fn take_change(&self) -> Option<BTreeSet<String>> {
+    /// Whether topics were deleted since the last call; `None` where metadata has not changed.
+    pub fn take_change(&self) -> Option<bool> {
         self.news(|news| news.change.take())
     }
 

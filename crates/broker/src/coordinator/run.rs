@@ -4,7 +4,7 @@
 //! of requests asks is planned without a lock and appended together.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     future::poll_fn,
     sync::Arc,
     task::{Context, Poll},
@@ -22,7 +22,7 @@ use super::{
     loading::{LoadError, Loading},
     memory::Memory,
     serving::{Lost, Serving},
-    shard::{Names, Shard},
+    shard::Shard,
 };
 use crate::{
     coordinator::metrics::CoordinatorMetrics,
@@ -66,6 +66,7 @@ pub(crate) async fn run_coordinator<S: Shard>(given: Coordinator<S>) {
         owned: BTreeMap::new(),
         settings: given.settings,
         memory: Memory { bytes_max: given.memory_bytes_max, held_bytes: 0 },
+        replicas,
         wal: given.wal,
         clock: given.clock,
         metrics: given.metrics,
@@ -84,7 +85,7 @@ pub(crate) async fn run_coordinator<S: Shard>(given: Coordinator<S>) {
                 if shared.is_stopping() {
                     return shards.stop();
                 }
-                shards.follow(&replicas, &shared);
+                shards.follow(&shared);
             }
             () = poll_fn(|context| shards.poll(context)) => {}
             received = commands.recv_many(&mut batch, ASKS_A_TURN), if shards.have_room() => {
@@ -92,7 +93,7 @@ pub(crate) async fn run_coordinator<S: Shard>(given: Coordinator<S>) {
                     return shards.stop();
                 }
                 shards.is_behind = received == ASKS_A_TURN;
-                shards.ask_all(&shared, &replicas, batch.drain(..).flatten());
+                shards.ask_all(&shared, batch.drain(..).flatten());
             }
             () = sleep(wake.saturating_sub(now.elapsed)) => shards.is_behind = false,
         }
@@ -110,6 +111,7 @@ struct Shards<S: Shard> {
     owned: BTreeMap<i32, Owned<S>>,
     settings: S::Settings,
     memory: Memory,
+    replicas: Arc<ReplicaManager>,
     wal: Wal,
     clock: Arc<dyn Clock>,
     metrics: Arc<CoordinatorMetrics>,
@@ -123,8 +125,8 @@ struct Owned<S: Shard> {
     partition: Arc<Partition>,
     leader_epoch: LeaderEpoch,
     batch_bytes_max: usize,
-    /// Topics that were deleted and that the shard has not been told of, or not for good.
-    deleted: Vec<Names>,
+    /// Whether the shard was compared with the topics since its load and since the last deletion.
+    is_reconciled: bool,
     phase: Phase<S>,
 }
 
@@ -167,10 +169,12 @@ impl<S: Shard> Shards<S> {
     }
 
     /// Takes over what this broker has come to lead, and gives up what it does not lead any more.
-    fn follow(&mut self, replicas: &ReplicaManager, shared: &GroupsMailbox) {
-        let Some(deleted) = shared.take_change() else { return };
-        let deleted = self.hear_of(deleted);
-        let topics = replicas.topics();
+    fn follow(&mut self, shared: &GroupsMailbox) {
+        let Some(has_deletions) = shared.take_change() else { return };
+        if has_deletions {
+            self.owned.values_mut().for_each(|owned| owned.is_reconciled = false);
+        }
+        let topics = self.replicas.topics();
         let topic = topics.named(S::TOPIC).ok();
         let led = topic.map(|topic| led(topic)).unwrap_or_default();
         let is_led = |index: &i32, owned: &Owned<S>| {
@@ -189,37 +193,25 @@ impl<S: Shard> Shards<S> {
             let owned = self.owned.remove(&index).expect("it was just found");
             owned.end(ErrorCode::NotCoordinator);
         }
-        // A topic that is there again may have offsets that are to last, taken by who led before.
-        let gone = deleted.iter().filter(|name| topics.named(name).is_err());
-        let gone = Names::new(gone.cloned().collect());
         for (index, led) in led {
-            self.own(index, led, &gone);
+            self.own(index, led);
         }
         self.count();
     }
 
-    fn own(&mut self, index: i32, led: Led, deleted: &Names) {
+    fn own(&mut self, index: i32, led: Led) {
         let Led { partition, leader_epoch, batch_bytes_max } = led;
         if let Some(owned) = self.owned.get_mut(&index) {
             return owned.limit(batch_bytes_max);
         }
         let phase = load(&self.settings, &partition);
-        let deleted = vec![Names::clone(deleted)];
-        let mut owned = Owned { partition, leader_epoch, batch_bytes_max, deleted, phase };
+        let mut owned =
+            Owned { partition, leader_epoch, batch_bytes_max, is_reconciled: false, phase };
         // An empty log needs no loading: a cluster's first group is answered at once.
         if matches!(&owned.phase, Phase::Loading(loading) if loading.is_complete()) {
             owned.serve(index, self.now(), &self.metrics);
         }
         self.owned.insert(index, owned);
-    }
-
-    /// Tells all shards which topics were deleted, and returns those.
-    fn hear_of(&mut self, deleted: BTreeSet<String>) -> Names {
-        let deleted = Names::new(deleted);
-        if !deleted.is_empty() {
-            self.owned.values_mut().for_each(|owned| owned.deleted.push(Names::clone(&deleted)));
-        }
-        deleted
     }
 
     /// Takes what clients ask, after the metadata that they may have seen: it may have sent them
@@ -229,12 +221,11 @@ impl<S: Shard> Shards<S> {
     fn ask_all(
         &mut self,
         shared: &GroupsMailbox,
-        replicas: &ReplicaManager,
         asks: impl IntoIterator<Item = Ask<S::Request, S::Response>>,
     ) {
-        self.follow(replicas, shared);
+        self.follow(shared);
         // Looked at after that: what goes from now on is still to be heard of.
-        let topics = replicas.topics();
+        let topics = self.replicas.topics();
         for ask in asks {
             let is_there = |(name, id)| topics.named(name).is_ok_and(|topic| topic.id == id);
             let is_current = S::topics(&ask.request).all(is_there);
@@ -252,7 +243,7 @@ impl<S: Shard> Shards<S> {
         let owned = self.owned.get_mut(&partition);
         let phase = owned.map(|owned| {
             if refusal.is_none() {
-                owned.forget_deleted(now);
+                owned.reconcile(&self.replicas, now);
             }
             &mut owned.phase
         });
@@ -288,7 +279,7 @@ impl<S: Shard> Shards<S> {
         let is_due = |deadline: Duration| deadline.max(not_before) + patience <= now.elapsed;
         for owned in self.owned.values_mut() {
             if !is_refused {
-                owned.forget_deleted(now);
+                owned.reconcile(&self.replicas, now);
             }
             match &mut owned.phase {
                 Phase::Serving(_) if is_refused => {}
@@ -371,10 +362,17 @@ impl<S: Shard> Owned<S> {
         }
     }
 
-    /// Tells the shard of topics that were deleted, once it can write that down.
-    fn forget_deleted(&mut self, now: Now) {
-        if let Phase::Serving(serving) = &mut self.phase {
-            self.deleted.drain(..).for_each(|deleted| serving.forget(deleted, now));
+    /// Deletes the offsets of deleted topics. Call this only while the log takes records.
+    ///
+    /// A topic that this broker doesn't know is deleted, never too new: the metadata that made it
+    /// the leader is newer than any that earlier leaders committed offsets with. If there was a
+    /// later leader, the append fails on its leader epoch.
+    fn reconcile(&mut self, replicas: &ReplicaManager, now: Now) {
+        if let Phase::Serving(serving) = &mut self.phase
+            && !self.is_reconciled
+        {
+            serving.reconcile(&replicas.topics(), now);
+            self.is_reconciled = true;
         }
     }
 
@@ -386,10 +384,16 @@ impl<S: Shard> Owned<S> {
         metrics.loads.inc();
         metrics.load_seconds.observe(loaded.took.as_secs_f64());
         debug!(topic = S::TOPIC, partition = index, records = loaded.records, "loaded");
-        let shared = (Arc::clone(&self.partition), Arc::clone(metrics));
-        let bytes_max = self.batch_bytes_max;
-        let mut serving = Serving::new(loaded.shard, shared.0, bytes_max, loaded.end, shared.1);
+        let mut serving = Serving::new(
+            loaded.shard,
+            Arc::clone(&self.partition),
+            self.leader_epoch,
+            self.batch_bytes_max,
+            loaded.end,
+            Arc::clone(metrics),
+        );
         serving.begin(now);
+        self.is_reconciled = false;
         self.phase = Phase::Serving(serving);
     }
 
@@ -398,7 +402,7 @@ impl<S: Shard> Owned<S> {
         let again = Phase::Failed(now.elapsed + LOAD_AGAIN_AFTER);
         let phase = match failure {
             // Its log may be cut or removed by now. The metadata that says so is on its way here.
-            Failure::Load(_) if self.partition.view(self.leader_epoch).is_err() => again,
+            _ if self.partition.view(self.leader_epoch).is_err() => again,
             Failure::Load(error) => {
                 error!(
                     topic = S::TOPIC,
@@ -423,7 +427,7 @@ impl<S: Shard> Owned<S> {
             Failure::Lost(lost) => lost.error_code(),
         };
         if let Phase::Serving(serving) = std::mem::replace(&mut self.phase, phase) {
-            self.deleted.extend(serving.end(code));
+            serving.end(code);
         }
     }
 
@@ -446,12 +450,10 @@ struct Led {
 }
 
 fn led(topic: &Topic) -> BTreeMap<i32, Led> {
-    let batch_bytes_max = topic.settings.max_message_bytes;
-    let led = (0..topic.partition_count()).filter_map(|index| {
-        let partition = Arc::clone(topic.partition(index).ok()?);
-        let view = partition.view(LeaderEpoch::NONE).ok()?;
-        let batch_bytes_max = batch_bytes_max as usize;
-        Some((index, Led { partition, leader_epoch: view.leader_epoch, batch_bytes_max }))
+    let batch_bytes_max = topic.settings.max_message_bytes as usize;
+    let led = topic.leaderships().map(|(partition, leader_epoch)| {
+        let partition = Arc::clone(partition);
+        (partition.id().partition, Led { partition, leader_epoch, batch_bytes_max })
     });
     led.collect()
 }

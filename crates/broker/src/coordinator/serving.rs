@@ -10,7 +10,7 @@ use std::{
 };
 
 use tidelog_coordinator::{Now, Rebalance, RequestId};
-use tidelog_types::{Acks, Entry, ErrorCode, Offset};
+use tidelog_types::{Acks, Entry, ErrorCode, LeaderEpoch, Offset};
 use tidelog_wal::{Reservation, ReserveTicket, Wal};
 use tracing::info;
 
@@ -18,12 +18,13 @@ use super::{
     commands::ReplyTo,
     gathered::{Gathered, fits},
     memory::Memory,
-    shard::{Names, Plan, Shard},
+    shard::{Plan, Shard},
 };
 use crate::{
     coordinator::metrics::CoordinatorMetrics,
     errors,
     partition::{AppendError, Partition},
+    replica_manager::Topics,
     waits::{ProduceWait, ProduceWaiter},
 };
 
@@ -57,6 +58,9 @@ pub(crate) enum Lost {
 pub(crate) struct Serving<S: Shard> {
     shard: S,
     partition: Arc<Partition>,
+    /// The epoch that the shard was loaded in. In any other, the log may hold records that the
+    /// shard has not seen.
+    leader_epoch: LeaderEpoch,
     /// Bytes of the largest batch. `max.message.bytes`
     batch_bytes_max: usize,
     /// Where the next record goes, if nobody else appends.
@@ -64,8 +68,6 @@ pub(crate) struct Serving<S: Shard> {
     next_request: u64,
     /// Clients that have no answer yet, some of them for as long as a rebalance takes.
     waiting: BTreeMap<RequestId, ReplyTo<S::Response>>,
-    /// Topics that were deleted and that are forgotten here, but perhaps not yet in the log.
-    forgetting: BTreeMap<RequestId, Names>,
     /// Planned and replayed, not yet appended; and who is answered once that is safe.
     gathered: Gathered,
     gathered_replies: Vec<(RequestId, S::Response)>,
@@ -87,6 +89,7 @@ impl<S: Shard> Serving<S> {
     pub fn new(
         mut shard: S,
         partition: Arc<Partition>,
+        leader_epoch: LeaderEpoch,
         batch_bytes_max: usize,
         end_offset: Offset,
         metrics: Arc<CoordinatorMetrics>,
@@ -95,11 +98,11 @@ impl<S: Shard> Serving<S> {
         Serving {
             shard,
             partition,
+            leader_epoch,
             batch_bytes_max,
             end_offset,
             next_request: 0,
             waiting: BTreeMap::new(),
-            forgetting: BTreeMap::new(),
             gathered: Gathered::default(),
             gathered_replies: Vec::new(),
             in_flight: None,
@@ -166,7 +169,8 @@ impl<S: Shard> Serving<S> {
     pub fn begin(&mut self, now: Now) {
         assert!(self.in_flight.is_none(), "a shard begins once");
         let wait = ProduceWait::patient(1);
-        self.partition.await_safe(ProduceWaiter { wait: Arc::clone(&wait), slot: 0 });
+        let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
+        self.partition.await_safe(self.leader_epoch, waiter);
         self.in_flight = Some(InFlight { wait, batches: 1, replies: Vec::new() });
         self.take(self.shard.plan_loaded(now), now.wall_ms);
     }
@@ -176,13 +180,9 @@ impl<S: Shard> Serving<S> {
         self.take(self.shard.plan_due(now), now.wall_ms);
     }
 
-    /// Forgets topics that were deleted.
-    pub fn forget(&mut self, topics: Names, now: Now) {
-        let Some(request) = S::forget(&topics) else { return };
-        let id = self.next_id();
-        let plan = self.shard.plan(id, &request, now);
-        self.forgetting.insert(id, topics);
-        self.take(plan, now.wall_ms);
+    /// Drops what the shard holds about topics that are not among `topics`.
+    pub fn reconcile(&mut self, topics: &Topics, now: Now) {
+        self.take(self.shard.plan_reconcile(topics), now.wall_ms);
     }
 
     /// Moves on by a step, as soon as the log allows: what is in flight lands, or what has gathered
@@ -201,11 +201,9 @@ impl<S: Shard> Serving<S> {
         })
     }
 
-    /// Ends: whoever waits is told `code`. Returns the deleted topics that the log may not have
-    /// forgotten.
-    pub fn end(self, code: ErrorCode) -> Vec<Names> {
+    /// Ends: whoever waits is told `code`.
+    pub fn end(self, code: ErrorCode) {
         self.waiting.into_values().for_each(|reply| reply.answer(Err(code)));
-        self.forgetting.into_values().collect()
     }
 
     fn next_id(&mut self) -> RequestId {
@@ -280,7 +278,13 @@ impl<S: Shard> Serving<S> {
         reservation: &mut Reservation,
     ) -> Result<(), Lost> {
         let next = i64::from(entry.facts().last_offset_delta) + 1;
-        let placed = self.partition.append(entry, Acks::All, Some(waiter), reservation)?;
+        let placed = self.partition.append_in_epoch(
+            self.leader_epoch,
+            entry,
+            Acks::All,
+            Some(waiter),
+            reservation,
+        )?;
         let (expected, found) = (self.end_offset, placed.base_offset);
         if expected != found {
             return Err(Lost::Overtaken { expected, found });
@@ -302,10 +306,8 @@ impl<S: Shard> Serving<S> {
 
     fn answer(&mut self, replies: Vec<(RequestId, S::Response)>) {
         for (id, response) in replies {
-            match self.waiting.remove(&id) {
-                Some(reply) => reply.answer(Ok(response)),
-                // From here on its topics may be there again, with offsets that are to last.
-                None => drop(self.forgetting.remove(&id)),
+            if let Some(reply) = self.waiting.remove(&id) {
+                reply.answer(Ok(response));
             }
         }
     }

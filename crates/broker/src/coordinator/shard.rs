@@ -1,6 +1,6 @@
 //! What the coordinator's loop asks of a state machine over one partition of an internal topic.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tidelog_coordinator::{
@@ -9,11 +9,10 @@ use tidelog_coordinator::{
 };
 use tidelog_types::{ErrorCode, TopicId};
 
+use crate::replica_manager::Topics;
+
 /// Bytes of a batch of one record besides the record's value, at most: a group's id and then some.
 const FRAME_BYTES_MAX: usize = 34 << 10;
-
-/// Names of topics, which all shards share.
-pub(crate) type Names = Arc<BTreeSet<String>>;
 
 /// One partition's state machine. Pure: it neither waits nor writes, and plans change nothing.
 pub(crate) trait Shard: Send + 'static {
@@ -59,8 +58,8 @@ pub(crate) trait Shard: Send + 'static {
     /// What it takes in memory, near enough.
     fn memory_bytes(&self) -> usize;
 
-    /// The request, if it has to be made, that has topics forgotten which no longer exist.
-    fn forget(topics: &Names) -> Option<Self::Request>;
+    /// Drops what it holds about topics that don't exist any more.
+    fn plan_reconcile(&self, topics: &Topics) -> Plan<Self>;
 
     /// Its log takes batches of at most so many bytes from now on. `max.message.bytes`
     fn set_batch_bytes_max(&mut self, bytes: usize);
@@ -144,8 +143,8 @@ impl Shard for GroupShard {
         GroupShard::memory_bytes(self)
     }
 
-    fn forget(topics: &Names) -> Option<GroupRequest> {
-        Some(GroupRequest::ForgetTopics { topics: Names::clone(topics) })
+    fn plan_reconcile(&self, topics: &Topics) -> Plan<GroupShard> {
+        GroupShard::plan_reconcile(self, |name| Some(topics.named(name).ok()?.id)).into()
     }
 
     fn set_batch_bytes_max(&mut self, bytes: usize) {
@@ -171,8 +170,7 @@ impl Shard for GroupShard {
             | GroupRequest::DeleteOffsets(_)
             | GroupRequest::List(_)
             | GroupRequest::Describe { .. }
-            | GroupRequest::Delete { .. }
-            | GroupRequest::ForgetTopics { .. } => ErrorCode::UnknownServerError,
+            | GroupRequest::Delete { .. } => ErrorCode::UnknownServerError,
         }
     }
 }

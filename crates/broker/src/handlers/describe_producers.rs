@@ -25,7 +25,7 @@ use tidelog_net::{
 };
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_replica::ActiveProducer;
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, LeaderEpoch};
 
 use crate::{
     broker::Broker,
@@ -179,7 +179,7 @@ fn producers(
 ) -> Vec<ActiveProducer> {
     match find(topics, topic, index, room) {
         Ok((partition, producers)) => {
-            partition.await_safe(waiter);
+            partition.await_safe(LeaderEpoch::NONE, waiter);
             producers
         }
         Err(code) => {

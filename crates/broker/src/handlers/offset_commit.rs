@@ -72,7 +72,7 @@ fn check(
         for partition in &wanted.partitions {
             let checked = match topic {
                 None => Err(unknown),
-                Some(topic) => offset(topic, version >= TOPIC_IDS_FROM, partition),
+                Some(topic) => offset(topic, partition),
             };
             refused.push(checked.as_ref().err().copied());
             offsets.extend(checked);
@@ -83,7 +83,6 @@ fn check(
 
 fn offset(
     topic: &TopicImage,
-    is_named_by_id: bool,
     partition: &OffsetCommitRequestPartition,
 ) -> Result<OffsetToCommit, ErrorCode> {
     if !(0..topic.partition_count()).contains(&partition.partition_index) {
@@ -92,7 +91,6 @@ fn offset(
     Ok(OffsetToCommit {
         topic: topic.name().to_owned(),
         topic_id: topic.topic_id(),
-        is_named_by_id,
         partition: partition.partition_index,
         offset: Offset(partition.committed_offset),
         leader_epoch: LeaderEpoch(partition.committed_leader_epoch),

@@ -27,6 +27,7 @@ use crate::{
         groups::{optional, string, text, topic_id, unexpected},
         metadata::uuid,
     },
+    replica_manager::Topics,
     request_context::RequestContext,
 };
 
@@ -72,9 +73,10 @@ pub(crate) fn handle(
     let questions = questions.collect();
     let told = Arc::clone(broker);
     Ok(ask(broker, questions, Some(PATIENCE), move |said| {
-        let image = told.image.load();
+        // At least as new as the metadata that the coordinator checked any offset with.
+        let topics = told.replicas.topics();
         let groups = wanted.into_iter().zip(said);
-        let groups = groups.map(|(wanted, said)| answer(&image, &context, wanted, said)).collect();
+        let groups = groups.map(|(wanted, said)| answer(&topics, &context, wanted, said)).collect();
         context.encode(&told.metrics, &respond(&told, &context, groups))
     }))
 }
@@ -142,7 +144,7 @@ struct AnsweredTopic {
     partitions: Vec<(i32, Result<FetchedOffset, ErrorCode>)>,
 }
 
-fn answer(image: &MetadataImage, context: &RequestContext, wanted: Wanted, said: Said) -> Answered {
+fn answer(known: &Topics, context: &RequestContext, wanted: Wanted, said: Said) -> Answered {
     let Wanted { group, names } = wanted;
     let group_id = group.group_id;
     let (fetched, code) = match said {
@@ -151,13 +153,12 @@ fn answer(image: &MetadataImage, context: &RequestContext, wanted: Wanted, said:
         Err(code) => (Vec::new(), known_to_clients(code)),
         Ok(other) => (Vec::new(), unexpected(&other)),
     };
-    let by_id = context.version() >= TOPIC_IDS_FROM;
     let topics = match group.topics {
         // Version 1 has nowhere to say it but at the partitions.
         Some(topics) if code == ErrorCode::None || context.version() < ERROR_FROM => {
-            asked_for(topics, names, fetched, code)
+            asked_for(known, topics, names, fetched, code)
         }
-        None if code == ErrorCode::None => everything(image, by_id, fetched),
+        None if code == ErrorCode::None => everything(known, fetched),
         Some(_) | None => Vec::new(),
     };
     Answered { group_id, topics, code }
@@ -174,6 +175,7 @@ fn known_to_clients(code: ErrorCode) -> ErrorCode {
 
 /// The topics that a request names, in its order.
 fn asked_for(
+    known: &Topics,
     topics: Vec<OffsetFetchRequestTopics>,
     names: Vec<Option<String>>,
     fetched: Vec<FetchedOffset>,
@@ -187,7 +189,7 @@ fn asked_for(
                 (None, _) => Err(ErrorCode::UnknownTopicId),
                 (Some(_), ErrorCode::None) => {
                     let offset = fetched.next().ok_or(ErrorCode::UnknownServerError);
-                    offset.map(|offset| of_this_topic(offset, wanted_id))
+                    offset.map(|offset| of_this_topic(known, offset, wanted_id))
                 }
                 (Some(_), code) => Err(code),
             };
@@ -199,36 +201,31 @@ fn asked_for(
     answered.collect()
 }
 
+/// The id of the topic that an offset belongs to; `None` if that topic was deleted. The coordinator
+/// deletes such offsets, but not while its disk is full.
+fn live_topic_id(known: &Topics, fetched: &FetchedOffset) -> Option<TopicId> {
+    let topic_id = known.named(&fetched.topic).ok()?.id;
+    (fetched.topic_id.is_zero() || fetched.topic_id == topic_id).then_some(topic_id)
+}
+
 /// A topic that was created again under its name does not inherit what was committed before.
-fn of_this_topic(fetched: FetchedOffset, wanted_id: TopicId) -> FetchedOffset {
-    let is_other =
-        !wanted_id.is_zero() && !fetched.topic_id.is_zero() && fetched.topic_id != wanted_id;
-    match is_other {
-        true => FetchedOffset {
+fn of_this_topic(known: &Topics, fetched: FetchedOffset, wanted_id: TopicId) -> FetchedOffset {
+    match live_topic_id(known, &fetched) {
+        Some(topic_id) if wanted_id.is_zero() || wanted_id == topic_id => fetched,
+        Some(_) | None => FetchedOffset {
             offset: None,
             leader_epoch: LeaderEpoch::NONE,
             metadata: String::new(),
             ..fetched
         },
-        false => fetched,
     }
 }
 
-/// Everything that a group has. Where topics have ids, one that is gone cannot be named.
-fn everything(
-    image: &MetadataImage,
-    by_id: bool,
-    fetched: Vec<FetchedOffset>,
-) -> Vec<AnsweredTopic> {
+/// A group's offsets in all topics that exist.
+fn everything(known: &Topics, fetched: Vec<FetchedOffset>) -> Vec<AnsweredTopic> {
     let mut topics: Vec<AnsweredTopic> = Vec::new();
     for offset in fetched {
-        let id = image.topics().get(&offset.topic).map(|topic| topic.topic_id());
-        let topic_id = match (by_id, id) {
-            (true, None) => continue,
-            (true, Some(id)) => id,
-            (false, _) => TopicId::ZERO,
-        };
-        let offset = of_this_topic(offset, topic_id);
+        let Some(topic_id) = live_topic_id(known, &offset) else { continue };
         if topics.last().is_none_or(|last| *last.name.0 != *offset.topic) {
             let name = TopicName(text(offset.topic.clone()));
             topics.push(AnsweredTopic { name, topic_id, partitions: Vec::new() });

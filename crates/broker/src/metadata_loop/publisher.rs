@@ -109,11 +109,7 @@ impl Publisher {
         self.given.replicas.apply(specs, &removed, &mut |id| recovered.remove(&id));
         self.remove_unopened(&removed);
         // Before anybody sees that a topic is gone, or there again.
-        let deleted = match was_registered {
-            true => deleted_names(delta).collect(),
-            false => self.gone_names(),
-        };
-        self.given.groups.published(deleted);
+        self.given.groups.published(!removed.is_empty());
         self.given.published.store(Arc::clone(&self.image));
         if let Some(cluster) = &self.given.cluster {
             cluster.published.send_replace(self.image.index());
@@ -141,7 +137,7 @@ impl Publisher {
         let specs: Vec<_> = topics.map(|topic| self.spec(topic)).collect();
         if !specs.is_empty() {
             self.given.replicas.apply(specs, &[], &mut |_| None);
-            self.given.groups.published(BTreeSet::new());
+            self.given.groups.published(false);
         }
     }
 
@@ -212,14 +208,6 @@ impl Publisher {
         }
     }
 
-    /// Deleted topics that are not there again. A broker that ended before their offsets were
-    /// forgotten has left that to this one.
-    fn gone_names(&self) -> BTreeSet<String> {
-        let topics = self.image.topics();
-        let gone = topics.deleted().filter(|(_, name)| topics.get(name).is_none());
-        gone.map(|(_, name)| name.to_owned()).collect()
-    }
-
     fn changed(&self, delta: &MetadataDelta) -> (Vec<TopicSpec>, Vec<TopicId>) {
         let mut specs = BTreeMap::new();
         let mut removed = Vec::new();
@@ -262,13 +250,6 @@ impl Publisher {
         let partitions = topic.partitions().map(|(_, state)| role(state)).collect();
         TopicSpec { id: topic.topic_id(), name: topic.shared_name(), settings, partitions }
     }
-}
-
-fn deleted_names(delta: &MetadataDelta) -> impl Iterator<Item = String> {
-    delta.topics.values().filter_map(|change| match change {
-        TopicDelta::Removed(topic) => Some(topic.name().to_owned()),
-        TopicDelta::Created | TopicDelta::Changed(_) => None,
-    })
 }
 
 /// What a broker is to a partition.

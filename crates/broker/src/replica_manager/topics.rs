@@ -34,8 +34,8 @@ pub struct Topic {
 /// Where a partition's log is.
 #[derive(Clone)]
 pub(super) enum Hosted {
-    /// On this broker, which leads it.
-    Led(Arc<Partition>),
+    /// On this broker, which leads it in this epoch.
+    Led(Arc<Partition>, LeaderEpoch),
     /// On this broker, which copies it from its leader.
     Followed(Arc<Partition>, Following),
     /// On this broker, and nobody leads it: its log stays open as it is.
@@ -146,7 +146,7 @@ impl Topic {
     /// When it does not exist, is led elsewhere or could not be opened.
     pub fn partition(&self, index: i32) -> Result<&Arc<Partition>, LookupError> {
         match self.hosted(index).ok_or(LookupError::Unknown)? {
-            Hosted::Led(partition) => Ok(partition),
+            Hosted::Led(partition, _) => Ok(partition),
             Hosted::Failed => Err(LookupError::Failed),
             Hosted::Followed(..) | Hosted::Resting(_) | Hosted::Elsewhere => {
                 Err(LookupError::NotHere)
@@ -179,7 +179,16 @@ impl Topic {
     /// The partitions that this broker leads, by number.
     pub fn hosted_here(&self) -> impl Iterator<Item = &Arc<Partition>> {
         self.partitions.iter().filter_map(|hosted| match hosted {
-            Hosted::Led(partition) => Some(partition),
+            Hosted::Led(partition, _) => Some(partition),
+            _ => None,
+        })
+    }
+
+    /// The partitions that this broker leads, with their leader epochs as of this snapshot. A
+    /// partition itself may be in a later epoch already.
+    pub fn leaderships(&self) -> impl Iterator<Item = (&Arc<Partition>, LeaderEpoch)> {
+        self.partitions.iter().filter_map(|hosted| match hosted {
+            Hosted::Led(partition, leader_epoch) => Some((partition, *leader_epoch)),
             _ => None,
         })
     }
@@ -201,7 +210,7 @@ impl Topic {
             let damage = match hosted {
                 Hosted::Elsewhere => continue,
                 Hosted::Failed => Some(true),
-                Hosted::Led(here) | Hosted::Followed(here, _) | Hosted::Resting(here) => {
+                Hosted::Led(here, _) | Hosted::Followed(here, _) | Hosted::Resting(here) => {
                     here.log().damage().map(|damage| damage.is_suspect)
                 }
             };
@@ -223,7 +232,7 @@ impl Hosted {
     /// The partition, if its log is open here.
     pub fn log(&self) -> Option<&Arc<Partition>> {
         match self {
-            Hosted::Led(partition)
+            Hosted::Led(partition, _)
             | Hosted::Followed(partition, _)
             | Hosted::Resting(partition) => Some(partition),
             Hosted::Failed | Hosted::Elsewhere => None,

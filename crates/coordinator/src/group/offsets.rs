@@ -1,6 +1,6 @@
 //! How far groups have come: OffsetCommit, OffsetFetch, OffsetDelete.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidelog_types::{ErrorCode, LeaderEpoch, TopicId};
@@ -84,15 +84,28 @@ impl Offsets {
         })
     }
 
-    /// Those of some topics. There may be many more of those than a group has offsets in.
-    pub(crate) fn of_topics(
+    /// The records that leave only offsets of existing topics, each with its topic's id. An offset
+    /// from an earlier release has no id, and belongs to the topic that has its name now.
+    pub(crate) fn reconcile(
         &self,
-        topics: &BTreeSet<String>,
-    ) -> impl Iterator<Item = (&Arc<str>, i32)> {
-        let found = self.committed.iter().filter(|(topic, _)| topics.contains(&***topic));
-        found.flat_map(|(topic, partitions)| {
-            partitions.keys().map(move |partition| (topic, *partition))
-        })
+        group_id: &Arc<str>,
+        topic_id_of: impl Fn(&str) -> Option<TopicId>,
+    ) -> Vec<GroupRecord> {
+        let mut records = Vec::new();
+        for (topic, partitions) in &self.committed {
+            let current = topic_id_of(topic);
+            let differing = partitions.iter().filter(|(_, value)| Some(value.topic_id) != current);
+            records.extend(differing.map(|(partition, value)| {
+                let adopted = current.filter(|_| value.topic_id.is_zero());
+                GroupRecord::OffsetCommit {
+                    group_id: Arc::clone(group_id),
+                    topic: Arc::clone(topic),
+                    partition: *partition,
+                    value: adopted.map(|topic_id| OffsetCommitValue { topic_id, ..value.clone() }),
+                }
+            }));
+        }
+        records
     }
 }
 
@@ -194,7 +207,7 @@ fn to_record(request: &CommitOffsets, offset: &OffsetToCommit, now: Now) -> Offs
         metadata: offset.metadata.clone(),
         commit_timestamp_ms: now.wall_ms,
         expire_timestamp_ms: expire,
-        topic_id: if offset.is_named_by_id { offset.topic_id } else { TopicId::ZERO },
+        topic_id: offset.topic_id,
     }
 }
 

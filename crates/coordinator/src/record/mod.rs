@@ -74,8 +74,7 @@ pub struct OffsetCommitValue {
     /// When it is to be forgotten, if the client asked for that; milliseconds since 1970. Written
     /// in the only version that has a place for it, which has none for the leader epoch.
     pub expire_timestamp_ms: Option<i64>,
-    /// The topic that was meant, or [`TopicId::ZERO`]. Only with an id is the version written that
-    /// tools from before Kafka 4.1 do not read.
+    /// The topic that the offset belongs to; [`TopicId::ZERO`] in records of earlier releases.
     pub topic_id: TopicId,
 }
 
@@ -202,7 +201,8 @@ fn encode_group_key(group_id: &str) -> Bytes {
 }
 
 impl OffsetCommitValue {
-    /// The oldest version that can say what is to be said; Kafka writes no expiry beside an id.
+    /// Kafka has no version with both an expiry and a topic id. So the id follows the fields of
+    /// version 1, where Kafka's tools and earlier releases ignore it.
     fn version(&self) -> i16 {
         match self.expire_timestamp_ms {
             Some(_) => 1,
@@ -223,6 +223,9 @@ impl OffsetCommitValue {
         value.put_i64(self.commit_timestamp_ms);
         if let Some(expire_timestamp_ms) = self.expire_timestamp_ms {
             value.put_i64(expire_timestamp_ms);
+            if !self.topic_id.is_zero() {
+                value.put_slice(&self.topic_id.0);
+            }
         }
         if version >= FLEXIBLE_VALUE {
             let mut writer = Writer::new(&mut value, true);
@@ -243,6 +246,9 @@ impl OffsetCommitValue {
         let commit_timestamp_ms = reader.i64("a timestamp")?;
         let expire_timestamp_ms = if version == 1 { reader.i64("a timestamp")? } else { -1 };
         let mut topic_id = TopicId::ZERO;
+        if version == 1 && reader.rest().len() == topic_id.0.len() {
+            topic_id.0.copy_from_slice(reader.rest());
+        }
         reader.tagged_fields(|tag, mut field| {
             if tag == TOPIC_ID_TAG && field.len() == topic_id.0.len() {
                 field.copy_to_slice(&mut topic_id.0);

@@ -21,6 +21,11 @@ impl Reader {
         Reader { rest, flexible }
     }
 
+    /// The bytes that are not read yet.
+    pub(super) fn rest(&self) -> &[u8] {
+        &self.rest
+    }
+
     pub(super) fn i16(&mut self, field: &'static str) -> Result<i16, RecordError> {
         self.rest.try_get_i16().map_err(|_| RecordError::Truncated { field })
     }

@@ -130,6 +130,17 @@ fn every_version_that_kafka_wrote_is_read() {
 }
 
 #[test]
+fn an_offset_with_its_own_expiry_keeps_its_topic_id_behind_kafkas_fields() {
+    let (expire_timestamp_ms, mut topic_id) = (Some(1_700_000_001_000), TopicId::ZERO);
+    topic_id.0[7] = 1;
+    let value = OffsetCommitValue { expire_timestamp_ms, topic_id, ..offset_value() };
+    let record = offset("g", "t", Some(value));
+    let (key, value) = record.encode();
+    assert_eq!(value, Some([&kafka()["offset-value-1"][..], &topic_id.0].concat().into()));
+    assert_eq!(GroupRecord::decode(&key, value.as_ref()), Ok(record));
+}
+
+#[test]
 fn what_is_written_is_what_kafka_writes() {
     let kafka = kafka();
     let epoch = OffsetCommitValue { leader_epoch: LeaderEpoch(5), ..offset_value() };
@@ -268,14 +279,13 @@ proptest! {
     }
 }
 
-/// The one thing that Kafka has no place for: an expiry and an epoch or an id at once. And a time
+/// The one thing that Kafka has no place for: an expiry and an epoch at once. And a time
 /// that is not known is written as the time that stands for that.
 fn forget_lost(mut record: GroupRecord) -> GroupRecord {
     if let GroupRecord::OffsetCommit { value: Some(value), .. } = &mut record
         && value.expire_timestamp_ms.is_some()
     {
         value.leader_epoch = LeaderEpoch::NONE;
-        value.topic_id = TopicId::ZERO;
     }
     record
 }

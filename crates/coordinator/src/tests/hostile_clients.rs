@@ -1,7 +1,5 @@
 //! Clients that say anything, and name things twice: whatever they ask, the shard goes on.
 
-use std::sync::Arc;
-
 use proptest::{collection::vec, option, prelude::*, sample::select};
 
 use super::*;
@@ -112,14 +110,9 @@ fn tool() -> impl Strategy<Value = GroupRequest> {
     let delete_offsets = (group_id(), partitions()).prop_map(|(group_id, partitions)| {
         GroupRequest::DeleteOffsets(DeleteOffsets { group_id, partitions })
     });
-    let forget = partitions().prop_map(|topics| {
-        let topics = topics.into_iter().map(|(topic, _)| topic).collect();
-        GroupRequest::ForgetTopics { topics: Arc::new(topics) }
-    });
     prop_oneof![
         fetch,
         delete_offsets,
-        forget,
         Just(GroupRequest::List(ListGroups { states: vec![String::new()], types: Vec::new() })),
         group_id().prop_map(|group_id| GroupRequest::Describe { group_id }),
         group_id().prop_map(|group_id| GroupRequest::Delete { group_id }),

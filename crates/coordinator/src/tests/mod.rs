@@ -354,7 +354,6 @@ fn outsider(group_id: &str, topic: &str, partition: i32, offset: i64) -> CommitO
         offsets: vec![OffsetToCommit {
             topic: topic.into(),
             topic_id: TopicId::ZERO,
-            is_named_by_id: false,
             partition,
             offset: Offset(offset),
             leader_epoch: LeaderEpoch::NONE,

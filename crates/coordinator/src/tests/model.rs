@@ -1,7 +1,6 @@
 //! Random clients, time and restarts, against what clients may rely on.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use proptest::prelude::*;
 
@@ -162,8 +161,7 @@ impl Model {
             }
             Step::DeleteGroup { group } => self.delete_group(GROUPS[group]),
             Step::ForgetTopics => {
-                self.test
-                    .ask(GroupRequest::ForgetTopics { topics: Arc::new(["topic".into()].into()) });
+                self.test.happen(self.test.shard.plan_reconcile(|_| None));
                 self.offsets.clear();
             }
             Step::Pass { ms } => self.test.advance(Duration::from_millis(ms)),

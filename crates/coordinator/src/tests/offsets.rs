@@ -1,7 +1,5 @@
 //! OffsetCommit, OffsetFetch, OffsetDelete.
 
-use std::sync::Arc;
-
 use super::*;
 use crate::request::{DeleteOffsets, FetchedOffset};
 
@@ -70,7 +68,7 @@ fn what_was_committed_is_what_is_fetched_even_after_a_restart() {
     let mut request = outsider(GROUP, "b", 1, 11);
     request.offsets[0].leader_epoch = LeaderEpoch(4);
     request.offsets[0].metadata = "a note".into();
-    (request.offsets[0].topic_id, request.offsets[0].is_named_by_id) = (topic_id, true);
+    request.offsets[0].topic_id = topic_id;
     request.offsets.extend(outsider(GROUP, "a", 0, 22).offsets);
     assert_eq!(test.commit(request), [ErrorCode::None, ErrorCode::None]);
     assert_eq!(test.commit(outsider(GROUP, "a", 0, 23)), [ErrorCode::None]);
@@ -178,17 +176,36 @@ fn nobody_knows_what_a_group_of_another_kind_needs() {
 }
 
 #[test]
-fn offsets_of_deleted_topics_are_forgotten_in_every_group() {
+fn offsets_of_deleted_topics_are_deleted_in_every_group_and_those_of_successors_stay() {
+    let [old, new] = [1, 2].map(|byte| Uuid([byte; 16]));
     let mut test = GroupTest::new();
-    for (group_id, topic) in [("a", "gone"), ("b", "gone"), ("b", "here"), ("c", "here")] {
-        test.commit(outsider(group_id, topic, 0, 1));
+    for (group_id, topic, partition, topic_id) in [
+        ("a", "gone", 0, old),
+        ("a", "gone", 1, TopicId::ZERO),
+        ("b", "again", 0, old),
+        ("b", "again", 1, new),
+        ("c", "again", 0, new),
+    ] {
+        let mut request = outsider(group_id, topic, partition, 1);
+        request.offsets[0].topic_id = topic_id;
+        test.commit(request);
     }
-    let topics = Arc::new(["gone".into(), "never".into()].into());
-    let forgotten = test.ask(GroupRequest::ForgetTopics { topics });
-    assert_eq!(forgotten, GroupResponse::ForgetTopics);
+    test.happen(test.shard.plan_reconcile(|topic| (topic == "again").then_some(new)));
     test.restart();
-    assert_eq!(test.offsets("a"), []);
-    assert_eq!(test.offsets("b"), [("here".into(), 0, 1)]);
-    assert_eq!(test.offsets("c"), [("here".into(), 0, 1)]);
+    assert_eq!(test.offsets("b"), [("again".into(), 1, 1)]);
+    assert_eq!(test.offsets("c"), [("again".into(), 0, 1)]);
     assert_eq!(test.shard.groups().map(|group| group.group_id).collect::<Vec<_>>(), ["b", "c"]);
+}
+
+#[test]
+fn an_offset_without_a_topic_id_gets_the_current_one_and_goes_with_that_topic() {
+    let [old, new] = [1, 2].map(|byte| Uuid([byte; 16]));
+    let mut test = GroupTest::new();
+    test.commit(outsider(GROUP, "topic", 0, 7));
+    test.happen(test.shard.plan_reconcile(|_| Some(old)));
+    test.restart();
+    assert_eq!(test.offsets(GROUP), [("topic".into(), 0, 7)]);
+    assert_eq!(test.shard.plan_reconcile(|_| Some(old)), Planned::default(), "written once");
+    test.happen(test.shard.plan_reconcile(|_| Some(new)));
+    assert_eq!(test.offsets(GROUP), []);
 }

@@ -59,10 +59,12 @@ impl ShardsTest {
         replicas.apply(topics, &[], &mut |_| None);
         let partition =
             replicas.topics().named(OFFSETS).and_then(|topic| topic.partition(0).cloned());
+        let replicas = Arc::new(replicas);
         let shards = Shards {
             owned: BTreeMap::new(),
             settings: GroupSettings::default(),
             memory: Memory { bytes_max: 1 << 20, held_bytes: 0 },
+            replicas: Arc::clone(&replicas),
             wal,
             clock,
             metrics: Arc::clone(&metrics.coordinator),
@@ -70,7 +72,7 @@ impl ShardsTest {
             not_before: Duration::ZERO,
         };
         let partition = partition.expect("led here");
-        let (shared, replicas) = (GroupsMailbox::default(), Arc::new(replicas));
+        let shared = GroupsMailbox::default();
         let mut test = ShardsTest { shards, shared, replicas, partition };
         test.follow();
         test
@@ -78,8 +80,8 @@ impl ShardsTest {
 
     /// Has the loop look at what metadata says.
     fn follow(&mut self) {
-        self.shared.published(BTreeSet::new());
-        self.shards.follow(&self.replicas, &self.shared);
+        self.shared.published(false);
+        self.shards.follow(&self.shared);
         self.settle();
     }
 
@@ -88,7 +90,7 @@ impl ShardsTest {
         let id = self.replicas.topics().named(name).expect("it is there").id;
         let specs = again.map(|id| topic(name, id));
         self.replicas.apply(specs.into_iter().collect(), &[id], &mut |_| None);
-        self.shared.published([name.to_owned()].into());
+        self.shared.published(true);
     }
 
     /// Has an offset committed; whether it is safe is for [`ShardsTest::settle`] to see.
@@ -102,7 +104,7 @@ impl ShardsTest {
         let (reply, answer) = oneshot::channel();
         let request = GroupRequest::CommitOffsets(commit_of(topic, topic_id, Offset(offset)));
         let ask = Ask { partition: 0, request, reply: ReplyTo(reply) };
-        self.shards.ask_all(&self.shared, &self.replicas, [ask]);
+        self.shards.ask_all(&self.shared, [ask]);
         answer
     }
 
@@ -111,8 +113,15 @@ impl ShardsTest {
         let lost = self.shards.metrics.lost.get();
         self.partition.resign();
         self.step_until("the shard is lost", |shards| shards.metrics.lost.get() > lost);
-        self.partition.lead(ME, &led_in(1));
-        self.settle();
+        self.lead_in(1);
+        self.follow();
+    }
+
+    /// Metadata makes this broker the leader in another epoch. The loop is not notified.
+    fn lead_in(&self, leader_epoch: i32) {
+        let partitions = vec![Role::Leads(led_in(leader_epoch))];
+        let offsets = TopicSpec { partitions, ..topic(OFFSETS, 1) };
+        self.replicas.apply(vec![offsets], &[], &mut |_| None);
     }
 
     /// Moves on until everything that was planned is safe.
@@ -158,7 +167,6 @@ fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
     let offset = OffsetToCommit {
         topic: topic.to_owned(),
         topic_id,
-        is_named_by_id: false,
         partition: 0,
         offset,
         leader_epoch: LeaderEpoch::NONE,
@@ -180,7 +188,7 @@ fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
 fn a_new_shard_answers_whoever_was_sent_to_it_before_the_bell_was_heard() {
     let mut test = ShardsTest::new();
     test.shards.owned.clear();
-    test.shared.published(BTreeSet::new());
+    test.shared.published(false);
     let topic_id = test.replicas.topics().named("topic").expect("it is there").id;
     let mut answer = test.commit_to("topic", topic_id, 7);
     assert_eq!(answer.try_recv(), Err(oneshot::error::TryRecvError::Empty), "not refused");
@@ -195,8 +203,8 @@ fn a_log_that_goes_while_it_is_loaded_is_an_error_only_if_this_broker_still_lead
         test.commit("topic", 7);
         test.settle();
         test.shards.owned.clear();
-        test.shared.published(BTreeSet::new());
-        test.shards.follow(&test.replicas, &test.shared);
+        test.shared.published(false);
+        test.shards.follow(&test.shared);
         if !is_led {
             test.partition.resign();
         }
@@ -218,7 +226,7 @@ fn a_deleted_topic_is_forgotten_though_the_log_refused_that_at_first() {
     test.commit("topic", 8);
     test.settle();
     test.delete("gone", None);
-    test.shards.follow(&test.replicas, &test.shared);
+    test.shards.follow(&test.shared);
     test.shards.advance();
     assert_eq!(test.offsets(), [("topic", 8)], "planned");
     test.lose();
@@ -232,7 +240,7 @@ fn a_deletion_comes_before_the_offsets_of_a_topic_that_is_there_again_and_never_
     test.settle();
     test.delete("topic", Some(9));
     test.commit("topic", 3);
-    test.shards.follow(&test.replicas, &test.shared); // the bell is heard only now
+    test.shards.follow(&test.shared); // the bell is heard only now
     test.settle();
     assert_eq!(test.offsets(), [("topic", 3)]);
     test.commit("topic", 4);
@@ -261,12 +269,54 @@ fn a_shard_that_is_loaded_forgets_what_was_deleted_before_and_is_not_there_again
     test.settle();
     test.shards.owned.clear(); // the broker ends, and another one takes over
     test.delete("gone", None);
-    test.shared.published(["topic".to_owned()].into());
     test.follow();
     assert_eq!(test.offsets(), [("topic", 8)]);
     test.shards.owned.clear();
     test.follow();
     assert_eq!(test.offsets(), [("topic", 8)], "in the log");
+}
+
+#[test]
+fn a_new_coordinator_deletes_the_offsets_of_a_topic_that_was_created_again_before_it_led() {
+    let mut test = ShardsTest::new();
+    test.commit("topic", 900);
+    test.settle();
+    test.shards.owned.clear();
+    test.delete("topic", Some(9));
+    test.follow();
+    assert_eq!(test.offsets(), []);
+}
+
+#[test]
+fn a_broker_with_old_metadata_keeps_the_offsets_of_a_topic_that_it_does_not_know_yet() {
+    let mut test = ShardsTest::new();
+    test.delete("topic", None);
+    test.follow();
+    // Another leader commits for the topic's successor. The partition is back in epoch 2, but the
+    // publisher has not stored the topics of that metadata yet.
+    let (reply, _answer) = oneshot::channel();
+    let request = GroupRequest::CommitOffsets(commit_of("topic", Uuid([9; 16]), Offset(3)));
+    test.shards.ask(Ask { partition: 0, request, reply: ReplyTo(reply) });
+    test.settle();
+    test.shards.owned.clear();
+    test.partition.lead(ME, &led_in(2));
+    test.shared.published(true);
+    test.shards.follow(&test.shared);
+    test.step_until("the shard is lost", |shards| shards.metrics.lost.get() > 0);
+    test.replicas.apply(vec![topic("topic", 9)], &[], &mut |_| None);
+    test.lead_in(2);
+    test.follow();
+    assert_eq!(test.offsets(), [("topic", 3)]);
+}
+
+#[test]
+fn a_record_that_was_planned_in_an_earlier_leader_epoch_does_not_reach_the_log() {
+    let mut test = ShardsTest::new();
+    let mut answer = test.commit_to("topic", Uuid([2; 16]), 7);
+    test.lead_in(2);
+    test.step_until("it has a response", |shards| !shards.serving().any(Serving::is_busy));
+    assert_eq!(answer.try_recv(), Ok(Err(ErrorCode::NotCoordinator)));
+    assert_eq!(test.partition.log().log_end_offset(), Offset(0));
 }
 
 #[test]
@@ -363,7 +413,7 @@ fn a_group_may_be_as_large_as_the_offsets_topic_takes_records() {
         let (reply, mut answer) = oneshot::channel();
         let request = GroupRequest::Join(join_of(member, vec![7; 100 << 10]));
         let ask = Ask { partition: 0, request, reply: ReplyTo(reply) };
-        test.shards.ask_all(&test.shared, &test.replicas, [ask]);
+        test.shards.ask_all(&test.shared, [ask]);
         let refused = matches!(
             answer.try_recv(),
             Ok(Ok(GroupResponse::Join(joined))) if joined.error_code == ErrorCode::InvalidRequest
