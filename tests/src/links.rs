@@ -119,6 +119,11 @@ impl Links {
         }
     }
 
+    /// Decides about everything between all nodes except records: an outage of the metadata alone.
+    pub fn set_all_but_records(&self, way: Way) {
+        self.shared.ways.iter().flatten().for_each(|link| _ = link.send_replace(way));
+    }
+
     /// Decides about both directions of a link.
     pub fn set(&self, one: usize, other: usize, way: Way) {
         self.set_one_way(one, other, way);

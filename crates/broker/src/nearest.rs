@@ -3,16 +3,17 @@
 //! They always ask the leader first. It names the replica, and they go there until it refuses them
 //! or their metadata is old.
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
 use tidelog_metadata::{MetadataImage, image::BrokerRegistration};
 use tidelog_protocol::fetch::FetchRequest;
-use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Offset};
+use tidelog_types::{BrokerId, LeaderEpoch, Offset};
 
 use crate::{
     broker::Broker,
     partition::{LeaderError, Partition, View},
     replica_manager::{LookupError, Topic},
+    request_context::RequestContext,
 };
 
 /// The value of `replica.selector.class` that sends consumers to a replica near them.
@@ -20,30 +21,55 @@ pub(crate) const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareRe
 /// The one that has all of them read from leaders.
 pub(crate) const LEADERS_ONLY: &str = "org.apache.kafka.common.replica.LeaderSelector";
 
+/// The replica id with which Kafka's tools read any replica, in Fetch and in ListOffsets.
+pub(crate) const DEBUGGING_REPLICA_ID: BrokerId = BrokerId(-2);
+/// First version of Fetch that a follower serves.
+const FOLLOWER_FETCH_FROM: i16 = 11;
+/// A follower without a controller serves consumers for this long after its leader's last response.
+const LEADER_SILENCE_MAX: Duration = Duration::from_millis(1500);
+
 /// Where a consumer may read but from the leader.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Nearby {
-    /// Whether it names a rack, so that it knows of replicas that only follow. Requests have had a
-    /// place for that as long as consumers have looked there.
-    has_rack: bool,
-    /// Brokers in that rack. None where this one is in it too.
+    follower_reads: FollowerReads,
+    /// Brokers in its rack. None where this one is in it too.
     brokers: Vec<BrokerId>,
 }
 
+/// When a follower serves a fetch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FollowerReads {
+    Never,
+    /// While it is in sync, if the consumer names the leader epoch. Without an epoch, the consumer
+    /// may have missed a change of leaders, and would get its records later here.
+    WithLeaderEpoch,
+    /// While it is in sync: the leader may have sent the consumer here.
+    InSync,
+    /// The client compares replicas.
+    Always,
+}
+
 impl Nearby {
-    /// Whom a consumer that came by this listener could be sent to.
-    pub fn of(broker: &Broker, listener: &str, request: &FetchRequest) -> Nearby {
-        let is_consumer = request.replica_id == FetchRequest::CONSUMER;
-        let is_asked_for = broker.settings.broker.replica_selector_class == RACK_AWARE;
-        if !is_asked_for || !is_consumer || request.rack_id.is_empty() {
-            return Nearby::default();
-        }
-        let (image, me) = (broker.image.load(), broker.identity.node_id);
-        Nearby { has_rack: true, brokers: in_rack(&image, me, listener, &request.rack_id) }
+    /// Where the consumer that sent this request could be sent.
+    pub fn of(broker: &Broker, context: &RequestContext, request: &FetchRequest) -> Nearby {
+        let is_rack_aware = broker.settings.broker.replica_selector_class == RACK_AWARE
+            && !request.rack_id.is_empty();
+        let follower_reads = match request.replica_id {
+            _ if context.version() < FOLLOWER_FETCH_FROM => FollowerReads::Never,
+            FetchRequest::CONSUMER if is_rack_aware => FollowerReads::InSync,
+            FetchRequest::CONSUMER => FollowerReads::WithLeaderEpoch,
+            DEBUGGING_REPLICA_ID => FollowerReads::Always,
+            _ => FollowerReads::Never,
+        };
+        let brokers = (follower_reads == FollowerReads::InSync).then(|| {
+            let (image, me) = (broker.image.load(), broker.identity.node_id);
+            in_rack(&image, me, &context.listener, &request.rack_id)
+        });
+        Nearby { follower_reads, brokers: brokers.unwrap_or_default() }
     }
 
     /// The replica that a consumer is to read from instead, if this broker leads the partition: in
-    /// sync, whole, and with everything below `from` on its disk. Of several the one that has most.
+    /// sync, whole, and with a log on disk that reaches `from`. Of several the one that has most.
     pub fn preferred(
         &self,
         broker: &Broker,
@@ -53,35 +79,66 @@ impl Nearby {
         if self.brokers.is_empty() {
             return None;
         }
-        let is_near = |(follower, held): &(BrokerId, Offset)| {
+        let is_near = |(follower, held): &(BrokerId, RangeInclusive<Offset>)| {
             self.brokers.contains(follower)
-                && *held >= from
+                && held.contains(&from)
                 && is_in_sync(&broker.image.load(), partition, *follower)
         };
         let near = partition.whole_followers().into_iter().filter(is_near);
-        near.max_by_key(|(_, held)| *held).map(|(follower, _)| follower)
+        near.max_by_key(|(_, held)| *held.end()).map(|(follower, _)| follower)
     }
 
     /// The offsets up to which a consumer may read here. A follower that is behind, or cut off,
     /// would let it wait for records that others have.
     ///
     /// # Errors
-    /// As [`Partition::view_here`], and only from leaders as [`Partition::view`].
+    /// As [`Partition::view_here`], and only from leaders as [`leader_view`].
     pub fn view(
         &self,
         broker: &Broker,
         partition: &Partition,
         client_epoch: LeaderEpoch,
     ) -> Result<View, LeaderError> {
-        let is_cut_off = || broker.cluster.as_ref().is_some_and(|it| it.touch.lost_for().is_some());
-        let is_near = self.has_rack
-            && is_in_sync(&broker.image.load(), partition, broker.identity.node_id)
-            && !is_cut_off();
-        match is_near {
-            true => partition.view_here(client_epoch),
-            false => partition.view(client_epoch),
+        let may_follow = match self.follower_reads {
+            FollowerReads::Always => return partition.view_here(client_epoch),
+            FollowerReads::InSync => true,
+            FollowerReads::WithLeaderEpoch => client_epoch != LeaderEpoch::NONE,
+            FollowerReads::Never => false,
+        };
+        match leader_view(broker, partition, client_epoch) {
+            Err(LeaderError::NotLeader) if may_follow && is_current_follower(broker, partition) => {
+                partition.view_here(client_epoch)
+            }
+            view => view,
         }
     }
+}
+
+/// A partition's offsets, if this broker leads it and no other broker can have taken over.
+///
+/// # Errors
+/// As [`Partition::view`]. As in Kafka, a follower reports a wrong leader epoch first.
+pub(crate) fn leader_view(
+    broker: &Broker,
+    partition: &Partition,
+    client_epoch: LeaderEpoch,
+) -> Result<View, LeaderError> {
+    if broker.may_be_deposed(partition.id()) {
+        return Err(LeaderError::NotLeader);
+    }
+    partition.view(client_epoch).or_else(|error| partition.view_here(client_epoch).and(Err(error)))
+}
+
+/// Whether this broker follows the partition, is in sync, and is not cut off. While only the
+/// metadata quorum is down, the leader still sends consumers here.
+fn is_current_follower(broker: &Broker, partition: &Partition) -> bool {
+    let (image, me) = (broker.image.load(), broker.identity.node_id);
+    let state = image.topics().partition(partition.id()).filter(|state| state.isr.contains(&me));
+    let Some(leader) = state.and_then(|state| state.leader).filter(|leader| *leader != me) else {
+        return false;
+    };
+    broker.cluster.as_ref().is_some_and(|cluster| cluster.touch.lost_for().is_none())
+        || broker.replicas.followed().at(leader).has_responded(LEADER_SILENCE_MAX)
 }
 
 fn in_rack(image: &MetadataImage, me: BrokerId, listener: &str, rack: &str) -> Vec<BrokerId> {
@@ -108,19 +165,5 @@ pub(crate) fn readable(topic: &Topic, index: i32) -> Result<&Arc<Partition>, Loo
     match topic.partition(index) {
         Err(LookupError::NotHere) => topic.log(index).ok_or(LookupError::NotHere),
         Ok(_) | Err(_) => topic.partition_for_client(index),
-    }
-}
-
-/// What a consumer is told in place of this code. That a follower doesn't have an offset says
-/// nothing of the records: it may have begun anew. Whoever heard so would go on somewhere else.
-pub(crate) fn told(partition: &Partition, code: ErrorCode) -> ErrorCode {
-    match code {
-        ErrorCode::OffsetOutOfRange | ErrorCode::KafkaStorageError if partition.is_led() => code,
-        ErrorCode::OffsetOutOfRange => ErrorCode::NotLeaderOrFollower,
-        ErrorCode::KafkaStorageError => {
-            partition.tell_damage(); // else the leader sends the consumer here again
-            code
-        }
-        code => code,
     }
 }

@@ -1,6 +1,6 @@
 //! What a partition's leader knows about its followers and who is in sync.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
@@ -292,9 +292,9 @@ impl Leader {
     }
 
     /// The other replicas that can be read, each up to an offset.
-    pub fn whole_followers(&self) -> impl Iterator<Item = (BrokerId, Offset)> {
+    pub fn whole_followers(&self) -> impl Iterator<Item = (BrokerId, RangeInclusive<Offset>)> {
         let whole = self.followers.iter().filter(|(_, follower)| !follower.is_damaged);
-        whole.map(|(id, follower)| (*id, follower.held))
+        whole.map(|(id, follower)| (*id, follower.log_start..=follower.held))
     }
 
     /// The followers that are in the ISR, may be in it by now, or are about to join it.

@@ -18,7 +18,7 @@ use std::{
 
 use tidelog_metadata::image::TopicImage;
 use tidelog_peers::Request;
-use tidelog_types::BrokerId;
+use tidelog_types::{BrokerId, TopicIdPartition};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -150,6 +150,19 @@ impl Broker {
         let image = self.image.load();
         let topics = topics.into_iter().filter_map(|name| image.topics().get(name));
         topics.into_iter().any(|topic| self.has_rivals(&cluster.touch, topic))
+    }
+
+    /// Whether another broker may lead a partition that this broker's metadata assigns to it: the
+    /// lease has expired, and a replica that can be elected has stopped fetching. Call this before
+    /// reading the state that a response reports.
+    pub(crate) fn may_be_deposed(&self, id: TopicIdPartition) -> bool {
+        let Some(cluster) = self.cluster.as_ref().filter(|it| it.touch.has_lapsed()) else {
+            return false;
+        };
+        let (image, me) = (self.image.load(), self.identity.node_id);
+        let led = image.topics().partition(id).filter(|state| state.leader == Some(me));
+        let mut electable = led.into_iter().flat_map(|state| state.isr.iter().chain(&state.elr));
+        electable.any(|replica| *replica != me && cluster.touch.is_silent(*replica))
     }
 
     fn has_rivals(&self, touch: &Touch, topic: &TopicImage) -> bool {

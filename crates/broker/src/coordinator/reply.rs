@@ -11,12 +11,12 @@ use std::{
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::Outgoing;
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, TopicIdPartition};
 use tokio::sync::oneshot;
 
 use super::{
     commands::{Ask, Asked, ReplyTo},
-    offsets_topic::partition_of,
+    offsets_topic::{self, partition_of},
 };
 use crate::broker::Broker;
 
@@ -50,6 +50,7 @@ where
 {
     // The image that FindCoordinator answers from, or a newer one.
     let image = broker.image.load();
+    let topic_id = offsets_topic::find(&image);
     let mut asks = Vec::with_capacity(questions.len());
     let answers = questions.into_iter().map(|question| {
         let (partition, request) = match question {
@@ -61,6 +62,11 @@ where
                 None => return Answer::Known(Err(ErrorCode::NotCoordinator)),
             },
         };
+        // Another coordinator may have newer offsets and generations.
+        let shard = topic_id.map(|topic_id| TopicIdPartition { topic_id, partition });
+        if shard.is_some_and(|shard| broker.may_be_deposed(shard)) {
+            return Answer::Known(Err(ErrorCode::NotCoordinator));
+        }
         let (sender, receiver) = oneshot::channel();
         asks.push(Ask { partition, request, reply: ReplyTo(sender) });
         Answer::Awaited(receiver)

@@ -29,6 +29,7 @@ use tidelog_types::{ErrorCode, LeaderEpoch};
 
 use crate::{
     broker::Broker,
+    nearest,
     partition::Partition,
     pending::PATIENCE,
     replica_manager::Topics,
@@ -178,6 +179,11 @@ fn producers(
     waiter: ProduceWaiter,
 ) -> Vec<ActiveProducer> {
     match find(topics, topic, index, room) {
+        // As in Kafka, any replica responds. A follower doesn't wait for the others.
+        Ok((partition, producers)) if !partition.is_led() => {
+            waiter.complete(ErrorCode::None);
+            producers
+        }
         Ok((partition, producers)) => {
             partition.await_safe(LeaderEpoch::NONE, waiter);
             producers
@@ -195,7 +201,7 @@ fn find<'a>(
     index: i32,
     room: &mut usize,
 ) -> Result<(&'a Partition, Vec<ActiveProducer>), ErrorCode> {
-    let partition = topics.named(topic).and_then(|topic| topic.partition(index));
+    let partition = topics.named(topic).and_then(|topic| nearest::readable(topic, index));
     let partition = partition.map_err(|error| error.error_code())?;
     let producers = partition.producers();
     *room = room.checked_sub(producers.len()).ok_or(ErrorCode::PolicyViolation)?;

@@ -143,7 +143,7 @@ impl Fetch {
         Fetch {
             limits: Limits::of(request, broker.settings.broker.fetch_max_bytes),
             replies: Arc::clone(&connection.replies),
-            nearby: Nearby::of(broker, &context.listener, request),
+            nearby: Nearby::of(broker, &context, request),
             connection_id: connection.id,
             broker: Arc::clone(broker),
             context,

@@ -25,8 +25,13 @@ use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{Outgoing, RequestError, records::RecordFacts, request};
 use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset};
 
-use self::search::{Search, Sought};
-use crate::{broker::Broker, replica_manager::Topics, request_context::RequestContext};
+use self::search::{Search, Sought, Unsettled};
+use crate::{
+    broker::Broker,
+    nearest::{self, DEBUGGING_REPLICA_ID},
+    replica_manager::Topics,
+    request_context::RequestContext,
+};
 
 /// How long the searches of one request may take. The timeout that a client sends from version 10
 /// on (KIP-1075) is for remote storage, and kafka-python says 0.
@@ -50,12 +55,31 @@ enum Target {
     Record(Sought),
 }
 
+/// How far a request may see.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Isolation {
+    ReadCommitted,
+    ReadUncommitted,
+    /// All that this replica has on disk, also if it follows.
+    Debugging,
+}
+
 /// An answer, or how to come by it.
 enum Answer {
     Known(Result<Place, ErrorCode>),
     /// A search that has not begun.
     Wanted(Search),
     Searching(Pin<Box<dyn Future<Output = Result<Place, ErrorCode>> + Send>>),
+}
+
+impl Isolation {
+    fn of(request: &ListOffsetsRequest) -> Isolation {
+        match request.isolation_level {
+            _ if request.replica_id.0 == DEBUGGING_REPLICA_ID.0 => Isolation::Debugging,
+            1 => Isolation::ReadCommitted,
+            _ => Isolation::ReadUncommitted,
+        }
+    }
 }
 
 impl Place {
@@ -75,14 +99,14 @@ pub(crate) fn handle(
     let request: ListOffsetsRequest = request::decode(context.version(), body)?;
     context.check_items(partitions(&request).count())?;
     let topics = broker.replicas.topics();
-    let read_committed = request.isolation_level == 1;
+    let isolation = Isolation::of(&request);
     let mut times: BTreeMap<(&str, i32), usize> = BTreeMap::new();
     for (topic, wanted) in partitions(&request) {
         *times.entry((topic, wanted.partition_index)).or_default() += 1;
     }
     let answers = partitions(&request).map(|(topic, wanted)| {
         match times.get(&(topic, wanted.partition_index)) {
-            Some(1) => look(&topics, topic, wanted, read_committed, context.version())
+            Some(1) => look(broker, &topics, topic, wanted, isolation, context.version())
                 .unwrap_or_else(|code| Answer::Known(Err(code))),
             Some(_) | None => Answer::Known(Err(ErrorCode::InvalidRequest)),
         }
@@ -108,37 +132,52 @@ fn partitions(request: &ListOffsetsRequest) -> impl Iterator<Item = (&str, &List
 }
 
 fn look(
+    broker: &Broker,
     topics: &Topics,
     topic: &str,
     wanted: &ListOffsetsPartition,
-    read_committed: bool,
+    isolation: Isolation,
     version: i16,
 ) -> Result<Answer, ErrorCode> {
     let topic = topics.named(topic).map_err(|error| error.error_code())?;
-    let partition = topic.partition_for_client(wanted.partition_index);
+    let partition = nearest::readable(topic, wanted.partition_index);
     let partition = partition.map_err(|error| error.error_code())?;
     let target = target(wanted.timestamp, version).ok_or(ErrorCode::UnsupportedVersion)?;
-    let view = partition.view(LeaderEpoch(wanted.current_leader_epoch));
+    let client_epoch = LeaderEpoch(wanted.current_leader_epoch);
+    let view = match isolation {
+        Isolation::Debugging => partition.view_here(client_epoch),
+        _ => nearest::leader_view(broker, partition, client_epoch),
+    };
     let view = view.map_err(|error| error.error_code())?;
-    if !view.is_settled && target != Target::Earliest {
-        return Err(match version {
+    let upper = match isolation {
+        Isolation::ReadCommitted => view.last_stable_offset,
+        Isolation::ReadUncommitted => view.high_watermark,
+        Isolation::Debugging => partition.log().durable_end_offset(),
+    };
+    let unsettled = (!view.is_settled && isolation != Isolation::Debugging).then(|| {
+        let refusal = match version {
             ..=4 => ErrorCode::LeaderNotAvailable,
             _ => ErrorCode::OffsetNotAvailable,
-        });
-    }
-    let upper = if read_committed { view.last_stable_offset } else { view.high_watermark };
+        };
+        Unsettled { readable_end: upper, refusal }
+    });
     let at = |offset: Offset, leader_epoch| {
         Answer::Known(Ok(Place { timestamp_ms: -1, offset: offset.0, leader_epoch }))
     };
     Ok(match target {
-        Target::Latest => at(upper, view.leader_epoch),
+        Target::Latest => match unsettled {
+            Some(Unsettled { refusal, .. }) => return Err(refusal),
+            None => at(upper, view.leader_epoch),
+        },
         Target::Earliest => at(view.log_start_offset, partition.epoch_of(view.log_start_offset)),
         Target::Tiered => Answer::Known(Ok(Place::NONE)),
         Target::Record(sought) => Answer::Wanted(Search {
             partition: Arc::clone(partition),
             sought,
             from: view.log_start_offset,
-            upper,
+            // The record may lie beyond a high watermark that is about to rise.
+            upper: if unsettled.is_some() { view.log_end_offset } else { upper },
+            unsettled,
             batch_bytes_max: topic.settings.max_message_bytes as usize,
             before: None,
         }),

@@ -12,7 +12,9 @@ use tidelog_replica::EpochEnd;
 use tidelog_types::{ErrorCode, LeaderEpoch};
 use tidelog_wal::ReadError;
 
-use crate::{broker::Broker, errors, replica_manager::Topics, request_context::RequestContext};
+use crate::{
+    broker::Broker, errors, nearest, replica_manager::Topics, request_context::RequestContext,
+};
 
 pub(crate) fn handle(
     broker: &Broker,
@@ -27,7 +29,7 @@ pub(crate) fn handle(
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for wanted in &topic.partitions {
             let answer = EpochEndOffset::default().with_partition(wanted.partition);
-            partitions.push(match epoch_end(&topics, &topic.topic, wanted) {
+            partitions.push(match epoch_end(broker, &topics, &topic.topic, wanted) {
                 Ok(end) => {
                     answer.with_leader_epoch(end.leader_epoch.0).with_end_offset(end.end_offset.0)
                 }
@@ -42,14 +44,17 @@ pub(crate) fn handle(
 }
 
 fn epoch_end(
+    broker: &Broker,
     topics: &Topics,
     topic: &str,
     wanted: &OffsetForLeaderPartition,
 ) -> Result<EpochEnd, ErrorCode> {
     let topic = topics.named(topic).map_err(|error| error.error_code())?;
-    let partition = topic.partition(wanted.partition).map_err(|error| error.error_code())?;
+    let partition =
+        nearest::readable(topic, wanted.partition).map_err(|error| error.error_code())?;
     let client_epoch = LeaderEpoch(wanted.current_leader_epoch);
-    let view = partition.view(client_epoch).map_err(|error| error.error_code())?;
+    let view = nearest::leader_view(broker, partition, client_epoch);
+    let view = view.map_err(|error| error.error_code())?;
     if partition.is_end_unknown() {
         return Err(errors::read(&ReadError::Suspect));
     }

@@ -1,5 +1,7 @@
 //! A partition as consumers may read it here, whoever leads it.
 
+use std::ops::RangeInclusive;
+
 use tidelog_replica::EpochError;
 use tidelog_types::{BrokerId, LeaderEpoch, Offset};
 
@@ -12,10 +14,10 @@ impl Partition {
         self.shared.lock().replica.leader().is_some()
     }
 
-    /// The other replicas that can be read in full, each up to an offset; none where this broker
-    /// doesn't lead.
+    /// The other replicas that can be read in full, each from its log start to its log end; none
+    /// where this broker doesn't lead.
     #[must_use]
-    pub fn whole_followers(&self) -> Vec<(BrokerId, Offset)> {
+    pub fn whole_followers(&self) -> Vec<(BrokerId, RangeInclusive<Offset>)> {
         let state = self.shared.lock();
         state.replica.leader().into_iter().flat_map(|leader| leader.whole_followers()).collect()
     }

@@ -193,7 +193,10 @@ impl Fetcher {
         let number = self.number - self.asked.len() as u64;
         self.asked.pop_front();
         match answer {
-            Ok(Ok(Answer::Fetched(fetched))) => self.take(number, fetched).await,
+            Ok(Ok(Answer::Fetched(fetched))) => {
+                at.on_response();
+                self.take(number, fetched).await
+            }
             Ok(Ok(Answer::Refused { code, message })) => Err(Lost::Refused { code, message }),
             Ok(Ok(other)) => Err(Lost::Other(format!("{other:?}"))),
             Ok(Err(error)) => Err(error.into()),

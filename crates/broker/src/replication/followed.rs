@@ -6,6 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
 };
 
 use tidelog_types::{BrokerId, TopicIdPartition, replication::Held};
@@ -27,6 +28,8 @@ pub(crate) struct AtLeader {
     /// Who leads.
     pub leader: BrokerId,
     news: Mutex<News>,
+    /// When the leader last responded to a fetch.
+    responded_at: Mutex<Option<Instant>>,
     /// Rung when partitions are to be followed, or not any more.
     pub bell: Notify,
     /// Rung when there is more on disk than the leader was told.
@@ -57,6 +60,7 @@ impl Followed {
         let at = Arc::new(AtLeader {
             leader,
             news: Mutex::default(),
+            responded_at: Mutex::default(),
             bell: Notify::new(),
             held_bell: Notify::new(),
         });
@@ -101,6 +105,16 @@ impl AtLeader {
         unheard.extend(ids.into_iter().filter(|id| followed.contains_key(id)));
         drop(news);
         self.held_bell.notify_one();
+    }
+
+    /// The leader has responded to a fetch.
+    pub fn on_response(&self) {
+        *lock(&self.responded_at) = Some(Instant::now());
+    }
+
+    /// Whether the leader has responded to a fetch within this time.
+    pub fn has_responded(&self, within: Duration) -> bool {
+        lock(&self.responded_at).is_some_and(|responded_at| responded_at.elapsed() <= within)
     }
 
     /// What has changed since the last call.

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 use super::{Fetch, Limits, Wanted};
 use crate::{
-    errors, nearest,
+    errors,
     partition::{Partition, View},
 };
 
@@ -216,11 +216,14 @@ impl Round {
     fn take(
         &mut self,
         wanted: &Wanted,
-        mut answer: FetchPartitionResponse,
+        answer: FetchPartitionResponse,
         leader_epoch: Option<LeaderEpoch>,
     ) {
-        if let Ok(partition) = &wanted.partition {
-            answer.error_code = nearest::told(partition, answer.error_code);
+        if let Ok(partition) = &wanted.partition
+            && answer.error_code == ErrorCode::KafkaStorageError
+            && !partition.is_led()
+        {
+            partition.tell_damage(); // else the leader sends the consumer here again
         }
         self.bytes += answer.records.len();
         self.room.settle(self.bytes as u64);

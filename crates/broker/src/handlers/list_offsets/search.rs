@@ -33,10 +33,26 @@ pub(super) struct Search {
     pub(super) sought: Sought,
     pub(super) from: Offset,
     pub(super) upper: Offset,
+    pub(super) unsettled: Option<Unsettled>,
     /// The topic's largest batch.
     pub(super) batch_bytes_max: usize,
     /// The latest record in front of `from`.
     pub(super) before: Option<Place>,
+}
+
+/// A new leader's high watermark has not reached the start of its epoch yet (KIP-207). Only a
+/// record below it is a result: consumers may have read further at the previous leader.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Unsettled {
+    pub(super) readable_end: Offset,
+    /// The response to any other result.
+    pub(super) refusal: ErrorCode,
+}
+
+impl Unsettled {
+    fn check(self, place: Place) -> Result<Place, ErrorCode> {
+        if (0..self.readable_end.0).contains(&place.offset) { Ok(place) } else { Err(self.refusal) }
+    }
 }
 
 /// What a look at some batches leads to.
@@ -57,6 +73,7 @@ struct SearchReply {
 impl Search {
     /// Looks until the place is known. Dropping this ends the search.
     pub(super) async fn run(mut self, walker: RecordWalker) -> Result<Place, ErrorCode> {
+        let unsettled = self.unsettled;
         loop {
             // Room for the batches comes before they are read, so that none has to be given up.
             let room = walker.enter(self.batch_bytes_max.max(BATCHES_BYTES)).await;
@@ -64,7 +81,7 @@ impl Search {
             self.look(sender, walker.clone(), room);
             // A thread is gone, or the log is closing.
             match step.await.unwrap_or(Err(ErrorCode::RequestTimedOut))? {
-                Step::Found(place) => return Ok(place),
+                Step::Found(place) => return unsettled.map_or(Ok(place), |it| it.check(place)),
                 Step::GoesOn(search) => self = search,
             }
         }

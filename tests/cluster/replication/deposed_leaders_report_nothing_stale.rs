@@ -1,0 +1,80 @@
+//! A node that lost its leaderships without knowing it reports no old offsets.
+
+use tidelog_tests::{
+    batch::Batch,
+    cluster::{Cluster, PATIENCE},
+    groups::{commit, committed, coordinator, group_at},
+    links::Way,
+    node::Options,
+    programs::wait_until,
+    topics::{NewTopic, partitions, wait_until_in_sync},
+    wire::{fetch_request, text},
+};
+
+use crate::{REPLICAS, options, short_sessions};
+
+const TOPIC: &str = "deposed";
+const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
+
+fn few_shards(options: Options) -> Options {
+    options.set("offsets.topic.num.partitions", "3")
+}
+
+#[test]
+fn a_node_that_is_cut_off_reports_no_offset_that_its_successor_has_passed() {
+    let cluster = Cluster::start_linked(3, few_shards(options()));
+    let (controller, old) = (cluster.leader(), cluster.follower());
+    NewTopic::on(TOPIC, &[&[old, controller, 6 - old - controller]]).create(&cluster[old]);
+    let mut admin = cluster[controller].wire();
+    let group = group_at(&mut admin, old);
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    wait_until_in_sync(&cluster, "__consumer_offsets", REPLICAS);
+    wait_until("the first commit", PATIENCE, || commits(&cluster, old, &group, 1));
+
+    cluster.links().set_around(old, Way::Silent);
+    wait_until("the next leader takes a record", PATIENCE, || {
+        let leader = partitions(&cluster[controller], TOPIC).expect("a response")[0].leader;
+        leader.is_some_and(|leader| leader != old && produces(&cluster, leader))
+    });
+    // A closed connection reports nothing either.
+    let latest = cluster[old].wire().list_offset(TOPIC, -1).ok();
+    assert!(latest.is_none_or(|(code, _)| code != 0), "{latest:?}");
+    wait_until("the next coordinator takes a commit", PATIENCE, || {
+        let next = coordinator(&mut admin, &group);
+        next.is_some_and(|next| next != old && commits(&cluster, next, &group, 2))
+    });
+    wait_until("it is not ready", PATIENCE, || !cluster[old].is_ready());
+    assert_eq!(committed(&mut cluster[old].wire(), &group, TOPIC), None);
+}
+
+#[test]
+fn groups_and_readers_at_followers_go_on_without_a_metadata_quorum() {
+    let options = few_shards(short_sessions()).set("replica.selector.class", RACK_AWARE);
+    let cluster = Cluster::start_linked(3, options);
+    NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
+    let group = group_at(&mut cluster[1].wire(), 1);
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    wait_until_in_sync(&cluster, "__consumer_offsets", REPLICAS);
+    cluster.links().set_all_but_records(Way::Silent);
+    for node in cluster.numbers() {
+        wait_until("it has no controller", PATIENCE, || !cluster[node].is_ready());
+    }
+    wait_until("a commit", PATIENCE, || commits(&cluster, 1, &group, 7));
+    assert_eq!(committed(&mut cluster[1].wire(), &group, TOPIC), Some(7));
+    assert!(produces(&cluster, 1));
+    assert_eq!(cluster[1].wire().list_offset(TOPIC, -1).expect("a response"), (0, 1));
+    let fetch = fetch_request(TOPIC, 0, 1 << 20).with_rack_id(text("rack"));
+    wait_until("the follower serves the record", PATIENCE, || {
+        let response = cluster[2].wire().call(&fetch, 11).expect("a response");
+        response.responses[0].partitions[0].high_watermark == 1
+    });
+}
+
+fn commits(cluster: &Cluster, node: usize, group: &str, offset: i64) -> bool {
+    commit(&mut cluster[node].wire(), group, TOPIC, offset).is_ok_and(|code| code == 0)
+}
+
+fn produces(cluster: &Cluster, node: usize) -> bool {
+    let batch = Batch::new(vec![b"value".to_vec()]).encode().freeze();
+    cluster[node].wire().produce(TOPIC, batch).is_ok_and(|(code, _)| code == 0)
+}
