@@ -202,9 +202,10 @@ impl Broker {
 
     /// The way to the metadata thread for a request.
     pub(crate) fn controller_for(&self, context: &RequestContext) -> Cow<'_, ControllerHandle> {
-        match context.refusal {
-            None => Cow::Borrowed(&self.controller),
-            Some(code) => Cow::Owned(self.controller.refusing(code)),
+        match (context.refusal, &context.failure_slot) {
+            (None, None) => Cow::Borrowed(&self.controller),
+            (None, Some(slot)) => Cow::Owned(self.controller.reporting_to(slot)),
+            (Some(code), _) => Cow::Owned(self.controller.refusing(code)),
         }
     }
 

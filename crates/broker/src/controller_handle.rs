@@ -1,6 +1,6 @@
 //! How a handler asks the metadata thread: one bounded queue, one answer each.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crossbeam::channel::{Sender, TrySendError};
 use tidelog_metadata::{
@@ -46,12 +46,43 @@ pub(crate) trait Planning: Send {
 }
 
 /// Answers a plan: as planned once its records are committed, else with the error.
-pub(crate) type Settle = Box<dyn FnOnce(Result<(), ErrorCode>) + Send>;
+pub(crate) type Settle = Box<dyn FnOnce(Result<(), PlanFailure>) + Send>;
+
+/// Why a request is not answered as planned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PlanFailure {
+    /// Its records never reached the metadata log.
+    NotProposed(ErrorCode),
+    /// The controller stepped down after proposing them. The next one may still commit them.
+    LeadershipLost,
+}
+
+/// Receives the failure of a request's plan. The handler's response is opaque to the code that
+/// decides about a retry.
+pub(crate) type FailureSlot = Arc<OnceLock<PlanFailure>>;
+
+impl PlanFailure {
+    /// What the client gets if the request is not retried.
+    pub fn error_code(self) -> ErrorCode {
+        match self {
+            PlanFailure::NotProposed(code) => code,
+            PlanFailure::LeadershipLost => ErrorCode::NotController,
+        }
+    }
+
+    fn report(self, slot: Option<&FailureSlot>) -> ErrorCode {
+        if let Some(slot) = slot {
+            slot.get_or_init(|| self);
+        }
+        self.error_code()
+    }
+}
 
 /// One request: how it is planned, and where its answer goes.
 struct Asking<T, P> {
     plan: P,
     reply: ReplyTo<T>,
+    failure_slot: Option<FailureSlot>,
     _place: Option<Place>,
 }
 
@@ -61,13 +92,14 @@ where
     P: FnOnce(&Controller) -> ControllerResult<T> + Send,
 {
     fn plan(self: Box<Self>, controller: &Controller) -> (Vec<MetadataRecord>, Settle) {
-        let Asking { plan, reply, _place } = *self;
+        let Asking { plan, reply, failure_slot, _place } = *self;
         let ControllerResult { records, response } = plan(controller);
-        (records, Box::new(move |settled| tell(reply, settled.map(|()| response))))
+        let report = move |failure: PlanFailure| failure.report(failure_slot.as_ref());
+        (records, Box::new(move |settled| tell(reply, settled.map(|()| response).map_err(report))))
     }
 
     fn refuse(self: Box<Self>, code: ErrorCode) {
-        tell(self.reply, Err(code));
+        tell(self.reply, Err(PlanFailure::NotProposed(code).report(self.failure_slot.as_ref())));
     }
 }
 
@@ -88,6 +120,7 @@ pub(crate) struct ControllerHandle {
     room: Arc<WaitingRoom>,
     /// What every request is told instead of being carried out.
     refusal: Option<ErrorCode>,
+    failure_slot: Option<FailureSlot>,
 }
 
 /// What became of a partition that was to get another leader.
@@ -103,12 +136,22 @@ pub(crate) type Asked<T> = oneshot::Receiver<Result<T, ErrorCode>>;
 
 impl ControllerHandle {
     pub fn new(commands: Sender<Command>) -> ControllerHandle {
-        ControllerHandle { commands, room: WaitingRoom::new(ITEMS_MAX), refusal: None }
+        ControllerHandle {
+            commands,
+            room: WaitingRoom::new(ITEMS_MAX),
+            refusal: None,
+            failure_slot: None,
+        }
     }
 
     /// A handle that refuses everything with a code, so that a handler says so in its API's words.
     pub fn refusing(&self, code: ErrorCode) -> ControllerHandle {
         ControllerHandle { refusal: Some(code), ..self.clone() }
+    }
+
+    /// A handle for one request, which reports in `slot` why its plan failed.
+    pub fn reporting_to(&self, slot: &FailureSlot) -> ControllerHandle {
+        ControllerHandle { failure_slot: Some(Arc::clone(slot)), ..self.clone() }
     }
 
     pub fn create_topics(
@@ -223,7 +266,7 @@ impl ControllerHandle {
     ) -> Asked<T> {
         let place = self.room.enter(items);
         let is_let_in = place.is_some();
-        let (command, asked) = asking(planning, place);
+        let (command, asked) = asking(planning, place, self.failure_slot.clone());
         match is_let_in {
             true => self.send(command),
             false => command.refuse(ErrorCode::RequestTimedOut),
@@ -248,15 +291,16 @@ impl ControllerHandle {
 pub(crate) fn plan<T: Send + 'static>(
     plan: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
 ) -> (Command, Asked<T>) {
-    asking(plan, None)
+    asking(plan, None, None)
 }
 
 fn asking<T: Send + 'static>(
     plan: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
     place: Option<Place>,
+    failure_slot: Option<FailureSlot>,
 ) -> (Command, Asked<T>) {
     let (reply, asked) = oneshot::channel();
-    (Command::Plan(Box::new(Asking { plan, reply, _place: place })), asked)
+    (Command::Plan(Box::new(Asking { plan, reply, failure_slot, _place: place })), asked)
 }
 
 #[cfg(test)]

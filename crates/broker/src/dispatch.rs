@@ -17,6 +17,7 @@ use tracing::debug;
 use crate::{
     broker::Broker,
     cluster::forward::{self, Original},
+    controller_handle::FailureSlot,
     handlers::{
         acls, alter_configs, alter_replica_log_dirs, api_versions, authentication, client_quotas,
         create_partitions, create_topics, delete_groups, delete_records, delete_topics,
@@ -82,7 +83,7 @@ fn dispatch(
     let mut context = RequestContext::new(header, Arc::clone(&connection.listener), now);
     match original {
         Some(original) if forward::is_for_leader(api_key) => {
-            return Ok(forward::forward(broker, context, original));
+            return forward::to_controller(broker, context, original);
         }
         original => context.original = original,
     }
@@ -95,6 +96,7 @@ pub(crate) fn handle_forwarded(
     frame: Bytes,
     listener: &str,
     client: SocketAddr,
+    failure_slot: &FailureSlot,
 ) -> Result<Handled, RequestError> {
     let (header, body) = decode_request_header(frame)?;
     if !forward::is_forwarded(header.api_key) {
@@ -102,12 +104,13 @@ pub(crate) fn handle_forwarded(
         return Err(RequestError::NotServed { api_key, api_version });
     }
     broker.metrics.api(header.api_key).received(body.len());
-    let context = RequestContext::new(header, listener.into(), Instant::now());
+    let mut context = RequestContext::new(header, listener.into(), Instant::now());
+    context.failure_slot = Some(Arc::clone(failure_slot));
     let connection = connection_to(&context, client);
     handle(broker, context, &connection, &Arc::default(), body)
 }
 
-/// Handles a request of which `context` says why the metadata leader did not.
+/// Handles a request on this node although it was kept for forwarding.
 pub(crate) fn handle_again(
     broker: &Arc<Broker>,
     context: RequestContext,

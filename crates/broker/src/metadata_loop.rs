@@ -44,7 +44,7 @@ pub(crate) use self::{
 };
 use crate::{
     config::NodeSettings,
-    controller_handle::{Command, ReplyTo, Settle},
+    controller_handle::{Command, PlanFailure, ReplyTo, Settle},
     dynamic_config, errors,
     metrics::BrokerMetrics,
     topic_config::topic_defaults,
@@ -258,7 +258,7 @@ impl RunningLoop {
         }
         if let Some(leading) = self.leading.take() {
             info!(term = leading.term, "no longer leads the metadata");
-            leading.parked.into_iter().for_each(Parked::fail);
+            leading.parked.into_iter().for_each(|parked| parked.fail(PlanFailure::LeadershipLost));
         }
         self.producer_ids.refuse_all(ErrorCode::NotController);
     }
@@ -273,7 +273,8 @@ impl RunningLoop {
         let image = Arc::clone(&self.image);
         leading.controller = Controller::with_config(image, self.given.controller.clone());
         leading.parked.iter().for_each(|parked| leading.controller.replay_all(&parked.records));
-        void.into_iter().for_each(Parked::fail);
+        let dropped = PlanFailure::NotProposed(ErrorCode::NotController);
+        void.into_iter().for_each(|parked| parked.fail(dropped));
         self.producer_ids.refuse_all(ErrorCode::NotController);
         if let Err(error) = self.given.raft.resume() {
             error!(%error, "changes of metadata are still dropped");
@@ -487,21 +488,21 @@ impl RunningLoop {
         if replies.iter().any(|reply| matches!(reply, Reply::ProducerIds(_))) {
             self.producer_ids.refuse_all(code);
         }
-        replies.into_iter().for_each(|reply| reply.fail(code));
+        replies.into_iter().for_each(|reply| reply.fail(PlanFailure::NotProposed(code)));
     }
 }
 
 impl Parked {
-    fn fail(self) {
-        self.replies.into_iter().for_each(|reply| reply.fail(ErrorCode::NotController));
+    fn fail(self, failure: PlanFailure) {
+        self.replies.into_iter().for_each(|reply| reply.fail(failure));
     }
 }
 
 impl Reply {
-    fn fail(self, code: ErrorCode) {
+    fn fail(self, failure: PlanFailure) {
         match self {
-            Reply::Planned(settle) => settle(Err(code)),
-            Reply::ToBroker(settle) => settle(Err(code)),
+            Reply::Planned(settle) => settle(Err(failure)),
+            Reply::ToBroker(settle) => settle(Err(failure.error_code())),
             Reply::ProducerIds(_) => {} // whoever waits for one is told by the block's owner
             Reply::Elections(_) => {}
         }

@@ -8,7 +8,7 @@ use tidelog_protocol::{Outgoing, RequestError, RequestHeader, response};
 use tidelog_types::ErrorCode;
 use tracing::error;
 
-use crate::{cluster::forward::Original, metrics::BrokerMetrics};
+use crate::{cluster::forward::Original, controller_handle::FailureSlot, metrics::BrokerMetrics};
 
 /// Topics, partitions or other things that one request decoded by the codec may be about.
 const ITEMS_MAX: usize = 100_000;
@@ -26,13 +26,22 @@ pub(crate) struct RequestContext {
     pub original: Option<Original>,
     /// Why nothing can be changed for this request: the metadata leader did not answer it.
     pub refusal: Option<ErrorCode>,
+    /// Receives why the controller on this node failed the request, if the next one may get it.
+    pub failure_slot: Option<FailureSlot>,
     started: Instant,
 }
 
 impl RequestContext {
     /// A request that was taken from its connection at `started`.
     pub fn new(header: RequestHeader, listener: Arc<str>, started: Instant) -> RequestContext {
-        RequestContext { header, listener, original: None, refusal: None, started }
+        RequestContext {
+            header,
+            listener,
+            original: None,
+            refusal: None,
+            failure_slot: None,
+            started,
+        }
     }
 
     /// The request's version.

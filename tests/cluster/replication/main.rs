@@ -22,6 +22,7 @@ mod a_slow_follower_slows_producers;
 mod a_wiped_node_refills;
 mod a_wrong_clock_deletes_nothing;
 mod absent_nodes_catch_up;
+mod admin_calls_outlive_the_controller;
 mod an_unfollowed_leader_is_replaced;
 mod bench_verify_finds_nothing;
 mod consumers_read_in_their_rack;

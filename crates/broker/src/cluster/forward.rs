@@ -10,14 +10,18 @@ use std::{
 use bytes::Bytes;
 use tidelog_net::service::{CloseReason, ConnectionInfo, Handled};
 use tidelog_peers::{Answer, AskError, Request};
-use tidelog_protocol::{ApiKey, Outgoing};
+use tidelog_protocol::{ApiKey, Outgoing, RequestError};
 use tidelog_types::ErrorCode;
-use tokio::{sync::oneshot, time::timeout_at};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit, oneshot},
+    time::{timeout, timeout_at},
+};
 use tracing::{debug, warn};
 
 use super::{Cluster, service::complete};
 use crate::{
     broker::Broker,
+    controller_handle::{FailureSlot, PlanFailure},
     dispatch,
     pending::{self, PATIENCE, park},
     request_context::{RequestContext, close_reason},
@@ -25,6 +29,34 @@ use crate::{
 
 /// How long an election takes, and more.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a controller that stops waits for the forwarded requests in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The requests that other brokers have forwarded to this controller and that are in flight.
+#[derive(Debug)]
+pub(super) struct ForwardedRequests(Semaphore);
+
+impl ForwardedRequests {
+    /// More than the peer connections admit.
+    const PERMITS: u32 = 1 << 20;
+
+    pub fn new() -> ForwardedRequests {
+        ForwardedRequests(Semaphore::new(Self::PERMITS as usize))
+    }
+
+    /// Counts a request for as long as the permit lives; `None` once draining has begun.
+    pub fn admit(&self) -> Option<SemaphorePermit<'_>> {
+        self.0.try_acquire().ok()
+    }
+
+    /// Admits no more requests, and waits for those in flight. The outcome of a request that is
+    /// proposed but not committed during a leadership transfer is unknown, so it can't be retried.
+    pub async fn drain(&self) {
+        // A waiter takes all free permits at once.
+        let _all = timeout(DRAIN_TIMEOUT, self.0.acquire_many(Self::PERMITS)).await;
+        self.0.close();
+    }
+}
 
 /// Who plans a client's request, if the metadata leader is another broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,12 +80,26 @@ impl Original {
     /// Keeps a request that the metadata leader may have to answer; `None` for others.
     pub fn keep(broker: &Broker, connection: &ConnectionInfo, frame: &Bytes) -> Option<Original> {
         let cluster = broker.cluster.as_ref()?;
-        let api_key = frame.first_chunk().map(|key| i16::from_be_bytes(*key));
-        let api_key = api_key.and_then(ApiKey::from_wire)?;
-        if planner(api_key) == Planner::Anybody || cluster.leads() {
-            return None;
-        }
-        Some(Original { frame: frame.clone(), client: connection.peer })
+        let is_kept = match planner(api_key_of(frame)?) {
+            Planner::Leader => true, // this node may lose the leadership before it has planned
+            Planner::Perhaps => !cluster.leads(),
+            Planner::Anybody => false,
+        };
+        is_kept.then(|| Original { frame: frame.clone(), client: connection.peer })
+    }
+}
+
+fn api_key_of(frame: &Bytes) -> Option<ApiKey> {
+    ApiKey::from_wire(i16::from_be_bytes(*frame.first_chunk()?))
+}
+
+/// Whether the request in `frame` failed only because the controller changed, and can safely go to
+/// the next one.
+pub(super) fn is_for_next_controller(frame: &Bytes, failure_slot: &FailureSlot) -> bool {
+    match failure_slot.get() {
+        Some(PlanFailure::NotProposed(code)) => *code == ErrorCode::NotController,
+        Some(PlanFailure::LeadershipLost) => api_key_of(frame).is_some_and(is_repeatable),
+        None => false,
     }
 }
 
@@ -108,19 +154,48 @@ fn patience(api_key: ApiKey) -> Duration {
     }
 }
 
+/// Has the controller answer a request: the one on this node, as long as it leads, or another.
+pub(crate) fn to_controller(
+    broker: &Arc<Broker>,
+    context: RequestContext,
+    original: Original,
+) -> Result<Handled, RequestError> {
+    let cluster = broker.cluster.as_ref().expect("a single node forwards nothing");
+    if !cluster.leads() {
+        return Ok(forward(broker, context, original));
+    }
+    let (mut local, failure_slot) = (context.clone(), FailureSlot::default());
+    local.failure_slot = Some(Arc::clone(&failure_slot));
+    let handled = dispatch::handle_again(broker, local, original.frame.clone(), original.client)?;
+    let broker = Arc::clone(broker);
+    Ok(respond_later(cluster, async move {
+        let response = complete(handled).await;
+        match is_for_next_controller(&original.frame, &failure_slot) {
+            true => answer(&broker, context, original).await,
+            false => response,
+        }
+    }))
+}
+
 /// Forwards a request. The metadata leader knows the listener too, and names addresses of it.
 pub(crate) fn forward(
     broker: &Arc<Broker>,
     context: RequestContext,
     original: Original,
 ) -> Handled {
-    let cluster = Arc::clone(broker.cluster.as_ref().expect("whoever is alone forwards nothing"));
-    let (mut reply, answered) = oneshot::channel();
+    let cluster = broker.cluster.as_ref().expect("a single node forwards nothing");
     let broker = Arc::clone(broker);
-    let runtime = cluster.runtime.clone();
-    runtime.spawn(async move {
+    respond_later(cluster, async move { answer(&broker, context, original).await })
+}
+
+fn respond_later(
+    cluster: &Cluster,
+    response: impl Future<Output = Result<Outgoing, CloseReason>> + Send + 'static,
+) -> Handled {
+    let (mut reply, answered) = oneshot::channel();
+    cluster.runtime.spawn(async move {
         let answered = tokio::select! {
-            answered = answer(&broker, context, original) => answered,
+            answered = response => answered,
             () = reply.closed() => return, // the client has gone, and its request need not stay
         };
         let _ = reply.send(answered);
@@ -188,5 +263,47 @@ async fn ask(
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        pin::pin,
+        task::{Context, Waker},
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_request_goes_to_the_next_controller_only_if_repeating_it_is_safe() {
+        let dropped = PlanFailure::NotProposed(ErrorCode::NotController);
+        for (api_key, failure, expected) in [
+            (ApiKey::CreateTopics, None, false),
+            (ApiKey::CreateTopics, Some(dropped), true),
+            (
+                ApiKey::CreateTopics,
+                Some(PlanFailure::NotProposed(ErrorCode::PolicyViolation)),
+                false,
+            ),
+            (ApiKey::CreateTopics, Some(PlanFailure::LeadershipLost), false),
+            (ApiKey::AlterConfigs, Some(PlanFailure::LeadershipLost), true),
+        ] {
+            let frame = Bytes::copy_from_slice(&api_key.code().to_be_bytes());
+            let slot = FailureSlot::new(failure.map(Into::into).unwrap_or_default());
+            assert_eq!(is_for_next_controller(&frame, &slot), expected, "{api_key:?} {failure:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn draining_admits_no_request_and_waits_for_those_in_flight() {
+        let requests = ForwardedRequests::new();
+        let in_flight = requests.admit().expect("it is not draining");
+        let mut drained = pin!(requests.drain());
+        assert!(drained.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert!(requests.admit().is_none());
+        drop(in_flight);
+        drained.await;
+        assert!(requests.admit().is_none());
     }
 }

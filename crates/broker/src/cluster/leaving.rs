@@ -24,6 +24,7 @@ impl Cluster {
         if leads() {
             let Some(heir) = heir(&self.raft.group()) else { return };
             info!(heir, "another node is to lead the metadata");
+            runtime.block_on(self.forwarded.drain());
             self.raft.transfer_leadership(heir);
             let handed_over = async {
                 while leads() {

@@ -33,8 +33,8 @@ use tokio::{
 
 pub(crate) use self::registering::Registering;
 use self::{
-    registering::keep_registered, service::ClusterService, successors::Departed, touch::Touch,
-    voter_clocks::poll_voter_clocks,
+    forward::ForwardedRequests, registering::keep_registered, service::ClusterService,
+    successors::Departed, touch::Touch, voter_clocks::poll_voter_clocks,
 };
 use crate::{
     broker::{Broker, Joining},
@@ -94,6 +94,7 @@ pub(crate) struct Cluster {
     /// This broker is fenced: it is to say at once that it is alive.
     pub is_missed: Notify,
     requests: Sender<BrokerRequest>,
+    forwarded: ForwardedRequests,
     /// Carries records between this broker and the others; set while the broker starts.
     pub replication: OnceLock<Arc<Replication>>,
     /// Set once the broker serves.
@@ -124,6 +125,7 @@ impl Cluster {
             departed: Departed::default(),
             is_missed: Notify::new(),
             requests,
+            forwarded: ForwardedRequests::new(),
             replication: OnceLock::new(),
             broker: OnceLock::new(),
             registering: Mutex::new(None),

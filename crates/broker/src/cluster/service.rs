@@ -16,8 +16,8 @@ use tidelog_protocol::Outgoing;
 use tidelog_types::ErrorCode;
 use tokio::{sync::oneshot, time::timeout_at};
 
-use super::{BrokerRequest, Cluster};
-use crate::dispatch;
+use super::{BrokerRequest, Cluster, forward::is_for_next_controller};
+use crate::{controller_handle::FailureSlot, dispatch};
 
 /// This broker as others see it.
 pub(crate) struct ClusterService(pub Arc<Cluster>);
@@ -104,11 +104,18 @@ async fn handle(
     let Some(broker) = cluster.broker.get().and_then(Weak::upgrade) else {
         return cluster.not_leader(); // it is about to serve
     };
-    let handled = match dispatch::handle_forwarded(&broker, frame, &listener, client) {
+    let Some(_in_flight) = cluster.forwarded.admit() else {
+        return cluster.not_leader(); // it is about to hand over
+    };
+    let failure_slot = FailureSlot::default();
+    let handled =
+        dispatch::handle_forwarded(&broker, frame.clone(), &listener, client, &failure_slot);
+    let handled = match handled {
         Ok(handled) => handled,
         Err(error) => return refused(ErrorCode::InvalidRequest, error.to_string()),
     };
     match complete(handled).await {
+        _ if is_for_next_controller(&frame, &failure_slot) => cluster.not_leader(),
         Ok(outgoing) => {
             let index = broker.image.load().index();
             Answer::Forwarded { frame: outgoing.for_other_node(), index }
