@@ -159,8 +159,15 @@ impl Broker {
         let (wal, raft) = (wal.clone(), raft.clone());
         let (followed, thread) = follow(parts)?;
         let Followed { image, replicas, metrics, news, controller, clock, cluster } = followed;
-        let background =
-            Background::start(&settings.broker, &wal, &replicas, &clock, &metrics, news);
+        let background = Background::start(
+            &settings.broker,
+            &wal,
+            &replicas,
+            &clock,
+            &metrics,
+            news,
+            cluster.clone(),
+        );
         let Background { groups, retention, compaction } =
             background.map_err(StartError::Thread)?;
         let (told, counts) = (Arc::clone(&clock), Arc::clone(&metrics));
@@ -306,11 +313,13 @@ impl Background {
         clock: &Arc<dyn Clock>,
         metrics: &Arc<BrokerMetrics>,
         news: Arc<GroupsMailbox>,
+        cluster: Option<Arc<Cluster>>,
     ) -> io::Result<Background> {
         let (replicas, clock) = (Arc::clone(replicas), Arc::clone(clock));
         let hosted = (Arc::clone(&replicas), wal.clone(), Arc::clone(&clock));
-        let groups =
-            GroupCoordinator::start(settings, news, hosted.0, hosted.1, hosted.2, metrics)?;
+        let groups = GroupCoordinator::start(
+            settings, news, hosted.0, hosted.1, hosted.2, metrics, cluster,
+        )?;
         let compaction = compaction::start(wal, Arc::clone(&clock), settings)?;
         let (wal, metrics) = (wal.clone(), Arc::clone(metrics));
         let retention = Retention { wal, replicas, clock, metrics };

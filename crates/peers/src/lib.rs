@@ -43,7 +43,7 @@ pub use forming::ClusterAt;
 pub use introduction::{Introduction, KnownPeer};
 pub use metrics::PeerMetrics;
 pub use peers::{FormError, Formed, Peers};
-pub use request::{Answer, AskError, Heartbeat, PeerService, Request};
+pub use request::{Answer, AskError, Heartbeat, LogOffsets, OffsetsQuery, PeerService, Request};
 pub use wire::{FETCH_BYTES_MAX, PROTOCOL_VERSION};
 
 // Fuzz bodies name the crate from outside.

@@ -4,7 +4,7 @@ use std::{future::Future, net::SocketAddr, pin::Pin};
 
 use bytes::Bytes;
 use tidelog_types::{
-    BrokerEpoch, BrokerId, ErrorCode, Offset, ProducerId,
+    BrokerEpoch, BrokerId, ErrorCode, Offset, ProducerId, TopicIdPartition,
     replication::{DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest},
 };
 
@@ -55,6 +55,8 @@ pub enum Request {
     },
     /// A node requests a voter's time of day.
     Time,
+    /// A group coordinator measures the lag in partitions that the other broker leads.
+    LogOffsets(Vec<OffsetsQuery>),
 }
 
 /// A broker's sign of life.
@@ -72,6 +74,26 @@ pub struct Heartbeat {
     pub cannot_write: bool,
     /// Replicas of which it can't read everything back.
     pub damaged: Vec<DamagedReplica>,
+}
+
+/// What a group coordinator needs to know about one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OffsetsQuery {
+    /// The partition.
+    pub id: TopicIdPartition,
+    /// The offset of a record whose timestamp it needs too.
+    pub timestamp_at: Option<Offset>,
+}
+
+/// The result of an [`OffsetsQuery`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogOffsets {
+    /// First offset that can be read.
+    pub log_start_offset: Offset,
+    /// First offset that consumers can't read yet.
+    pub high_watermark: Offset,
+    /// Of the requested record, if it could be read in time. Negative if the record has none.
+    pub timestamp_ms: Option<i64>,
 }
 
 /// What the other node says. `index` is that of its metadata image when the answer was known: the
@@ -120,6 +142,8 @@ pub enum Answer {
         /// Milliseconds since 1970.
         wall_ms: i64,
     },
+    /// One for each query, in their order; `None` where the broker doesn't serve the partition.
+    LogOffsets(Vec<Option<LogOffsets>>),
     /// Nothing was done: another node leads the metadata.
     NotLeader {
         /// Its Raft id, where known.

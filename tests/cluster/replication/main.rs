@@ -31,6 +31,7 @@ mod deleted_records_stay_deleted;
 mod deposed_leaders_report_nothing_stale;
 mod either_dead_replica_may_lead_again;
 mod followers_respond_as_kafkas_do;
+mod group_lag_covers_all_partitions;
 mod groups_outlive_any_node;
 mod kafka_tools_describe_and_move;
 mod kills_lose_nothing;

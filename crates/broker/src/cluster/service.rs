@@ -11,13 +11,13 @@ use std::{
 use bytes::Bytes;
 use tidelog_metadata::{RegisterBrokerRequest, decode_registration};
 use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
-use tidelog_peers::{Answer, Introduction, PeerService, Request};
+use tidelog_peers::{Answer, Introduction, OffsetsQuery, PeerService, Request};
 use tidelog_protocol::Outgoing;
 use tidelog_types::ErrorCode;
 use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{BrokerRequest, Cluster, forward::is_for_next_controller};
-use crate::{controller_handle::FailureSlot, dispatch};
+use crate::{controller_handle::FailureSlot, coordinator::log_offsets::look_up, dispatch};
 
 /// This broker as others see it.
 pub(crate) struct ClusterService(pub Arc<Cluster>);
@@ -45,6 +45,7 @@ async fn answer(cluster: &Arc<Cluster>, from: &Introduction, request: Request) -
             followers.held(from.node_id, broker_epoch, &held)
         }
         (Request::Time, _) => Answer::Time { wall_ms: cluster.clock.machine_wall_ms() },
+        (Request::LogOffsets(queries), _) => log_offsets(cluster, queries).await,
         _ if !cluster.leads() => cluster.not_leader(),
         (Request::Forward { frame, listener, client }, _) => {
             // Whoever answers here carries Raft's messages too.
@@ -54,6 +55,16 @@ async fn answer(cluster: &Arc<Cluster>, from: &Introduction, request: Request) -
         }
         (request, _) => plan(cluster, from, request).await,
     }
+}
+
+/// Runs on the clients' runtime, since this one carries Raft's messages.
+async fn log_offsets(cluster: &Cluster, queries: Vec<OffsetsQuery>) -> Answer {
+    let unavailable =
+        || refused(ErrorCode::NotLeaderOrFollower, "the broker starts or stops".into());
+    let Some(broker) = cluster.broker.get().and_then(Weak::upgrade) else { return unavailable() };
+    let replicas = Arc::clone(&broker.replicas);
+    let offsets = cluster.runtime.spawn(async move { look_up(&replicas, &queries).await });
+    offsets.await.map_or_else(|_| unavailable(), Answer::LogOffsets)
 }
 
 /// Has the metadata thread answer a broker.
@@ -71,7 +82,11 @@ async fn plan(cluster: &Cluster, from: &Introduction, request: Request) -> Answe
         Request::AlterIsr { broker_id, broker_epoch, wishes, silent } => {
             BrokerRequest::AlterIsr { broker_id, broker_epoch, wishes, silent, reply }
         }
-        Request::Fetch(_) | Request::Held { .. } | Request::Forward { .. } | Request::Time => {
+        Request::Fetch(_)
+        | Request::Held { .. }
+        | Request::Forward { .. }
+        | Request::Time
+        | Request::LogOffsets(_) => {
             unreachable!("the metadata thread isn't asked")
         }
     };

@@ -19,7 +19,10 @@ use super::{
     metrics::{CoordinatorMetrics, STATES},
     run::{Coordinator, Survey, run_coordinator},
 };
-use crate::{config::BrokerSettings, metrics::BrokerMetrics, replica_manager::ReplicaManager};
+use crate::{
+    cluster::Cluster, config::BrokerSettings, metrics::BrokerMetrics,
+    replica_manager::ReplicaManager,
+};
 
 /// The way to all groups that this broker looks after.
 pub(crate) struct GroupCoordinator {
@@ -40,9 +43,11 @@ impl GroupCoordinator {
         wal: Wal,
         clock: Arc<dyn Clock>,
         metrics: &BrokerMetrics,
+        cluster: Option<Arc<Cluster>>,
     ) -> io::Result<GroupCoordinator> {
         let meter = LagMeter {
             replicas: Arc::clone(&replicas),
+            cluster,
             clock: Arc::clone(&clock),
             metrics: Arc::clone(&metrics.coordinator),
             series_max: usize::try_from(settings.group_lag_metrics_max).unwrap_or(0),

@@ -8,24 +8,19 @@ use std::{
     io,
     sync::Arc,
     thread,
-    time::Duration,
 };
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 use prometheus::{GaugeVec, IntGaugeVec};
-use tidelog_protocol::record_batch;
-use tidelog_types::{BatchHeader, Clock, LeaderEpoch, Offset};
-use tidelog_wal::ReadOutcome;
+use tidelog_peers::{LogOffsets, OffsetsQuery};
+use tidelog_types::{Clock, Offset, TopicIdPartition};
+use tokio::runtime::{Builder, Runtime};
 
-use super::metrics::CoordinatorMetrics;
-use crate::{partition::Partition, replica_manager::ReplicaManager};
+use super::{log_offsets, metrics::CoordinatorMetrics};
+use crate::{cluster::Cluster, replica_manager::ReplicaManager};
 
 /// Offsets of all groups that one measurement looks at.
 pub(crate) const OFFSETS_MAX: usize = 100_000;
-/// Times that one measurement asks the disk when a record was written; more are asked for later.
-const COLD_READS_MAX: usize = 64;
-/// How long the disk may take for one of them.
-const COLD_READ_PATIENCE: Duration = Duration::from_secs(2);
 
 /// How far one group has come in one partition.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,6 +41,8 @@ pub(crate) type Measurements = Sender<Vec<Progress>>;
 /// The thread's own.
 pub(crate) struct LagMeter {
     pub replicas: Arc<ReplicaManager>,
+    /// `None` on a single node.
+    pub cluster: Option<Arc<Cluster>>,
     pub clock: Arc<dyn Clock>,
     pub metrics: Arc<CoordinatorMetrics>,
     /// Series of each metric. `group.lag.metrics.max`
@@ -65,7 +62,7 @@ pub(super) struct Lag {
     next: Offset,
     /// From the committed offset on, as Kafka's tools count them.
     records: i64,
-    partition: Arc<Partition>,
+    id: TopicIdPartition,
     high_watermark: Offset,
 }
 
@@ -76,16 +73,17 @@ impl LagMeter {
     /// When the system gives none.
     pub fn start(self) -> io::Result<Measurements> {
         let (measurements, queue) = bounded(1);
-        let run = move || self.run(&queue);
+        let runtime = Builder::new_current_thread().enable_time().build()?;
+        let run = move || self.run(&runtime, &queue);
         thread::Builder::new().name("group-lag".to_owned()).spawn(run)?;
         Ok(measurements)
     }
 
-    fn run(&self, queue: &Receiver<Vec<Progress>>) {
+    fn run(&self, runtime: &Runtime, queue: &Receiver<Vec<Progress>>) {
         let (mut shown, mut known) = (BTreeSet::new(), Known::new());
         for progress in queue {
-            let lags = self.lags(progress);
-            known = self.show(&lags, &known);
+            let lags = runtime.block_on(self.lags(progress));
+            known = runtime.block_on(self.show(&lags, &known));
             let now: BTreeSet<Series> = lags.into_iter().map(|lag| lag.series).collect();
             for gone in shown.difference(&now) {
                 self.hide(gone);
@@ -95,16 +93,22 @@ impl LagMeter {
     }
 
     /// The greatest lags.
-    pub(super) fn lags(&self, progress: Vec<Progress>) -> Vec<Lag> {
-        let topics = self.replicas.topics();
-        let lags = progress.into_iter().filter_map(|progress| {
+    pub(super) async fn lags(&self, progress: Vec<Progress>) -> Vec<Lag> {
+        let topics = Arc::clone(&self.replicas.topics());
+        let progress = progress.into_iter().filter_map(|progress| {
+            let topic_id = topics.named(&progress.topic).ok()?.id;
+            Some((TopicIdPartition { topic_id, partition: progress.partition }, progress))
+        });
+        let progress: Vec<_> = progress.collect();
+        let ids: BTreeSet<TopicIdPartition> = progress.iter().map(|(id, _)| *id).collect();
+        let results = self.query(ids.iter().map(|id| (*id, None))).await;
+        let offsets: BTreeMap<_, _> = ids.into_iter().zip(results).collect();
+        let lags = progress.into_iter().filter_map(|(id, progress)| {
             let Progress { group_id, topic, partition, offset } = progress;
-            let hosted = Arc::clone(topics.named(&topic).ok()?.partition(partition).ok()?);
-            let view = hosted.view(LeaderEpoch::NONE).ok()?;
-            let (next, high_watermark) = (offset.max(view.log_start_offset), view.high_watermark);
+            let LogOffsets { log_start_offset, high_watermark, .. } = offsets[&id]?;
             let records = high_watermark.0.saturating_sub(offset.0).max(0);
             let series = (group_id, topic, partition);
-            Some(Lag { series, next, records, partition: hosted, high_watermark })
+            Some(Lag { series, next: offset.max(log_start_offset), records, id, high_watermark })
         });
         let mut lags: Vec<Lag> = lags.collect();
         lags.sort_by(|a, b| b.records.cmp(&a.records).then_with(|| a.series.cmp(&b.series)));
@@ -112,16 +116,37 @@ impl LagMeter {
         lags
     }
 
+    /// When the first unread record of each lag was written, as far as that can be found out now.
+    async fn timestamps(&self, lags: &[Lag], known: &Known) -> Known {
+        let (mut timestamps, mut missing) = (Known::new(), Vec::new());
+        for lag in lags.iter().filter(|lag| !lag.is_over()) {
+            match known.get(&lag.series).filter(|(next, _)| *next == lag.next) {
+                Some(timestamp) => _ = timestamps.insert(lag.series.clone(), *timestamp),
+                None => missing.push(lag),
+            }
+        }
+        let results = self.query(missing.iter().map(|lag| (lag.id, Some(lag.next)))).await;
+        timestamps.extend(missing.into_iter().zip(results).filter_map(|(lag, offsets)| {
+            Some((lag.series.clone(), (lag.next, offsets?.timestamp_ms?)))
+        }));
+        timestamps
+    }
+
+    async fn query(
+        &self,
+        queries: impl Iterator<Item = (TopicIdPartition, Option<Offset>)>,
+    ) -> Vec<Option<LogOffsets>> {
+        let queries = queries.map(|(id, timestamp_at)| OffsetsQuery { id, timestamp_at });
+        let queries: Vec<_> = queries.collect();
+        log_offsets::query(&self.replicas, self.cluster.as_ref(), &queries).await
+    }
+
     /// Shows them. Returns what need not be found out again.
-    pub(super) fn show(&self, lags: &[Lag], known: &Known) -> Known {
-        let (now_ms, mut cold_reads) = (self.clock.wall_ms(), COLD_READS_MAX);
-        let mut still_known = Known::new();
+    pub(super) async fn show(&self, lags: &[Lag], known: &Known) -> Known {
+        let known = self.timestamps(lags, known).await;
+        let now_ms = self.clock.wall_ms();
         for lag in lags {
-            let written_ms = match known.get(&lag.series) {
-                _ if lag.is_over() => None,
-                Some((next, written_ms)) if *next == lag.next => Some(*written_ms),
-                _ => lag.written_ms(&mut cold_reads),
-            };
+            let written_ms = known.get(&lag.series).map(|(_, written_ms)| *written_ms);
             let (records, lag_seconds) = self.gauges();
             let partition = lag.series.2.to_string();
             let labels = [&*lag.series.0, lag.series.1.as_str(), partition.as_str()];
@@ -134,9 +159,8 @@ impl LagMeter {
                 None if lag.is_over() => lag_seconds.with_label_values(&labels).set(0.0),
                 None => {}
             }
-            still_known.extend(written_ms.map(|ms| (lag.series.clone(), (lag.next, ms))));
         }
-        still_known
+        known
     }
 
     fn hide(&self, (group_id, topic, partition): &Series) {
@@ -157,49 +181,5 @@ impl Lag {
     /// Whether nothing is left to consume.
     fn is_over(&self) -> bool {
         self.next >= self.high_watermark
-    }
-
-    /// When the first record to come was written; its batch's time is near enough. `None` where
-    /// that cannot be found out now.
-    fn written_ms(&self, cold_reads: &mut usize) -> Option<i64> {
-        let header = match self.partition.read(self.next, self.high_watermark, 1, true).ok()? {
-            ReadOutcome::Entries(entries) => entries.first()?.facts(),
-            ReadOutcome::Cold(_) if *cold_reads == 0 => return None,
-            ReadOutcome::Cold(cold) => {
-                *cold_reads -= 1;
-                let (sender, receiver) = bounded(1);
-                let done = move |pieces| {
-                    let _ = sender.try_send(pieces); // we may have lost patience
-                };
-                self.partition.log().read_cold(cold, Box::new(done)).ok()?;
-                let pieces = receiver.recv_timeout(COLD_READ_PATIENCE).ok()?.ok()?;
-                record_batch::split(pieces.into_iter().next()?).next()?.facts()
-            }
-        };
-        Some(time_of(&header))
-    }
-}
-
-/// A compacted batch with tombstones has the time when these go where its first record's would be.
-fn time_of(header: &BatchHeader) -> i64 {
-    let has_only_newest = header.is_log_append_time() || header.delete_horizon_ms().is_some();
-    if has_only_newest { header.max_timestamp } else { header.base_timestamp }
-}
-
-#[cfg(test)]
-mod tests {
-    use tidelog_protocol::batch_builder::BatchBuilder;
-
-    use super::*;
-
-    #[test]
-    fn a_batch_is_as_old_as_its_first_record_or_where_that_is_gone_as_its_newest() {
-        let mut batch = BatchBuilder::new(0);
-        batch.push(0, None, None);
-        let mut header = batch.entry().facts();
-        (header.base_timestamp, header.max_timestamp) = (1000, 5000);
-        assert_eq!(time_of(&header), 1000);
-        header.set_delete_horizon(86_400_000);
-        assert_eq!(time_of(&header), 5000);
     }
 }

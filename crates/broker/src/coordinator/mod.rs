@@ -12,6 +12,7 @@ mod gathered;
 pub(crate) mod groups;
 mod lag;
 mod loading;
+pub(crate) mod log_offsets;
 mod memory;
 pub(crate) mod metrics;
 pub(crate) mod offsets_topic;

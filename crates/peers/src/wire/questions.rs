@@ -9,7 +9,7 @@ use super::{
     Broken, Frame, Kind, PROTOCOL_VERSION,
     fields::{Field, Pieces, Source, enums, structs},
 };
-use crate::request::{Answer, Heartbeat, Request};
+use crate::request::{Answer, Heartbeat, LogOffsets, OffsetsQuery, Request};
 
 /// What one node asks another.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,6 +105,7 @@ enums! {
         6 => Held { broker_epoch, held },
         7 => AlterIsr { broker_id, broker_epoch, wishes, silent @ 4 },
         10 @ 4 => Time,
+        25 @ 4 => LogOffsets(queries),
     }
     Reply {
         1 => Answer(answer),
@@ -121,6 +122,7 @@ enums! {
         8 => Held(held),
         9 => IsrAltered { answers, index },
         10 @ 4 => Time { wall_ms },
+        25 @ 4 => LogOffsets(offsets),
     }
     News {
         1 => Records { high_watermark, log_start_offset, batches },
@@ -139,5 +141,7 @@ structs! {
     Fetched { id, leader_epoch, news }
     IsrRequest { id, leader_epoch, partition_epoch, isr }
     IsrAnswer { id, result }
+    OffsetsQuery { id, timestamp_at }
+    LogOffsets { log_start_offset, high_watermark, timestamp_ms }
     IsrState { leader_epoch, partition_epoch, isr }
 }

@@ -319,8 +319,8 @@ fn a_record_that_was_planned_in_an_earlier_leader_epoch_does_not_reach_the_log()
     assert_eq!(test.partition.log().log_end_offset(), Offset(0));
 }
 
-#[test]
-fn a_group_does_not_lag_where_all_that_it_lacked_was_deleted() {
+#[tokio::test]
+async fn a_group_does_not_lag_where_all_that_it_lacked_was_deleted() {
     /// An hour after all that was written.
     struct Later;
     impl Clock for Later {
@@ -337,23 +337,24 @@ fn a_group_does_not_lag_where_all_that_it_lacked_was_deleted() {
         test.settle();
     }
     let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.shards.metrics));
-    let meter = LagMeter { replicas, clock: Arc::new(Later), metrics, series_max: 1 };
+    let meter =
+        LagMeter { replicas, cluster: None, clock: Arc::new(Later), metrics, series_max: 1 };
     let group_id: Arc<str> = "group".into();
     let progress = Progress { group_id, topic: OFFSETS.into(), partition: 0, offset: Offset(1) };
     let seconds = || {
         let labels = ["group", OFFSETS, "0"];
         test.shards.metrics.lag_seconds.with_label_values(&labels).get()
     };
-    let known = meter.show(&meter.lags(vec![progress.clone()]), &Known::new());
+    let known = meter.show(&meter.lags(vec![progress.clone()]).await, &Known::new()).await;
     assert!(seconds() >= 3_600.0, "{}", seconds());
     let nobody = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
     test.partition.delete_records(None, nobody).expect("a leader");
-    meter.show(&meter.lags(vec![progress]), &known);
+    meter.show(&meter.lags(vec![progress]).await, &known).await;
     assert_eq!(seconds(), 0.0);
 }
 
-#[test]
-fn a_record_without_a_time_has_no_age() {
+#[tokio::test]
+async fn a_record_without_a_time_has_no_age() {
     let mut test = ShardsTest::new();
     test.commit("topic", 0); // any log will do: this one has a record now
     test.settle();
@@ -368,31 +369,31 @@ fn a_record_without_a_time_has_no_age() {
     }
     let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.shards.metrics));
     let clock = Arc::new(SystemClock::default());
-    let meter = LagMeter { replicas, clock, metrics, series_max: 1 };
+    let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 1 };
     let mut known = Known::new();
     for (offset, has_age) in [(Offset(0), true), (before, false)] {
         let group_id: Arc<str> = "group".into();
         let progress = Progress { group_id, topic: OFFSETS.into(), partition: 0, offset };
-        known = meter.show(&meter.lags(vec![progress]), &known);
+        known = meter.show(&meter.lags(vec![progress]).await, &known).await;
         let shown = test.shards.metrics.lag_seconds.collect()[0].get_metric().len();
         assert_eq!(shown, usize::from(has_age), "{offset}");
     }
 }
 
 /// Clients may commit any number, before the log's start and behind its end.
-#[test]
-fn lags_of_any_committed_offset_can_be_told() {
+#[tokio::test]
+async fn lags_of_any_committed_offset_can_be_told() {
     let test = ShardsTest::new();
     let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.shards.metrics));
     let clock = Arc::new(SystemClock::default());
-    let meter = LagMeter { replicas, clock, metrics, series_max: 3 };
+    let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 3 };
     let progress = [i64::MIN, 0, i64::MAX].map(|offset| Progress {
         group_id: offset.to_string().into(),
         topic: OFFSETS.into(),
         partition: 0,
         offset: Offset(offset),
     });
-    meter.show(&meter.lags(progress.to_vec()), &Known::new());
+    meter.show(&meter.lags(progress.to_vec()).await, &Known::new()).await;
     let records = |group: i64| {
         let labels = [&*group.to_string(), OFFSETS, "0"];
         test.shards.metrics.lag_records.with_label_values(&labels).get()
