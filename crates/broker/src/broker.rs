@@ -506,10 +506,12 @@ fn controller_config(settings: &NodeSettings) -> ControllerConfig {
         let value = settings.get(property.key).expect("a key of the tables");
         BrokerSetting { property, value }
     };
+    let keys = NodeSettings::properties().map(|property| property.key);
     ControllerConfig {
         num_partitions: settings.broker.num_partitions,
         replication_factor: i16::try_from(factor).expect("the setting's bounds are an i16's"),
         topic_defaults: topic_defaults(settings),
         broker_settings: NodeSettings::properties().map(setting).collect(),
+        explicit: keys.filter(|key| settings.is_explicit(key)).collect(),
     }
 }

@@ -97,6 +97,7 @@ settings! {
         /// Partitions of a new topic if its creator does not say how many.
         num_partitions: i32 = "num.partitions", Kind::Int { min: 1, max: 10_000 }, "1";
         /// Replicas of a new topic if its creator does not say how many. Each is on another node.
+        /// In a cluster that was formed from three or more seeds, the default is 3.
         default_replication_factor: i32 = "default.replication.factor",
             Kind::Int { min: 1, max: 32767 }, "1";
         /// Creates a topic when a client asks for one that is missing. Turn it off if a mistyped
@@ -111,7 +112,9 @@ settings! {
             Kind::Int { min: 0, max: INT_MAX }, "1048588", dynamic;
         /// Replicas that must be in sync for a write with `acks=all`. A number above a topic's
         /// replicas counts as all of them. In a cluster the first node's value holds for all:
-        /// change it with `kafka-configs --entity-type brokers --entity-default`.
+        /// change it with `kafka-configs --entity-type brokers --entity-default`. In a cluster that
+        /// was formed from three or more seeds, the default is 2 for partitions with three or more
+        /// replicas.
         min_insync_replicas: i32 = "min.insync.replicas",
             Kind::Int { min: 1, max: INT_MAX }, "1", dynamic;
         /// Size at which a segment file is closed and the next one begun, in bytes. Old records are

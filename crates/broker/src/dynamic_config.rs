@@ -5,9 +5,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use tidelog_metadata::{MetadataImage, record::ConfigResource};
+use tidelog_metadata::{MIN_INSYNC, MetadataImage, record::ConfigResource};
 use tidelog_types::BrokerId;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::config::NodeSettings;
 
@@ -56,7 +56,8 @@ pub(crate) fn effective<'a>(
     settings
 }
 
-/// Broker settings that were changed by request, by key, as they hold for one broker.
+/// Broker settings that the metadata stores, by key, as they hold for one broker. All were changed
+/// by request, except a cluster's `min.insync.replicas`, which is stored when the cluster forms.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Changes(BTreeMap<String, Change>);
 
@@ -72,6 +73,12 @@ type Step<'a> = (&'a str, String, String);
 impl Changes {
     pub fn of(image: &MetadataImage, me: BrokerId) -> Changes {
         let mut changes = BTreeMap::new();
+        if let Some(defaults) = image.configs().cluster_defaults() {
+            let (minimum, factor) = (defaults.min_insync_replicas, defaults.replication_factor);
+            let value = format!("{minimum} (1 for partitions with fewer than {factor} replicas)");
+            let resource = ConfigResource::Broker(None);
+            changes.insert(MIN_INSYNC.to_owned(), Change { value, resource });
+        }
         for resource in resources(me).into_iter().rev() {
             let set = image.configs().get(&resource);
             for key in set.into_iter().flat_map(|set| set.keys()) {
@@ -87,9 +94,18 @@ impl Changes {
         Changes(changes)
     }
 
+    /// The stored `min.insync.replicas`, as text.
+    pub fn min_insync(&self) -> Option<&str> {
+        self.0.get(MIN_INSYNC).map(|change| change.value.as_str())
+    }
+
     /// Says which settings of a start have no effect, and how to give them back theirs.
-    pub fn log_overridden(&self, started_with: &NodeSettings) {
-        for (key, change, started_with) in self.overridden(started_with) {
+    pub fn log_overridden(&self, settings: &NodeSettings, is_cluster: bool) {
+        for (key, change, started_with) in self.overridden(settings) {
+            if is_cluster && key == MIN_INSYNC {
+                log_shared_minimum(&change.value, settings);
+                continue;
+            }
             let entity = match &change.resource {
                 ConfigResource::Broker(Some(id)) => format!("--entity-name {}", id.0),
                 _ => "--entity-default".to_owned(),
@@ -131,6 +147,21 @@ impl Changes {
         let step = |key: &'a String| (key.as_str(), value(before, key), value(self, key));
         keys.into_iter().map(step).filter(|(_, from, to)| from != to).collect()
     }
+}
+
+/// Reports that the cluster's `min.insync.replicas` differs from this node's.
+fn log_shared_minimum(cluster_value: &str, settings: &NodeSettings) {
+    if !settings.is_explicit(MIN_INSYNC) {
+        return info!(cluster_value, "using the cluster's {MIN_INSYNC}");
+    }
+    let node_value = settings.broker.min_insync_replicas;
+    warn!(
+        node_value,
+        cluster_value,
+        "this node's {MIN_INSYNC} is ignored, because the cluster stores one value for all nodes. \
+         Remove the setting, or apply it with: kafka-configs --bootstrap-server HOST:PORT --alter \
+         --entity-type brokers --entity-default --add-config {MIN_INSYNC}={node_value}"
+    );
 }
 
 #[cfg(test)]

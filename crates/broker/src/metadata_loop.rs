@@ -227,7 +227,7 @@ impl RunningLoop {
     /// Writes a new cluster's first records: its features, then its id.
     fn bootstrap(&mut self) -> Result<(), MetadataLoopError> {
         let controller = &self.leading.as_ref().expect("only a leader bootstraps").controller;
-        let planned = controller.bootstrap(self.given.registration.cluster_id);
+        let mut planned = controller.bootstrap(self.given.registration.cluster_id);
         if planned.records.is_empty() {
             return Ok(());
         }
@@ -235,6 +235,8 @@ impl RunningLoop {
             let count = self.given.logs_found;
             return Err(MetadataLoopError::LogsWithoutMetadata { count });
         }
+        let seeds = self.given.settings.broker.seeds().map_or(0, |seeds| seeds.len());
+        planned.records.extend(controller.store_cluster_defaults(seeds));
         info!(cluster_id = %self.given.registration.cluster_id, "created a new cluster");
         self.propose(planned.records, Vec::new());
         Ok(())

@@ -1,6 +1,6 @@
 //! Who decides about the cluster's metadata: requests to records, and records to state.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use tidelog_types::topic_settings::TopicSettings;
 
@@ -32,6 +32,14 @@ pub struct ControllerConfig {
     pub topic_defaults: TopicSettings,
     /// Every setting of a broker.
     pub broker_settings: Vec<BrokerSetting>,
+    /// The keys of the broker settings that the operator set.
+    pub explicit: BTreeSet<&'static str>,
+}
+
+impl ControllerConfig {
+    pub(crate) fn is_explicit(&self, key: &str) -> bool {
+        self.explicit.contains(key)
+    }
 }
 
 impl Default for ControllerConfig {
@@ -41,6 +49,7 @@ impl Default for ControllerConfig {
             replication_factor: 1,
             topic_defaults: TopicSettings::default(),
             broker_settings: Vec::new(),
+            explicit: BTreeSet::new(),
         }
     }
 }

@@ -125,5 +125,8 @@ impl MetadataDelta {
         let all = old.configs().resources().chain(new.configs().resources());
         let changed = all.filter(|r| old.configs().get(r) != new.configs().get(r)).cloned();
         self.configs.extend(changed);
+        if old.configs().cluster_defaults() != new.configs().cluster_defaults() {
+            self.configs.insert(ConfigResource::Broker(None));
+        }
     }
 }

@@ -31,7 +31,8 @@ pub use control::{
     replication::{
         CreatePartitions, CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic,
         DamagedReplicas, DeleteTopicResult, DeletedTopic, Election, ElectionReason, LeaderChange,
-        LeaderIsolation, Reassignment, ReplicaAssignment, TopicReference, is_internal_topic,
+        LeaderIsolation, MIN_INSYNC, MinInsync, Reassignment, ReplicaAssignment, TopicReference,
+        is_internal_topic,
     },
 };
 pub use controller::{Controller, ControllerConfig, ControllerResult};

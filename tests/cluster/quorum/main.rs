@@ -5,6 +5,7 @@
 
 mod away;
 mod changes;
+mod defaults;
 mod disturbed;
 mod forming;
 mod image;

@@ -107,7 +107,8 @@ fn succeeded(
 /// What holds for the new topic, by the plan: in a dry run nothing of it is in the image.
 fn configs(defaults: &TopicDefaults, topic: &CreatedTopic) -> Vec<CreatableTopicConfigs> {
     let overrides = topic.configs.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let described = defaults.topic(&overrides.collect::<Vec<_>>());
+    let replicas = topic.replication_factor.unsigned_abs().into();
+    let described = defaults.topic(&overrides.collect::<Vec<_>>(), replicas);
     let told = described.into_iter().map(|described| {
         CreatableTopicConfigs::default()
             .with_name(StrBytes::from_static_str(described.property.key))

@@ -13,7 +13,7 @@ use kafka_protocol::{
     },
     protocol::{Encodable as _, StrBytes},
 };
-use tidelog_metadata::{MetadataImage, record::ConfigResource};
+use tidelog_metadata::{MIN_INSYNC, MetadataImage, MinInsync, record::ConfigResource};
 use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
@@ -132,13 +132,13 @@ fn describe(
     };
     match config_resource::known_here(me, kind, &wanted.resource_name)? {
         _ if wanted.resource_type == BROKER_LOGGER => Ok(Vec::new()),
-        ConfigResource::Topic(name) if image.topics().get(&name).is_some() => {
-            let overrides: Vec<_> = image.configs().topic(&name).collect();
-            Ok(defaults.topic(&overrides))
-        }
-        ConfigResource::Topic(_) => {
+        ConfigResource::Topic(name) => {
             let code = ErrorCode::UnknownTopicOrPartition;
-            Err((code, code.text().to_owned()))
+            let topic = image.topics().get(&name).ok_or_else(|| (code, code.text().to_owned()))?;
+            let overrides: Vec<_> = image.configs().topic(&name).collect();
+            let states = topic.partitions().map(|(_, state)| state);
+            let replicas = states.map(|state| state.replicas.len() - state.adding_replicas.len());
+            Ok(defaults.topic(&overrides, replicas.min().unwrap_or(0)))
         }
         ConfigResource::Broker(Some(_)) => Ok(node(broker, image)),
         ConfigResource::Broker(None) => Ok(all_nodes(broker, image)),
@@ -149,6 +149,8 @@ fn describe(
 pub(crate) struct TopicDefaults {
     /// In the order of their keys: the value, and the places that give one.
     inherited: Vec<(&'static Property, String, Vec<Synonym>)>,
+    /// The cluster's default minimum, if it applies. It depends on a topic's replicas.
+    min_insync: Option<MinInsync>,
 }
 
 impl TopicDefaults {
@@ -159,19 +161,28 @@ impl TopicDefaults {
             let value = defaults.get(property.key).expect("a known key");
             (property, value, inherited(broker, image, property))
         });
-        TopicDefaults { inherited: inherited.collect() }
+        let min_insync = image.configs().min_insync_defaults().map(MinInsync::from);
+        TopicDefaults { inherited: inherited.collect(), min_insync }
     }
 
-    /// The settings of a topic that was given these, in the order of their keys.
-    pub(crate) fn topic(&self, overrides: &[(&str, &str)]) -> Vec<Described> {
+    /// The settings of a topic that was given these, in the order of their keys. `replicas` counts
+    /// those of the partition that has the fewest.
+    pub(crate) fn topic(&self, overrides: &[(&str, &str)], replicas: usize) -> Vec<Described> {
         let described = self.inherited.iter().map(|(property, value, inherited)| {
+            let (mut value, mut inherited) = (value.clone(), inherited.clone());
+            if let Some(min_insync) = self.min_insync.filter(|_| property.key == MIN_INSYNC) {
+                value = min_insync.for_replicas(replicas).to_string();
+                if value == property.default {
+                    inherited = vec![(property.key, value.clone(), Source::Default)];
+                }
+            }
             let set = overrides.iter().find(|(key, _)| *key == property.key);
             let own = set.map(|(_, value)| (property.key, (*value).to_owned(), Source::Topic));
-            let synonyms = own.into_iter().chain(inherited.iter().cloned()).collect();
+            let synonyms = own.into_iter().chain(inherited).collect();
             let described = Described::of(property, false, synonyms);
             match set {
                 Some(_) => described,
-                None => Described { value: value.clone(), ..described },
+                None => Described { value, ..described },
             }
         });
         described.collect()
@@ -227,11 +238,18 @@ fn broker_synonyms(
         Some((key, value.to_owned(), source))
     });
     let mut synonyms: Vec<Synonym> = changed.collect();
+    // The stored minimum overrides this node's setting, but the stored factor does not.
+    if let Some(defaults) = image.configs().min_insync_defaults().filter(|_| key == MIN_INSYNC) {
+        let value = defaults.min_insync_replicas.to_string();
+        synonyms.push((key, value, Source::DynamicDefaultBroker));
+    }
     if broker.settings.is_explicit(key) {
         let value = broker.settings.get(key).expect("a key of the tables");
         synonyms.push((key, value, Source::StaticBroker));
     }
-    synonyms.push((key, property.default.to_owned(), Source::Default));
+    let stored = image.configs().cluster_defaults().filter(|_| key == "default.replication.factor");
+    let stored = stored.map(|defaults| defaults.replication_factor.to_string());
+    synonyms.push((key, stored.unwrap_or_else(|| property.default.to_owned()), Source::Default));
     synonyms
 }
 

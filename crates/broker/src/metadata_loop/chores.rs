@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidelog_metadata::MetadataRecord;
 use tracing::info;
 
 use super::RunningLoop;
@@ -26,7 +27,20 @@ impl RunningLoop {
             info!(partitions, "the brokers' own topics get more replicas");
             self.propose(grown, Vec::new());
         }
+        self.grow_early_topics();
         self.balance_leaders();
+    }
+
+    fn grow_early_topics(&mut self) {
+        let controller = &self.leading.as_ref().expect("only a leader has chores").controller;
+        let records = controller.grow_early_topics().records;
+        let is_change = |record: &&_| matches!(record, MetadataRecord::PartitionChange(_));
+        if let partitions @ 1.. = records.iter().filter(is_change).count() {
+            info!(partitions, "adding replicas to topics created before all brokers registered");
+        }
+        if !records.is_empty() {
+            self.propose(records, Vec::new());
+        }
     }
 
     fn balance_leaders(&mut self) {

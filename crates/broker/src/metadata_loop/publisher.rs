@@ -9,7 +9,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use tidelog_metadata::{
-    MetadataDelta, MetadataImage, RegisterBrokerRequest, TopicDelta,
+    MetadataDelta, MetadataImage, MinInsync, RegisterBrokerRequest, TopicDelta,
     control::features::METADATA_FEATURE,
     image::{BrokerRegistration, TopicImage},
     record::{ConfigResource, PartitionRegistration},
@@ -155,8 +155,9 @@ impl Publisher {
         let changed_level = dynamic_config::changed_here(&self.image, self.me, "logging.level");
         (self.given.on_settings)(&settings.net, changed_level);
         self.given.replicas.throttles().follow(&settings.broker);
+        let is_other_minimum = before.min_insync() != self.changes.min_insync();
         let before = mem::replace(&mut self.topic_defaults, topic_defaults(&settings));
-        before != self.topic_defaults
+        before != self.topic_defaults || is_other_minimum
     }
 
     /// Whether this very process is registered and may lead: from then on its leader epochs are its
@@ -174,7 +175,7 @@ impl Publisher {
     /// it does not remember to have deleted may be newer than a backup that it comes from.
     fn on_registered(&mut self) {
         self.given.wal.all_known_opened();
-        self.changes.log_overridden(&self.given.settings);
+        self.changes.log_overridden(&self.given.settings, self.given.cluster.is_some());
         let unknown = |id: &TopicIdPartition| self.image.topics().partition(*id).is_none();
         let stray: Vec<_> = self.given.recovered.keys().copied().filter(unknown).collect();
         let deleted: BTreeSet<_> = self.image.topics().deleted().map(|(id, _)| id).collect();
@@ -243,8 +244,10 @@ impl Publisher {
             error!(topic = topic.name(), %error, "a stored setting is unknown to this release");
             self.topic_defaults.clone()
         });
+        let min_insync =
+            self.image.configs().min_insync(topic.name(), settings.min_insync_replicas);
         let role = |state: &PartitionRegistration| match self.is_own_id {
-            true => role(state, self.me, &settings),
+            true => role(state, self.me, min_insync),
             false => Role::Rests,
         };
         let partitions = topic.partitions().map(|(_, state)| role(state)).collect();
@@ -253,7 +256,7 @@ impl Publisher {
 }
 
 /// What a broker is to a partition.
-fn role(state: &PartitionRegistration, me: BrokerId, settings: &TopicSettings) -> Role {
+fn role(state: &PartitionRegistration, me: BrokerId, min_insync: MinInsync) -> Role {
     let leader_epoch = state.leader_epoch;
     match state.leader {
         Some(leader) if leader == me => Role::Leads(Leadership {
@@ -261,7 +264,7 @@ fn role(state: &PartitionRegistration, me: BrokerId, settings: &TopicSettings) -
             isr: state.isr.clone(),
             partition_epoch: state.partition_epoch,
             replicas: state.replicas.clone(),
-            min_insync_replicas: state.min_insync_replicas(settings.min_insync_replicas),
+            min_insync_replicas: state.min_insync_replicas(min_insync),
         }),
         _ if !state.replicas.contains(&me) => Role::Absent,
         Some(leader) => Role::Follows(Following { leader, leader_epoch }),

@@ -12,7 +12,7 @@ use crate::{
     cluster::Cluster,
     failure::{Exit, Failure},
     group::ask::{self, Listed, Listing},
-    output::{self, Align, NONE, count, format_table},
+    output::{self, Align, NONE, count, format_table, some_of},
     upgrade::Level,
 };
 use admin::AdminPages;
@@ -48,6 +48,8 @@ struct Status {
     topics: usize,
     partitions: usize,
     without_leader: Vec<partitions::Of>,
+    /// Topics that lose records with one disk. Noted, but no problem: it may be intended.
+    single_copy: Vec<String>,
     admin: Option<AdminPages>,
     /// Groups with their lag, the greatest first, and those where it is unknown last.
     groups: Vec<(Listed, Option<i64>)>,
@@ -83,6 +85,7 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
     let level = Level::of(&mut cluster, responding.collect()).await;
     let without_leader = partitions::without_leader(&cluster.metadata.topics);
     problems.extend(partitions::problems(&cluster.metadata.topics, &without_leader));
+    let single_copy = partitions::single_copy(&cluster.metadata.topics, brokers.len());
     let own = cluster.metadata.topics.iter().filter(|topic| !topic.is_internal);
     let partitions: Vec<usize> = own.map(|topic| topic.partitions.len()).collect();
     let (topics, partitions) = (partitions.len(), partitions.into_iter().sum());
@@ -124,6 +127,7 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
         topics,
         partitions,
         without_leader,
+        single_copy,
         admin,
         groups,
         problems,
@@ -227,6 +231,7 @@ impl Status {
             "partitions": self.partitions,
             "without_leader":
                 self.without_leader.iter().map(partitions::Of::to_json).collect::<Vec<_>>(),
+            "single_copy": self.single_copy,
             "admin": admin,
             "groups": self.groups.iter().map(group).collect::<Vec<_>>(),
         })
@@ -247,6 +252,11 @@ impl Status {
             text += &format!("level    {}\n", level.to_text());
         }
         text += &format!("topics   {} with {partitions}\n", self.topics);
+        if !self.single_copy.is_empty() {
+            let topics = count(self.single_copy.len() as u64, "topic");
+            let names = some_of(&self.single_copy);
+            text += &format!("note     {topics} with a single copy: {names}\n");
+        }
         if let Some(admin) = &self.admin
             && let (Some(free), Some(total)) = (admin.free_bytes, admin.total_bytes)
         {

@@ -35,6 +35,13 @@ pub(super) fn without_leader(topics: &[MetadataResponseTopic]) -> Vec<Of> {
     find(topics, |partition| partition.leader_id.0 < 0)
 }
 
+/// The topics that have a partition with one replica. Always empty for a single broker, which can
+/// hold no second copy.
+pub(super) fn single_copy(topics: &[MetadataResponseTopic], brokers: usize) -> Vec<String> {
+    let found = find(topics, |partition| partition.replica_nodes.len() == 1);
+    found.into_iter().filter(|_| brokers > 1).map(|of| of.topic).collect()
+}
+
 /// One sentence for each kind of problem.
 pub(super) fn problems(topics: &[MetadataResponseTopic], leaderless: &[Of]) -> Vec<String> {
     let few_copies = find(topics, |partition| {
@@ -113,6 +120,16 @@ mod tests {
         );
         assert_eq!(leaderless[1].to_json(), json!({ "topic": "b", "partitions": [1] }));
         assert_eq!(problems(&topics[2..], &[]), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_topic_with_a_single_copy_is_noted_only_in_a_cluster_and_is_no_problem() {
+        let mut single = topic("single", &[1, 1]);
+        single.partitions[1].replica_nodes.truncate(1);
+        let topics = [topic("pair", &[1]), single];
+        assert_eq!(single_copy(&topics, 3), ["single"]);
+        assert_eq!(single_copy(&topics, 1), [""; 0]);
+        assert_eq!(problems(&topics, &[]), [""; 0]);
     }
 
     #[test]

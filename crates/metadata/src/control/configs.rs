@@ -188,8 +188,11 @@ impl Controller {
     /// brokers of a cluster must agree on.
     fn value_without(&self, resource: &ConfigResource, key: &str) -> Option<String> {
         let is_shared = *resource == ConfigResource::Broker(None) && key == MIN_INSYNC;
+        let has_default =
+            self.image.configs().cluster_defaults().is_some() && !self.config.is_explicit(key);
         let setting = || self.setting(resource, key).ok();
-        let (_, value) = (is_shared && self.is_cluster()).then(setting).flatten()?;
+        let (_, value) =
+            (is_shared && self.is_cluster() && !has_default).then(setting).flatten()?;
         Some(value)
     }
 

@@ -2,14 +2,17 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
+use tidelog_types::TopicId;
 
-use crate::record::{ConfigResource, MetadataRecord};
+use crate::record::{ClusterDefaults, ConfigResource, MetadataRecord};
 
 /// All settings that were set. What was not set has its default, which is not here.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConfigsImage {
     resources: OrdMap<ConfigResource, Arc<BTreeMap<String, String>>>,
+    cluster_defaults: Option<ClusterDefaults>,
+    growing_topics: OrdSet<TopicId>,
 }
 
 impl ConfigsImage {
@@ -32,6 +35,29 @@ impl ConfigsImage {
         self.resources.keys()
     }
 
+    /// The defaults that the cluster was formed with. `None` for a cluster that began with fewer
+    /// than three seeds, or with a release that stored none.
+    #[must_use]
+    pub fn cluster_defaults(&self) -> Option<ClusterDefaults> {
+        self.cluster_defaults
+    }
+
+    /// Topics that still have to grow to the cluster's default replication factor.
+    pub fn growing_topics(&self) -> impl Iterator<Item = TopicId> {
+        self.growing_topics.iter().copied()
+    }
+
+    pub(super) fn replay_cluster_defaults(&mut self, defaults: ClusterDefaults) {
+        self.cluster_defaults = Some(defaults);
+    }
+
+    pub(super) fn replay_grow_topic(&mut self, topic_id: TopicId, is_pending: bool) {
+        match is_pending {
+            true => self.growing_topics.insert(topic_id),
+            false => self.growing_topics.remove(&topic_id),
+        };
+    }
+
     pub(super) fn replay(&mut self, resource: &ConfigResource, key: &str, value: Option<&str>) {
         let mut set =
             self.resources.get(resource).map(|set| set.as_ref().clone()).unwrap_or_default();
@@ -52,6 +78,9 @@ impl ConfigsImage {
     }
 
     pub(super) fn to_records(&self, records: &mut Vec<MetadataRecord>) {
+        records.extend(self.cluster_defaults.map(MetadataRecord::ClusterDefaults));
+        let pending = |topic_id| MetadataRecord::GrowTopic { topic_id, is_pending: true };
+        records.extend(self.growing_topics().map(pending));
         for (resource, set) in &self.resources {
             records.extend(set.iter().map(|(key, value)| MetadataRecord::Config {
                 resource: resource.clone(),

@@ -88,6 +88,7 @@ impl MetadataImage {
             }
             MetadataRecord::RemoveTopic { topic_id } => {
                 let topic = self.topics.replay_remove(*topic_id);
+                self.configs.replay_grow_topic(*topic_id, false);
                 let resource = ConfigResource::Topic(topic.name().to_owned());
                 if self.configs.replay_remove_all(&resource) {
                     delta.configs.insert(resource);
@@ -97,6 +98,13 @@ impl MetadataImage {
             MetadataRecord::Config { resource, key, value } => {
                 self.configs.replay(resource, key, value.as_deref());
                 delta.configs.insert(resource.clone());
+            }
+            MetadataRecord::ClusterDefaults(defaults) => {
+                self.configs.replay_cluster_defaults(*defaults);
+                delta.configs.insert(ConfigResource::Broker(None));
+            }
+            MetadataRecord::GrowTopic { topic_id, is_pending } => {
+                self.configs.replay_grow_topic(*topic_id, *is_pending);
             }
             MetadataRecord::ProducerIds { next_producer_id, .. } => {
                 self.producer_ids.replay(*next_producer_id);

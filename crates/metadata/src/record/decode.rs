@@ -4,8 +4,8 @@ use bytes::Bytes;
 use tidelog_types::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, ProducerId, Uuid};
 
 use super::{
-    ConfigResource, Endpoint, LeaderRecoveryState, MetadataRecord, PartitionChange,
-    PartitionRegistration, RegisterBroker, SecurityProtocol, SupportedFeature,
+    ClusterDefaults, ConfigResource, Endpoint, LeaderRecoveryState, MetadataRecord,
+    PartitionChange, PartitionRegistration, RegisterBroker, SecurityProtocol, SupportedFeature,
     codec::refuse_unknown_fields,
     encode::{BROKER_RESOURCE, TOPIC_RESOURCE},
     proto::{self, Record_oneof_kind as Kind},
@@ -30,6 +30,8 @@ pub(super) fn record_from_proto(mut record: proto::Record) -> Result<MetadataRec
         Kind::remove_topic(m) => remove_topic(&m),
         Kind::config(m) => config(m),
         Kind::producer_ids(m) => producer_ids(&m),
+        Kind::cluster_defaults(m) => cluster_defaults(&m),
+        Kind::grow_topic(m) => grow_topic(&m),
         Kind::voter_rule(m) => voter_rule(&m),
         Kind::tick_length(m) => tick_length(&m),
     }
@@ -197,6 +199,20 @@ fn producer_ids(m: &proto::ProducerIds) -> Result<MetadataRecord, DecodeError> {
         broker_epoch: BrokerEpoch(m.get_broker_epoch()),
         next_producer_id: ProducerId(m.get_next_producer_id()),
     })
+}
+
+fn cluster_defaults(m: &proto::ClusterDefaults) -> Result<MetadataRecord, DecodeError> {
+    refuse_unknown_fields("ClusterDefaults", m)?;
+    Ok(MetadataRecord::ClusterDefaults(ClusterDefaults {
+        replication_factor: m.get_replication_factor(),
+        min_insync_replicas: m.get_min_insync_replicas(),
+    }))
+}
+
+fn grow_topic(m: &proto::GrowTopic) -> Result<MetadataRecord, DecodeError> {
+    refuse_unknown_fields("GrowTopic", m)?;
+    let topic_id = uuid("GrowTopic", "topic_id", m.get_topic_id())?;
+    Ok(MetadataRecord::GrowTopic { topic_id, is_pending: m.get_is_pending() })
 }
 
 fn voter_rule(m: &proto::VoterRule) -> Result<MetadataRecord, DecodeError> {

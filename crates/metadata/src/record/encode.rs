@@ -65,6 +65,16 @@ pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
             ids.set_broker_epoch(broker_epoch.0);
             ids.set_next_producer_id(next_producer_id.0);
         }
+        MetadataRecord::ClusterDefaults(defaults) => {
+            let stored = out.mut_cluster_defaults();
+            stored.set_replication_factor(defaults.replication_factor);
+            stored.set_min_insync_replicas(defaults.min_insync_replicas);
+        }
+        MetadataRecord::GrowTopic { topic_id, is_pending } => {
+            let grow = out.mut_grow_topic();
+            grow.set_topic_id(uuid(topic_id));
+            grow.set_is_pending(*is_pending);
+        }
         MetadataRecord::VoterRule { broker_id, may_vote } => {
             let rule = out.mut_voter_rule();
             rule.set_broker_id(broker_id.0);

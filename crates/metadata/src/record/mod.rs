@@ -96,6 +96,16 @@ pub enum MetadataRecord {
         /// The least id never given out.
         next_producer_id: ProducerId,
     },
+    /// The cluster was formed with these defaults. From level 3 on.
+    ClusterDefaults(ClusterDefaults),
+    /// Whether a topic still has to grow to the cluster's default replication factor, because too
+    /// few brokers were registered when it was created. From level 3 on.
+    GrowTopic {
+        /// The topic.
+        topic_id: TopicId,
+        /// Whether replicas still have to be added.
+        is_pending: bool,
+    },
     /// Whether a broker's node may vote in the metadata's Raft group. From level 2 on.
     VoterRule {
         /// Which broker.
@@ -119,6 +129,7 @@ impl MetadataRecord {
                 Some(_) => 2,
                 None => 1,
             },
+            MetadataRecord::ClusterDefaults(_) | MetadataRecord::GrowTopic { .. } => 3,
             MetadataRecord::VoterRule { .. } | MetadataRecord::TickLength { .. } => 2,
             MetadataRecord::FeatureLevel { .. }
             | MetadataRecord::Cluster { .. }
@@ -132,6 +143,15 @@ impl MetadataRecord {
             | MetadataRecord::ProducerIds { .. } => 1,
         }
     }
+}
+
+/// The replication defaults of a cluster. Every explicit setting overrides them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClusterDefaults {
+    /// The default of `default.replication.factor`.
+    pub replication_factor: u32,
+    /// The default of `min.insync.replicas` for partitions with at least that many replicas.
+    pub min_insync_replicas: u32,
 }
 
 /// What a broker said of itself when it registered (KIP-631).

@@ -144,8 +144,19 @@ fn small() -> impl Strategy<Value = MetadataRecord> {
     ]
 }
 
+fn defaults() -> impl Strategy<Value = MetadataRecord> {
+    prop_oneof![
+        any::<[u32; 2]>().prop_map(|[replication_factor, min_insync_replicas]| {
+            let defaults = ClusterDefaults { replication_factor, min_insync_replicas };
+            MetadataRecord::ClusterDefaults(defaults)
+        }),
+        (uuid(), any::<bool>())
+            .prop_map(|(topic_id, is_pending)| MetadataRecord::GrowTopic { topic_id, is_pending }),
+    ]
+}
+
 fn record() -> impl Strategy<Value = MetadataRecord> {
-    prop_oneof![small(), register(), partition(), partition_change(), config()]
+    prop_oneof![small(), defaults(), register(), partition(), partition_change(), config()]
 }
 
 proptest! {

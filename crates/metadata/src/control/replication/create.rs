@@ -155,6 +155,9 @@ impl Controller {
             configs,
         };
         self.add_records(&topic.name, &created, replicas, plan);
+        if topic.replication_factor == -1 && topic.assignments.is_empty() && !plan.validate_only {
+            plan.records.extend(self.grow_later(created.topic_id));
+        }
         Ok(created)
     }
 
@@ -190,7 +193,7 @@ impl Controller {
         plan: &Plan<'_>,
     ) -> Result<Vec<Vec<BrokerId>>, ControllerError> {
         let replication_factor = match topic.replication_factor {
-            -1 => self.config.replication_factor,
+            -1 => self.default_replication_factor(),
             given => given,
         };
         let num_partitions = match topic.num_partitions {

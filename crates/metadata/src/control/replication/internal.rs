@@ -38,7 +38,7 @@ impl Controller {
         ControllerResult { records, response: () }
     }
 
-    fn add_replicas(&self, topic: &TopicImage, factor: usize) -> Vec<PartitionChange> {
+    pub(super) fn add_replicas(&self, topic: &TopicImage, factor: usize) -> Vec<PartitionChange> {
         let mut load: BTreeMap<BrokerId, Load> = BTreeMap::new();
         for (_, state) in topic.partitions() {
             load.entry(state.replicas[0]).or_default().preferred += 1;

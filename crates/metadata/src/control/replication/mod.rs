@@ -2,6 +2,7 @@
 
 mod create;
 mod damaged;
+mod defaults;
 mod delete;
 mod elect;
 mod grow;
@@ -24,6 +25,7 @@ mod world;
 pub use create::PARTITIONS_PER_REQUEST_MAX;
 pub use create::{CreateTopic, CreateTopicResult, CreatedTopic, ReplicaAssignment};
 pub use damaged::DamagedReplicas;
+pub use defaults::MinInsync;
 pub use delete::{DeleteTopicResult, DeletedTopic, TopicReference};
 pub use elect::Election;
 pub use grow::{CreatePartitions, CreatePartitionsResult};
@@ -32,4 +34,4 @@ pub use leader_changes::{ElectionReason, LeaderChange};
 pub(crate) use leaders::{BrokerNews, Held};
 pub use name::{TOPIC_NAME_BYTES_MAX, check_topic_name, is_internal_topic};
 pub use reassign::Reassignment;
-pub(crate) use rules::MIN_INSYNC;
+pub use rules::MIN_INSYNC;

@@ -15,7 +15,8 @@ use crate::{
     record::{ConfigResource, MetadataRecord, PartitionChange},
 };
 
-pub(crate) const MIN_INSYNC: &str = "min.insync.replicas";
+/// The key of a topic's setting, and of its default among a broker's.
+pub const MIN_INSYNC: &str = "min.insync.replicas";
 const UNCLEAN: &str = "unclean.leader.election.enable";
 
 impl Controller {
@@ -30,19 +31,22 @@ impl Controller {
         };
         let defaults = &self.config.topic_defaults;
         let min_insync_replicas = set(MIN_INSYNC).and_then(|value| value.parse().ok());
+        let min_insync_replicas = min_insync_replicas.unwrap_or(defaults.min_insync_replicas);
         let may_lose_records = set(UNCLEAN).and_then(|value| value.parse().ok());
         ElectionRules {
-            min_insync_replicas: min_insync_replicas.unwrap_or(defaults.min_insync_replicas),
+            min_insync_replicas: configs.min_insync(topic, min_insync_replicas),
             may_lose_records: may_lose_records.unwrap_or(defaults.unclean_leader_election_enable),
         }
     }
 
-    /// Gives a cluster its one default of `min.insync.replicas`: what the metadata leader has.
+    /// Gives a cluster its one default of `min.insync.replicas`: what the metadata leader has,
+    /// unless the cluster has stored defaults.
     pub(crate) fn share_min_insync(&self) -> Vec<MetadataRecord> {
         let configs = self.image.configs();
         let all = ConfigResource::Broker(None);
         let mut records = Vec::new();
-        if configs.get(&all).is_none_or(|set| !set.contains_key(MIN_INSYNC)) {
+        let is_unset = configs.get(&all).is_none_or(|set| !set.contains_key(MIN_INSYNC));
+        if is_unset && configs.cluster_defaults().is_none() {
             let value = Some(self.config.topic_defaults.min_insync_replicas.to_string());
             records.push(MetadataRecord::Config { resource: all, key: MIN_INSYNC.into(), value });
         }

@@ -4,6 +4,7 @@
 use tidelog_types::{BrokerId, LeaderEpoch, PartitionEpoch, TopicId};
 
 use crate::{
+    MinInsync,
     image::ClusterImage,
     record::{PartitionChange, PartitionRegistration},
 };
@@ -12,7 +13,7 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ElectionRules {
     /// `min.insync.replicas`
-    pub min_insync_replicas: u32,
+    pub min_insync_replicas: MinInsync,
     /// Whether a replica that lacks records may lead where nobody else can.
     /// `unclean.leader.election.enable`
     pub may_lose_records: bool,
@@ -23,8 +24,9 @@ impl PartitionRegistration {
     /// `configured` ones. Those that a reassignment adds do not count before it is done: a
     /// partition can be written to while it gets more replicas.
     #[must_use]
-    pub fn min_insync_replicas(&self, configured: u32) -> usize {
+    pub fn min_insync_replicas(&self, configured: impl Into<MinInsync>) -> usize {
         let settled = self.replicas.len() - self.adding_replicas.len();
+        let configured = configured.into().for_replicas(settled);
         usize::try_from(configured).unwrap_or(usize::MAX).clamp(1, settled.max(1))
     }
 
