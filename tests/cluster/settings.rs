@@ -183,3 +183,24 @@ fn a_check_says_what_a_start_would_and_exits_like_it() {
         }
     }
 }
+
+#[test]
+fn bitnamis_variables_for_three_nodes_stop_a_new_node_and_warn_a_used_one() {
+    const REMEDY: &str = "write KAFKA_ for KAFKA_CFG_ in all variables";
+    let bitnami = |options: Options| {
+        let voters = "0@127.0.0.1:1,1@127.0.0.1:2,2@127.0.0.1:3";
+        options.env("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS", voters).expect_log("KAFKA_CFG_")
+    };
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut new = Node::at(dir.path().join("data"), bitnami(Options::default()));
+    new.spawn();
+    assert_eq!(new.wait_for_exit(PATIENCE).code(), Some(2));
+    assert!(new.log_text().contains(REMEDY), "{}", new.log_text());
+
+    let mut used = Node::start(Options::default());
+    assert!(used.terminate().success());
+    used.change(bitnami);
+    used.restart();
+    assert_serves(&used);
+    used.wait_for_log(REMEDY);
+}

@@ -25,6 +25,7 @@ use crate::{
     put_back,
     signals::{Start, Stopped},
     sockets::NodeSocket,
+    sole_seed,
     stage::Stage,
 };
 
@@ -141,7 +142,8 @@ pub fn meet(
     };
     let peers = Peers::start(me, nodes.socket, PeerMetrics::register(registry)?)?;
     let identity = if begun.is_none() {
-        found_or_join(place, drawn, &peers, start)?
+        let form = || found_or_join(place, drawn, &peers, start);
+        if place.known.is_some() { form()? } else { sole_seed::watch(settings, &peers, form)?? }
     } else if let Some(why) = why_put_back(place, origin, &peers)? {
         put_back::begin_anew(place, drawn, &why, &peers, (start, stage))?
     } else {

@@ -153,6 +153,11 @@ impl Identity {
         Ok(None)
     }
 
+    /// Whether a node has used this directory before.
+    pub fn exists(fs: &dyn FileSystem, dir: &Path) -> bool {
+        fs.exists(&dir.join(FILE)).unwrap_or(false)
+    }
+
     /// Reads the identity that a directory has.
     ///
     /// # Errors

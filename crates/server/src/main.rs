@@ -20,6 +20,7 @@ mod put_back;
 mod settings;
 mod signals;
 mod sockets;
+mod sole_seed;
 mod stage;
 mod strangers;
 mod topic_names;

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, fs, thread};
 use kafka_protocol::messages::{BrokerId, FetchRequest, ProduceRequest};
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
-    node::Options,
+    node::{Node, Options},
+    ports,
     programs::{python, run, wait_until},
     topics::NewTopic,
     wire::{fetch_request, produce_request},
@@ -152,4 +153,21 @@ fn a_cluster_whose_addresses_have_all_changed_finds_itself() {
     }
     let fetched = fetch(&mut cluster[3].wire(), "moved", partition);
     assert_eq!(fetched.expect("an answer"), (0, 1));
+}
+
+/// The first node can't tell these settings from those of a single node.
+#[test]
+fn nodes_that_share_a_single_voter_stop_and_say_what_to_write() {
+    let voter = format!("1@127.0.0.1:{}", ports::free());
+    let options = Options::default().set("controller.quorum.voters", &voter);
+    let mut first = Node::start(options.clone());
+    let listener = format!("CONTROLLER://127.0.0.1:{}", ports::free());
+    let options = options.listen(&listener);
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut second = Node::at(dir.path().join("data"), options.set("node.id", "2"));
+    second.spawn();
+    assert!(!second.wait_for_exit(PATIENCE).success());
+    let log = second.log_text();
+    assert!(log.contains("List the controller listeners of all nodes in cluster.seeds"), "{log}");
+    assert!(first.terminate().success());
 }

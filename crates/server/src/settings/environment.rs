@@ -68,6 +68,8 @@ pub struct Environment {
     pub kafkas: Vec<Given>,
     /// From `TIDELOG_*`.
     pub ours: Vec<Given>,
+    /// All variables that set nothing, those of other programs too.
+    pub ignored: Vec<Given>,
     /// Variables that cannot be meant as they are.
     pub problems: Vec<Remark>,
     /// Variables that are probably a slip.
@@ -80,10 +82,14 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
     let mut variables: Vec<(String, OsString)> = variables
         .into_iter()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
-        .filter(|(name, _)| name.starts_with(OURS) || name.starts_with(KAFKAS))
         .collect();
     variables.sort();
     for (name, value) in variables {
+        if !name.starts_with(OURS) && !name.starts_with(KAFKAS) {
+            let (key, value) = (key(&name), value.to_string_lossy().trim().to_owned());
+            found.ignored.push(Given { key, value, origin: Origin::Variable(name) });
+            continue;
+        }
         if name == CONFIG {
             found.config = Some(value.into()).filter(|path: &PathBuf| !path.as_os_str().is_empty());
             continue;
@@ -116,10 +122,13 @@ impl Environment {
                         .push(Given { value: everywhere(value), ..given("listeners".into()) });
                 }
                 self.kafkas.push(given(key));
-            } else if let Some(meant) = slip(&key) {
-                let text = format!("no setting; did you mean {KAFKAS}{}?", variable(meant));
-                self.warnings.push(Remark { origin, text });
+                return;
             }
+            if let Some(meant) = slip(&key) {
+                let text = format!("no setting; did you mean {KAFKAS}{}?", variable(meant));
+                self.warnings.push(Remark { origin: origin.clone(), text });
+            }
+            self.ignored.push(given(key));
             return;
         }
         let (place, rest) = match name.strip_prefix(FALLBACK) {
@@ -158,8 +167,11 @@ fn meant(key: &str) -> Option<&'static str> {
 
 /// The setting that a variable of Kafka's image was meant for. One word alone, such as in
 /// `KAFKA_NODES`, is what other programs have. Another image's names begin with `KAFKA_CFG_`.
-fn slip(key: &str) -> Option<&'static str> {
+fn slip(key: &str) -> Option<&str> {
     let key = key.strip_prefix("cfg.").unwrap_or(key);
+    if kafka_keys::class(key).is_some() {
+        return Some(key);
+    }
     meant(key).filter(|meant| key.contains('.') || !meant.contains('.'))
 }
 

@@ -3,6 +3,7 @@
 //! Every problem is found, not only the first. Only the value that counts is judged: what a later
 //! place changes need not have been right.
 
+mod alone;
 mod environment;
 mod file;
 mod kafka_keys;
@@ -27,7 +28,7 @@ use tidelog_journal::env::std::StdFileSystem;
 use tidelog_types::property::PropertyError;
 
 use self::{file::Format, kafka_keys::Class};
-use crate::{claim::refuse_others, cli::ServeArgs};
+use crate::{claim::refuse_others, cli::ServeArgs, identity::Identity};
 
 /// Where a value was set.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,6 +110,10 @@ pub struct Loaded {
     pub warnings: Vec<Remark>,
     /// Keys of Kafka's without effect.
     pub idle: Vec<Idle>,
+    /// Keys and variables that set nothing.
+    ignored: Vec<Given>,
+    /// Ignored settings that name other nodes. They stop the start on a new directory.
+    cluster_signs: Vec<Remark>,
 }
 
 /// Everything that one place says, and whose rules it follows.
@@ -143,6 +148,7 @@ impl Loaded {
         let flags = args.given(&mut loaded.problems);
         loaded.problems.extend(environment.problems);
         loaded.warnings.extend(environment.warnings);
+        loaded.ignored = environment.ignored;
         let ours = |given| Layer { given, is_kafkas: false };
         let mut layers = vec![ours(environment.fallbacks)];
         layers.extend(file);
@@ -151,6 +157,7 @@ impl Loaded {
         loaded.settle(layers);
         loaded.check_places();
         loaded.note_risks();
+        loaded.note_cluster_signs();
         loaded.problems.sort_by(|one, other| one.origin.cmp(&other.origin));
         loaded
     }
@@ -160,9 +167,14 @@ impl Loaded {
         self.origins.get(key).unwrap_or(&Origin::Default)
     }
 
-    /// Refuses a directory that holds what is not a node's.
+    /// Refuses a directory that holds what is not a node's, and a new one if the node would run
+    /// alone by mistake. A directory in use starts with a warning: its clients depend on it.
     pub fn check_directory(&mut self) {
         let Ok(dir) = self.settings.broker.data_dir() else { return };
+        match Identity::exists(&StdFileSystem, &dir) {
+            true => self.warnings.append(&mut self.cluster_signs),
+            false => self.problems.append(&mut self.cluster_signs),
+        }
         if let Err(error) = refuse_others(&StdFileSystem, &dir) {
             let origin = self.origin("log.dirs").clone();
             self.problems.push(Remark { origin, text: error.to_string() });
@@ -202,7 +214,8 @@ impl Loaded {
         let factor = (factor > 1 && broker.is_alone()).then(|| {
             format!(
                 "default.replication.factor = {factor}: there is one node, so a topic whose \
-                 creator names no replication factor cannot be created; set it to 1"
+                 creator names no replication factor cannot be created; set it to 1, or list all \
+                 nodes in cluster.seeds"
             )
         });
         let durability = (self.settings.broker.wal_durability == "page-cache").then(|| {
@@ -309,6 +322,7 @@ impl Loaded {
 
     /// Judges a key that is no setting of a node.
     fn judge_unknown(&mut self, given: Given, nearest: Option<&'static str>, is_kafkas: bool) {
+        self.ignored.push(given.clone());
         let Given { key, value, origin } = given;
         // Many programs read variables such as KAFKA_PORT, and know no node.
         let is_variable = matches!(origin, Origin::Variable(_));

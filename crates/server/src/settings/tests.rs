@@ -272,3 +272,58 @@ fn a_listener_for_nodes_on_every_address_is_told_of_where_there_are_other_nodes(
     let told = "--set: CONTROLLER listens on every address: whoever reaches port 9093 can speak";
     assert!(warnings.len() == 1 && warnings[0].starts_with(told), "{warnings:?}");
 }
+
+/// What a start says about these variables: problems, then warnings that name `cluster.seeds`.
+fn said_of_seeds(variables: &[(&str, &str)], is_in_use: bool) -> (usize, usize) {
+    let dir = tempfile::tempdir().expect("a directory");
+    if is_in_use {
+        fs::write(dir.path().join("identity"), "").expect("a file");
+    }
+    let log_dirs = format!("log.dirs={}", dir.path().display());
+    let (mut loaded, _) = Start { variables, set: &[&log_dirs], file: None }.load();
+    loaded.check_directory();
+    let count = |all: &[Remark]| all.iter().filter(|it| it.text.contains("cluster.seeds")).count();
+    assert_eq!(count(&loaded.problems), loaded.problems.len(), "{:?}", loaded.problems);
+    (loaded.problems.len(), count(&loaded.warnings))
+}
+
+#[test]
+fn an_unread_list_of_other_nodes_stops_a_new_directory_and_warns_in_a_used_one() {
+    const THREE: &str = "0@a:9093,1@b:9093,2@c:9093";
+    for variables in [
+        &[("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS", THREE)][..],
+        &[("KAFKA_CFG_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS", "a:9093, b:9093")],
+        &[("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS", "0@a:9093"), ("KAFKA_CFG_NODE_ID", "1")],
+        &[("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS", "1@a:9093"), ("KAFKA_BROKER_ID", "2")],
+        &[("KAFKA_CFG_CLUSTER_SEEDS", "a:9093,b:9093")],
+        &[("KAFKA_INITIAL_CONTROLLERS", "0@a:9093:bcdefghijklmnopqrstuvw,1@b:9093:cdefghijklm")],
+        &[("KAFKA_KRAFT_QUORUM_VOTERS", THREE)],
+        &[("KAFKA_CONTROLLER_QUORUM_VOTER", THREE)],
+        &[("CONTROLLER_QUORUM_VOTERS", THREE)],
+        &[("controller.quorum.voters", THREE)],
+    ] {
+        assert_eq!(said_of_seeds(variables, false), (1, 0), "{variables:?}");
+        assert_eq!(said_of_seeds(variables, true), (0, 1), "{variables:?}");
+    }
+}
+
+#[test]
+fn settings_that_may_mean_one_node_start_and_warn_only_if_they_may_mean_a_cluster() {
+    const VOTERS: &str = "KAFKA_CFG_CONTROLLER_QUORUM_VOTERS";
+    for (variables, warnings) in [
+        (&[(VOTERS, "0@kafka:9093"), ("KAFKA_CFG_NODE_ID", "0")][..], 0),
+        (&[(VOTERS, "1@127.0.0.1:9093"), ("KAFKA_BROKER_ID", "1")], 0),
+        (&[(VOTERS, "1@127.0.0.1:9093")], 0),
+        (&[(VOTERS, "")], 0),
+        (&[("KAFKA_CONTROLLER_QUORUM_VOTERS", "1@kafka:9093")], 0),
+        (&[("CASSANDRA_CLUSTER_SEEDS", "a:7000,b:7000")], 0),
+        (&[("KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "1")], 0),
+        (&[("KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "3")], 1),
+        (&[("KAFKA_CFG_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS", "kafka:9093")], 1),
+        (&[("KAFKA_ZOOKEEPER_CONNECT", "zookeeper:2181")], 1),
+        (&[("KAFKA_CFG_ZOOKEEPER_CONNECT", "zookeeper:2181")], 1),
+        (&[("KAFKA_ZOOKEEPER_CONNECT", "z:2181"), ("KAFKA_CLUSTER_SEEDS", "localhost:1")], 0),
+    ] {
+        assert_eq!(said_of_seeds(variables, false), (0, warnings), "{variables:?}");
+    }
+}
