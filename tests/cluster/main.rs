@@ -11,6 +11,7 @@ mod damage;
 mod damage_seen;
 mod documentation;
 mod feature_requests;
+mod file_systems;
 mod full_disk;
 mod groups;
 mod hostile;

@@ -92,6 +92,21 @@ impl SmallDisk {
         }
     }
 
+    /// Whether it is ext4 with a journal, and not memory.
+    #[must_use]
+    pub fn is_ext4(&self) -> bool {
+        matches!(self.medium, Medium::Ext4(_))
+    }
+
+    /// Mounts ext4 again with these options, when no process uses it. Memory stays as it is.
+    pub fn mount_with(&self, options: &str) {
+        let Medium::Ext4(image) = &self.medium else { return };
+        assert!(succeeds(Command::new("umount").arg(self.path())), "no process uses it");
+        let mut mount = Command::new("mount");
+        mount.args(["-o", &format!("loop,{options}")]).arg(image).arg(self.path());
+        assert!(succeeds(&mut mount), "ext4 takes the options {options}");
+    }
+
     /// Bytes that may still be written.
     #[must_use]
     pub fn free_bytes(&self) -> u64 {

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use prometheus::{IntGauge, Opts, Registry, process_collector::ProcessCollector};
 use rustix::fs::statvfs;
 use tidelog_broker::{Broker, BrokerService, NodeSettings, OnSettings, random_uuid};
-use tidelog_journal::env::FileSystem;
+use tidelog_journal::env::{FileSystem, std::StdFileSystem};
 use tidelog_net::limits::raise_open_files;
 use tidelog_wal::WalConfig;
 use tokio::{
@@ -57,6 +57,9 @@ fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<(
     let Claim { lock: _lock, known, mut sockets } =
         Claim::stake(&settings, &*fs, &dir, &registry, open_files.places())?;
     tell_clients_max(&settings, &open_files);
+    if let Some(risk) = StdFileSystem.sync_risk(&dir) {
+        warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
+    }
     let limits = Arc::clone(&sockets.limits);
     let on_settings: OnSettings = Box::new(move |net, changed_level| {
         limits.follow(net);

@@ -23,6 +23,7 @@ use rustix::{
 
 use tidelog_types::FileBytes;
 
+pub use super::syncfs::SyncRisk;
 use super::{
     Caching, DIRECT_ALIGN, File, FileSystem, Open, cached::is_cached, lease::is_only_opener, syncfs,
 };
@@ -30,6 +31,14 @@ use super::{
 /// Files as the kernel gives them.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct StdFileSystem;
+
+impl StdFileSystem {
+    /// Why a power failure may lose synced data on the file system of `path`, if a reason is known.
+    #[must_use]
+    pub fn sync_risk(self, path: &Path) -> Option<SyncRisk> {
+        disk_of(path).ok()?.syncs.risk
+    }
+}
 
 impl FileSystem for StdFileSystem {
     fn open(&self, path: &Path, open: Open, caching: Caching) -> io::Result<Arc<dyn File>> {
@@ -85,7 +94,7 @@ impl FileSystem for StdFileSystem {
     }
 
     fn can_sync_all(&self, path: &Path) -> bool {
-        disk_of(path).is_ok_and(|disk| disk.can_sync_all)
+        disk_of(path).is_ok_and(|disk| disk.syncs.of_all_is_enough)
     }
 
     fn sync_all(&self, path: &Path) -> io::Result<()> {
@@ -97,7 +106,7 @@ impl FileSystem for StdFileSystem {
         let disks = [synced, written].map(|path| disk_of(path).ok());
         let [Some(synced), Some(disk)] = disks else { return false };
         Arc::ptr_eq(&synced, &disk)
-            && disk.empties_cache
+            && disk.syncs.of_one_empties_cache
             && is_past_cache(written)
             && has_all_blocks(written).unwrap_or(false)
     }
@@ -143,9 +152,7 @@ struct Disk {
     /// whoever had the disk open when it failed; to a fresh descriptor, only if nobody else was
     /// told yet.
     directory: fs::File,
-    can_sync_all: bool,
-    /// Each sync of a file has the disk empty its own cache.
-    empties_cache: bool,
+    syncs: syncfs::Syncs,
 }
 
 /// Whether direct writes to a file go past the page cache indeed: to one that is encrypted, or
@@ -178,8 +185,7 @@ fn disk_of(path: &Path) -> io::Result<Arc<Disk>> {
     }
     let directory = fs::File::open(path)?;
     let syncs = syncfs::of(&directory);
-    let (can_sync_all, empties_cache) = (syncs.of_all_is_enough, syncs.of_one_empties_cache);
-    let disk = Arc::new(Disk { directory, can_sync_all, empties_cache });
+    let disk = Arc::new(Disk { directory, syncs });
     disks.insert(device, Arc::clone(&disk));
     Ok(disk)
 }
@@ -237,7 +243,46 @@ impl File for StdFile {
 
 #[cfg(test)]
 mod tests {
+    use rustix::fs::{FallocateFlags, fallocate};
+
     use super::*;
+
+    const BYTES: u64 = 1 << 20;
+
+    /// A synced file of [`BYTES`] bytes, of which the first `written` were written.
+    fn file_with(dir: &Path, name: &str, written: u64, is_allocated: bool) -> PathBuf {
+        let path = dir.join(name);
+        let file = fs::File::create_new(&path).unwrap();
+        file.set_len(BYTES).unwrap();
+        if is_allocated {
+            fallocate(&file, FallocateFlags::empty(), 0, BYTES).unwrap();
+        }
+        file.write_all_at(&vec![0; written as usize], 0).unwrap();
+        file.sync_all().unwrap();
+        path
+    }
+
+    #[test]
+    fn a_file_has_all_blocks_only_if_each_was_written() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, written, is_allocated, expected) in [
+            ("written", BYTES, false, true),
+            ("sparse", BYTES / 2, false, false),
+            ("allocated", 0, true, false),
+        ] {
+            let path = file_with(dir.path(), name, written, is_allocated);
+            assert_eq!(has_all_blocks(&path).unwrap(), expected, "{name}");
+        }
+        assert!(has_all_blocks(&dir.path().join("missing")).is_err());
+    }
+
+    #[test]
+    fn only_a_regular_file_on_a_disk_is_written_past_the_page_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        for path in [dir.path(), &dir.path().join("missing"), Path::new("/proc/self/status")] {
+            assert!(!is_past_cache(path), "{}", path.display());
+        }
+    }
 
     #[test]
     fn a_disk_is_synced_by_one_descriptor_that_stays() {
