@@ -23,6 +23,7 @@ use crate::{
     connection::{Heard, Reader, Writer, split, take_over},
     followers::hear_follower,
     introduction::Introduction,
+    kafka_clients::{WRONG_LISTENER, is_kafka_client, offer_no_apis},
     questions::{PLACES_MAX, places},
     request::{Answer, Request},
     shared::{PeersInner, lock},
@@ -137,6 +138,12 @@ async fn meet(
     place: OwnedSemaphorePermit,
 ) {
     let met = async {
+        if is_kafka_client(&socket).await {
+            complain(&shared, from, WRONG_LISTENER);
+            // However the client reacts, the connection ends, and the log has said why.
+            let _ = timeout(HELLO_PATIENCE / 2, offer_no_apis(socket)).await;
+            return Err(Broken::Closed);
+        }
         let (mut reader, mut writer) = split(socket, &[Kind::Hello], &shared.metrics)?;
         let hello = Hello::parse(&reader.read().await?)?;
         let purpose = admit(&shared, &hello, from, &mut writer).await?;

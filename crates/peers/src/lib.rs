@@ -18,6 +18,7 @@ mod followers;
 mod forming;
 mod incoming;
 mod introduction;
+mod kafka_clients;
 mod leader;
 mod letters;
 mod link;

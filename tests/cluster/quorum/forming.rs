@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeSet, fs, thread};
 
-use kafka_protocol::messages::{BrokerId, FetchRequest, ProduceRequest};
+use kafka_protocol::messages::{ApiVersionsRequest, BrokerId, FetchRequest, ProduceRequest};
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
     node::{Node, Options},
     ports,
     programs::{python, run, wait_until},
     topics::NewTopic,
-    wire::{fetch_request, produce_request},
+    wire::{Wire, fetch_request, produce_request},
 };
 
 use crate::{
@@ -170,4 +170,20 @@ fn nodes_that_share_a_single_voter_stop_and_say_what_to_write() {
     let log = second.log_text();
     assert!(log.contains("List the controller listeners of all nodes in cluster.seeds"), "{log}");
     assert!(first.terminate().success());
+}
+
+#[test]
+fn a_kafka_client_at_the_controller_listener_is_offered_no_api_and_the_log_says_why() {
+    const WHY: &str = "--bootstrap-controller is not supported. Use --bootstrap-server";
+    const UNSUPPORTED_VERSION: i16 = 35;
+    let cluster = Cluster::start(3, Options::default().expect_log(WHY));
+    let mut wire = Wire::connect_to(cluster.address(1).parse().expect("an address")).expect("open");
+    // As Java's client does it: the newest version first.
+    for (version, error_code) in [(3, UNSUPPORTED_VERSION), (0, 0)] {
+        wire.send(&ApiVersionsRequest::default(), version).expect("an open connection");
+        let response = wire.receive::<ApiVersionsRequest>(0).expect("a response");
+        let keys: Vec<i16> = response.api_keys.iter().map(|api| api.api_key).collect();
+        assert_eq!((response.error_code, keys), (error_code, vec![18]));
+    }
+    cluster[1].wait_for_log(WHY);
 }

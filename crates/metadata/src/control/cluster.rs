@@ -70,6 +70,9 @@ impl Controller {
     }
 
     /// Whatever directory the metadata leader has, it has the records: the metadata lies there too.
+    ///
+    /// If another broker has its address, it begins fenced like any other broker. A refusal would
+    /// stop the controller, which may first have to fence a dead holder of that address.
     fn plan_own_registration(
         &self,
         request: &RegisterBrokerRequest,
@@ -78,7 +81,9 @@ impl Controller {
         let level = self.image.features().level(METADATA_FEATURE);
         self.check_features(request.broker_id, &request.features, level)?;
         let registration = self.registration(request, self.is_cluster());
-        let registration = BrokerRegistration { fenced: false, ..registration };
+        let is_taken = self.check_addresses(request.broker_id, &request.endpoints).is_err();
+        let fenced = registration.fenced && is_taken;
+        let registration = BrokerRegistration { fenced, ..registration };
         let broker_epoch = registration.broker_epoch;
         let known = self.image.cluster().broker(request.broker_id);
         let same_process = known.filter(|known| known.broker_epoch == broker_epoch);

@@ -293,6 +293,28 @@ fn of_two_living_brokers_with_one_address_the_second_is_refused() {
 }
 
 #[test]
+fn a_broker_with_a_taken_address_stays_fenced_when_it_wins_an_election() {
+    let mut test = ControllerTest::with_brokers(1);
+    test.join(2, 1, 0).expect("a lawful registration");
+    test.unfence(2).expect("its present registration");
+    test.create(&[topic("orders", 2, 2)]);
+    let endpoints = registration(2, 1).endpoints;
+    let own = RegisterBrokerRequest { endpoints, ..registration(1, 2) };
+    // When it is elected, and again with its own registration request.
+    for _ in 0..2 {
+        let planned = test.controller.register_broker(&own, &own);
+        test.play(planned).expect("the controller goes on");
+        assert!(!test.image.cluster().is_active(BrokerId(1)));
+    }
+    assert_eq!([0, 1].map(|index| test.partition("orders", index).leader), [Some(BrokerId(2)); 2]);
+    let refused = test.unfence(1).expect_err("its address is taken");
+    assert_eq!(refused.error_code(), ErrorCode::InvalidRegistration);
+
+    test.fence(2).expect("its present registration");
+    test.unfence(1).expect("the address of a broker that is gone");
+}
+
+#[test]
 fn a_directory_that_was_replaced_does_not_get_its_id_back() {
     let mut test = ControllerTest::with_brokers(1);
     test.join(2, 1, 0).expect("a lawful registration");
