@@ -266,7 +266,8 @@ impl ColdWorker {
                 self.answer(Answer::SnapshotLoaded { meta, snapshot: read.ok() });
             }
             Task::FillFile => match self.files.pool.fill_one() {
-                Ok(_) => {}
+                // On a full disk the writer makes a small file when it needs one.
+                Ok(_) | Err(DiskError::DiskFull { .. }) => {}
                 Err(DiskError::Fatal(fatal)) => return Err(fatal),
                 Err(error) => error!(%error, "cannot prepare the next file of the Raft log"),
             },

@@ -17,6 +17,7 @@ mod node;
 mod open_files;
 mod original;
 mod put_back;
+mod reserve;
 mod settings;
 mod signals;
 mod sockets;

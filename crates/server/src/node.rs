@@ -7,7 +7,10 @@ use tidelog_broker::{
     Broker, BrokerIdentity, BrokerMetrics, BrokerParts, Joining, NodeSettings, OnSettings,
     config::BrokerSettings, metadata_events,
 };
-use tidelog_journal::{env::FileSystem, error::DiskError};
+use tidelog_journal::{
+    env::{FileSystem, reserve::ReserveFileSystem},
+    error::DiskError,
+};
 use tidelog_metadata::record::Endpoint;
 use tidelog_peers::Peers;
 use tidelog_raft::{Begins, RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftNode, Transport};
@@ -24,8 +27,9 @@ use crate::{
     clock::machine_clock,
     cluster::{self, Nobody},
     identity::{Beginning, Identity},
+    reserve,
     signals::Start,
-    stage::Health,
+    stage::{Doing, Health, Stage},
     strangers::Strangers,
     topic_names,
 };
@@ -60,6 +64,8 @@ pub struct Parts<'a> {
     pub peers: Option<Peers>,
     /// Its files.
     pub fs: &'a Arc<dyn FileSystem>,
+    /// The same, for the disk space that is set aside.
+    pub reserve: ReserveFileSystem,
     /// The log of its records.
     pub wal: WalConfig,
     /// Its metrics.
@@ -74,7 +80,13 @@ impl Parts<'_> {
     ///
     /// # Errors
     /// If one of them can't be opened, or a signal ended the start.
-    pub fn start(self, start: &Start, runtime: &Runtime) -> anyhow::Result<Node> {
+    pub fn start(
+        self,
+        start: &Start,
+        runtime: &Runtime,
+        stage: &Stage,
+        was_member: bool,
+    ) -> anyhow::Result<Node> {
         let Parts { settings, identity, peers, fs, registry, .. } = self;
         let dir = self.wal.dir.clone();
         let (events, raft_events) = metadata_events();
@@ -95,6 +107,11 @@ impl Parts<'_> {
             || RaftNode::start(config, Arc::clone(fs), transport, events, metrics),
             peers.is_none(),
         )?;
+        self.reserve.end_recovery();
+        if peers.is_some() {
+            reserve::keep_filled(self.reserve)?;
+            stage.change(joining(settings, was_member, &wal, &raft));
+        }
         let parts = BrokerParts {
             settings: settings.clone(),
             identity: BrokerIdentity {
@@ -145,6 +162,23 @@ impl Parts<'_> {
             }
         }
     }
+}
+
+/// Explains why a recovered node has not registered yet. `lead-alone` is suggested only while no
+/// controller is known and the node's own disk is not the cause.
+fn joining(settings: &NodeSettings, was_member: bool, wal: &Wal, raft: &RaftHandle) -> Doing {
+    let (settings, wal, raft) = (settings.clone(), wal.clone(), raft.clone());
+    Doing::Joining(Box::new(move || {
+        let (status, refusal) = (raft.status(), wal.refusal());
+        let may_lack_majority = was_member && status.leader.is_none() && refusal.is_none();
+        let waits = cluster::waits_for(&settings, may_lack_majority);
+        match (refusal, status.is_sync_overdue) {
+            (Some(refusal), true) => format!("{refusal}; {DISK_HANGS}"),
+            (Some(refusal), false) => format!("{refusal}; {waits}"),
+            (None, true) => DISK_HANGS.to_owned(),
+            (None, false) => waits,
+        }
+    }))
 }
 
 /// Recovers the log of records and that of the metadata.

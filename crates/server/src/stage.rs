@@ -11,6 +11,8 @@ pub struct Stage(RwLock<Doing>);
 pub enum Doing {
     /// It isn't served yet, for this reason.
     Starting(String),
+    /// It has recovered and waits for its registration. The reason may change meanwhile.
+    Joining(Box<dyn Fn() -> String + Send + Sync>),
     /// Clients are served, as far as its health allows.
     Serving(Health),
     /// It was told to stop.
@@ -52,6 +54,7 @@ impl Stage {
     pub fn readiness(&self) -> (bool, String) {
         let damage = match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
             Doing::Starting(why) => return (false, format!("{why}\n")),
+            Doing::Joining(why) => return (false, why() + "\n"),
             Doing::Stopping => return (false, "stopping\n".to_owned()),
             Doing::Serving(health) => match (health.refusal)() {
                 Some(why) => return (false, why + "\n"),

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use prometheus::{IntGauge, Opts, Registry, process_collector::ProcessCollector};
 use rustix::fs::statvfs;
 use tidelog_broker::{Broker, BrokerService, NodeSettings, OnSettings, random_uuid};
-use tidelog_journal::env::{FileSystem, std::StdFileSystem};
+use tidelog_journal::env::{FileSystem, reserve::ReserveFileSystem, std::StdFileSystem};
 use tidelog_net::limits::raise_open_files;
 use tidelog_wal::WalConfig;
 use tokio::{
@@ -49,8 +49,9 @@ pub fn run(settings: &NodeSettings, level: Level) -> anyhow::Result<()> {
 
 fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<()> {
     let registry = Registry::new();
-    let fs = file_system()?;
     let dir = settings.broker.data_dir()?;
+    let reserve = ReserveFileSystem::new(file_system()?, &dir);
+    let fs: Arc<dyn FileSystem> = Arc::new(reserve.clone());
     let wal = wal_config(&settings.broker, &dir);
     let open_files = OpenFiles::share(raise_open_files(), Needs::of(&settings, &wal))?;
     let wal = WalConfig { open_files_max: open_files.segments, ..wal };
@@ -79,10 +80,10 @@ fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<(
         None => (cluster::be_alone(&place, &settings)?, random_uuid(), None),
         Some(nodes) => {
             cluster::adapt(&mut settings);
-            stage.change(Doing::Starting(cluster::waits_for(&settings, known.is_some())));
+            stage.change(Doing::Starting(cluster::waits_for(&settings, false)));
             let met = cluster::meet(&place, &settings, nodes, &registry, (&start, &stage))?;
             let (identity, peers) = met;
-            stage.change(Doing::Starting(cluster::waits_for(&settings, known.is_some())));
+            stage.change(Doing::Starting(cluster::waits_for(&settings, false)));
             let ending = cluster::end_when_behind(peers.clone(), Arc::clone(&fs), dir.clone());
             peers.runtime().spawn(ending);
             let incarnation_id = identity.incarnation_id.expect("it has started");
@@ -96,11 +97,12 @@ fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<(
         endpoints,
         peers,
         fs: &fs,
+        reserve,
         wal,
         registry: &registry,
         on_settings,
     };
-    let node = parts.start(&start, &runtime);
+    let node = parts.start(&start, &runtime, &stage, known.is_some());
     let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir))?;
     let signals = start.end(&runtime)?;
     let problem = node.problem()();

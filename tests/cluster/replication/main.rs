@@ -13,6 +13,7 @@ mod scene;
 
 // The scenarios, each named after its claim.
 mod a_cancelled_move_loses_nothing;
+mod a_full_disk_keeps_no_node_from_voting;
 mod a_full_disk_stops_no_partition;
 mod a_hanging_disk_stops_no_partition;
 mod a_java_service_outlives_any_node;

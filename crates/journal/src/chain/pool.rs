@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    Blank, ChainConfig, ChainFile, FileHeader, block_align,
+    BLOCK_BYTES, Blank, ChainConfig, ChainFile, FileHeader, block_align,
     header::STAMP_AT,
     pace::{Pace, Zeroing},
     recover::remove_if_there,
@@ -301,11 +301,7 @@ impl FilePool {
     /// Creates a file of the first file's size at once, for a start-up with none ready; a much
     /// smaller one where the disk is full, so that what it holds can be served.
     pub(super) fn create_first(&self) -> Result<(), DiskError> {
-        let slot = {
-            let mut state = self.lock();
-            state.next_slot += 1;
-            state.next_slot - 1
-        };
+        let slot = self.take_slot();
         let bytes = self.config.first_file_bytes;
         let blank = match self.create(slot, bytes, None) {
             Err(DiskError::DiskFull { .. }) => {
@@ -315,6 +311,24 @@ impl FilePool {
         };
         self.lock().ready.push_front(blank?.expect("nobody gives it up"));
         Ok(())
+    }
+
+    /// Creates a file of the first file's size, or one for a group of `bytes_min` bytes if that is
+    /// larger: for a log that must go on while the disk has no room for a whole file.
+    ///
+    /// # Errors
+    /// As [`FilePool::fill_one`].
+    pub fn fill_small(&self, bytes_min: u64) -> Result<(), DiskError> {
+        let bytes = self.config.first_file_bytes.max(BLOCK_BYTES + block_align(bytes_min));
+        let blank = self.create(self.take_slot(), bytes, None)?;
+        self.lock().ready.push_back(blank.expect("only a paced file is given up"));
+        Ok(())
+    }
+
+    fn take_slot(&self) -> u64 {
+        let mut state = self.lock();
+        state.next_slot += 1;
+        state.next_slot - 1
     }
 
     /// A zeroed file gets its name when all its bytes are on disk, so that a name in the chain

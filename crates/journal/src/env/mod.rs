@@ -12,6 +12,7 @@ pub mod held;
 mod lease;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod mem;
+pub mod reserve;
 pub mod sched;
 pub mod std;
 mod syncfs;

@@ -405,7 +405,7 @@ impl LogWriter {
         self.sync()?;
         loop {
             let rolled = match self.chain.roll(self.next_sequence, bytes_min) {
-                Ok(false) => self.files.pool.fill_one().map(|_| false),
+                Ok(false) => self.fill_file(bytes_min).map(|()| false),
                 rolled => rolled,
             };
             match rolled {
@@ -417,6 +417,14 @@ impl LogWriter {
         }
         self.begin_file();
         Ok(true)
+    }
+
+    /// Prepares the next file. On a full disk it is a small one, for which the reserve has room.
+    fn fill_file(&self, bytes_min: u64) -> Result<(), DiskError> {
+        match self.files.pool.fill_one() {
+            Err(DiskError::DiskFull { .. }) => self.files.pool.fill_small(bytes_min),
+            filled => filled.map(drop),
+        }
     }
 
     /// The state in front of a fresh file: from here on the files before are needed for their

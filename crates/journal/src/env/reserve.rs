@@ -1,0 +1,295 @@
+//! Disk space that is set aside, so that a node can start and write its metadata on a full disk.
+//!
+//! The reserve is one allocated file. When the disk refuses a write that may use it, the file is
+//! shortened by one piece and the write is retried. Records never use it.
+
+use ::std::{
+    fs,
+    io::{self, IoSlice},
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+use rustix::fs::{FallocateFlags, fallocate};
+use tidelog_types::FileBytes;
+use tracing::info;
+
+use super::{Caching, File, FileSystem, Open};
+use crate::error::{FsErrorClass, class};
+
+const FILE: &str = "reserve";
+/// Enough for a snapshot of large metadata, and for some thousand syncs of the metadata log.
+const BYTES_MAX: u64 = 32 << 20;
+/// The reserve takes at most one in so many bytes of a small disk.
+const DISK_SHARE: u64 = 16;
+/// Bytes released at once. Other writers may take what the retried write leaves, so it is small.
+const PIECE_BYTES: u64 = 512 << 10;
+
+/// A file system whose essential writes fall back on the reserve of one data directory.
+#[derive(Debug, Clone)]
+pub struct ReserveFileSystem {
+    inner: Arc<dyn FileSystem>,
+    reserve: Arc<Reserve>,
+}
+
+#[derive(Debug)]
+struct Reserve {
+    dir: PathBuf,
+    /// Whether the WAL still recovers. Later its checkpoints don't use the reserve: the spill would
+    /// take the space that each of them frees, until nothing is left.
+    is_recovering: AtomicBool,
+    /// Held while the file changes its length.
+    resizing: Mutex<()>,
+}
+
+impl ReserveFileSystem {
+    /// Uses the reserve that `dir` has. Only [`ReserveFileSystem::refill`] creates one.
+    #[must_use]
+    pub fn new(inner: Arc<dyn FileSystem>, dir: &Path) -> ReserveFileSystem {
+        let (is_recovering, resizing) = (AtomicBool::new(true), Mutex::new(()));
+        let reserve = Arc::new(Reserve { dir: dir.to_owned(), is_recovering, resizing });
+        ReserveFileSystem { inner, reserve }
+    }
+
+    /// The WAL has recovered, and no longer uses the reserve.
+    pub fn end_recovery(&self) {
+        self.reserve.is_recovering.store(false, Ordering::Relaxed);
+    }
+
+    /// Brings the reserve to its full size, if that leaves as much space free as it takes.
+    ///
+    /// # Errors
+    /// As the operating system says. Some file systems cannot allocate space in advance.
+    pub fn refill(&self) -> io::Result<()> {
+        let Reserve { dir, resizing, .. } = &*self.reserve;
+        let _resizing = resizing.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = dir.join(FILE);
+        let wanted = BYTES_MAX.min(self.inner.total_bytes(dir)? / DISK_SHARE);
+        let missing = wanted.saturating_sub(fs::metadata(&path).map_or(0, |file| file.len()));
+        if missing == 0 || self.inner.free_bytes(dir)? < 2 * missing + PIECE_BYTES {
+            return Ok(());
+        }
+        let file = fs::File::options().write(true).create(true).truncate(false).open(path)?;
+        Ok(fallocate(&file, FallocateFlags::empty(), 0, wanted)?)
+    }
+}
+
+impl Reserve {
+    /// Runs an operation on `path`, and again after each released piece while the disk is full.
+    fn retry<T>(&self, path: &Path, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
+        loop {
+            let result = operation();
+            let is_full =
+                result.as_ref().is_err_and(|error| class(error) == FsErrorClass::DiskFull);
+            if !(is_full && self.covers(path) && self.release().unwrap_or(false)) {
+                return result;
+            }
+        }
+    }
+
+    /// Whether writes to `path` may use the reserve now.
+    fn covers(&self, path: &Path) -> bool {
+        let Ok(inside) = path.strip_prefix(&self.dir) else { return false };
+        match inside.starts_with("wal") {
+            true => self.is_recovering.load(Ordering::Relaxed),
+            // Of the files at the top, a start writes the identity.
+            false => inside.starts_with("raft") || inside.components().count() == 1,
+        }
+    }
+
+    /// Gives one piece back to the file system; `false` if nothing is left.
+    fn release(&self) -> io::Result<bool> {
+        let _resizing = self.resizing.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = fs::File::options().write(true).open(self.dir.join(FILE))?;
+        let bytes = file.metadata()?.len();
+        if bytes == 0 {
+            return Ok(false);
+        }
+        let left_bytes = bytes.saturating_sub(PIECE_BYTES);
+        file.set_len(left_bytes)?;
+        // A file system with a journal reuses the blocks only once their release is committed.
+        file.sync_all()?;
+        info!(left_bytes, "the disk is full: using the reserve");
+        Ok(true)
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "a default would hide the inner file system")]
+impl FileSystem for ReserveFileSystem {
+    fn open(&self, path: &Path, open: Open, caching: Caching) -> io::Result<Arc<dyn File>> {
+        let inner = self.reserve.retry(path, || self.inner.open(path, open, caching))?;
+        if !self.reserve.covers(path) {
+            return Ok(inner);
+        }
+        Ok(Arc::new(ReserveFile {
+            inner,
+            path: path.to_owned(),
+            reserve: Arc::clone(&self.reserve),
+        }))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.reserve.retry(to, || self.inner.rename(from, to))
+    }
+
+    fn link(&self, file: &Path, name: &Path) -> io::Result<()> {
+        self.reserve.retry(name, || self.inner.link(file, name))
+    }
+
+    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.reserve.retry(path, || self.inner.create_dir_all(path))
+    }
+
+    fn is_one_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
+        self.inner.is_one_file(name, other)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove_file(path)
+    }
+
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove_dir(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+        self.inner.list(path)
+    }
+
+    fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        self.inner.sync_dir(path)
+    }
+
+    fn can_sync_all(&self, path: &Path) -> bool {
+        self.inner.can_sync_all(path)
+    }
+
+    fn sync_all(&self, path: &Path) -> io::Result<()> {
+        self.inner.sync_all(path)
+    }
+
+    fn sync_covers(&self, synced: &Path, written: &Path) -> bool {
+        self.inner.sync_covers(synced, written)
+    }
+
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        self.inner.exists(path)
+    }
+
+    fn modified_ms(&self, path: &Path) -> io::Result<i64> {
+        self.inner.modified_ms(path)
+    }
+
+    fn set_modified_ms(&self, path: &Path, modified_ms: i64) -> io::Result<()> {
+        self.inner.set_modified_ms(path, modified_ms)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
+        self.inner.lock(path)
+    }
+
+    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+        self.inner.free_bytes(path)
+    }
+
+    fn total_bytes(&self, path: &Path) -> io::Result<u64> {
+        self.inner.total_bytes(path)
+    }
+
+    fn random(&self) -> io::Result<u64> {
+        self.inner.random()
+    }
+}
+
+#[derive(Debug)]
+struct ReserveFile {
+    inner: Arc<dyn File>,
+    path: PathBuf,
+    reserve: Arc<Reserve>,
+}
+
+#[deny(clippy::missing_trait_methods, reason = "a default would hide the inner file")]
+impl File for ReserveFile {
+    fn write_at(&self, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+        self.reserve.retry(&self.path, || self.inner.write_at(buffers, position))
+    }
+
+    /// Never retried: the kernel may have dropped what it could not write.
+    fn sync(&self) -> io::Result<()> {
+        self.inner.sync()
+    }
+
+    fn will_read(&self, position: u64, bytes: u64) {
+        self.inner.will_read(position, bytes);
+    }
+
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        self.inner.read_at(buffer, position)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.inner.set_len(bytes)
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.inner.len()
+    }
+
+    fn is_empty(&self) -> io::Result<bool> {
+        self.inner.is_empty()
+    }
+
+    fn if_cached(&self, position: u64, len: usize) -> Option<FileBytes> {
+        self.inner.if_cached(position, len)
+    }
+
+    fn has_other_names(&self) -> bool {
+        self.inner.has_other_names()
+    }
+
+    fn is_only_opener(&self) -> bool {
+        self.inner.is_only_opener()
+    }
+
+    fn drop_cache(&self) -> io::Result<()> {
+        self.inner.drop_cache()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ::std::cell::Cell;
+
+    use super::*;
+    use crate::env::std::StdFileSystem;
+
+    #[test]
+    fn only_essential_writes_use_the_reserve_and_it_is_refilled() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ReserveFileSystem::new(Arc::new(StdFileSystem), dir.path());
+        let size = || fs::metadata(dir.path().join(FILE)).unwrap().len();
+        // A write that finds room after `pieces` were released.
+        let write = |name: &str, pieces: u64| {
+            let refusals = Cell::new(pieces);
+            let written = files.reserve.retry(&dir.path().join(name), || {
+                match refusals.replace(refusals.get().saturating_sub(1)) {
+                    0 => Ok(()),
+                    _ => Err(rustix::io::Errno::NOSPC.into()),
+                }
+            });
+            written.is_ok()
+        };
+        assert!(!write("identity.new", 1), "there is no reserve yet");
+        files.refill().unwrap();
+        let full = size();
+        let names = ["identity.new", "raft/group-0/log/1.tmp", "wal/checkpoint.tmp", "topics/a/0"];
+        assert_eq!(names.map(|name| write(name, 1)), [true, true, true, false]);
+        files.end_recovery();
+        assert_eq!(names.map(|name| write(name, 1)), [true, true, false, false]);
+        assert_eq!(size(), full - 5 * PIECE_BYTES);
+        files.refill().unwrap();
+        assert_eq!(size(), full);
+    }
+}
