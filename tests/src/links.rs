@@ -42,11 +42,19 @@ pub enum Way {
     Silent,
     /// Connections are reset, and new ones too.
     Refused,
+    /// A firewall drops what the sender writes on connections that it opens. Connections that the
+    /// other node opens work in both directions.
+    Firewalled,
     /// It arrives so much later.
     Slow(Duration),
 }
 
 impl Way {
+    /// Whether bytes are lost that the opener of a connection sends, or that the other side does.
+    fn loses(self, from_opener: bool) -> bool {
+        self == Way::Silent || self == Way::Firewalled && from_opener
+    }
+
     fn delay(self) -> Duration {
         if let Way::Slow(delay) = self { delay } else { Duration::ZERO }
     }
@@ -182,8 +190,8 @@ impl Shared {
                 (opener.split(), target.split());
             let both = async {
                 tokio::join!(
-                    pump(hello, from_opener, to_target, there),
-                    pump(Vec::new(), from_target, to_opener, back)
+                    pump(hello, from_opener, to_target, there, true),
+                    pump(Vec::new(), from_target, to_opener, back, false)
                 )
             };
             tokio::select! {
@@ -219,7 +227,7 @@ fn carries_records(hello: &[u8]) -> bool {
 
 async fn is_not_silent(there: &mut watch::Receiver<Way>, back: &mut watch::Receiver<Way>) {
     loop {
-        let is_silent = [&there, &back].map(|way| *way.borrow() == Way::Silent);
+        let is_silent = [there.borrow().loses(true), back.borrow().loses(false)];
         let changed = match is_silent {
             [true, _] => there.changed().await,
             [_, true] => back.changed().await,
@@ -240,6 +248,7 @@ async fn pump(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
     way: watch::Receiver<Way>,
+    from_opener: bool,
 ) -> io::Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
     // An empty piece is the end.
@@ -250,7 +259,7 @@ async fn pump(
         let due = pieces.front().map(|(due, _)| *due);
         if due.is_some_and(|due| due <= Instant::now()) {
             let (_, piece) = pieces.pop_front().expect("one is due");
-            if *way.borrow() == Way::Silent {
+            if way.borrow().loses(from_opener) {
                 return lose(from, &mut buffer).await;
             }
             if piece.is_empty() {

@@ -453,6 +453,7 @@ fn members(
         me: BrokerId(settings.broker.node_id),
         listener: listeners.for_nodes(&settings.broker).name,
         session: milliseconds(settings.broker.broker_session_timeout_ms),
+        silence: milliseconds(settings.broker.broker_silence_timeout_ms),
         tick: Duration::from_millis(settings.raft.tick_ms),
     })
 }
@@ -471,6 +472,7 @@ fn registering(
         wal,
         heartbeat_interval: milliseconds(settings.broker.broker_heartbeat_interval_ms),
         session: milliseconds(settings.broker.broker_session_timeout_ms),
+        silence: milliseconds(settings.broker.broker_silence_timeout_ms),
         sync_timeout: Duration::from_millis(settings.raft.sync_timeout_ms),
     }
 }

@@ -5,6 +5,7 @@
 pub mod listeners;
 pub mod nodes;
 pub mod seeds;
+pub(crate) mod timeouts;
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -46,8 +47,14 @@ settings! {
         /// The listener of `listeners` that other nodes connect to; CONTROLLER if empty. It is
         /// opened only if `cluster.seeds` is set, on port 9093 if `listeners` does not have it.
         controller_listener_names: String = "controller.listener.names", Kind::Text, "";
-        /// How long a node may send no heartbeat before it counts as dead, in milliseconds. Other
-        /// in-sync replicas then lead its partitions. A crash is noticed at once.
+        /// How long a node may exchange no messages with the controller before it is fenced, in
+        /// milliseconds. Other in-sync replicas then lead its partitions. A crash is noticed at
+        /// once. If not set, it follows an explicit `broker.session.timeout.ms` or
+        /// `broker.heartbeat.interval.ms`.
+        broker_silence_timeout_ms: i32 = "broker.silence.timeout.ms",
+            Kind::Int { min: 100, max: INT_MAX }, "1500";
+        /// How long a node that still responds may send no heartbeat before it is fenced, in
+        /// milliseconds. If not set, it is at least `broker.silence.timeout.ms`.
         broker_session_timeout_ms: i32 = "broker.session.timeout.ms",
             Kind::Int { min: 100, max: INT_MAX }, "3000";
         /// Time between two heartbeats that a node sends to the metadata leader, in milliseconds.
@@ -363,6 +370,7 @@ impl NodeSettings {
             return Err(PropertyError::Unknown { key: key.to_owned(), nearest });
         }
         self.explicit.insert(key.to_owned());
+        self.derive_timeouts(key);
         Ok(())
     }
 

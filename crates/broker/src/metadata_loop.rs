@@ -11,6 +11,7 @@ mod chores;
 mod deaths;
 mod election_log;
 mod election_pace;
+mod handover;
 mod members;
 mod producer_ids;
 mod publisher;
@@ -273,7 +274,9 @@ impl RunningLoop {
         let Some(kept) = leading.parked.iter().position(is_dropped) else { return };
         let void = leading.parked.split_off(kept);
         let image = Arc::clone(&self.image);
+        let reachability = leading.controller.reachability().clone();
         leading.controller = Controller::with_config(image, self.given.controller.clone());
+        *leading.controller.reachability_mut() = reachability;
         leading.parked.iter().for_each(|parked| leading.controller.replay_all(&parked.records));
         let dropped = PlanFailure::NotProposed(ErrorCode::NotController);
         void.into_iter().for_each(|parked| parked.fail(dropped));

@@ -9,7 +9,7 @@ use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_metadata::{
     CreateTopic, CreateTopicResult, MetadataImage, Reassignment, TopicReference,
 };
-use tidelog_types::ErrorCode;
+use tidelog_types::{BrokerId, ErrorCode};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -32,6 +32,7 @@ use crate::{
 
 /// One broker of a cluster. It serves no clients: whoever steps it appends and reads.
 pub struct SteppedBroker {
+    me: BrokerId,
     metadata: SteppedLoop,
     controller: ControllerHandle,
     published: Arc<ArcSwap<MetadataImage>>,
@@ -68,8 +69,13 @@ impl SteppedBroker {
         let survey = Box::new(|_: &mut dyn Iterator<Item = &_>| {});
         let (groups, given) =
             coordinator(&settings, &followed.news, hosted, &followed.metrics, survey);
-        runtime.expect("a cluster has a runtime").spawn(run_coordinator(given));
+        let runtime = runtime.expect("a cluster has a runtime");
+        runtime.spawn(run_coordinator(given));
+        let (me, leased) = (around.me, Arc::clone(&cluster));
+        let (image, replicas) = (Arc::clone(&followed.image), Arc::clone(&followed.replicas));
+        runtime.spawn(async move { leased.touch.watch(me, &image, &replicas, || {}).await });
         SteppedBroker {
+            me,
             metadata: SteppedLoop::new(metadata_loop, publisher),
             controller: followed.controller,
             published: followed.image,
@@ -129,6 +135,13 @@ impl SteppedBroker {
     #[must_use]
     pub fn published(&self) -> Arc<MetadataImage> {
         self.published.load_full()
+    }
+
+    /// Whether its lease has expired and another broker may lead a partition of this topic. A
+    /// Metadata response then names no leader for its own partitions.
+    #[must_use]
+    pub fn may_mislead(&self, topic: &str) -> bool {
+        self.cluster.touch.may_mislead(self.me, &self.published, [topic])
     }
 
     /// The partitions that it hosts.

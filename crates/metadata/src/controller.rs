@@ -6,7 +6,7 @@ use tidelog_types::topic_settings::TopicSettings;
 
 use crate::{
     control::configs::BrokerSetting, delta::MetadataDelta, image::MetadataImage,
-    record::MetadataRecord,
+    reachability::Reachability, record::MetadataRecord,
 };
 
 /// The active controller's speculative state: the image that holds once everything planned so
@@ -19,6 +19,7 @@ use crate::{
 pub struct Controller {
     pub(crate) image: MetadataImage,
     pub(crate) config: ControllerConfig,
+    pub(crate) reachability: Reachability,
 }
 
 /// What the operator set for the controller.
@@ -83,12 +84,27 @@ impl Controller {
     pub fn with_config(image: Arc<MetadataImage>, config: ControllerConfig) -> Controller {
         assert!(config.num_partitions > 0, "num.partitions was checked before");
         assert!(config.replication_factor > 0, "default.replication.factor was checked before");
-        Controller { image: Arc::unwrap_or_clone(image), config }
+        Controller {
+            image: Arc::unwrap_or_clone(image),
+            config,
+            reachability: Reachability::default(),
+        }
     }
 
     /// What holds from now on for a topic that was given no settings.
     pub fn set_topic_defaults(&mut self, defaults: TopicSettings) {
         self.config.topic_defaults = defaults;
+    }
+
+    /// Which brokers reach which.
+    #[must_use]
+    pub fn reachability(&self) -> &Reachability {
+        &self.reachability
+    }
+
+    /// The same, for the reports in heartbeats.
+    pub fn reachability_mut(&mut self) -> &mut Reachability {
+        &mut self.reachability
     }
 
     /// Applies a fact. Runs at start-up too, so it cannot fail, wait or ask why.

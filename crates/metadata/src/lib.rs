@@ -16,6 +16,7 @@ pub mod delta;
 pub mod error;
 pub mod image;
 pub mod placement;
+pub mod reachability;
 pub mod record;
 pub mod sessions;
 pub mod snapshot;
@@ -39,6 +40,7 @@ pub use controller::{Controller, ControllerConfig, ControllerResult};
 pub use delta::{MetadataDelta, TopicDelta};
 pub use error::{ControllerError, DecodeError};
 pub use image::{MetadataImage, QuorumMember};
+pub use reachability::Reachability;
 pub use record::{
     MetadataRecord, cut_records, decode_records, decode_registration, encode_records,
     encode_registration,

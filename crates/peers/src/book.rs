@@ -93,6 +93,12 @@ impl Book {
         members.filter(|(id, _)| self.has_died(**id)).map(|(_, node)| node.node_id).collect()
     }
 
+    /// The Raft id and the `node.id` of each other member.
+    pub(crate) fn members(&self) -> Vec<(u64, BrokerId)> {
+        let members = self.nodes.iter().filter(|(_, node)| node.recorded.is_some());
+        members.map(|(raft_id, node)| (*raft_id, node.node_id)).collect()
+    }
+
     /// Another node is at this address now. Whoever has no other is forgotten.
     pub(crate) fn is_not_at(&mut self, raft_id: u64, address: &str) {
         let Some(node) = self.nodes.get_mut(&raft_id) else { return };

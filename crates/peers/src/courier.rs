@@ -29,6 +29,16 @@ pub trait Courier: Send + Sync + 'static {
 
     /// When anything last came from it.
     fn heard_at(&self, raft_id: u64) -> Option<Instant>;
+
+    /// Whether its connection to this node is up.
+    fn is_reached_by(&self, raft_id: u64) -> bool {
+        self.is_up(raft_id)
+    }
+
+    /// When the connections in both directions last worked.
+    fn exchanged_at(&self, raft_id: u64) -> Option<Instant> {
+        self.heard_at(raft_id).filter(|_| self.is_up(raft_id) && self.is_reached_by(raft_id))
+    }
 }
 
 impl Peers {

@@ -20,10 +20,11 @@ use tracing::{error, warn};
 
 use crate::{
     book::Book,
-    connection::{Heard, Reader, Writer, split, take_over},
+    connection::{Heard, Reader, SILENCE_MAX, Writer, split, take_over},
     followers::hear_follower,
     introduction::Introduction,
     kafka_clients::{WRONG_LISTENER, is_kafka_client, offer_no_apis},
+    link::PING_EVERY,
     questions::{PLACES_MAX, places},
     request::{Answer, Request},
     shared::{PeersInner, lock},
@@ -93,6 +94,13 @@ impl Accepted {
     pub(crate) fn heard_at(&self, raft_id: u64) -> Option<tokio::time::Instant> {
         let of_node = (raft_id, Purpose::Greeting)..=(raft_id, Purpose::Records);
         lock(&self.by_node).range(of_node).map(|(_, accepted)| accepted.heard.at()).max()
+    }
+
+    /// Whether a node's connection for Raft heartbeats is open, and its pings arrive.
+    pub(crate) fn is_up(&self, raft_id: u64) -> bool {
+        lock(&self.by_node).get(&(raft_id, Purpose::Urgent)).is_some_and(|accepted| {
+            !accepted.task.is_finished() && accepted.heard.at().elapsed() < PING_EVERY + SILENCE_MAX
+        })
     }
 
     fn is_full(&self) -> bool {

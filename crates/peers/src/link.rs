@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// After so long without a frame comes a ping.
-const PING_EVERY: Duration = Duration::from_millis(500);
+pub(crate) const PING_EVERY: Duration = Duration::from_millis(500);
 /// After so long with nothing but pings a connection that may rest is closed. Longer than any
 /// question may take.
 const IDLE_MAX: Duration = Duration::from_secs(120);

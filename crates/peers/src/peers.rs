@@ -10,7 +10,7 @@ use std::{
 
 use tidelog_journal::env::sched;
 use tidelog_raft::{RaftHandle, Transport};
-use tidelog_types::{BrokerId, Uuid};
+use tidelog_types::{BrokerId, Uuid, replication::BrokenLinks};
 use tokio::{
     runtime::{Builder, Handle},
     time::timeout,
@@ -320,6 +320,25 @@ impl Peers {
     pub fn heard_at(&self, node: BrokerId) -> Option<Instant> {
         let raft_id = self.shared.book().raft_id(node)?;
         self.shared.heard_at(raft_id)
+    }
+
+    /// When the connections to and from a node last both worked. Raft needs both: each node sends
+    /// on the connection that it opened.
+    #[must_use]
+    pub fn exchanged_at(&self, node: BrokerId) -> Option<Instant> {
+        let raft_id = self.shared.book().raft_id(node)?;
+        self.shared.exchanged_at(raft_id)
+    }
+
+    /// The members that this node can't connect to, and those that don't connect to it.
+    #[must_use]
+    pub fn broken_links(&self) -> BrokenLinks {
+        let members = self.shared.book().members();
+        let down = |is_up: fn(&PeersInner, u64) -> bool| {
+            let down = members.iter().filter(|(raft_id, _)| !is_up(&self.shared, *raft_id));
+            down.map(|(_, node_id)| *node_id).collect()
+        };
+        BrokenLinks { outbound: down(PeersInner::is_up), inbound: down(PeersInner::is_reached_by) }
     }
 
     /// How long a node takes to acknowledge a message: the 99th percentile of the last 100. `None`

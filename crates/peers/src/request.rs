@@ -5,7 +5,9 @@ use std::{future::Future, net::SocketAddr, pin::Pin};
 use bytes::Bytes;
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, Offset, ProducerId, TopicIdPartition,
-    replication::{DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest},
+    replication::{
+        BrokenLinks, DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest,
+    },
 };
 
 use crate::introduction::Introduction;
@@ -74,6 +76,8 @@ pub struct Heartbeat {
     pub cannot_write: bool,
     /// Replicas of which it can't read everything back.
     pub damaged: Vec<DamagedReplica>,
+    /// Its links to other brokers that are down; `None` from a peer of protocol version 3.
+    pub broken_links: Option<BrokenLinks>,
 }
 
 /// What a group coordinator needs to know about one partition.
@@ -111,6 +115,12 @@ pub enum Answer {
     Heartbeat {
         /// Whether the broker is fenced.
         is_fenced: bool,
+        /// How long the controller lets a broker be silent; 0 from a peer of protocol version 3.
+        silence_timeout_ms: u64,
+        /// How long ago a majority of voters last confirmed this controller.
+        quorum_age_ms: u64,
+        /// Of the metadata image; 0 from a peer of protocol version 3.
+        index: u64,
     },
     /// The client's request was handled.
     Forwarded {

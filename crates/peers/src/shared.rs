@@ -195,6 +195,14 @@ impl PeersInner {
         lock(&self.outgoing).get(&raft_id).is_some_and(|outgoing| outgoing.is_up())
     }
 
+    /// Whether a node's heartbeats and votes reach this one.
+    pub(crate) fn is_reached_by(&self, raft_id: u64) -> bool {
+        match &self.around.courier {
+            Some(courier) => courier.is_reached_by(raft_id),
+            None => self.accepted.is_up(raft_id),
+        }
+    }
+
     /// An attempt to connect to a node has ended, with this error or well.
     pub(crate) fn looked_for(&self, raft_id: u64, broken: Option<&Broken>) {
         let is_refused = match broken {
@@ -228,6 +236,15 @@ impl PeersInner {
         let outgoing = lock(&self.outgoing).get(&raft_id).cloned();
         let answered = outgoing.and_then(|outgoing| outgoing.heard_at());
         answered.max(self.accepted.heard_at(raft_id)).map(tokio::time::Instant::into_std)
+    }
+
+    /// When the connections to and from a node last both worked.
+    pub(crate) fn exchanged_at(&self, raft_id: u64) -> Option<Instant> {
+        if let Some(courier) = &self.around.courier {
+            return courier.exchanged_at(raft_id);
+        }
+        let outgoing = lock(&self.outgoing).get(&raft_id).cloned()?;
+        Some(outgoing.heard_at()?.min(self.accepted.heard_at(raft_id)?).into_std())
     }
 
     pub(crate) fn round_trip(&self, raft_id: u64) -> Option<Duration> {

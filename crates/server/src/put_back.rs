@@ -75,6 +75,7 @@ fn wait_for_leader(peers: &Peers, me: &Identity, raft_id: u64) -> Result<(), Sto
         wants_shutdown: false,
         cannot_write: false,
         damaged: Vec::new(),
+        broken_links: None,
     });
     let asking = peers.clone();
     let found = peers.runtime().spawn(async move {

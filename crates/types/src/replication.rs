@@ -37,6 +37,23 @@ pub struct Held {
     pub is_damaged: bool,
 }
 
+/// The links of one broker that are down, as that broker sees them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BrokenLinks {
+    /// Brokers that it can't connect to.
+    pub outbound: Vec<BrokerId>,
+    /// Brokers that don't connect to it.
+    pub inbound: Vec<BrokerId>,
+}
+
+impl BrokenLinks {
+    /// Whether the link to a broker is down in either direction.
+    #[must_use]
+    pub fn is_broken(&self, broker_id: BrokerId) -> bool {
+        self.outbound.contains(&broker_id) || self.inbound.contains(&broker_id)
+    }
+}
+
 /// A replica whose broker can't read back all that it should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DamagedReplica {

@@ -42,9 +42,11 @@ mod moves_keep_to_their_throttle;
 mod new_leaders_find_times;
 mod offsets_belong_to_a_topic_id;
 mod offsets_outlive_the_first_node;
+mod one_way_cuts_stop_no_partition;
 mod partitions_need_no_metadata_leader;
 mod power_loss_loses_nothing;
 mod rolling_restarts_lose_nothing;
+mod short_pauses_change_no_leader;
 mod silence_loses_nothing;
 mod stopping_nodes_wait_for_nobody;
 mod waiting_clients_hear_of_the_new_leader;
@@ -68,7 +70,7 @@ fn options() -> Options {
     options.set("group.initial.rebalance.delay.ms", "0").expect_torn_tails().expect_absences()
 }
 
-/// As [`options`], and nodes notice soon that one of them is silent.
+/// As [`options`], and nodes notice soon that one of them sends no heartbeats.
 fn short_sessions() -> Options {
     options().set("broker.session.timeout.ms", "1500").set("broker.heartbeat.interval.ms", "300")
 }

@@ -1,4 +1,4 @@
-//! What administrators ask for, without their tools.
+//! What administrators and producers ask for, without their tools.
 
 use kafka_protocol::messages::{
     AlterPartitionReassignmentsRequest, BrokerId, ElectLeadersRequest, MetadataRequest,
@@ -8,14 +8,42 @@ use kafka_protocol::messages::{
 };
 use tidelog_tests::{
     batch::Batch,
-    cluster::PATIENCE,
+    cluster::{Cluster, PATIENCE},
     node::Node,
     programs::wait_until,
-    wire::{Wire, topic_name},
+    wire::{Wire, produce_request, topic_name},
 };
 
+/// Three partitions on three nodes: node `n` is the preferred leader of partition `n - 1`.
+pub const ONE_ON_EACH: [&[usize]; 3] = [&[1, 2, 3], &[2, 3, 1], &[3, 1, 2]];
+
+/// How long a write waits for followers before the next attempt.
+const WRITE_TIMEOUT_MS: i32 = 250;
 const ELECTION_NOT_NEEDED: i16 = 84;
 const BROKER_ID_NOT_REGISTERED: i16 = 102;
+
+/// Writes one record and returns the error code. `None` where the connection is closed.
+pub fn write(wire: &mut Wire, topic: &str, partition: usize, acks: i16) -> Option<i16> {
+    let record = Batch::new(vec![b"a record".to_vec()]).encode().freeze();
+    let mut request = produce_request(topic, record, acks).with_timeout_ms(WRITE_TIMEOUT_MS);
+    request.topic_data[0].partition_data[0].index = i32::try_from(partition).expect("few");
+    let answer = wire.call(&request, 9).ok()?;
+    Some(answer.responses[0].partition_responses[0].error_code)
+}
+
+/// Tries all nodes, over new connections, until one acknowledges a write with `acks=all`.
+pub fn write_anywhere(cluster: &Cluster, topic: &str, partition: usize) {
+    write_at(cluster, &Vec::from_iter(cluster.numbers()), topic, partition);
+}
+
+/// As [`write_anywhere`], at these nodes only.
+pub fn write_at(cluster: &Cluster, nodes: &[usize], topic: &str, partition: usize) {
+    wait_until(&format!("{topic}-{partition} takes a write"), PATIENCE, || {
+        let takes =
+            |node: &usize| write(&mut cluster[*node].wire(), topic, partition, -1) == Some(0);
+        nodes.iter().any(takes)
+    });
+}
 
 /// Gives a topic's first partition these replicas, the preferred leader first.
 pub fn reassign(wire: &mut Wire, topic: &str, replicas: &[i32]) {

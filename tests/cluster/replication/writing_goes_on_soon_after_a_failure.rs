@@ -1,25 +1,19 @@
 //! How soon writing goes on when the node that leads everything dies, stands still or is cut off.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tidelog_tests::{
-    batch::Batch,
     cluster::{Cluster, PATIENCE},
     links::Way,
     load::PARTITIONS,
     node::Node,
     programs::wait_until,
     topics::{NewTopic, wait_until_in_sync},
-    wire::{Wire, produce_request},
 };
 
 use crate::{
     REPLICAS, options,
-    requests::elect_preferred,
+    requests::{elect_preferred, write, write_at},
     scene::{Scene, TOPIC},
     sized,
 };
@@ -35,8 +29,8 @@ const DEFAULTS: [&str; 4] = [
 /// Each node leads some partition.
 const EVERYWHERE: [&[usize]; PARTITIONS] = [&[1, 2, 3], &[2, 3, 1], &[3, 1, 2], &[1, 3, 2]];
 const NOT_LEADER_OR_FOLLOWER: i16 = 6;
-/// Between two attempts of a client that looks for a leader.
-const RETRY: Duration = Duration::from_millis(5);
+/// The default silence timeout of 1.5 s, and a second for a machine that does other things too.
+const SILENCE_MAX: Duration = Duration::from_millis(2500);
 
 #[test]
 fn writing_goes_on_within_a_second_when_the_node_dies_that_leads_metadata_and_partitions() {
@@ -57,8 +51,6 @@ fn writing_goes_on_within_a_second_when_the_node_dies_that_leads_metadata_and_pa
     scene.finish(&[]);
 }
 
-/// A machine that does other things too may take longer than what is promised: 0.5 s where threads
-/// may go first.
 #[test]
 fn others_take_writes_soon_when_a_leader_stands_still() {
     let mut cluster = Cluster::start(3, options());
@@ -68,59 +60,40 @@ fn others_take_writes_soon_when_a_leader_stands_still() {
         elect_preferred(&mut cluster[1].wire(), TOPIC, PARTITIONS);
         let still = if leads_metadata { cluster.leader() } else { cluster.follower() };
         let partition = still - 1; // it leads the one with its number
-        let mut others: Vec<Wire> = cluster
-            .numbers()
-            .filter(|node| *node != still)
-            .map(|node| cluster[node].wire())
-            .collect();
+        let others: Vec<usize> = cluster.numbers().filter(|node| *node != still).collect();
         cluster[still].pause();
         let began = Instant::now();
-        wait_until("another node takes writes", PATIENCE, || {
-            thread::sleep(RETRY);
-            others.iter_mut().any(|wire| write(wire, partition) == Some(0))
-        });
+        write_at(&cluster, &others, TOPIC, partition);
         let took = began.elapsed();
         eprintln!("another node took writes after {took:?}; it led metadata: {leads_metadata}");
-        assert!(took < Duration::from_millis(1500), "{took:?}");
+        assert!(took < SILENCE_MAX, "{took:?}");
         cluster[still].resume();
     }
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
 }
 
 #[test]
-fn an_isolated_leader_sends_its_clients_away_within_a_second() {
+fn an_isolated_leader_sends_its_clients_away_when_its_lease_expires() {
     let cluster = Cluster::start_linked(3, options());
     NewTopic::on(TOPIC, &EVERYWHERE).create(&cluster[1]);
     for isolated in [cluster.follower(), cluster.leader()] {
         wait_until_in_sync(&cluster, TOPIC, REPLICAS);
         elect_preferred(&mut cluster[isolated].wire(), TOPIC, PARTITIONS);
         let mut wire = cluster[isolated].wire();
-        assert_eq!(write(&mut wire, isolated - 1), Some(0));
+        assert_eq!(write(&mut wire, TOPIC, isolated - 1, 1), Some(0));
         cluster.links().set_around(isolated, Way::Silent);
         let began = Instant::now();
         wait_until("it sends clients away", PATIENCE, || refuses(&cluster[isolated], isolated - 1));
         let took = began.elapsed();
         eprintln!("node {isolated} sent its clients away after {took:?}");
-        assert!(took < Duration::from_millis(1500), "{took:?}");
+        assert!(took < SILENCE_MAX, "{took:?}");
         cluster.links().set_around(isolated, Way::Open);
     }
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
 }
 
-/// Writes a record without waiting for long. `None` where the connection is closed.
-fn write(wire: &mut Wire, partition: usize) -> Option<i16> {
-    let mut request = produce_request(TOPIC, record(), 1);
-    request.topic_data[0].partition_data[0].index = i32::try_from(partition).expect("few");
-    let answer = wire.call(&request, 9).ok()?;
-    Some(answer.responses[0].partition_responses[0].error_code)
-}
-
 /// Whether a node says that it doesn't lead, or closes the connection.
 fn refuses(node: &Node, partition: usize) -> bool {
-    let code = write(&mut node.wire(), partition);
+    let code = write(&mut node.wire(), TOPIC, partition, 1);
     code.is_none_or(|code| code == NOT_LEADER_OR_FOLLOWER)
-}
-
-fn record() -> Bytes {
-    Batch::new(vec![b"a record".to_vec()]).encode().freeze()
 }

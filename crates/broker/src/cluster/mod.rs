@@ -31,11 +31,11 @@ use tokio::{
     task::JoinHandle,
 };
 
-pub(crate) use self::registering::Registering;
 use self::{
     forward::ForwardedRequests, registering::keep_registered, service::ClusterService,
     successors::Departed, touch::Touch, voter_clocks::poll_voter_clocks,
 };
+pub(crate) use self::{registering::Registering, touch::milliseconds};
 use crate::{
     broker::{Broker, Joining},
     clock::ClusterClock,
@@ -91,7 +91,7 @@ pub(crate) struct Cluster {
     pub touch: Touch,
     /// Brokers that were alive a moment ago.
     pub departed: Departed,
-    /// This broker is fenced: it is to say at once that it is alive.
+    /// This broker is fenced, or the controller is new: it sends a heartbeat at once.
     pub is_missed: Notify,
     requests: Sender<BrokerRequest>,
     forwarded: ForwardedRequests,

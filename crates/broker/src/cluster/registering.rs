@@ -9,14 +9,15 @@ use std::{
 use bytes::Bytes;
 use tidelog_metadata::{RegisterBrokerRequest, encode_registration};
 use tidelog_peers::{Answer, AskError, Heartbeat, Request};
-use tidelog_types::{BrokerEpoch, ErrorCode};
+use tidelog_types::{BrokerEpoch, ErrorCode, replication::BrokenLinks};
 use tidelog_wal::{StorageError, Wal};
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{sleep, sleep_until, timeout};
 use tracing::{error, info, warn};
 
-use super::Cluster;
+use super::{Cluster, touch::Grant};
 use crate::{
     blocking,
+    config::timeouts::HEARTBEATS_PER_TIMEOUT,
     metadata_loop::{MetadataLoopError, Starter},
 };
 
@@ -28,6 +29,10 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(200);
 const FENCED_PAUSE: Duration = Duration::from_millis(50);
 /// Time between two looks at who leads the metadata.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+/// Time between two checks whether a link to another broker has gone down or up.
+const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the renewal of an expired lease waits for metadata. Then the next heartbeat tries.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a broker that stops looks for somebody to tell: all may stop together.
 const GOODBYE_PATIENCE: Duration = Duration::from_secs(1);
 /// Sessions after which a refusal counts that could have ended by itself: the broker in the way has
@@ -42,6 +47,8 @@ pub(crate) struct Registering {
     pub wal: Wal,
     pub heartbeat_interval: Duration,
     pub session: Duration,
+    /// This broker's own silence timeout, for a controller that sends none.
+    pub silence: Duration,
     pub sync_timeout: Duration,
 }
 
@@ -121,7 +128,7 @@ impl Registering {
         loop {
             let began = Instant::now();
             let wants_shutdown = *leaving.borrow_and_update();
-            let hangs = self.does_disk_hang();
+            let (hangs, broken_links) = (self.does_disk_hang(), self.cluster.peers.broken_links());
             let heartbeat = Request::Heartbeat(Heartbeat {
                 broker_id: self.registration.broker_id,
                 broker_epoch,
@@ -129,30 +136,77 @@ impl Registering {
                 wants_shutdown,
                 cannot_write: hangs || self.is_disk_full(),
                 damaged: self.wal.damaged_logs(),
+                broken_links: Some(broken_links.clone()),
             });
             // Half a session: whoever leads by then must hear of this broker in time.
             let patience = if wants_shutdown { GOODBYE_PATIENCE } else { self.session / 2 };
             let Some(answer) = self.ask_leader(heartbeat, began + patience).await else { continue };
             // It may go once nobody else can take over more of what it leads.
-            if wants_shutdown && !matches!(answer, Ok(Answer::Heartbeat { is_fenced: false })) {
+            if wants_shutdown && !matches!(answer, Ok(Answer::Heartbeat { is_fenced: false, .. })) {
                 return Stay::Left;
             }
-            if let Ok(Answer::Heartbeat { is_fenced: false }) = answer
-                && !hangs
-            // else others lead, and this broker can't know
-            {
-                self.cluster.touch.is_alive(began, self.session);
-            }
+            let interval = self.renew_lease(&answer, began, hangs).await;
             if let Some(ended) = self.heed(answer, &mut standing) {
                 return ended;
             }
             let waits = wants_shutdown || standing.is_fenced;
-            let pause = if waits { FENCED_PAUSE } else { self.heartbeat_interval };
+            let pause = if waits { FENCED_PAUSE.min(interval) } else { interval };
             tokio::select! {
                 biased;
-                () = sleep_until((began + pause.min(self.heartbeat_interval)).into()) => {}
+                () = sleep_until((began + pause).into()) => {}
                 () = self.cluster.is_missed.notified() => {}
                 _ = leaving.changed() => {}
+                () = self.links_change(&broken_links) => {}
+            }
+        }
+    }
+
+    /// Renews or ends the lease, as the response to a heartbeat says. Returns the time from that
+    /// heartbeat to the next.
+    async fn renew_lease(
+        &self,
+        response: &Result<Answer, AskError>,
+        sent_at: Instant,
+        disk_hangs: bool,
+    ) -> Duration {
+        let Ok(Answer::Heartbeat { is_fenced, silence_timeout_ms, quorum_age_ms, index }) =
+            *response
+        else {
+            return self.heartbeat_interval;
+        };
+        let silence = match silence_timeout_ms {
+            0 => self.silence.min(self.session),
+            _ => Duration::from_millis(silence_timeout_ms),
+        };
+        let quorum_age = Duration::from_millis(quorum_age_ms);
+        if is_fenced {
+            self.cluster.touch.revoke();
+        } else if !disk_hangs && self.may_renew(index).await {
+            // With a hanging disk others lead, and this broker can't learn of it.
+            self.cluster.touch.renew(Grant { sent_at, quorum_age, silence }, self.session);
+        }
+        // The controller's timeout may be shorter than this broker's own settings expect.
+        let longest = (silence / HEARTBEATS_PER_TIMEOUT.into()).max(LOOK_INTERVAL);
+        self.heartbeat_interval.min(longest)
+    }
+
+    /// Whether a lease may be renewed by a controller whose image has this index. After an expired
+    /// lease, handlers must first see who has taken over meanwhile.
+    async fn may_renew(&self, index: u64) -> bool {
+        if !self.cluster.touch.has_lapsed() {
+            return true;
+        }
+        let index = index.max(*self.cluster.followed.borrow());
+        let mut published = self.cluster.published.subscribe();
+        timeout(CATCH_UP_TIMEOUT, published.wait_for(|it| *it >= index)).await.is_ok()
+    }
+
+    /// Waits until other links are down than those that the controller knows of.
+    async fn links_change(&self, reported: &BrokenLinks) {
+        loop {
+            sleep(LINK_CHECK_INTERVAL).await;
+            if self.cluster.peers.broken_links() != *reported {
+                return;
             }
         }
     }
@@ -161,7 +215,7 @@ impl Registering {
     fn heed(&self, answer: Result<Answer, AskError>, standing: &mut Standing) -> Option<Stay> {
         let Standing { is_fenced: was_fenced, complaints } = standing;
         match answer {
-            Ok(Answer::Heartbeat { is_fenced }) => {
+            Ok(Answer::Heartbeat { is_fenced, .. }) => {
                 if is_fenced && !*was_fenced {
                     warn!("the cluster had not heard of this broker for too long");
                 }

@@ -11,26 +11,39 @@ use std::{
     future::pending,
     sync::{
         Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
-use tidelog_metadata::image::TopicImage;
+use arc_swap::ArcSwap;
+use tidelog_metadata::{MetadataImage, image::TopicImage};
 use tidelog_peers::Request;
 use tidelog_types::{BrokerId, TopicIdPartition};
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::broker::Broker;
+use crate::{broker::Broker, replica_manager::ReplicaManager};
 
 /// Time between two looks at who may lead.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// The shortest lease: a broker sends a heartbeat every half a second, and a follower asks as
-/// often.
-const LEASE_MIN: Duration = Duration::from_millis(750);
-/// Raft's ticks in a lease. It is longer than an election, which costs some heartbeats.
-const LEASE_TICKS: u32 = 45;
+/// Checks in a row that must find rivals before client connections are closed. After a short pause
+/// of this process, the next heartbeat renews the lease sooner than that.
+const CHECKS_BEFORE_CLOSING: u32 = 5;
+/// Requests that arrive within this time after a silence may have waited in a socket all along.
+const BACKLOG_MAX: Duration = Duration::from_millis(250);
+
+/// What an acknowledged heartbeat grants.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Grant {
+    /// When this broker sent the heartbeat.
+    pub sent_at: Instant,
+    /// How long before its response a majority of voters last confirmed the controller. A deposed
+    /// controller keeps responding until it notices, and must not extend leases meanwhile.
+    pub quorum_age: Duration,
+    /// How long the controller lets a broker be silent.
+    pub silence: Duration,
+}
 
 /// What this broker has heard of others lately.
 #[derive(Debug)]
@@ -41,8 +54,12 @@ pub(crate) struct Touch {
     session_ms: AtomicU64,
     /// When the last heartbeat that counted was sent, in milliseconds since this broker began.
     counted_ms: AtomicU64,
+    /// The last heartbeat response said that this broker is fenced.
+    is_fenced: AtomicBool,
     /// When each broker last asked for records.
     asked_at: Mutex<BTreeMap<BrokerId, Instant>>,
+    /// When each began to ask again after a silence, until it has kept asking for a while.
+    resumed_at: Mutex<BTreeMap<BrokerId, Instant>>,
     /// When each was found dead that hasn't asked since.
     died_at: Mutex<BTreeMap<BrokerId, Instant>>,
 }
@@ -51,35 +68,53 @@ impl Default for Touch {
     fn default() -> Touch {
         Touch {
             began: Instant::now(),
-            lease_ms: AtomicU64::new(milliseconds(LEASE_MIN)),
+            lease_ms: AtomicU64::new(0),
             session_ms: AtomicU64::new(0),
             counted_ms: AtomicU64::new(0),
+            is_fenced: AtomicBool::new(false),
             asked_at: Mutex::default(),
+            resumed_at: Mutex::default(),
             died_at: Mutex::default(),
         }
     }
 }
 
 impl Touch {
-    /// The metadata leader has counted a heartbeat that was sent at this time, and has not fenced
-    /// this broker.
-    pub fn is_alive(&self, sent_at: Instant, session: Duration) {
-        let sent_at = sent_at.saturating_duration_since(self.began);
-        self.counted_ms.store(milliseconds(sent_at), Ordering::Relaxed);
+    /// The controller has acknowledged a heartbeat and has not fenced this broker.
+    ///
+    /// The lease is five sixths of the silence timeout. So it ends before the broker is fenced, and
+    /// lasts at least two and a half heartbeat intervals.
+    pub fn renew(&self, grant: Grant, session: Duration) {
+        let sent_at = grant.sent_at.saturating_duration_since(self.began);
+        let confirmed_at = sent_at.saturating_sub(grant.quorum_age);
+        self.counted_ms.fetch_max(milliseconds(confirmed_at), Ordering::Relaxed);
+        self.lease_ms.store(milliseconds(grant.silence / 6 * 5), Ordering::Relaxed);
         self.session_ms.store(milliseconds(session), Ordering::Relaxed);
+        self.is_fenced.store(false, Ordering::Relaxed);
     }
 
-    /// Elections wait for so many milliseconds of each tick from now on.
-    pub fn set_tick(&self, tick: Duration) {
-        let lease = LEASE_MIN.max(tick * LEASE_TICKS);
-        self.lease_ms.store(milliseconds(lease), Ordering::Relaxed);
+    /// The controller has responded that this broker is fenced. Its metadata may never say so.
+    pub fn revoke(&self) {
+        let had_lease = self.session_ms.load(Ordering::Relaxed) > 0;
+        self.is_fenced.store(had_lease, Ordering::Relaxed);
     }
 
     /// Another broker asks something: a follower asks for records as long as it follows.
     pub fn hear(&self, from: BrokerId, request: &Request) {
         if matches!(request, Request::Fetch(_) | Request::Held { .. }) {
-            lock(&self.asked_at).insert(from, Instant::now());
-            lock(&self.died_at).remove(&from);
+            self.on_fetch(from, Instant::now());
+        }
+    }
+
+    fn on_fetch(&self, from: BrokerId, now: Instant) {
+        let before = lock(&self.asked_at).insert(from, now);
+        let has_restarted = lock(&self.died_at).remove(&from).is_some();
+        let lease = Duration::from_millis(self.lease());
+        let mut resumed_at = lock(&self.resumed_at);
+        if !has_restarted && before.is_some_and(|before| now - before > lease) {
+            resumed_at.insert(from, now);
+        } else if resumed_at.get(&from).is_some_and(|at| now - *at >= BACKLOG_MAX) {
+            resumed_at.remove(&from);
         }
     }
 
@@ -94,14 +129,13 @@ impl Touch {
     }
 
     /// Whether others may have taken this broker for dead.
-    fn has_lapsed(&self) -> bool {
-        let session_ms = self.session_ms.load(Ordering::Relaxed);
-        self.overdue(self.lease().min(session_ms)).is_some()
+    pub fn has_lapsed(&self) -> bool {
+        self.is_fenced.load(Ordering::Relaxed) || self.overdue(self.lease()).is_some()
     }
 
     /// For how long a heartbeat should have counted, if one has to within this time.
     fn overdue(&self, within_ms: u64) -> Option<Duration> {
-        let until = self.counted_ms.load(Ordering::Relaxed) + within_ms;
+        let until = self.counted_ms.load(Ordering::Relaxed).saturating_add(within_ms);
         let overdue = self.began.elapsed().checked_sub(Duration::from_millis(until))?;
         (self.session_ms.load(Ordering::Relaxed) > 0).then_some(overdue)
     }
@@ -120,8 +154,80 @@ impl Touch {
     fn is_silent(&self, follower: BrokerId) -> bool {
         let session = Duration::from_millis(self.session_ms.load(Ordering::Relaxed));
         let died_at = lock(&self.died_at).get(&follower).copied();
-        !self.has_asked(follower, Duration::from_millis(self.lease()))
+        let is_resuming = lock(&self.resumed_at).contains_key(&follower);
+        (is_resuming || !self.has_asked(follower, Duration::from_millis(self.lease())))
             && died_at.is_none_or(|died_at| died_at.elapsed() > session)
+    }
+
+    /// As [`Broker::may_mislead`], for the broker `me`.
+    pub fn may_mislead<'a>(
+        &self,
+        me: BrokerId,
+        image: &ArcSwap<MetadataImage>,
+        topics: impl IntoIterator<Item = &'a str>,
+    ) -> bool {
+        if !self.has_lapsed() {
+            return false;
+        }
+        let image = image.load();
+        let mut topics = topics.into_iter().filter_map(|name| image.topics().get(name));
+        topics.any(|topic| self.has_rivals(me, topic))
+    }
+
+    fn has_rivals(&self, me: BrokerId, topic: &TopicImage) -> bool {
+        let led = topic.partitions().filter(|(_, partition)| partition.leader == Some(me));
+        let mut complete =
+            led.flat_map(|(_, partition)| partition.isr.iter().chain(&partition.elr));
+        complete.any(|id| *id != me && self.may_have_taken_over(*id))
+    }
+
+    /// Whether an electable replica may lead instead of this broker, whose lease has expired.
+    fn may_have_taken_over(&self, replica: BrokerId) -> bool {
+        self.is_fenced.load(Ordering::Relaxed) || self.is_silent(replica)
+    }
+
+    /// As [`Broker::watch_touch`], for the broker `me`.
+    pub async fn watch(
+        &self,
+        me: BrokerId,
+        image: &ArcSwap<MetadataImage>,
+        replicas: &ReplicaManager,
+        send_away: impl Fn(),
+    ) -> Infallible {
+        let mut checks_with_rivals: u32 = 0;
+        loop {
+            sleep(LOOK_INTERVAL).await;
+            if !self.has_lapsed() && checks_with_rivals == 0 {
+                continue;
+            }
+            checks_with_rivals = match self.look_for_rivals(me, &image.load(), replicas) {
+                true => checks_with_rivals.saturating_add(1),
+                false => 0,
+            };
+            if checks_with_rivals == CHECKS_BEFORE_CLOSING {
+                warn!(
+                    "out of touch with the cluster: others may lead by now; sending clients away"
+                );
+                send_away();
+            }
+        }
+    }
+
+    /// Notes for each topic whether others may lead; true if they may lead some.
+    fn look_for_rivals(
+        &self,
+        me: BrokerId,
+        image: &MetadataImage,
+        replicas: &ReplicaManager,
+    ) -> bool {
+        let (has_lapsed, mut found) = (self.has_lapsed(), false);
+        for topic in replicas.topics().iter() {
+            let known = image.topics().get_by_id(topic.id).filter(|_| has_lapsed);
+            let has_rivals = known.is_some_and(|known| self.has_rivals(me, known));
+            topic.set_has_rivals(has_rivals);
+            found |= has_rivals;
+        }
+        found
     }
 }
 
@@ -144,12 +250,7 @@ impl Broker {
     /// Whether others may lead some partition of these topics that this broker takes for its own.
     pub(crate) fn may_mislead<'a>(&self, topics: impl IntoIterator<Item = &'a str>) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        if !cluster.touch.has_lapsed() {
-            return false;
-        }
-        let image = self.image.load();
-        let topics = topics.into_iter().filter_map(|name| image.topics().get(name));
-        topics.into_iter().any(|topic| self.has_rivals(&cluster.touch, topic))
+        cluster.touch.may_mislead(self.identity.node_id, &self.image, topics)
     }
 
     /// Whether another broker may lead a partition that this broker's metadata assigns to it: the
@@ -162,54 +263,19 @@ impl Broker {
         let (image, me) = (self.image.load(), self.identity.node_id);
         let led = image.topics().partition(id).filter(|state| state.leader == Some(me));
         let mut electable = led.into_iter().flat_map(|state| state.isr.iter().chain(&state.elr));
-        electable.any(|replica| *replica != me && cluster.touch.is_silent(*replica))
-    }
-
-    fn has_rivals(&self, touch: &Touch, topic: &TopicImage) -> bool {
-        let me = self.identity.node_id;
-        let led = topic.partitions().filter(|(_, partition)| partition.leader == Some(me));
-        let mut complete =
-            led.flat_map(|(_, partition)| partition.isr.iter().chain(&partition.elr));
-        complete.any(|id| *id != me && touch.is_silent(*id))
+        electable.any(|replica| *replica != me && cluster.touch.may_have_taken_over(*replica))
     }
 
     /// Refuses clients wherever others may have begun to lead, and calls `send_away` each time that
     /// this begins. Runs until it is dropped.
     pub async fn watch_touch(&self, send_away: impl Fn()) -> Infallible {
         let Some(cluster) = &self.cluster else { return pending().await };
-        let mut had_rivals = false;
-        loop {
-            sleep(LOOK_INTERVAL).await;
-            let has_lapsed = cluster.touch.has_lapsed();
-            if !has_lapsed && !had_rivals {
-                continue;
-            }
-            let has_rivals = self.look_for_rivals(&cluster.touch, has_lapsed);
-            if has_rivals && !had_rivals {
-                warn!(
-                    "out of touch with the cluster: others may lead by now; sending clients away"
-                );
-                send_away();
-            }
-            had_rivals = has_rivals;
-        }
-    }
-
-    /// Notes for each topic whether others may lead; true if they may lead some.
-    fn look_for_rivals(&self, touch: &Touch, has_lapsed: bool) -> bool {
-        let image = self.image.load();
-        let mut found = false;
-        for topic in self.replicas.topics().iter() {
-            let known = image.topics().get_by_id(topic.id).filter(|_| has_lapsed);
-            let has_rivals = known.is_some_and(|known| self.has_rivals(touch, known));
-            topic.set_has_rivals(has_rivals);
-            found |= has_rivals;
-        }
-        found
+        cluster.touch.watch(self.identity.node_id, &self.image, &self.replicas, send_away).await
     }
 }
 
-fn milliseconds(duration: Duration) -> u64 {
+/// A duration as the peer protocol and the lease keep it.
+pub(crate) fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -219,39 +285,67 @@ mod tests {
 
     use super::*;
 
+    const SESSION: Duration = Duration::from_secs(90);
+
+    fn grant(sent_at: Instant, silence_ms: u64) -> Grant {
+        Grant { sent_at, quorum_age: Duration::ZERO, silence: Duration::from_millis(silence_ms) }
+    }
+
+    /// A broker that started two minutes ago, and whose last heartbeat was acknowledged with a
+    /// silence timeout of one minute.
+    fn after_heartbeat(sent_seconds_ago: u64, quorum_age_seconds: u64) -> Touch {
+        let mut touch = Touch::default();
+        touch.began -= Duration::from_secs(120);
+        let sent_at = Instant::now() - Duration::from_secs(sent_seconds_ago);
+        let quorum_age = Duration::from_secs(quorum_age_seconds);
+        touch.renew(Grant { quorum_age, ..grant(sent_at, 60_000) }, SESSION);
+        touch
+    }
+
     #[test]
     fn a_broker_is_out_of_touch_a_session_after_the_last_heartbeat_that_counted() {
-        let touch = Touch::default();
-        assert_eq!(touch.lost_for(), None, "it has yet to be let in");
-        let session = Duration::from_secs(60);
-        touch.is_alive(Instant::now(), session);
-        assert_eq!(touch.lost_for(), None);
-        let long_ago = touch.began;
-        touch.is_alive(long_ago, Duration::from_millis(1));
-        while touch.lost_for().is_none() {
-            std::thread::yield_now();
-        }
-        touch.is_alive(Instant::now(), session);
+        assert_eq!(Touch::default().lost_for(), None, "it has yet to be let in");
+        assert_eq!(after_heartbeat(80, 0).lost_for(), None);
+        let touch = after_heartbeat(91, 0);
+        assert!(touch.lost_for().is_some());
+        touch.renew(grant(Instant::now(), 60_000), SESSION);
         assert_eq!(touch.lost_for(), None, "it comes back by itself");
     }
 
     #[test]
-    fn a_lease_lapses_before_the_session_and_lasts_longer_than_an_election() {
-        let mut touch = Touch::default();
-        assert!(!touch.has_lapsed(), "it has yet to be let in");
-        touch.began -= Duration::from_secs(2);
-        touch.is_alive(touch.began + Duration::from_secs(1), Duration::from_secs(3));
-        assert_eq!((touch.has_lapsed(), touch.lost_for()), (true, None));
-        touch.set_tick(Duration::from_millis(34));
-        assert!(!touch.has_lapsed(), "it is 1530 ms long");
-        touch.began -= Duration::from_secs(3);
-        assert!(touch.lost_for().is_some());
+    fn a_lease_outlasts_two_heartbeats_and_ends_before_the_controllers_timeout() {
+        assert!(!Touch::default().has_lapsed(), "it has yet to be let in");
+        for (sent_seconds_ago, quorum_age_seconds, has_lapsed) in
+            [(40, 0, false), (51, 0, true), (40, 11, true)]
+        {
+            let touch = after_heartbeat(sent_seconds_ago, quorum_age_seconds);
+            assert_eq!(touch.has_lapsed(), has_lapsed, "{sent_seconds_ago}, {quorum_age_seconds}");
+        }
+    }
+
+    #[test]
+    fn a_lease_ends_at_once_when_the_controller_responds_that_the_broker_is_fenced() {
+        let touch = after_heartbeat(0, 0);
+        touch.revoke();
+        assert!(touch.has_lapsed());
+        touch.renew(grant(Instant::now(), 60_000), SESSION);
+        assert!(!touch.has_lapsed());
+    }
+
+    #[test]
+    fn requests_that_waited_in_a_socket_do_not_end_a_followers_silence() {
+        let (touch, follower, now) = (after_heartbeat(0, 0), BrokerId(2), Instant::now());
+        touch.on_fetch(follower, touch.began);
+        for (after_ms, is_silent) in [(0, true), (10, true), (250, false)] {
+            touch.on_fetch(follower, now + Duration::from_millis(after_ms));
+            assert_eq!(touch.is_silent(follower), is_silent, "after {after_ms} ms");
+        }
     }
 
     #[test]
     fn only_a_follower_that_asks_for_records_is_no_rival() {
         let touch = Touch::default();
-        touch.is_alive(Instant::now(), Duration::from_secs(60));
+        touch.renew(grant(Instant::now(), 60_000), Duration::from_secs(60));
         let (follower, other) = (BrokerId(2), BrokerId(3));
         let held = Request::Held { broker_epoch: BrokerEpoch(1), held: Vec::new() };
         touch.hear(follower, &held);

@@ -9,12 +9,11 @@ use super::{
         parts,
     },
     seeds::{Seed, is_loopback},
+    timeouts::HEARTBEATS_PER_TIMEOUT,
 };
 
 /// The port for other nodes where nobody chooses one.
 const PORT: u16 = 9093;
-/// A node is heard at least so often before it is taken for dead.
-const HEARTBEATS_A_SESSION: i32 = 3;
 
 impl Listeners {
     /// Where other nodes connect. If `listeners` does not have it, it listens where clients find
@@ -71,12 +70,16 @@ impl BrokerSettings {
                 problems.extend(self.unreachable(&seeds, &own));
             }
         }
-        let (heartbeat, session) =
-            (self.broker_heartbeat_interval_ms, self.broker_session_timeout_ms);
-        if heartbeat > session / HEARTBEATS_A_SESSION {
+        let heartbeat = self.broker_heartbeat_interval_ms;
+        let (name, timeout) = match (self.broker_silence_timeout_ms, self.broker_session_timeout_ms)
+        {
+            (silence, session) if silence < session => ("broker.silence.timeout.ms", silence),
+            (_, session) => ("broker.session.timeout.ms", session),
+        };
+        if heartbeat > timeout / i32::from(HEARTBEATS_PER_TIMEOUT) {
             let problem = format!(
-                "expected at most a third of broker.session.timeout.ms, which is {session}: a node \
-                 would be taken for dead after one or two heartbeats that come late"
+                "expected at most a third of {name}, which is {timeout}: a node would be taken for \
+                 dead after one or two heartbeats that come late"
             );
             let (key, value) = ("broker.heartbeat.interval.ms", heartbeat.to_string());
             problems.push(ListenerProblem::new(key, &value, problem));

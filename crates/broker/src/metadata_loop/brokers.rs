@@ -1,13 +1,15 @@
 //! What the metadata leader plans for the brokers of the cluster.
 
-use tidelog_metadata::{ControllerError, ControllerResult, ElectionReason, RegisterBrokerRequest};
+use tidelog_metadata::{
+    ControllerError, ControllerResult, ElectionReason, MetadataImage, RegisterBrokerRequest,
+};
 use tidelog_peers::{Answer, Heartbeat};
 use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, replication::DamagedReplica};
 use tokio::sync::oneshot;
 use tracing::{debug, info};
 
 use super::{Reply, RunningLoop};
-use crate::cluster::BrokerRequest;
+use crate::cluster::{BrokerRequest, milliseconds};
 
 impl RunningLoop {
     /// Plans what a broker asks for. Where this one does not lead, the reply is dropped, and the
@@ -73,19 +75,20 @@ impl RunningLoop {
     fn hear(&mut self, heartbeat: Heartbeat, reply: oneshot::Sender<Answer>) {
         let Heartbeat { broker_id, broker_epoch, metadata_index, wants_shutdown, .. } = heartbeat;
         let controller = &self.leading.as_ref().expect("only a leader listens").controller;
-        let members = self.given.members.as_mut().expect("it was asked by one of them");
-        let known = controller.image().cluster().broker(broker_id);
-        let was_fenced = known.is_some_and(|known| known.fenced);
+        let members = self.given.members.as_ref().expect("it was asked by one of them");
+        let is_fenced_in =
+            |image: &MetadataImage| image.cluster().broker(broker_id).is_some_and(|it| it.fenced);
+        let (was_fenced, committed) = (is_fenced_in(controller.image()), is_fenced_in(&self.image));
         let is_self = broker_id == self.given.registration.broker_id;
         if wants_shutdown && !is_self && !was_fenced {
             return self.let_go(broker_id, broker_epoch, reply);
         }
-        let is_fenced =
-            was_fenced && (wants_shutdown || !members.knows_itself(broker_id, metadata_index));
+        // It must have seen its fencing, which proves that metadata reaches it.
+        let is_current = committed && members.knows_itself(broker_id, metadata_index);
+        let is_fenced = was_fenced && (wants_shutdown || !is_current);
         let planned = controller.set_fenced(broker_id, broker_epoch, is_fenced);
         if planned.response.is_ok() {
-            let now = members.now();
-            members.sessions.as_mut().expect("a leader has sessions").on_heartbeat(broker_id, now);
+            self.renew_session(&heartbeat);
         }
         if !planned.records.is_empty() {
             info!(%broker_id, "a broker may lead");
@@ -97,7 +100,40 @@ impl RunningLoop {
             true => self.relieve(broker_id, broker_epoch),
             false => self.given.members.as_mut().expect("as above").signs.stays(broker_id),
         }
-        self.settle(planned, reply, move |(), _| Answer::Heartbeat { is_fenced });
+        let response = self.heartbeat_response(is_fenced);
+        if planned.response.is_ok() && !was_fenced && !committed {
+            // Nothing changes for the broker, so its lease doesn't wait for the metadata log.
+            let _ = reply.send(response); // it may have gone
+            return;
+        }
+        self.settle(planned, reply, move |(), _| response);
+    }
+
+    /// Notes that a broker is alive, how far its metadata is, and which of its links are down.
+    fn renew_session(&mut self, heartbeat: &Heartbeat) {
+        let Heartbeat { broker_id, metadata_index, cannot_write, .. } = *heartbeat;
+        let controller = &mut self.leading.as_mut().expect("only a leader listens").controller;
+        controller.reachability_mut().report(broker_id, heartbeat.broken_links.clone());
+        let members = self.given.members.as_mut().expect("it was asked by one of them");
+        let now = members.now();
+        let sessions = members.sessions.as_mut().expect("a leader has sessions");
+        sessions.on_heartbeat(broker_id, now);
+        // A broker that can't write hands over what it can, and keeps serving the rest.
+        let is_behind = metadata_index < self.image.index() && !cannot_write;
+        sessions.on_metadata_lag(broker_id, is_behind.then_some(metadata_index));
+    }
+
+    /// The response to a heartbeat, from which the broker computes its lease.
+    fn heartbeat_response(&mut self, is_fenced: bool) -> Answer {
+        let members = self.given.members.as_mut().expect("it was asked by one of them");
+        let now = members.now();
+        let paused = members.sessions.as_mut().expect("a leader has sessions").unconfirmed_for(now);
+        Answer::Heartbeat {
+            is_fenced,
+            silence_timeout_ms: milliseconds(members.silence_max(&self.image)),
+            quorum_age_ms: milliseconds(members.quorum_age().max(paused)),
+            index: self.image.index(),
+        }
     }
 
     /// Others lead what a broker can't read back, and it copies that anew.
@@ -137,18 +173,19 @@ impl RunningLoop {
         let members = self.given.members.as_mut().expect("it was asked by one of them");
         let now = members.now();
         members.sessions.as_mut().expect("a leader has sessions").on_heartbeat(broker_id, now);
+        let (stay, go) = (self.heartbeat_response(false), self.heartbeat_response(true));
         if !self.knows_who_lives(broker_id) {
             let later = ControllerResult::unchanged(Ok(()));
-            return self.settle(later, reply, |(), _| Answer::Heartbeat { is_fenced: false });
+            return self.settle(later, reply, |(), _| stay);
         }
         let controller = &self.leading.as_ref().expect("only a leader lets others go").controller;
         let planned = controller.begin_shutdown(broker_id, broker_epoch);
         if planned.response.is_err() || !planned.records.is_empty() {
-            return self.settle(planned, reply, |_, _| Answer::Heartbeat { is_fenced: false });
+            return self.settle(planned, reply, |_, _| stay);
         }
         info!(%broker_id, "a broker stops");
         let planned = controller.set_fenced(broker_id, broker_epoch, true);
-        self.settle(planned, reply, |(), _| Answer::Heartbeat { is_fenced: true });
+        self.settle(planned, reply, |(), _| go);
     }
 
     /// Looks after the cluster, from time to time.
@@ -166,6 +203,7 @@ impl RunningLoop {
         self.admit_arriving();
         self.adapt_elections();
         self.do_chores();
+        self.hand_over_to_better_controller();
     }
 
     /// Gives Raft's ticks the length that the slowest voter needs.

@@ -54,6 +54,9 @@ impl RunningLoop {
             return;
         }
         let controller = &self.leading.as_ref().expect("only a leader balances").controller;
+        if !controller.reachability().is_complete(members.me, self.image.cluster()) {
+            return; // a new controller doesn't know yet which preferred leaders are unreachable
+        }
         let percent = settings.leader_imbalance_per_broker_percentage.unsigned_abs();
         let planned = controller.balance_leaders(percent, MOVES_MAX, &members.damaged);
         if planned.response < MOVES_MAX {

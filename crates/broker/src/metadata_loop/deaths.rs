@@ -14,12 +14,12 @@ use tidelog_metadata::{
 use tidelog_peers::{Answer, Peers};
 use tidelog_types::{BrokerEpoch, BrokerId};
 use tokio::sync::oneshot;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{RunningLoop, members::Members};
 
-/// Ticks of Raft within which every living node gives a sign: two election timeouts.
-const SILENT_TICKS: u32 = 30;
+/// The shortest silence timeout, in Raft ticks: a lease must outlast the election of a controller.
+const SILENT_TICKS: u32 = 40;
 
 /// A living node gives a sign at least so often: the metadata leader sends it a heartbeat of Raft
 /// every 50 ms, or with each tick where those are longer.
@@ -33,7 +33,8 @@ pub(super) type Arriving =
 /// What was last seen of other nodes.
 #[derive(Debug, Default)]
 pub(super) struct Signs {
-    seen: BTreeMap<BrokerId, Instant>,
+    /// When the links to and from each broker that was ever heard last both worked.
+    seen: BTreeMap<BrokerId, Option<Instant>>,
     /// Brokers that count as dead and are not fenced yet, and since when.
     dead: BTreeMap<BrokerId, Instant>,
     /// Brokers that want to leave every ISR, and since when.
@@ -49,15 +50,24 @@ impl Signs {
     }
 
     /// This node leads from now on. Whoever led before it may have been silent for a while.
-    pub fn begin(&mut self, peers: &Peers, image: &MetadataImage, sessions: &mut BrokerSessions) {
+    pub fn begin(
+        &mut self,
+        peers: &Peers,
+        image: &MetadataImage,
+        sessions: &mut BrokerSessions,
+        election_timeout: Duration,
+    ) {
         self.seen.clear();
         self.dead.clear();
         for broker in image.cluster().alive() {
             let id = broker.broker_id;
             let Some(heard_at) = peers.heard_at(id) else { continue };
-            self.seen.insert(id, heard_at);
+            let exchanged_at = peers.exchanged_at(id);
+            self.seen.insert(id, exchanged_at);
+            // Other voters may have heard it, and so renewed its lease, until the election began.
+            let silent_for = exchanged_at.unwrap_or(heard_at).elapsed().min(election_timeout);
             match broker.raft_id.is_some() && broker.raft_id == self.last_leader {
-                true => sessions.on_replaced(id),
+                true => sessions.on_replaced(id, silent_for),
                 false => sessions.expect_sign(id),
             }
         }
@@ -67,6 +77,11 @@ impl Signs {
     /// A broker is in sync where it was, and means to stay.
     pub fn stays(&mut self, broker_id: BrokerId) {
         self.leaving.remove(&broker_id);
+    }
+
+    /// Whether a broker has asked others to take over, as when its disk is full.
+    pub fn is_leaving(&self, broker_id: BrokerId) -> bool {
+        self.leaving.contains_key(&broker_id)
     }
 
     /// Counts whoever gave a sign since the last look.
@@ -81,28 +96,37 @@ impl Signs {
         self.leaving.retain(|id, _| !is_fenced(*id));
         for broker in image.cluster().alive() {
             let id = broker.broker_id;
-            let Some(heard_at) = peers.heard_at(id) else { continue };
-            if self.seen.insert(id, heard_at) != Some(heard_at) {
-                sessions.on_sign(id, now);
+            if peers.heard_at(id).is_none() {
+                continue;
+            }
+            let exchanged_at = peers.exchanged_at(id);
+            match self.seen.insert(id, exchanged_at) {
+                before if exchanged_at > before.flatten() => sessions.on_sign(id, now),
+                None => sessions.expect_sign(id),
+                Some(_) => {}
             }
         }
     }
 }
 
 impl Members {
-    /// How long a node may give no sign of life. Elections follow the round trips, and so does
-    /// this.
+    /// How long a node may give no sign of life: as configured, or longer where elections take longer.
     pub(super) fn silence_max(&self, image: &MetadataImage) -> Duration {
-        self.tick(image) * SILENT_TICKS
+        self.silence.max(self.tick(image) * SILENT_TICKS).min(self.session)
     }
 
     fn dead(&mut self, image: &MetadataImage) -> Vec<(BrokerId, BrokerEpoch, Death)> {
-        let (now, silence_max) = (self.now(), self.silence_max(image));
+        let (now, silence_max, quorum_age) =
+            (self.now(), self.silence_max(image), self.quorum_age());
         let sessions = self.sessions.as_mut().expect("a leader has sessions");
         sessions.set_silence_max(silence_max);
         self.cluster.peers.dead().into_iter().for_each(|id| sessions.on_death(id));
         self.signs.look(&self.cluster.peers, image, sessions, now);
-        let expired = sessions.expired(now, image.cluster());
+        let was_mass_silence = sessions.is_mass_silence();
+        let expired = sessions.expired(now, image.cluster(), quorum_age);
+        if sessions.is_mass_silence() && !was_mass_silence {
+            info!(delay = ?silence_max, "most brokers are silent: waiting before fencing them");
+        }
         let dead = &mut self.signs.dead;
         dead.retain(|id, _| expired.iter().any(|(expired, ..)| expired == id));
         for (id, ..) in &expired {
@@ -144,17 +168,19 @@ impl RunningLoop {
         if dead.is_empty() {
             return;
         }
-        let controller = &self.leading.as_ref().expect("only a leader fences").controller;
+        let controller = &mut self.leading.as_mut().expect("only a leader fences").controller;
         let brokers: Vec<_> = dead.iter().map(|(id, epoch, _)| (*id, *epoch)).collect();
         let planned = controller.fence_all(&brokers);
         if planned.records.iter().any(leaves_one) && !members.knows_all_dead(&self.image) {
             return; // the next look knows more
         }
         for (broker, _, death) in dead.iter().filter(|(id, ..)| planned.response.contains(id)) {
+            controller.reachability_mut().forget(*broker);
             let why = match death {
                 Death::Ended => "its process has ended",
-                Death::Silent => "nothing comes from it",
+                Death::Silent => "it and the controller don't reach each other in both directions",
                 Death::Expired => "it sends no heartbeats",
+                Death::Stale => "its metadata is behind and makes no progress",
             };
             warn!(%broker, why, "a broker counts as dead: others lead what it led");
         }

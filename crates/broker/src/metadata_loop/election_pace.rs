@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Time between two looks at the round trips.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// An election begins after so many ticks without a leader.
-const TICKS: u32 = 15;
+pub(super) const ELECTION_TICKS: u32 = 15;
 /// So many round trips fit into that time.
 const ROUND_TRIPS: u32 = 10;
 /// The longest tick: a leader's death should be noticed.
@@ -41,7 +41,7 @@ impl ElectionPace {
     /// The tick that the slowest peer needs, or `None` where the present one does. It grows at once
     /// and shrinks only where half of it would do, so that it does not change all the time.
     pub fn better_tick(&self, present: Duration, slowest: Duration) -> Option<u32> {
-        let needed = (slowest * ROUND_TRIPS / TICKS).clamp(self.tick_min, TICK_MAX);
+        let needed = (slowest * ROUND_TRIPS / ELECTION_TICKS).clamp(self.tick_min, TICK_MAX);
         let needed = Duration::from_millis(needed.as_micros().div_ceil(1000) as u64);
         let is_better = needed > present || needed * 2 <= present;
         is_better.then_some(needed.as_millis() as u32)

@@ -18,7 +18,8 @@ use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode};
 use super::{
     chores::Balanced,
     deaths::{Arriving, Signs},
-    election_pace::ElectionPace,
+    election_pace::{ELECTION_TICKS, ElectionPace},
+    handover::BetterController,
 };
 use crate::cluster::{BrokerRequest, Cluster};
 
@@ -40,7 +41,8 @@ pub(crate) struct Members {
     pub(super) me: BrokerId,
     /// The listener of other nodes.
     listener: String,
-    session: Duration,
+    pub(super) session: Duration,
+    pub(super) silence: Duration,
     started: Instant,
     /// Index at which each broker last registered or changed.
     changed_at: BTreeMap<BrokerId, u64>,
@@ -53,6 +55,7 @@ pub(crate) struct Members {
     pub(super) isolated_at: BTreeMap<BrokerId, Duration>,
     pub(super) pace: ElectionPace,
     pub(super) balanced: Balanced,
+    pub(super) better_controller: Option<BetterController>,
     /// Whether a block of producer ids is on its way.
     asks_for_ids: bool,
 }
@@ -67,15 +70,24 @@ pub(crate) struct MembersConfig {
     pub listener: String,
     /// `broker.session.timeout.ms`
     pub session: Duration,
+    /// `broker.silence.timeout.ms`
+    pub silence: Duration,
     /// The shortest length of a tick: the configured one.
     pub tick: Duration,
 }
 
 impl Members {
     pub fn new(config: MembersConfig) -> Members {
-        let MembersConfig { cluster, requests, raft, me, listener, session, tick: tick_min } =
-            config;
-        cluster.touch.set_tick(tick_min);
+        let MembersConfig {
+            cluster,
+            requests,
+            raft,
+            me,
+            listener,
+            session,
+            silence,
+            tick: tick_min,
+        } = config;
         Members {
             requests,
             ticks: tick(check_interval(session)),
@@ -84,6 +96,7 @@ impl Members {
             me,
             listener,
             session,
+            silence,
             started: Instant::now(),
             changed_at: BTreeMap::new(),
             sessions: None,
@@ -93,6 +106,7 @@ impl Members {
             isolated_at: BTreeMap::new(),
             pace: ElectionPace::new(tick_min),
             balanced: Balanced::default(),
+            better_controller: None,
             asks_for_ids: false,
         }
     }
@@ -107,10 +121,13 @@ impl Members {
         let interval = check_interval(self.session);
         let mut sessions = BrokerSessions::new(self.me, self.session, interval, self.now());
         sessions.set_silence_max(self.silence_max(image));
-        self.signs.begin(&self.cluster.peers, image, &mut sessions);
+        let election_timeout = self.tick(image) * ELECTION_TICKS;
+        self.signs.begin(&self.cluster.peers, image, &mut sessions, election_timeout);
+        self.better_controller = None;
         self.sessions = Some(sessions);
         self.damaged = DamagedReplicas::default();
         self.cluster.set_leading(term);
+        self.cluster.is_missed.notify_one();
         self.tell_raft(image);
     }
 
@@ -120,6 +137,9 @@ impl Members {
         self.arriving.clear(); // they ask whoever leads by now
         self.signs.follow(leader);
         self.cluster.set_leading(0);
+        if leader.is_some() {
+            self.cluster.is_missed.notify_one();
+        }
     }
 
     /// Takes the next image.
@@ -141,7 +161,6 @@ impl Members {
         }
         if let Some(tick_ms) = image.cluster().tick_ms().filter(|_| delta.tick_length) {
             self.raft.set_tick(Duration::from_millis(tick_ms.into()));
-            self.cluster.touch.set_tick(Duration::from_millis(tick_ms.into()));
         }
         self.cluster.followed.send_replace(image.index());
     }
@@ -206,6 +225,15 @@ impl Members {
     pub fn slowest_voter(&self) -> Option<Duration> {
         let group = self.raft.group();
         group.voters.iter().filter_map(|raft_id| self.cluster.peers.round_trip(*raft_id)).max()
+    }
+
+    /// How long ago a majority of voters last responded to this controller.
+    pub fn quorum_age(&self) -> Duration {
+        let group = self.raft.group();
+        let voters = group.peers.iter().filter(|peer| group.voters.contains(&peer.raft_id));
+        let mut silent_ms: Vec<u64> = voters.map(|peer| peer.silent_ms).chain([0]).collect();
+        silent_ms.sort_unstable();
+        Duration::from_millis(silent_ms[silent_ms.len() / 2])
     }
 
     /// The block has come, or there is none.

@@ -155,9 +155,10 @@ impl Company {
             wants_shutdown,
             cannot_write: false,
             damaged: Vec::new(),
+            broken_links: None,
         };
         let answer = self.ask(node, Request::Heartbeat(heartbeat));
-        assert_eq!(answer, Answer::Heartbeat { is_fenced: false });
+        assert!(matches!(answer, Answer::Heartbeat { is_fenced: false, .. }), "{answer:?}");
     }
 
     fn create(&self, name: &str, replicas: &[i32]) -> Uuid {

@@ -6,8 +6,8 @@ use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
     ProducerId, TopicIdPartition, Uuid,
     replication::{
-        DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest, IsrState, News,
-        Position,
+        BrokenLinks, DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest, IsrState,
+        News, Position,
     },
 };
 use tokio_util::codec::Decoder as _;
@@ -119,6 +119,10 @@ impl Author {
                     id: author.id(),
                     is_suspect: author.0.random(),
                 }),
+                broken_links: self.0.random::<bool>().then(|| BrokenLinks {
+                    outbound: self.many(Self::broker_id),
+                    inbound: self.many(Self::broker_id),
+                }),
             }),
             2 => Request::Forward {
                 frame: self.bytes(),
@@ -180,7 +184,12 @@ impl Author {
         Reply::Answer(match kind % 10 {
             0 => return Reply::SnapshotHeld(index),
             1 => Answer::Registered { broker_epoch: self.broker_epoch(), index },
-            2 => Answer::Heartbeat { is_fenced: self.0.random() },
+            2 => Answer::Heartbeat {
+                is_fenced: self.0.random(),
+                silence_timeout_ms: self.0.random(),
+                quorum_age_ms: self.0.random(),
+                index: self.0.random(),
+            },
             3 => Answer::Forwarded { frame: self.bytes(), index },
             4 => Answer::ProducerIds { first: ProducerId(self.number()), count: 1000 },
             5 => Answer::NotLeader { leader: self.0.random::<bool>().then_some(index) },

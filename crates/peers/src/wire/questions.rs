@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use tidelog_types::replication::{
-    DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest, IsrState, News, Position,
+    BrokenLinks, DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest, IsrState,
+    News, Position,
 };
 
 use super::{
@@ -113,7 +114,7 @@ enums! {
     }
     Answer {
         1 => Registered { broker_epoch, index },
-        2 => Heartbeat { is_fenced },
+        2 => Heartbeat { is_fenced, silence_timeout_ms @ 4, quorum_age_ms @ 4, index @ 4 },
         3 => Forwarded { frame, index },
         4 => ProducerIds { first, count },
         5 => NotLeader { leader },
@@ -133,7 +134,11 @@ enums! {
 }
 
 structs! {
-    Heartbeat { broker_id, broker_epoch, metadata_index, wants_shutdown, cannot_write, damaged }
+    Heartbeat {
+        broker_id, broker_epoch, metadata_index, wants_shutdown, cannot_write, damaged,
+        broken_links @ 4
+    }
+    BrokenLinks { outbound, inbound }
     FetchRecords { broker_epoch, session, number, positions, left, bytes_max, wait_ms }
     Position { id, leader_epoch, fetch_offset, last_fetched_epoch }
     DamagedReplica { id, is_suspect }

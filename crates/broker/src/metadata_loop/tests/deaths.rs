@@ -97,6 +97,7 @@ impl Trio {
             me: BrokerId(1),
             listener: LISTENER.to_owned(),
             session: Duration::from_secs(60),
+            silence: Duration::from_millis(1500),
             tick: Duration::from_millis(10),
         }));
         test.state.on_event(Event::Leader { term: test.term }).expect("leads");
@@ -165,6 +166,7 @@ impl Trio {
             wants_shutdown: false,
             cannot_write: false,
             damaged,
+            broken_links: None,
         };
         let (reply, _) = oneshot::channel();
         self.test.state.on_broker_request(BrokerRequest::Heartbeat(heartbeat, reply));

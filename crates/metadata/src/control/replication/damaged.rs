@@ -76,7 +76,8 @@ impl Controller {
         }
         if before.leader == Some(broker_id) {
             let in_sync = before.replicas.iter().filter(|id| before.isr.contains(id));
-            let heir = in_sync.copied().find(|id| is_whole(id) && cluster.is_active(*id));
+            let whole = in_sync.copied().filter(|id| is_whole(id) && cluster.is_active(*id));
+            let heir = self.reachability.best_leader(whole, before, cluster);
             after.leader = heir.or(after.leader);
         }
         settle(&mut after, cluster, rules);

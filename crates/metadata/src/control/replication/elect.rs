@@ -75,7 +75,8 @@ impl Controller {
         }
     }
 
-    /// The change that has the preferred replica lead; `None` where it is not in sync.
+    /// The change that has the preferred replica lead; `None` where it is not in sync, or fewer
+    /// followers reach it than the present leader.
     fn prefer(
         &self,
         (topic_id, number): (TopicId, i32),
@@ -85,7 +86,10 @@ impl Controller {
         let preferred = preferred(state);
         let may_lead =
             |id: &BrokerId| state.isr.contains(id) && self.image.cluster().is_active(*id);
-        preferred.filter(may_lead)?;
+        let candidates = preferred.filter(may_lead).into_iter().chain(state.leader);
+        if self.reachability.best_leader(candidates, state, self.image.cluster()) != preferred {
+            return None;
+        }
         let mut after = PartitionRegistration { leader: preferred, ..state.clone() };
         settle(&mut after, self.image.cluster(), rules);
         change(topic_id, number, state, &after)

@@ -21,7 +21,7 @@ const UNCLEAN: &str = "unclean.leader.election.enable";
 
 impl Controller {
     /// What a topic's settings say about its leaders, by all that was planned so far.
-    pub(crate) fn election_rules(&self, topic: &str) -> ElectionRules {
+    pub(crate) fn election_rules(&self, topic: &str) -> ElectionRules<'_> {
         let configs = self.image.configs();
         let own = configs.get(&ConfigResource::Topic(topic.to_owned()));
         let shared = configs.get(&ConfigResource::Broker(None));
@@ -36,6 +36,7 @@ impl Controller {
         ElectionRules {
             min_insync_replicas: configs.min_insync(topic, min_insync_replicas),
             may_lose_records: may_lose_records.unwrap_or(defaults.unclean_leader_election_enable),
+            reachability: &self.reachability,
         }
     }
 
@@ -111,8 +112,8 @@ impl Controller {
     fn resettle<'a>(
         &'a self,
         topic: &'a TopicImage,
-        before: ElectionRules,
-        after: ElectionRules,
+        before: ElectionRules<'a>,
+        after: ElectionRules<'a>,
     ) -> impl Iterator<Item = (bool, PartitionChange)> + 'a {
         topic.partitions().filter_map(move |(number, state)| {
             let minimum =

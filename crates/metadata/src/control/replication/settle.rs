@@ -6,17 +6,20 @@ use tidelog_types::{BrokerId, LeaderEpoch, PartitionEpoch, TopicId};
 use crate::{
     MinInsync,
     image::ClusterImage,
+    reachability::Reachability,
     record::{PartitionChange, PartitionRegistration},
 };
 
-/// What a topic's settings say about its leaders.
+/// What decides about a topic's leaders: its settings, and the links between brokers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ElectionRules {
+pub(crate) struct ElectionRules<'a> {
     /// `min.insync.replicas`
     pub min_insync_replicas: MinInsync,
     /// Whether a replica that lacks records may lead where nobody else can.
     /// `unclean.leader.election.enable`
     pub may_lose_records: bool,
+    /// Of equally eligible replicas, the one that the most followers reach is elected.
+    pub reachability: &'a Reachability,
 }
 
 impl PartitionRegistration {
@@ -58,7 +61,7 @@ pub(crate) fn settle(
         complete.retain(|id| state.replicas.contains(id));
     }
     if state.isr.is_empty() {
-        let heir = heir(state, &complete, cluster);
+        let heir = heir(state, &complete, cluster, rules.reachability);
         if let Some(heir) = heir {
             state.isr.push(heir);
         } else if let Some(heir) = most_complete(state, cluster).filter(|_| rules.may_lose_records)
@@ -69,7 +72,8 @@ pub(crate) fn settle(
         }
     }
     if !state.leader.is_some_and(|leader| state.isr.contains(&leader)) {
-        state.leader = state.replicas.iter().find(|id| state.isr.contains(id)).copied();
+        let in_sync = state.replicas.iter().copied().filter(|id| state.isr.contains(id));
+        state.leader = rules.reachability.best_leader(in_sync, state, cluster);
     }
     if state.leader.is_some() {
         state.last_known_elr.clear();
@@ -86,9 +90,11 @@ fn heir(
     state: &PartitionRegistration,
     complete: &[BrokerId],
     cluster: &ClusterImage,
+    reachability: &Reachability,
 ) -> Option<BrokerId> {
     let is_alive = |id: BrokerId| cluster.broker(id).is_some_and(|broker| !broker.fenced);
-    let active = complete.iter().copied().find(|id| cluster.is_active(*id));
+    let active = complete.iter().copied().filter(|id| cluster.is_active(*id));
+    let active = reachability.best_leader(active, state, cluster);
     active.or(state.leader.filter(|leader| complete.contains(leader) && is_alive(*leader)))
 }
 

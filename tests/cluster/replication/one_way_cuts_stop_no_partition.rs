@@ -1,0 +1,78 @@
+//! A firewall keeps some nodes from connecting to others, for ever. Every partition takes writes as
+//! long as two nodes reach each other.
+
+use std::time::{Duration, Instant};
+
+use tidelog_tests::{
+    cluster::{Cluster, PATIENCE},
+    links::Way,
+    programs::wait_until,
+    topics::{NewTopic, wait_until_in_sync},
+};
+
+use crate::{
+    REPLICAS, options,
+    requests::{ONE_ON_EACH, elect_preferred, write_anywhere},
+    sized,
+};
+
+const TOPIC: &str = "firewalled";
+/// The availability rule.
+const WRITABLE_WITHIN: Duration = Duration::from_secs(5);
+
+/// Nodes by their roles: 0 is the controller. The first of a pair can't connect to the second.
+type Shape = Vec<(usize, usize)>;
+
+#[test]
+fn every_partition_takes_writes_under_one_way_cuts() {
+    let cluster = start();
+    // A follower's controller port is closed to both peers, and then the controller's own.
+    let ordinary = vec![vec![(0, 1), (2, 1)], vec![(1, 0), (2, 0)]];
+    for shape in sized(ordinary, shapes_with_a_working_pair()) {
+        let nodes = restore(&cluster);
+        for (from, to) in &shape {
+            cluster.links().set_one_way(nodes[*from], nodes[*to], Way::Firewalled);
+        }
+        let began = Instant::now();
+        (0..ONE_ON_EACH.len()).for_each(|partition| write_anywhere(&cluster, TOPIC, partition));
+        let took = began.elapsed();
+        eprintln!("{shape:?}: every partition took a write after {took:?}");
+        assert!(took < WRITABLE_WITHIN, "{shape:?}: {took:?}");
+    }
+}
+
+#[test]
+fn a_controller_that_cannot_reach_a_broker_hands_over_to_a_voter_that_can() {
+    let cluster = start();
+    let [controller, unreachable, third] = restore(&cluster);
+    cluster.links().set_one_way(controller, unreachable, Way::Firewalled);
+    wait_until("the third node is the controller", PATIENCE, || cluster.leader() == third);
+    // The creation returns once the node that forwarded it has the new metadata.
+    NewTopic::on("later", &[&[unreachable, third]]).create(&cluster[unreachable]);
+    (0..ONE_ON_EACH.len()).for_each(|partition| write_anywhere(&cluster, TOPIC, partition));
+}
+
+fn start() -> Cluster {
+    let cluster = Cluster::start_linked(3, options());
+    NewTopic::on(TOPIC, &ONE_ON_EACH).create(&cluster[1]);
+    cluster
+}
+
+/// Opens all links and waits until each node leads its partition. Returns the nodes by their roles.
+fn restore(cluster: &Cluster) -> [usize; 3] {
+    cluster.numbers().for_each(|node| cluster.links().set_around(node, Way::Open));
+    cluster.wait_until_whole();
+    wait_until_in_sync(cluster, TOPIC, REPLICAS);
+    elect_preferred(&mut cluster[cluster.leader()].wire(), TOPIC, ONE_ON_EACH.len());
+    (0..ONE_ON_EACH.len()).for_each(|partition| write_anywhere(cluster, TOPIC, partition));
+    let controller = cluster.leader();
+    [0, 1, 2].map(|role| (controller - 1 + role) % 3 + 1)
+}
+
+/// All 36 sets of one-way cuts that leave two nodes with a link in both directions.
+fn shapes_with_a_working_pair() -> Vec<Shape> {
+    const LINKS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
+    let has_pair = |bits: &usize| (0..3).any(|pair| bits >> (2 * pair) & 3 == 0);
+    let shape = |bits: usize| (0..6).filter(|n| bits >> n & 1 == 1).map(|n| LINKS[n]).collect();
+    (1..64).filter(has_pair).map(shape).collect()
+}
