@@ -233,6 +233,10 @@ impl Broker {
         let partitions = image.topics().iter().flat_map(|topic| topic.partitions());
         let behind = partitions.filter(|(_, state)| lacks_records(state)).count();
         if behind == 0 {
+            let comparing = self.replicas.count_comparing(&image);
+            if comparing > 0 {
+                return Some(format!("comparing {comparing} logs with those of other replicas"));
+            }
             self.has_caught_up.store(true, Ordering::Relaxed);
             return None;
         }

@@ -33,7 +33,11 @@ pub(crate) fn tell<T>(reply: ReplyTo<T>, answer: Result<T, ErrorCode>) {
 /// What a handler asks of the metadata thread.
 pub(crate) enum Command {
     Plan(Box<dyn Planning>),
-    NextProducerId { reply: ReplyTo<ProducerId> },
+    /// A plan whose response waits until the partitions that it changes have leaders.
+    ElectBestLogs(Box<dyn Planning>),
+    NextProducerId {
+        reply: ReplyTo<ProducerId>,
+    },
 }
 
 /// A request that the controller plans, whatever its answer is made of.
@@ -55,6 +59,8 @@ pub(crate) enum PlanFailure {
     NotProposed(ErrorCode),
     /// The controller stepped down after proposing them. The next one may still commit them.
     LeadershipLost,
+    /// The elections that the plan started have not ended yet. They go on.
+    ElectionsPending,
 }
 
 /// Receives the failure of a request's plan. The handler's response is opaque to the code that
@@ -66,6 +72,7 @@ impl PlanFailure {
     pub fn error_code(self) -> ErrorCode {
         match self {
             PlanFailure::NotProposed(code) => code,
+            PlanFailure::ElectionsPending => ErrorCode::RequestTimedOut,
             PlanFailure::LeadershipLost => ErrorCode::NotController,
         }
     }
@@ -107,7 +114,7 @@ impl Command {
     /// Answers without doing it.
     pub fn refuse(self, code: ErrorCode) {
         match self {
-            Command::Plan(planning) => planning.refuse(code),
+            Command::Plan(planning) | Command::ElectBestLogs(planning) => planning.refuse(code),
             Command::NextProducerId { reply } => tell(reply, Err(code)),
         }
     }
@@ -199,7 +206,11 @@ impl ControllerHandle {
         election: Election,
     ) -> Asked<Vec<Elected>> {
         let items = partitions.as_ref().map_or(1, Vec::len);
-        self.plan(items, move |controller| {
+        let command = match election {
+            Election::Preferred => Command::Plan,
+            Election::Unclean => Command::ElectBestLogs,
+        };
+        self.plan_as(command, items, move |controller| {
             let partitions = partitions.unwrap_or_else(|| {
                 let topics = controller.image().topics().iter();
                 let all = topics.flat_map(|topic| {
@@ -264,9 +275,19 @@ impl ControllerHandle {
         items: usize,
         planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
     ) -> Asked<T> {
+        self.plan_as(Command::Plan, items, planning)
+    }
+
+    fn plan_as<T: Send + 'static>(
+        &self,
+        command: fn(Box<dyn Planning>) -> Command,
+        items: usize,
+        planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
+    ) -> Asked<T> {
         let place = self.room.enter(items);
         let is_let_in = place.is_some();
-        let (command, asked) = asking(planning, place, self.failure_slot.clone());
+        let (planning, asked) = asking(planning, place, self.failure_slot.clone());
+        let command = command(planning);
         match is_let_in {
             true => self.send(command),
             false => command.refuse(ErrorCode::RequestTimedOut),
@@ -291,16 +312,17 @@ impl ControllerHandle {
 pub(crate) fn plan<T: Send + 'static>(
     plan: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
 ) -> (Command, Asked<T>) {
-    asking(plan, None, None)
+    let (planning, asked) = asking(plan, None, None);
+    (Command::Plan(planning), asked)
 }
 
 fn asking<T: Send + 'static>(
     plan: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
     place: Option<Place>,
     failure_slot: Option<FailureSlot>,
-) -> (Command, Asked<T>) {
+) -> (Box<dyn Planning>, Asked<T>) {
     let (reply, asked) = oneshot::channel();
-    (Command::Plan(Box::new(Asking { plan, reply, failure_slot, _place: place })), asked)
+    (Box::new(Asking { plan, reply, failure_slot, _place: place }), asked)
 }
 
 #[cfg(test)]

@@ -12,7 +12,9 @@ impl AppendError {
     pub fn error_code(&self) -> ErrorCode {
         match self {
             AppendError::NotLeader => ErrorCode::NotLeaderOrFollower,
-            AppendError::NotEnoughReplicas => ErrorCode::NotEnoughReplicas,
+            AppendError::NotEnoughReplicas | AppendError::CheckingLog => {
+                ErrorCode::NotEnoughReplicas
+            }
             AppendError::Producer(error) => error.error_code(),
             AppendError::Storage(error) => storage(error),
         }
@@ -64,6 +66,7 @@ pub(crate) fn coordinator(error: &AppendError) -> ErrorCode {
             ErrorCode::NotCoordinator
         }
         AppendError::NotEnoughReplicas
+        | AppendError::CheckingLog
         | AppendError::Storage(
             StorageError::DiskFull { .. }
             | StorageError::Suspect

@@ -6,6 +6,7 @@
 
 mod alter_isr;
 mod beside;
+mod best_log;
 mod brokers;
 mod chores;
 mod deaths;
@@ -35,7 +36,6 @@ use tidelog_raft::{Event, ProposeError, RaftHandle};
 use tidelog_types::{ErrorCode, ProducerId};
 use tracing::{debug, error, info};
 
-use self::producer_ids::ProducerIds;
 pub(crate) use self::{
     beside::Publishing,
     members::{Members, MembersConfig},
@@ -43,6 +43,7 @@ pub(crate) use self::{
     starter::Starter,
     stepped::SteppedLoop,
 };
+use self::{best_log::BestLogs, producer_ids::ProducerIds};
 use crate::{
     config::NodeSettings,
     controller_handle::{Command, PlanFailure, ReplyTo, Settle},
@@ -130,6 +131,7 @@ struct Leading {
     controller: Controller,
     /// Proposals in flight, oldest first, and who waits for them.
     parked: VecDeque<Parked>,
+    best_logs: BestLogs,
 }
 
 struct Parked {
@@ -215,7 +217,9 @@ impl RunningLoop {
         self.given.metrics.is_controller.set(1);
         let image = Arc::clone(&self.image);
         let controller = Controller::with_config(image, self.given.controller.clone());
-        self.leading = Some(Leading { term, controller, parked: VecDeque::new() });
+        let me = self.given.registration.broker_id;
+        let best_logs = BestLogs::new(&self.image, me, self.given.members.as_ref());
+        self.leading = Some(Leading { term, controller, parked: VecDeque::new(), best_logs });
         self.bootstrap()?;
         self.register()?;
         if let Some(members) = &mut self.given.members {
@@ -342,7 +346,14 @@ impl RunningLoop {
             members.follow(&self.image, &delta);
         }
         let planned = self.answer_brokers(replies);
+        if let Some(leading) = &mut self.leading {
+            leading.best_logs.follow(&self.image, &delta);
+        }
         self.publishing.publish(Arc::clone(&self.image), delta, planned);
+        // A node that runs alone has opened its logs only once it has registered.
+        if self.given.starter.is_told() {
+            self.advance_elections();
+        }
     }
 
     /// What holds for a topic that was given no settings may have been changed.
@@ -375,7 +386,10 @@ impl RunningLoop {
     fn on_command(&mut self, command: Command) {
         match (command, &self.leading) {
             (Command::NextProducerId { reply }, _) => self.next_producer_id(reply),
-            (Command::Plan(planning), None) => planning.refuse(ErrorCode::NotController),
+            (Command::Plan(planning) | Command::ElectBestLogs(planning), None) => {
+                planning.refuse(ErrorCode::NotController);
+            }
+            (Command::ElectBestLogs(planning), Some(_)) => self.start_elections(planning),
             (Command::Plan(planning), Some(leading)) => {
                 let (records, settle) = planning.plan(&leading.controller);
                 self.propose(records, vec![Reply::Planned(settle)]);

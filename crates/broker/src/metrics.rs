@@ -110,6 +110,8 @@ metrics_table! {
         pub lag: IntGaugeVec = gauges("tidelog_replication_lag_records", &["follower"]);
         /// Times that this node became the leader of a partition.
         pub elections: IntCounter = counter("tidelog_partition_elections_total");
+        /// Elections that may have lost acknowledged records, counted on the active controller.
+        pub unclean_elections: IntCounter = counter("tidelog_unclean_elections_total");
     }
 }
 

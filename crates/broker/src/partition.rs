@@ -4,6 +4,7 @@
 //! collected there and told afterwards. Lock order is the leader's news, the change of role,
 //! partition, then log; a fetch's list of what changed comes last.
 
+mod comparing;
 mod copying;
 mod error;
 mod followers;
@@ -158,6 +159,9 @@ impl Partition {
             return Err(AppendError::NotLeader);
         }
         let replica = &mut state.replica;
+        if replica.is_checking_log(|| self.shared.clock.elapsed()) {
+            return Err(AppendError::CheckingLog);
+        }
         let (leader_epoch, verdict) = replica.check_append(&batch, acks, expiry_ms)?;
         let mut followers = Vec::new();
         let base_offset = match verdict {

@@ -7,14 +7,18 @@ mod topics;
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
 use arc_swap::{ArcSwap, Guard};
-use tidelog_types::{BrokerId, Clock, TopicId, TopicIdPartition, topic_settings::TopicSettings};
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{
+    BrokerId, Clock, TopicId, TopicIdPartition, replication::LogSummary,
+    topic_settings::TopicSettings,
+};
 use tidelog_wal::{Compaction, LogSettings, RecoveredPartition, Wal, WalError};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use self::topics::Hosted;
 pub use self::topics::{Following, LookupError, Topic, Topics};
@@ -22,8 +26,11 @@ use crate::{
     damage::DamagedPartitions,
     metrics::BrokerMetrics,
     partition::{Leadership, Partition},
-    replication::{Followed, Throttles},
+    replication::{Followed, LogConflicts, Throttles},
 };
+
+/// How long after a start a leader refuses appends while a follower has not shown its log.
+const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What metadata says of one topic.
 pub struct TopicSpec {
@@ -89,6 +96,10 @@ pub struct ReplicaManager {
     throttles: Throttles,
     /// Topics with a replica that comes back while its old log is still going.
     returning: Mutex<BTreeSet<TopicId>>,
+    conflicts: LogConflicts,
+    /// The topics that existed at the start, and the deadline of their startup checks. A restored
+    /// disk can lack such a topic's log altogether.
+    at_startup: OnceLock<(BTreeSet<TopicId>, Duration)>,
 }
 
 impl ReplicaManager {
@@ -110,6 +121,8 @@ impl ReplicaManager {
             followed: Arc::default(),
             throttles: Throttles::default(),
             returning: Mutex::default(),
+            conflicts: LogConflicts::default(),
+            at_startup: OnceLock::new(),
         }
     }
 
@@ -121,6 +134,42 @@ impl ReplicaManager {
     /// What this broker follows.
     pub(crate) fn followed(&self) -> &Arc<Followed> {
         &self.followed
+    }
+
+    /// Makes the logs of these topics check themselves against the other replicas before they take
+    /// appends. Called once, before the first log is opened.
+    pub(crate) fn begin_startup_checks(&self, topics: BTreeSet<TopicId>) {
+        let deadline = self.clock.elapsed() + STARTUP_CHECK_TIMEOUT;
+        assert!(self.at_startup.set((topics, deadline)).is_ok(), "a broker starts once");
+    }
+
+    /// The partitions for which the controller is to elect the best log.
+    pub(crate) fn conflicts(&self) -> &LogConflicts {
+        &self.conflicts
+    }
+
+    /// How many replicas here wait for a startup check or for an election by best log.
+    pub(crate) fn count_comparing(&self, image: &MetadataImage) -> usize {
+        let states = image.topics().iter().flat_map(|topic| topic.partitions());
+        let electing =
+            states.filter(|(_, it)| it.awaits_best_log() && it.replicas.contains(&self.me));
+        let topics = self.topics();
+        let led = topics.iter().flat_map(|topic| topic.hosted_here());
+        electing.count() + led.filter(|partition| partition.is_checking_log()).count()
+    }
+
+    /// Describes these partitions' logs for elections by best log.
+    pub(crate) fn describe_logs(&self, ids: &[TopicIdPartition]) -> Vec<LogSummary> {
+        let topics = self.topics();
+        let describe = |id: &TopicIdPartition| {
+            let hosted = topics.with_id(id.topic_id).and_then(|topic| topic.hosted(id.partition));
+            let is_suspect = matches!(hosted, Some(Hosted::Failed));
+            match hosted.and_then(Hosted::log) {
+                Some(partition) => partition.describe_for_election(),
+                None => LogSummary { is_suspect, ..LogSummary::EMPTY },
+            }
+        };
+        ids.iter().map(describe).collect()
     }
 
     /// How fast records may go between brokers.
@@ -269,6 +318,17 @@ impl ReplicaManager {
         match role {
             Role::Leads(leadership) => {
                 let partition = self.open(place, recovered(place.id))?;
+                let leader_epoch = leadership.leader_epoch;
+                if partition.is_ahead_of_metadata(leader_epoch) {
+                    warn!(
+                        partition = partition.log().name(), %leader_epoch,
+                        "the log has a later leader epoch than the metadata; asking the controller \
+                         to elect the best log"
+                    );
+                    self.conflicts.report(place.id, leader_epoch);
+                    partition.resign();
+                    return Ok(Hosted::Resting(partition));
+                }
                 partition.lead(self.me, &leadership);
                 Ok(Hosted::Led(partition, leadership.leader_epoch))
             }
@@ -300,7 +360,13 @@ impl ReplicaManager {
             return Ok(Arc::clone(partition));
         }
         let (recovered, clock) = (recovered.as_ref(), Arc::clone(&self.clock));
-        Partition::open(&self.wal, place.id, recovered, place.settings, clock).map(Arc::new)
+        let partition = Partition::open(&self.wal, place.id, recovered, place.settings, clock)?;
+        if let Some((topics, deadline)) = self.at_startup.get()
+            && topics.contains(&place.id.topic_id)
+        {
+            partition.begin_startup_check(*deadline);
+        }
+        Ok(Arc::new(partition))
     }
 
     /// Neither leads nor follows. The log stays open: whoever leads it again goes on at its real

@@ -1,13 +1,13 @@
 //! A controller as a test drives it: it plans, plays, restarts, and checks that every way to a
 //! state comes to the same one.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tidelog_types::{BrokerEpoch, BrokerId, TopicId, Uuid};
+use tidelog_types::{BrokerEpoch, BrokerId, TopicId, Uuid, replication::LogSummary};
 
 use crate::{
-    Controller, ControllerError, ControllerResult, CreateTopic, CreateTopicResult, MetadataDelta,
-    MetadataImage, RegisterBrokerRequest, TopicReference,
+    BEST_LOG_TIMEOUT, BestLogElections, Controller, ControllerError, ControllerResult, CreateTopic,
+    CreateTopicResult, MetadataDelta, MetadataImage, RegisterBrokerRequest, TopicReference,
     control::features::{METADATA_FEATURE, supported_features},
     decode_records, encode_records,
     record::{Endpoint, MetadataRecord, PartitionRegistration, SecurityProtocol},
@@ -162,6 +162,16 @@ impl ControllerTest {
     ) -> Vec<crate::DeleteTopicResult> {
         let result = self.controller.delete_topics(references);
         self.play(result)
+    }
+
+    /// Finishes the pending elections by best log. Every unfenced replica reports an empty log.
+    pub(crate) fn elect_among_empty_logs(&mut self) {
+        let mut elections = BestLogElections::new(&self.image, Duration::ZERO, None);
+        for (replica, partitions) in elections.next_requests(&self.image) {
+            elections.on_response(replica, Some(vec![LogSummary::EMPTY; partitions.len()]));
+        }
+        let planned = elections.plan(&self.controller, BEST_LOG_TIMEOUT);
+        self.play(planned);
     }
 
     pub(crate) fn topic_id(&self, name: &str) -> TopicId {

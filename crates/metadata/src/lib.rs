@@ -30,10 +30,10 @@ pub use control::{
     features::{FeatureUpdate, UpgradeType},
     producer_ids::ProducerIdBlock,
     replication::{
-        CreatePartitions, CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic,
-        DamagedReplicas, DeleteTopicResult, DeletedTopic, Election, ElectionReason, LeaderChange,
-        LeaderIsolation, MIN_INSYNC, MinInsync, Reassignment, ReplicaAssignment, TopicReference,
-        is_internal_topic,
+        BEST_LOG_TIMEOUT, BestLogElected, BestLogElections, CreatePartitions,
+        CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic, DamagedReplicas,
+        DeleteTopicResult, DeletedTopic, Election, ElectionReason, LeaderChange, LeaderIsolation,
+        MIN_INSYNC, MinInsync, Reassignment, ReplicaAssignment, TopicReference, is_internal_topic,
     },
 };
 pub use controller::{Controller, ControllerConfig, ControllerResult};

@@ -7,6 +7,7 @@ use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, Offset, ProducerId, TopicIdPartition,
     replication::{
         BrokenLinks, DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest,
+        LogConflict, LogSummary,
     },
 };
 
@@ -59,6 +60,22 @@ pub enum Request {
     Time,
     /// A group coordinator measures the lag in partitions that the other broker leads.
     LogOffsets(Vec<OffsetsQuery>),
+    /// The controller compares the logs of partitions that have no leader.
+    DescribeLogs {
+        /// The broker responds once it has applied the metadata up to this index.
+        metadata_index: u64,
+        /// The partitions.
+        partitions: Vec<TopicIdPartition>,
+    },
+    /// A replica asks the controller to elect the best logs.
+    ReportLogConflicts {
+        /// Which broker.
+        broker_id: BrokerId,
+        /// Its registration.
+        broker_epoch: BrokerEpoch,
+        /// One for each partition.
+        conflicts: Vec<LogConflict>,
+    },
 }
 
 /// A broker's sign of life.
@@ -154,6 +171,10 @@ pub enum Answer {
     },
     /// One for each query, in their order; `None` where the broker doesn't serve the partition.
     LogOffsets(Vec<Option<LogOffsets>>),
+    /// One summary for each partition, in the order of the request.
+    Logs(Vec<LogSummary>),
+    /// The controller has committed what the reported conflicts require.
+    LogConflictsReported,
     /// Nothing was done: another node leads the metadata.
     NotLeader {
         /// Its Raft id, where known.

@@ -17,6 +17,9 @@ pub struct Follower {
     pub(crate) is_matched: bool,
     /// The high watermark that fetches here were told of last.
     pub(crate) told: Offset,
+    /// The leader may lack acknowledged records, so the log may be truncated below its high
+    /// watermark. Ends when the log matches.
+    pub(crate) accepts_loss: bool,
 }
 
 /// What is to be done with a follower's log.
@@ -34,6 +37,31 @@ pub enum Step {
     AskAgain,
     /// The leader sends nothing for now.
     Refused(ErrorCode),
+    /// The leader lacks acknowledged records. Truncate nothing, and report it to the controller.
+    Conflict {
+        /// The first offset that the leader wants truncated.
+        from: Offset,
+        /// This follower's high watermark.
+        high_watermark: Offset,
+    },
+}
+
+impl Step {
+    /// The first offset that this step removes from a log because the leader's log differs.
+    #[must_use]
+    pub fn truncates_from(
+        self,
+        log_start_offset: Offset,
+        log_end_offset: Offset,
+    ) -> Option<Offset> {
+        match self {
+            Step::Cut(to) => Some(to),
+            // A start above the log's end means that the leader has deleted these records.
+            Step::BeginAnew(at) => (at <= log_end_offset).then_some(log_start_offset),
+            Step::Ignore | Step::Copy | Step::AskAgain | Step::Refused(_) => None,
+            Step::Conflict { .. } => None,
+        }
+    }
 }
 
 impl Follower {
@@ -46,6 +74,7 @@ impl Follower {
             leaders_log_start: Offset::ZERO,
             is_matched: false,
             told: high_watermark,
+            accepts_loss: false,
         }
     }
 }

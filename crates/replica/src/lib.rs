@@ -5,6 +5,7 @@
 //! - A leader's high watermark never goes back, and never passes what anybody has on disk who may
 //!   be in sync.
 //! - A follower tells what it has on disk only where that is what its leader has.
+//! - A follower truncates below its high watermark only after [`Replica::accept_loss`].
 //! - Leader epochs and their start offsets rise together.
 //! - A client's view of its fetch session's partitions is what full fetches would have told it.
 //! - A producer's state changes only by replaying batches that have their place in the log, so a

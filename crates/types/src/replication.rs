@@ -170,3 +170,60 @@ pub struct IsrState {
     /// The in-sync replicas.
     pub isr: Vec<BrokerId>,
 }
+
+/// How far a replica's log reaches, for an election by best log (KIP-966).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogSummary {
+    /// First offset still readable.
+    pub log_start_offset: Offset,
+    /// Everything below is on disk.
+    pub log_end_offset: Offset,
+    /// The newest leader epochs that have records, oldest first, each with its start offset.
+    pub epochs: Vec<(LeaderEpoch, Offset)>,
+    /// The highest leader epoch that the replica has seen, with or without records.
+    pub highest_epoch: LeaderEpoch,
+    /// Some records can't be read back.
+    pub is_damaged: bool,
+    /// Records may be missing without a trace, so that the other fields prove nothing.
+    pub is_suspect: bool,
+}
+
+impl LogSummary {
+    /// A replica that has never had a record.
+    pub const EMPTY: LogSummary = LogSummary {
+        log_start_offset: Offset::ZERO,
+        log_end_offset: Offset::ZERO,
+        epochs: Vec::new(),
+        highest_epoch: LeaderEpoch::NONE,
+        is_damaged: false,
+        is_suspect: false,
+    };
+
+    /// Leader epoch of the last batch; [`LeaderEpoch::NONE`] if there is none.
+    #[must_use]
+    pub fn last_epoch(&self) -> LeaderEpoch {
+        self.epochs.last().map_or(LeaderEpoch::NONE, |(epoch, _)| *epoch)
+    }
+
+    /// Whether this log provably has every record of `other` that it has not deleted.
+    #[must_use]
+    pub fn contains(&self, other: &LogSummary) -> bool {
+        if other.epochs.is_empty() || other.log_end_offset <= self.log_start_offset {
+            return other.log_end_offset <= self.log_end_offset;
+        }
+        let shared = self.epochs.iter().position(|(epoch, _)| *epoch == other.last_epoch());
+        shared.is_some_and(|shared| {
+            let next = self.epochs.get(shared + 1);
+            other.log_end_offset <= next.map_or(self.log_end_offset, |(_, start)| *start)
+        })
+    }
+}
+
+/// A replica's report that the leader of this epoch may lack acknowledged records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogConflict {
+    /// The partition.
+    pub id: TopicIdPartition,
+    /// The epoch in which the sender leads or follows.
+    pub leader_epoch: LeaderEpoch,
+}

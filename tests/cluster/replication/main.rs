@@ -49,6 +49,7 @@ mod rolling_restarts_lose_nothing;
 mod short_pauses_change_no_leader;
 mod silence_loses_nothing;
 mod stopping_nodes_wait_for_nobody;
+mod the_best_log_leads;
 mod waiting_clients_hear_of_the_new_leader;
 mod writing_goes_on_soon_after_a_failure;
 

@@ -99,7 +99,7 @@ pub(super) fn is_for_next_controller(frame: &Bytes, failure_slot: &FailureSlot) 
     match failure_slot.get() {
         Some(PlanFailure::NotProposed(code)) => *code == ErrorCode::NotController,
         Some(PlanFailure::LeadershipLost) => api_key_of(frame).is_some_and(is_repeatable),
-        None => false,
+        Some(PlanFailure::ElectionsPending) | None => false,
     }
 }
 

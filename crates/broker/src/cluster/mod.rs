@@ -22,9 +22,12 @@ use std::{
 use arc_swap::ArcSwap;
 use crossbeam::channel::{Sender, TrySendError};
 use tidelog_metadata::{MetadataImage, ProducerIdBlock, RegisterBrokerRequest};
-use tidelog_peers::{Answer, Heartbeat, Peers};
+use tidelog_peers::{Answer, AskError, Heartbeat, Peers};
 use tidelog_raft::{RaftHandle, Role};
-use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, replication::IsrRequest};
+use tidelog_types::{
+    BrokerEpoch, BrokerId, ErrorCode,
+    replication::{IsrRequest, LogConflict},
+};
 use tokio::{
     runtime::Handle,
     sync::{Notify, oneshot, watch},
@@ -63,6 +66,15 @@ pub(crate) enum BrokerRequest {
         silent: Vec<BrokerId>,
         reply: oneshot::Sender<Answer>,
     },
+    /// A replica asks for elections by best log.
+    ReportLogConflicts {
+        broker_id: BrokerId,
+        broker_epoch: BrokerEpoch,
+        conflicts: Vec<LogConflict>,
+        reply: oneshot::Sender<Answer>,
+    },
+    /// A replica's response to the DescribeLogs request that this controller sent in `term`.
+    LogsDescribed { term: u64, replica: BrokerId, response: Result<Answer, AskError> },
     /// A broker's process has ended, as far as this node can see.
     Died(BrokerId),
     /// The block that this broker asked the metadata leader for, or none.

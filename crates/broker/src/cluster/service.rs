@@ -46,6 +46,13 @@ async fn answer(cluster: &Arc<Cluster>, from: &Introduction, request: Request) -
         }
         (Request::Time, _) => Answer::Time { wall_ms: cluster.clock.machine_wall_ms() },
         (Request::LogOffsets(queries), _) => log_offsets(cluster, queries).await,
+        (Request::DescribeLogs { metadata_index, partitions }, _) => {
+            let Some(replication) = cluster.replication.get() else {
+                let message = "the broker has not opened its logs yet".to_owned();
+                return refused(ErrorCode::NotLeaderOrFollower, message);
+            };
+            replication.describe_logs(metadata_index, &partitions).await
+        }
         _ if !cluster.leads() => cluster.not_leader(),
         (Request::Forward { frame, listener, client }, _) => {
             // Whoever answers here carries Raft's messages too.
@@ -82,11 +89,15 @@ async fn plan(cluster: &Cluster, from: &Introduction, request: Request) -> Answe
         Request::AlterIsr { broker_id, broker_epoch, wishes, silent } => {
             BrokerRequest::AlterIsr { broker_id, broker_epoch, wishes, silent, reply }
         }
+        Request::ReportLogConflicts { broker_id, broker_epoch, conflicts } => {
+            BrokerRequest::ReportLogConflicts { broker_id, broker_epoch, conflicts, reply }
+        }
         Request::Fetch(_)
         | Request::Held { .. }
         | Request::Forward { .. }
         | Request::Time
-        | Request::LogOffsets(_) => {
+        | Request::LogOffsets(_)
+        | Request::DescribeLogs { .. } => {
             unreachable!("the metadata thread isn't asked")
         }
     };

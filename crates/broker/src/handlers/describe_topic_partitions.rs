@@ -136,6 +136,8 @@ impl Page<'_> {
 
     fn partition(&self, index: i32, registration: &PartitionRegistration) -> PartitionResponse {
         let state = PartitionState::of(self.image, &self.reachable, registration);
+        // Kafka lists them only while the partition has no leader.
+        let last_known_elr = registration.leader.map_or(&registration.last_known_elr[..], |_| &[]);
         PartitionResponse::default()
             .with_error_code(state.code.code())
             .with_partition_index(index)
@@ -144,7 +146,7 @@ impl Page<'_> {
             .with_replica_nodes(wire_ids(&registration.replicas))
             .with_isr_nodes(wire_ids(&registration.isr))
             .with_eligible_leader_replicas(Some(wire_ids(&registration.elr)))
-            .with_last_known_elr(Some(wire_ids(&registration.last_known_elr)))
+            .with_last_known_elr(Some(wire_ids(last_known_elr)))
             .with_offline_replicas(state.offline)
     }
 

@@ -30,6 +30,15 @@ impl RunningLoop {
             BrokerRequest::AlterIsr { broker_id, broker_epoch, wishes, silent, reply } => {
                 self.alter_isr((broker_id, broker_epoch), &wishes, silent, reply);
             }
+            BrokerRequest::ReportLogConflicts { broker_id, broker_epoch, conflicts, reply } => {
+                let leading = self.leading.as_ref().expect("who does not lead was sorted out");
+                let controller = &leading.controller;
+                let planned = controller.report_log_conflicts(broker_id, broker_epoch, &conflicts);
+                self.settle(planned, reply, |(), _| Answer::LogConflictsReported);
+            }
+            BrokerRequest::LogsDescribed { term, replica, response } => {
+                self.on_logs_described(term, replica, response);
+            }
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
                 let leading = self.leading.as_ref().expect("who does not lead was sorted out");
                 let planned = leading.controller.allocate_producer_ids(broker_id, broker_epoch);
@@ -201,6 +210,7 @@ impl RunningLoop {
         }
         self.fence_dead();
         self.admit_arriving();
+        self.advance_elections();
         self.adapt_elections();
         self.do_chores();
         self.hand_over_to_better_controller();

@@ -105,6 +105,9 @@ impl Publisher {
         if let Some(cluster) = &self.given.cluster {
             cluster.coming.store(Arc::clone(&self.image));
         }
+        if !was_registered {
+            self.given.replicas.begin_startup_checks(specs.iter().map(|spec| spec.id).collect());
+        }
         let recovered = &mut self.given.recovered;
         self.given.replicas.apply(specs, &removed, &mut |id| recovered.remove(&id));
         self.remove_unopened(&removed);

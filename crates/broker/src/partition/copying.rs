@@ -109,6 +109,9 @@ impl Partition {
         match state.replica.plan(&fetched, self.log.log_start_offset()) {
             Step::Ignore => return Ok(Taken::Ignored),
             Step::Refused(code) => return Err(TakeError::Refused(code)),
+            Step::Conflict { from, high_watermark } => {
+                return Err(TakeError::LeaderLacksRecords { leader_epoch, from, high_watermark });
+            }
             Step::AskAgain => drop(state),
             Step::Copy => {
                 self.copy(state, entries, &fetched, reservation)?;

@@ -1,7 +1,7 @@
 //! Why a partition does not do what it is asked.
 
 use tidelog_replica::{AppendRefusal, CopyError, EpochError, ProducerError};
-use tidelog_types::{ErrorCode, Offset};
+use tidelog_types::{ErrorCode, LeaderEpoch, Offset};
 use tidelog_wal::StorageError;
 
 /// Why a batch is not appended.
@@ -13,6 +13,9 @@ pub enum AppendError {
     /// Fewer replicas are in sync than acks=all asks for.
     #[error("fewer replicas are in sync than min.insync.replicas")]
     NotEnoughReplicas,
+    /// The leader has restarted and has not compared its log with the followers' logs yet.
+    #[error("the leader has restarted and is comparing its log with the other replicas")]
+    CheckingLog,
     /// The batch does not follow what its producer sent before.
     #[error(transparent)]
     Producer(#[from] ProducerError),
@@ -54,6 +57,19 @@ pub enum TakeError {
         stated: u32,
         /// Of its bytes.
         computed: u32,
+    },
+    /// Following the leader would truncate acknowledged records.
+    #[error(
+        "the leader of epoch {leader_epoch} lacks the acknowledged records from offset {from} to \
+         {high_watermark}; this replica keeps them and asks the controller to elect the best log"
+    )]
+    LeaderLacksRecords {
+        /// The leader's epoch.
+        leader_epoch: LeaderEpoch,
+        /// The first offset that differs.
+        from: Offset,
+        /// This replica's high watermark.
+        high_watermark: Offset,
     },
     /// The batches cannot follow this log.
     #[error(transparent)]

@@ -287,6 +287,12 @@ impl Fetcher {
             let throttled = self.around.throttled_until(id, fetched.bytes());
             if let News::Refused(code) = fetched.news {
                 debug!(partition = %id, ?code, "the leader does not serve it yet");
+                // Restored metadata can be older than the log.
+                if let Some(at) = partition.position()
+                    && at.last_fetched_epoch > at.leader_epoch
+                {
+                    self.around.replicas.conflicts().report(id, at.leader_epoch);
+                }
                 let again = *again.get_or_insert_with(|| self.pause.next());
                 self.leave_alone(id, again);
                 continue;
@@ -325,6 +331,9 @@ impl Fetcher {
         }
         self.busy.insert(id);
         self.aside.spawn(async move {
+            if !around.prepare_truncation(&partition, fetched.leader_epoch) {
+                return (id, Ok(Taken::Ignored));
+            }
             let taken = match around.reserve(fetched.bytes() as u64).await {
                 Ok(mut room) => {
                     let taking = spawn_blocking(move || partition.take(fetched, &mut room));
@@ -343,6 +352,9 @@ impl Fetcher {
             // It may follow in another epoch by now.
             Ok(_) => self.tell_position(id),
             Err(error) => {
+                if let TakeError::LeaderLacksRecords { leader_epoch, .. } = error {
+                    self.around.replicas.conflicts().report(id, leader_epoch);
+                }
                 // The node stops, or the replica was removed.
                 if !matches!(error, TakeError::Storage(StorageError::Closed)) {
                     warn!(partition = %id, %error, "a leader's news could not be carried out");

@@ -146,8 +146,13 @@ impl Followers {
         position: &Position,
     ) -> Result<Arc<Partition>, News> {
         let partition = self.led(position.id).map_err(News::Refused)?;
-        partition.check_position(follower, broker_epoch, position)?;
-        Ok(partition)
+        let checked = partition.check_position(follower, broker_epoch, position);
+        if checked.is_err()
+            && let Some(leader_epoch) = partition.epoch_with_follower_ahead()
+        {
+            self.replicas.conflicts().report(position.id, leader_epoch);
+        }
+        checked.map(|()| partition)
     }
 
     fn led(&self, id: TopicIdPartition) -> Result<Arc<Partition>, ErrorCode> {

@@ -6,6 +6,7 @@
 //! * A task waits for a disk or another node, and never blocks.
 
 mod activity;
+mod conflicts;
 mod fetcher;
 mod followed;
 mod followers;
@@ -30,7 +31,9 @@ use tidelog_wal::Wal;
 use tokio::{runtime::Handle, task::JoinSet};
 
 use self::isr::Candidates;
-pub(crate) use self::{followed::Followed, followers::Followers, throttle::Throttles};
+pub(crate) use self::{
+    conflicts::LogConflicts, followed::Followed, followers::Followers, throttle::Throttles,
+};
 use crate::{cluster::Cluster, metrics::BrokerMetrics, replica_manager::ReplicaManager};
 
 /// What replication works with.
@@ -53,6 +56,7 @@ pub(crate) struct Surroundings {
 pub(crate) struct Replication {
     /// What others fetch here.
     pub followers: Followers,
+    around: Arc<Surroundings>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -70,8 +74,9 @@ impl Replication {
         );
         let mut tasks = JoinSet::new();
         tasks.spawn_on(isr::keep_in_sync(Arc::clone(&around), candidates), runtime);
-        tasks.spawn_on(follow(around), runtime);
-        Arc::new(Replication { followers, tasks: Mutex::new(tasks) })
+        tasks.spawn_on(conflicts::keep_reporting(Arc::clone(&around)), runtime);
+        tasks.spawn_on(follow(Arc::clone(&around)), runtime);
+        Arc::new(Replication { followers, around, tasks: Mutex::new(tasks) })
     }
 
     /// Ends all fetches: the log is about to close.

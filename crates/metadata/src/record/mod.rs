@@ -278,26 +278,27 @@ pub struct PartitionRegistration {
     pub partition_epoch: PartitionEpoch,
     /// Eligible leader replicas: not in sync, but complete (KIP-966).
     pub elr: Vec<BrokerId>,
-    /// The last eligible leaders known, for a recovery by hand (KIP-966).
+    /// Replicas that may hold acknowledged records which the complete ones lack (KIP-966). After an
+    /// election with loss, each replica stays here until it rejoins the ISR.
     pub last_known_elr: Vec<BrokerId>,
     /// Replicas that a reassignment adds.
     pub adding_replicas: Vec<BrokerId>,
     /// Replicas that a reassignment removes.
     pub removing_replicas: Vec<BrokerId>,
-    /// Whether the leader was elected uncleanly and is not settled yet (KIP-704).
+    /// Whether the next leader is elected by comparing logs.
     pub leader_recovery_state: LeaderRecoveryState,
     /// The data directory of each replica, or nothing while that is not told.
     pub directories: Vec<Uuid>,
 }
 
-/// Whether a leader's log may lack what an earlier one acknowledged (KIP-704).
+/// How the next leader of a partition without one is elected. The names are those of KIP-704.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(i8)]
 pub enum LeaderRecoveryState {
-    /// Elected from the ISR, or settled since.
+    /// From the complete replicas.
     #[default]
     Recovered = 0,
-    /// Elected uncleanly.
+    /// By the best log.
     Recovering = 1,
 }
 

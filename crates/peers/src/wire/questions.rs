@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tidelog_types::replication::{
     BrokenLinks, DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest, IsrState,
-    News, Position,
+    LogConflict, LogSummary, News, Position,
 };
 
 use super::{
@@ -107,6 +107,8 @@ enums! {
         7 => AlterIsr { broker_id, broker_epoch, wishes, silent @ 4 },
         10 @ 4 => Time,
         25 @ 4 => LogOffsets(queries),
+        15 @ 4 => DescribeLogs { metadata_index, partitions },
+        16 @ 4 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
     }
     Reply {
         1 => Answer(answer),
@@ -124,6 +126,8 @@ enums! {
         9 => IsrAltered { answers, index },
         10 @ 4 => Time { wall_ms },
         25 @ 4 => LogOffsets(offsets),
+        15 @ 4 => Logs(logs),
+        16 @ 4 => LogConflictsReported,
     }
     News {
         1 => Records { high_watermark, log_start_offset, batches },
@@ -148,5 +152,7 @@ structs! {
     IsrAnswer { id, result }
     OffsetsQuery { id, timestamp_at }
     LogOffsets { log_start_offset, high_watermark, timestamp_ms }
+    LogConflict { id, leader_epoch }
+    LogSummary { log_start_offset, log_end_offset, epochs, highest_epoch, is_damaged, is_suspect }
     IsrState { leader_epoch, partition_epoch, isr }
 }

@@ -60,10 +60,25 @@ impl<P, F> Replica<P, F> {
             Role::Rests | Role::Leads(_) | Role::Follows(_) => return Step::Ignore,
         }
         let step = own.step(&fetched.news);
+        // A damaged log may not know its own leader epochs, so it proves nothing.
+        let is_protected = !self.accepts_loss() && self.doubted_below.is_none();
+        let high_watermark = self.high_watermark;
+        if let Some(from) = step.truncates_from(log_start_offset, self.log_end_offset)
+            && from < high_watermark
+            && is_protected
+        {
+            return Step::Conflict { from, high_watermark };
+        }
         if let Step::Cut(to) | Step::BeginAnew(to) = step {
             self.expect_cut(to);
         }
         step
+    }
+
+    /// Whether this follower's leader was elected with loss: see [`Replica::accept_loss`].
+    #[must_use]
+    pub fn accepts_loss(&self) -> bool {
+        matches!(&self.role, Role::Follows(follower) if follower.accepts_loss)
     }
 
     /// The log is about to be cut. The high watermark is lowered first, so that no checkpoint has
@@ -134,6 +149,8 @@ impl<P, F> Replica<P, F> {
         let Role::Follows(follower) = &mut self.role else { return false };
         follower.leaders_high_watermark = leaders_high_watermark;
         let is_news = !std::mem::replace(&mut follower.is_matched, true);
+        follower.accepts_loss = false;
+        self.startup_check = None;
         self.follow_high_watermark();
         is_news
     }
@@ -202,7 +219,7 @@ impl<P, F> Replica<P, F> {
     }
 
     /// Leader epoch of the last batch; [`LeaderEpoch::NONE`] where there is none.
-    fn last_batch_epoch(&self) -> LeaderEpoch {
+    pub(super) fn last_batch_epoch(&self) -> LeaderEpoch {
         let last = Offset(self.log_end_offset.0 - 1);
         self.leader_epochs.epoch_of(last).unwrap_or(LeaderEpoch::NONE)
     }

@@ -53,6 +53,7 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
         assert!(self.leader().is_some(), "only a leader appends");
         assert_eq!(batch.base_offset, self.log_end_offset, "a batch was not placed at the end");
         self.include(batch, now_ms);
+        self.startup_check = None;
         let are_many = self.unreadable.len() >= UNREADABLE_MAX;
         let appended =
             UncommittedBatch { end_offset: self.log_end_offset, bytes, appended_at: now };
@@ -113,6 +114,9 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
         if is_suspect {
             return Err(News::Refused(ErrorCode::KafkaStorageError));
         }
+        if self.compare_follower(follower, position) {
+            return Err(News::Refused(ErrorCode::OffsetNotAvailable));
+        }
         let Position { fetch_offset, last_fetched_epoch, .. } = *position;
         if fetch_offset < log_start_offset {
             return Err(News::OutOfRange { log_start_offset, log_end_offset });
@@ -133,7 +137,9 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
         if fetch_offset > log_end_offset {
             return Err(News::OutOfRange { log_start_offset, log_end_offset });
         }
-        leader.on_match(follower, fetch_offset);
+        if let Role::Leads(leader) = &mut self.role {
+            leader.on_match(follower, fetch_offset);
+        }
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! One partition's replication on one broker: the owner of everything that is known about it.
 
+mod compares;
 mod follows;
 mod leads;
 mod restores;
@@ -10,6 +11,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use tidelog_types::{BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset};
 
+use self::compares::StartupCheck;
 pub use self::{
     follows::{Copies, may_cut},
     restores::{ReadBack, Restored},
@@ -54,6 +56,8 @@ pub struct Replica<P, F> {
     /// The epoch in which the controller was last asked for another ISR. What it answers says
     /// nothing of a later epoch.
     asked_in: Option<LeaderEpoch>,
+    /// Set while only the disk vouches for the log.
+    startup_check: Option<Box<StartupCheck>>,
 }
 
 /// What a broker is to a partition.
@@ -82,6 +86,7 @@ impl<P, F> Default for Replica<P, F> {
             purgatory: Purgatory::default(),
             unreadable: VecDeque::new(),
             asked_in: None,
+            startup_check: None,
         }
     }
 }
@@ -100,6 +105,7 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
             return self.raise_watermarks();
         }
         let failed = self.rest();
+        self.forget_followers_ahead();
         self.leader_epochs.assign(to.leader_epoch, self.log_end_offset);
         self.role = Role::Leads(Leader::new(me, to, self.log_end_offset, now));
         let risen = self.raise_watermarks();

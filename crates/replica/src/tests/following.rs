@@ -10,11 +10,12 @@ use tidelog_types::{
 use super::{batch, led};
 use crate::{Copies, CopyError, ReadBack, Replica, Restored, Step};
 
-const ID: TopicIdPartition = TopicIdPartition { topic_id: tidelog_types::Uuid::ZERO, partition: 0 };
+pub(super) const ID: TopicIdPartition =
+    TopicIdPartition { topic_id: tidelog_types::Uuid::ZERO, partition: 0 };
 
 /// A follower in this epoch that has copied batches of (base offset, records, leader epoch), all of
 /// them on disk.
-fn follower(leader_epoch: i32, batches: &[(i64, i32, i32)]) -> Replica<u64, ()> {
+pub(super) fn follower(leader_epoch: i32, batches: &[(i64, i32, i32)]) -> Replica<u64, ()> {
     let mut replica = Replica::default();
     let _ = replica.follow(LeaderEpoch(leader_epoch));
     for (base, count, epoch) in batches {
@@ -24,12 +25,12 @@ fn follower(leader_epoch: i32, batches: &[(i64, i32, i32)]) -> Replica<u64, ()> 
     replica
 }
 
-fn plan(replica: &mut Replica<u64, ()>, news: News) -> Step {
+pub(super) fn plan(replica: &mut Replica<u64, ()>, news: News) -> Step {
     let fetched = Fetched { id: ID, leader_epoch: replica.leader_epoch(), news };
     replica.plan(&fetched, Offset::ZERO)
 }
 
-fn diverging(epoch: i32, end: i64) -> News {
+pub(super) fn diverging(epoch: i32, end: i64) -> News {
     News::Diverging { epoch: LeaderEpoch(epoch), end_offset: Offset(end) }
 }
 
@@ -40,6 +41,7 @@ fn a_follower_tells_nothing_before_its_leader_found_its_log_to_be_the_same() {
     assert!(replica.on_copied(Offset(15)));
     assert_eq!(replica.held(ID).map(|held| held.durable_end_offset), Some(Offset(20)));
     assert!(!replica.on_copied(Offset(15)), "once is enough");
+    replica.accept_loss(LeaderEpoch(3));
     assert_eq!(plan(&mut replica, diverging(1, 10)), Step::Cut(Offset(10)));
     assert_eq!(replica.held(ID), None);
 }
@@ -61,6 +63,7 @@ fn the_high_watermark_is_the_leaders_as_far_as_it_is_on_disk() {
 fn a_cut_takes_the_high_watermark_and_leader_epochs_with_it() {
     let mut replica = follower(9, &[(0, 10, 1), (10, 10, 2), (20, 10, 5)]);
     let _ = replica.on_copied(Offset(30));
+    replica.accept_loss(LeaderEpoch(9));
     assert_eq!(plan(&mut replica, diverging(1, 12)), Step::Cut(Offset(10)));
     let _ = replica.on_durable(Offset(30)); // a sync from before the cut
     assert_eq!(replica.high_watermark(), Offset(10), "a checkpoint may come at any time");
@@ -196,6 +199,6 @@ fn a_log_that_begins_anew_remembers_nothing_of_the_old_one() {
     assert_eq!(replica.leader_epochs().epoch_of(Offset(40)), Some(LeaderEpoch(6)));
 }
 
-fn out_of_range(log_start: i64, log_end: i64) -> News {
+pub(super) fn out_of_range(log_start: i64, log_end: i64) -> News {
     News::OutOfRange { log_start_offset: Offset(log_start), log_end_offset: Offset(log_end) }
 }

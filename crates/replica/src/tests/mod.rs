@@ -1,6 +1,7 @@
 //! Replicas as leaders and followers: rules one by one, then whole clusters of them.
 
 mod cluster;
+mod comparing;
 mod following;
 mod in_sync;
 

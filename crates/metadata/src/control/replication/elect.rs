@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidelog_types::{BrokerId, TopicId, TopicIdPartition};
+use tidelog_types::{BrokerId, PartitionEpoch, TopicId, TopicIdPartition};
 
 use super::{
     damaged::DamagedReplicas,
@@ -20,7 +20,8 @@ use crate::{
 pub enum Election {
     /// The first one assigned, if it is in sync.
     Preferred,
-    /// Any that is alive, where nobody leads: if need be one that lacks records.
+    /// The one with the best log, if the partition has no leader. It may lack acknowledged records.
+    /// The plan only starts that election: see [`BestLogElections`](crate::BestLogElections).
     Unclean,
 }
 
@@ -66,11 +67,15 @@ impl Controller {
                 .ok_or(ControllerError::PreferredLeaderNotAvailable),
             Election::Unclean if state.leader.is_some() => Err(ControllerError::ElectionNotNeeded),
             Election::Unclean => {
+                if !state.replicas.iter().any(|id| self.image.cluster().is_active(*id)) {
+                    return Err(ControllerError::NoReplicaAlive);
+                }
                 let mut after = state.clone();
-                let rules = ElectionRules { may_lose_records: true, ..rules };
-                settle(&mut after, self.image.cluster(), rules);
-                let change = change(topic_id, number, state, &after);
-                change.filter(|_| after.leader.is_some()).ok_or(ControllerError::NoReplicaAlive)
+                after.await_best_log_with_loss();
+                // The response waits for the partitions that the plan names.
+                let next = PartitionEpoch(state.partition_epoch.0 + 1);
+                let unchanged = PartitionChange::new(topic_id, number, next);
+                Ok(change(topic_id, number, state, &after).unwrap_or(unchanged))
             }
         }
     }
@@ -187,6 +192,7 @@ mod tests {
         test.unfence(2).expect("its present registration");
         assert_eq!(test.partition("one", 1).leader, None);
         assert_eq!(elect(&mut test), [led, None, led, unknown, unknown]);
+        test.elect_among_empty_logs();
         let state = test.partition("one", 1);
         assert_eq!((state.leader, &*state.isr), (Some(BrokerId(2)), &[BrokerId(2)][..]));
         assert_eq!(lost(&test), Vec::<String>::new());

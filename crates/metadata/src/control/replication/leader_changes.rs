@@ -6,7 +6,7 @@ use tidelog_types::{BrokerId, LeaderEpoch};
 
 use crate::{
     image::MetadataImage,
-    record::{MetadataRecord, PartitionChange, PartitionRegistration},
+    record::{LeaderRecoveryState, MetadataRecord, PartitionChange, PartitionRegistration},
 };
 
 /// One partition gets another leader, or loses its leader.
@@ -40,6 +40,8 @@ pub enum ElectionReason {
     CannotWrite,
     Damaged,
     LeftIsr,
+    LogConflict,
+    BestLog,
 }
 
 impl fmt::Display for ElectionReason {
@@ -59,6 +61,8 @@ impl fmt::Display for ElectionReason {
             ElectionReason::CannotWrite => "the leader's disk is full or hangs",
             ElectionReason::Damaged => "the leader's log is damaged",
             ElectionReason::LeftIsr => "the leader left the ISR",
+            ElectionReason::LogConflict => "another replica has records that the leader lacks",
+            ElectionReason::BestLog => "the replica has the best log",
         })
     }
 }
@@ -98,6 +102,9 @@ impl MetadataImage {
         event: Option<ElectionReason>,
         cause: Option<ElectionReason>,
     ) -> ElectionReason {
+        if before.awaits_best_log() {
+            return ElectionReason::BestLog;
+        }
         if change.leader.flatten().is_some_and(|to| before.complete().all(|id| id != to)) {
             return ElectionReason::Unclean;
         }
@@ -109,6 +116,9 @@ impl MetadataImage {
             (None, None) => ElectionReason::Unregistered,
             (None, Some(broker)) if broker.fenced => ElectionReason::Fenced,
             (None, Some(broker)) if !broker.is_active() => ElectionReason::ControlledShutdown,
+            _ if change.leader_recovery_state == Some(LeaderRecoveryState::Recovering) => {
+                cause.unwrap_or(ElectionReason::LogConflict)
+            }
             _ if leaves(&change.replicas) => ElectionReason::Reassigned,
             _ if leaves(&change.isr) => cause.unwrap_or(ElectionReason::LeftIsr),
             _ => cause.unwrap_or(ElectionReason::Preferred),

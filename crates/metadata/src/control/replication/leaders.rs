@@ -117,8 +117,11 @@ fn is_unsettled(state: &PartitionRegistration, cluster: &ClusterImage) -> bool {
 /// Nobody may take the broker for complete. If nobody else is, the others are at least not empty.
 pub(super) fn forget(state: &mut PartitionRegistration, broker_id: BrokerId) {
     let was_lost = state.complete().next().is_none();
-    for list in [&mut state.isr, &mut state.elr, &mut state.last_known_elr] {
-        list.retain(|id| *id != broker_id);
+    state.isr.retain(|id| *id != broker_id);
+    state.elr.retain(|id| *id != broker_id);
+    // Under a leader, the list says which replicas must keep what they truncate.
+    if state.leader.is_none() {
+        state.last_known_elr.retain(|id| *id != broker_id);
     }
     if !was_lost && state.complete().next().is_none() {
         let others = state.replicas.iter().copied().filter(|id| *id != broker_id);

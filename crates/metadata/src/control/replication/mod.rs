@@ -1,5 +1,6 @@
 //! Topics and partitions: creating, deleting, and who holds what.
 
+mod best_log;
 mod create;
 mod damaged;
 mod defaults;
@@ -22,6 +23,7 @@ mod tests;
 #[cfg(test)]
 mod world;
 
+pub use best_log::{BEST_LOG_TIMEOUT, BestLogElected, BestLogElections};
 pub use create::PARTITIONS_PER_REQUEST_MAX;
 pub use create::{CreateTopic, CreateTopicResult, CreatedTopic, ReplicaAssignment};
 pub use damaged::DamagedReplicas;

@@ -7,7 +7,7 @@ use crate::{
     MinInsync,
     image::ClusterImage,
     reachability::Reachability,
-    record::{PartitionChange, PartitionRegistration},
+    record::{LeaderRecoveryState, PartitionChange, PartitionRegistration},
 };
 
 /// What decides about a topic's leaders: its settings, and the links between brokers.
@@ -55,29 +55,27 @@ pub(crate) fn settle(
     cluster: &ClusterImage,
     rules: ElectionRules,
 ) {
+    if state.leader.is_some() {
+        // A controller of an older release elects a leader without resetting this.
+        state.leader_recovery_state = LeaderRecoveryState::Recovered;
+    }
     let mut complete: Vec<BrokerId> = state.complete().collect();
     state.isr.retain(|id| state.replicas.contains(id) && cluster.is_active(*id));
     if finish_reassignment(state) {
         complete.retain(|id| state.replicas.contains(id));
     }
-    if state.isr.is_empty() {
-        let heir = heir(state, &complete, cluster, rules.reachability);
-        if let Some(heir) = heir {
+    if state.isr.is_empty() && !state.awaits_best_log() {
+        if let Some(heir) = heir(state, &complete, cluster, rules.reachability) {
             state.isr.push(heir);
-        } else if let Some(heir) = most_complete(state, cluster).filter(|_| rules.may_lose_records)
-        {
-            // What the others have beyond it is no part of the log any more.
-            complete = vec![heir];
-            state.isr.push(heir);
+        } else if rules.may_lose_records && state.replicas.iter().any(|id| cluster.is_active(*id)) {
+            state.leader_recovery_state = LeaderRecoveryState::Recovering;
         }
     }
     if !state.leader.is_some_and(|leader| state.isr.contains(&leader)) {
         let in_sync = state.replicas.iter().copied().filter(|id| state.isr.contains(id));
         state.leader = rules.reachability.best_leader(in_sync, state, cluster);
     }
-    if state.leader.is_some() {
-        state.last_known_elr.clear();
-    }
+    state.last_known_elr.retain(|id| state.replicas.contains(id) && !state.isr.contains(id));
     state.elr.clear();
     if state.isr.len() < state.min_insync_replicas(rules.min_insync_replicas) {
         state.elr = complete.into_iter().filter(|id| !state.isr.contains(id)).collect();
@@ -96,13 +94,6 @@ fn heir(
     let active = complete.iter().copied().filter(|id| cluster.is_active(*id));
     let active = reachability.best_leader(active, state, cluster);
     active.or(state.leader.filter(|leader| complete.contains(leader) && is_alive(*leader)))
-}
-
-/// The replica that leads at the price of records. One that was only behind goes before one that
-/// may be empty.
-fn most_complete(state: &PartitionRegistration, cluster: &ClusterImage) -> Option<BrokerId> {
-    let mut candidates = state.last_known_elr.iter().chain(&state.replicas);
-    candidates.find(|id| cluster.is_active(**id)).copied()
 }
 
 /// Ends a reassignment as soon as all that are to stay are in sync; says whether it did.
@@ -145,6 +136,8 @@ pub(crate) fn change(
         last_known_elr: lists(|state| &state.last_known_elr),
         adding_replicas: lists(|state| &state.adding_replicas),
         removing_replicas: lists(|state| &state.removing_replicas),
+        leader_recovery_state: Some(after.leader_recovery_state)
+            .filter(|state| *state != before.leader_recovery_state),
         directories: forgets_directories.then(Vec::new),
         ..unchanged.clone()
     };

@@ -427,6 +427,7 @@ fn run(seed: u64) {
     }
     checks::heal(&mut world);
     checks::check(&world);
+    assert!(world.nodes.iter().all(|node| node.conflicts == 0), "a false report of a conflict");
 }
 
 /// Where anybody may lead, whatever he lacks.

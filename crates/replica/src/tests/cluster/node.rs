@@ -32,6 +32,8 @@ pub(super) struct Node {
     pub applied: usize,
     /// A position was sent, and no answer came.
     pub awaits_news: bool,
+    /// How often it truncated below its high watermark.
+    pub conflicts: usize,
 }
 
 impl Node {
@@ -44,6 +46,7 @@ impl Node {
             broker_epoch: 0,
             applied: 0,
             awaits_news: false,
+            conflicts: 0,
         }
     }
 
@@ -134,6 +137,11 @@ impl Node {
         self.awaits_news = false;
         match self.replica.plan(fetched, self.disk.log.start) {
             Step::Ignore | Step::Refused(_) | Step::AskAgain => None,
+            Step::Conflict { .. } => {
+                self.conflicts += 1;
+                self.replica.accept_loss(fetched.leader_epoch);
+                self.take(fetched)
+            }
             Step::Copy => self.copy(fetched),
             Step::Cut(to) => {
                 self.disk.truncate(to);

@@ -105,6 +105,7 @@ fn a_replica_that_lacks_records_leads_only_where_the_topic_allows_it() {
     let mut planned = ControllerResult { records, response: () };
     test.controller.follow_settings(&mut planned.records);
     test.play(planned);
+    test.elect_among_empty_logs();
     let state = test.partition("topic", 0);
     assert_eq!((state.leader, &*state.isr), (Some(BrokerId(1)), &[BrokerId(1)][..]));
     assert_eq!(state.elr, [], "what broker 3 has beyond it is lost");

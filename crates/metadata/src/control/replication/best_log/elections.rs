@@ -1,0 +1,214 @@
+//! Which replicas the active controller still has to ask for their logs, and when it stops waiting.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tidelog_types::{
+    BrokerEpoch, BrokerId, LeaderEpoch, TopicIdPartition, replication::LogSummary,
+};
+
+use super::{BestLogElected, Logs};
+use crate::{
+    controller::{Controller, ControllerResult},
+    delta::{MetadataDelta, TopicDelta},
+    image::{ClusterImage, MetadataImage, TopicImage},
+    record::{MetadataRecord, PartitionRegistration},
+};
+
+/// How long an election waits for the replicas' responses.
+pub const BEST_LOG_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most partitions in one request.
+const PARTITIONS_PER_REQUEST_MAX: usize = 1000;
+
+/// The elections by best log that one controller has not finished.
+#[derive(Debug)]
+pub struct BestLogElections {
+    pending: BTreeMap<TopicIdPartition, PendingElection>,
+    /// At most one request for each broker.
+    in_flight: BTreeMap<BrokerId, InFlightRequest>,
+    /// A new controller may be the first node of a cluster that starts. Until this time it also
+    /// waits for fenced replicas before it accepts a loss.
+    startup_deadline: Duration,
+    /// Set on a node that has no connection to other brokers.
+    sole_broker: Option<BrokerId>,
+}
+
+#[derive(Debug)]
+struct PendingElection {
+    /// The epoch in which the partition has no leader.
+    leader_epoch: LeaderEpoch,
+    /// `None` while all replicas are fenced.
+    deadline: Option<Duration>,
+    /// Each is valid for one registration. `None`: the broker's release cannot describe logs.
+    responses: BTreeMap<BrokerId, (BrokerEpoch, Option<LogSummary>)>,
+}
+
+#[derive(Debug)]
+struct InFlightRequest {
+    broker_epoch: BrokerEpoch,
+    partitions: Vec<(TopicIdPartition, LeaderEpoch)>,
+}
+
+impl BestLogElections {
+    /// Takes over the elections of the committed `image`, for a controller that is active from
+    /// `now`. On a node that runs alone, `sole_broker` is the only broker that can respond.
+    #[must_use]
+    pub fn new(
+        image: &MetadataImage,
+        now: Duration,
+        sole_broker: Option<BrokerId>,
+    ) -> BestLogElections {
+        let mut elections = BestLogElections {
+            pending: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            startup_deadline: if sole_broker.is_some() { now } else { now + BEST_LOG_TIMEOUT },
+            sole_broker,
+        };
+        for topic in image.topics().iter() {
+            topic.partitions().for_each(|(number, _)| elections.track(topic, number));
+        }
+        elections
+    }
+
+    /// Starts and ends elections as the next committed image says.
+    pub fn follow(&mut self, image: &MetadataImage, delta: &MetadataDelta) {
+        for (topic_id, change) in &delta.topics {
+            match (image.topics().get_by_id(*topic_id), change) {
+                (Some(topic), TopicDelta::Changed(numbers)) => {
+                    numbers.iter().for_each(|number| self.track(topic, *number));
+                }
+                (Some(topic), _) => topic.partitions().for_each(|(n, _)| self.track(topic, n)),
+                (None, _) => self.pending.retain(|id, _| id.topic_id != *topic_id),
+            }
+        }
+    }
+
+    /// The partitions to ask each broker about now. The caller ends each request with
+    /// [`BestLogElections::on_response`] or [`BestLogElections::on_failure`].
+    pub fn next_requests(
+        &mut self,
+        image: &MetadataImage,
+    ) -> Vec<(BrokerId, Vec<TopicIdPartition>)> {
+        let mut requests: BTreeMap<BrokerId, InFlightRequest> = BTreeMap::new();
+        for (id, election) in &self.pending {
+            let Some(state) = image.topics().partition(*id) else { continue };
+            for (replica, broker_epoch) in unfenced(state, image.cluster(), self.sole_broker) {
+                if self.in_flight.contains_key(&replica)
+                    || election.response(replica, broker_epoch).is_some()
+                {
+                    continue;
+                }
+                let new = || InFlightRequest { broker_epoch, partitions: Vec::new() };
+                let partitions = &mut requests.entry(replica).or_insert_with(new).partitions;
+                if partitions.len() < PARTITIONS_PER_REQUEST_MAX {
+                    partitions.push((*id, election.leader_epoch));
+                }
+            }
+        }
+        let ids =
+            |request: &InFlightRequest| request.partitions.iter().map(|(id, _)| *id).collect();
+        let next = requests.iter().map(|(replica, request)| (*replica, ids(request))).collect();
+        self.in_flight.append(&mut requests);
+        next
+    }
+
+    /// Takes a broker's logs, in the order of the request. `None`: its release cannot describe logs.
+    pub fn on_response(&mut self, from: BrokerId, logs: Option<Vec<LogSummary>>) {
+        let Some(request) = self.in_flight.remove(&from) else { return };
+        let logs: Vec<_> = match logs {
+            Some(logs) => logs.into_iter().map(Some).collect(),
+            None => vec![None; request.partitions.len()],
+        };
+        for ((id, leader_epoch), log) in request.partitions.into_iter().zip(logs) {
+            if let Some(election) = self.pending.get_mut(&id)
+                && election.leader_epoch == leader_epoch
+            {
+                election.responses.insert(from, (request.broker_epoch, log));
+            }
+        }
+    }
+
+    /// A request failed. The next call of [`BestLogElections::next_requests`] repeats it.
+    pub fn on_failure(&mut self, from: BrokerId) {
+        self.in_flight.remove(&from);
+    }
+
+    /// Plans the elections that have all their responses, or have timed out.
+    pub fn plan(
+        &mut self,
+        controller: &Controller,
+        now: Duration,
+    ) -> ControllerResult<Vec<BestLogElected>> {
+        let (mut records, mut response) = (Vec::new(), Vec::new());
+        let cluster = controller.image.cluster();
+        for (id, election) in &mut self.pending {
+            let state = controller.image.topics().partition(*id);
+            // The result may be proposed and not yet committed.
+            let is_current = |state: &PartitionRegistration| {
+                state.awaits_best_log() && state.leader_epoch == election.leader_epoch
+            };
+            let Some(state) = state.filter(|state| is_current(state)) else { continue };
+            let asked: Vec<_> = unfenced(state, cluster, self.sole_broker).collect();
+            let deadline = election.deadline.unwrap_or(now + BEST_LOG_TIMEOUT);
+            election.deadline = (!asked.is_empty()).then_some(deadline);
+            let responded = asked.iter().filter_map(|(replica, broker_epoch)| {
+                Some((*replica, election.response(*replica, *broker_epoch)?))
+            });
+            let mut logs: Logs<'_> = responded.collect();
+            let has_complete = state.complete().any(|replica| logs.contains_key(&replica));
+            let expected = match now < self.startup_deadline && !has_complete {
+                true => state.replicas.len(),
+                false => asked.len(),
+            };
+            if logs.len() < expected && now < deadline {
+                continue;
+            }
+            // A broker that is shutting down must not lead, and no worse log is to lead instead.
+            let is_stopping = |replica: &BrokerId| !cluster.is_active(*replica);
+            if logs.keys().any(is_stopping) && now < deadline {
+                continue;
+            }
+            logs.retain(|replica, _| !is_stopping(replica));
+            if let Some((change, elected)) = controller.elect_best_log(*id, &logs) {
+                records.push(MetadataRecord::PartitionChange(change));
+                response.extend(elected);
+            }
+        }
+        ControllerResult { records, response }
+    }
+
+    fn track(&mut self, topic: &TopicImage, partition: i32) {
+        let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
+        let Some(state) = topic.partition(partition).filter(|state| state.awaits_best_log()) else {
+            self.pending.remove(&id);
+            return;
+        };
+        let leader_epoch = state.leader_epoch;
+        if self.pending.get(&id).is_none_or(|known| known.leader_epoch != leader_epoch) {
+            let responses = BTreeMap::new();
+            self.pending.insert(id, PendingElection { leader_epoch, deadline: None, responses });
+        }
+    }
+}
+
+impl PendingElection {
+    fn response(
+        &self,
+        replica: BrokerId,
+        broker_epoch: BrokerEpoch,
+    ) -> Option<Option<&LogSummary>> {
+        let (responded_in, log) = self.responses.get(&replica)?;
+        (*responded_in == broker_epoch).then_some(log.as_ref())
+    }
+}
+
+/// The replicas that an election asks, each with its registration.
+fn unfenced(
+    state: &PartitionRegistration,
+    cluster: &ClusterImage,
+    sole_broker: Option<BrokerId>,
+) -> impl Iterator<Item = (BrokerId, BrokerEpoch)> {
+    let brokers = state.replicas.iter().filter_map(|replica| cluster.broker(*replica));
+    brokers
+        .filter(move |broker| !broker.fenced && sole_broker.is_none_or(|id| id == broker.broker_id))
+        .map(|broker| (broker.broker_id, broker.broker_epoch))
+}

@@ -1,0 +1,152 @@
+//! After a restore, the replica with the best log leads, whatever the metadata says.
+
+use std::{
+    fs,
+    path::Path,
+    process::{Command, Output},
+    time::UNIX_EPOCH,
+};
+
+use bytes::Bytes;
+use kafka_protocol::messages::ElectLeadersRequest;
+use tidelog_tests::{
+    batch::{self, Batch},
+    cluster::{Cluster, PATIENCE},
+    node::{Node, Options},
+    programs::{finish, tidelog, wait_until},
+    topics::{NewTopic, leader_of, partitions, wait_until_in_sync},
+};
+
+use crate::{REPLICAS, options};
+
+const TOPIC: &str = "orders";
+const ELECTED_WITH_LOSS: &str = "elected the best log; acknowledged records may be lost";
+const REPORTED: &str = "asks the controller to elect the best log";
+
+#[test]
+fn an_unclean_election_prefers_the_surviving_log_to_empty_replicas() {
+    let mut cluster = start(options().expect_log(ELECTED_WITH_LOSS).expect_log("no cluster yet"));
+    write(&cluster, 0..10);
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    // Its own metadata says that node 3 has left the ISR, as in a backup of a stopped node.
+    assert!(cluster[3].terminate().success());
+    cluster.kill();
+    cluster.forget_votes();
+    [1, 2].into_iter().for_each(|node| cluster[node].wipe());
+    let data_dir = cluster[3].dir().to_str().expect("a UTF-8 path");
+    let done = command(&["raft", "lead-alone", "--yes", "--data-dir", data_dir]);
+    assert!(done.status.success(), "{done:?}");
+    cluster[3].restart();
+    for node in [1, 2] {
+        cluster[node].change(|options| options.set("node.accept.loss", "true"));
+    }
+    cluster.restart();
+
+    let all_unclean = ElectLeadersRequest::default().with_election_type(1);
+    let all_unclean = all_unclean.with_topic_partitions(None).with_timeout_ms(60_000);
+    let response = cluster[3].wire().call(&all_unclean, 2).expect("a response");
+    assert_eq!(response.error_code, 0);
+    let known = partitions(&cluster[3], TOPIC).expect("a response");
+    assert_eq!(known[0].leader, Some(3), "the response waits for the election");
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    assert_eq!(read(&cluster), values(0..10));
+}
+
+/// Nodes 1 and 2 are a majority, so one of them leads before node 3 starts. The high watermark that
+/// node 3 has stored can be older than its records.
+#[test]
+fn snapshots_of_different_age_lose_no_record_that_one_of_them_holds() {
+    let mut cluster = start(options().expect_log(REPORTED));
+    for node in 1..=3 {
+        write(&cluster, (node - 1) * 10..node * 10);
+        take_snapshot(&mut cluster, node);
+    }
+    cluster.kill();
+    cluster.numbers().for_each(|node| restore_snapshot(&cluster, node));
+    start_without_node_3(&mut cluster);
+    cluster.restart();
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    write(&cluster, 30..31);
+    assert_eq!(read(&cluster), values(0..31));
+}
+
+fn start(options: Options) -> Cluster {
+    let cluster = Cluster::start(3, options.small_bounds());
+    NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
+    cluster
+}
+
+fn start_without_node_3(cluster: &mut Cluster) {
+    [1, 2].into_iter().for_each(|node| cluster[node].spawn());
+    [1, 2].into_iter().for_each(|node| cluster[node].wait_until_ready());
+    wait_until_in_sync(cluster, TOPIC, 2);
+}
+
+/// Copies the directory of a running node, once it has every record.
+fn take_snapshot(cluster: &mut Cluster, node: usize) {
+    wait_until_in_sync(cluster, TOPIC, REPLICAS);
+    cluster[node].pause();
+    copy(cluster[node].dir(), &cluster.beside(&format!("snapshot-{node}")));
+    cluster[node].resume();
+}
+
+/// Restores a snapshot so that it looks like the original. The node keeps its metadata log: on a
+/// busy machine a node can be fenced between the snapshots, and only their records are to differ.
+fn restore_snapshot(cluster: &Cluster, node: usize) {
+    let (dir, snapshot) = (cluster[node].dir(), cluster.beside(&format!("snapshot-{node}")));
+    fs::remove_dir_all(snapshot.join("raft")).expect("a metadata log");
+    copy(&dir.join("raft"), &snapshot.join("raft"));
+    cluster[node].wipe();
+    copy(&snapshot, dir);
+    let mark = dir.join("original");
+    let made = fs::metadata(&mark).and_then(|file| file.created()).expect("a creation time");
+    let made_ns = made.duration_since(UNIX_EPOCH).expect("after 1970").as_nanos();
+    fs::write(mark, format!("made_ns={made_ns}\n")).expect("a file");
+}
+
+fn copy(from: &Path, to: &Path) {
+    let mut cp = Command::new("cp");
+    cp.arg("-a").arg(from).arg(to);
+    assert!(finish(cp, "").status.success());
+}
+
+fn command(arguments: &[&str]) -> Output {
+    let mut command = Command::new(tidelog());
+    command.args(arguments);
+    finish(command, "")
+}
+
+fn values(numbers: impl Iterator<Item = usize>) -> Vec<Vec<u8>> {
+    numbers.map(|number| format!("record {number}").into_bytes()).collect()
+}
+
+fn leader(cluster: &Cluster) -> &Node {
+    &cluster[leader_of(&cluster[1], TOPIC, 0)]
+}
+
+/// Writes one batch with `acks=all`. A retry can store it twice, which [`read`] allows for.
+fn write(cluster: &Cluster, numbers: impl Iterator<Item = usize>) {
+    let batch = Batch::new(values(numbers)).encode().freeze();
+    wait_until("the batch is acknowledged", PATIENCE, || {
+        leader(cluster).wire().produce(TOPIC, batch.clone()).is_ok_and(|(code, _)| code == 0)
+    });
+}
+
+/// The values up to the high watermark, without those that a retry repeated.
+fn read(cluster: &Cluster) -> Vec<Vec<u8>> {
+    let mut batches = Vec::new();
+    wait_until("the leader serves its whole log", PATIENCE, || {
+        let mut wire = leader(cluster).wire();
+        let is_settled = wire.list_offset(TOPIC, -1).is_ok_and(|(code, _)| code == 0);
+        let fetched = wire.fetch(TOPIC, 0, 1 << 20).expect("a response");
+        batches = batch::split(fetched.records);
+        is_settled && fetched.error_code == 0
+    });
+    let values_of = |(_, batch): &(i64, Bytes)| -> Vec<Vec<u8>> {
+        let records = batch::records(batch).into_iter();
+        records.map(|(_, _, value)| value.expect("a value")).collect()
+    };
+    let mut values: Vec<_> = batches.iter().map(values_of).collect();
+    values.dedup();
+    values.concat()
+}
