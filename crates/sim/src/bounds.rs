@@ -3,6 +3,7 @@
 use crate::{
     network::Network,
     node::{Node, QUEUE_BYTES_MAX, RAFT_MEMORY_BYTES, Running, WAL_BYTES_MAX},
+    violation::{Check, ensure},
 };
 
 /// Files that it may have open: the segments that it is allowed, and those of both logs.
@@ -19,7 +20,12 @@ pub fn check(nodes: &[Node], network: &Network) {
     for node in nodes {
         let Some(running) = &node.running else { continue };
         for (what, found, max) in taken(node, running, network) {
-            assert!(found <= max, "node {} has {found} {what}, and may have {max}", node.id);
+            ensure!(
+                Check::Bounds,
+                found <= max,
+                "node {} has {found} {what}, and may have {max}",
+                node.id
+            );
         }
     }
 }
@@ -28,7 +34,7 @@ fn taken(node: &Node, running: &Running, network: &Network) -> [(&'static str, u
     let gauge = |gauge: &prometheus::IntGauge| gauge.get() as u64;
     let metrics = &running.wal_metrics;
     // A start finds in the log what was on its way to the segments.
-    let tail_max = node.tail_bytes_max + WAL_BYTES_MAX;
+    let tail_max = node.scenario.tail_bytes_max + WAL_BYTES_MAX;
     // What isn't applied yet stays: twice as much as a node takes from its leader.
     let raft_max = 4 * RAFT_MEMORY_BYTES;
     [

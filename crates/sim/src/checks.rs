@@ -1,37 +1,37 @@
 //! What must be true after every event, whatever happened.
 //!
-//! What nodes say is compared with what all of them together have said before. Groups are looked at
-//! by their own members, in `group.rs`; transactions are not served.
+//! Each node's state is compared with what all nodes together have reported before. Groups are
+//! checked by their own members, in `group.rs`; transactions are not served.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash as _, Hasher as _},
-    path::{Path, PathBuf},
     sync::Arc,
 };
 
-use tidelog_broker::partition::Partition;
+use tidelog_broker::partition::{Partition, View};
 use tidelog_metadata::{MetadataImage, record::PartitionRegistration, snapshot};
 use tidelog_raft::Role;
-use tidelog_types::{
-    BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset, ProducerId, TopicIdPartition, Uuid,
-};
+use tidelog_types::{BatchHeader, BrokerId, LeaderEpoch, Offset, TopicId, TopicIdPartition, Uuid};
 
 use crate::{
-    clients::led,
+    coverage::{Situation, reach},
+    damage::Damage,
     node::{Node, Running},
-    producer::Signed,
+    scenario::Scenario,
+    truth::{TrueTime, Truth},
+    violation::{Check, ensure},
 };
 
-/// The directory whose files hold records of all partitions.
-const ALL_PARTITIONS: &str = "/data/wal";
-
-/// What everybody together has said: it must stay so.
-#[derive(Default)]
+/// What all nodes together have reported: it must stay so.
 pub struct Ghost {
-    /// What all topics are created with.
-    min_insync: u32,
-    partitions: BTreeMap<i32, Truth>,
+    scenario: Scenario,
+    pub time: TrueTime,
+    /// The partitions that clients use, as long as their topic exists.
+    pub partitions: BTreeMap<TopicIdPartition, Truth>,
+    pub damage: Damage,
+    /// Topics whose deletion was requested.
+    pub deletions: BTreeSet<TopicId>,
     /// The newest metadata that any node has: it is committed.
     newest: Arc<MetadataImage>,
     /// A fingerprint of the metadata at each index.
@@ -41,119 +41,54 @@ pub struct Ghost {
     /// Who leads Raft in each term.
     terms: BTreeMap<u64, u64>,
     /// Which process leads a partition in each epoch.
-    leaders: BTreeMap<(i32, LeaderEpoch), Uuid>,
+    leaders: BTreeMap<(TopicIdPartition, LeaderEpoch), Uuid>,
     /// How far each process's log was compared with the truth, and in which epoch it followed.
-    compared: BTreeMap<(Uuid, i32), (LeaderEpoch, Offset)>,
-    /// Nodes whose disk lost something: they need not have what they had.
-    lossy: BTreeSet<BrokerId>,
-    /// Directories in which a node's files have wrong bits. Nobody else may have some there too:
-    /// then no disk would have the records any more.
-    damaged: Vec<(BrokerId, PathBuf)>,
+    compared: BTreeMap<(Uuid, TopicIdPartition), (LeaderEpoch, Offset)>,
 }
 
-/// What is known of one partition.
-#[derive(Default)]
-struct Truth {
-    /// Batches that consumers may have seen, by their base offsets.
-    seen: BTreeMap<Offset, BatchHeader>,
-    seen_end: Offset,
-    /// Batches that a consumer had before they were looked at.
-    read_first: BTreeMap<Offset, BatchHeader>,
-    acknowledged: BTreeMap<Offset, Signed>,
-    acknowledged_end: Offset,
-    /// The next record of each producer.
-    records: BTreeMap<ProducerId, i32>,
+/// A partition's log on a running node.
+#[derive(Clone, Copy)]
+struct Replica<'a> {
+    node: &'a Node,
+    process: Uuid,
+    partition: &'a Partition,
+    /// The partition in the newest metadata.
+    state: &'a PartitionRegistration,
 }
 
 impl Ghost {
-    /// Nobody has said anything.
-    pub fn new(min_insync: u32) -> Ghost {
-        Ghost { min_insync, ..Ghost::default() }
-    }
-
-    /// A producer was told that a batch is safe.
-    pub fn acknowledge(&mut self, partition: i32, base_offset: Offset, signed: Signed) {
-        let truth = self.partitions.entry(partition).or_default();
-        let end = base_offset.plus(i64::from(signed.count));
-        if let Some(there) = truth.seen.get(&base_offset) {
-            let there = Signed::of(there);
-            assert_eq!(
-                there, signed,
-                "partition {partition}, {base_offset}: acknowledged, other records are there"
-            );
-        }
-        truth.acknowledged.insert(base_offset, signed);
-        truth.acknowledged_end = truth.acknowledged_end.max(end);
-    }
-
-    /// A lawful producer's batch was refused for what it sent before.
-    pub fn refused(&self, producer: ProducerId, record: i32, code: ErrorCode) {
-        assert!(
-            !self.lossy.is_empty(),
-            "producer {}: record {record} is refused, and nothing before it is missing: {code:?}",
-            producer.0
-        );
-    }
-
-    /// A consumer was given a batch.
-    pub fn read(&mut self, partition: i32, batch: &BatchHeader, crc: u32) {
-        assert_eq!(
-            batch.crc, crc,
-            "partition {partition}, {}: damaged records were served",
-            batch.base_offset
-        );
-        let truth = self.partitions.entry(partition).or_default();
-        match truth.seen.get(&batch.base_offset) {
-            Some(before) => assert_eq!(
-                before, batch,
-                "partition {partition}, {}: a record that was read is another one",
-                batch.base_offset
-            ),
-            None => {
-                assert!(
-                    batch.base_offset >= truth.seen_end,
-                    "partition {partition}, {}: a batch begins inside of one that was read before",
-                    batch.base_offset
-                );
-                truth.read_first.insert(batch.base_offset, *batch);
-            }
+    pub fn new(scenario: Scenario) -> Ghost {
+        Ghost {
+            scenario,
+            time: TrueTime::default(),
+            partitions: BTreeMap::new(),
+            damage: Damage::default(),
+            deletions: BTreeSet::new(),
+            newest: Arc::default(),
+            images: BTreeMap::new(),
+            looked_at: BTreeMap::new(),
+            terms: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+            compared: BTreeMap::new(),
         }
     }
 
-    /// Whether somebody else has everything of each partition that this node has a replica of.
-    pub fn can_lose(&self, node: BrokerId, nodes: &[Node]) -> bool {
-        let is_other = |id: &BrokerId| *id != node;
-        !self.lossy.iter().any(is_other)
-            && !self.damaged.iter().any(|(id, _)| is_other(id))
-            && self.is_elsewhere(node, nodes)
+    /// The newest metadata that any node has.
+    pub fn metadata(&self) -> &Arc<MetadataImage> {
+        &self.newest
     }
 
-    /// Whether files in a directory of this node may be damaged. Others may be damaged elsewhere.
-    pub fn can_damage(&self, node: BrokerId, nodes: &[Node], directory: &Path) -> bool {
-        let all = Path::new(ALL_PARTITIONS);
-        let clashes = |(id, there): &(BrokerId, PathBuf)| {
-            *id != node && (there == directory || there == all || directory == all)
-        };
-        let is_only_damaged = |id: &BrokerId| self.damaged.iter().any(|(known, _)| known == id);
-        !self.damaged.iter().any(clashes)
-            && self.lossy.iter().all(|id| *id == node || is_only_damaged(id))
-            && self.is_elsewhere(node, nodes)
+    /// A partition that clients use, in the newest metadata.
+    pub fn state(&self, id: TopicIdPartition) -> &PartitionRegistration {
+        self.newest.topics().partition(id).expect("clients use only partitions that exist")
     }
 
-    /// A file of this node has a wrong bit.
-    pub fn damage(&mut self, node: BrokerId, file: &Path) {
-        self.lossy.insert(node);
-        self.damaged.extend(file.parent().map(|directory| (node, directory.to_owned())));
+    pub fn truth(&mut self, id: TopicIdPartition) -> &mut Truth {
+        self.partitions.get_mut(&id).expect("clients use only partitions that exist")
     }
 
-    /// A node has an empty disk.
-    pub fn replace_disk(&mut self, node: BrokerId) {
-        self.lossy.insert(node);
-        self.damaged.retain(|(id, _)| *id != node);
-    }
-
-    /// Whether each partition has somebody else in sync who is up.
-    fn is_elsewhere(&self, node: BrokerId, nodes: &[Node]) -> bool {
+    /// Whether each partition has a running in-sync replica on another node than this one.
+    pub fn is_elsewhere(&self, node: BrokerId, nodes: &[Node]) -> bool {
         let is_up = |id: &BrokerId| {
             *id != node && nodes.iter().any(|node| node.id == *id && node.running.is_some())
         };
@@ -161,25 +96,42 @@ impl Ghost {
         partitions.all(|(_, state)| state.isr.iter().any(is_up))
     }
 
-    /// Looks at everything that can be seen without waiting.
+    /// Checks everything that can be seen without waiting.
     pub fn look(&mut self, nodes: &[Node]) {
         for node in nodes {
             let Some(running) = &node.running else { continue };
             self.look_at_metadata(running);
             self.look_at_raft(node, running);
         }
-        for node in nodes {
-            let Some(running) = &node.running else { continue };
-            self.look_at_partitions(node, running);
+        let newest = Arc::clone(&self.newest);
+        let ids: Vec<TopicIdPartition> = self.partitions.keys().copied().collect();
+        let mut replicas = Vec::new();
+        let running = nodes.iter().filter_map(|node| Some((node, node.running.as_ref()?)));
+        let hosted: Vec<_> = running
+            .map(|(node, it)| (node, it.incarnation_id, it.broker.replicas().topics()))
+            .collect();
+        for id in ids {
+            let state = newest.topics().partition(id).expect("deleted partitions are forgotten");
+            replicas.extend(hosted.iter().filter_map(|(node, process, topics)| {
+                let partition = topics.with_id(id.topic_id)?.log(id.partition)?;
+                Some(Replica { node, process: *process, partition, state })
+            }));
+        }
+        replicas.iter().for_each(|replica| self.look_at_high_watermark(*replica));
+        for replica in replicas {
+            let view = replica.partition.view(LeaderEpoch::NONE).ok();
+            view.into_iter().for_each(|view| self.look_at_leader(replica, &view));
+            self.look_at_log(replica);
+            self.compare_log(replica, view);
         }
     }
 
-    /// At most one leader a term.
     fn look_at_raft(&mut self, node: &Node, running: &Running) {
         let status = running.raft_status();
         if status.role == Role::Leader {
-            let known = *self.terms.entry(status.term).or_insert(node.raft_id);
-            assert_eq!(known, node.raft_id, "two nodes lead the metadata in term {}", status.term);
+            let (term, known) =
+                (status.term, *self.terms.entry(status.term).or_insert(node.raft_id));
+            ensure!(Check::OneController, known == node.raft_id, "two leaders in term {term}");
         }
     }
 
@@ -194,273 +146,183 @@ impl Ghost {
         snapshot::encode(image).hash(&mut hasher);
         let print = hasher.finish();
         let known = *self.images.entry(index).or_insert(print);
-        assert_eq!(known, print, "two nodes have different metadata at index {index}");
+        ensure!(Check::SameMetadata, known == print, "two nodes differ at index {index}");
         if index > self.newest.index() {
             let before = std::mem::replace(&mut self.newest, Arc::clone(image));
             self.compare_images(&before);
+            self.follow_topics();
+            self.damage.follow(&self.newest);
         }
     }
 
-    fn compare_images(&mut self, before: &MetadataImage) {
+    fn compare_images(&self, before: &MetadataImage) {
         for broker in before.cluster().brokers() {
-            if let Some(now) = self.newest.cluster().broker(broker.broker_id) {
-                assert!(now.broker_epoch >= broker.broker_epoch, "a broker epoch went back");
-            }
+            let now = self.newest.cluster().broker(broker.broker_id);
+            let has_risen = now.is_none_or(|now| now.broker_epoch >= broker.broker_epoch);
+            ensure!(Check::PartitionState, has_risen, "a broker epoch decreased");
         }
-        for (number, state) in self.newest.topics().iter().flat_map(|topic| topic.partitions()) {
-            self.check_registration(number, state);
+        for (_, state) in self.newest.topics().iter().flat_map(|topic| topic.partitions()) {
+            self.check_registration(state);
         }
-        self.forgive();
         for topic in before.topics().iter() {
-            for (number, old) in topic.partitions() {
-                let id = TopicIdPartition { topic_id: topic.topic_id(), partition: number };
-                let Some(new) = self.newest.topics().partition(id) else { continue };
-                assert!(new.leader_epoch >= old.leader_epoch, "leader epoch of {number} went back");
-                assert!(new.partition_epoch >= old.partition_epoch, "partition epoch went back");
-                assert!(
-                    new.leader == old.leader || new.leader_epoch > old.leader_epoch,
-                    "partition {number}: another leader in the same epoch"
-                );
-            }
-        }
-    }
-
-    /// Whoever has left every ISR has to be complete again when it comes back.
-    fn forgive(&mut self) {
-        let partitions = self.newest.topics().iter().flat_map(|topic| topic.partitions());
-        let complete: BTreeSet<BrokerId> =
-            partitions.flat_map(|(_, state)| state.isr.iter().chain(&state.elr)).copied().collect();
-        self.lossy.retain(|id| complete.contains(id));
-    }
-
-    fn check_registration(&self, number: i32, state: &PartitionRegistration) {
-        let PartitionRegistration { replicas, isr, elr, leader, .. } = state;
-        let is_fenced =
-            |id: &BrokerId| self.newest.cluster().broker(*id).is_none_or(|broker| broker.fenced);
-        assert!(
-            isr.iter().chain(elr).all(|id| replicas.contains(id)),
-            "{number}: no replica is in sync: {state:?}"
-        );
-        assert!(
-            !isr.iter().any(|id| elr.contains(id)),
-            "{number}: in sync and eligible: {state:?}"
-        );
-        assert!(!isr.iter().any(is_fenced), "{number}: a fenced broker is in sync: {state:?}");
-        assert!(
-            elr.is_empty() || isr.len() < state.min_insync_replicas(self.min_insync),
-            "{number}: others are eligible while enough are in sync: {state:?}"
-        );
-        assert!(
-            leader.is_none_or(|id| isr.contains(&id)),
-            "{number}: the leader isn't in sync: {state:?}"
-        );
-    }
-
-    fn look_at_partitions(&mut self, node: &Node, running: &Running) {
-        let topics = running.broker.replicas().topics();
-        let Ok(topic) = topics.named(crate::world::TOPIC) else { return };
-        let Some(state) = self.newest.topics().get_by_id(topic.id).cloned() else { return };
-        for (number, state) in state.partitions() {
-            let Some(partition) = topic.log(number) else { continue };
-            self.look_at_leader(number, state, node, running);
-            self.look_at_log(number, state, node, (running, partition));
-        }
-    }
-
-    fn look_at_leader(
-        &mut self,
-        number: i32,
-        state: &PartitionRegistration,
-        node: &Node,
-        running: &Running,
-    ) {
-        let Some(partition) = led(node, number) else { return };
-        let Ok(view) = partition.view(LeaderEpoch::NONE) else { return };
-        let process = running.incarnation_id;
-        let known = *self.leaders.entry((number, view.leader_epoch)).or_insert(process);
-        assert_eq!(
-            known, process,
-            "partition {number}: two leaders in epoch {}",
-            view.leader_epoch.0
-        );
-        if view.leader_epoch != state.leader_epoch {
-            return;
-        }
-        if let Some(awaited) = partition.waits_for() {
-            let mut complete = state.isr.iter().chain(&state.elr);
-            assert!(
-                complete.all(|id| awaited.contains(id)),
-                "partition {number}: its leader waits for {awaited:?}, and others may be elected: \
-                 {state:?}"
-            );
-        }
-        let truth = self.partitions.entry(number).or_default();
-        assert!(
-            view.log_end_offset >= truth.acknowledged_end,
-            "partition {number}: node {} leads in epoch {} and ends at {}; acknowledged up to {}",
-            node.id,
-            view.leader_epoch.0,
-            view.log_end_offset,
-            truth.acknowledged_end
-        );
-        assert!(
-            !view.is_settled || view.high_watermark >= truth.seen_end,
-            "partition {number}: the latest offset goes back from {} to {}",
-            truth.seen_end,
-            view.high_watermark
-        );
-        if view.high_watermark > truth.seen_end {
-            truth.extend(number, &partition, view.high_watermark);
-        }
-    }
-
-    /// Whoever is in sync has on disk what was acknowledged, and nobody whose log was found to be
-    /// the leader's has anything else.
-    fn look_at_log(
-        &mut self,
-        number: i32,
-        state: &PartitionRegistration,
-        node: &Node,
-        (running, partition): (&Running, &Partition),
-    ) {
-        let truth = self.partitions.entry(number).or_default();
-        let durable_end = partition.log().durable_end_offset();
-        let is_complete = state.isr.contains(&node.id) || state.elr.contains(&node.id);
-        if is_complete && !self.lossy.contains(&node.id) {
-            assert!(
-                durable_end >= truth.acknowledged_end,
-                "partition {number}: node {} counts as complete, has {durable_end} on disk; up to \
-                 {} was acknowledged",
-                node.id,
-                truth.acknowledged_end
-            );
-        }
-        let epoch = match (partition.view(LeaderEpoch::NONE), partition.held()) {
-            (Ok(view), _) if view.leader_epoch == state.leader_epoch => view.leader_epoch,
-            (Err(_), Some(held)) if held.leader_epoch == state.leader_epoch => held.leader_epoch,
-            _ => return, // it may have what nobody else ever had
-        };
-        let key = (running.incarnation_id, number);
-        let (compared_in, from) = self.compared.get(&key).copied().unwrap_or_default();
-        let from = if compared_in == epoch { from } else { Offset::ZERO };
-        let to = durable_end.min(truth.seen_end);
-        if from < to {
-            truth.compare(number, node.id, partition, (from, to));
-        }
-        self.compared.insert(key, (epoch, to.max(from)));
-    }
-
-    /// At the end: all replicas have the same, all that was acknowledged is there, once and in
-    /// order.
-    ///
-    /// # Errors
-    /// Says what isn't so yet.
-    pub fn is_settled(&self, nodes: &[Node]) -> Result<(), String> {
-        let topic = self.newest.topics().get(crate::world::TOPIC).ok_or("there is no topic")?;
-        for broker in self.newest.cluster().brokers() {
-            if broker.fenced {
-                return Err(format!("node {} is fenced", broker.broker_id));
-            }
-        }
-        for (number, state) in topic.partitions() {
-            let truth = self.partitions.get(&number).ok_or("nothing was written")?;
-            if state.isr.len() < state.replicas.len() || state.leader.is_none() {
-                return Err(format!("partition {number} has {state:?}"));
-            }
-            for node in nodes.iter().filter(|node| state.replicas.contains(&node.id)) {
-                let running = node.running.as_ref().ok_or("a node is down")?;
-                let topics = running.broker.replicas().topics();
-                let partition = topics.named(crate::world::TOPIC).ok().and_then(|t| t.log(number));
-                let log = partition.ok_or("a log isn't open")?.log();
-                let (end, durable_end) = (log.log_end_offset(), log.durable_end_offset());
-                if end != truth.seen_end || durable_end != end {
-                    return Err(format!("partition {number}: node {} ends at {end}", node.id));
+            let Some(now) = self.newest.topics().get_by_id(topic.topic_id()) else {
+                let is_requested = self.deletions.contains(&topic.topic_id());
+                ensure!(Check::Deletion, is_requested, "topic {} disappeared", topic.name());
+                reach(Situation::TopicDeleted);
+                continue;
+            };
+            for ((_, old), (_, new)) in topic.partitions().zip(now.partitions()) {
+                let is_in_order = new.leader_epoch >= old.leader_epoch
+                    && new.partition_epoch >= old.partition_epoch
+                    && (new.leader == old.leader || new.leader_epoch > old.leader_epoch);
+                ensure!(Check::PartitionState, is_in_order, "{new:?} can't follow {old:?}");
+                if old.removing_replicas.iter().any(|id| !new.replicas.contains(id)) {
+                    reach(Situation::ReplicaMoved);
                 }
             }
         }
-        Ok(())
     }
 
-    /// Checks the whole history once everything has come to rest.
-    pub fn finish(&mut self, nodes: &[Node]) {
-        self.compared.clear();
-        self.look(nodes);
-        for (number, truth) in &self.partitions {
-            for (base_offset, signed) in &truth.acknowledged {
-                let there = truth.seen.get(base_offset).map(Signed::of);
-                assert_eq!(there, Some(*signed), "partition {number}, {base_offset}: lost");
+    /// Forgets deleted topics, and starts an empty log for each new partition.
+    fn follow_topics(&mut self) {
+        let topics = self.newest.topics();
+        self.partitions.retain(|id, _| topics.partition(*id).is_some());
+        for plan in &self.scenario.topics {
+            let Some(topic) = topics.get(plan.name) else { continue };
+            for (partition, _) in topic.partitions() {
+                let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
+                let empty = || Truth::new(format!("{}-{partition}", plan.name), plan.cleanup);
+                self.partitions.entry(id).or_insert_with(empty);
             }
-            let gone = truth.read_first.keys().next();
-            assert_eq!(gone, None, "partition {number}: a record that was read is gone");
         }
     }
 
-    /// How much was written, for the report.
-    pub fn acknowledged(&self) -> usize {
-        self.partitions.values().map(|truth| truth.acknowledged.len()).sum()
+    fn check_registration(&self, state: &PartitionRegistration) {
+        let PartitionRegistration { replicas, isr, elr, leader, .. } = state;
+        let is_fenced =
+            |id: &BrokerId| self.newest.cluster().broker(*id).is_none_or(|broker| broker.fenced);
+        let has_enough = isr.len() >= state.min_insync_replicas(self.scenario.min_insync);
+        for (is_broken, problem) in [
+            (isr.iter().chain(elr).any(|id| !replicas.contains(id)), "a member is no replica"),
+            (isr.iter().any(|id| elr.contains(id)), "a replica is in the ISR and the ELR"),
+            (isr.iter().any(is_fenced), "a fenced broker is in the ISR"),
+            (has_enough && !elr.is_empty(), "the ISR is large enough and the ELR isn't empty"),
+            (leader.is_some_and(|id| !isr.contains(&id)), "the leader isn't in the ISR"),
+        ] {
+            ensure!(Check::PartitionState, !is_broken, "{problem}: {state:?}");
+        }
     }
 
-    /// The newest metadata that anybody has.
-    pub fn metadata(&self) -> &Arc<MetadataImage> {
-        &self.newest
+    /// Consumers can read below any replica's high watermark, so all of that is committed.
+    fn look_at_high_watermark(&mut self, Replica { node, partition, .. }: Replica<'_>) {
+        let Ok(View { high_watermark, .. }) = partition.view_here(LeaderEpoch::NONE) else {
+            return;
+        };
+        let truth = self.partitions.get_mut(&partition.id()).expect("the partition exists");
+        truth.high_watermark = truth.high_watermark.max(high_watermark);
+        if high_watermark > truth.committed_end {
+            let found =
+                headers(&self.damage, node, partition, (truth.committed_end, high_watermark));
+            found.into_iter().flatten().for_each(|header| truth.commit(header, self.time.now));
+        }
+    }
+
+    fn look_at_leader(&mut self, replica: Replica<'_>, view: &View) {
+        let Replica { node, process, partition, state } = replica;
+        let (truth, epoch) = (&self.partitions[&partition.id()], view.leader_epoch);
+        let known = *self.leaders.entry((partition.id(), epoch)).or_insert(process);
+        ensure!(Check::OneLeader, known == process, "{truth}: two leaders in epoch {}", epoch.0);
+        if epoch != state.leader_epoch {
+            return;
+        }
+        if let Some(awaited) = partition.waits_for() {
+            ensure!(
+                Check::WaitsForIsr,
+                state.complete().all(|id| awaited.contains(&id)),
+                "{truth}: the leader waits for {awaited:?}, and others may be elected: {state:?}"
+            );
+        }
+        ensure!(
+            Check::Durability,
+            view.log_end_offset >= truth.acknowledged_end,
+            "{truth}: leader {} ends at {}, and offsets up to {} were acknowledged",
+            node.id,
+            view.log_end_offset,
+            truth.acknowledged_end
+        );
+        ensure!(
+            Check::HighWatermark,
+            !view.is_settled || view.high_watermark >= truth.high_watermark,
+            "{truth}: the latest offset decreases from {} to {}",
+            truth.high_watermark,
+            view.high_watermark
+        );
+    }
+
+    /// A log is undamaged and starts where it may. A complete one has all acknowledged records.
+    fn look_at_log(&mut self, Replica { node, partition, state, .. }: Replica<'_>) {
+        let (id, log) = (partition.id(), partition.log());
+        if let Some(damage) = log.damage() {
+            self.damage.check_report(node.id, id, &format!("{damage:?}"));
+        }
+        let truth = self.partitions.get_mut(&id).expect("the partition exists");
+        truth.check_log_start(node.id, log.log_start_offset(), self.time);
+        let is_complete = state.isr.contains(&node.id) || state.elr.contains(&node.id);
+        let durable_end = log.durable_end_offset();
+        ensure!(
+            Check::Durability,
+            !is_complete || self.damage.is_lossy(node.id) || durable_end >= truth.acknowledged_end,
+            "{truth}: node {} counts as complete and has {durable_end} on disk, and offsets up to \
+             {} were acknowledged",
+            node.id,
+            truth.acknowledged_end
+        );
+    }
+
+    /// The leader, and each follower that has reconciled its log, have the committed batches.
+    fn compare_log(&mut self, replica: Replica<'_>, view: Option<View>) {
+        let Replica { node, process, partition, state } = replica;
+        let followed = || Some(partition.held()?.leader_epoch);
+        let epoch = view.map(|view| view.leader_epoch).or_else(followed);
+        if epoch != Some(state.leader_epoch) {
+            return; // its log may diverge
+        }
+        let (truth, log) = (&self.partitions[&partition.id()], partition.log());
+        let (compared_in, end) = self.compared.entry((process, partition.id())).or_default();
+        let from = if *compared_in == state.leader_epoch { *end } else { Offset::ZERO };
+        let from = from.max(log.log_start_offset());
+        let to = log.durable_end_offset().min(truth.committed_end);
+        (*compared_in, *end) = (state.leader_epoch, to.max(from));
+        if from >= to {
+            return;
+        }
+        for header in headers(&self.damage, node, partition, (from, to)).into_iter().flatten() {
+            truth.check_header(node.id, &header);
+            let epoch = partition.epoch_of(header.base_offset);
+            ensure!(
+                Check::SameRecords,
+                epoch == header.leader_epoch,
+                "{truth}: node {} has leader epoch {} in its cache for {header:?}",
+                node.id,
+                epoch.0
+            );
+        }
     }
 }
 
-impl Truth {
-    /// Consumers may see more from now on.
-    fn extend(&mut self, number: i32, partition: &Partition, to: Offset) {
-        let Some(found) = whole(partition, self.seen_end) else { return };
-        for batch in found.into_iter().filter(|batch| batch.next_offset() <= to) {
-            if batch.base_offset < self.seen_end {
-                continue;
-            }
-            assert_eq!(batch.base_offset, self.seen_end, "partition {number}: a hole");
-            let signed = Signed::of(&batch);
-            let next = self.records.entry(signed.producer).or_default();
-            assert_eq!(
-                *next, signed.record,
-                "partition {number}, {}: producer {} wrote this twice, or out of order",
-                batch.base_offset, signed.producer.0
-            );
-            *next += signed.count;
-            let read = self.read_first.remove(&batch.base_offset);
-            assert!(
-                read.is_none_or(|read| read == batch),
-                "partition {number}, {}: a record that was read is another one",
-                batch.base_offset
-            );
-            self.seen_end = batch.next_offset();
-            self.seen.insert(batch.base_offset, batch);
-        }
+/// The headers of the batches in a range. `None` if a fault of the simulator hides some.
+fn headers(
+    damage: &Damage,
+    node: &Node,
+    partition: &Partition,
+    (from, to): (Offset, Offset),
+) -> Option<Vec<BatchHeader>> {
+    let found = partition.log().headers_from(from);
+    let mut found = found.map_err(|error| damage.check_error(node, partition.id(), &error)).ok()?;
+    if let Some(end) = found.damaged_below {
+        damage.check_report(node.id, partition.id(), &format!("headers below {end}"));
+        return None;
     }
-
-    fn compare(
-        &self,
-        number: i32,
-        id: BrokerId,
-        partition: &Partition,
-        (from, to): (Offset, Offset),
-    ) {
-        let Some(found) = whole(partition, from) else { return };
-        let mut expected = self.seen.range(from..).map(|(_, batch)| batch);
-        for batch in found.iter().filter(|b| b.base_offset >= from && b.next_offset() <= to) {
-            assert_eq!(
-                Some(batch),
-                expected.next(),
-                "partition {number}, {}: node {id} has other records than consumers saw",
-                batch.base_offset
-            );
-            let epoch = partition.epoch_of(batch.base_offset);
-            assert_eq!(
-                epoch, batch.leader_epoch,
-                "partition {number}: node {id} is wrong about epochs"
-            );
-        }
-    }
-}
-
-/// The batches from there on; `None` where some can't be read back, which is no lie.
-fn whole(partition: &Partition, from: Offset) -> Option<Vec<BatchHeader>> {
-    let found = partition.log().headers_from(from).ok()?;
-    found.damaged_below.is_none().then_some(found.headers)
+    found.headers.retain(|header| header.base_offset >= from && header.next_offset() <= to);
+    Some(found.headers)
 }

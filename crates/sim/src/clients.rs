@@ -5,48 +5,42 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::partition::Partition;
 use tidelog_protocol::record_batch;
-use tidelog_types::{Entry, LeaderEpoch, Offset, Uuid};
+use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tidelog_wal::{ReadError, ReadOutcome};
-use tracing::debug;
 
-use crate::{checks::Ghost, lapses, node::Node};
+use crate::{
+    checks::Ghost,
+    lapses::{self, Lapse},
+    node::Node,
+};
 
 /// Bytes that a consumer asks for.
 const READ_BYTES: usize = 8 << 10;
 
-/// What the disk gives.
-type ColdBatches = Result<Vec<Bytes>, ReadError>;
+/// Delivers the result of a read, at once or when the node's reader has run.
+pub type PendingRead = mpsc::Receiver<Result<Vec<Entry>, ReadError>>;
 
 /// A consumer of one partition.
 pub struct Consumer {
-    partition: i32,
+    id: TopicIdPartition,
     next: Offset,
-    /// What the disk is asked for.
-    reading: Option<(Uuid, mpsc::Receiver<ColdBatches>)>,
+    /// The read in flight, and the process that serves it.
+    reading: Option<(Uuid, PendingRead)>,
 }
 
 impl Consumer {
-    pub fn new(partition: i32) -> Consumer {
-        Consumer { partition, next: Offset::ZERO, reading: None }
+    pub fn new(id: TopicIdPartition) -> Consumer {
+        Consumer { id, next: Offset::ZERO, reading: None }
     }
 
     /// Reads on at any node, leader or follower, and now and then from the beginning.
-    pub fn turn(&mut self, nodes: &[Node], ghost: &mut Ghost, random: &mut StdRng, now: Duration) {
-        if let Some((process_id, reading)) = &self.reading {
-            match reading.try_recv() {
-                Ok(read) => {
-                    self.reading = None;
-                    if let Ok(pieces) = read {
-                        pieces.into_iter().for_each(|piece| self.take(ghost, piece));
-                    }
-                }
-                Err(_) if process(nodes, *process_id).is_some() => return,
-                Err(_) => self.reading = None,
-            }
+    pub fn turn(&mut self, nodes: &[Node], ghost: &Ghost, random: &mut StdRng, now: Duration) {
+        self.receive(nodes, ghost);
+        if self.reading.is_some() {
+            return;
         }
         match random.random_range(0..500) {
             0 => self.next = Offset::ZERO,
@@ -54,57 +48,84 @@ impl Consumer {
             _ => return, // it has to do with what it read
         }
         let node = &nodes[random.random_range(0..nodes.len())];
-        let Some(partition) = hosted(node, self.partition).filter(|_| !node.is_paused(now)) else {
+        let Some(partition) = hosted(node, self.id).filter(|_| !node.is_paused(now)) else {
             return;
         };
         node.clock.show(now);
         let Ok(view) = partition.view_here(LeaderEpoch::NONE) else { return };
         self.next = self.next.max(view.log_start_offset);
         let end = lapses::readable_end(&view);
-        if self.next >= end {
-            return;
-        }
-        match partition.read(self.next, end, READ_BYTES, true) {
-            Ok(ReadOutcome::Entries(entries)) => {
-                let whole = |entry: &Entry| [&entry.header[..], &entry.records].concat().into();
-                entries.iter().map(whole).for_each(|batch| self.take(ghost, batch));
-            }
-            Ok(ReadOutcome::Cold(read)) => {
-                let (sender, receiver) = mpsc::sync_channel(1);
-                let done = move |outcome| {
-                    let _ = sender.send(outcome); // the consumer may have gone elsewhere
-                };
-                if partition.log().read_cold(read, Box::new(done)).is_ok() {
-                    let running = node.running.as_ref().expect("it has a replica");
-                    self.reading = Some((running.incarnation_id, receiver));
-                }
-            }
-            Err(error) => debug!(partition = self.partition, %error, "nothing can be read"),
+        if self.next < end {
+            let running = node.running.as_ref().expect("it has a replica");
+            self.reading = Some((running.incarnation_id, read(&partition, self.next, end)));
+            self.receive(nodes, ghost);
         }
     }
 
-    fn take(&mut self, ghost: &mut Ghost, piece: Bytes) {
-        for batch in record_batch::split(piece) {
-            let facts = batch.facts();
-            let crc = record_batch::crc(&batch.header, &batch.records);
-            ghost.read(self.partition, &facts, crc);
-            self.next = self.next.max(facts.next_offset());
+    fn receive(&mut self, nodes: &[Node], ghost: &Ghost) {
+        let Some((process_id, reading)) = self.reading.take() else { return };
+        let Some(node) = process(nodes, process_id) else { return };
+        match reading.try_recv() {
+            Err(mpsc::TryRecvError::Empty) => self.reading = Some((process_id, reading)),
+            Err(mpsc::TryRecvError::Disconnected) => {} // the log was removed
+            Ok(Ok(entries)) => {
+                for entry in entries {
+                    ghost.partitions[&self.id].check_read(node.id, self.next, &entry, ghost.time);
+                    self.next = self.next.max(entry.facts().next_offset());
+                }
+            }
+            Ok(Err(error)) if self.is_outdated(node, &error) => {}
+            Ok(Err(error)) => ghost.damage.check_error(node, self.id, &error),
         }
     }
+
+    /// Whether retention, a reset or a reassignment removed the offset while the read was queued.
+    fn is_outdated(&self, node: &Node, error: &ReadError) -> bool {
+        let has_offset = hosted(node, self.id).is_some_and(|partition| {
+            let log = partition.log();
+            (log.log_start_offset()..log.durable_end_offset()).contains(&self.next)
+        });
+        !has_offset && matches!(error, ReadError::OffsetOutOfRange { .. } | ReadError::Closed)
+    }
+}
+
+/// Starts a read as a Fetch request does.
+pub fn read(partition: &Partition, from: Offset, to: Offset) -> PendingRead {
+    let (sender, receiver) = mpsc::sync_channel(1);
+    let result = match partition.read(from, to, READ_BYTES, true) {
+        Ok(ReadOutcome::Entries(entries)) => Ok(entries),
+        Ok(ReadOutcome::Cold(cold)) => {
+            let sender = sender.clone();
+            let done = move |pieces: Result<Vec<_>, _>| {
+                let split = |pieces: Vec<_>| pieces.into_iter().flat_map(record_batch::split);
+                // The consumer's topic may have been deleted.
+                let _ = sender.send(pieces.map(|pieces| split(pieces).collect()));
+            };
+            match partition.log().read_cold(cold, Box::new(done)) {
+                Ok(()) => return receiver,
+                Err(error) => Err(error),
+            }
+        }
+        Err(error) => Err(error),
+    };
+    sender.send(result).expect("the receiver is here");
+    receiver
 }
 
 /// The partition, where this node has a replica.
-fn hosted(node: &Node, partition: i32) -> Option<Arc<Partition>> {
+pub fn hosted(node: &Node, id: TopicIdPartition) -> Option<Arc<Partition>> {
     let topics = node.running.as_ref()?.broker.replicas().topics();
-    topics.named(crate::world::TOPIC).ok()?.log(partition).cloned()
+    topics.with_id(id.topic_id)?.log(id.partition).cloned()
 }
 
-/// The partition, where this node takes itself for its leader.
-pub fn led(node: &Node, partition: i32) -> Option<Arc<Partition>> {
-    let running = node.running.as_ref()?;
-    let topics = running.broker.replicas().topics();
-    let topic = topics.named(crate::world::TOPIC).ok()?;
-    topic.partition_for_client(partition).ok().cloned()
+/// The partition, if this node serves clients as its leader.
+pub fn led(node: &Node, id: TopicIdPartition) -> Option<Arc<Partition>> {
+    let topics = node.running.as_ref()?.broker.replicas().topics();
+    let topic = topics.with_id(id.topic_id)?;
+    match lapses::is(Lapse::LeaseIgnored) {
+        true => topic.partition(id.partition).ok().cloned(),
+        false => topic.partition_for_client(id.partition).ok().cloned(),
+    }
 }
 
 /// The node in which this process runs.

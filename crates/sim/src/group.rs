@@ -18,7 +18,12 @@ use tidelog_types::{ErrorCode, LeaderEpoch, Offset, Uuid};
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use tracing::debug;
 
-use crate::{clients::process, node::Node, world::TOPIC};
+use crate::{
+    clients::process,
+    node::Node,
+    scenario::TOPIC,
+    violation::{Check, ensure},
+};
 
 /// The topic in which groups are written down.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
@@ -214,7 +219,8 @@ impl Group {
             }
             (Asked::Commit { offset, is_old }, Ok(GroupResponse::CommitOffsets(codes))) => {
                 if codes == [ErrorCode::None] {
-                    assert!(
+                    ensure!(
+                        Check::GroupOffsets,
                         !is_old,
                         "offset {offset}: a member of an old generation wrote it down"
                     );
@@ -225,7 +231,8 @@ impl Group {
             (Asked::Read { least }, Ok(GroupResponse::FetchOffsets(Ok(read)))) => {
                 let found = read.first().and_then(|read| read.offset).map_or(0, |offset| offset.0);
                 if now.is_some() {
-                    assert!(
+                    ensure!(
+                        Check::GroupOffsets,
                         (least..=self.sent).contains(&found),
                         "a group reads that it has come to {found}; it had written down {least}"
                     );

@@ -9,7 +9,7 @@ use std::{
 };
 
 use clap::ValueEnum;
-use tidelog_broker::partition::View;
+use tidelog_broker::{compaction::Rewriter, partition::View};
 use tidelog_journal::env::{
     FileSystem,
     fault::{Call, Fault, FaultFileSystem},
@@ -22,12 +22,18 @@ use tidelog_raft::{
 };
 use tidelog_replica::{PartitionSnapshot, ProducerState};
 use tidelog_types::{
-    Acks, BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
+    Acks, BrokerEpoch, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition,
+    Uuid,
     replication::{Fetched, Held, IsrAnswer, IsrRequest, IsrState, News},
 };
-use tidelog_wal::{RecoveredPartition, Snapshot};
+use tidelog_wal::{BatchRewriter, OpenedBatch, RecoveredPartition, Snapshot};
 
-use crate::node::Running;
+use crate::{
+    damage::TOPICS_DIRECTORY,
+    node::{Node, Running},
+    scenario::Mode,
+    violation::Check,
+};
 
 /// A rule that is left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -80,6 +86,76 @@ pub enum Lapse {
     EmptyRangeOfEntries,
     /// A node votes for everybody who asks.
     VotesForAll,
+    /// Segments get damaged although the simulator records no flipped bit.
+    SegmentsDamaged,
+    /// Retention follows one node's wrong date: all nodes adopt it.
+    WrongClockTrusted,
+    /// Compaction removes the last value of a key.
+    LatestValueCompacted,
+    /// Compaction removes a tombstone and keeps the value that it deletes.
+    DeletedValueKept,
+    /// The files of removed replicas are not deleted.
+    FilesNotDeleted,
+    /// A leader serves clients after its lease has expired.
+    LeaseIgnored,
+    /// The controller doesn't fence silent brokers.
+    SilenceIgnored,
+    /// The controller fences a broker after a short pause.
+    FencedTooSoon,
+    /// Brokers don't register their racks.
+    RacksIgnored,
+}
+
+/// How a lapse must be noticed.
+pub struct Expected {
+    pub mode: Mode,
+    /// The check that must fail in some history.
+    pub check: Check,
+    /// Other rules that the lapse breaks. A history that ends with one of them proves nothing.
+    pub side_effects: &'static [Check],
+}
+
+impl Lapse {
+    pub fn expected(self) -> Expected {
+        let (check, side_effects): (Check, &[Check]) = match self {
+            Lapse::UnsyncedRecords
+            | Lapse::FailedSyncIgnored
+            | Lapse::PutBackUnnoticed
+            | Lapse::AcknowledgedByLeader
+            | Lapse::AcknowledgedAtOnce
+            | Lapse::ReceivedIsHeld
+            | Lapse::ElectedOutsideIsr => (Check::Durability, &[]),
+            Lapse::UnsyncedSegments | Lapse::UnsyncedNames | Lapse::SegmentsDamaged => {
+                (Check::Readable, &[])
+            }
+            Lapse::UnsyncedMetadata | Lapse::MetadataSkipped => (Check::SameMetadata, &[]),
+            Lapse::ForgottenProducers | Lapse::Overtaken => (Check::Idempotence, &[]),
+            Lapse::SameEpochAfterRestart => (Check::OneLeader, &[]),
+            Lapse::SameVoterAfterWipe | Lapse::EntriesAcknowledgedTooEarly => {
+                (Check::Assertion, &[])
+            }
+            Lapse::ReadTooEarly | Lapse::HighWatermarkTooHigh => (Check::HighWatermark, &[]),
+            Lapse::EpochsNotCompared | Lapse::NothingCut => (Check::SameRecords, &[]),
+            Lapse::IsrShrunkAlone | Lapse::IsrJoinedTooEarly => (Check::WaitsForIsr, &[]),
+            Lapse::EmptyRangeOfEntries => (Check::Convergence, &[]),
+            Lapse::VotesForAll => (Check::OneController, &[]),
+            Lapse::WrongClockTrusted => (Check::Retention, &[]),
+            Lapse::LatestValueCompacted => (Check::Compaction, &[]),
+            Lapse::DeletedValueKept => (Check::DeletedKeys, &[]),
+            Lapse::FilesNotDeleted => (Check::Deletion, &[]),
+            Lapse::LeaseIgnored => (Check::Lease, &[]),
+            Lapse::SilenceIgnored => (Check::Availability, &[]),
+            Lapse::FencedTooSoon => (Check::StableLeaders, &[]),
+            Lapse::RacksIgnored => (Check::VoterRacks, &[]),
+        };
+        let mode = match check {
+            Check::Lease | Check::Availability | Check::StableLeaders | Check::VoterRacks => {
+                Mode::Liveness
+            }
+            _ => Mode::Safety,
+        };
+        Expected { mode, check, side_effects }
+    }
 }
 
 static LEFT_OUT: OnceLock<Lapse> = OnceLock::new();
@@ -129,9 +205,66 @@ pub fn over(disk: &MemFileSystem) -> Arc<dyn FileSystem> {
             faults.inject(Fault::error_ignored(Call::Sync));
             faults.inject(Fault::error_ignored(Call::SyncAll));
         }
+        Some(Lapse::FilesNotDeleted) => {
+            faults.inject(Fault::left_out(Call::RemoveFile).on_path(TOPICS_DIRECTORY));
+            faults.inject(Fault::left_out(Call::RemoveDir).on_path(TOPICS_DIRECTORY));
+        }
         _ => return disk,
     }
     Arc::new(faults)
+}
+
+/// Settings that override those of the scenario.
+pub fn settings() -> &'static [(&'static str, &'static str)] {
+    match LEFT_OUT.get() {
+        Some(Lapse::FencedTooSoon) => {
+            &[("broker.session.timeout.ms", "300"), ("broker.heartbeat.interval.ms", "100")]
+        }
+        Some(Lapse::RacksIgnored) => &[("broker.rack", "")],
+        _ => &[],
+    }
+}
+
+/// Flips a bit in a segment of each node, just before the final checks.
+pub fn damage_segments(nodes: &[Node]) {
+    for node in nodes.iter().filter(|_| is(Lapse::SegmentsDamaged)) {
+        node.flip(node.scenario.seed << 16, |directory| directory.starts_with(TOPICS_DIRECTORY));
+    }
+}
+
+/// Rewrites batches for a node's cleaner.
+pub fn rewriter() -> Arc<dyn BatchRewriter> {
+    match is(Lapse::LatestValueCompacted) || is(Lapse::DeletedValueKept) {
+        true => Arc::new(WrongRewriter),
+        false => Arc::new(Rewriter),
+    }
+}
+
+/// Keeps other records than the cleaner chose.
+struct WrongRewriter;
+
+impl BatchRewriter for WrongRewriter {
+    fn open(&self, batch: &Entry, opened: &mut OpenedBatch) -> bool {
+        Rewriter.open(batch, opened)
+    }
+
+    fn rewrite(
+        &self,
+        batch: &Entry,
+        opened: &OpenedBatch,
+        keeps: &[bool],
+        delete_horizon_ms: Option<i64>,
+    ) -> Entry {
+        let keeps_values = is(Lapse::DeletedValueKept);
+        let records = opened.records.iter().zip(keeps);
+        let keeps =
+            records.map(|(record, keeps)| if record.has_value { keeps_values } else { *keeps });
+        Rewriter.rewrite(batch, opened, &keeps.collect::<Vec<_>>(), delete_horizon_ms)
+    }
+
+    fn empty(&self, batch: &Entry) -> Entry {
+        Rewriter.empty(batch)
+    }
 }
 
 /// What a start finds.

@@ -32,6 +32,11 @@ pub fn set_clock(elapsed: Duration, date_off_ms: i64) {
     DATE_OFF.store(date_off_ms, Ordering::Relaxed);
 }
 
+/// The true date at this time of a history, in milliseconds since 1970.
+pub fn date_ms(now: Duration) -> i64 {
+    (DATE + now).as_millis() as i64
+}
+
 /// What the clock shows, since the beginning.
 pub fn clock() -> Duration {
     Duration::from_nanos(CLOCK.load(Ordering::Relaxed))

@@ -20,10 +20,14 @@ use tidelog_raft::{
 use tidelog_types::Uuid;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
 
-use crate::lapses;
+use crate::{lapses, scenario::Timings};
 
-/// So long after the last sign of life a connection counts as broken.
-const SILENCE_MAX: Duration = Duration::from_millis(300);
+/// After so much silence a connection counts as broken, as in `tidelog_peers`.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// The same with [`Timings::Short`].
+const SHORT_SILENCE_MAX: Duration = Duration::from_millis(300);
+/// An attempt to connect to a silent node fails after this part of the silence limit, in percent.
+const CONNECT_TIMEOUT_PERCENT: u32 = 70;
 /// What was lost on a connection is sent again after so long.
 const SENT_AGAIN_AFTER: Duration = Duration::from_millis(20);
 /// A machine that is there refuses a connection so quickly.
@@ -42,6 +46,17 @@ pub struct Weather {
 
 /// As in a rack.
 pub const FAIR: Weather = Weather { lost: 0, doubled: 0, latency_max: Duration::from_micros(1500) };
+
+/// What a fault keeps from getting through. The numbers are `node.id`s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Block {
+    /// All packets in one direction. Connections break in both, for lack of acknowledgements.
+    Packets { from: i32, to: i32 },
+    /// The connections that `from` opens to `to`, as by a firewall.
+    Connections { from: i32, to: i32 },
+    /// A paused process: its machine receives packets, but it acknowledges no frame.
+    Process { node: i32 },
+}
 
 /// A node that is up, as the network reaches it.
 pub struct Place {
@@ -63,8 +78,9 @@ struct Traffic {
     now: Duration,
     weather: Weather,
     places: BTreeMap<u64, Place>,
-    /// From one `node.id` to another: since when nothing gets through.
-    cuts: BTreeMap<(i32, i32), Duration>,
+    silence_max: Duration,
+    /// Since when each block exists, and how many faults cause it.
+    blocks: BTreeMap<Block, (Duration, u32)>,
     node_ids: BTreeMap<u64, i32>,
     /// What is on its way, by the time when it arrives.
     packets: BTreeMap<(Duration, u64), Packet>,
@@ -79,12 +95,29 @@ struct Traffic {
 /// What a node knows of another one's last sign of life.
 #[derive(Debug, Default)]
 struct Heard {
-    /// By its own clock.
-    at: Option<Instant>,
-    /// Something came since.
-    has_news: bool,
+    any: SignOfLife,
+    /// The last one while the connections in both directions worked.
+    mutual: SignOfLife,
     /// Whether it has connected to it.
     has_found: bool,
+}
+
+#[derive(Debug, Default)]
+struct SignOfLife {
+    /// By the receiver's clock.
+    at: Option<Instant>,
+    /// When a later one arrived that `at` doesn't show yet, in true time.
+    arrived_at: Option<Duration>,
+}
+
+impl SignOfLife {
+    /// The clock is that of the receiver, for it has its turn.
+    fn at(&mut self, now: Duration) -> Option<Instant> {
+        if let Some(arrived_at) = self.arrived_at.take() {
+            self.at = self.at.max(Some(Instant::now() - (now - arrived_at)));
+        }
+        self.at
+    }
 }
 
 /// A request that somebody waits for.
@@ -93,6 +126,8 @@ struct Asked {
     to: u64,
     reply: oneshot::Sender<Result<Answer, AskError>>,
     is_for_records: bool,
+    /// False while its node tries to connect.
+    is_sent: bool,
     under_way: Option<AbortHandle>,
 }
 
@@ -121,6 +156,10 @@ enum Packet {
         ticket: u64,
         error: AskError,
     },
+    /// The process that had this request has ended.
+    Reset {
+        ticket: u64,
+    },
     /// A node finds nobody where another one was.
     Refusal {
         to: u64,
@@ -129,13 +168,14 @@ enum Packet {
 }
 
 impl Network {
-    pub fn new(seed: u64) -> Arc<Network> {
+    pub fn new(seed: u64, timings: Timings) -> Arc<Network> {
         Arc::new(Network(Mutex::new(Traffic {
             random: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
             weather: FAIR,
             places: BTreeMap::new(),
-            cuts: BTreeMap::new(),
+            silence_max: if timings == Timings::Short { SHORT_SILENCE_MAX } else { SILENCE_MAX },
+            blocks: BTreeMap::new(),
             node_ids: BTreeMap::new(),
             packets: BTreeMap::new(),
             next_number: 0,
@@ -161,8 +201,7 @@ impl Network {
         let broken = state.asked.iter().filter(|(_, asked)| asked.to == raft_id);
         let broken: Vec<u64> = broken.map(|(ticket, _)| *ticket).collect();
         for ticket in broken {
-            let error = no_answer("the connection was reset");
-            state.post(REFUSED_AFTER, Packet::Failure { ticket, error });
+            state.post(REFUSED_AFTER, Packet::Reset { ticket });
         }
         let heard = std::mem::take(&mut state.heard);
         for ((to, from), heard) in heard {
@@ -181,19 +220,35 @@ impl Network {
         self.state().weather = weather;
     }
 
-    /// Nothing gets from one node to another.
-    pub fn cut(&self, from: i32, to: i32) {
+    pub fn block(&self, block: Block) {
         let mut state = self.state();
         let now = state.now;
-        state.cuts.entry((from, to)).or_insert(now);
+        state.blocks.entry(block).or_insert((now, 0)).1 += 1;
     }
 
-    pub fn mend(&self, from: i32, to: i32) {
-        self.state().cuts.remove(&(from, to));
+    /// Ends one of the faults that cause a block.
+    pub fn unblock(&self, block: Block) {
+        let mut state = self.state();
+        state.blocks.entry(block).and_modify(|(_, faults)| *faults -= 1);
+        state.blocks.retain(|_, (_, faults)| *faults > 0);
     }
 
-    pub fn mend_all(&self) {
-        self.state().cuts.clear();
+    /// Whether two nodes can connect to each other, by their `node.id`s.
+    pub fn are_connected(&self, one: i32, other: i32) -> bool {
+        self.state().are_connected(one, other)
+    }
+
+    /// A node pings the others, and those that receive the ping acknowledge it.
+    pub fn ping(&self, from: u64) {
+        let mut state = self.state();
+        let is_reached = |to: &u64| {
+            *to != from && state.way(from, *to).is_some_and(|way| state.silent_since(way).is_none())
+        };
+        let reached: Vec<u64> = state.places.keys().copied().filter(is_reached).collect();
+        for to in reached {
+            state.note((from, to));
+            state.note((to, from));
+        }
     }
 
     /// Takes what Raft sends.
@@ -244,7 +299,7 @@ impl Network {
             Packet::Request(sent) => self.hear(state, sent),
             Packet::Answer { ticket, answer } => {
                 let asked = state.asked.get(&ticket)?;
-                if state.is_cut(asked.to, asked.from) {
+                if state.is_response_dropped(asked.from, asked.to) {
                     state.post(SENT_AGAIN_AFTER, Packet::Answer { ticket, answer });
                     return None;
                 }
@@ -259,10 +314,21 @@ impl Network {
             }
             Packet::Refusal { to, from } => {
                 let is_back = state.places.contains_key(&from);
-                let place = state.places.get(&to).filter(|_| !is_back && !state.is_cut(to, from));
-                place.iter().for_each(|place| {
+                let place = state.places.get(&to).filter(|_| !is_back)?;
+                if state.is_dropped(to, from) || state.is_response_dropped(to, from) {
+                    state.post(state.silence_max, Packet::Refusal { to, from });
+                } else {
                     place.peers.find(from, false);
-                });
+                }
+            }
+            Packet::Reset { ticket } => {
+                let asked = state.asked.get(&ticket)?;
+                if state.is_response_dropped(asked.from, asked.to) {
+                    state.post(SENT_AGAIN_AFTER, Packet::Reset { ticket });
+                    return None;
+                }
+                let asked = state.asked.remove(&ticket)?;
+                let _ = asked.reply.send(Err(no_answer("the connection was reset")));
             }
             Packet::Failure { ticket, error } => {
                 let asked = state.asked.remove(&ticket)?;
@@ -275,7 +341,10 @@ impl Network {
     fn hear(self: &Arc<Self>, state: &mut Traffic, sent: Box<Sent>) {
         let way = (sent.from.raft_id, sent.to);
         let is_asked = state.asked.contains_key(&sent.ticket);
-        if state.is_cut(way.0, way.1) && is_asked {
+        if state.is_dropped(way.0, way.1) {
+            if !is_asked && !state.is_up(way.0, way.1) {
+                return; // the connection broke before the request got through
+            }
             state.last_at.insert(way, state.now + SENT_AGAIN_AFTER);
             return state.post(SENT_AGAIN_AFTER, Packet::Request(sent));
         }
@@ -303,10 +372,13 @@ impl Network {
         let ticket = state.next_number;
         state.next_number += 1;
         let is_for_records = is_for_records(&request);
-        let asked = Asked { from: from.raft_id, to, reply, is_for_records, under_way: None };
-        state.asked.insert(ticket, asked);
         let there = state.places.get(&to).map(|place| place.me.incarnation_id);
-        match there.filter(|_| state.is_up(from.raft_id, to)) {
+        let there = there.filter(|_| state.is_up(from.raft_id, to));
+        let is_sent = there.is_some();
+        let asked =
+            Asked { from: from.raft_id, to, reply, is_for_records, is_sent, under_way: None };
+        state.asked.insert(ticket, asked);
+        match there {
             Some(_) if let Some(answer) = lapses::answer_at_once(&request) => {
                 state.post(REFUSED_AFTER, Packet::Answer { ticket, answer });
             }
@@ -322,7 +394,10 @@ impl Network {
             }
             None => {
                 let error = AskError::NotAsked { why: "it can't be reached".to_owned() };
-                state.post(REFUSED_AFTER, Packet::Failure { ticket, error });
+                let is_silent = state.way(from.raft_id, to).and_then(|way| state.silent_since(way));
+                let timeout = state.silence_max * CONNECT_TIMEOUT_PERCENT / 100;
+                let after = if is_silent.is_some() { timeout } else { REFUSED_AFTER };
+                state.post(after, Packet::Failure { ticket, error });
             }
         }
         drop(state);
@@ -367,7 +442,8 @@ impl Traffic {
     }
 
     fn hand_over(&mut self, message: Message) {
-        let is_cut = self.is_cut(message.from, message.to);
+        let (from, to) = (message.from, message.to);
+        let is_cut = self.is_dropped(from, to) || !self.is_up(from, to);
         let Some(place) = self.places.get(&message.to).filter(|_| !is_cut) else {
             return self.report_lost(&message);
         };
@@ -382,8 +458,12 @@ impl Traffic {
 
     /// Something came from one node to another.
     fn note(&mut self, (from, to): (u64, u64)) {
+        let is_mutual = self.way(from, to).is_some_and(|(from, to)| self.are_connected(from, to));
         let heard = self.heard.entry((to, from)).or_default();
-        heard.has_news = true;
+        heard.any.arrived_at = Some(self.now);
+        if is_mutual {
+            heard.mutual.arrived_at = Some(self.now);
+        }
         if !heard.has_found
             && let Some(place) = self.places.get(&to)
         {
@@ -401,29 +481,57 @@ impl Traffic {
         });
     }
 
-    fn is_cut(&self, from: u64, to: u64) -> bool {
-        self.way(from, to).is_some_and(|way| self.cuts.contains_key(&way))
+    /// Whether the frames are dropped that `from` sends on its connections to `to`.
+    fn is_dropped(&self, from: u64, to: u64) -> bool {
+        self.way(from, to).is_some_and(|(from, to)| {
+            self.has_any([Block::Packets { from, to }, Block::Connections { from, to }])
+        })
+    }
+
+    /// Whether the frames are dropped that `to` sends back on these connections.
+    fn is_response_dropped(&self, from: u64, to: u64) -> bool {
+        self.way(from, to).is_some_and(|(from, to)| {
+            self.has_any([Block::Packets { from: to, to: from }, Block::Connections { from, to }])
+        })
+    }
+
+    fn are_connected(&self, one: i32, other: i32) -> bool {
+        [(one, other), (other, one)].into_iter().all(|way| self.silent_since(way).is_none())
+    }
+
+    fn has_any(&self, blocks: [Block; 2]) -> bool {
+        blocks.iter().any(|block| self.blocks.contains_key(block))
+    }
+
+    /// Since when the connections from one `node.id` to another get no acknowledgements.
+    fn silent_since(&self, (from, to): (i32, i32)) -> Option<Duration> {
+        let blocks = [
+            Block::Packets { from, to },
+            Block::Packets { from: to, to: from },
+            Block::Connections { from, to },
+            Block::Process { node: to },
+        ];
+        blocks.iter().filter_map(|block| Some(self.blocks.get(block)?.0)).min()
     }
 
     fn way(&self, from: u64, to: u64) -> Option<(i32, i32)> {
         Some((*self.node_ids.get(&from)?, *self.node_ids.get(&to)?))
     }
 
-    /// Whether a connection between two nodes lives, as far as either knows. One that is cut in one
-    /// direction has no acknowledgements.
+    /// Whether the connections from one node to another are open, as far as the first one knows.
     fn is_up(&self, from: u64, to: u64) -> bool {
-        let Some((one, other)) = self.way(from, to) else { return false };
-        let cut_since = |way| self.cuts.get(&way).copied();
-        let cut_since = cut_since((one, other)).into_iter().chain(cut_since((other, one))).min();
-        let is_silent = cut_since.is_some_and(|since| self.now - since > SILENCE_MAX);
-        self.places.contains_key(&to) && !is_silent
+        let Some(way) = self.way(from, to) else { return false };
+        match self.silent_since(way) {
+            Some(since) => self.now - since <= self.silence_max,
+            None => self.places.contains_key(&to),
+        }
     }
 
     fn break_silent_connections(&mut self) {
-        if self.cuts.is_empty() {
+        if self.blocks.is_empty() {
             return;
         }
-        let is_broken = |asked: &Asked| !self.is_up(asked.from, asked.to);
+        let is_broken = |asked: &Asked| asked.is_sent && !self.is_up(asked.from, asked.to);
         let broken: BTreeSet<u64> = self
             .asked
             .iter()
@@ -466,14 +574,19 @@ impl Courier for Line {
         self.network.state().is_up(self.me.raft_id, raft_id)
     }
 
-    /// The clock is that of this node, for it has its turn.
     fn heard_at(&self, raft_id: u64) -> Option<Instant> {
-        let mut state = self.network.state();
-        let heard = state.heard.get_mut(&(self.me.raft_id, raft_id))?;
-        if std::mem::take(&mut heard.has_news) {
-            heard.at = Some(Instant::now());
-        }
-        heard.at
+        let Traffic { heard, now, .. } = &mut *self.network.state();
+        heard.get_mut(&(self.me.raft_id, raft_id))?.any.at(*now)
+    }
+
+    fn is_reached_by(&self, raft_id: u64) -> bool {
+        let state = self.network.state();
+        state.places.contains_key(&raft_id) && state.is_up(raft_id, self.me.raft_id)
+    }
+
+    fn exchanged_at(&self, raft_id: u64) -> Option<Instant> {
+        let Traffic { heard, now, .. } = &mut *self.network.state();
+        heard.get_mut(&(self.me.raft_id, raft_id))?.mutual.at(*now)
     }
 }
 

@@ -1,6 +1,7 @@
 //! One node: a disk, and while it is up, everything that a real node runs over it but sockets.
 
 use std::{
+    ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
@@ -9,6 +10,7 @@ use std::{
 use anyhow::Context as _;
 use crossbeam::channel::{Receiver, Sender};
 use prometheus::Registry;
+use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::{
     BrokerIdentity, BrokerMetrics, BrokerParts, Joining, NodeSettings, SteppedBroker, SystemClock,
     metadata_events, random_uuid,
@@ -18,19 +20,22 @@ use tidelog_metadata::record::{Endpoint, SecurityProtocol};
 use tidelog_peers::{Introduction, KnownPeer, PeerMetrics, Peers, incarnation};
 use tidelog_raft::{
     Begins, ChannelTransport, Envelope, Event, GroupStatus, RaftConfig, RaftMetrics, RaftStatus,
-    Step, SteppedNode,
+    Role, Step, SteppedNode,
 };
 use tidelog_types::{BrokerId, Uuid};
-use tidelog_wal::{SegmentFilesMax, SteppedWal, WalConfig, WalMetrics};
+use tidelog_wal::{SegmentFilesMax, SteppedCleaner, SteppedWal, WalConfig, WalMetrics};
 use tokio::{
     runtime::{Builder, Runtime},
     task::yield_now,
 };
 
 use crate::{
+    coverage::{Situation, reach},
+    faults::MILD_SYNC_MAX,
     lapses::{self, Lapse},
     machine,
     network::{Line, Network, Place},
+    scenario::{Scenario, Timings},
 };
 
 /// The cluster that all nodes belong to.
@@ -48,26 +53,41 @@ const SEGMENT_FILES_MAX: SegmentFilesMax =
 const OUTBOX_MAX: usize = 4096;
 /// Rounds that a runtime gets in a turn: tasks wake each other.
 const ROUNDS: usize = 6;
-/// Longest time between two turns of those who move records out of the newest files.
-const CHORES_INTERVAL_MS: u64 = 40;
+/// How long a sync takes on a healthy disk.
+pub const QUICK_SYNCS: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(2);
+/// Longest time between two turns of the log's background threads.
+const BACKGROUND_INTERVAL_MAX: Duration = Duration::from_millis(40);
 /// Time between two looks at who is silent.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// Time between two rounds of retention and compaction.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between two pings on an idle connection, as in `tidelog_peers`.
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+/// The Raft tick that the server chooses without real-time scheduling.
+const ORDINARY_TICK_MS: &str = "34";
 
-/// How a node behaves, beside what is a node's default.
-const SETTINGS: [(&str, &str); 13] = [
+/// Small limits, so that a short history reaches them.
+const SETTINGS: [(&str, &str); 10] = [
     ("group.initial.rebalance.delay.ms", "0"),
     ("group.min.session.timeout.ms", "100"),
-    ("broker.session.timeout.ms", "1000"),
-    ("broker.heartbeat.interval.ms", "200"),
-    ("replica.lag.time.max.ms", "600"),
+    ("offsets.retention.check.interval.ms", "500"),
     ("log.index.interval.bytes", "512"),
+    ("log.segment.delete.delay.ms", "100"),
     ("wal.queue.max.bytes", "1048576"),
-    ("raft.tick.ms", "20"),
     ("raft.segment.bytes", "65536"),
     ("raft.snapshot.entries", "40"),
     ("raft.log.tail.entries", "20"),
     // Whoever lags is sent entries that are read back from the disk.
     ("raft.entries.memory.max", "8"),
+];
+
+/// The settings of [`Timings::Short`].
+const SHORT_TIMINGS: [(&str, &str); 6] = [
+    ("broker.session.timeout.ms", "1000"),
+    ("broker.heartbeat.interval.ms", "200"),
+    ("replica.lag.time.max.ms", "600"),
+    ("raft.tick.ms", "20"),
+    ("raft.sync.timeout.ms", "1000"),
     ("leader.imbalance.check.interval.seconds", "3"),
 ];
 
@@ -84,10 +104,12 @@ pub struct Node {
     pub paused_until: Duration,
     /// When it starts again, if it is down.
     pub starts_at: Duration,
-    /// Memory for records that are in no segment yet.
-    pub tail_bytes_max: u64,
-    /// Longest time that its disk takes for a write.
-    pub write_takes_max: Duration,
+    /// Until then no sync of its disk completes.
+    pub hangs_until: Duration,
+    /// How long a sync takes.
+    pub sync_takes: RangeInclusive<Duration>,
+    is_disk_full: bool,
+    pub scenario: Scenario,
     begins: Begins,
     directory_id: Uuid,
     starts: u32,
@@ -129,20 +151,40 @@ pub struct Running {
     runtime: Runtime,
     pub broker: SteppedBroker,
     pub wal: SteppedWal,
+    cleaner: SteppedCleaner,
     pub wal_metrics: WalMetrics,
     raft: SteppedNode,
     /// What Raft tells, on its way to the broker.
     events: (Receiver<Event>, Sender<Event>),
     outbox: Receiver<Envelope>,
     pub incarnation_id: Uuid,
-    /// When the disk takes the next write of each log.
-    writes_at: [Duration; 2],
-    watches_at: Duration,
-    chores_at: Duration,
+    /// When the sync in flight completes, for the metadata log and for the WAL.
+    raft_sync_ends_at: Option<Duration>,
+    wal_sync_ends_at: Option<Duration>,
+    sync_timeout: Duration,
+    watch: Timer,
+    background: Timer,
+    cleanup: Timer,
+    ping: Timer,
+}
+
+/// When a periodic task runs next.
+#[derive(Default)]
+struct Timer(Duration);
+
+/// A node's disk during one turn.
+#[derive(Clone, Copy)]
+struct DiskTiming {
+    now: Duration,
+    /// How long a sync takes that begins now.
+    sync_takes: Duration,
+    hangs: bool,
 }
 
 impl Node {
-    pub fn new(number: i32, begins: Begins) -> Node {
+    /// The node at this place in the scenario. The first one founds the cluster.
+    pub fn new(at: usize, scenario: &Scenario) -> Node {
+        let number = at as i32 + 1;
         let id = BrokerId(number);
         Node {
             id,
@@ -153,9 +195,11 @@ impl Node {
             clock: Clock::default(),
             paused_until: Duration::ZERO,
             starts_at: Duration::ZERO,
-            tail_bytes_max: 512 << 10,
-            write_takes_max: Duration::from_millis(2),
-            begins,
+            hangs_until: Duration::ZERO,
+            sync_takes: QUICK_SYNCS,
+            is_disk_full: false,
+            scenario: scenario.clone(),
+            begins: if at == 0 { Begins::Founder } else { Begins::Joiner },
             directory_id: Uuid([number as u8; 16]),
             starts: 0,
         }
@@ -180,8 +224,21 @@ impl Node {
         now < self.paused_until
     }
 
+    /// Whether its process runs and its disk works, as the availability rule requires.
+    pub fn works(&self, now: Duration) -> bool {
+        let is_disk_bad =
+            self.is_disk_full || now < self.hangs_until || *self.sync_takes.end() > MILD_SYNC_MAX;
+        self.running.is_some() && !self.is_paused(now) && !is_disk_bad
+    }
+
+    /// Its process, if that is the Raft leader.
+    pub fn as_controller(&self) -> Option<&Running> {
+        self.running.as_ref().filter(|running| running.raft_status().role == Role::Leader)
+    }
+
     /// Nothing more fits on its disk.
-    pub fn fill_disk(&self) {
+    pub fn fill_disk(&mut self) {
+        self.is_disk_full = true;
         let free = self.disk.free_bytes(Path::new("/")).unwrap_or(0);
         self.disk.set_capacity(u64::MAX - free);
     }
@@ -206,7 +263,8 @@ impl Node {
     }
 
     /// Its disk does as it should from now on.
-    pub fn mend_disk(&self) {
+    pub fn mend_disk(&mut self) {
+        self.is_disk_full = false;
         self.disk.set_capacity(u64::MAX);
         self.disk.crash_at(u64::MAX);
         self.disk.fail_sync_at(u64::MAX, 0);
@@ -242,11 +300,12 @@ impl Node {
         self.clock.show(now);
         self.starts += 1;
         let incarnation_id = incarnation(self.starts, random_uuid());
-        let settings = settings(self.id);
+        let settings = settings(self.id, &self.scenario);
+        let sync_timeout = Duration::from_millis(settings.raft.sync_timeout_ms);
         let registry = Registry::new();
         let fs: Arc<dyn FileSystem> = lapses::over(&self.disk);
         let wal_metrics = WalMetrics::register(&registry)?;
-        let config = wal_config(self.tail_bytes_max);
+        let config = wal_config(self.scenario.tail_bytes_max);
         let (wal, recovered) = SteppedWal::open(config, Arc::clone(&fs), wal_metrics.clone())
             .context("the log doesn't open")?;
         let ((events, told), (heard, raft_events)) = (metadata_events(), metadata_events());
@@ -288,17 +347,49 @@ impl Node {
         self.running = Some(Running {
             runtime,
             broker,
+            cleaner: wal.cleaner(lapses::rewriter()),
             wal,
             wal_metrics,
             raft,
             events: (told, heard),
             outbox,
             incarnation_id,
-            writes_at: [Duration::ZERO; 2],
-            watches_at: Duration::ZERO,
-            chores_at: Duration::ZERO,
+            raft_sync_ends_at: None,
+            wal_sync_ends_at: None,
+            sync_timeout,
+            watch: Timer::default(),
+            background: Timer::default(),
+            cleanup: Timer::default(),
+            ping: Timer::default(),
         });
         Ok(())
+    }
+
+    /// Every thread of its process does what there is to do.
+    ///
+    /// # Errors
+    /// Where the process would have ended.
+    pub fn turn(
+        &mut self,
+        network: &Network,
+        now: Duration,
+        random: &mut StdRng,
+    ) -> anyhow::Result<()> {
+        let running = self.running.as_mut().expect("only a running node has turns");
+        let sync_takes = random.random_range(self.sync_takes.clone());
+        let disk = DiskTiming { now, sync_takes, hangs: now < self.hangs_until };
+        // Retention and compaction run first. So they only remove records that were below a high
+        // watermark when the checks last ran.
+        let ended = running
+            .run_background(disk, random)
+            .and_then(|()| running.run_metadata(self.id, disk))
+            .and_then(|()| running.run_writer(disk));
+        lapses::note_received(self.raft_id, running);
+        running.outbox.try_iter().for_each(|envelope| network.send(envelope));
+        if running.ping.is_due(now, PING_INTERVAL) {
+            network.ping(self.raft_id);
+        }
+        ended
     }
 
     /// Its process ends, as if killed. The disk keeps what was written until it is told otherwise.
@@ -327,47 +418,62 @@ impl Node {
 }
 
 impl Running {
-    /// Every part does what there is to do. `takes` is how long the disk takes for this write.
-    ///
-    /// # Errors
-    /// Where the process would have ended.
-    pub fn turn(
-        &mut self,
-        (id, disk): (BrokerId, &MemFileSystem),
-        now: Duration,
-        takes: Duration,
-    ) -> anyhow::Result<()> {
+    fn run_background(&mut self, disk: DiskTiming, random: &mut StdRng) -> anyhow::Result<()> {
+        let interval = random.random_range(Duration::ZERO..=BACKGROUND_INTERVAL_MAX);
+        if !self.background.is_due(disk.now, interval) {
+            return Ok(());
+        }
+        if self.cleanup.is_due(disk.now, CLEANUP_INTERVAL) {
+            self.broker.run_retention();
+            self.broker.run_compaction();
+        }
+        if self.wal.wal().writing_for().is_some_and(|taken| taken > self.sync_timeout) {
+            reach(Situation::SyncOverdue);
+        }
+        if !disk.hangs {
+            self.wal.run_background()?;
+            self.cleaner.run()?;
+        }
+        Ok(self.wal.run_reader()?)
+    }
+
+    fn run_metadata(&mut self, id: BrokerId, disk: DiskTiming) -> anyhow::Result<()> {
         while self.raft.step_raft(Instant::now()) {}
-        if now >= self.writes_at[0] {
-            let mut has_written = false;
-            while self.raft.step_log()? == Step::Worked {
-                has_written = true;
-            }
-            self.writes_at[0] = if has_written { now + takes } else { now };
+        if self.raft_sync_ends_at.is_none() && self.raft.has_writes() {
+            self.raft_sync_ends_at = Some(disk.now + disk.sync_takes);
+        }
+        if disk.has_reached(self.raft_sync_ends_at) {
+            self.raft_sync_ends_at = None;
+            while self.raft.step_log()? == Step::Worked {}
         }
         while self.raft.step_cold()? {}
         while self.raft.step_raft(Instant::now()) {}
         let told = self.events.0.try_iter().filter(|event| !lapses::skips(id, event));
         told.for_each(|event| self.events.1.send(event).expect("the broker is there"));
         while self.broker.follow()? {}
-        if now >= self.watches_at {
-            self.watches_at = now + WATCH_INTERVAL;
+        if self.watch.is_due(disk.now, WATCH_INTERVAL) && !lapses::is(Lapse::SilenceIgnored) {
             self.broker.watch_members();
         }
         while self.broker.publish()? {}
         self.run_tasks();
-        if now >= self.writes_at[1] {
-            let before = disk.syncs();
-            self.wal.write()?;
-            if now >= self.chores_at {
-                self.wal.rest()?;
-                let pause = takes.as_micros() as u64 % CHORES_INTERVAL_MS;
-                self.chores_at = now + Duration::from_millis(pause);
-            }
-            let has_written = before != disk.syncs();
-            self.writes_at[1] = if has_written { now + takes } else { now };
+        Ok(())
+    }
+
+    /// Records become durable when their sync completes. Later ones wait for the next sync.
+    fn run_writer(&mut self, disk: DiskTiming) -> anyhow::Result<()> {
+        if self.wal_sync_ends_at.is_none() && self.wal.begin_sync() {
+            self.wal_sync_ends_at = Some(disk.now + disk.sync_takes);
         }
-        self.run_tasks();
+        if !disk.has_reached(self.wal_sync_ends_at) {
+            return Ok(());
+        }
+        match self.wal_sync_ends_at.take() {
+            None => self.wal.write()?, // an idle frame
+            Some(_) => {
+                self.wal.finish_sync()?;
+                self.run_tasks();
+            }
+        }
         Ok(())
     }
 
@@ -377,11 +483,6 @@ impl Running {
                 yield_now().await;
             }
         });
-    }
-
-    /// What Raft wants sent.
-    pub fn sent(&self) -> impl Iterator<Item = Envelope> {
-        self.outbox.try_iter()
     }
 
     /// Who belongs to the metadata group, as its leader knows.
@@ -399,7 +500,26 @@ impl Running {
     }
 }
 
-fn settings(id: BrokerId) -> NodeSettings {
+impl Timer {
+    /// Whether the task runs now. If so, it runs again after `interval`.
+    fn is_due(&mut self, now: Duration, interval: Duration) -> bool {
+        let is_due = now >= self.0;
+        if is_due {
+            self.0 = now + interval;
+        }
+        is_due
+    }
+}
+
+impl DiskTiming {
+    /// Whether the sync in flight, if any, completes in this turn.
+    fn has_reached(self, sync_ends_at: Option<Duration>) -> bool {
+        let rounding = *QUICK_SYNCS.end() / 2; // a step is about as long as a quick sync
+        !self.hangs && sync_ends_at.is_none_or(|at| self.now + rounding >= at)
+    }
+}
+
+fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     let mut settings = NodeSettings::default();
     let own = [
         ("node.id", id.to_string()),
@@ -407,8 +527,15 @@ fn settings(id: BrokerId) -> NodeSettings {
         ("controller.listener.names", "CONTROLLER".to_owned()),
         ("raft.entries.memory.bytes", RAFT_MEMORY_BYTES.to_string()),
     ];
-    let all = SETTINGS.map(|(key, value)| (key, value.to_owned()));
-    for (key, value) in all.into_iter().chain(own) {
+    let timings: &[_] = match scenario.timings {
+        Timings::Short => &SHORT_TIMINGS,
+        Timings::Default { is_real_time: true } => &[],
+        Timings::Default { is_real_time: false } => &[("raft.tick.ms", ORDINARY_TICK_MS)],
+    };
+    let rack = scenario.rack(id.0 as usize - 1).map(|rack| ("broker.rack", format!("rack{rack}")));
+    let fixed = SETTINGS.iter().chain(timings).map(|(key, value)| (*key, (*value).to_owned()));
+    let lapse = lapses::settings().iter().map(|(key, value)| (*key, (*value).to_owned()));
+    for (key, value) in fixed.chain(own).chain(rack).chain(lapse) {
         settings.set(key, &value).expect("a lawful setting");
     }
     settings

@@ -10,9 +10,8 @@ use tidelog_broker::{
     refused::{RefusedBatches, Sent},
     waits::{ProduceWait, ProduceWaiter},
 };
-use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::{
-    BatchHeader, Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Uuid,
+    Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
 };
 use tracing::{debug, info};
 
@@ -20,13 +19,19 @@ use crate::{
     checks::Ghost,
     clients::{led, process},
     lapses::{self, Lapse},
+    machine,
     node::Node,
+    records::Signed,
+    scenario::Mode,
+    violation::{Check, ensure},
 };
 
 /// Batches that a producer has under way.
 const IN_FLIGHT_MAX: usize = 5;
 /// How long a producer waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a probe waits for a response before it connects anew.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longest time until something refused is sent again.
 const PAUSE_MAX_MS: u64 = 20;
 /// Longest time that a request is on its way, in microseconds.
@@ -35,20 +40,23 @@ const LATENCY_MAX_US: u64 = 2500;
 const HELD_UP: u32 = 1;
 /// Longest time that this takes.
 const HELD_UP_MAX_MS: u64 = 1000;
-/// Records have the date of the beginning and their own number, which stays when they are sent
-/// again under another sequence.
-const DATE_MS: i64 = 1_800_000_000_000;
 
 /// An idempotent producer of one partition.
 pub struct Producer {
     id: ProducerId,
-    partition: i32,
+    partition: TopicIdPartition,
+    /// Steps in a hundred in which it creates a batch.
+    batch_rate: u32,
+    /// Requests in a hundred whose response is delayed.
+    held_up_rate: u32,
+    request_timeout: Duration,
     epoch: ProducerEpoch,
     /// The record that has sequence 0 in this epoch.
     epoch_start: i32,
     /// What isn't acknowledged, in order.
     batches: VecDeque<Batch>,
     next_record: i32,
+    batches_created: usize,
     connection: Option<Connection>,
     /// To brokers that led before, and may lead again.
     kept: Vec<Connection>,
@@ -64,8 +72,11 @@ pub struct Producer {
 }
 
 struct Batch {
+    /// How many batches the producer created before this one.
+    number: usize,
     record: i32,
     count: i32,
+    created_at: Duration,
     is_sent: bool,
 }
 
@@ -112,34 +123,20 @@ struct Answer {
     outcome: Result<Offset, ErrorCode>,
 }
 
-/// A batch as its producer signed it: who wrote it, and which of its records are in it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Signed {
-    pub producer: ProducerId,
-    pub record: i32,
-    pub count: i32,
-}
-
-impl Signed {
-    /// Who signed a batch.
-    pub fn of(batch: &BatchHeader) -> Signed {
-        Signed {
-            producer: batch.producer_id,
-            record: (batch.base_timestamp - DATE_MS) as i32,
-            count: batch.records_count,
-        }
-    }
-}
-
 impl Producer {
-    pub fn new(number: i64, partition: i32) -> Producer {
+    /// A producer that writes all the time. Liveness needs less load than safety.
+    pub fn new(id: ProducerId, partition: TopicIdPartition, mode: Mode) -> Producer {
         Producer {
-            id: ProducerId(number),
+            id,
             partition,
+            batch_rate: if mode == Mode::Safety { 12 } else { 1 },
+            held_up_rate: HELD_UP,
+            request_timeout: PATIENCE,
             epoch: ProducerEpoch(0),
             epoch_start: 0,
             batches: VecDeque::new(),
             next_record: 0,
+            batches_created: 0,
             connection: None,
             kept: Vec::new(),
             given_up: Vec::new(),
@@ -147,6 +144,17 @@ impl Producer {
             heard_at: Duration::ZERO,
             after_refusal: None,
             rests_until: Duration::ZERO,
+        }
+    }
+
+    /// A new client with one batch. It retries on a new connection until that is acknowledged.
+    pub fn probe(id: ProducerId, partition: TopicIdPartition, created_at: Duration) -> Producer {
+        Producer {
+            batches: [Batch { number: 0, record: 0, count: 1, created_at, is_sent: false }].into(),
+            next_record: 1,
+            held_up_rate: 0,
+            request_timeout: PROBE_TIMEOUT,
+            ..Producer::new(id, partition, Mode::Liveness)
         }
     }
 
@@ -161,14 +169,11 @@ impl Producer {
     }
 
     /// Takes answers, and sends. `has_more` where it may have something new to say.
-    pub fn turn(
-        &mut self,
-        nodes: &[Node],
-        ghost: &mut Ghost,
-        random: &mut StdRng,
-        (now, has_more): (Duration, bool),
-    ) {
-        let partition = self.partition;
+    pub fn turn(&mut self, nodes: &[Node], ghost: &mut Ghost, random: &mut StdRng, has_more: bool) {
+        let (partition, now) = (self.partition, ghost.time.now);
+        // As with Kafka, a retry is only deduplicated while retention keeps the original.
+        self.batches
+            .retain(|batch| !ghost.partitions[&partition].has_expired(self.id, batch.record));
         self.given_up.retain_mut(|old| {
             let is_served = old.serve(nodes, partition, now).is_some();
             is_served && old.requests.iter().any(Request::is_under_way)
@@ -186,7 +191,7 @@ impl Producer {
         let is_idle = self.connection.as_ref().is_none_or(|to| to.requests.is_empty());
         if is_idle {
             self.heard_at = now;
-        } else if now - self.heard_at > PATIENCE {
+        } else if now - self.heard_at > self.request_timeout {
             return self.hang_up();
         }
         if let Some(after) = self.after_refusal {
@@ -198,12 +203,23 @@ impl Producer {
         if now < self.rests_until {
             return;
         }
-        if has_more && self.batches.len() < IN_FLIGHT_MAX && random.random_range(0..100) < 12 {
-            let count = random.random_range(1..=3);
-            self.batches.push_back(Batch { record: self.next_record, count, is_sent: false });
+        // A broker remembers only a producer's last five batches, acknowledged ones included.
+        let number = self.batches_created;
+        let has_room =
+            self.batches.front().is_none_or(|first| number < first.number + IN_FLIGHT_MAX);
+        if has_more && has_room && random.random_range(0..100) < self.batch_rate {
+            let (record, count) = (self.next_record, random.random_range(1..=3));
+            self.batches.push_back(Batch {
+                number,
+                record,
+                count,
+                created_at: now,
+                is_sent: false,
+            });
+            self.batches_created += 1;
             self.next_record += count;
         }
-        self.send(random, now);
+        self.send(ghost, random, now);
     }
 
     /// The connection breaks: nobody knows what was appended, or will be.
@@ -223,13 +239,17 @@ impl Producer {
             return;
         };
         let image = running.broker.published();
-        let Some(topic) = image.topics().get(crate::world::TOPIC) else { return };
-        let Some(known) = topic.partition(self.partition) else { return };
-        if known.leader_epoch < self.leader_epoch {
+        let Some(topic) = image.topics().get_by_id(self.partition.topic_id) else { return };
+        let Some(known) = topic.partition(self.partition.partition) else { return };
+        asked.clock.show(now);
+        let is_withheld =
+            known.leader == Some(asked.id) && running.broker.may_mislead(topic.name());
+        if is_withheld || known.leader_epoch < self.leader_epoch {
             return;
         }
         self.leader_epoch = known.leader_epoch;
         let leader = nodes.iter().find(|node| Some(node.id) == known.leader);
+        let leader = leader.filter(|node| !node.is_paused(now)); // ApiVersions gets no response
         let process = leader.and_then(|node| Some(node.running.as_ref()?.incarnation_id));
         let Some(process) = process else { return };
         let kept = self.kept.iter().position(|kept| kept.process == process);
@@ -243,7 +263,7 @@ impl Producer {
         let record = signed.record;
         let code = match outcome {
             Ok(base_offset) => {
-                ghost.acknowledge(self.partition, base_offset, signed);
+                ghost.truth(self.partition).acknowledge(base_offset, signed);
                 return self.batches.retain(|batch| batch.record != record);
             }
             Err(code) => code, // nobody knows whether it will be there
@@ -255,7 +275,12 @@ impl Producer {
             ErrorCode::NotEnoughReplicas => {}
             code if code.is_retriable() => after.looks_for_leader = true,
             code => {
-                ghost.refused(self.id, record, code);
+                let truth = &ghost.partitions[&self.partition];
+                ensure!(
+                    Check::Idempotence,
+                    ghost.damage.is_any_lossy() || truth.has_expired(self.id, record),
+                    "{truth}: {signed:?} is refused, and nothing before it is missing: {code:?}"
+                );
                 after.begins_epoch |= code == ErrorCode::OutOfOrderSequenceNumber && !is_first;
             }
         }
@@ -277,19 +302,20 @@ impl Producer {
         }
     }
 
-    fn send(&mut self, random: &mut StdRng, now: Duration) {
+    fn send(&mut self, ghost: &mut Ghost, random: &mut StdRng, now: Duration) {
         let Some(connection) = &mut self.connection else { return };
         for batch in self.batches.iter_mut().filter(|batch| !batch.is_sent) {
             let latency = Duration::from_micros(random.random_range(0..=LATENCY_MAX_US));
             connection.last_at = connection.last_at.max(now + latency);
-            let is_held_up = random.random_range(0..100) < HELD_UP;
+            let is_held_up = random.random_range(0..100) < self.held_up_rate;
             let held_up_ms = if is_held_up { random.random_range(0..=HELD_UP_MAX_MS) } else { 0 };
-            let Batch { record, count, .. } = *batch;
-            let sequence = record - self.epoch_start;
-            let entry = entry((self.id, self.epoch), sequence, (record, count));
-            let sent = Sent::new(self.partition as u64, &entry.facts());
+            let signed = Signed { producer: self.id, record: batch.record, count: batch.count };
+            let sequence = batch.record - self.epoch_start;
+            let entry = signed.entry(self.epoch, sequence, machine::date_ms(batch.created_at));
+            ghost.truth(self.partition).send(signed, entry.facts());
+            let sent = Sent::new(self.partition.partition as u64, &entry.facts());
             connection.requests.push_back(Request {
-                signed: Signed { producer: self.id, record, count },
+                signed,
                 sent: sent.expect("an idempotent producer's"),
                 entry,
                 arrives_at: connection.last_at,
@@ -309,7 +335,12 @@ impl Connection {
 
     /// The broker answers what it can, then judges what has arrived, both in order. `None` where
     /// its process has ended.
-    fn serve(&mut self, nodes: &[Node], partition: i32, now: Duration) -> Option<Vec<Answer>> {
+    fn serve(
+        &mut self,
+        nodes: &[Node],
+        partition: TopicIdPartition,
+        now: Duration,
+    ) -> Option<Vec<Answer>> {
         let node = process(nodes, self.process)?;
         if node.is_paused(now) {
             return Some(Vec::new());
@@ -375,11 +406,15 @@ impl Request {
         }
     }
 
-    fn judge(&self, node: &Node, partition: i32) -> Result<Option<Fate>, ErrorCode> {
+    fn judge(&self, node: &Node, partition: TopicIdPartition) -> Result<Option<Fate>, ErrorCode> {
         self.append(node, partition).map_err(|error| error.error_code())
     }
 
-    fn append(&self, node: &Node, partition: i32) -> Result<Option<Fate>, AppendError> {
+    fn append(
+        &self,
+        node: &Node,
+        partition: TopicIdPartition,
+    ) -> Result<Option<Fate>, AppendError> {
         let running = node.running.as_ref().expect("it was just found");
         let partition = led(node, partition).ok_or(AppendError::NotLeader)?;
         let bytes = self.entry.memory_bytes();
@@ -392,19 +427,4 @@ impl Request {
         let placed = partition.append(entry, lapses::acks(), Some(waiter), &mut reservation)?;
         Ok(Some(Fate::Appended(wait, placed.base_offset)))
     }
-}
-
-/// A batch whose records say who wrote them.
-fn entry(
-    (producer, epoch): (ProducerId, ProducerEpoch),
-    sequence: i32,
-    (record, count): (i32, i32),
-) -> Entry {
-    let date = DATE_MS + i64::from(record);
-    let mut batch = BatchBuilder::new(date).producer(producer, epoch, sequence);
-    for at in record..record + count {
-        let value = format!("{:->1$}", format!("{}/{at}", producer.0), 40 + at as usize % 200);
-        batch.push(date, None, Some(value.as_bytes()));
-    }
-    batch.entry()
 }

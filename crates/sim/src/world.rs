@@ -1,33 +1,33 @@
 //! A cluster and everything around it, one event at a time.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
+mod inject;
 
-use rand::{
-    Rng as _, SeedableRng as _,
-    rngs::StdRng,
-    seq::{IndexedRandom as _, SliceRandom as _},
-};
-use tidelog_metadata::CreateTopic;
-use tidelog_raft::{Begins, Role};
-use tidelog_types::BrokerId;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{ProducerId, TopicIdPartition};
 use tracing::{info, warn};
 
+use self::inject::Repair;
 use crate::{
-    bounds,
+    audit, bounds,
     checks::Ghost,
     clients::Consumer,
-    faults::{self, Fault, What},
-    group::{Group, OFFSETS_TOPIC},
+    coverage::{Situation, has_reached, reach},
+    faults::{Fault, TROUBLE},
+    group::Group,
     history,
     lapses::{self, Lapse},
-    machine,
-    network::{FAIR, Network},
-    node::Node,
+    liveness::{self, Availability, CHECK_INTERVAL, StaleLeaders, Topology, WRITE_WITHIN},
+    network::Network,
+    node::{Node, Running},
     producer::Producer,
+    scenario::{Mode, Scenario, Timings},
+    truth::{TrueTime, Truth},
+    violation::{Check, ensure},
 };
 
-/// The topic that clients use.
-pub const TOPIC: &str = "orders";
 /// So many nodes are there from the beginning.
 const FIRST_NODES: usize = 3;
 /// Longest time between two looks at everything.
@@ -38,132 +38,180 @@ const STEP_MIN: Duration = Duration::from_millis(1);
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Time until an ended process is started again.
 const RESTARTS_AFTER: Duration = Duration::from_millis(300);
+/// How long lasting faults are observed beyond the limit of the availability rule.
+const OBSERVED_LONGER: Duration = Duration::from_secs(3);
 
 /// What a seed leads to.
 pub struct World {
+    scenario: Scenario,
     random: StdRng,
     now: Duration,
     network: Arc<Network>,
     nodes: Vec<Node>,
-    producers: Vec<Producer>,
-    consumers: Vec<Consumer>,
+    clients: BTreeMap<TopicIdPartition, PartitionClients>,
+    producers_started: i64,
+    /// Whether producers create new batches.
+    is_producing: bool,
     group: Group,
     ghost: Ghost,
-    partitions: i32,
-    replicas: i16,
-    min_insync: u32,
-    /// Faults that end by themselves.
-    ends: Vec<(Duration, What)>,
+    /// Set while faults last in liveness mode.
+    availability: Option<Availability>,
+    stale_leaders: StaleLeaders,
+    /// The metadata before mild slowness began.
+    stable_leaders: Option<Arc<MetadataImage>>,
+    next_timed_checks_at: Duration,
+    /// The most that any clock has drifted, in millionths.
+    drift_ppm_max: u32,
+    /// When each fault ends.
+    repairs: Vec<(Duration, Repair)>,
     steps: u64,
+}
+
+struct PartitionClients {
+    producers: Vec<Producer>,
+    consumer: Consumer,
 }
 
 impl World {
     /// Some nodes that know of each other, and nothing else.
-    pub fn new(seed: u64) -> World {
-        let mut random = StdRng::seed_from_u64(seed);
-        let count = if random.random_range(0..4) == 0 { random.random_range(4..=5) } else { 3 };
-        let begins = |number| if number == 1 { Begins::Founder } else { Begins::Joiner };
-        let mut nodes: Vec<Node> =
-            (1..=count).map(|number| Node::new(number, begins(number))).collect();
-        let tail_bytes_max = *[64 << 10, 512 << 10].choose(&mut random).expect("there are two");
-        nodes.iter_mut().for_each(|node| node.tail_bytes_max = tail_bytes_max);
-        // The others join while things go wrong.
-        for node in &mut nodes[FIRST_NODES..] {
-            node.starts_at = Duration::from_millis(random.random_range(0..5000));
+    pub fn new(scenario: Scenario) -> World {
+        let mut random = StdRng::seed_from_u64(scenario.seed);
+        let mut nodes: Vec<Node> = (0..scenario.nodes).map(|at| Node::new(at, &scenario)).collect();
+        if scenario.mode == Mode::Safety {
+            // The others join while things go wrong.
+            for node in &mut nodes[FIRST_NODES..] {
+                node.starts_at = Duration::from_millis(random.random_range(0..5000));
+            }
         }
-        let partitions = random.random_range(1..=3);
-        let min_insync = random.random_range(1..=2);
-        let producers = (0..partitions).flat_map(|p| [(2 * p, p), (2 * p + 1, p)]);
         World {
-            network: Network::new(random.random()),
+            network: Network::new(random.random(), scenario.timings),
             now: Duration::ZERO,
             nodes,
-            producers: producers.map(|(id, p)| Producer::new(i64::from(id) + 1, p)).collect(),
-            consumers: (0..partitions).map(Consumer::new).collect(),
+            clients: BTreeMap::new(),
+            producers_started: 0,
+            is_producing: false,
             group: Group::new(),
-            ghost: Ghost::new(min_insync),
-            partitions,
-            replicas: if random.random_range(0..4) == 0 { 2 } else { 3 },
-            min_insync,
-            ends: Vec::new(),
+            ghost: Ghost::new(scenario.clone()),
+            availability: None,
+            stale_leaders: StaleLeaders::default(),
+            stable_leaders: None,
+            next_timed_checks_at: Duration::ZERO,
+            drift_ppm_max: 0,
+            repairs: Vec::new(),
             steps: 0,
             random,
+            scenario,
         }
-    }
-
-    /// How many nodes there are.
-    pub fn nodes(&self) -> usize {
-        self.nodes.len()
     }
 
     /// Plays the whole history. Panics where something is wrong.
     pub fn run(mut self, faults: Vec<Fault>) {
-        info!(
-            nodes = self.nodes.len(),
-            partitions = self.partitions,
-            min_insync = self.min_insync,
-            "a cluster begins"
-        );
-        self.until("the topic is there", |world| world.has_topic());
+        info!(scenario = ?self.scenario, "a cluster begins");
+        self.form_cluster();
+        self.is_producing = true;
         let began = self.now;
         for Fault { at, what } in faults {
             self.run_to(began + at);
-            self.harm(what);
+            self.inject(what);
         }
-        self.run_to(began + faults::TROUBLE);
-        self.heal();
-        self.until("all producers are answered", |world| {
-            world.producers.iter().try_for_each(Producer::is_done)
+        match self.scenario.mode == Mode::Liveness && !self.scenario.is_mild {
+            true => self.run_to(self.now + WRITE_WITHIN + OBSERVED_LONGER),
+            false => self.run_to(began + TROUBLE),
+        }
+        self.is_producing = false;
+        self.repair_all();
+        self.finish();
+        let batches: usize = self.ghost.partitions.values().map(Truth::acknowledged_batches).sum();
+        info!(batches, steps = self.steps, "the history ends as it should");
+    }
+
+    fn form_cluster(&mut self) {
+        if self.scenario.timings != Timings::Short {
+            reach(Situation::DefaultTimings);
+        }
+        self.until(Check::Convergence, "the topics exist", |world| world.has_topics());
+        if self.scenario.mode == Mode::Safety {
+            return;
+        }
+        self.until(Check::Convergence, "the cluster has formed", |world| {
+            world.voters()?;
+            audit::is_settled(&world.ghost, &world.nodes)
+        });
+        self.until(Check::VoterRacks, "the voters are spread over the racks", |world| {
+            liveness::are_voters_spread(&world.scenario, &world.voters()?)
+        });
+        self.availability = Some(Availability::new(&self.ghost));
+        if self.scenario.is_mild {
+            reach(Situation::MildSlowness);
+            self.stable_leaders = Some(Arc::clone(self.ghost.metadata()));
+        }
+    }
+
+    /// Waits until the cluster has recovered, and checks what it has stored.
+    fn finish(&mut self) {
+        self.until(Check::Convergence, "all producers are answered", |world| {
+            world.producers().try_for_each(|producer| producer.is_done())
         });
         let healed = self.now;
-        self.until("the group's offset is read", |world| {
+        self.until(Check::Convergence, "the group's offset is read", |world| {
             let is_read = world.group.read_at().is_some_and(|at| at > healed);
             is_read.then_some(()).ok_or_else(|| "nobody answers its members".to_owned())
         });
-        self.until("all replicas are the same", |world| world.ghost.is_settled(&world.nodes));
-        self.ghost.finish(&self.nodes);
-        let batches = self.ghost.acknowledged();
-        info!(batches, steps = self.steps, "the history ends as it should");
+        lapses::damage_segments(&self.nodes);
+        self.until(Check::Convergence, "all replicas are the same", |world| {
+            world.has_topics()?;
+            audit::is_settled(&world.ghost, &world.nodes)?;
+            audit::read_all_replicas(&world.ghost, &mut world.nodes)
+        });
+        self.until(Check::Deletion, "the files of removed replicas are deleted", |world| {
+            audit::are_removed_logs_gone(&world.ghost, &world.nodes)
+        });
     }
 
     fn run_to(&mut self, end: Duration) {
         while self.now < end {
-            self.step(true);
+            self.step();
         }
     }
 
-    fn until(&mut self, what: &str, mut holds: impl FnMut(&mut World) -> Result<(), String>) {
+    fn until(
+        &mut self,
+        check: Check,
+        what: &str,
+        mut holds: impl FnMut(&mut World) -> Result<(), String>,
+    ) {
         let end = self.now + PATIENCE;
         while let Err(why) = holds(self) {
-            assert!(self.now < end, "never: {what}: {why}");
-            self.step(false);
+            ensure!(check, self.now < end, "never: {what}: {why}");
+            self.run_to(self.now + CHECK_INTERVAL);
         }
     }
 
     /// Everybody does what there is to do, and time goes on to the next event.
-    fn step(&mut self, has_more: bool) {
+    fn step(&mut self) {
         self.steps += 1;
         if lapses::is(Lapse::PutBackUnnoticed) && self.steps.is_multiple_of(400) {
             self.nodes.iter_mut().for_each(Node::copy_disk);
         }
+        let drift_max = self.now / 1_000_000 * self.drift_ppm_max;
+        self.ghost.time = TrueTime { now: self.now, drift_max };
         self.network.deliver(self.now);
-        self.end_faults();
+        self.repair_due();
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.shuffle(&mut self.random);
-        for at in order {
-            self.turn(at);
-        }
+        order.iter().for_each(|at| self.turn(*at));
         history::at(self.now, None);
-        for producer in &mut self.producers {
-            let when = (self.now, has_more);
-            producer.turn(&self.nodes, &mut self.ghost, &mut self.random, when);
-        }
-        for consumer in &mut self.consumers {
-            consumer.turn(&self.nodes, &mut self.ghost, &mut self.random, self.now);
-        }
-        self.group.turn(&self.nodes, self.ghost.metadata(), &mut self.random, self.now);
         self.ghost.look(&self.nodes);
+        self.run_clients();
         bounds::check(&self.nodes, &self.network);
+        if let Some(before) = &self.stable_leaders {
+            liveness::check_leaders_unchanged(before, self.ghost.metadata());
+        }
+        if self.now >= self.next_timed_checks_at {
+            self.next_timed_checks_at += CHECK_INTERVAL;
+            self.run_timed_checks();
+            self.create_missing_topics();
+        }
         let next = self.network.next_at().unwrap_or(Duration::MAX);
         self.now = next.clamp(self.now + STEP_MIN, self.now + STEP_MAX);
     }
@@ -176,21 +224,49 @@ impl World {
         history::at(self.now, Some(node.id));
         node.clock.show(self.now);
         if node.running.is_none() {
-            if self.now >= node.starts_at {
+            if self.now >= node.starts_at.max(node.hangs_until) {
                 self.start(at);
             }
             return;
         }
-        let takes_max = node.write_takes_max.as_micros() as u64;
-        let takes = Duration::from_micros(self.random.random_range(0..=takes_max));
-        let running = node.running.as_mut().expect("it was looked at");
-        let ended = running.turn((node.id, &node.disk), self.now, takes);
-        lapses::note_received(node.raft_id, running);
-        running.sent().for_each(|envelope| self.network.send(envelope));
-        let ended = ended.and_then(|()| history::ended_process());
-        if let Err(why) = ended {
+        let ended = node.turn(&self.network, self.now, &mut self.random);
+        if let Err(why) = ended.and_then(|()| history::ended_process()) {
             info!(why = format!("{why:#}"), "the process ends");
             self.stop(at, RESTARTS_AFTER);
+        }
+    }
+
+    fn run_clients(&mut self) {
+        let World { nodes, ghost, random, clients, producers_started, .. } = self;
+        clients.retain(|id, _| ghost.partitions.contains_key(id));
+        for id in ghost.partitions.keys() {
+            clients.entry(*id).or_insert_with(|| {
+                let new_producer = |_| {
+                    *producers_started += 1;
+                    Producer::new(ProducerId(*producers_started), *id, self.scenario.mode)
+                };
+                let producers = (0..2).map(new_producer).collect();
+                PartitionClients { producers, consumer: Consumer::new(*id) }
+            });
+        }
+        for PartitionClients { producers, consumer } in clients.values_mut() {
+            producers.iter_mut().for_each(|it| it.turn(nodes, ghost, random, self.is_producing));
+            consumer.turn(nodes, ghost, random, self.now);
+        }
+        self.availability.iter_mut().for_each(|rule| rule.turn(nodes, ghost, random));
+        self.group.turn(nodes, ghost.metadata(), random, self.now);
+    }
+
+    fn run_timed_checks(&mut self) {
+        let topology = Topology { nodes: &self.nodes, network: &self.network, now: self.now };
+        self.stale_leaders.check(&topology, &self.ghost);
+        if let Some(availability) = &mut self.availability {
+            availability.check(&topology, &self.ghost, self.scenario.min_insync);
+        }
+        let may_reuse = [Situation::RetentionByAge, Situation::RetentionBySize].map(has_reached);
+        let is_sought = may_reuse.contains(&true) && !has_reached(Situation::SegmentReused);
+        if is_sought && audit::has_reused_segment(&self.nodes[0]) {
+            reach(Situation::SegmentReused);
         }
     }
 
@@ -208,209 +284,58 @@ impl World {
     /// The process has ended. Where the power failed under it, the disk is what the seed says.
     fn stop(&mut self, at: usize, down: Duration) {
         let node = &mut self.nodes[at];
-        let is_off = node.disk.is_off();
+        let (is_off, was_down) = (node.disk.is_off(), node.running.is_none());
         node.stop(&self.network);
         if is_off {
             node.lose_power(self.random.random());
         }
-        node.starts_at = self.now + down;
+        let stays_down = was_down && self.scenario.mode == Mode::Liveness;
+        node.starts_at = (self.now + down).max(if stays_down { node.starts_at } else { self.now });
     }
 
-    fn has_topic(&mut self) -> Result<(), String> {
-        let metadata = self.ghost.metadata();
-        if [TOPIC, OFFSETS_TOPIC].iter().all(|name| metadata.topics().get(name).is_some()) {
-            return Ok(());
-        }
-        let alive = metadata.cluster().alive().count();
-        if alive < FIRST_NODES {
-            return Err(format!("{alive} nodes are in the cluster"));
-        }
-        if self.steps.is_multiple_of(20) {
-            self.create_topics();
-        }
-        Err("nobody has created it".to_owned())
+    fn producers(&mut self) -> impl Iterator<Item = &mut Producer> {
+        self.clients.values_mut().flat_map(|clients| &mut clients.producers)
     }
 
-    fn create_topics(&self) {
-        let configs = [
-            ("min.insync.replicas", self.min_insync.to_string()),
-            ("segment.bytes", "8192".to_owned()),
-            ("unclean.leader.election.enable", lapses::is(Lapse::ElectedOutsideIsr).to_string()),
-        ];
-        let topic = CreateTopic {
-            name: TOPIC.to_owned(),
-            num_partitions: self.partitions,
-            replication_factor: self.replicas,
-            assignments: Vec::new(),
-            configs: configs.map(|(key, value)| (key.to_owned(), Some(value))).to_vec(),
-            is_internal: false,
+    /// The processes that consider themselves the controller.
+    fn controllers(&self) -> impl Iterator<Item = &Running> {
+        self.nodes.iter().filter_map(Node::as_controller)
+    }
+
+    /// The nodes that vote, once there are three or more and no change is in progress.
+    fn voters(&self) -> Result<Vec<usize>, String> {
+        let group = self.controllers().next().ok_or("there is no controller")?.group();
+        if group.is_joint || group.voters.len() < FIRST_NODES {
+            return Err(format!("the voters are {:?}", group.voters));
+        }
+        let votes = |at: &usize| group.voters.contains(&self.nodes[*at].raft_id);
+        Ok((0..self.nodes.len()).filter(votes).collect())
+    }
+
+    fn has_topics(&self) -> Result<(), String> {
+        let (topics, alive) = (self.ghost.metadata().topics(), self.alive());
+        match topics.len() > self.scenario.topics.len() {
+            true => Ok(()),
+            false => Err(format!("{} topics exist, and {alive} nodes are alive", topics.len())),
+        }
+    }
+
+    fn create_missing_topics(&self) {
+        let needed = match self.scenario.mode {
+            Mode::Safety => FIRST_NODES,
+            Mode::Liveness => self.nodes.len(),
         };
-        let offsets = CreateTopic {
-            name: OFFSETS_TOPIC.to_owned(),
-            num_partitions: 1,
-            is_internal: true,
-            ..topic.clone()
-        };
-        let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
-        for running in running.filter(|running| running.raft_status().role == Role::Leader) {
-            // Metadata will say.
-            drop(running.broker.create_topics(vec![topic.clone(), offsets.clone()]));
+        let is_first = self.ghost.metadata().topics().is_empty();
+        if self.has_topics().is_ok() || is_first && self.alive() < needed {
+            return;
+        }
+        for controller in self.controllers() {
+            // The metadata will show the result. Topics that exist are refused.
+            drop(controller.broker.create_topics(self.scenario.create_requests()));
         }
     }
 
-    fn harm(&mut self, what: What) {
-        history::at(self.now, None);
-        warn!(?what, "a fault");
-        match what {
-            What::PowerLoss { node, down } => self.lose_power(node, down),
-            What::PowerLossAt { node, calls, down } => {
-                let node = &mut self.nodes[node];
-                node.disk.crash_at(node.disk.calls() + calls);
-                node.starts_at = self.now + down;
-            }
-            What::PowerLossOfAll { down } => {
-                (0..self.nodes.len()).for_each(|node| self.lose_power(node, down));
-            }
-            What::Kill { node, down } => self.stop(node, down),
-            What::KillTwo { node, down } => {
-                self.stop(node, down);
-                self.stop((node + 1) % self.nodes.len(), down);
-            }
-            What::Pause { node, lasts } => self.nodes[node].paused_until = self.now + lasts,
-            What::Cut { from, to, both, lasts } => {
-                let ids = (self.nodes[from].id.0, self.nodes[to].id.0);
-                self.network.cut(ids.0, ids.1);
-                if both {
-                    self.network.cut(ids.1, ids.0);
-                }
-                self.ends.push((self.now + lasts, what));
-            }
-            What::Isolate { node, lasts } => {
-                for (from, to) in self.ways_of(node) {
-                    self.network.cut(from, to);
-                }
-                self.ends.push((self.now + lasts, what));
-            }
-            What::Storm { weather, lasts } => {
-                self.network.set_weather(weather);
-                self.ends.push((self.now + lasts, what));
-            }
-            What::SlowDisk { node, takes, lasts } => {
-                self.nodes[node].write_takes_max = takes;
-                self.ends.push((self.now + lasts, what));
-            }
-            What::FailedSync { node, after } => {
-                let seed = self.random.random();
-                let disk = &self.nodes[node].disk;
-                disk.fail_sync_at(disk.syncs() + after, seed);
-            }
-            What::FullDisk { node, lasts } => {
-                self.nodes[node].fill_disk();
-                self.ends.push((self.now + lasts, what));
-            }
-            What::Wipe { node, down } => self.wipe(node, down),
-            What::Flip { node, place } => self.flip(node, place),
-            What::Clock { node, drift_ppm, date_off_ms } => {
-                let clock = &mut self.nodes[node].clock;
-                clock.date_off_ms = date_off_ms;
-                clock.set_drift(self.now, drift_ppm);
-            }
-            What::Leave { node, down } => {
-                if let Some(running) = &self.nodes[node].running {
-                    running.broker.leave();
-                    self.ends.push((self.now + Duration::from_secs(1), What::Kill { node, down }));
-                }
-            }
-            What::HangUp => self.producers.iter_mut().for_each(Producer::hang_up),
-        }
-    }
-
-    fn lose_power(&mut self, at: usize, down: Duration) {
-        self.stop(at, down);
-        self.nodes[at].lose_power(self.random.random());
-    }
-
-    fn flip(&mut self, at: usize, place: u64) {
-        let id = self.nodes[at].id;
-        let may_damage = |directory: &Path| self.ghost.can_damage(id, &self.nodes, directory);
-        if let Some(file) = self.nodes[at].flip(place, may_damage) {
-            info!(file = %file.display(), "a bit is another one");
-            self.ghost.damage(id, &file);
-        }
-    }
-
-    /// Only where the others have everything, and can agree without this one.
-    fn wipe(&mut self, at: usize, down: Duration) {
-        let id = self.nodes[at].id;
-        if !self.can_agree_without(id) || !self.ghost.can_lose(id, &self.nodes) {
-            return info!("it would be the last one");
-        }
-        self.stop(at, down);
-        self.nodes[at].wipe();
-        self.ghost.replace_disk(id);
-    }
-
-    /// Whether most of those who vote on the metadata are up, and somebody else leads them.
-    fn can_agree_without(&self, id: BrokerId) -> bool {
-        let others = self.nodes.iter().filter(|node| node.id != id);
-        let up: Vec<&Node> = others.filter(|node| node.running.is_some()).collect();
-        let running = up.iter().filter_map(|node| node.running.as_ref());
-        let mut leaders = running.filter(|running| running.raft_status().role == Role::Leader);
-        leaders.any(|leader| {
-            let voters = leader.group().voters;
-            let here = up.iter().filter(|node| voters.contains(&node.raft_id)).count();
-            here * 2 > voters.len()
-        })
-    }
-
-    fn ways_of(&self, node: usize) -> BTreeSet<(i32, i32)> {
-        let id = self.nodes[node].id.0;
-        let others = self.nodes.iter().map(|node| node.id.0).filter(|other| *other != id);
-        others.flat_map(|other| [(id, other), (other, id)]).collect()
-    }
-
-    fn end_faults(&mut self) {
-        let now = self.now;
-        let over: Vec<_> = self.ends.extract_if(.., |(at, _)| *at <= now).collect();
-        over.into_iter().for_each(|(_, what)| self.end(what));
-    }
-
-    fn end(&mut self, what: What) {
-        match what {
-            What::Cut { from, to, both, .. } => {
-                let ids = (self.nodes[from].id.0, self.nodes[to].id.0);
-                self.network.mend(ids.0, ids.1);
-                if both {
-                    self.network.mend(ids.1, ids.0);
-                }
-            }
-            What::Isolate { node, .. } => {
-                for (from, to) in self.ways_of(node) {
-                    self.network.mend(from, to);
-                }
-            }
-            What::Storm { .. } => self.network.set_weather(FAIR),
-            What::SlowDisk { node, .. } => {
-                self.nodes[node].write_takes_max = Duration::from_millis(2);
-            }
-            What::FullDisk { node, .. } => self.nodes[node].mend_disk(),
-            What::Kill { node, down } => self.stop(node, down),
-            _ => {}
-        }
-    }
-
-    /// Nothing goes wrong any more.
-    fn heal(&mut self) {
-        history::at(self.now, None);
-        info!("no more faults");
-        std::mem::take(&mut self.ends).into_iter().for_each(|(_, what)| self.end(what));
-        self.network.mend_all();
-        self.network.set_weather(FAIR);
-        for node in &mut self.nodes {
-            node.paused_until = self.now;
-            node.starts_at = node.starts_at.min(self.now + RESTARTS_AFTER);
-            node.mend_disk();
-        }
-        machine::set_clock(self.now, 0);
+    fn alive(&self) -> usize {
+        self.ghost.metadata().cluster().alive().count()
     }
 }

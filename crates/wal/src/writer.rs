@@ -199,7 +199,7 @@ impl Writer {
         let mut logs: Vec<Arc<LogInner>> = untold.map(|queued| Arc::clone(&queued.log)).collect();
         self.told_no_room = queue.next_sequence - 1;
         drop(queue);
-        logs.sort_by_key(Arc::as_ptr);
+        logs.sort_by_key(sort_key);
         logs.dedup_by(|log, other| Arc::ptr_eq(log, other));
         logs.iter().filter_map(|log| log.observer()).for_each(|observer| observer.on_no_room());
     }
@@ -392,7 +392,7 @@ impl Writer {
     fn tell(&mut self, bytes: u64, mut touched: Vec<(Arc<LogInner>, Offset)>) {
         self.shard.budget.release(bytes, 0);
         // Many partitions interleave in one group: each is told once, of its newest end.
-        touched.sort_by_key(|(log, end)| (Arc::as_ptr(log), *end));
+        touched.sort_by_key(|(log, end)| (sort_key(log), *end));
         for index in 0..touched.len() {
             let (log, end) = &touched[index];
             let is_newest = touched.get(index + 1).is_none_or(|(next, _)| !Arc::ptr_eq(next, log));
@@ -493,6 +493,12 @@ impl Staging {
         }
         slices
     }
+}
+
+/// Brings the entries of one log together. Addresses are the quickest to compare, but the order of
+/// a simulation must not depend on the allocator.
+fn sort_key(log: &Arc<LogInner>) -> (Option<TopicIdPartition>, *const LogInner) {
+    (cfg!(feature = "test-fs").then_some(log.id), Arc::as_ptr(log))
 }
 
 /// A frame that only says what is durable.

@@ -1,0 +1,111 @@
+//! The checks at the end of a history: every replica is read in full, and removed ones are gone.
+
+use std::{collections::BTreeSet, path::Path};
+
+use tidelog_protocol::record_batch;
+use tidelog_types::{Offset, TopicIdPartition};
+
+use crate::{
+    checks::Ghost,
+    clients::{hosted, read},
+    damage::{TOPICS_DIRECTORY, partition_directory},
+    node::Node,
+    violation::{Check, ensure},
+};
+
+/// Whether all replicas are in sync and end at the high watermark.
+///
+/// # Errors
+/// Names a replica or a broker that hasn't caught up.
+pub fn is_settled(ghost: &Ghost, nodes: &[Node]) -> Result<(), String> {
+    if let Some(broker) = ghost.metadata().cluster().brokers().find(|broker| broker.fenced) {
+        return Err(format!("node {} is fenced", broker.broker_id));
+    }
+    for (id, truth) in &ghost.partitions {
+        let state = ghost.state(*id);
+        if state.isr.len() < state.replicas.len() || state.is_reassigned() {
+            return Err(format!("{truth} has {state:?}"));
+        }
+        for node in nodes.iter().filter(|node| state.replicas.contains(&node.id)) {
+            let partition = hosted(node, *id).ok_or(format!("node {} lacks {truth}", node.id))?;
+            let ends = [partition.log().log_end_offset(), partition.log().durable_end_offset()];
+            if ends != [truth.committed_end; 2] {
+                let end = truth.committed_end;
+                return Err(format!("{truth}: node {} ends at {ends:?}, not at {end}", node.id));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Reads every replica of a settled cluster, and compares it with the committed log.
+///
+/// # Errors
+/// If a read finds a bit that the simulator flipped. The replica must then repair itself.
+pub fn read_all_replicas(ghost: &Ghost, nodes: &mut [Node]) -> Result<(), String> {
+    for (id, truth) in &ghost.partitions {
+        truth.check_all_acknowledged();
+        let replicas = &ghost.state(*id).replicas;
+        for node in nodes.iter_mut().filter(|node| replicas.contains(&node.id)) {
+            read_replica(ghost, node, *id)?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the disks hold no files of deleted topics or of replicas that have moved away.
+///
+/// # Errors
+/// Names such a file.
+pub fn are_removed_logs_gone(ghost: &Ghost, nodes: &[Node]) -> Result<(), String> {
+    for node in nodes {
+        let mut assigned = BTreeSet::new();
+        for topic in ghost.metadata().topics().iter() {
+            let here = topic.partitions().filter(|(_, state)| state.replicas.contains(&node.id));
+            let id = |partition| TopicIdPartition { topic_id: topic.topic_id(), partition };
+            assigned.extend(here.map(|(partition, _)| partition_directory(id(partition))));
+        }
+        let is_assigned = |file: &Path| file.parent().is_some_and(|it| assigned.contains(it));
+        let mut files = node.disk.files().into_iter();
+        if let Some(file) = files.find(|it| it.starts_with(TOPICS_DIRECTORY) && !is_assigned(it)) {
+            return Err(format!("node {} still has {}", node.id, file.display()));
+        }
+    }
+    Ok(())
+}
+
+/// Only the node's reader runs meanwhile, so compaction can't change the log between two reads.
+fn read_replica(ghost: &Ghost, node: &mut Node, id: TopicIdPartition) -> Result<(), String> {
+    let (truth, node_id) = (&ghost.partitions[&id], node.id);
+    let partition = hosted(node, id).expect("the cluster is settled");
+    node.clock.show(ghost.time.now);
+    let (mut next, mut records): (Offset, _) = (partition.log().log_start_offset(), Vec::new());
+    while next < truth.committed_end {
+        let pending = read(&partition, next, truth.committed_end);
+        let running = node.running.as_mut().expect("the cluster is settled");
+        running.wal.run_reader().expect("no disk fails any more");
+        let entries = pending.try_recv().expect("the reader has run").map_err(|error| {
+            ghost.damage.check_error(node, id, &error);
+            format!("{truth}: node {node_id} has not repaired its log: {error}")
+        })?;
+        ensure!(Check::Readable, !entries.is_empty(), "{truth}: node {node_id} ends at {next}");
+        for entry in entries {
+            records.extend(truth.check_read(node_id, next, &entry, ghost.time));
+            next = entry.facts().next_offset();
+        }
+    }
+    truth.check_keys(node_id, &records);
+    Ok(())
+}
+
+/// Whether a segment file has bytes of an earlier segment behind its own batches.
+pub fn has_reused_segment(node: &Node) -> bool {
+    let files = node.disk.files();
+    let is_segment = |file: &Path| file.extension().is_some_and(|extension| extension == "log");
+    let segments =
+        files.iter().filter(|file| file.starts_with(TOPICS_DIRECTORY) && is_segment(file));
+    segments.filter_map(|file| node.disk.contents(file).ok()).any(|bytes| {
+        let own: usize = record_batch::split(bytes.clone().into()).map(|entry| entry.len()).sum();
+        bytes[own..].iter().any(|byte| *byte != 0)
+    })
+}

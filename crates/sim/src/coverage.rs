@@ -1,0 +1,75 @@
+//! Which situations a history reached. A check proves nothing about a situation that never occurs.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use clap::ValueEnum;
+
+use crate::violation::name;
+
+/// Starts the line on which a history lists its situations.
+pub const PREFIX: &str = "reached:";
+
+/// A situation that some histories must reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Situation {
+    /// The nodes ran with the default timings.
+    DefaultTimings,
+    /// All nodes of a rack lost power together.
+    RackOutage,
+    /// A leader refused clients because its lease had expired.
+    LeaseExpired,
+    /// A sync was in flight for longer than `raft.sync.timeout.ms`.
+    SyncOverdue,
+    /// A node's date was wrong by more than the default retention.
+    WrongDate,
+    /// Retention deleted records because of their age.
+    RetentionByAge,
+    /// Retention deleted records because of their partition's size.
+    RetentionBySize,
+    /// A segment was written over the file of a deleted one.
+    SegmentReused,
+    /// Compaction removed a superseded record.
+    RecordCompacted,
+    /// Compaction removed a tombstone.
+    TombstoneRemoved,
+    /// A topic was deleted.
+    TopicDeleted,
+    /// A reassignment removed a replica.
+    ReplicaMoved,
+    /// A log reported damage that the simulator had caused.
+    DamageFound,
+    /// All faults were mild slowness.
+    MildSlowness,
+    /// A new client wrote long after a node had died for good.
+    WriteWithDeadNode,
+    /// A new client wrote long after a rack had died for good.
+    WriteWithDeadRack,
+    /// A new client wrote long after a link had been cut or firewalled for good.
+    WriteWithCut,
+    /// A new client wrote long after a disk had begun to hang for good.
+    WriteWithHangingDisk,
+    /// A new client wrote long after a disk had become slow for good.
+    WriteWithSlowDisk,
+    /// A new client wrote long after a disk had filled up for good.
+    WriteWithFullDisk,
+}
+
+/// One bit for each situation that this process has reached.
+static REACHED: AtomicU64 = AtomicU64::new(0);
+
+/// Records that this history reached a situation.
+pub fn reach(situation: Situation) {
+    REACHED.fetch_or(1 << situation as u64, Ordering::Relaxed);
+}
+
+/// Whether this history has reached a situation.
+pub fn has_reached(situation: Situation) -> bool {
+    REACHED.load(Ordering::Relaxed) & 1 << situation as u64 != 0
+}
+
+/// The line that lists the situations of this history.
+pub fn line() -> String {
+    let situations = Situation::value_variants().iter();
+    let situations = situations.filter(|situation| has_reached(**situation));
+    situations.fold(PREFIX.to_owned(), |line, situation| format!("{line} {}", name(situation)))
+}

@@ -1,0 +1,113 @@
+//! What the simulator has destroyed on the disks. Only that excuses a replica's errors.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
+
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{BrokerId, TopicIdPartition};
+use tidelog_wal::ReadError;
+
+use crate::{
+    coverage::{Situation, reach},
+    node::Node,
+    violation::{Check, ensure},
+};
+
+/// The directory whose files hold records of all partitions. A disk lists relative paths.
+const WAL_DIRECTORY: &str = "data/wal";
+/// The directory of all segments.
+pub const TOPICS_DIRECTORY: &str = "data/topics";
+
+/// Flipped bits and replaced disks.
+#[derive(Default)]
+pub struct Damage {
+    /// Nodes whose disk lost records, and that have not left every ISR since.
+    lossy: BTreeSet<BrokerId>,
+    /// Directories with flipped bits. No two nodes have some in the same partition: then no disk
+    /// might have the records any more.
+    flipped: Vec<(BrokerId, PathBuf)>,
+}
+
+impl Damage {
+    /// Whether a node may lack records although the metadata counts it as complete.
+    pub fn is_lossy(&self, node: BrokerId) -> bool {
+        self.lossy.contains(&node)
+    }
+
+    pub fn is_any_lossy(&self) -> bool {
+        !self.lossy.is_empty()
+    }
+
+    /// Whether the disks of all other nodes are intact.
+    pub fn can_replace_disk(&self, node: BrokerId) -> bool {
+        self.lossy.iter().chain(self.flipped.iter().map(|(id, _)| id)).all(|id| *id == node)
+    }
+
+    /// Whether the other nodes' copies of the records in this directory are intact.
+    pub fn can_flip(&self, node: BrokerId, directory: &Path) -> bool {
+        let clashes = |(id, other): &(BrokerId, PathBuf)| *id != node && overlap(directory, other);
+        let has_only_flips = |id: &BrokerId| self.flipped.iter().any(|(known, _)| known == id);
+        !self.flipped.iter().any(clashes)
+            && self.lossy.iter().all(|id| *id == node || has_only_flips(id))
+    }
+
+    /// A bit in this file was flipped.
+    pub fn flip(&mut self, node: BrokerId, file: &Path) {
+        self.lossy.insert(node);
+        self.flipped.extend(file.parent().map(|directory| (node, directory.to_owned())));
+    }
+
+    /// A node got an empty disk.
+    pub fn replace_disk(&mut self, node: BrokerId) {
+        self.lossy.insert(node);
+        self.flipped.retain(|(id, _)| *id != node);
+    }
+
+    /// A node that has left every ISR must be complete when it joins one again.
+    pub fn follow(&mut self, metadata: &MetadataImage) {
+        let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
+        let complete: BTreeSet<BrokerId> =
+            partitions.flat_map(|(_, state)| state.complete()).collect();
+        self.lossy.retain(|id| complete.contains(id));
+    }
+
+    /// Checks that the simulator flipped a bit in a log that reports damage.
+    pub fn check_report(&self, node: BrokerId, id: TopicIdPartition, report: &str) {
+        let directory = partition_directory(id);
+        let is_cause =
+            |(at, other): &(BrokerId, PathBuf)| *at == node && overlap(&directory, other);
+        ensure!(
+            Check::Readable,
+            self.flipped.iter().any(is_cause),
+            "{id}: node {node} reports damage where no bit was flipped: {report}"
+        );
+        reach(Situation::DamageFound);
+    }
+
+    /// Checks that a flipped bit or a power loss explains a read error.
+    pub fn check_error(&self, node: &Node, id: TopicIdPartition, error: &ReadError) {
+        match error {
+            ReadError::Damaged { .. } | ReadError::Suspect => {
+                self.check_report(node.id, id, &error.to_string());
+            }
+            _ => ensure!(
+                Check::Readable,
+                matches!(error, ReadError::Io { .. }) && node.disk.is_off(),
+                "{id}: node {} can't read its log: {error}",
+                node.id
+            ),
+        }
+    }
+}
+
+/// The directory of a partition's segments.
+pub fn partition_directory(id: TopicIdPartition) -> PathBuf {
+    Path::new(TOPICS_DIRECTORY).join(id.topic_id.to_string()).join(id.partition.to_string())
+}
+
+/// Whether two directories can hold records of the same partition.
+fn overlap(one: &Path, other: &Path) -> bool {
+    one == other || [one, other].contains(&Path::new(WAL_DIRECTORY))
+}

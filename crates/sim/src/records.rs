@@ -1,0 +1,77 @@
+//! The records that producers write. A producer and a record number decide key and value, so the
+//! checks need no copy of them.
+
+use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_types::{Entry, ProducerEpoch, ProducerId};
+
+/// Records between a key's value and its tombstone. An outage often separates the two.
+const TOMBSTONE_DISTANCE: i32 = 41;
+/// Keys of a producer that are overwritten again and again.
+const HOT_KEYS: i32 = 8;
+
+/// A batch as its producer signed it: who wrote it, and which of its records are in it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Signed {
+    pub producer: ProducerId,
+    pub record: i32,
+    pub count: i32,
+}
+
+/// One record of a producer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Record {
+    producer: ProducerId,
+    number: i32,
+}
+
+/// A record's key. No two producers share one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key(ProducerId, i32);
+
+impl Signed {
+    /// The record at this offset delta.
+    pub fn record(self, delta: i32) -> Record {
+        Record { producer: self.producer, number: self.record + delta }
+    }
+
+    /// The batch as it is sent.
+    pub fn entry(self, epoch: ProducerEpoch, sequence: i32, timestamp_ms: i64) -> Entry {
+        let mut batch = BatchBuilder::new(timestamp_ms).producer(self.producer, epoch, sequence);
+        for record in (0..self.count).map(|delta| self.record(delta)) {
+            batch.push(timestamp_ms, Some(&record.key().bytes()), record.value().as_deref());
+        }
+        batch.entry()
+    }
+}
+
+impl Record {
+    /// One record in four sets a key that is never set again, and a later record deletes half of
+    /// these keys. The others overwrite the hot keys.
+    pub fn key(self) -> Key {
+        let number = match self.number % 4 {
+            0 => self.number,
+            _ if self.is_tombstone() => self.number - TOMBSTONE_DISTANCE,
+            _ => -1 - self.number % HOT_KEYS,
+        };
+        Key(self.producer, number)
+    }
+
+    pub fn is_tombstone(self) -> bool {
+        self.number >= TOMBSTONE_DISTANCE && (self.number - TOMBSTONE_DISTANCE) % 8 == 0
+    }
+
+    pub fn value(self) -> Option<Vec<u8>> {
+        if self.is_tombstone() {
+            return None;
+        }
+        let mut value = format!("{}/{}", self.producer.0, self.number).into_bytes();
+        value.resize(40 + self.number as usize % 200, b'-');
+        Some(value)
+    }
+}
+
+impl Key {
+    pub fn bytes(self) -> Vec<u8> {
+        format!("{}:{}", self.0.0, self.1).into_bytes()
+    }
+}

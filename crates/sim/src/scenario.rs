@@ -1,0 +1,167 @@
+//! The cluster and the topics of a history, as its seed and mode decide them.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use tidelog_metadata::CreateTopic;
+
+use crate::{
+    group::OFFSETS_TOPIC,
+    lapses::{self, Lapse},
+};
+
+/// The topic that every history has.
+pub const TOPIC: &str = "orders";
+/// The topic that is deleted and created again.
+pub const TEMPORARY_TOPIC: &str = "scratch";
+const COMPACTED_TOPIC: &str = "prices";
+/// Racks of a cluster that has racks.
+pub const RACKS: usize = 3;
+/// `retention.ms` of a topic with [`Cleanup::Age`].
+pub const RETENTION: Duration = Duration::from_millis(1500);
+/// `retention.bytes` of a topic with [`Cleanup::Size`].
+pub const RETENTION_BYTES: i64 = 24 << 10;
+/// `delete.retention.ms` of a topic with [`Cleanup::Compact`].
+pub const DELETE_RETENTION: Duration = Duration::from_millis(300);
+
+/// Which faults a history has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Mode {
+    /// Many short faults of all kinds. No acknowledged record may be lost.
+    Safety,
+    /// Faults that never end, or only mild slowness. Writes must go on as well.
+    Liveness,
+}
+
+/// Everything about a history except its faults.
+#[derive(Debug, Clone)]
+pub struct Scenario {
+    pub seed: u64,
+    pub mode: Mode,
+    /// Whether all faults are mild slowness.
+    pub is_mild: bool,
+    pub nodes: usize,
+    pub has_racks: bool,
+    pub timings: Timings,
+    /// Memory for records that are in no segment yet.
+    pub tail_bytes_max: u64,
+    pub topics: Vec<TopicPlan>,
+    pub replicas: i16,
+    pub min_insync: u32,
+}
+
+/// The timeouts of the nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Timings {
+    /// Short timeouts, so that short faults exceed them.
+    Short,
+    /// The defaults. Without real-time scheduling the server chooses longer Raft ticks.
+    Default { is_real_time: bool },
+}
+
+/// A topic that clients write to.
+#[derive(Debug, Clone, Copy)]
+pub struct TopicPlan {
+    pub name: &'static str,
+    pub partitions: i32,
+    pub cleanup: Cleanup,
+}
+
+/// Which records a topic may remove.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cleanup {
+    /// None: the default retention of a week is longer than any history.
+    Keep,
+    /// Those older than [`RETENTION`].
+    Age,
+    /// Those beyond [`RETENTION_BYTES`].
+    Size,
+    /// Superseded records, and tombstones after [`DELETE_RETENTION`].
+    Compact,
+}
+
+impl Scenario {
+    pub fn new(seed: u64, mode: Mode) -> Scenario {
+        let random = &mut StdRng::seed_from_u64(seed ^ 0x5ce9);
+        let is_liveness = mode == Mode::Liveness;
+        let is_large = random.random_bool(if is_liveness { 0.4 } else { 0.3 });
+        let timings = match is_liveness || random.random_bool(0.25) {
+            true => Timings::Default { is_real_time: random.random() },
+            false => Timings::Short,
+        };
+        Scenario {
+            seed,
+            mode,
+            is_mild: is_liveness && random.random_bool(0.25),
+            nodes: if is_large { random.random_range(4..=6) } else { 3 },
+            has_racks: random.random_bool(if is_large { 0.6 } else { 0.2 }),
+            timings,
+            tail_bytes_max: if random.random() { 64 << 10 } else { 512 << 10 },
+            topics: topics(mode, random),
+            replicas: if random.random_bool(0.25) { 2 } else { 3 },
+            min_insync: random.random_range(1..=2),
+        }
+    }
+
+    /// The rack of a node, both numbered from 0. Neighbours share a rack, so that the first voters
+    /// do.
+    pub fn rack(&self, node: usize) -> Option<usize> {
+        self.has_racks.then_some(node * RACKS / self.nodes)
+    }
+
+    pub fn topic(&self, name: &str) -> Option<&TopicPlan> {
+        self.topics.iter().find(|topic| topic.name == name)
+    }
+
+    /// The requests that create all topics, the offsets topic included.
+    pub fn create_requests(&self) -> Vec<CreateTopic> {
+        let offsets = TopicPlan { name: OFFSETS_TOPIC, partitions: 1, cleanup: Cleanup::Compact };
+        self.topics.iter().chain([&offsets]).map(|topic| self.create_request(topic)).collect()
+    }
+
+    fn create_request(&self, topic: &TopicPlan) -> CreateTopic {
+        let mut configs = vec![
+            ("min.insync.replicas", self.min_insync.to_string()),
+            ("segment.bytes", "8192".to_owned()),
+            ("file.delete.delay.ms", "100".to_owned()),
+            ("unclean.leader.election.enable", lapses::is(Lapse::ElectedOutsideIsr).to_string()),
+        ];
+        match topic.cleanup {
+            Cleanup::Keep => {}
+            Cleanup::Age => configs.push(("retention.ms", RETENTION.as_millis().to_string())),
+            Cleanup::Size => configs.push(("retention.bytes", RETENTION_BYTES.to_string())),
+            Cleanup::Compact => configs.extend([
+                ("cleanup.policy", "compact".to_owned()),
+                ("min.cleanable.dirty.ratio", "0.1".to_owned()),
+                ("delete.retention.ms", DELETE_RETENTION.as_millis().to_string()),
+            ]),
+        }
+        CreateTopic {
+            name: topic.name.to_owned(),
+            num_partitions: topic.partitions,
+            replication_factor: self.replicas,
+            assignments: Vec::new(),
+            configs: configs.into_iter().map(|(key, value)| (key.into(), Some(value))).collect(),
+            is_internal: topic.name == OFFSETS_TOPIC,
+        }
+    }
+}
+
+fn topics(mode: Mode, random: &mut StdRng) -> Vec<TopicPlan> {
+    if mode == Mode::Liveness {
+        return vec![TopicPlan { name: TOPIC, partitions: 3, cleanup: Cleanup::Keep }];
+    }
+    let cleanups = [Cleanup::Keep, Cleanup::Keep, Cleanup::Age, Cleanup::Size];
+    let cleanup = *cleanups.choose(random).expect("the list isn't empty");
+    let mut topics = Vec::new();
+    if random.random_bool(0.35) {
+        topics.push(TopicPlan { name: COMPACTED_TOPIC, partitions: 1, cleanup: Cleanup::Compact });
+    }
+    if random.random_bool(0.2) {
+        topics.push(TopicPlan { name: TEMPORARY_TOPIC, partitions: 1, cleanup });
+    }
+    let partitions = random.random_range(1..=3 - topics.len() as i32);
+    topics.push(TopicPlan { name: TOPIC, partitions, cleanup });
+    topics
+}

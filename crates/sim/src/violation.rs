@@ -1,0 +1,81 @@
+//! The names of the checks, and how a check reports a violation.
+
+use std::fmt;
+
+use clap::ValueEnum;
+
+/// A rule that the simulator checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Check {
+    /// No assertion of the broker fails.
+    Assertion,
+    /// At most one node is the Raft leader in a term.
+    OneController,
+    /// All nodes have the same metadata at the same index.
+    SameMetadata,
+    /// No epoch decreases, and the leader, ISR and ELR of a partition are consistent.
+    PartitionState,
+    /// At most one process leads a partition in a leader epoch.
+    OneLeader,
+    /// A leader waits for every replica that can be elected.
+    WaitsForIsr,
+    /// The leader and every replica in the ISR or ELR have all acknowledged records.
+    Durability,
+    /// The high watermark never decreases, and no consumer reads above it.
+    HighWatermark,
+    /// Below the high watermark, all replicas and consumers have the same batches.
+    SameRecords,
+    /// Each record of a producer is stored once and in order.
+    Idempotence,
+    /// A log reports damage or a read error only where the simulator caused one.
+    Readable,
+    /// Retention deletes only records that exceed the topic's limit, measured in true time.
+    Retention,
+    /// Compaction removes only superseded records and expired tombstones.
+    Compaction,
+    /// No replica has a value for a key whose last record is a tombstone.
+    DeletedKeys,
+    /// Only deleted topics disappear, and no files of removed replicas remain.
+    Deletion,
+    /// A group's committed offset never decreases, and no old generation commits.
+    GroupOffsets,
+    /// A node stays within its limits of memory, files, tasks and requests.
+    Bounds,
+    /// Without faults, all clients get responses and all replicas become equal.
+    Convergence,
+    /// A replaced leader stops serving clients.
+    Lease,
+    /// A new client can write within 5 s while the premise of the availability rule holds.
+    Availability,
+    /// Mild slowness changes no partition's leader.
+    StableLeaders,
+    /// No rack holds a majority of the voters.
+    VoterRacks,
+}
+
+/// Ends the history with a violation of `$check` unless `$holds`.
+macro_rules! ensure {
+    ($check:expr, $holds:expr, $($message:tt)+) => {
+        assert!($holds, "[{}] {}", $check, format_args!($($message)+))
+    };
+}
+pub(crate) use ensure;
+
+impl Check {
+    /// The check that a failed history's output names. A panic that names none is the broker's.
+    pub fn named_in(output: &str) -> Check {
+        let is_named = |check: &&Check| output.contains(&format!("[{check}] "));
+        Check::value_variants().iter().find(is_named).copied().unwrap_or(Check::Assertion)
+    }
+}
+
+impl fmt::Display for Check {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&name(self))
+    }
+}
+
+/// A value's name on the command line.
+pub fn name(value: &impl ValueEnum) -> String {
+    value.to_possible_value().expect("no value is hidden").get_name().to_owned()
+}
