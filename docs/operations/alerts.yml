@@ -113,6 +113,14 @@ groups:
           summary: "Syncs are slow on {{ $labels.instance }}"
           description: "One in a hundred syncs of the write-ahead log takes over {{ $value | humanizeDuration }}. Every acknowledged write waits for a sync."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#walsyncslow"
+      - alert: TombstonesWaitForReplica
+        expr: tidelog_log_cleaner_tombstone_wait_seconds{job="tidelog"} > 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Compaction on {{ $labels.instance }} keeps tombstones for an absent replica"
+          description: "After log.cleaner.replica.wait.max.ms they are removed, and the replica must copy its partitions again."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#tombstoneswaitforreplica"
       - alert: LogDamaged
         expr: increase(tidelog_wal_corrupt_records_total{job="tidelog"}[10m]) + increase(tidelog_wal_damaged_ranges_total{job="tidelog"}[10m]) > 0 or tidelog_partitions_unavailable{job="tidelog"} + tidelog_partitions_damaged{job="tidelog"} > 0
         labels: {severity: critical}

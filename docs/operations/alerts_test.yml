@@ -257,6 +257,23 @@ tests:
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#walsyncslow
       - {alertname: WalSyncSlow, eval_time: 25m, exp_alerts: []}
 
+  - name: TombstonesWaitForReplica fires after a day, and not while a node restarts
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_log_cleaner_tombstone_wait_seconds{job="tidelog",instance="a"}', values: '86000+60x30 0x10'}
+      - {series: 'tidelog_log_cleaner_tombstone_wait_seconds{job="tidelog",instance="b"}', values: '0x20 200000x5 0x15'}
+    alert_rule_test:
+      - {alertname: TombstonesWaitForReplica, eval_time: 20m, exp_alerts: []}
+      - alertname: TombstonesWaitForReplica
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: Compaction on a keeps tombstones for an absent replica
+              description: After log.cleaner.replica.wait.max.ms they are removed, and the replica must copy its partitions again.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#tombstoneswaitforreplica
+      - {alertname: TombstonesWaitForReplica, eval_time: 35m, exp_alerts: []}
+
   - name: LogDamaged fires when damage is found
     interval: 1m
     input_series:

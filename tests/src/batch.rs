@@ -22,6 +22,8 @@ pub struct Batch {
     pub values: Vec<Vec<u8>>,
     /// Their keys, in the same order; what has none here has none there.
     pub keys: Vec<Vec<u8>>,
+    /// Whether the records are tombstones: each value is sent as null.
+    pub are_tombstones: bool,
 }
 
 /// A record of a batch that is not compressed: offset, key and value.
@@ -34,7 +36,15 @@ impl Batch {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock that was set");
         let timestamp_ms = i64::try_from(now.as_millis()).expect("this age");
         let keys = Vec::new();
-        Batch { producer_id: -1, producer_epoch: -1, base_sequence: -1, timestamp_ms, values, keys }
+        Batch {
+            producer_id: -1,
+            producer_epoch: -1,
+            base_sequence: -1,
+            timestamp_ms,
+            values,
+            keys,
+            are_tombstones: false,
+        }
     }
 
     /// An honest batch.
@@ -49,6 +59,7 @@ impl Batch {
         let mut records = BytesMut::new();
         for (delta, (value, timestamp_ms)) in (0..).zip(self.values.iter().zip(timestamps_ms)) {
             let key = self.keys.get(delta as usize).map(Vec::as_slice);
+            let value = (!self.are_tombstones).then_some(value.as_slice());
             put_record(&mut records, delta, timestamp_ms - first_timestamp_ms, key, value);
         }
         let count = i32::try_from(self.values.len()).expect("few records");
@@ -145,16 +156,16 @@ fn put_record(
     offset_delta: i64,
     timestamp_delta: i64,
     key: Option<&[u8]>,
-    value: &[u8],
+    value: Option<&[u8]>,
 ) {
     let mut body = BytesMut::new();
     body.put_i8(0); // attributes
     put_varint(&mut body, timestamp_delta);
     put_varint(&mut body, offset_delta);
-    put_varint(&mut body, key.map_or(-1, |key| key.len() as i64));
-    body.extend_from_slice(key.unwrap_or_default());
-    put_varint(&mut body, value.len() as i64);
-    body.extend_from_slice(value);
+    for bytes in [key, value] {
+        put_varint(&mut body, bytes.map_or(-1, |bytes| bytes.len() as i64));
+        body.extend_from_slice(bytes.unwrap_or_default());
+    }
     put_varint(&mut body, 0); // no headers
     put_varint(records, body.len() as i64);
     records.extend_from_slice(&body);

@@ -63,6 +63,7 @@ pub(crate) fn start(
     let config = CleanerConfig {
         dedupe_bytes: u64::try_from(settings.log_cleaner_dedupe_buffer_size).unwrap_or(0),
         io_bytes_per_second: settings.log_cleaner_io_max_bytes_per_second as f64,
+        replica_wait_ms: settings.log_cleaner_replica_wait_max_ms,
     };
     wal.start_cleaner(Arc::new(Rewriter), config)?;
     let pause = Duration::from_millis(u64::try_from(settings.log_cleaner_backoff_ms).unwrap_or(1));

@@ -192,6 +192,10 @@ settings! {
         /// consumer that reads from the start in less time sees every deletion.
         log_cleaner_delete_retention_ms: i64 = "log.cleaner.delete.retention.ms",
             Kind::Long { min: 0, max: i64::MAX }, "86400000", dynamic;
+        /// How much longer compaction keeps a tombstone that a replica lacks, in milliseconds. A
+        /// replica that returns later copies the whole partition again.
+        log_cleaner_replica_wait_max_ms: i64 = "log.cleaner.replica.wait.max.ms",
+            Kind::Long { min: 0, max: i64::MAX }, "604800000";
         /// Age at which a segment file is closed and the next one begun, in milliseconds. Overrides
         /// `log.roll.hours`.
         log_roll_ms: i64 = "log.roll.ms",

@@ -12,6 +12,8 @@ pub struct Follower {
     pub(crate) leaders_high_watermark: Offset,
     /// The same of where its log starts.
     pub(crate) leaders_log_start: Offset,
+    /// The same of the offset below which every assigned replica has all records.
+    pub(crate) min_replica_offset: Offset,
     /// The leader has found the whole log to be a part of its own. Before that, what is on disk
     /// here may be something else than what the leader has there.
     pub(crate) is_matched: bool,
@@ -33,6 +35,8 @@ pub enum Step {
     Cut(Offset),
     /// Take back everything, and go on at this offset.
     BeginAnew(Offset),
+    /// Reset the log and copy all of it again: it may hold keys whose tombstones are gone.
+    Discard,
     /// Ask again from the same position.
     AskAgain,
     /// The leader sends nothing for now.
@@ -59,7 +63,8 @@ impl Step {
             // A start above the log's end means that the leader has deleted these records.
             Step::BeginAnew(at) => (at <= log_end_offset).then_some(log_start_offset),
             Step::Ignore | Step::Copy | Step::AskAgain | Step::Refused(_) => None,
-            Step::Conflict { .. } => None,
+            // A discarded log is a part of the leader's, and ends below its high watermark.
+            Step::Conflict { .. } | Step::Discard => None,
         }
     }
 }
@@ -72,6 +77,7 @@ impl Follower {
             leader_epoch,
             leaders_high_watermark: high_watermark,
             leaders_log_start: Offset::ZERO,
+            min_replica_offset: Offset::ZERO,
             is_matched: false,
             told: high_watermark,
             accepts_loss: false,
@@ -92,6 +98,7 @@ impl OwnLog<'_> {
         match *news {
             News::Records { .. } => Step::Copy,
             News::Refused(code) => Step::Refused(code),
+            News::Diverging { .. } if *news == News::DISCARD_LOG => Step::Discard,
             News::Diverging { epoch, end_offset } => self.on_diverging(epoch, end_offset),
             News::OutOfRange { log_start_offset, log_end_offset } => {
                 self.on_out_of_range(log_start_offset, log_end_offset)
@@ -159,7 +166,7 @@ mod tests {
             (3, 20, Step::Cut(Offset(20))),
             (1, 40, Step::Cut(Offset(10))),
             (1, 5, Step::BeginAnew(Offset(0))),
-            (-1, -1, Step::BeginAnew(Offset(0))),
+            (-1, -1, Step::Discard),
             (7, 60, Step::AskAgain),
         ] {
             let news = News::Diverging { epoch: LeaderEpoch(epoch), end_offset: Offset(end) };

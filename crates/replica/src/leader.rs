@@ -111,6 +111,18 @@ impl Leader {
         known.held = known.held.min(fetch_offset);
     }
 
+    /// A follower that has no record of the log starts to copy it.
+    pub(crate) fn begin_full_copy(&mut self, follower: BrokerId, log_end: Offset, now: Duration) {
+        let known = self.followers.get_mut(&follower).expect("it was registered before");
+        known.begin_full_copy(log_end, now);
+    }
+
+    /// The followers that are copying the whole log, and how far each has synced it.
+    pub(crate) fn full_copies(&self, now: Duration) -> impl Iterator<Item = (BrokerId, Offset)> {
+        let copying = self.followers.iter().filter(move |(_, it)| it.is_in_full_copy(now));
+        copying.map(|(id, follower)| (*id, follower.held))
+    }
+
     /// Notes under which registration a follower speaks.
     ///
     /// # Errors
@@ -154,6 +166,7 @@ impl Leader {
         if held > log_end_offset {
             return Err(FollowerError::PastTheEnd { follower, held, log_end_offset });
         }
+        known.advance_full_copy(held, now);
         (known.held, known.log_start) = (held, log_start_offset);
         known.is_damaged = is_damaged;
         known.look(log_end_offset, now);

@@ -4,6 +4,9 @@ use std::{collections::VecDeque, time::Duration};
 
 use tidelog_types::{BrokerEpoch, Offset};
 
+/// A copy of the whole log that gets no further for this long no longer holds tombstones back.
+pub(crate) const FULL_COPY_STALL_MAX: Duration = Duration::from_secs(3600);
+
 /// How far a follower has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Progress {
@@ -23,6 +26,7 @@ pub(crate) struct Progress {
     caught_up_at: Option<Duration>,
     /// What it has yet to reach.
     goal: Option<Goal>,
+    full_copy: Option<FullCopy>,
     /// When the leader last proposed to add it to the ISR. Earlier lag doesn't count.
     joined_at: Option<Duration>,
 }
@@ -52,6 +56,14 @@ struct Goal {
     at: Duration,
 }
 
+/// A copy of the log from its start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct FullCopy {
+    /// The log's end when the copy began.
+    end_offset: Offset,
+    advanced_at: Duration,
+}
+
 impl Progress {
     /// One that has not spoken. A member of the ISR counts as caught up at its leader's election.
     pub(crate) fn new(is_member: bool, log_end_offset: Offset, now: Duration) -> Progress {
@@ -64,6 +76,7 @@ impl Progress {
             is_joining: false,
             caught_up_at: is_member.then_some(now),
             goal: Some(Goal { log_end_offset, at: now }),
+            full_copy: None,
             joined_at: None,
         }
     }
@@ -107,6 +120,27 @@ impl Progress {
             self.caught_up_at
         };
         caught_up_at.max(self.joined_at).map(|at| now.saturating_sub(at))
+    }
+
+    /// It has no record of the log, and copies it from its start.
+    pub(crate) fn begin_full_copy(&mut self, log_end_offset: Offset, now: Duration) {
+        self.full_copy = Some(FullCopy { end_offset: log_end_offset, advanced_at: now });
+    }
+
+    /// It is about to report `held`. A full copy that has stalled never counts again: tombstones
+    /// may have been removed ahead of it.
+    pub(crate) fn advance_full_copy(&mut self, held: Offset, now: Duration) {
+        let is_running = self.is_in_full_copy(now);
+        self.full_copy = self.full_copy.filter(|copy| is_running && held < copy.end_offset);
+        if let Some(copy) = self.full_copy.as_mut().filter(|_| held > self.held) {
+            copy.advanced_at = now;
+        }
+    }
+
+    /// Whether it copies the log from its start, and makes progress.
+    pub(crate) fn is_in_full_copy(&self, now: Duration) -> bool {
+        self.full_copy
+            .is_some_and(|copy| now.saturating_sub(copy.advanced_at) <= FULL_COPY_STALL_MAX)
     }
 
     /// The leader proposes to add it to the ISR. Its lag counts from now.

@@ -373,7 +373,12 @@ pub fn on_the_way_back(mut answer: Answer) -> Answer {
             }
             (Some(Lapse::NothingCut), News::Diverging { .. }) => {
                 let (high_watermark, log_start_offset) = (Offset::ZERO, Offset::ZERO);
-                *news = News::Records { high_watermark, log_start_offset, batches: Vec::new() };
+                *news = News::Records {
+                    high_watermark,
+                    log_start_offset,
+                    min_replica_offset: Offset::ZERO,
+                    batches: Vec::new(),
+                };
             }
             _ => {}
         }

@@ -23,7 +23,9 @@ use tidelog_raft::{
     Role, Step, SteppedNode,
 };
 use tidelog_types::{BrokerId, Uuid};
-use tidelog_wal::{SegmentFilesMax, SteppedCleaner, SteppedWal, WalConfig, WalMetrics};
+use tidelog_wal::{
+    CleanerConfig, SegmentFilesMax, SteppedCleaner, SteppedWal, WalConfig, WalMetrics,
+};
 use tokio::{
     runtime::{Builder, Runtime},
     task::yield_now,
@@ -59,6 +61,8 @@ pub const QUICK_SYNCS: RangeInclusive<Duration> = Duration::ZERO..=Duration::fro
 const BACKGROUND_INTERVAL_MAX: Duration = Duration::from_millis(40);
 /// Time between two looks at who is silent.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// `log.cleaner.replica.wait.max.ms`: some outages are shorter, and some longer.
+const REPLICA_WAIT_MS: i64 = 500;
 /// Time between two rounds of retention and compaction.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two pings on an idle connection, as in `tidelog_peers`.
@@ -347,7 +351,10 @@ impl Node {
         self.running = Some(Running {
             runtime,
             broker,
-            cleaner: wal.cleaner(lapses::rewriter()),
+            cleaner: wal.cleaner(
+                lapses::rewriter(),
+                CleanerConfig { replica_wait_ms: REPLICA_WAIT_MS, ..CleanerConfig::default() },
+            ),
             wal,
             wal_metrics,
             raft,

@@ -117,6 +117,8 @@ pub enum News {
         high_watermark: Offset,
         /// First offset still readable: what is below may go.
         log_start_offset: Offset,
+        /// Every assigned replica has all records below, so no tombstone there waits for one.
+        min_replica_offset: Offset,
         /// The batches, in pieces of one or more whole ones.
         batches: Vec<Bytes>,
     },
@@ -136,6 +138,14 @@ pub enum News {
     },
     /// The partition left the session: it is led elsewhere, in another epoch, or can't be read.
     Refused(ErrorCode),
+}
+
+impl News {
+    /// The follower may have missed tombstones that the leader has removed. It must discard its log
+    /// and copy it again. No real divergence has these values, and earlier releases react to them in
+    /// the same way.
+    pub const DISCARD_LOG: News =
+        News::Diverging { epoch: LeaderEpoch::NONE, end_offset: Offset(-1) };
 }
 
 /// A leader's wish for other in-sync replicas (Kafka's AlterPartition).

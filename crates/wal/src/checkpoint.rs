@@ -23,6 +23,8 @@ use crate::frame::SEQUENCE_END;
 
 const MAGIC: [u8; 8] = *b"TIDECKP1";
 const VERSION: u16 = 3;
+/// Adds [`PartitionEntry::tombstones_removed_below`]. Written only where it says something new.
+const TOMBSTONES_VERSION: u16 = 4;
 /// That of the first release: one copy, and no number.
 const FIRST_VERSION: u16 = 2;
 
@@ -54,6 +56,9 @@ pub(crate) struct PartitionEntry {
     pub(crate) holes_below: Offset,
     /// Compaction has seen everything below: the first dirty offset.
     pub(crate) clean_below: Offset,
+    /// Compaction, here or on a leader that this log was copied from, has removed no tombstone at
+    /// or above this offset. Never above `holes_below`, which stands in for it in version 3.
+    pub(crate) tombstones_removed_below: Offset,
     pub(crate) is_suspect: bool,
     /// A tombstone: frames up to `spilled_through` are of a log that was removed.
     pub(crate) is_removed: bool,
@@ -92,6 +97,8 @@ pub(crate) struct Checkpoint {
     /// A clean stop wrote it: nothing was appended behind `durable_sequence`, so that no frame can
     /// be missing there, whatever a start finds.
     pub(crate) is_closed: bool,
+    /// Version 4 may be written: the node can no longer go back to a release that refuses it.
+    pub(crate) allows_version_4: bool,
     /// In order of id.
     pub(crate) partitions: Vec<(TopicIdPartition, PartitionEntry)>,
 }
@@ -130,7 +137,8 @@ impl Checkpoint {
         );
         let mut out = Vec::with_capacity(64 + 96 * self.partitions.len());
         out.extend_from_slice(&MAGIC);
-        out.extend_from_slice(&VERSION.to_le_bytes());
+        let version = self.version();
+        out.extend_from_slice(&version.to_le_bytes());
         let lost = if self.has_lost { FLAG_LOST } else { 0 };
         let closed = if self.is_closed { FLAG_CLOSED } else { 0 };
         out.extend_from_slice(&(lost | closed).to_le_bytes());
@@ -139,11 +147,17 @@ impl Checkpoint {
         out.extend_from_slice(&self.durable_sequence.to_le_bytes());
         out.extend_from_slice(&self.oldest_needed.to_le_bytes());
         for (id, entry) in &self.partitions {
-            encode_entry(&mut out, *id, entry);
+            encode_entry(&mut out, *id, entry, version);
         }
         let sum = crc32c(&[&out]);
         out.extend_from_slice(&sum.to_le_bytes());
         out
+    }
+
+    fn version(&self) -> u16 {
+        let mut entries = self.partitions.iter().map(|(_, entry)| entry);
+        let is_needed = entries.any(|entry| entry.tombstones_removed_below != entry.holes_below);
+        if self.allows_version_4 && is_needed { TOMBSTONES_VERSION } else { VERSION }
     }
 
     fn decode(bytes: &[u8]) -> Option<Checkpoint> {
@@ -154,7 +168,7 @@ impl Checkpoint {
         let mut input = Input(body);
         let is_magic = input.take::<8>()? == MAGIC;
         let version = u16::from_le_bytes(input.take()?);
-        if !is_magic || !(FIRST_VERSION..=VERSION).contains(&version) {
+        if !is_magic || !(FIRST_VERSION..=TOMBSTONES_VERSION).contains(&version) {
             return None;
         }
         let flags = u16::from_le_bytes(input.take()?);
@@ -163,7 +177,7 @@ impl Checkpoint {
         let (durable_sequence, oldest_needed) = (input.u64()?, input.u64()?);
         let mut partitions = Vec::new();
         for _ in 0..count {
-            partitions.push(decode_entry(&mut input)?);
+            partitions.push(decode_entry(&mut input, version)?);
         }
         let is_whole = input.0.is_empty();
         let found = Checkpoint {
@@ -172,6 +186,7 @@ impl Checkpoint {
             oldest_needed,
             has_lost: flags & FLAG_LOST != 0,
             is_closed: flags & FLAG_CLOSED != 0,
+            allows_version_4: version >= TOMBSTONES_VERSION,
             partitions,
         };
         (is_whole && found.vouches_through() < SEQUENCE_END).then_some(found)
@@ -207,7 +222,7 @@ pub(crate) fn read_whole(fs: &dyn FileSystem, path: &Path) -> Result<Option<Vec<
     Ok(Some(bytes))
 }
 
-fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry) {
+fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry, version: u16) {
     let removed = if entry.is_removed { FLAG_REMOVED } else { 0 };
     let suspect = if entry.is_suspect { FLAG_SUSPECT } else { 0 };
     out.extend_from_slice(&id.topic_id.0);
@@ -219,6 +234,9 @@ fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry)
     out.extend_from_slice(&entry.high_watermark.0.to_le_bytes());
     out.extend_from_slice(&entry.holes_below.0.to_le_bytes());
     out.extend_from_slice(&entry.clean_below.0.to_le_bytes());
+    if version >= TOMBSTONES_VERSION {
+        out.extend_from_slice(&entry.tombstones_removed_below.0.to_le_bytes());
+    }
     out.extend_from_slice(&(entry.snapshots.len() as u32).to_le_bytes());
     out.extend_from_slice(&(entry.damaged.len() as u32).to_le_bytes());
     for snapshot in &entry.snapshots {
@@ -231,7 +249,7 @@ fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry)
     }
 }
 
-fn decode_entry(input: &mut Input<'_>) -> Option<(TopicIdPartition, PartitionEntry)> {
+fn decode_entry(input: &mut Input<'_>, version: u16) -> Option<(TopicIdPartition, PartitionEntry)> {
     let topic_id = Uuid(input.take()?);
     let partition = i32::from_le_bytes(input.take()?);
     let flags = input.u32()?;
@@ -246,6 +264,8 @@ fn decode_entry(input: &mut Input<'_>) -> Option<(TopicIdPartition, PartitionEnt
         is_removed: flags & FLAG_REMOVED != 0,
         ..PartitionEntry::default()
     };
+    entry.tombstones_removed_below =
+        if version >= TOMBSTONES_VERSION { input.offset()? } else { entry.holes_below };
     let (snapshots, damaged) = (input.u32()?, input.u32()?);
     for _ in 0..snapshots {
         entry.snapshots.push(SnapshotName { tag: input.offset()?, sequence: input.u64()? });
@@ -293,6 +313,7 @@ mod tests {
             damaged: vec![Offset(4)..Offset(6)],
             holes_below: Offset(15),
             clean_below: Offset(12),
+            tombstones_removed_below: Offset(9),
             is_suspect: true,
             is_removed: false,
         };
@@ -303,6 +324,7 @@ mod tests {
             oldest_needed: 4,
             has_lost: true,
             is_closed: true,
+            allows_version_4: true,
             partitions: vec![(TopicIdPartition::default(), PartitionEntry::default()), (id, entry)],
         };
         let bytes = checkpoint.encode();
@@ -317,7 +339,7 @@ mod tests {
     #[test]
     fn a_checkpoint_of_the_first_release_is_read_and_one_of_another_version_refused() {
         let lost = Checkpoint { durable_sequence: 9, has_lost: true, ..Checkpoint::default() };
-        for (version, is_read) in [(1, false), (2, true), (3, true), (4, false)] {
+        for (version, is_read) in [(1, false), (2, true), (3, true), (4, true), (5, false)] {
             let mut bytes = lost.encode();
             bytes[8] = version;
             if version == 2 {
@@ -325,7 +347,8 @@ mod tests {
             }
             bytes.truncate(bytes.len() - 4);
             bytes.extend_from_slice(&crc32c(&[&bytes]).to_le_bytes());
-            let expected = is_read.then(|| lost.clone());
+            let allows_version_4 = version == 4;
+            let expected = is_read.then(|| Checkpoint { allows_version_4, ..lost.clone() });
             assert_eq!(Checkpoint::decode(&bytes), expected, "version {version}");
         }
     }

@@ -48,6 +48,7 @@ mod writer;
 
 pub use compaction::{
     BatchRewriter, CleanerConfig, Compaction, CompactionTime, OpenedBatch, OpenedRecord,
+    ReplicaProgress,
 };
 pub use config::{Durability, LogSettings, WalConfig};
 pub use error::{ReadError, StorageError, WalError};

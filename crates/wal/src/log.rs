@@ -11,6 +11,7 @@ use tidelog_journal::{chain::BLOCK_BYTES, error::DiskError};
 use tidelog_types::{BatchHeader, Entry, FileBytes, LeaderEpoch, Offset, TopicIdPartition};
 
 use crate::{
+    compaction::ReplicaProgress,
     early,
     error::{ReadError, StorageError},
     frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
@@ -43,6 +44,10 @@ pub trait LogObserver: Send + Sync {
     /// not count: the last stable offset.
     fn stable_offset(&self) -> Offset {
         self.high_watermark()
+    }
+    /// How far the partition's other replicas have copied the log. Tombstones wait for them.
+    fn replica_progress(&self) -> ReplicaProgress {
+        ReplicaProgress::ALONE
     }
     /// The last offsets of the batches that are remembered of producers. Compaction keeps these
     /// batches, be it without their records: a restart finds the producers there.
@@ -197,6 +202,13 @@ impl Log {
     #[must_use]
     pub fn durable_end_offset(&self) -> Offset {
         Offset(self.inner.durable_end.load(Ordering::Acquire))
+    }
+
+    /// No tombstone at or above this offset was removed. It rises before the tombstone goes, so
+    /// read it after the batches that it is to cover.
+    #[must_use]
+    pub fn tombstones_removed_below(&self) -> Offset {
+        self.inner.state().tombstones_removed_below
     }
 
     /// What is known to be damaged; `None` where all that it holds is served.

@@ -67,6 +67,8 @@ pub(crate) struct LogState {
     pub(crate) holes_below: Offset,
     /// As [`PartitionEntry::clean_below`].
     pub(crate) clean_below: Offset,
+    /// As [`PartitionEntry::tombstones_removed_below`].
+    pub(crate) tombstones_removed_below: Offset,
     /// How far the checkpoint may raise the log start: below, nothing is read back, so that a
     /// snapshot has to hold what producers wrote there.
     vouched_start: Offset,
@@ -99,6 +101,7 @@ impl LogState {
             is_suspect: entry.is_suspect,
             holes_below: entry.holes_below,
             clean_below: entry.clean_below,
+            tombstones_removed_below: entry.tombstones_removed_below,
             entry,
             ..LogState::default()
         }
@@ -113,13 +116,17 @@ impl LogState {
     }
 
     /// A batch was enqueued, or found at replay. Offsets in front of it are a hole: the leader's
-    /// log was compacted.
+    /// log was compacted. Any record that is missing there or in the batch may have been a tombstone.
     pub(crate) fn append(&mut self, entry: Entry, sequence: u64) {
         self.unsynced_bytes += entry.len() as u64;
+        let facts = entry.facts();
         let entry = TailEntry::new(entry, sequence);
         assert!(entry.base >= self.log_end, "a batch lies behind the end");
-        if entry.base > self.log_end {
-            self.holes_below = self.holes_below.max(entry.base);
+        let lacks_records = facts.records_count <= facts.last_offset_delta;
+        if lacks_records || entry.base > self.log_end {
+            let missing_below = if lacks_records { facts.next_offset() } else { entry.base };
+            self.holes_below = self.holes_below.max(missing_below);
+            self.on_tombstones_removed(missing_below);
         }
         self.log_end = entry.last.plus(1);
         self.tail.push(entry);
@@ -172,6 +179,7 @@ impl LogState {
         self.damaged.retain(|range| range.start < range.end);
         self.holes_below = self.holes_below.min(to);
         self.clean_below = self.clean_below.min(to);
+        self.tombstones_removed_below = self.tombstones_removed_below.min(to);
         if to < self.spilled_end {
             self.spilled_end = to;
             let before = self.file_cut.take();
@@ -205,6 +213,7 @@ impl LogState {
         self.damaged.clear();
         self.holes_below = Offset::ZERO;
         self.clean_below = Offset::ZERO;
+        self.tombstones_removed_below = Offset::ZERO;
         self.is_suspect = false;
         self.file_cut = Some(FileCut { sequence, to: start, all: true });
         bytes
@@ -312,6 +321,12 @@ impl LogState {
         self.holes_below = self.holes_below.max(end);
     }
 
+    /// Tombstones below `end` are missing, or about to be; durable once the next checkpoint is.
+    pub(crate) fn on_tombstones_removed(&mut self, end: Offset) {
+        assert!(end <= self.holes_below, "holes are recorded first");
+        self.tombstones_removed_below = self.tombstones_removed_below.max(end);
+    }
+
     /// Compaction has seen everything below `end`.
     pub(crate) fn on_cleaned(&mut self, end: Offset) {
         assert!(end <= self.holes_below, "holes were told of first");
@@ -371,6 +386,7 @@ impl LogState {
             damaged: below.cloned().collect(),
             holes_below: self.holes_below,
             clean_below: self.clean_below,
+            tombstones_removed_below: self.tombstones_removed_below,
             is_suspect: self.is_suspect,
             is_removed: false,
         };

@@ -71,6 +71,7 @@ pub(crate) struct Shard {
     /// A log was removed of which something is not durable yet: a checkpoint after that says so.
     pub(crate) removal_ahead: AtomicBool,
     pub(crate) unknown_suspect: AtomicBool,
+    pub(crate) allows_checkpoint_version_4: AtomicBool,
     /// Logs that were found to be damaged or suspect. They may be whole again, or gone.
     pub(crate) damaged: Mutex<BTreeSet<TopicIdPartition>>,
     /// The time of a search for old records that is wanted, in milliseconds since 1970.
@@ -254,6 +255,7 @@ impl Shard {
             damaged,
             retention_wanted: Mutex::default(),
             compaction_wanted: Mutex::default(),
+            allows_checkpoint_version_4: AtomicBool::new(false),
             swaps: Mutex::default(),
             disk_full: Mutex::default(),
             log_start_waits: Mutex::default(),

@@ -420,6 +420,7 @@ impl Spill {
             durable_sequence: standing.durable_sequence,
             has_lost,
             is_closed,
+            allows_version_4: self.shard.allows_checkpoint_version_4.load(Ordering::Acquire),
             ..Checkpoint::default()
         };
         pass.effects.extend(from_checkpoint_on(head, tombstones, &settled));

@@ -98,8 +98,12 @@ impl SteppedWal {
 
     /// The cleaner that [`Wal::start_cleaner`] would run on a thread.
     #[must_use]
-    pub fn cleaner(&self, rewriter: Arc<dyn BatchRewriter>) -> SteppedCleaner {
-        SteppedCleaner(self.wal.cleaner(rewriter, CleanerConfig::default()))
+    pub fn cleaner(
+        &self,
+        rewriter: Arc<dyn BatchRewriter>,
+        config: CleanerConfig,
+    ) -> SteppedCleaner {
+        SteppedCleaner(self.wal.cleaner(rewriter, config))
     }
 
     /// Lets everybody work until nobody has anything to do.

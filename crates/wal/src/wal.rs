@@ -186,6 +186,12 @@ impl Wal {
         }
     }
 
+    /// Lets checkpoints store [`Log::tombstones_removed_below`], in a format that earlier releases
+    /// refuse. Until then, a restart raises that offset to the end of what was compacted.
+    pub fn allow_checkpoint_version_4(&self) {
+        self.shard.allows_checkpoint_version_4.store(true, Ordering::Release);
+    }
+
     /// Begins a search of every log for records that need not be kept any more, as of `now_ms`, in
     /// milliseconds since 1970. Returns at once.
     pub fn run_retention(&self, now_ms: i64) {

@@ -28,6 +28,7 @@ mod an_unfollowed_leader_is_replaced;
 mod bench_verify_finds_nothing;
 mod consumers_read_in_their_rack;
 mod damaged_replicas_are_repaired;
+mod deleted_keys_stay_deleted;
 mod deleted_records_stay_deleted;
 mod deposed_leaders_report_nothing_stale;
 mod either_dead_replica_may_lead_again;

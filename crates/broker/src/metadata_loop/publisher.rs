@@ -87,6 +87,9 @@ impl Publisher {
         if self.is_registered && delta.features {
             self.log_raised_level(&before);
         }
+        if self.image.features().has_level(3) {
+            self.given.wal.allow_checkpoint_version_4();
+        }
         let is_own_id = self.image.cluster().broker(self.me).is_some_and(|known| self.is_me(known));
         let all_changed = self.follow_defaults(delta) | (is_own_id != self.is_own_id);
         self.is_own_id = is_own_id;

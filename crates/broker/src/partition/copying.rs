@@ -125,6 +125,14 @@ impl Partition {
                     self.read_back();
                 }
             }
+            Step::Discard => {
+                self.begin_anew_at(&mut state, leader_epoch, Offset::ZERO)?;
+                drop(state);
+                info!(
+                    partition = self.log.name(),
+                    "discarded a replica that may have missed tombstones which its leader has removed"
+                );
+            }
             Step::BeginAnew(at) => {
                 self.begin_anew_at(&mut state, leader_epoch, at)?;
                 drop(state);
@@ -157,7 +165,9 @@ impl Partition {
         fetched: &Fetched,
         reservation: &mut Reservation,
     ) -> Result<(), TakeError> {
-        let News::Records { high_watermark, log_start_offset, .. } = fetched.news else {
+        let News::Records { high_watermark, log_start_offset, min_replica_offset, .. } =
+            fetched.news
+        else {
             return Ok(());
         };
         let headers: Vec<BatchHeader> = entries.iter().map(Entry::facts).collect();
@@ -176,6 +186,7 @@ impl Partition {
         let is_news = replica.on_copied(high_watermark);
         let readers = replica.follow_fetches();
         let held = replica.held(self.id()).filter(|_| is_news);
+        replica.on_min_replica_offset(min_replica_offset);
         replica.on_leaders_log_start(log_start_offset);
         let leaders_start = replica.log_start_to_follow();
         let held = state.on_held.clone().zip(held);

@@ -59,6 +59,30 @@ impl Partition {
         self.log.read(from, Offset(i64::MAX), bytes_max, true)
     }
 
+    /// Checks that batches which were just read from `fetch_offset` may go to this follower. Returns
+    /// the offset below which every assigned replica has all records.
+    ///
+    /// # Errors
+    /// The response for a follower that may have missed removed tombstones.
+    pub fn check_tombstones(
+        &self,
+        follower: BrokerId,
+        fetch_offset: Offset,
+    ) -> Result<Offset, News> {
+        let removed_below = self.log.tombstones_removed_below();
+        let state = self.shared.lock();
+        let (replica, now) = (&state.replica, self.shared.clock.elapsed());
+        if !replica.has_missed_tombstones(follower, fetch_offset, removed_below, now) {
+            return Ok(replica.min_replica_offset());
+        }
+        Err(match (replica.leader(), self.log.damage()) {
+            (None, _) => News::Refused(ErrorCode::NotLeaderOrFollower),
+            // The follower may have the last good copy of the damaged records.
+            (Some(_), Some(_)) => News::Refused(ErrorCode::KafkaStorageError),
+            (Some(_), None) => News::DISCARD_LOG,
+        })
+    }
+
     /// High watermark, log start and log end, for a follower of this leader epoch.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidelog_types::{ErrorCode, Offset};
-use tidelog_wal::{LogObserver, Snapshot};
+use tidelog_wal::{LogObserver, ReplicaProgress, Snapshot};
 
 use super::{PartitionInner, tell};
 use crate::waits::FetchWaiter;
@@ -49,6 +49,16 @@ impl LogObserver for PartitionInner {
 
     fn stable_offset(&self) -> Offset {
         self.lock().replica.last_stable_offset()
+    }
+
+    fn replica_progress(&self) -> ReplicaProgress {
+        let state = self.lock();
+        // Read under the lock, so that a copy that counts as stalled here does so for good.
+        let full_copy = state.replica.min_full_copy_offset(self.clock.elapsed());
+        ReplicaProgress {
+            replicated_below: state.replica.min_replica_offset(),
+            copied_below: full_copy.unwrap_or(ReplicaProgress::ALONE.copied_below),
+        }
     }
 
     fn producers_last_offsets(&self) -> BTreeSet<Offset> {

@@ -97,7 +97,8 @@ impl Broker {
             panic!("it is in memory")
         };
         let batches = entries.iter().map(bytes_of).collect();
-        News::Records { high_watermark, log_start_offset, batches }
+        let min_replica_offset = Offset::ZERO;
+        News::Records { high_watermark, log_start_offset, min_replica_offset, batches }
     }
 
     /// Takes a leader's answers until it has everything; returns how many there were.

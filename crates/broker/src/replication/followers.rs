@@ -166,7 +166,7 @@ impl Followers {
 /// What an administrator lets a follower have that is not in sync, for it takes from the others.
 pub(super) struct LimitedRate<'a> {
     followers: &'a Followers,
-    follower: BrokerId,
+    pub follower: BrokerId,
 }
 
 impl LimitedRate<'_> {

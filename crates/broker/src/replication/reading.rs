@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use tidelog_types::{
-    BATCH_HEADER_LEN, BatchHeader, Entry, ErrorCode, Offset,
+    BATCH_HEADER_LEN, BatchHeader, BrokerId, Entry, ErrorCode, Offset,
     replication::{News, Position},
 };
 use tidelog_wal::{ColdRead, ReadError, ReadOutcome};
@@ -37,7 +37,7 @@ impl ReadOn {
 }
 
 /// Reads whole batches from where the follower is, one however large, and moves it on.
-pub(super) async fn read_on(place: &mut Place, bytes_max: usize) -> ReadOn {
+pub(super) async fn read_on(place: &mut Place, follower: BrokerId, bytes_max: usize) -> ReadOn {
     let Position { leader_epoch, fetch_offset, .. } = place.position;
     let (high_watermark, log_start_offset, log_end_offset) =
         match place.partition.follower_view(leader_epoch) {
@@ -54,6 +54,10 @@ pub(super) async fn read_on(place: &mut Place, bytes_max: usize) -> ReadOn {
             Err(error) => return ReadOn::refused(errors::read(&error)),
         },
     };
+    let min_replica_offset = match place.partition.check_tombstones(follower, fetch_offset) {
+        Ok(offset) => offset,
+        Err(news) => return ReadOn::last(news),
+    };
     let bytes = batches.iter().map(Bytes::len).sum();
     if let Some(next) = batches.iter().rev().find_map(end_of) {
         place.position.fetch_offset = next;
@@ -61,7 +65,12 @@ pub(super) async fn read_on(place: &mut Place, bytes_max: usize) -> ReadOn {
     let offsets = (high_watermark, log_start_offset);
     let is_news = bytes > 0 || place.told != Some(offsets);
     place.told = Some(offsets);
-    let news = is_news.then_some(News::Records { high_watermark, log_start_offset, batches });
+    let news = is_news.then_some(News::Records {
+        high_watermark,
+        log_start_offset,
+        min_replica_offset,
+        batches,
+    });
     let is_behind = bytes > 0 && place.position.fetch_offset < log_end_offset;
     let is_unsettled = high_watermark < log_end_offset;
     ReadOn { news, bytes, is_behind, is_unsettled, leaves: false }

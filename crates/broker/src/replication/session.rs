@@ -211,7 +211,7 @@ impl Places {
                 place.watch = place.partition.watch_log_end(waiter);
             }
             let share = (bytes_max - bytes).min(TURN_BYTES_MAX);
-            let read = read_on(place, share).await;
+            let read = read_on(place, rate.follower, share).await;
             rate.spend(id, read.bytes);
             let leader_epoch = place.position.leader_epoch;
             if read.leaves {

@@ -82,6 +82,7 @@ impl Author {
             0 => News::Records {
                 high_watermark: self.offset(),
                 log_start_offset: self.offset(),
+                min_replica_offset: self.offset(),
                 batches: self.many(Author::batch),
             },
             1 => News::Diverging { epoch: self.epoch(), end_offset: self.offset() },

@@ -88,6 +88,7 @@ fn records(bytes: usize) -> Vec<Fetched> {
     let all: Bytes = (0..bytes).map(|place| (place % 251) as u8).collect();
     let batches = (0..bytes).step_by(MIB).map(|start| all.slice(start..bytes.min(start + MIB)));
     let news = News::Records {
+        min_replica_offset: Offset::ZERO,
         high_watermark: Offset(7),
         log_start_offset: Offset(1),
         batches: batches.collect(),
@@ -195,6 +196,7 @@ struct OneBatch(Arc<Mutex<Bytes>>);
 impl PeerService for OneBatch {
     fn answer(&self, _: &Introduction, _: Request) -> Pin<Box<dyn Future<Output = Answer> + Send>> {
         let news = News::Records {
+            min_replica_offset: Offset::ZERO,
             high_watermark: Offset(7),
             log_start_offset: Offset(1),
             batches: vec![lock(&self.0).clone()],

@@ -130,7 +130,7 @@ enums! {
         16 @ 4 => LogConflictsReported,
     }
     News {
-        1 => Records { high_watermark, log_start_offset, batches },
+        1 => Records { high_watermark, log_start_offset, batches, min_replica_offset @ 4 },
         2 => Diverging { epoch, end_offset },
         3 => OutOfRange { log_start_offset, log_end_offset },
         4 => Refused(code),

@@ -139,6 +139,9 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
         }
         if let Role::Leads(leader) = &mut self.role {
             leader.on_match(follower, fetch_offset);
+            if fetch_offset == log_start_offset && fetch_offset < log_end_offset {
+                leader.begin_full_copy(follower, log_end_offset, now);
+            }
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ mod follows;
 mod leads;
 mod restores;
 mod serves;
+mod tombstones;
 
 use std::{collections::VecDeque, time::Duration};
 

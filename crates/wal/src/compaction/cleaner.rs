@@ -13,7 +13,7 @@ use tidelog_types::TopicIdPartition;
 use super::{
     BatchRewriter, CleanerConfig, Compaction, CompactionTime,
     keys::KeyMap,
-    pass::{DirtyLog, Pass, PassError, Progress, Tools},
+    pass::{DirtyLog, Pass, PassError, Progress, Tools, WaitingTombstones},
     plan::{Bounds, SegmentFacts, dirty},
     throttle::Throttle,
 };
@@ -37,6 +37,8 @@ pub(crate) struct Cleaner {
     /// Damaged logs, and how often each had been cut: left alone until the next start, or until
     /// they are copied anew.
     uncleanable: BTreeMap<TopicIdPartition, u64>,
+    /// Logs whose last pass kept tombstones for a replica.
+    waiting: BTreeMap<TopicIdPartition, WaitingTombstones>,
 }
 
 /// One search for logs that are due, and what it found.
@@ -76,6 +78,7 @@ impl Cleaner {
             started: Instant::now(),
             run: None,
             uncleanable: BTreeMap::new(),
+            waiting: BTreeMap::new(),
         }
     }
 
@@ -121,7 +124,7 @@ impl Cleaner {
                 return Ok(Step::Worked);
             }
             Ok(Progress::Waits) => return Ok(Step::Pause),
-            Ok(Progress::Done) => self.shard.metrics.cleaner_passes.inc(),
+            Ok(Progress::Done) => self.on_done(run.pass.as_ref().expect("a pass has ended")),
             Err(PassError::Refused(DiskError::Fatal(fatal))) => return Err(fatal),
             Err(error) => self.on_failed(run, &error)?,
         }
@@ -133,6 +136,12 @@ impl Cleaner {
             self.shard.want_log_spills();
         }
         Ok(Step::Worked)
+    }
+
+    fn on_done(&mut self, pass: &Pass) {
+        self.shard.metrics.cleaner_passes.inc();
+        self.waiting.remove(&pass.log.id);
+        self.waiting.extend(pass.waiting.map(|waiting| (pass.log.id, waiting)));
     }
 
     fn on_failed(&mut self, run: &mut Run, error: &PassError) -> Result<(), Fatal> {
@@ -185,6 +194,7 @@ impl Cleaner {
         let time = self.shard.take_compaction()?;
         let began = self.started.elapsed();
         self.forget_removed();
+        self.measure_tombstone_wait(time.expiry_ms);
         let mut due: Vec<(f64, Arc<LogInner>)> = Vec::new();
         let (mut greatest, mut wants_spills, mut backlog): (f64, bool, u64) = (0.0, false, 0);
         for log in self.shard.all_logs() {
@@ -218,13 +228,27 @@ impl Cleaner {
         self.shard.metrics.cleaner_uncleanable.set(self.uncleanable.len() as i64);
     }
 
+    /// Only a leader counts: it learns at once when a replica has caught up.
+    fn measure_tombstone_wait(&mut self, now_ms: i64) {
+        self.waiting.retain(|id, waiting| {
+            let log = self.shard.logs().get(id).cloned();
+            log.and_then(|log| log.observer()).is_some_and(|observer| {
+                observer.is_leader()
+                    && observer.replica_progress().replicated_below <= waiting.last_offset
+            })
+        });
+        let first_ms = self.waiting.values().map(|waiting| waiting.first_horizon_ms).min();
+        let waited_ms = first_ms.map_or(0, |first_ms| now_ms.saturating_sub(first_ms).max(0));
+        self.shard.metrics.cleaner_tombstone_wait.set(waited_ms / 1000);
+    }
+
     fn next_pass(&self, run: &mut Run) -> Option<Pass> {
         let log = run.due.pop_front()?;
         let limits = self.may_clean(&log)?;
         let time = run.time_at(self.started.elapsed());
         let found = self.look(&log, &limits, time.expiry_ms)?;
         let keys = KeyMap::new(self.config.dedupe_bytes, secret());
-        let pass = Pass::begin(log, limits, time, found, keys);
+        let pass = Pass::begin(log, limits, time, self.config.replica_wait_ms, found, keys);
         if pass.is_none() {
             // A removal may have seen the pass that did not begin, and waits for its end.
             self.shard.want_log_spills();

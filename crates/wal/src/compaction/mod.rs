@@ -4,6 +4,7 @@
 //! * Offsets never change, and no record moves in front of another.
 //! * The last segment is never touched, nor anything that may not be told to everybody yet.
 //! * What cannot be understood stays as it is, and with it every tombstone behind it.
+//! * A tombstone goes only after the checkpoint has its offset, so that no replica misses it unseen.
 //!
 //! `plan`, `keys`, `retain` and `throttle` decide; `cleaner` reads and writes in steps of
 //! its thread; the spill thread, which owns segments, puts the result in its place.
@@ -17,7 +18,7 @@ mod throttle;
 
 pub(crate) use self::{pass::batches_in, plan::SegmentFacts};
 use bytes::Bytes;
-use tidelog_types::Entry;
+use tidelog_types::{Entry, Offset};
 
 /// What a topic asks of compaction.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -40,12 +41,35 @@ pub struct CleanerConfig {
     pub dedupe_bytes: u64,
     /// Bytes read and written in a second. `log.cleaner.io.max.bytes.per.second`
     pub io_bytes_per_second: f64,
+    /// Milliseconds after its delete horizon that a tombstone waits for a replica.
+    /// `log.cleaner.replica.wait.max.ms`
+    pub replica_wait_ms: i64,
 }
 
 impl Default for CleanerConfig {
     fn default() -> CleanerConfig {
-        CleanerConfig { dedupe_bytes: 128 << 20, io_bytes_per_second: f64::MAX }
+        CleanerConfig {
+            dedupe_bytes: 128 << 20,
+            io_bytes_per_second: f64::MAX,
+            replica_wait_ms: 7 * 86_400_000,
+        }
     }
+}
+
+/// How far a partition's other replicas have copied its log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplicaProgress {
+    /// Every assigned replica has all records below. Tombstones above wait for a limited time.
+    pub replicated_below: Offset,
+    /// The same of the followers that are copying the whole log. Tombstones above stay, or such a
+    /// copy could have to restart again and again.
+    pub copied_below: Offset,
+}
+
+impl ReplicaProgress {
+    /// A log without other replicas.
+    pub const ALONE: ReplicaProgress =
+        ReplicaProgress { replicated_below: Offset(i64::MAX), copied_below: Offset(i64::MAX) };
 }
 
 /// The time of a compaction run, in milliseconds since 1970. The two differ on a node whose clock

@@ -17,7 +17,7 @@ use super::{
     BatchRewriter, Compaction, CompactionTime, OpenedBatch, OpenedRecord,
     keys::{KeyHash, KeyMap},
     plan::{Dirty, Group, SegmentFacts, groups},
-    retain::{Candidate, Retain, Sight},
+    retain::{Candidate, RecordAction, Retain, Sight, TombstoneRules},
 };
 use crate::{
     error::ReadError,
@@ -47,8 +47,12 @@ pub(super) struct Pass {
     reader: Arc<SegmentReader>,
     /// The partition's count of cuts when the pass began.
     pub(super) cuts: u64,
-    limits: Compaction,
-    time: CompactionTime,
+    /// The delete horizon that this pass gives to tombstones without one.
+    horizon_ms: i64,
+    tombstones: TombstoneRules,
+    /// One above the highest tombstone that this pass has left out.
+    removed_below: Offset,
+    pub(super) waiting: Option<WaitingTombstones>,
     pieces: Vec<SegmentFacts>,
     upper: Offset,
     keys: KeyMap,
@@ -66,6 +70,13 @@ pub(super) struct Pass {
     /// Of a piece of the opened batch's keys.
     hashes: Box<[Option<KeyHash>; KEYS_AT_ONCE]>,
     keeps: Vec<bool>,
+}
+
+/// The tombstones that a pass kept only because a replica lacks them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WaitingTombstones {
+    pub(super) last_offset: Offset,
+    pub(super) first_horizon_ms: i64,
 }
 
 enum PassStage {
@@ -147,6 +158,7 @@ impl Pass {
         log: Arc<LogInner>,
         limits: Compaction,
         time: CompactionTime,
+        replica_wait_ms: i64,
         DirtyLog { cuts, dirty, pieces }: DirtyLog,
         keys: KeyMap,
     ) -> Option<Pass> {
@@ -157,8 +169,15 @@ impl Pass {
             producers: observer.producers_last_offsets(),
             log,
             reader,
-            limits,
-            time,
+            horizon_ms: time.wall_ms.saturating_add(limits.delete_retention_ms),
+            tombstones: TombstoneRules {
+                now_ms: time.expiry_ms,
+                clean_below: dirty.from,
+                replicas: observer.replica_progress(),
+                replica_wait_ms,
+            },
+            removed_below: Offset::ZERO,
+            waiting: None,
             pieces,
             upper: dirty.upper,
             keys,
@@ -316,6 +335,10 @@ impl Pass {
     ) -> Result<Progress, PassError> {
         let group = writing.group;
         if writing.next >= group.end {
+            if !self.record_removed_tombstones(tools) {
+                self.stage = PassStage::Writing(writing);
+                return Ok(Progress::Waits);
+            }
             return self.place(*writing, tools);
         }
         let before = writing.writer.bytes();
@@ -374,8 +397,7 @@ impl Pass {
         }
         let (kept, starts_horizon) = self.choose(facts.base_offset, facts.delete_horizon_ms());
         metrics(tools).cleaner_removed_records.inc_by((self.keeps.len() - kept) as u64);
-        let horizon_ms = self.time.wall_ms.saturating_add(self.limits.delete_retention_ms);
-        let horizon_ms = starts_horizon.then_some(horizon_ms);
+        let horizon_ms = starts_horizon.then_some(self.horizon_ms);
         match kept {
             0 => is_needed.then(|| tools.rewriter.empty(batch)),
             kept if kept == self.keeps.len() && horizon_ms.is_none() => Some(batch.clone()),
@@ -393,9 +415,9 @@ impl Pass {
     /// Judges the opened batch's records; returns how many stay, and whether a tombstone's time
     /// begins.
     fn choose(&mut self, base: Offset, delete_horizon_ms: Option<i64>) -> (usize, bool) {
-        let Pass { opened, keys, hashes, keeps, .. } = self;
-        let (end, now_ms, keeps_tombstones) = (self.end, self.time.expiry_ms, self.has_unread);
-        let retain = Retain { keys, end, now_ms, keeps_tombstones };
+        let Pass { opened, keys, hashes, keeps, removed_below, waiting, .. } = self;
+        let (end, tombstones, keeps_tombstones) = (self.end, self.tombstones, self.has_unread);
+        let retain = Retain { keys, end, tombstones, keeps_tombstones };
         keeps.clear();
         let mut starts_horizon = false;
         for records in opened.records.chunks(KEYS_AT_ONCE) {
@@ -406,7 +428,18 @@ impl Pass {
                     key: *key,
                     has_value: record.has_value,
                 };
-                let stays = retain.keeps(&candidate, delete_horizon_ms);
+                let action = retain.action(&candidate, delete_horizon_ms);
+                match action {
+                    RecordAction::RemoveTombstone => *removed_below = candidate.offset.plus(1),
+                    RecordAction::KeepForReplica { horizon_ms } => {
+                        let first = waiting.map_or(horizon_ms, |it| it.first_horizon_ms);
+                        let (last_offset, first_horizon_ms) =
+                            (candidate.offset, first.min(horizon_ms));
+                        *waiting = Some(WaitingTombstones { last_offset, first_horizon_ms });
+                    }
+                    RecordAction::Keep | RecordAction::Remove => {}
+                }
+                let stays = action.keeps();
                 starts_horizon |= stays && retain.starts_horizon(&candidate, delete_horizon_ms);
                 keeps.push(stays);
             }
@@ -416,10 +449,23 @@ impl Pass {
 
     fn retain(&self, end: Offset) -> Retain<'_> {
         let keeps_tombstones = self.has_unread;
-        Retain { keys: &self.keys, end, now_ms: self.time.expiry_ms, keeps_tombstones }
+        Retain { keys: &self.keys, end, tombstones: self.tombstones, keeps_tombstones }
     }
 
     // ---- fourth: in their place
+
+    /// Whether the durable checkpoint covers the tombstones that were left out; requests one if not.
+    fn record_removed_tombstones(&self, tools: &Tools<'_>) -> bool {
+        let mut state = self.log.state();
+        if state.cuts != self.cuts {
+            return false; // the next step ends the pass
+        }
+        if state.tombstones_removed_below < self.removed_below {
+            state.on_tombstones_removed(self.removed_below);
+            tools.shard.want_spill_of(&self.log);
+        }
+        state.entry.tombstones_removed_below >= self.removed_below
+    }
 
     fn place(&mut self, writing: Writing, tools: &Tools<'_>) -> Result<Progress, PassError> {
         if !writing.has_changed {

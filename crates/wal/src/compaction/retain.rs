@@ -6,7 +6,10 @@
 
 use tidelog_types::{BatchHeader, Offset};
 
-use super::keys::{KeyHash, KeyMap};
+use super::{
+    ReplicaProgress,
+    keys::{KeyHash, KeyMap},
+};
 
 /// What compaction knows while it writes a log anew.
 #[derive(Debug)]
@@ -15,11 +18,37 @@ pub(crate) struct Retain<'a> {
     pub(crate) keys: &'a KeyMap,
     /// What is at or above was not looked at.
     pub(crate) end: Offset,
-    /// Now, in milliseconds since 1970.
-    pub(crate) now_ms: i64,
+    pub(crate) tombstones: TombstoneRules,
     /// Something in front may hold older records of keys that nobody could read: what deletes them
     /// must stay.
     pub(crate) keeps_tombstones: bool,
+}
+
+/// When a pass may remove a tombstone. Fixed when the pass begins.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TombstoneRules {
+    /// The time that delete horizons are compared with, in milliseconds since 1970.
+    pub(crate) now_ms: i64,
+    /// Earlier passes have removed what the tombstones below delete. Only those may go: a follower
+    /// that starts to copy during this pass could otherwise get a value and miss its tombstone.
+    pub(crate) clean_below: Offset,
+    pub(crate) replicas: ReplicaProgress,
+    /// `log.cleaner.replica.wait.max.ms`
+    pub(crate) replica_wait_ms: i64,
+}
+
+/// What a pass does with one record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordAction {
+    Keep,
+    /// It is a tombstone past this delete horizon, which a replica still lacks.
+    KeepForReplica {
+        horizon_ms: i64,
+    },
+    /// It has no key, or a newer record has its key.
+    Remove,
+    /// It is a tombstone, and the last record of its key.
+    RemoveTombstone,
 }
 
 /// One record, as far as it matters here.
@@ -59,14 +88,22 @@ impl Retain<'_> {
     }
 
     /// Whether a record stays. One without a key is nobody's newest.
-    pub(crate) fn keeps(&self, record: &Candidate, delete_horizon_ms: Option<i64>) -> bool {
+    pub(crate) fn action(
+        &self,
+        record: &Candidate,
+        delete_horizon_ms: Option<i64>,
+    ) -> RecordAction {
         if record.offset >= self.end {
-            return true;
+            return RecordAction::Keep;
         }
-        let Some(key) = record.key else { return false };
-        let is_newest = self.keys.get(key).is_none_or(|newest| record.offset >= newest);
-        let is_due = delete_horizon_ms.is_some_and(|horizon_ms| horizon_ms <= self.now_ms);
-        is_newest && (record.has_value || !is_due || self.keeps_tombstones)
+        let Some(key) = record.key else { return RecordAction::Remove };
+        if self.keys.get(key).is_some_and(|newest| record.offset < newest) {
+            return RecordAction::Remove;
+        }
+        match delete_horizon_ms.filter(|_| !record.has_value && !self.keeps_tombstones) {
+            Some(horizon_ms) => self.tombstones.action(record.offset, horizon_ms),
+            None => RecordAction::Keep,
+        }
     }
 
     /// Whether a record that stays is a tombstone whose time begins now: what it deletes is gone.
@@ -79,6 +116,26 @@ impl Retain<'_> {
     }
 }
 
+impl TombstoneRules {
+    fn action(&self, offset: Offset, horizon_ms: i64) -> RecordAction {
+        if horizon_ms > self.now_ms || offset >= self.clean_below {
+            return RecordAction::Keep;
+        }
+        let has_waited = horizon_ms.saturating_add(self.replica_wait_ms) <= self.now_ms;
+        let ReplicaProgress { replicated_below, copied_below } = self.replicas;
+        match offset < if has_waited { copied_below } else { replicated_below } {
+            true => RecordAction::RemoveTombstone,
+            false => RecordAction::KeepForReplica { horizon_ms },
+        }
+    }
+}
+
+impl RecordAction {
+    pub(crate) fn keeps(self) -> bool {
+        matches!(self, RecordAction::Keep | RecordAction::KeepForReplica { .. })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tidelog_types::BATCH_HEADER_LEN;
@@ -86,6 +143,12 @@ mod tests {
     use super::*;
 
     const NOW_MS: i64 = 1000;
+    const RULES: TombstoneRules = TombstoneRules {
+        now_ms: NOW_MS,
+        clean_below: Offset(25),
+        replicas: ReplicaProgress::ALONE,
+        replica_wait_ms: 100,
+    };
 
     /// Knows that `a` was last seen at 10 and `b` at 20.
     fn keys() -> KeyMap {
@@ -96,7 +159,7 @@ mod tests {
     }
 
     fn retain(keys: &KeyMap, keeps_tombstones: bool) -> Retain<'_> {
-        Retain { keys, end: Offset(30), now_ms: NOW_MS, keeps_tombstones }
+        Retain { keys, end: Offset(30), tombstones: RULES, keeps_tombstones }
     }
 
     #[test]
@@ -118,11 +181,32 @@ mod tests {
             (31, a, false, Some(0), true),
         ] {
             let record = Candidate { offset: Offset(offset), key, has_value };
-            let found = retain(&keys, false).keeps(&record, horizon_ms);
+            let found = retain(&keys, false).action(&record, horizon_ms).keeps();
             assert_eq!(found, stays, "{record:?} {horizon_ms:?}");
         }
         let tombstone = Candidate { offset: Offset(10), key: a, has_value: false };
-        assert!(retain(&keys, true).keeps(&tombstone, Some(0)), "older ones may be in front");
+        assert!(
+            retain(&keys, true).action(&tombstone, Some(0)).keeps(),
+            "older ones may be in front"
+        );
+    }
+
+    #[test]
+    fn a_tombstone_waits_for_every_replica_for_a_limited_time() {
+        use RecordAction::{Keep, KeepForReplica, RemoveTombstone};
+        for (offset, horizon_ms, replicated_below, copied_below, expected) in [
+            (10, NOW_MS, 11, 11, RemoveTombstone),
+            (10, NOW_MS, 10, 99, KeepForReplica { horizon_ms: NOW_MS }),
+            (10, NOW_MS - 99, 10, 99, KeepForReplica { horizon_ms: NOW_MS - 99 }),
+            (10, NOW_MS - 100, 10, 99, RemoveTombstone),
+            (10, 0, 10, 10, KeepForReplica { horizon_ms: 0 }), // a copy is making progress
+            (25, 0, 99, 99, Keep),                             // another replica set this horizon
+        ] {
+            let [replicated_below, copied_below] = [replicated_below, copied_below].map(Offset);
+            let replicas = ReplicaProgress { replicated_below, copied_below };
+            let action = TombstoneRules { replicas, ..RULES }.action(Offset(offset), horizon_ms);
+            assert_eq!(action, expected, "{offset} {horizon_ms} {replicas:?}");
+        }
     }
 
     #[test]

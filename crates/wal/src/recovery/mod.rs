@@ -11,7 +11,7 @@ pub(crate) mod replay;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Instant,
 };
 
@@ -132,6 +132,7 @@ pub(crate) fn recover(
         // one would take what a lost file may have held for lost. Without room it could not be
         // taken back below.
         is_closed: checkpoint.is_closed && has_room(&fs, &config, config.first_file_bytes),
+        allows_version_4: checkpoint.allows_version_4,
         ..Checkpoint::default()
     };
     let written = write_checkpoint(&mut replay, head, &mut chain, &fs, &dir)?;
@@ -158,6 +159,7 @@ pub(crate) fn recover(
     let ends = ShardEnds { durable_sequence, next_early_file };
     let shard = Shard::new(config, fs, metrics, pool, logs, tombstones, ends);
     let recovered = Recovered { partitions, replayed_bytes, cut, unknown_suspect };
+    shard.allows_checkpoint_version_4.store(written.allows_version_4, Ordering::Release);
     Ok(Recovery { shard, chain, segments, files, recovered, checkpoint_number })
 }
 

@@ -3,6 +3,7 @@
 //! as long as they must.
 
 mod cases;
+mod replicas;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,8 +23,8 @@ use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, LeaderEpoch, Offset, P
 use super::{model::Random, support::*};
 use crate::{
     BatchRewriter, CleanerConfig, Compaction, CompactionTime, Log, LogObserver, LogSettings,
-    OpenedBatch, OpenedRecord, ReadOutcome, Snapshot, WalConfig, compaction::cleaner::Cleaner,
-    metrics::WalMetrics, segment::hold_records, threads::Step,
+    OpenedBatch, OpenedRecord, ReadOutcome, ReplicaProgress, Snapshot, WalConfig,
+    compaction::cleaner::Cleaner, metrics::WalMetrics, segment::hold_records, threads::Step,
 };
 
 /// Bytes of a record in these tests: offset delta, key and 255 for none, 1 for a value, value.
@@ -96,6 +97,7 @@ fn sealed(mut header: BatchHeader, records: Vec<u8>) -> Entry {
 struct Partition {
     high_watermark: Mutex<Offset>,
     producers: Mutex<BTreeMap<ProducerId, Offset>>,
+    replicas: Mutex<Option<ReplicaProgress>>,
 }
 
 impl LogObserver for Partition {
@@ -109,6 +111,10 @@ impl LogObserver for Partition {
 
     fn snapshot(&self) -> Option<Snapshot> {
         None
+    }
+
+    fn replica_progress(&self) -> ReplicaProgress {
+        lock(&self.replicas).unwrap_or(ReplicaProgress::ALONE)
     }
 
     fn producers_last_offsets(&self) -> BTreeSet<Offset> {
@@ -134,6 +140,8 @@ struct World {
     dedupe_bytes: u64,
     /// It copies a leader whose log has holes already.
     is_follower: bool,
+    /// Its checkpoints may have version 4.
+    is_finalized: bool,
     now_ms: i64,
     /// Every record that is durable, by offset.
     records: BTreeMap<i64, Record>,
@@ -143,6 +151,8 @@ struct World {
     horizons: BTreeMap<i64, i64>,
     /// Everything below was once clean.
     clean_below: i64,
+    /// Everything below was clean when the last run began.
+    clean_before_run: i64,
     log_start: i64,
     has_sealed: bool,
     has_crashed: bool,
@@ -173,11 +183,13 @@ impl World {
             node: None,
             dedupe_bytes,
             is_follower: seed.is_multiple_of(3),
+            is_finalized: seed.is_multiple_of(2),
             now_ms: 1_000_000,
             records: BTreeMap::new(),
             producers: BTreeMap::new(),
             horizons: BTreeMap::new(),
             clean_below: 0,
+            clean_before_run: 0,
             log_start: 0,
             has_sealed: false,
             has_crashed: false,
@@ -200,8 +212,10 @@ impl World {
         for (producer, (_, end)) in &self.producers {
             lock(&partition.producers).insert(*producer, Offset(end - 1));
         }
-        let (dedupe_bytes, io) = (self.dedupe_bytes, f64::MAX);
-        let config = CleanerConfig { dedupe_bytes, io_bytes_per_second: io };
+        if self.is_finalized {
+            node.wal.allow_checkpoint_version_4();
+        }
+        let config = CleanerConfig { dedupe_bytes: self.dedupe_bytes, ..CleanerConfig::default() };
         let cleaner = node.wal.cleaner(Arc::new(Codec), config);
         self.node = Some((node, log, partition, cleaner));
         Ok(())
@@ -280,6 +294,7 @@ impl World {
     fn compact(&mut self) -> Result<(), Fatal> {
         let Some((node, _, _, cleaner)) = self.node.as_mut() else { return Ok(()) };
         node.spill()?;
+        self.clean_before_run = node.wal.shard().all_logs()[0].state().clean_below.0;
         node.wal.run_compaction(CompactionTime::at(self.now_ms));
         // It rests by the clock, however often it is asked.
         let started = Instant::now();
@@ -397,6 +412,11 @@ impl World {
                 return Err(format!("nobody could read it and it is gone: {offset}"));
             }
             if is_newest && is_tombstone && !is_there {
+                if *offset >= self.node.as_ref().unwrap().1.tombstones_removed_below().0 {
+                    return Err(format!(
+                        "the log does not know that the tombstone {offset} is gone"
+                    ));
+                }
                 match self.horizons.get(offset) {
                     Some(horizon_ms) if *horizon_ms <= self.now_ms => {}
                     horizon => return Err(format!("{offset} went before its time {horizon:?}")),
@@ -420,7 +440,8 @@ impl World {
             if is_there && !stays {
                 return Err(format!("{offset} {record:?} was superseded and is still there"));
             }
-            if is_there && is_tombstone && horizon.is_none_or(|ms| ms <= self.now_ms) {
+            let is_due = |ms| ms <= self.now_ms && *offset < self.clean_before_run;
+            if is_there && is_tombstone && horizon.is_none_or(is_due) {
                 return Err(format!("the tombstone {offset} outlived its time {horizon:?}"));
             }
         }

@@ -124,6 +124,7 @@ impl Node {
             let is_next = |written: &&Written| written.batch.next_offset() > position.fetch_offset;
             let batches = log.batches.iter().filter(is_next).take(most).map(pack).collect();
             News::Records {
+                min_replica_offset: self.replica.min_replica_offset(),
                 high_watermark: self.replica.high_watermark(),
                 log_start_offset: log.start,
                 batches,
@@ -142,6 +143,7 @@ impl Node {
                 self.replica.accept_loss(fetched.leader_epoch);
                 self.take(fetched)
             }
+            Step::Discard => unreachable!("these logs are not compacted"),
             Step::Copy => self.copy(fetched),
             Step::Cut(to) => {
                 self.disk.truncate(to);
@@ -183,7 +185,7 @@ impl Node {
     }
 
     fn copy(&mut self, fetched: &Fetched) -> Option<Held> {
-        let News::Records { high_watermark, log_start_offset, batches } = &fetched.news else {
+        let News::Records { high_watermark, log_start_offset, batches, .. } = &fetched.news else {
             panic!("only records are copied")
         };
         let written: Vec<Written> = batches.iter().map(unpack).collect();

@@ -164,7 +164,7 @@ impl Life {
 
     pub(super) fn compact(&mut self) {
         self.spill();
-        let config = CleanerConfig { dedupe_bytes: 1 << 20, io_bytes_per_second: f64::MAX };
+        let config = CleanerConfig { dedupe_bytes: 1 << 20, ..CleanerConfig::default() };
         let mut cleaner = self.wal.wal().cleaner(Arc::new(OneRecord), config);
         self.wal.wal().run_compaction(crate::CompactionTime::at(1_000_000));
         while cleaner.step().expect("a disk that works") != Step::Idle {

@@ -1,0 +1,103 @@
+//! Tombstones wait for the other replicas, and a log remembers up to where it lacks some.
+
+use super::*;
+
+const WEEK_MS: i64 = 7 * 86_400_000;
+/// The offset of the only tombstone.
+const TOMBSTONE: i64 = 1;
+
+/// A log whose tombstone is past its delete horizon, and is not on one replica.
+fn waiting_world(is_finalized: bool) -> World {
+    let mut world = World { is_finalized, ..World::new(1) };
+    world.open().unwrap();
+    let replicas =
+        ReplicaProgress { replicated_below: Offset(TOMBSTONE), ..ReplicaProgress::ALONE };
+    *lock(&world.node.as_ref().unwrap().2.replicas) = Some(replicas);
+    write(&mut world, 0, true);
+    write(&mut world, 0, false);
+    assert!(has_tombstone_after(&mut world, 0));
+    assert!(has_tombstone_after(&mut world, DELETE_RETENTION_MS));
+    world
+}
+
+fn write(world: &mut World, key: u8, has_value: bool) {
+    let mut record = [0; RECORD_BYTES];
+    record[4..6].copy_from_slice(&[key, u8::from(has_value)]);
+    let end = world.node.as_ref().unwrap().1.log_end_offset();
+    world.append_as_is(with_records(end, 1, record.to_vec()));
+}
+
+/// Lets time pass and runs a pass.
+fn has_tombstone_after(world: &mut World, later_ms: i64) -> bool {
+    world.now_ms += later_ms;
+    (0..30).for_each(|_| write(world, 1, true));
+    let passes = world.passes();
+    world.compact().unwrap();
+    assert!(world.passes() > passes, "the log was dirty");
+    let mut batches = world.read().into_iter().map(|entry| entry.facts());
+    batches.any(|batch| batch.base_offset == Offset(TOMBSTONE) && batch.records_count == 1)
+}
+
+fn removed_below(world: &World) -> i64 {
+    world.node.as_ref().unwrap().1.tombstones_removed_below().0
+}
+
+fn waited_seconds(world: &mut World) -> i64 {
+    world.compact().unwrap();
+    metrics_of(world).cleaner_tombstone_wait.get()
+}
+
+#[test]
+fn a_tombstone_stays_until_every_replica_has_it() {
+    let mut world = waiting_world(true);
+    assert!(has_tombstone_after(&mut world, 5_000));
+    assert_eq!((removed_below(&world), waited_seconds(&mut world)), (0, 5));
+    *lock(&world.node.as_ref().unwrap().2.replicas) = None;
+    assert_eq!(waited_seconds(&mut world), 0);
+    assert!(!has_tombstone_after(&mut world, 0));
+}
+
+#[test]
+fn a_dead_replica_holds_a_tombstone_for_a_week_and_its_offset_survives_a_crash() {
+    for (is_finalized, version) in [(true, 4), (false, 3)] {
+        let mut world = waiting_world(is_finalized);
+        assert!(has_tombstone_after(&mut world, WEEK_MS - 1));
+        assert!(!has_tombstone_after(&mut world, 1));
+        assert_eq!((removed_below(&world), waited_seconds(&mut world)), (TOMBSTONE + 1, 0));
+        let holes_below =
+            world.node.as_ref().unwrap().0.wal.shard().all_logs()[0].state().holes_below;
+        // Twice: recovery writes a checkpoint before the metadata level is known.
+        world.is_finalized = false;
+        world.crash().unwrap();
+        world.crash().unwrap();
+        let path = crate::shard::wal_dir(&small_config()).join("checkpoint");
+        let checkpoint = crate::checkpoint::read_whole(&world.mem, &path).unwrap().unwrap();
+        let expected = if is_finalized { TOMBSTONE + 1 } else { holes_below.0 };
+        assert_eq!((checkpoint[8], removed_below(&world)), (version, expected));
+    }
+}
+
+#[test]
+fn a_copy_of_compacted_batches_may_lack_tombstones_until_it_is_truncated() {
+    let mut world = World::new(2);
+    world.open().unwrap();
+    // Base offset, offsets and records of each batch.
+    for (base, offsets, records, expected) in
+        [(0, 2, 2, 0), (5, 2, 2, 5), (7, 3, 1, 10), (10, 1, 1, 10)]
+    {
+        let Some((node, log, ..)) = world.node.as_mut() else { unreachable!() };
+        let header = with_records(Offset(base), offsets, Vec::new()).facts();
+        let entry = sealed(header, vec![0; records * RECORD_BYTES]);
+        let mut reservation = node.wal.try_reserve(entry.memory_bytes()).unwrap().unwrap();
+        log.append_copies(vec![entry], &mut reservation).unwrap();
+        drop(reservation);
+        node.write().unwrap();
+        world.crash().unwrap();
+        assert_eq!(removed_below(&world), expected, "after the batch at {base}");
+    }
+    let log = &world.node.as_ref().unwrap().1;
+    log.truncate(EPOCH, Offset(7)).unwrap();
+    assert_eq!(removed_below(&world), 7);
+    log.reset(EPOCH, Offset::ZERO).unwrap();
+    assert_eq!(removed_below(&world), 0);
+}
