@@ -8,7 +8,8 @@ use tidelog_tests::{
     programs::{python, root, run, tidelog, unpack},
 };
 
-const RELEASED: &str = "tests/formats/00eec95";
+const FIRST: &str = "tests/formats/00eec95";
+const SECOND: &str = "tests/formats/9704db1";
 
 /// What every start adds to the metadata. Another record would change what was stored.
 const ADDED_BY_A_START: [&str; 3] =
@@ -16,17 +17,27 @@ const ADDED_BY_A_START: [&str; 3] =
 
 #[test]
 fn what_the_first_release_stored_opens_whole_after_its_stop() {
-    opens_whole("stopped.tar.zst");
+    opens_whole(FIRST, "stopped.tar.zst");
 }
 
 #[test]
 fn what_the_first_release_stored_opens_whole_after_its_kill() {
-    opens_whole("killed.tar.zst");
+    opens_whole(FIRST, "killed.tar.zst");
 }
 
-fn opens_whole(archive: &str) {
+#[test]
+fn what_the_second_release_stored_opens_whole_after_its_stop() {
+    opens_whole(SECOND, "stopped.tar.zst");
+}
+
+#[test]
+fn what_the_second_release_stored_opens_whole_after_its_kill() {
+    opens_whole(SECOND, "killed.tar.zst");
+}
+
+fn opens_whole(release: &str, archive: &str) {
     let unpacked = tempfile::tempdir().expect("a temporary directory");
-    unpack(&root().join(RELEASED).join(archive), unpacked.path());
+    unpack(&root().join(release).join(archive), unpacked.path());
     // Its groups committed long ago.
     let options = Options::default().set("offsets.retention.minutes", "2147483647");
     let mut node = Node::at(unpacked.path().join("data"), options);
@@ -35,7 +46,7 @@ fn opens_whole(archive: &str) {
     assert!(run(verify, "").contains("no damage"));
     let stored = metadata_records(node.dir());
     assert!(stored.len() > 10, "the log has records: {stored:?}");
-    holds_what_was_stored(&mut node);
+    holds_what_was_stored(&mut node, release);
     let records = metadata_records(node.dir());
     let (kept, added) = records.split_at(stored.len().min(records.len()));
     assert_eq!(kept, stored, "metadata is not rewritten");
@@ -43,13 +54,13 @@ fn opens_whole(archive: &str) {
         |record: &&String| ADDED_BY_A_START.iter().any(|usual| record.starts_with(usual));
     assert_eq!(added.iter().find(|record| !is_usual(record)), None, "metadata is not added to");
     // This start reads what the first one wrote.
-    holds_what_was_stored(&mut node);
+    holds_what_was_stored(&mut node, release);
 }
 
-fn holds_what_was_stored(node: &mut Node) {
+fn holds_what_was_stored(node: &mut Node, release: &str) {
     node.restart();
     let mut check = python("tests/formats/check.py");
-    check.arg(node.bootstrap()).arg(root().join(RELEASED).join("expected.json"));
+    check.arg(node.bootstrap()).arg(root().join(release).join("expected.json"));
     run(check, "");
     assert!(node.terminate().success());
 }

@@ -165,6 +165,14 @@ impl Cluster {
         self.controller_ports[number - 1] = ports::free();
     }
 
+    /// Makes nodes that are not started yet listen for each other on these ports, once all are
+    /// free.
+    pub fn use_controller_ports(&mut self, wanted: &[u16]) {
+        wait_until("the ports are free", PATIENCE, || wanted.iter().copied().all(ports::can_bind));
+        self.controller_ports = wanted.to_vec();
+        self.numbers().for_each(|number| self.introduce(number));
+    }
+
     /// Starts every node that is down, and waits until all are ready and the metadata has all the
     /// voters that it can have.
     pub fn restart(&mut self) {

@@ -32,9 +32,11 @@ pub fn free() -> u16 {
     panic!("no free port from {FIRST} to {}", FIRST + COUNT);
 }
 
+/// Whether a port is free.
+///
 /// Does not listen: a process that another test starts just now has this socket too until it has
 /// begun, and one that listens would keep the port from the broker.
-fn can_bind(port: u16) -> bool {
+pub(crate) fn can_bind(port: u16) -> bool {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_reuseaddr(true).expect("an option of every socket");
     socket.bind((Ipv4Addr::LOCALHOST, port).into()).is_ok()

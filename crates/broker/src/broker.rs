@@ -226,7 +226,7 @@ impl Broker {
         let (image, me) = (self.image.load(), self.identity.node_id);
         let lacks_records = |state: &PartitionRegistration| {
             state.replicas.contains(&me)
-                && state.leader.is_some()
+                && (state.leader.is_some() || state.awaits_best_log())
                 && !state.isr.contains(&me)
                 && !state.adding_replicas.contains(&me)
         };

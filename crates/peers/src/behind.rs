@@ -20,6 +20,12 @@ pub enum Behind {
         /// Who says so.
         by: String,
     },
+    /// It lacks metadata that it acknowledged to the active controller.
+    #[error("the controller remembers entries of the metadata log that it no longer has")]
+    LostEntries,
+    /// The other nodes were restored to an earlier state, and have written another history since.
+    #[error("it has committed metadata that the controller of the cluster lacks")]
+    Diverged,
     /// An operator has let the cluster go on without it.
     #[error(
         "an operator has let the cluster go on without it: the node at {by} has generation \

@@ -22,6 +22,8 @@ pub(crate) const NODES_MAX: usize = 1000;
 #[derive(Debug, Default)]
 pub(crate) struct Book {
     nodes: BTreeMap<u64, Node>,
+    /// The incarnation of each Raft id in the metadata on disk, known before Raft replays it.
+    pub(crate) stored_incarnations: BTreeMap<u64, Uuid>,
 }
 
 #[derive(Debug, Default)]
@@ -138,7 +140,8 @@ impl Book {
     /// As [`Book::has_forgotten`], of the directory with this Raft id in this start.
     pub(crate) fn is_forgetful(&self, raft_id: u64, start: &Uuid) -> bool {
         let registered = self.nodes.get(&raft_id).and_then(|node| node.registered);
-        registered.is_some_and(|registered| has_forgotten(start, &registered))
+        let mut remembered = registered.iter().chain(self.stored_incarnations.get(&raft_id));
+        remembered.any(|remembered| has_forgotten(start, remembered))
     }
 
     /// Why a node of this one's cluster may not take part, if that is so. It may ask who is here,
@@ -431,7 +434,8 @@ mod tests {
         book.record(vec![KnownPeer { raft_id: last, ..known(2, &address) }]);
         let known = book.heard();
         assert_eq!((known.len(), known[0].raft_id), (NODES_MAX, last));
-        let bytes = Welcome { me: node(1), known, has_forgotten: true }.frame().body.len();
+        let bytes =
+            Welcome { me: node(1), known, has_forgotten: true, stored: None }.frame().body.len();
         let longest_me = Kind::Hello.bytes_max();
         assert!(bytes + longest_me <= Kind::Welcome.bytes_max(), "{bytes} bytes");
     }

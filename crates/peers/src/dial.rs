@@ -9,6 +9,7 @@ use crate::{
     connection::{Reader, Writer, split},
     introduction::Introduction,
     shared::PeersInner,
+    survey::StoredState,
     wire::{Broken, Hello, Kind, PROTOCOL_VERSION_MIN, Purpose, Welcome},
 };
 
@@ -28,14 +29,14 @@ pub(crate) async fn dial(
     let addresses = shared.book().addresses(raft_id);
     for address in addresses {
         match open(shared, &address, purpose, Some(raft_id)).await {
-            Ok((_, it)) if it.raft_id != raft_id => {
+            Ok((_, it, _)) if it.raft_id != raft_id => {
                 shared.book().is_not_at(raft_id, &address);
                 broken = Broken::NotThere(format!(
                     "at {address} is node.id {} with another data directory",
                     it.node_id
                 ));
             }
-            Ok((connection, _)) => return Ok(connection),
+            Ok((connection, ..)) => return Ok(connection),
             // Only whoever asks who is there learns that its directory was put back from a copy.
             Err(error @ Broken::Refused(_)) => {
                 let _ = greet(shared, &address).await;
@@ -51,7 +52,15 @@ pub(crate) async fn dial(
 
 /// Learns who is at an address.
 pub(crate) async fn greet(shared: &Arc<PeersInner>, address: &str) -> Result<Introduction, Broken> {
-    open(shared, address, Purpose::Greeting, None).await.map(|(_, it)| it)
+    open(shared, address, Purpose::Greeting, None).await.map(|(_, it, _)| it)
+}
+
+/// As [`greet`], with the stored state that the node reports.
+pub(crate) async fn greet_for_state(
+    shared: &Arc<PeersInner>,
+    address: &str,
+) -> Result<(Introduction, Option<StoredState>), Broken> {
+    open(shared, address, Purpose::Greeting, None).await.map(|(_, it, stored)| (it, stored))
 }
 
 async fn open(
@@ -59,7 +68,7 @@ async fn open(
     address: &str,
     purpose: Purpose,
     wanted: Option<u64>,
-) -> Result<((Reader, Writer), Introduction), Broken> {
+) -> Result<((Reader, Writer), Introduction, Option<StoredState>), Broken> {
     let socket = connect(shared, address).await?;
     let (mut reader, mut writer) = split(socket, &[Kind::Welcome, Kind::Refusal], &shared.metrics)?;
     let me = shared.me();
@@ -82,7 +91,7 @@ async fn open(
     }
     reader.version = me.version_with(&welcome.me);
     reader.accept_replies(purpose);
-    Ok(((reader, writer), welcome.me))
+    Ok(((reader, writer), welcome.me, welcome.stored))
 }
 
 async fn connect(shared: &Arc<PeersInner>, address: &str) -> Result<TcpStream, Broken> {

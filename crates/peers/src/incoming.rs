@@ -90,6 +90,10 @@ impl Accepted {
         }
     }
 
+    pub(crate) fn end_all(&self) {
+        lock(&self.by_node).values().for_each(|accepted| accepted.task.abort());
+    }
+
     /// When something last came from a node.
     pub(crate) fn heard_at(&self, raft_id: u64) -> Option<tokio::time::Instant> {
         let of_node = (raft_id, Purpose::Greeting)..=(raft_id, Purpose::Records);
@@ -215,7 +219,8 @@ async fn admit(
     shared.book().comes_from(&hello.me, from.ip());
     shared.is_back(hello.me.raft_id);
     let known = shared.book().heard();
-    writer.write(Welcome { me, known, has_forgotten }.frame()).await?;
+    let stored = shared.stored();
+    writer.write(Welcome { me, known, has_forgotten, stored }.frame()).await?;
     Ok(purpose)
 }
 

@@ -33,6 +33,7 @@ mod round_trips;
 mod seeds;
 mod shared;
 mod snapshots;
+mod survey;
 #[cfg(any(test, feature = "test-frames"))]
 pub mod test_frames;
 mod transport;
@@ -45,6 +46,7 @@ pub use introduction::{Introduction, KnownPeer};
 pub use metrics::PeerMetrics;
 pub use peers::{FormError, Formed, Peers};
 pub use request::{Answer, AskError, Heartbeat, LogOffsets, OffsetsQuery, PeerService, Request};
+pub use survey::{Provenance, StoredState, Survey};
 pub use wire::{FETCH_BYTES_MAX, PROTOCOL_VERSION};
 
 // Fuzz bodies name the crate from outside.

@@ -1,6 +1,7 @@
 //! The handle that the rest of a node has of the other nodes.
 
 use std::{
+    collections::BTreeMap,
     fmt, io,
     net::TcpListener,
     sync::{Arc, Mutex},
@@ -11,10 +12,7 @@ use std::{
 use tidelog_journal::env::sched;
 use tidelog_raft::{RaftHandle, Transport};
 use tidelog_types::{BrokerId, Uuid, replication::BrokenLinks};
-use tokio::{
-    runtime::{Builder, Handle},
-    time::timeout,
-};
+use tokio::runtime::{Builder, Handle};
 
 use crate::{
     behind::Behind,
@@ -27,14 +25,13 @@ use crate::{
     request::{Answer, AskError, PeerService, Request},
     seeds,
     shared::{Attached, Group, PeersInner, Surroundings, lock},
+    survey::{Provenance, StoredState, Survey},
     transport::PeerTransport,
     wire::can_be_said,
 };
 
 /// How long a stop waits for a name server that hangs.
 const STOP_PATIENCE: Duration = Duration::from_millis(100);
-/// How long a start waits for what others remember of the one before.
-const MEMORY_PATIENCE: Duration = Duration::from_millis(500);
 
 /// How a new node came to its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +85,21 @@ impl Peers {
         metrics: PeerMetrics,
     ) -> io::Result<Peers> {
         Peers::start_in(Surroundings::default(), me, listener, metrics)
+    }
+
+    /// As [`Peers::start`], for a node that has metadata on disk. `incarnations` are those that
+    /// this metadata has for each Raft id.
+    ///
+    /// # Errors
+    /// As [`Peers::start`].
+    pub fn start_with_state(
+        me: Introduction,
+        (stored, incarnations): (StoredState, BTreeMap<u64, Uuid>),
+        listener: TcpListener,
+        metrics: PeerMetrics,
+    ) -> io::Result<Peers> {
+        let around = Surroundings { stored: Some(stored), incarnations, ..Surroundings::default() };
+        Peers::start_in(around, me, listener, metrics)
     }
 
     pub(crate) fn start_in(
@@ -170,16 +182,35 @@ impl Peers {
         formed.unwrap_or_else(|| self.shared.me().generation)
     }
 
-    /// Asks the seeds whether this node's directory is behind what they know of it. Blocks for a
-    /// moment at most: [`Peers::behind`] tells what others say later.
+    /// Asks the seeds and all known nodes what they have on disk, and gives each `limit` to
+    /// respond. `None` once this node stops.
+    pub async fn survey(&self, limit: Duration) -> Option<Survey> {
+        let shared = Arc::clone(&self.shared);
+        self.shared.runtime.spawn(async move { seeds::survey(&shared, limit).await }).await.ok()
+    }
+
+    /// Whether this node reports a stored state: it has seen no controller since its start.
     #[must_use]
-    pub fn ask_whether_behind(&self) -> Option<Behind> {
-        let (shared, runtime) = (Arc::clone(&self.shared), &self.shared.runtime);
-        let asking = runtime.spawn(async move {
-            // Whoever does not answer in time is not there, and keeps nobody from starting.
-            let _ = timeout(MEMORY_PATIENCE, seeds::greet_once(&shared)).await;
-        });
-        let _ = runtime.block_on(asking); // a stop ends it
+    pub fn is_waiting(&self) -> bool {
+        self.shared.stored().is_some()
+    }
+
+    /// Reports from now on that this node's directory was restored.
+    pub fn report_restored(&self, provenance: Provenance) {
+        lock(&self.shared.stored).iter_mut().for_each(|stored| stored.provenance = provenance);
+    }
+
+    /// For a restored directory whose metadata was replaced: it takes part in this generation, and
+    /// no longer reports what it had on disk.
+    pub fn end_restore(&self, generation: u32) {
+        self.shared.change_me(|me| me.generation = generation);
+        self.shared.behind.send_replace(None);
+        lock(&self.shared.stored).take();
+    }
+
+    /// What other nodes have said so far about this node's directory being behind.
+    #[must_use]
+    pub fn known_behind(&self) -> Option<Behind> {
         self.shared.behind.borrow().clone()
     }
 
@@ -220,13 +251,18 @@ impl Peers {
     /// For a directory that is behind, before [`Peers::attach`]: goes on under a Raft id that has
     /// promised nothing, in the newest generation that others have told of.
     pub fn begin_anew(&self, raft_id: u64) {
+        let is_new_id = self.shared.me().raft_id != raft_id;
         let behind = self.shared.behind.send_replace(None);
         self.shared.change_me(|me| {
             me.raft_id = raft_id;
             if let Some(Behind::LeftOut { generation, .. }) = behind {
-                me.generation = generation;
+                me.generation = me.generation.max(generation);
             }
         });
+        if is_new_id {
+            self.shared.book().stored_incarnations.clear();
+            self.shared.reconnect();
+        }
     }
 
     /// What carries Raft's messages.

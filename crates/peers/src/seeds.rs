@@ -1,16 +1,17 @@
 //! Asks the seeds who they are: a new node to find its cluster, the others to find each other.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use crate::{
-    dial::greet,
+    dial::{greet, greet_for_state},
     forming::{ClusterAt, Decision, SeedAnswer, Unknown, Waiting, decide},
     pace::{Backoff, Repeats},
     shared::PeersInner,
+    survey::Survey,
     wire::Broken,
 };
 
@@ -57,11 +58,27 @@ pub(crate) async fn form(shared: &Arc<PeersInner>) -> Result<(Decision, u32), [C
     }
 }
 
-/// Asks all seeds once who they are. What they say of this node is kept by whoever hears it.
-pub(crate) async fn greet_once(shared: &Arc<PeersInner>) {
+/// Greets the seeds and all known nodes once, and gives each `limit` to respond.
+pub(crate) async fn survey(shared: &Arc<PeersInner>, limit: Duration) -> Survey {
     let me = shared.me();
-    let others = me.seeds.iter().filter(|seed| **seed != me.address);
-    join_all(others.map(|seed| greet(shared, seed))).await;
+    let mut addresses: BTreeSet<String> = me.seeds.iter().cloned().collect();
+    addresses.extend(shared.book().heard().into_iter().map(|known| known.address));
+    addresses.remove(&me.address);
+    let greet = |address| timeout(limit, greet_for_state(shared, address));
+    let responses = join_all(addresses.iter().map(String::as_str).map(greet)).await;
+    let others = responses.into_iter().flatten().flatten();
+    let others = others.filter(|(it, _)| it.cluster_id == me.cluster_id);
+    // A seed may be another name of this node.
+    let others = others.filter(|(it, _)| it.incarnation_id != me.incarnation_id);
+    let mut survey = Survey::default();
+    let nodes = others.map(|(it, stored)| (it.node_id, stored));
+    for (node_id, stored) in nodes.chain([(me.node_id, shared.stored())]) {
+        match stored {
+            Some(stored) => drop(survey.waiting.insert(node_id, stored)),
+            None => drop(survey.running.insert(node_id)),
+        }
+    }
+    survey
 }
 
 /// Keeps in touch with one seed, whoever it is: this is how nodes find each other whose addresses

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    mem,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::{Duration, Instant},
 };
@@ -26,13 +27,14 @@ use crate::{
     outgoing::Outgoing,
     pace::Complaints,
     request::PeerService,
+    survey::StoredState,
     wire::Broken,
 };
 
 /// Most requests that are answered at once. Some go on though their asker is gone.
 const REQUESTS_MAX: usize = 4096;
 
-/// What a test sets up in another way.
+/// What a node begins with, and what a test sets up in another way.
 pub(crate) struct Surroundings {
     pub(crate) names: Names,
     /// How long a snapshot may go without progress.
@@ -41,6 +43,10 @@ pub(crate) struct Surroundings {
     pub(crate) stranger_patience: Duration,
     /// Carries requests instead of connections.
     pub(crate) courier: Option<Arc<dyn Courier>>,
+    /// What the node has on disk.
+    pub(crate) stored: Option<StoredState>,
+    /// The incarnation of each Raft id in the metadata on disk.
+    pub(crate) incarnations: BTreeMap<u64, Uuid>,
 }
 
 impl Default for Surroundings {
@@ -50,6 +56,8 @@ impl Default for Surroundings {
             snapshot_patience: Duration::from_secs(10),
             stranger_patience: Duration::from_secs(60),
             courier: None,
+            stored: None,
+            incarnations: BTreeMap::new(),
         }
     }
 }
@@ -96,6 +104,8 @@ pub(crate) struct PeersInner {
     pub(crate) formed: Mutex<Option<(Uuid, u32)>>,
     /// How this node's directory is behind, once somebody said so.
     pub(crate) behind: watch::Sender<Option<Behind>>,
+    /// What this node had on disk at its start. Read it with [`PeersInner::stored`].
+    pub(crate) stored: Mutex<Option<StoredState>>,
     /// The clusters of seeds that belong to another one than this node, as they last said. Changes
     /// also when one says so again.
     pub(crate) strangers: watch::Sender<BTreeMap<String, Uuid>>,
@@ -115,17 +125,20 @@ impl PeersInner {
         me: Introduction,
         metrics: PeerMetrics,
         runtime: Handle,
-        around: Surroundings,
+        mut around: Surroundings,
     ) -> PeersInner {
+        let mut book = Book::default();
+        book.stored_incarnations = mem::take(&mut around.incarnations);
         PeersInner {
             me: Mutex::new(me),
-            book: Mutex::default(),
+            book: Mutex::new(book),
             outgoing: Mutex::default(),
             accepted: Accepted::default(),
             arriving: Mutex::default(),
             attached: OnceLock::new(),
             formed: Mutex::default(),
             behind: watch::Sender::new(None),
+            stored: Mutex::new(around.stored.take()),
             strangers: watch::Sender::default(),
             death_bell: Notify::new(),
             requests: Semaphore::new(REQUESTS_MAX),
@@ -143,6 +156,14 @@ impl PeersInner {
 
     pub(crate) fn change_me(&self, change: impl FnOnce(&mut Introduction)) {
         change(&mut lock(&self.me));
+    }
+
+    /// What this node had on disk at its start; `None` once a controller may have changed that.
+    pub(crate) fn stored(&self) -> Option<StoredState> {
+        let has_leader = self.attached().is_some_and(|attached| attached.group.leader().is_some());
+        let mut stored = lock(&self.stored);
+        stored.take_if(|_| has_leader);
+        stored.clone()
     }
 
     pub(crate) fn book(&self) -> MutexGuard<'_, Book> {
@@ -167,6 +188,15 @@ impl PeersInner {
         let mut outgoing = lock(&self.outgoing);
         let made = outgoing.entry(raft_id).or_insert_with(|| Outgoing::start(self, raft_id));
         Arc::clone(made)
+    }
+
+    /// Replaces all connections: each is bound to the Raft ids of its hello.
+    pub(crate) fn reconnect(self: &Arc<PeersInner>) {
+        self.accepted.end_all();
+        let closed = mem::take(&mut *lock(&self.outgoing));
+        for raft_id in closed.into_keys() {
+            self.outgoing(raft_id);
+        }
     }
 
     /// Ends the tasks for a node that the book has forgotten.

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use tidelog_raft::{Transport, eraftpb::Message};
+use tidelog_raft::{LogConflict, Transport, eraftpb::Message};
 use tracing::error;
 
-use crate::{shared::PeersInner, wire::Lane};
+use crate::{behind::Behind, shared::PeersInner, wire::Lane};
 
 /// Sends Raft's messages to other nodes.
 pub(crate) struct PeerTransport {
@@ -20,5 +20,12 @@ impl Transport for PeerTransport {
                 None => error!(kind = ?message.get_msg_type(), "Raft sent what must not leave"),
             }
         }
+    }
+
+    fn report_conflict(&mut self, conflict: LogConflict) {
+        self.shared.behind.send_replace(Some(match conflict {
+            LogConflict::LostEntries => Behind::LostEntries,
+            LogConflict::Diverged => Behind::Diverged,
+        }));
     }
 }

@@ -1,9 +1,10 @@
 //! Looks into a Raft log on disk and changes nothing: for `tidelog raft status` and `raft log`.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use bytes::Bytes;
-use raft::eraftpb::Entry;
+use protobuf::Message as _;
+use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType};
 use tidelog_journal::{chain::ChainFile, env::FileSystem};
 
 use crate::{
@@ -29,6 +30,8 @@ pub struct Inspection {
     pub snapshot_data: Option<Bytes>,
     /// Raft ids of the voters as of that snapshot.
     pub voters: Vec<u64>,
+    /// Whether the voters were changing at that snapshot.
+    is_joint: bool,
     /// The first index on disk.
     pub first_index: u64,
     /// The last index on disk, `first_index - 1` where there is none.
@@ -81,6 +84,7 @@ impl Inspection {
             vote: hard_state.vote,
             commit: hard_state.commit,
             voters: members.map(|members| members.voters.clone()).unwrap_or_default(),
+            is_joint: members.is_some_and(|members| !members.voters_outgoing.is_empty()),
             snapshot_data: snapshot.as_ref().and_then(data),
             snapshot: snapshot.map(|snapshot| (snapshot.index, snapshot.term)),
             first_index: terms.first(),
@@ -89,6 +93,30 @@ impl Inspection {
             files,
             entries: cache,
         })
+    }
+
+    /// Raft ids of the voters at the end of the log. `None` while a change of the members is in
+    /// flight, and before the first snapshot.
+    #[must_use]
+    pub fn stable_voters(&self) -> Option<BTreeSet<u64>> {
+        let (snapshot_index, _) = self.snapshot?;
+        let mut voters: BTreeSet<u64> = self.voters.iter().copied().collect();
+        let mut is_changing = self.is_joint;
+        let entries = self.entries(snapshot_index + 1, u64::MAX).into_iter();
+        for entry in entries.filter(|it| it.get_entry_type() == EntryType::EntryConfChangeV2) {
+            let change = ConfChangeV2::parse_from_carllerche_bytes(&entry.data).ok()?;
+            // Every change begins a joint configuration, and an empty one ends it.
+            is_changing = !change.changes.is_empty() || entry.index > self.commit;
+            for single in change.changes.iter() {
+                match single.get_change_type() {
+                    ConfChangeType::AddNode => voters.insert(single.node_id),
+                    ConfChangeType::AddLearnerNode | ConfChangeType::RemoveNode => {
+                        voters.remove(&single.node_id)
+                    }
+                };
+            }
+        }
+        (!is_changing).then_some(voters)
     }
 
     /// Up to `entries_max` entries from index `from` on, or from the first there is.

@@ -44,7 +44,7 @@ pub use membership::{GroupStatus, PeerStatus, Wanted, WantedMember};
 pub use metrics::RaftMetrics;
 pub use raft::eraftpb;
 pub use start::{RaftNode, SteppedNode};
-pub use transport::{ChannelTransport, Envelope, NoTransport, Transport};
+pub use transport::{ChannelTransport, Envelope, LogConflict, NoTransport, Transport};
 
 // Fuzz bodies name the crate from outside.
 #[cfg(test)]

@@ -231,6 +231,12 @@ impl RaftStorage {
         self.tiers.borrow().memory.bytes_above(applied)
     }
 
+    /// Whether memory holds an entry at the same index with other data.
+    pub(crate) fn has_other_data(&self, entry: &Entry) -> bool {
+        let own = self.tiers.borrow().memory.slice(entry.index, entry.index + 1, None);
+        own.into_iter().flatten().any(|own| own.data != entry.data)
+    }
+
     /// Bytes of entries in memory.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.tiers.borrow().memory.bytes()

@@ -10,6 +10,18 @@ use raft::eraftpb::Message;
 pub trait Transport: Send + 'static {
     /// Takes messages in order, without waiting. Some may never arrive.
     fn send(&mut self, messages: Vec<Message>);
+
+    /// The leader's messages show that a log was restored from a backup. This node refuses them.
+    fn report_conflict(&mut self, _conflict: LogConflict) {}
+}
+
+/// How a node's log and its leader's contradict each other. No crash causes either.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogConflict {
+    /// This node lacks entries that it has acknowledged.
+    LostEntries,
+    /// The leader has other entries where this node has committed ones.
+    Diverged,
 }
 
 /// One message and the group it belongs to.

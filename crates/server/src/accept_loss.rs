@@ -17,7 +17,7 @@ use rustix::process::geteuid;
 use serde_json::{Value, json};
 use tidelog_journal::env::std::StdFileSystem;
 use tidelog_metadata::{MetadataImage, decode_records, snapshot};
-use tidelog_raft::eraftpb::EntryType;
+use tidelog_raft::{Inspection, eraftpb::EntryType};
 use tidelog_types::{TopicId, TopicIdPartition};
 use tidelog_wal::{
     WalConfig, WalMetrics,
@@ -242,18 +242,27 @@ fn partitions_of_node(dir: &Path) -> anyhow::Result<Vec<TopicIdPartition>> {
 /// If there is none, or it is damaged.
 pub fn image(dir: &Path) -> anyhow::Result<MetadataImage> {
     let found = look::read(dir)?;
-    let damaged = || format!("cannot read the metadata in {}", dir.display());
-    let mut image = match &found.snapshot_data {
-        Some(data) => snapshot::decode(data).with_context(damaged)?,
-        None => MetadataImage::default(),
+    image_of(&found).with_context(|| format!("cannot read the metadata in {}", dir.display()))
+}
+
+/// As [`image`], of a log that was read.
+///
+/// # Errors
+/// If its snapshot or an entry is damaged.
+pub fn image_of(found: &Inspection) -> anyhow::Result<MetadataImage> {
+    let image = match (&found.snapshot_data, found.snapshot) {
+        (Some(data), _) => snapshot::decode(data)?,
+        (None, Some((index @ 1.., _))) => bail!("the snapshot at index {index} is unreadable"),
+        (None, _) => MetadataImage::default(),
     };
+    let (mut records, mut last_index) = (Vec::new(), None);
     for entry in found.entries(image.index() + 1, u64::MAX) {
         if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
-            let records = decode_records(&entry.data).with_context(damaged)?;
-            (image, _) = image.apply(&records, entry.index);
+            records.append(&mut decode_records(&entry.data)?);
+            last_index = Some(entry.index);
         }
     }
-    Ok(image)
+    Ok(last_index.map(|index| image.apply(&records, index).0).unwrap_or(image))
 }
 
 #[cfg(test)]

@@ -118,6 +118,7 @@ mod tests {
             beginning,
             incarnation_id: None,
             generation: 0,
+            location: None,
         };
         let mut out = Vec::new();
         let dir = (Path::new("data"), is_new);

@@ -1,28 +1,21 @@
 //! A node among others: who it says it is, and how a new one comes to its cluster.
 
-use std::{
-    path::{Path, PathBuf},
-    process,
-    sync::Arc,
-};
+use std::{path::Path, slice, sync::Arc};
 
 use anyhow::{anyhow, bail};
 use prometheus::Registry;
 use tidelog_broker::{NodeSettings, random_uuid};
-use tidelog_journal::{
-    env::{FileSystem, sched},
-    error::EXIT_CODE,
-};
-use tidelog_peers::{Behind, FormError, Formed, Introduction, PeerMetrics, Peers};
+use tidelog_journal::env::{FileSystem, sched};
+use tidelog_peers::{FormError, Formed, Introduction, PeerMetrics, Peers};
 use tidelog_raft::{RaftHandle, Transport, eraftpb::Message};
 use tidelog_types::BrokerId;
 use tokio::time::{Duration, sleep};
-use tracing::{error, info};
+use tracing::info;
 
 use crate::{
     identity::{Beginning, Identity, IdentityError},
-    original::{self, Origin},
-    put_back,
+    original,
+    restore::{self, StoredMetadata},
     signals::{Start, Stopped},
     sockets::NodeSocket,
     sole_seed,
@@ -53,6 +46,8 @@ impl Transport for Nobody {
 pub struct Place<'a> {
     /// Its files.
     pub fs: &'a dyn FileSystem,
+    /// The same, for the metadata log.
+    pub shared_fs: &'a Arc<dyn FileSystem>,
     /// Its data directory.
     pub dir: &'a Path,
     /// Whose the directory is; `None` for a new one.
@@ -100,7 +95,7 @@ pub fn be_alone(place: &Place<'_>, settings: &NodeSettings) -> Result<Identity, 
 
 /// Joins the other nodes. A new one first waits until it is clear whether it founds a cluster or
 /// joins one. One that has lost its metadata keeps its records and gets the metadata from the
-/// others, and so does one that was put back from a copy.
+/// others, and so does one that was restored.
 ///
 /// # Errors
 /// If the seeds belong to two clusters or to another one, the cluster has gone on without this
@@ -119,15 +114,15 @@ pub fn meet(
         let fresh = Identity::draw(node_id(settings), &mut random_uuid);
         place.known.map_or(fresh, |known| Identity { raft_id: fresh.raft_id, ..known })
     });
-    let drawn = drawn.next_start(&mut random_uuid);
-    let origin = match begun {
-        Some(begun) => remember_start(place, &begun, &drawn)?,
-        None => Origin::Unmarked,
-    };
+    let location = Some(original::location(place.dir));
+    let drawn = Identity { location, ..drawn.next_start(&mut random_uuid) };
     let address = nodes.address().to_string();
     let seeds = settings.broker.seeds().unwrap_or_default();
     let seeds: Vec<String> = seeds.iter().map(|seed| seed.address.to_string()).collect();
     info!(address, seeds = seeds.join(","), "other nodes find this one here");
+    let addresses = [seeds.as_slice(), slice::from_ref(&address)].concat();
+    let stored = begun.map(|begun| StoredMetadata::read(place, (&begun, &drawn), &addresses));
+    let stored = stored.transpose()?;
     let me = Introduction {
         cluster_id: begun.map(|begun| begun.cluster_id),
         node_id: drawn.node_id,
@@ -140,15 +135,16 @@ pub fn meet(
         generation: drawn.generation,
         version_max: tidelog_peers::PROTOCOL_VERSION,
     };
-    let peers = Peers::start(me, nodes.socket, PeerMetrics::register(registry)?)?;
-    let identity = if begun.is_none() {
-        let form = || found_or_join(place, drawn, &peers, start);
-        if place.known.is_some() { form()? } else { sole_seed::watch(settings, &peers, form)?? }
-    } else if let Some(why) = why_put_back(place, origin, &peers)? {
-        put_back::begin_anew(place, drawn, &why, &peers, (start, stage))?
-    } else {
-        drawn
-    };
+    let metrics = PeerMetrics::register(registry)?;
+    if let Some(stored) = stored {
+        let state = (stored.state.clone(), stored.incarnations());
+        let peers = Peers::start_with_state(me, state, nodes.socket, metrics)?;
+        return Ok((restore::resume(place, (drawn, stored), &peers, (start, stage))?, peers));
+    }
+    let peers = Peers::start(me, nodes.socket, metrics)?;
+    let form = || found_or_join(place, drawn, &peers, start);
+    let identity =
+        if place.known.is_some() { form()? } else { sole_seed::watch(settings, &peers, form)?? };
     Ok((identity, peers))
 }
 
@@ -189,75 +185,6 @@ fn found_or_join(
     original::mark(place.fs, place.dir)?;
     identity.create(place.fs, place.dir)?;
     Ok(identity)
-}
-
-/// What shows that a directory was put back from a copy; `None` for one that goes on as it is.
-fn why_put_back(
-    place: &Place<'_>,
-    origin: Origin,
-    peers: &Peers,
-) -> anyhow::Result<Option<String>> {
-    let behind = peers.ask_whether_behind();
-    if origin == Origin::Copy {
-        return Ok(Some("its files are not those that were here before".to_owned()));
-    }
-    match behind {
-        None => Ok(None),
-        Some(behind @ Behind::PutBack { .. }) => {
-            original::unmark(place.fs, place.dir)?;
-            Ok(Some(behind.to_string()))
-        }
-        Some(behind @ Behind::LeftOut { .. }) => Err(left_out(place.dir, &behind)),
-    }
-}
-
-/// Writes down that a directory starts once more, unless it is a copy: before anybody hears of this
-/// start, so that whoever remembers a later one than the directory does knows more.
-fn remember_start(
-    place: &Place<'_>,
-    before: &Identity,
-    present: &Identity,
-) -> anyhow::Result<Origin> {
-    let origin = match (original::look(place.fs, place.dir)?, before.incarnation_id) {
-        // It was marked before its first start among others.
-        (Origin::Unmarked, Some(_)) => Origin::Copy,
-        (origin, _) => origin,
-    };
-    if origin == Origin::Unmarked {
-        original::mark(place.fs, place.dir)?;
-    }
-    if origin != Origin::Copy {
-        present.create(place.fs, place.dir)?;
-    }
-    Ok(origin)
-}
-
-/// Ends the process once another node says that this directory is behind: what it led and promised
-/// is not what the cluster remembers.
-pub async fn end_when_behind(peers: Peers, fs: Arc<dyn FileSystem>, dir: PathBuf) {
-    let error = match peers.behind().await {
-        behind @ Behind::LeftOut { .. } => left_out(&dir, &behind),
-        behind @ Behind::PutBack { .. } => {
-            if let Err(error) = original::unmark(&*fs, &dir) {
-                error!(%error, "cannot note that this directory was put back");
-            }
-            anyhow!(
-                "{}: put back from a copy: {behind}. The next start takes the metadata from the \
-                 others",
-                dir.display()
-            )
-        }
-    };
-    error!("exiting: {error:#}");
-    process::exit(EXIT_CODE);
-}
-
-fn left_out(dir: &Path, behind: &Behind) -> anyhow::Error {
-    anyhow!(
-        "{}: {behind}. Stop this node for good, or delete raft/ in its data directory and start it \
-         again: it keeps its records and takes the metadata from the others",
-        dir.display()
-    )
 }
 
 /// Returns once it turns out that a node without others can't lead its metadata alone.

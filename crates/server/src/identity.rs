@@ -52,6 +52,8 @@ pub struct Identity {
     /// How often an operator has let its cluster go on without a majority. Nodes of an older
     /// generation don't belong to it any more.
     pub generation: u32,
+    /// A checksum of the host name and the directory's path at its newest start among other nodes.
+    pub location: Option<u32>,
 }
 
 /// How a node came to its cluster.
@@ -194,6 +196,7 @@ impl Identity {
             beginning: Beginning::Alone,
             incarnation_id: None,
             generation: 0,
+            location: None,
         }
     }
 
@@ -266,6 +269,9 @@ impl Identity {
         self.incarnation_id.iter().for_each(|id| add(format!("incarnation_id={id}\n")));
         if self.generation > 0 {
             add(format!("generation={}\n", self.generation));
+        }
+        if let Some(location) = self.location {
+            add(format!("location={location}\n"));
         }
         let crc = checksum(&text);
         let written = writeln!(text, "crc32c={crc:08x}");
@@ -347,11 +353,13 @@ fn decode(text: &str) -> Result<Identity, &'static str> {
             None => None,
         },
         generation: field("generation").map_or(Ok(0), str::parse).map_err(|_| "no generation")?,
+        location: field("location").and_then(|location| location.parse().ok()),
     };
     if identity.raft_id == 0 { Err("raft_id is 0") } else { Ok(identity) }
 }
 
-fn checksum(text: &str) -> u32 {
+/// CRC-32C of a text.
+pub fn checksum(text: &str) -> u32 {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, text.as_bytes()) as u32
 }
 

@@ -90,7 +90,7 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
     {
         return Ok(code);
     }
-    let goes_on = lead_alone(fs, dir, own, &image);
+    let goes_on = become_sole_voter(fs, dir, own, &image.without_others(own.node_id));
     goes_on.context("this may be half done; run the command again before you start the node")?;
     if args.place.output == Output::Table {
         done(writeln!(out, "done: start this node, then new ones in the place of the others"))?;
@@ -98,22 +98,27 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Carries it out on a node whose metadata is `image`.
-fn lead_alone(
+/// Makes a node the sole voter of the next generation, with `image` as its metadata. Returns its
+/// new identity.
+///
+/// # Errors
+/// If its metadata log is damaged, or the file system refuses.
+pub fn become_sole_voter(
     fs: Arc<dyn FileSystem>,
     dir: &Path,
     own: Identity,
     image: &MetadataImage,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Identity> {
     let config = RaftConfig::sole_voter(own.raft_id, dir.join("raft").join("group-0"));
     // Damage is told before anything is changed.
     let node = StoppedNode::open(config, Arc::clone(&fs))?;
     let generation = own.generation.checked_add(1).context("no generation is left")?;
-    Identity { generation, ..own }.create(&*fs, dir)?;
-    node.become_sole_voter(snapshot::encode(&image.ahead_of_others()))?;
+    let own = Identity { generation, ..own };
+    own.create(&*fs, dir)?;
+    node.become_sole_voter(snapshot::encode(image))?;
     // Last: a directory that was put back from a copy may vote only as the sole voter.
     original::mark(&*fs, dir)?;
-    Ok(())
+    Ok(own)
 }
 
 /// As a start does it.

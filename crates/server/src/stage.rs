@@ -5,7 +5,7 @@ use std::sync::{PoisonError, RwLock};
 use tidelog_broker::DamagedPartitions;
 
 /// What a node is doing now, for whoever asks.
-pub struct Stage(RwLock<Doing>);
+pub struct Stage(RwLock<Doing>, RwLock<Option<String>>);
 
 /// What a node does.
 pub enum Doing {
@@ -30,7 +30,12 @@ pub struct Health {
 impl Stage {
     /// A node that starts.
     pub fn new(why: &str) -> Stage {
-        Stage(RwLock::new(Doing::Starting(why.to_owned())))
+        Stage(RwLock::new(Doing::Starting(why.to_owned())), RwLock::default())
+    }
+
+    /// Names the nodes that a cluster without a controller lacks, while this node is not ready.
+    pub fn name_lacking_nodes(&self, nodes: Option<String>) {
+        *self.1.write().unwrap_or_else(PoisonError::into_inner) = nodes;
     }
 
     /// From now on it does something else.
@@ -52,6 +57,14 @@ impl Stage {
     /// serves some of its partitions is, and says what is wrong with the others: to send nobody
     /// there would only take these away too.
     pub fn readiness(&self) -> (bool, String) {
+        let (is_ready, text) = self.own_readiness();
+        match &*self.1.read().unwrap_or_else(PoisonError::into_inner) {
+            Some(nodes) if !is_ready => (false, format!("{text}{nodes}\n")),
+            _ => (is_ready, text),
+        }
+    }
+
+    fn own_readiness(&self) -> (bool, String) {
         let damage = match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
             Doing::Starting(why) => return (false, format!("{why}\n")),
             Doing::Joining(why) => return (false, why() + "\n"),

@@ -25,6 +25,7 @@ use crate::{
     logging::Level,
     node::{Parts, explain_full_disk, wal_config},
     open_files::{Needs, OpenFiles},
+    restore,
     signals::{Signals, Start, Stopped},
     sockets::Sockets,
     stage::{Doing, Stage},
@@ -75,7 +76,7 @@ fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<(
         admin_http::start(admin, open_files.admin, state)?;
     }
     let endpoints = sockets.endpoints();
-    let place = Place { fs: &*fs, dir: &dir, known };
+    let place = Place { fs: &*fs, shared_fs: &fs, dir: &dir, known };
     let (identity, incarnation_id, peers) = match sockets.nodes.take() {
         None => (cluster::be_alone(&place, &settings)?, random_uuid(), None),
         Some(nodes) => {
@@ -84,8 +85,8 @@ fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<(
             let met = cluster::meet(&place, &settings, nodes, &registry, (&start, &stage))?;
             let (identity, peers) = met;
             stage.change(Doing::Starting(cluster::waits_for(&settings, false)));
-            let ending = cluster::end_when_behind(peers.clone(), Arc::clone(&fs), dir.clone());
-            peers.runtime().spawn(ending);
+            let (fs, stage) = (Arc::clone(&fs), Arc::clone(&stage));
+            runtime.spawn(restore::watch(peers.clone(), fs, dir.clone(), stage));
             let incarnation_id = identity.incarnation_id.expect("it has started");
             (identity, incarnation_id, Some(peers))
         }

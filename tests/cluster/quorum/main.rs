@@ -16,6 +16,7 @@ mod outage;
 mod partitions;
 mod put_back;
 mod released;
+mod restore;
 mod sole_voter;
 mod stuck;
 mod voters;

@@ -18,20 +18,20 @@ use tidelog_tests::{
 
 use crate::{image::common_image, short_sessions, voters::voters};
 
-const NOTICED: &str = "this data directory was put back from a copy";
+pub const NOTICED: &str = "this data directory was restored: it does not vote";
 const WAITS: &str = "waiting for a metadata leader";
 const COMMAND: &str = "tidelog raft lead-alone";
 
 /// What a directory was put back from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum From {
+pub enum From {
     /// Files that somebody copied.
     Copy,
     /// An earlier state of the whole file system: its files are the same ones.
     Snapshot,
 }
 
-fn expect_put_back() -> Options {
+pub fn expect_put_back() -> Options {
     let options = short_sessions().expect_torn_tails().expect_absences();
     let said = [NOTICED, WAITS, "put back from a copy", "the cluster has gone on without"];
     said.iter().fold(options, |options, said| options.expect_log(said))
@@ -52,10 +52,13 @@ fn copied(nodes: &[usize]) -> Cluster {
     cluster
 }
 
-fn put_back(cluster: &Cluster, node: usize, from: From) {
-    let dir = cluster[node].dir();
+pub fn put_back(cluster: &Cluster, node: usize, from: From) {
     cluster[node].wipe();
-    copy(&cluster.beside(&format!("copy-{node}")), dir);
+    restore_into(&cluster.beside(&format!("copy-{node}")), cluster[node].dir(), from);
+}
+
+pub fn restore_into(backup: &Path, dir: &Path, from: From) {
+    copy(backup, dir);
     let mark = dir.join("original");
     let made = fs::metadata(&mark).expect("a mark").created().expect("this disk knows");
     if from == From::Snapshot {
@@ -64,8 +67,8 @@ fn put_back(cluster: &Cluster, node: usize, from: From) {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
+pub fn copy(from: &Path, to: &Path) {
+    let copied = Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to).status();
     assert!(copied.expect("cp runs").success());
 }
 
@@ -94,29 +97,22 @@ fn one_directory_that_was_put_back_takes_the_metadata_from_the_others() {
     }
 }
 
-/// How often a node has found that its own directory was put back. If it hears of that after its
-/// start, it ends. Of others it may say the same.
+/// How often a node has found that its own directory was restored.
 fn noticed(cluster: &Cluster, node: usize) -> usize {
-    let is_own = |line: &&String| line.contains(NOTICED) || line.contains("exiting: ");
+    let is_own = |line: &&String| line.contains(NOTICED);
     cluster[node].log().iter().filter(is_own).count()
 }
 
 /// Its next starts have numbers that nobody remembers.
 #[test]
 fn a_snapshot_that_was_put_back_is_one_after_further_starts_too() {
-    let mut cluster = copied(&[2, 3]);
+    let mut cluster = copied(&[2]);
     cluster[1].spawn();
-    for node in [2, 3] {
-        put_back(&cluster, node, From::Snapshot);
-    }
+    put_back(&cluster, 2, From::Snapshot);
     for start in 1..=3 {
         cluster[2].spawn();
-        cluster[3].spawn();
-        for node in [2, 3] {
-            wait_until("it is noticed", PATIENCE, || noticed(&cluster, node) == start);
-        }
+        wait_until("it is noticed", PATIENCE, || noticed(&cluster, 2) == start);
         cluster[2].kill();
-        cluster[3].kill();
     }
 }
 
@@ -150,7 +146,7 @@ fn with_a_majority_put_back_the_cluster_waits_until_it_is_told_to_go_on() {
     assert_eq!(topics.keys().collect::<Vec<_>>(), ["after", "before"]);
 }
 
-fn lead_alone(dir: &Path) {
+pub fn lead_alone(dir: &Path) {
     let mut command = Command::new(tidelog());
     command.args(["raft", "lead-alone", "--yes", "--data-dir"]).arg(dir).stdin(Stdio::null());
     let done = command.output().expect("the command runs");

@@ -1,4 +1,4 @@
-//! What a released version stored on a node alone is a cluster's as soon as others join.
+//! What released versions stored opens whole in a cluster: a node that others join, and three nodes.
 
 use tidelog_tests::{
     cluster::Cluster,
@@ -6,9 +6,55 @@ use tidelog_tests::{
     programs::{python, root, run, unpack},
 };
 
-use crate::image::common_image;
+use crate::{
+    image::common_image,
+    put_back::{From, restore_into},
+    restore::{ALL_RESTORED, expect_restore},
+};
 
 const RELEASED: &str = "tests/formats/00eec95";
+const RELEASED_CLUSTER: &str = "tests/formats/9704db1/cluster";
+/// The controller listeners in its metadata. On other ports, its nodes would count as a clone.
+const RELEASED_PORTS: [u16; 3] = [26911, 26912, 26913];
+
+/// One after the other, because both need the same ports.
+#[test]
+fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
+    cluster_opens_whole("stopped.tar.zst", From::Snapshot);
+    cluster_opens_whole("killed.tar.zst", From::Snapshot);
+}
+
+#[test]
+fn a_released_cluster_opens_whole_from_copies_after_its_stop() {
+    cluster_opens_whole("stopped.tar.zst", From::Copy);
+}
+
+#[test]
+fn a_released_cluster_opens_whole_from_copies_after_its_kill() {
+    cluster_opens_whole("killed.tar.zst", From::Copy);
+}
+
+/// Snapshots of all nodes from one moment are the same as directories that stayed in place.
+fn cluster_opens_whole(archive: &str, from: From) {
+    let mut cluster =
+        Cluster::new(3, expect_restore().set("offsets.retention.minutes", "2147483647"));
+    if from == From::Snapshot {
+        cluster.use_controller_ports(&RELEASED_PORTS);
+    }
+    let (stored, unpacked) = (root().join(RELEASED_CLUSTER), cluster.beside("released"));
+    std::fs::create_dir(&unpacked).expect("a directory of ours");
+    unpack(&stored.join(archive), &unpacked);
+    for node in cluster.numbers() {
+        restore_into(&unpacked.join(format!("node{node}")), cluster[node].dir(), from);
+    }
+    cluster.restart();
+    let mut check = python("tests/formats/check.py");
+    check.arg(cluster.bootstrap()).arg(stored.join("expected.json"));
+    run(check, "");
+    let was_restored =
+        cluster.numbers().any(|node| cluster[node].log_text().contains(ALL_RESTORED));
+    assert_eq!(was_restored, from == From::Copy);
+}
 
 #[test]
 fn a_released_directory_becomes_the_first_of_three_nodes_with_everything_in_it() {

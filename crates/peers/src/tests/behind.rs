@@ -19,13 +19,18 @@ fn start(start: u32, generation: u32) -> (Node, Node, String) {
     (one, Node::start_apart(two_me, two), first)
 }
 
+fn ask_whether_behind(node: &Node) -> Option<Behind> {
+    clients().block_on(node.peers.survey(PATIENCE));
+    node.peers.known_behind()
+}
+
 #[test]
 fn a_directory_hears_what_it_has_forgotten_and_begins_anew_under_another_raft_id() {
     let (one, mut two, by) = start(4, 1);
-    assert_eq!(two.peers.ask_whether_behind(), Some(Behind::PutBack { by }));
+    assert_eq!(ask_whether_behind(&two), Some(Behind::PutBack { by }));
     two.attach();
     two.peers.begin_anew(999);
-    assert_eq!(two.peers.ask_whether_behind(), None, "it has promised nothing");
+    assert_eq!(ask_whether_behind(&two), None, "it has promised nothing");
     two.me.raft_id = 999;
     two.reaches(&one);
 }
@@ -44,7 +49,7 @@ fn a_directory_that_was_let_in_hears_what_is_remembered_later() {
 #[test]
 fn a_later_start_is_no_news() {
     let (one, two, _) = start(6, 1);
-    assert_eq!(two.peers.ask_whether_behind(), None);
+    assert_eq!(ask_whether_behind(&two), None);
     two.attach();
     two.reaches(&one);
 }
@@ -53,8 +58,8 @@ fn a_later_start_is_no_news() {
 fn a_node_that_was_left_out_hears_it_from_whoever_went_on() {
     let (_one, two, by) = start(6, 0);
     let behind = Some(Behind::LeftOut { by, generation: 1 });
-    assert_eq!(two.peers.ask_whether_behind(), behind);
+    assert_eq!(ask_whether_behind(&two), behind);
     two.peers.begin_anew(999);
     assert_eq!(two.peers.generation(), 1, "it takes over that of the others");
-    eventually("nothing more is said of it", || two.peers.ask_whether_behind().is_none());
+    eventually("nothing more is said of it", || ask_whether_behind(&two).is_none());
 }

@@ -219,7 +219,7 @@ fn a_seed_that_falls_silent_belongs_to_the_cluster_that_it_last_named() {
     };
     let cluster_id = Uuid([2; 16]);
     let me = Introduction { cluster_id: Some(cluster_id), ..member(2, &second) };
-    let welcome = Welcome { me, known: Vec::new(), has_forgotten: false }.frame();
+    let welcome = Welcome { me, known: Vec::new(), has_forgotten: false, stored: None }.frame();
     wait_for_greetings(1).write_all(&written(&[welcome])).expect("an open connection");
     let stranger = Some(ClusterAt { cluster_id, seed: second });
     eventually("it hears of the other cluster", || one.peers.stranger() == stranger);

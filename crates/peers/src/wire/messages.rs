@@ -7,7 +7,10 @@ use tidelog_types::{
 };
 
 use super::{Broken, Frame, Kind, proto};
-use crate::introduction::{Introduction, KnownPeer};
+use crate::{
+    introduction::{Introduction, KnownPeer},
+    survey::{Provenance, StoredState},
+};
 
 /// The newest version of the peer protocol. Raised by every change that an older node would
 /// misunderstand.
@@ -16,7 +19,7 @@ pub const PROTOCOL_VERSION: u32 = 4;
 pub(crate) const PROTOCOL_VERSION_MIN: u32 = 3;
 
 const HELLO: Shape = Shape(&[(3, FLAT)]);
-const WELCOME: Shape = Shape(&[(1, FLAT), (2, FLAT)]);
+const WELCOME: Shape = Shape(&[(1, FLAT), (2, FLAT), (20, FLAT)]);
 
 /// A host's name (253 bytes), a colon and a port.
 const ADDRESS_BYTES_MAX: usize = 259;
@@ -99,6 +102,8 @@ pub(crate) struct Welcome {
     pub(crate) known: Vec<KnownPeer>,
     /// Whether whoever said hello has forgotten a later start of its own.
     pub(crate) has_forgotten: bool,
+    /// What the sender had on disk at its start, until it sees a controller.
+    pub(crate) stored: Option<StoredState>,
 }
 
 impl Welcome {
@@ -106,6 +111,7 @@ impl Welcome {
         let mut welcome = proto::Welcome::new();
         welcome.set_me(introduction_to_proto(&self.me));
         welcome.set_has_forgotten(self.has_forgotten);
+        self.stored.iter().for_each(|stored| welcome.set_stored(stored_to_proto(stored)));
         for known in &self.known {
             let mut peer = proto::KnownPeer::new();
             peer.set_raft_id(known.raft_id);
@@ -133,6 +139,7 @@ impl Welcome {
         Ok(Welcome {
             known: known.collect::<Result<_, Broken>>()?,
             has_forgotten: welcome.get_has_forgotten(),
+            stored: welcome.has_stored().then(|| stored(welcome.get_stored())),
             me: introduction(welcome.take_me())?,
         })
     }
@@ -174,6 +181,40 @@ fn introduction(mut me: proto::Introduction) -> Result<Introduction, Broken> {
         generation: me.get_generation(),
         version_max: me.get_version_max().max(PROTOCOL_VERSION_MIN),
     })
+}
+
+fn stored_to_proto(stored: &StoredState) -> proto::StoredState {
+    let ids = |ids: &[BrokerId]| ids.iter().map(|id| id.0).collect();
+    let mut out = proto::StoredState::new();
+    out.set_provenance(match stored.provenance {
+        Provenance::Original => 0,
+        Provenance::Snapshot => 1,
+        Provenance::Copy => 2,
+    });
+    out.set_generation(stored.generation);
+    out.set_last_term(stored.last_term);
+    out.set_last_index(stored.last_index);
+    out.set_commit_index(stored.commit_index);
+    out.set_brokers(ids(&stored.brokers));
+    out.set_voters(ids(&stored.voters));
+    out
+}
+
+fn stored(stored: &proto::StoredState) -> StoredState {
+    let ids = |ids: &[i32]| ids.iter().copied().map(BrokerId).collect();
+    StoredState {
+        provenance: match stored.get_provenance() {
+            1 => Provenance::Snapshot,
+            2 => Provenance::Copy,
+            _ => Provenance::Original,
+        },
+        generation: stored.get_generation(),
+        last_term: stored.get_last_term(),
+        last_index: stored.get_last_index(),
+        commit_index: stored.get_commit_index(),
+        brokers: ids(stored.get_brokers()),
+        voters: ids(stored.get_voters()),
+    }
 }
 
 fn uuid_to_proto(id: &Uuid) -> Bytes {

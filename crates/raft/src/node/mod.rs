@@ -25,7 +25,7 @@ use self::{
     clock::Clock, deaths::Deaths, members::GroupWatch, snapshots::SnapshotWork, stall::DiskWatch,
 };
 use crate::{
-    Transport,
+    LogConflict, Transport,
     cold_reads::{Answer, READS_MAX, Task},
     config::RaftConfig,
     driver::{
@@ -71,8 +71,6 @@ pub(crate) struct Node {
     clock: Clock,
     disk: DiskWatch,
     deaths: Deaths,
-    /// The term in which it was last said that this node has lost entries.
-    said_forgotten: u64,
     /// Peers that a snapshot was sent to, and the tick at which it counts as lost.
     snapshots_out: Vec<(u64, u64)>,
     snapshot: SnapshotWork,
@@ -130,7 +128,6 @@ impl Node {
             clock,
             disk,
             deaths: Deaths::default(),
-            said_forgotten: 0,
             snapshots_out: Vec::new(),
             snapshot: SnapshotWork::default(),
         };
@@ -265,17 +262,13 @@ impl Node {
         if let Err(refusal) = judge(message, &self.receiver()) {
             let (from, term) = (message.from, message.term);
             debug!(from, term, kind = ?message.get_msg_type(), %refusal, "refused a Raft message");
-            if refusal == Refusal::Forgotten && self.said_forgotten != term {
-                self.said_forgotten = term;
-                error!(
-                    from,
-                    commit_index = message.commit,
-                    "this node's metadata log is older than what it has acknowledged: it was put \
-                     back from a copy. Keep the directory: it has records that no other node has. \
-                     Stop the node, remove raft/ in the data directory, and start it again: it \
-                     takes the metadata from the others"
-                );
+            if refusal == Refusal::Forgotten {
+                self.transport.report_conflict(LogConflict::LostEntries);
             }
+            return false;
+        }
+        if self.contradicts_committed(message) {
+            self.transport.report_conflict(LogConflict::Diverged);
             return false;
         }
         if message.get_msg_type() != MessageType::MsgAppend || message.entries.is_empty() {
@@ -289,6 +282,25 @@ impl Node {
         // An owner that does not keep up must not make memory grow.
         let applied = self.raw.raft.raft_log.applied;
         self.raw.store().bytes_above(applied) <= 2 * self.config.settings.entries_memory_bytes
+    }
+
+    /// Whether a current leader's append has other entries than those that are committed here. Two
+    /// histories that began with one backup may use the same terms, so contents count too.
+    fn contradicts_committed(&self, message: &Message) -> bool {
+        let (term, log) = (self.raw.raft.term, &self.raw.raft.raft_log);
+        let has_other_term = |index, term| {
+            index <= log.committed && log.term(index).is_ok_and(|own| own != 0 && own != term)
+        };
+        // The store may still hold what unstable entries or a snapshot replace.
+        let is_stored = |index| index < log.unstable.offset && log.unstable.snapshot.is_none();
+        let differs = |entry: &Entry| {
+            has_other_term(entry.index, entry.term)
+                || is_stored(entry.index) && self.raw.store().has_other_data(entry)
+        };
+        let mut committed = message.entries.iter().take_while(|it| it.index <= log.committed);
+        message.get_msg_type() == MessageType::MsgAppend
+            && message.term >= term
+            && (has_other_term(message.index, message.log_term) || committed.any(differs))
     }
 
     fn receiver(&self) -> MessageReceiver {

@@ -77,7 +77,8 @@ impl PartitionRegistration {
 impl Controller {
     /// Plans an election with loss for every partition: after a restore, the metadata does not say
     /// which replicas are complete. Returns the number of partitions that change.
-    pub fn recover_from_best_logs(&self) -> ControllerResult<usize> {
+    #[cfg(test)]
+    fn recover_from_best_logs(&self) -> ControllerResult<usize> {
         let changes = self.image.topics().iter().flat_map(|topic| {
             topic.partitions().filter_map(|(number, before)| {
                 let mut after = before.as_ref().clone();

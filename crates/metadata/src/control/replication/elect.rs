@@ -72,6 +72,7 @@ impl Controller {
                 }
                 let mut after = state.clone();
                 after.await_best_log_with_loss();
+                after.last_known_elr.retain(|id| !self.image.cluster().is_being_restored(*id));
                 // The response waits for the partitions that the plan names.
                 let next = PartitionEpoch(state.partition_epoch.0 + 1);
                 let unchanged = PartitionChange::new(topic_id, number, next);

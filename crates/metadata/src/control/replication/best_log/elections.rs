@@ -38,6 +38,8 @@ struct PendingElection {
     leader_epoch: LeaderEpoch,
     /// `None` while all replicas are fenced.
     deadline: Option<Duration>,
+    /// Whether it has waited for restored replicas. They are still fenced right after they register.
+    expects_all: bool,
     /// Each is valid for one registration. `None`: the broker's release cannot describe logs.
     responses: BTreeMap<BrokerId, (BrokerEpoch, Option<LogSummary>)>,
 }
@@ -147,6 +149,11 @@ impl BestLogElections {
                 state.awaits_best_log() && state.leader_epoch == election.leader_epoch
             };
             let Some(state) = state.filter(|state| is_current(state)) else { continue };
+            // Any of the backups may be the newest, however long its node takes to recover.
+            if state.last_known_elr.iter().any(|replica| cluster.is_being_restored(*replica)) {
+                election.expects_all = true;
+                continue;
+            }
             let asked: Vec<_> = unfenced(state, cluster, self.sole_broker).collect();
             let deadline = election.deadline.unwrap_or(now + BEST_LOG_TIMEOUT);
             election.deadline = (!asked.is_empty()).then_some(deadline);
@@ -155,10 +162,11 @@ impl BestLogElections {
             });
             let mut logs: Logs<'_> = responded.collect();
             let has_complete = state.complete().any(|replica| logs.contains_key(&replica));
-            let expected = match now < self.startup_deadline && !has_complete {
-                true => state.replicas.len(),
-                false => asked.len(),
-            };
+            let expected =
+                match election.expects_all || now < self.startup_deadline && !has_complete {
+                    true => state.replicas.len(),
+                    false => asked.len(),
+                };
             if logs.len() < expected && now < deadline {
                 continue;
             }
@@ -185,7 +193,10 @@ impl BestLogElections {
         let leader_epoch = state.leader_epoch;
         if self.pending.get(&id).is_none_or(|known| known.leader_epoch != leader_epoch) {
             let responses = BTreeMap::new();
-            self.pending.insert(id, PendingElection { leader_epoch, deadline: None, responses });
+            self.pending.insert(
+                id,
+                PendingElection { leader_epoch, deadline: None, expects_all: false, responses },
+            );
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::*;
 use crate::{
     CreateTopic, Election, ReplicaAssignment,
-    controller_test::{ControllerTest, topic},
+    controller_test::{ControllerTest, raft_id, topic},
 };
 
 /// Later than the time in which a new controller waits for fenced replicas.
@@ -106,6 +106,36 @@ fn an_election_with_loss_picks_the_last_leader_epoch_then_the_end_offset() {
         for replica in 2..=4 {
             assert_eq!(it.state().may_lose_records_of(BrokerId(replica)), replica != expected);
         }
+    }
+}
+
+#[test]
+fn after_a_restore_an_election_waits_for_every_replica_unless_an_operator_ends_that() {
+    for returns in [true, false] {
+        let mut it = ElectionTest::new();
+        it.test.image = it.test.image.after_restore(BrokerId(1), raft_id(1, 0)).into();
+        it.test.restart();
+        for broker_id in [2, 3] {
+            it.test.join(broker_id, 2, 0).expect("a valid registration");
+            it.test.unfence(broker_id).expect("it is registered");
+        }
+        let mut elections = it.ask(&[(2, log(&[], 0)), (3, log(&[(0, 0)], 1))]);
+        for now in [LATER, 2 * LATER] {
+            assert_eq!(it.elect(&mut elections, now), None);
+        }
+        if returns {
+            it.test.join(4, 2, 0).expect("a valid registration");
+            assert_eq!(it.elect(&mut elections, 3 * LATER), None, "it is still fenced");
+            it.test.unfence(4).expect("it is registered");
+            elections.next_requests(&it.test.image);
+            elections.on_response(BrokerId(4), log(&[(0, 0)], 2).map(|log| vec![log]));
+        } else {
+            let partitions = [("t".to_owned(), 0)];
+            let planned = it.test.controller.elect_leaders(&partitions, Election::Unclean);
+            assert_eq!(it.test.play(planned), [Ok(())]);
+            it.elect(&mut elections, 3 * LATER - BEST_LOG_TIMEOUT);
+        }
+        assert_eq!(it.elect(&mut elections, 3 * LATER), Some((if returns { 4 } else { 3 }, true)));
     }
 }
 
