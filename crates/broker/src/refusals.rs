@@ -2,9 +2,13 @@
 
 use std::{
     hash::{BuildHasher as _, RandomState},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
+use tidelog_net::service::CloseReason;
 use tidelog_protocol::TopicRef;
 use tidelog_types::{BatchHeader, ErrorCode};
 
@@ -16,6 +20,8 @@ pub struct Refusals {
     refused: Mutex<RefusedBatches>,
     /// Partitions are remembered by a hash: names could take any memory.
     partitions: RandomState,
+    /// The connection has had a response that this broker gave while it was cut off.
+    has_cut_off_response: AtomicBool,
 }
 
 impl Refusals {
@@ -41,6 +47,19 @@ impl Refusals {
     /// As [`RefusedBatches::note`].
     pub(crate) fn note(&self, sent: &Sent, code: ErrorCode) {
         self.lock().note(sent, code);
+    }
+
+    /// Notes a request that a broker which is cut off can't serve. The first gets a response with a
+    /// retriable error: franz-go takes a connection that closes before its first response for a
+    /// wrong SASL setup, and fails all buffered records.
+    ///
+    /// # Errors
+    /// The next one closes the connection, because clients keep asking a broker that responds.
+    pub(crate) fn note_cut_off(&self) -> Result<(), CloseReason> {
+        match self.has_cut_off_response.swap(true, Ordering::Relaxed) {
+            true => Err(CloseReason::Shutdown),
+            false => Ok(()),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, RefusedBatches> {

@@ -56,6 +56,7 @@ fn clients_of_a_broker_that_may_have_been_replaced_look_for_another_one() {
     let options = short_sessions().set("min.insync.replicas", "2").expect_absences();
     let cluster = Cluster::start_linked(3, options);
     NewTopic::on("alone", &[&[1]]).create(&cluster[1]);
+    NewTopic::on("elsewhere", &[&[2, 3]]).create(&cluster[1]);
     let everywhere: &[usize] = &[1, 2, 3];
     NewTopic::on("shared", &[everywhere; PARTITIONS]).create(&cluster[1]);
     wait_until_all(&cluster, "shared", "all are in sync", |partition| partition.isr.len() == 3);
@@ -67,14 +68,20 @@ fn clients_of_a_broker_that_may_have_been_replaced_look_for_another_one() {
     wait_until("its connections are closed", PATIENCE, || {
         partitions_by(&mut wire, "alone").is_err()
     });
-    let is_told = partitions(&cluster[1], "shared");
-    assert!(is_told.is_err(), "{is_told:?}");
+    // franz-go gives up on a connection that closes before its first response.
+    let mut wire = cluster[1].wire();
+    assert_eq!(leaders(&mut wire, "shared"), [None; PARTITIONS]);
+    let again = partitions_by(&mut wire, "shared");
+    assert!(again.is_err(), "the client must turn to another broker: {again:?}");
     load.wait_for_each(1);
     eprintln!("its clients write again after {:?}", began.elapsed());
     wait_until_out_of_touch(&cluster[1]);
+    let mut wire = cluster[1].wire();
+    assert_eq!(leaders(&mut wire, "elsewhere"), [Some(2)]);
+    assert!(partitions_by(&mut wire, "elsewhere").is_err(), "it would miss a change of leader");
     let mut status = Command::new(tidelog());
     status.args(["status", "--bootstrap-servers", &cluster[1].bootstrap()]);
-    let said = String::from_utf8(finish(status, "").stderr).expect("text");
+    let said = String::from_utf8(finish(status, "").stdout).expect("text");
     assert!(said.contains("the node is not ready: out of touch: "), "{said}");
     let alone = partitions(&cluster[1], "alone").expect("nobody else could lead it");
     assert_eq!(alone[0].leader, Some(1));

@@ -24,10 +24,12 @@ use crate::broker::Broker;
 const MOMENT: Duration = Duration::from_millis(5);
 /// How long an answer waits for a successor.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// How long librdkafka may take to move its partitions away from a fenced broker.
+const LISTED_FOR: Duration = Duration::from_secs(3);
 
 /// Brokers that were alive and are fenced.
 ///
-/// Clients hear of them for one session more. An answer without a broker makes stock librdkafka end
+/// Responses to librdkafka list them for [`LISTED_FOR`] more. An answer without a broker makes stock librdkafka end
 /// that broker's thread, and the thread takes back the partitions' new leaders that the same answer
 /// named.
 #[derive(Debug, Default)]
@@ -71,8 +73,7 @@ impl Broker {
         listener: &str,
     ) -> Vec<(&'a BrokerRegistration, &'a Endpoint)> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
-        let session = self.settings.broker.broker_session_timeout_ms.unsigned_abs();
-        let departed = cluster.departed.within(Duration::from_millis(session.into()));
+        let departed = cluster.departed.within(LISTED_FOR);
         let known = departed.into_iter().filter_map(|id| {
             let broker = image.cluster().broker(id).filter(|broker| broker.fenced)?;
             Some((&**broker, broker.endpoint(listener)?))

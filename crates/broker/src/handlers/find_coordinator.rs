@@ -13,7 +13,7 @@ use kafka_protocol::{
 };
 use tidelog_coordinator::partition_for;
 use tidelog_metadata::MetadataImage;
-use tidelog_net::service::{CloseReason, Handled};
+use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 
@@ -23,6 +23,7 @@ use crate::{
     coordinator::offsets_topic::{self, OFFSETS_TOPIC},
     pending::park,
     reachable::ReachableBrokers,
+    refusals::Refusals,
     request_context::RequestContext,
 };
 
@@ -48,6 +49,7 @@ pub(crate) fn handle(
     broker: &Arc<Broker>,
     mut context: RequestContext,
     peer: SocketAddr,
+    refusals: &Refusals,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let mut request: FindCoordinatorRequest = request::decode(context.version(), body)?;
@@ -59,7 +61,10 @@ pub(crate) fn handle(
         broker.absent.transactions_asked_for(peer);
     }
     if request.key_type == GROUP && broker.may_mislead([OFFSETS_TOPIC]) {
-        return Ok(Handled::Close(CloseReason::Shutdown));
+        return Ok(match refusals.note_cut_off() {
+            Ok(()) => context.answer(&broker.metrics, &respond(broker, &context, &request)),
+            Err(reason) => Handled::Close(reason),
+        });
     }
     let topic = offsets_topic::find(&broker.image.load());
     if request.key_type != GROUP || topic.is_some() {
@@ -90,7 +95,9 @@ fn respond(
     request: &FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     let image = broker.image.load();
+    let is_cut_off = broker.may_mislead([OFFSETS_TOPIC]);
     let found = request.coordinator_keys.iter().map(|key| match request.key_type {
+        GROUP if is_cut_off => Err(ErrorCode::CoordinatorNotAvailable),
         GROUP => find(&image, &context.listener, key),
         TRANSACTION => any_broker(&image, &context.listener),
         other => Err(refusal(other, context.version())),

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use kafka_protocol::messages::{
     InitProducerIdRequest, InitProducerIdResponse, ProducerId as WireProducerId,
 };
-use tidelog_net::service::{CloseReason, Handled};
+use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{ErrorCode, ProducerId};
 
 use crate::{
     broker::Broker,
     pending::{Answer, park},
+    refusals::Refusals,
     request_context::RequestContext,
 };
 
@@ -23,6 +24,7 @@ pub(crate) fn handle(
     broker: &Arc<Broker>,
     context: RequestContext,
     peer: SocketAddr,
+    refusals: &Arc<Refusals>,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: InitProducerIdRequest = request::decode(context.version(), body)?;
@@ -34,12 +36,12 @@ pub(crate) fn handle(
         return Ok(context.answer(&broker.metrics, &response));
     }
     let receiver = broker.controller.next_producer_id();
-    let broker = Arc::clone(broker);
+    let (broker, refusals) = (Arc::clone(broker), Arc::clone(refusals));
     Ok(park(receiver, Some(PATIENCE), move |given| {
         let given = outcome(given);
         // librdkafka asks any broker that it is connected to, which may be this one alone.
         if given.is_err() && broker.out_of_touch().is_some() {
-            return Err(CloseReason::Shutdown);
+            refusals.note_cut_off()?;
         }
         context.encode(&broker.metrics, &answer(&broker, &context, given))
     }))

@@ -22,7 +22,7 @@ use tidelog_metadata::{
     is_internal_topic,
     record::{Endpoint, PartitionRegistration},
 };
-use tidelog_net::service::{CloseReason, Handled, Reply};
+use tidelog_net::service::{CloseReason, ConnectionInfo, Handled, Reply};
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{BrokerId, ErrorCode, TopicId, Uuid};
 
@@ -33,6 +33,7 @@ use crate::{
     partition_state::PartitionState,
     pending::{Answer, park},
     reachable::ReachableBrokers,
+    refusals,
     request_context::RequestContext,
 };
 
@@ -58,6 +59,12 @@ struct View<'a> {
     version: i16,
 }
 
+/// What a response depends on of the client's connection.
+struct Client {
+    is_librdkafka: bool,
+    refusals: Arc<refusals::Refusals>,
+}
+
 /// One topic that a client asks for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Wanted {
@@ -68,16 +75,23 @@ enum Wanted {
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     mut context: RequestContext,
+    connection: &ConnectionInfo,
+    refusals: &Arc<refusals::Refusals>,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: MetadataRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.as_ref().map_or(0, Vec::len))?;
     let wanted = wanted(&request, context.version());
     let creatable = creatable(broker, &request, wanted.as_ref());
+    let is_librdkafka = connection.software.get().is_some_and(|name| is_librdkafka(name));
+    let client = Client { is_librdkafka, refusals: Arc::clone(refusals) };
     if creatable.is_empty() {
         let broker = Arc::clone(broker);
         let settled = broker.await_successors(|| known_topics(&broker, wanted.as_ref()));
-        let answer = move || answer(&broker, &context, &request, wanted.as_ref());
+        let answer = move || {
+            let response = respond(&broker, &context, &request, wanted.as_ref(), &Refusals::new());
+            finish(&broker, &context, &client, response)
+        };
         return Ok(match settled {
             Some(settled) => park(settled, None, move |_| answer()),
             None => answer().map_or_else(Handled::Close, |it| Handled::Reply(Reply::Ready(it))),
@@ -89,22 +103,61 @@ pub(crate) fn handle(
     let receiver = broker.controller_for(&context).create_topics(creatable, false);
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(PATIENCE), move |created| {
-        answer_created(&broker, &context, &request, wanted.as_ref(), created)
+        let response = respond(&broker, &context, &request, wanted.as_ref(), &not_created(created));
+        finish(&broker, &context, &client, response)
     }))
 }
 
-fn answer(
+/// Adapts a response to a recent failover and to an expired lease, and encodes it.
+fn finish(
     broker: &Broker,
     context: &RequestContext,
-    request: &MetadataRequest,
-    wanted: Option<&BTreeSet<Wanted>>,
+    client: &Client,
+    mut response: MetadataResponse,
 ) -> Result<Outgoing, CloseReason> {
-    let response = respond(broker, context, request, wanted, &Refusals::new());
-    let named = response.topics.iter().filter_map(|topic| topic.name.as_deref());
-    match broker.may_mislead(named.map(StrBytes::as_str)) {
-        true => Err(CloseReason::Shutdown),
-        false => context.encode(&broker.metrics, &response),
+    // Only librdkafka needs them, beside new leaders. An admin client would connect to them.
+    if client.is_librdkafka && !response.topics.is_empty() {
+        let image = broker.image.load();
+        let mut departed = broker.departed(&image, &context.listener);
+        departed.retain(|(it, _)| response.brokers.iter().all(|b| b.node_id.0 != it.broker_id.0));
+        response.brokers.extend(departed.into_iter().map(told));
     }
+    if hide_deposed_leader(broker, &mut response) || has_only_stale_leaders(broker, &response) {
+        client.refusals.note_cut_off()?;
+    }
+    context.encode(&broker.metrics, &response)
+}
+
+/// Names no leader for this broker's partitions of topics that others may lead by now. Returns
+/// whether there are any.
+fn hide_deposed_leader(broker: &Broker, response: &mut MetadataResponse) -> bool {
+    let (me, mut found) = (broker.identity.node_id.0, false);
+    for topic in &mut response.topics {
+        if !broker.may_mislead(topic.name.as_deref().map(StrBytes::as_str)) {
+            continue;
+        }
+        found = true;
+        for partition in topic.partitions.iter_mut().filter(|it| it.leader_id.0 == me) {
+            partition.leader_id = WireBrokerId(-1);
+            partition.error_code = ErrorCode::LeaderNotAvailable.code();
+        }
+    }
+    found
+}
+
+/// Whether this broker has had no controller for a whole session, and leads none of the partitions.
+/// The client then needs it for nothing, and would never learn from it of another leader.
+fn has_only_stale_leaders(broker: &Broker, response: &MetadataResponse) -> bool {
+    let is_cut_off = broker.cluster.as_ref().is_some_and(|it| it.touch.lost_for().is_some());
+    let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions).peekable();
+    is_cut_off
+        && partitions.peek().is_some()
+        && partitions.all(|partition| partition.leader_id.0 != broker.identity.node_id.0)
+}
+
+/// Whether a client's software name and version (KIP-511) are those of librdkafka or a binding.
+fn is_librdkafka(software: &str) -> bool {
+    software.contains("rdkafka") || software.starts_with("confluent-kafka")
 }
 
 /// Those of the topics asked for that there are.
@@ -159,20 +212,12 @@ fn creatable(
 
 /// Kafka answers first and creates behind the client's back, so that it must ask again; the
 /// finished topic is as good an answer to every client, and a better one.
-fn answer_created(
-    broker: &Broker,
-    context: &RequestContext,
-    request: &MetadataRequest,
-    wanted: Option<&BTreeSet<Wanted>>,
-    created: Answer<Result<Vec<CreateTopicResult>, ErrorCode>>,
-) -> Result<Outgoing, CloseReason> {
-    let refusals = match created {
+fn not_created(created: Answer<Result<Vec<CreateTopicResult>, ErrorCode>>) -> Refusals {
+    match created {
         Answer::Got(Ok(created)) => created.into_iter().filter_map(refusal).collect(),
         // What could not be created now is unknown: the client asks again.
         Answer::Got(Err(_)) | Answer::TimedOut | Answer::Lost => Refusals::new(),
-    };
-    let response = respond(broker, context, request, wanted, &refusals);
-    context.encode(&broker.metrics, &response)
+    }
 }
 
 fn refusal(created: CreateTopicResult) -> Option<(String, ErrorCode)> {
@@ -200,9 +245,8 @@ fn respond(
             topic.topic_authorized_operations = TOPIC_OPERATIONS;
         }
     }
-    let departed = broker.departed(&image, &context.listener);
     let mut response = MetadataResponse::default()
-        .with_brokers(view.reachable.iter().chain(departed).map(told).collect())
+        .with_brokers(view.reachable.iter().map(told).collect())
         .with_cluster_id(Some(broker.cluster_id()))
         .with_controller_id(view.reachable.some_controller(broker.identity.node_id))
         .with_topics(topics);

@@ -244,12 +244,23 @@ fn leader(answer: &MetadataResponse) -> i32 {
 }
 
 #[test]
-fn whoever_asks_after_a_leaders_death_hears_of_its_successor_and_still_of_the_dead() {
-    let company = Company::of(&[2, 3]);
-    let answer = company.ask_as_2_dies(12, &about("orphaned"));
-    assert_eq!(leader(&answer), 3);
-    let named: BTreeSet<_> = answer.brokers.iter().map(|broker| broker.node_id.0).collect();
-    assert_eq!(named, [1, 2, 3].into(), "librdkafka would take back the new leaders");
+fn clients_learn_of_a_dead_leaders_successor_and_only_librdkafka_still_of_the_dead() {
+    for (software, listed) in [
+        ("librdkafka 2.12.1", &[1, 2, 3][..]),
+        ("confluent-kafka-python 2.12.1-rdkafka-2.12.1", &[1, 2, 3]),
+        ("kafka-python 2.2.15", &[1, 3]),
+    ] {
+        let company = Company::of(&[2, 3]);
+        company.test.software.set(software.into()).expect("not named before");
+        let brokers = |answer: MetadataResponse| -> BTreeSet<i32> {
+            answer.brokers.iter().map(|broker| broker.node_id.0).collect()
+        };
+        let answer = company.ask_as_2_dies(12, &about("orphaned"));
+        assert_eq!(leader(&answer), 3);
+        assert_eq!(Vec::from_iter(brokers(answer)), listed, "{software}");
+        let no_topics = MetadataRequest::default().with_topics(Some(Vec::new()));
+        assert_eq!(brokers(company.test.call(12, &no_topics)), [1, 3].into(), "{software}");
+    }
 }
 
 #[test]

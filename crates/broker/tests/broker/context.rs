@@ -59,6 +59,8 @@ pub struct BrokerTest {
     service: BrokerService,
     /// What the broker notes of the connection that is asked by.
     pub notes: Arc<<BrokerService as Service>::Notes>,
+    /// The client library that this connection has named.
+    pub software: OnceLock<Box<str>>,
     registry: Registry,
     wal: Wal,
     pub raft: RaftHandle,
@@ -141,8 +143,20 @@ impl BrokerTest {
         let broker = broker.expect("a broker");
         let service = BrokerService(Arc::clone(&broker));
         let replies = ReplyBudget::unshared(REPLY_BYTES_MAX);
-        let notes = Arc::default();
-        BrokerTest { fs, syncs, clock, broker, replies, service, notes, registry, wal, raft }
+        let (notes, software) = (Arc::default(), OnceLock::new());
+        BrokerTest {
+            fs,
+            syncs,
+            clock,
+            broker,
+            replies,
+            service,
+            notes,
+            software,
+            registry,
+            wal,
+            raft,
+        }
     }
 
     /// The same disk after a power loss of this moment; this broker lives on beside it.
@@ -208,7 +222,7 @@ impl BrokerTest {
     fn send_frame_by(&self, listener: &str, frame: Bytes) -> Handled {
         let address = "127.0.0.1:1".parse().expect("an address");
         let (listener, replies) = (listener.into(), Arc::clone(&self.replies));
-        let software = OnceLock::new();
+        let software = self.software.clone();
         let (id, peer, local) = (1, address, address);
         let connection = ConnectionInfo { id, listener, peer, local, replies, software };
         self.service.handle(&connection, &self.notes, frame, Instant::now())

@@ -74,7 +74,7 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
         Err(failure) => return Err(explain_silence(failure, args.admin.as_deref()).await),
     };
     if let Err(failure) = cluster.refresh(None).await {
-        return Err(explain_refusal(failure, args).await);
+        return Err(explain_silence(failure, args.admin.as_deref()).await);
     }
     let mut problems = Vec::new();
     let brokers = brokers::find(&mut cluster, &mut problems).await;
@@ -137,18 +137,6 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
 async fn ask_admin(address: String) -> Result<AdminPages, String> {
     let asked = tokio::task::spawn_blocking(move || admin::ask(&address)).await;
     asked.expect("asking does not panic")
-}
-
-/// A broker that has lost touch with its cluster doesn't say who leads, but where its admin port
-/// is.
-async fn explain_refusal(failure: Failure, args: &StatusArgs) -> Failure {
-    let mut admin = args.admin.clone();
-    if admin.is_none()
-        && let Ok(cluster) = Cluster::connect(&args.brokers).await
-    {
-        admin = admin::find(&cluster).await.unwrap_or_default();
-    }
-    explain_silence(failure, admin.as_deref()).await
 }
 
 /// Adds what the admin port knows of why no broker answers.
