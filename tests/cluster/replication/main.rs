@@ -32,6 +32,7 @@ mod deleted_keys_stay_deleted;
 mod deleted_records_stay_deleted;
 mod deposed_leaders_report_nothing_stale;
 mod either_dead_replica_may_lead_again;
+mod failover_times;
 mod followers_respond_as_kafkas_do;
 mod group_lag_covers_all_partitions;
 mod groups_outlive_any_node;

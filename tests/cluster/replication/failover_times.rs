@@ -1,0 +1,93 @@
+//! Measures how long writes pause when a node fails, on loopback and between distant nodes.
+
+use std::time::{Duration, Instant};
+
+use tidelog_tests::{
+    cluster::Cluster,
+    links::Way,
+    topics::{NewTopic, wait_until_in_sync},
+};
+
+use crate::{
+    REPLICAS, options,
+    requests::{ONE_ON_EACH, elect_preferred, write_anywhere, write_at},
+    sized,
+};
+
+const TOPIC: &str = "measured";
+/// What a message takes from one node to another, in each direction.
+const DISTANCES: [Duration; 2] = [Duration::ZERO, Duration::from_millis(20)];
+/// The availability rule.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// What happens to the leader of a partition.
+#[derive(Debug, Clone, Copy)]
+struct Fault {
+    is_killed: bool,
+    is_controller: bool,
+}
+
+const FAULTS: [(&str, Fault); 4] = [
+    ("leader killed", Fault { is_killed: true, is_controller: false }),
+    ("leader and controller killed", Fault { is_killed: true, is_controller: true }),
+    ("leader silent", Fault { is_killed: false, is_controller: false }),
+    ("leader and controller silent", Fault { is_killed: false, is_controller: true }),
+];
+
+/// `TIDELOG_TEST_FULL=1 TIDELOG_BIN=$PWD/target/release/tidelog cargo test -p tidelog-tests --test
+/// replication -- --ignored --nocapture failover_times`
+#[test]
+#[ignore = "a measurement, for a machine that does nothing else"]
+fn writes_pause_for_less_than_five_seconds_after_any_single_failure() {
+    eprintln!("| fault | between nodes, ms | median, ms | longest, ms |\n|---|--:|--:|--:|");
+    for distance in DISTANCES {
+        let mut cluster = start(distance);
+        for (name, fault) in FAULTS {
+            let mut pauses: Vec<_> =
+                (0..sized(3, 11)).map(|_| pause(&mut cluster, fault)).collect();
+            pauses.sort_unstable();
+            let (median, longest) = (pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
+            let [apart, median_ms, longest_ms] =
+                [distance, median, longest].map(|it| it.as_millis());
+            eprintln!("| {name} | {apart} | {median_ms} | {longest_ms} |");
+            assert!(longest < PAUSE_MAX, "{name}: {pauses:?}");
+        }
+    }
+}
+
+fn start(distance: Duration) -> Cluster {
+    let mut cluster = match distance {
+        Duration::ZERO => Cluster::new(3, options()),
+        _ => {
+            let cluster = Cluster::new_linked(3, options());
+            cluster
+                .numbers()
+                .for_each(|node| cluster.links().set_around(node, Way::Slow(distance)));
+            cluster
+        }
+    };
+    cluster.restart();
+    NewTopic::on(TOPIC, &ONE_ON_EACH).create(&cluster[1]);
+    cluster
+}
+
+/// The time from a fault until another node acknowledges a write with `acks=all`.
+fn pause(cluster: &mut Cluster, fault: Fault) -> Duration {
+    wait_until_in_sync(cluster, TOPIC, REPLICAS);
+    elect_preferred(&mut cluster[cluster.leader()].wire(), TOPIC, ONE_ON_EACH.len());
+    let node = if fault.is_controller { cluster.leader() } else { cluster.follower() };
+    let others: Vec<usize> = cluster.numbers().filter(|other| *other != node).collect();
+    write_anywhere(cluster, TOPIC, node - 1);
+    let began = Instant::now();
+    match fault.is_killed {
+        true => cluster[node].kill(),
+        false => cluster[node].pause(),
+    }
+    write_at(cluster, &others, TOPIC, node - 1);
+    let pause = began.elapsed();
+    if !fault.is_killed {
+        cluster[node].resume();
+    }
+    cluster.restart();
+    pause
+}
