@@ -1,9 +1,10 @@
 //! A node that lost its leaderships without knowing it reports no old offsets.
 
+use kafka_protocol::messages::{FetchRequest, OffsetFetchRequest};
 use tidelog_tests::{
     batch::Batch,
     cluster::{Cluster, PATIENCE},
-    groups::{commit, committed, coordinator, group_at},
+    groups::{commit, committed, coordinator, group_at, group_id},
     links::Way,
     node::Options,
     programs::wait_until,
@@ -20,31 +21,65 @@ fn few_shards(options: Options) -> Options {
     options.set("offsets.topic.num.partitions", "3")
 }
 
+/// Makes a node that is not the controller lead the topic and coordinate a group that has committed
+/// offset 1. Returns the node and the group.
+fn prepare(cluster: &Cluster) -> (usize, String) {
+    let (controller, old) = (cluster.leader(), cluster.follower());
+    NewTopic::on(TOPIC, &[&[old, controller, 6 - old - controller]]).create(&cluster[old]);
+    let group = group_at(&mut cluster[controller].wire(), old);
+    wait_until_in_sync(cluster, TOPIC, REPLICAS);
+    wait_until_in_sync(cluster, "__consumer_offsets", REPLICAS);
+    wait_until("the first commit", PATIENCE, || commits(cluster, old, &group, 1));
+    (old, group)
+}
+
+fn produce_at_successor(cluster: &Cluster, old: usize) {
+    wait_until("the next leader takes a record", PATIENCE, || {
+        let leader = partitions(&cluster[old % 3 + 1], TOPIC).ok().and_then(|it| it[0].leader);
+        leader.is_some_and(|leader| leader != old && produces(cluster, leader))
+    });
+}
+
+fn commit_at_successor(cluster: &Cluster, old: usize, group: &str) {
+    wait_until("the next coordinator takes a commit", PATIENCE, || {
+        let next = coordinator(&mut cluster[old % 3 + 1].wire(), group);
+        next.is_some_and(|next| next != old && commits(cluster, next, group, 2))
+    });
+}
+
 #[test]
 fn a_node_that_is_cut_off_reports_no_offset_that_its_successor_has_passed() {
     let cluster = Cluster::start_linked(3, few_shards(options()));
-    let (controller, old) = (cluster.leader(), cluster.follower());
-    NewTopic::on(TOPIC, &[&[old, controller, 6 - old - controller]]).create(&cluster[old]);
-    let mut admin = cluster[controller].wire();
-    let group = group_at(&mut admin, old);
-    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
-    wait_until_in_sync(&cluster, "__consumer_offsets", REPLICAS);
-    wait_until("the first commit", PATIENCE, || commits(&cluster, old, &group, 1));
-
+    let (old, group) = prepare(&cluster);
     cluster.links().set_around(old, Way::Silent);
-    wait_until("the next leader takes a record", PATIENCE, || {
-        let leader = partitions(&cluster[controller], TOPIC).expect("a response")[0].leader;
-        leader.is_some_and(|leader| leader != old && produces(&cluster, leader))
-    });
+    produce_at_successor(&cluster, old);
     // A closed connection reports nothing either.
     let latest = cluster[old].wire().list_offset(TOPIC, -1).ok();
     assert!(latest.is_none_or(|(code, _)| code != 0), "{latest:?}");
-    wait_until("the next coordinator takes a commit", PATIENCE, || {
-        let next = coordinator(&mut admin, &group);
-        next.is_some_and(|next| next != old && commits(&cluster, next, &group, 2))
-    });
+    commit_at_successor(&cluster, old, &group);
     wait_until("it is not ready", PATIENCE, || !cluster[old].is_ready());
     assert_eq!(committed(&mut cluster[old].wire(), &group, TOPIC), None);
+}
+
+#[test]
+fn a_node_that_resumes_after_a_pause_reports_no_offset_that_its_successor_has_passed() {
+    let mut cluster = Cluster::start(3, few_shards(options()));
+    let (old, group) = prepare(&cluster);
+    let mut wire = cluster[old].wire();
+    cluster[old].pause();
+    produce_at_successor(&cluster, old);
+    commit_at_successor(&cluster, old, &group);
+    // These requests race with the metadata that the node has missed.
+    let offset_fetch = OffsetFetchRequest::default().with_group_id(group_id(&group));
+    let sent = wire.send(&offset_fetch.with_topics(None), 7);
+    sent.and_then(|()| wire.send(&fetch_request(TOPIC, 0, 1 << 20), 11)).expect("a connection");
+    cluster[old].resume();
+    // A closed connection reports nothing either.
+    let offsets = wire.receive::<OffsetFetchRequest>(7).ok();
+    assert!(offsets.as_ref().is_none_or(|it| it.error_code != 0), "{offsets:?}");
+    let fetched = wire.receive::<FetchRequest>(11).ok();
+    let fetched = fetched.as_ref().map(|it| &it.responses[0].partitions[0]);
+    assert!(fetched.is_none_or(|it| it.error_code != 0), "{fetched:?}");
 }
 
 #[test]

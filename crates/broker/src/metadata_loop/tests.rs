@@ -17,8 +17,12 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::{
-    broker::random_uuid, clock::SystemClock, controller_handle::plan,
-    coordinator::commands::GroupsMailbox, handlers, partition::Partition,
+    broker::random_uuid,
+    clock::SystemClock,
+    controller_handle::{ControllerHandle, FailureSlot, plan},
+    coordinator::commands::GroupsMailbox,
+    handlers,
+    partition::Partition,
     replica_manager::ReplicaManager,
 };
 
@@ -194,6 +198,29 @@ fn a_leader_that_is_none_any_more_fails_whoever_waits() {
     assert_eq!(answer(&mut refused), Some(Err(ErrorCode::NotController)));
     test.hand_on(1); // committed all the same: metadata says so, whoever asked
     assert!(test.has_topic("topic"));
+}
+
+#[test]
+fn a_request_that_was_not_proposed_is_told_apart_from_one_that_may_still_be_committed() {
+    let mut test = LoopTest::new();
+    let (commands, queue) = bounded(1);
+    let controller = ControllerHandle::new(commands);
+    let create = |test: &mut LoopTest, name: &str| {
+        let (slot, topics) = (FailureSlot::default(), vec![CreateTopic::with_defaults(name)]);
+        let _created = controller.reporting_to(&slot).create_topics(topics, false);
+        test.state.on_command(queue.try_recv().expect("a command"));
+        slot
+    };
+    let (proposed, dropped) = (create(&mut test, "proposed"), create(&mut test, "dropped"));
+    let tickets = vec![test.state.next_ticket - 1];
+    test.state.on_event(Event::ProposalDropped { tickets }).expect("goes on");
+    test.state.on_event(Event::Follower { term: test.term + 1, leader: None }).expect("follows");
+    let late = create(&mut test, "late");
+    let not_proposed = Some(PlanFailure::NotProposed(ErrorCode::NotController));
+    assert_eq!(
+        [proposed, dropped, late].map(|slot| slot.get().copied()),
+        [Some(PlanFailure::LeadershipLost), not_proposed, not_proposed]
+    );
 }
 
 #[test]

@@ -299,6 +299,12 @@ fn a_full_disk_refuses_offsets_and_keeps_members_and_forgets_topics_once_there_i
     assert_eq!(heartbeat(&test, &member), NONE, "its member lives on");
     let delete = DeleteTopicsRequest::default().with_timeout_ms(10_000);
     test.call(4, &delete.with_topic_names(vec![TopicName(text("gone"))]));
+    test.create_topic("gone", 1, &[]);
+    until("the new topic has no offset, though no tombstone can be written", || {
+        let (code, offsets) = fetch(&test, "group");
+        assert!(offsets.iter().all(|(topic, _)| topic != "gone"), "{offsets:?}");
+        code == NONE
+    });
     fs.set_capacity(u64::MAX);
     until("there is room again", || send(&[("topic", 3)]) == NONE);
     assert_eq!(heartbeat(&test, &member), NONE, "nobody had to join again");

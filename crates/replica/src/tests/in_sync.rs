@@ -395,3 +395,21 @@ fn after_an_election_latest_is_told_once_the_epochs_start_is_reached() {
     leading.match_at(B, 10);
     assert!(leading.replica.is_high_watermark_settled());
 }
+
+/// A consumer that is sent to a follower without its position would go back and forth.
+#[test]
+fn a_follower_can_be_read_only_from_its_own_log_start() {
+    let mut leading = Leading::new(&[1, 2], 1);
+    leading.read_on(B, 10, 4).expect("the logs match");
+    let held = Held {
+        id: TopicIdPartition::default(),
+        leader_epoch: EPOCH,
+        durable_end_offset: Offset(10),
+        log_start_offset: Offset(3),
+        is_damaged: false,
+    };
+    let held = leading.replica.on_held(B, BrokerEpoch(leading.registered), &held, leading.now);
+    assert!(held.is_ok());
+    let readable = leading.replica.leader().expect("it leads").whole_followers().next();
+    assert_eq!(readable, Some((B, Offset(3)..=Offset(10))));
+}
