@@ -9,7 +9,7 @@ use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_metadata::{
     CreateTopic, CreateTopicResult, MetadataImage, Reassignment, TopicReference,
 };
-use tidelog_types::{BrokerId, ErrorCode};
+use tidelog_types::{BrokerId, ErrorCode, TopicIdPartition};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
     coordinator::{
         commands::{Ask, Asked, CoordinatorHandle, ReplyTo},
         groups::coordinator,
-        offsets_topic::partition_of,
+        offsets_topic::{self, partition_of},
         run::run_coordinator,
     },
     metadata_loop::{MetadataLoopError, SteppedLoop},
@@ -173,8 +173,14 @@ impl SteppedBroker {
     /// has a place yet, or too many wait.
     #[must_use]
     pub fn ask_group(&self, group_id: &str, request: GroupRequest) -> Option<Asked<GroupResponse>> {
-        let partition = partition_of(&self.published.load(), group_id)?;
+        let image = self.published.load();
+        let partition = partition_of(&image, group_id)?;
+        let shard = TopicIdPartition { topic_id: offsets_topic::find(&image)?, partition };
         let (sender, answer) = oneshot::channel();
+        if self.cluster.touch.may_be_deposed(self.me, &self.published, shard) {
+            ReplyTo(sender).answer(Err(ErrorCode::NotCoordinator));
+            return Some(answer);
+        }
         let ask = Ask { partition, request, reply: ReplyTo(sender) };
         self.groups.try_ask(vec![ask]).is_ok().then_some(answer)
     }

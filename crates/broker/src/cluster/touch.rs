@@ -17,7 +17,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use tidelog_metadata::{MetadataImage, image::TopicImage};
+use tidelog_metadata::{MetadataImage, image::TopicImage, record::PartitionRegistration};
 use tidelog_peers::Request;
 use tidelog_types::{BrokerId, TopicIdPartition};
 use tokio::time::sleep;
@@ -174,11 +174,24 @@ impl Touch {
         topics.any(|topic| self.has_rivals(me, topic))
     }
 
+    /// As [`Broker::may_be_deposed`], for the broker `me`.
+    pub fn may_be_deposed(
+        &self,
+        me: BrokerId,
+        image: &ArcSwap<MetadataImage>,
+        id: TopicIdPartition,
+    ) -> bool {
+        self.has_lapsed()
+            && image.load().topics().partition(id).is_some_and(|state| self.has_rival(me, state))
+    }
+
     fn has_rivals(&self, me: BrokerId, topic: &TopicImage) -> bool {
-        let led = topic.partitions().filter(|(_, partition)| partition.leader == Some(me));
-        let mut complete =
-            led.flat_map(|(_, partition)| partition.isr.iter().chain(&partition.elr));
-        complete.any(|id| *id != me && self.may_have_taken_over(*id))
+        topic.partitions().any(|(_, state)| self.has_rival(me, state))
+    }
+
+    fn has_rival(&self, me: BrokerId, state: &PartitionRegistration) -> bool {
+        let mut electable = state.isr.iter().chain(&state.elr);
+        state.leader == Some(me) && electable.any(|id| *id != me && self.may_have_taken_over(*id))
     }
 
     /// Whether an electable replica may lead instead of this broker, whose lease has expired.
@@ -257,13 +270,8 @@ impl Broker {
     /// lease has expired, and a replica that can be elected has stopped fetching. Call this before
     /// reading the state that a response reports.
     pub(crate) fn may_be_deposed(&self, id: TopicIdPartition) -> bool {
-        let Some(cluster) = self.cluster.as_ref().filter(|it| it.touch.has_lapsed()) else {
-            return false;
-        };
-        let (image, me) = (self.image.load(), self.identity.node_id);
-        let led = image.topics().partition(id).filter(|state| state.leader == Some(me));
-        let mut electable = led.into_iter().flat_map(|state| state.isr.iter().chain(&state.elr));
-        electable.any(|replica| *replica != me && cluster.touch.may_have_taken_over(*replica))
+        let Some(cluster) = &self.cluster else { return false };
+        cluster.touch.may_be_deposed(self.identity.node_id, &self.image, id)
     }
 
     /// Refuses clients wherever others may have begun to lead, and calls `send_away` each time that
