@@ -30,7 +30,7 @@ use self::placed::placed;
 pub use self::{
     copying::Taken,
     error::{AppendError, DeleteRecordsError, LeaderError, TakeError},
-    followers::Replication,
+    followers::{FetchPriority, Replication},
     watch::Watch,
 };
 use crate::waits::{FetchWaiter, ProduceWaiter};

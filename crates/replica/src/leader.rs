@@ -91,6 +91,12 @@ impl Leader {
         Some(others.fold(durable_end_offset, Offset::min))
     }
 
+    /// Whether the high watermark waits for this follower.
+    #[must_use]
+    pub fn waits_for(&self, follower: BrokerId) -> bool {
+        self.awaited().any(|(id, _)| *id == follower)
+    }
+
     /// The longest lag among the followers that the high watermark waits for.
     pub(crate) fn longest_lag(&self, uncommitted: &Uncommitted<'_>, now: Duration) -> Duration {
         let lags = self.awaited().filter_map(|(_, follower)| follower.lag(uncommitted, now));

@@ -30,7 +30,30 @@ pub struct IsrStatus {
     pub is_under_min_isr: bool,
 }
 
+/// How soon a leader serves a follower's fetch of one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FetchPriority {
+    /// Producers wait for the follower, or there are no records to send.
+    Immediate,
+    /// The follower is catching up, and writes are refused until a replica has.
+    UnderMinIsr,
+    /// The follower is catching up, and no producer waits for it.
+    CatchUp,
+}
+
 impl Partition {
+    /// How soon to serve a follower that fetches from `fetch_offset`.
+    #[must_use]
+    pub fn fetch_priority(&self, follower: BrokerId, fetch_offset: Offset) -> FetchPriority {
+        let state = self.shared.lock();
+        let has_records = fetch_offset < state.replica.log_end_offset();
+        match state.replica.leader().filter(|leader| has_records && !leader.waits_for(follower)) {
+            None => FetchPriority::Immediate,
+            Some(leader) if leader.is_under_min_isr() => FetchPriority::UnderMinIsr,
+            Some(_) => FetchPriority::CatchUp,
+        }
+    }
+
     /// Compares a follower's log with this one, by where it reads on.
     ///
     /// # Errors

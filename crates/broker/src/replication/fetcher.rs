@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_peers::{Answer, AskError, FETCH_BYTES_MAX, Request};
+use tidelog_peers::{Answer, AskError, Request};
 use tidelog_types::{
     BrokerEpoch, ErrorCode, LeaderEpoch, TopicIdPartition,
     replication::{FetchRecords, Fetched, News, Position},
@@ -24,7 +24,10 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use super::{Surroundings, followed::AtLeader, pause::Pause, throttle::names};
+use super::{
+    FETCHES_IN_FLIGHT_MAX, Surroundings, followed::AtLeader, pause::Pause, response_bytes_max,
+    throttle::names,
+};
 use crate::{
     blocking::spawn_blocking,
     partition::{Partition, TakeError, Taken},
@@ -36,8 +39,6 @@ pub(super) const WAIT: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// What an answer may hold after a quiet time, in bytes. It doubles while there is more.
 const WINDOW_MIN: usize = 64 << 10;
-/// Requests under way.
-const ASKED_MAX: usize = 2;
 /// Time until metadata is looked at again that a partition is ahead of.
 const METADATA_PAUSE: Duration = Duration::from_millis(10);
 /// The number of a request that is yet to be sent.
@@ -172,7 +173,9 @@ impl Fetcher {
         self.broker_epoch = registered;
         let has_news = !self.moved.is_empty() || !self.left.is_empty();
         let is_idle = self.partitions.is_empty() && !has_news;
-        if !is_idle && (self.asked.is_empty() || (has_news && self.asked.len() < ASKED_MAX)) {
+        if !is_idle
+            && (self.asked.is_empty() || (has_news && self.asked.len() < FETCHES_IN_FLIGHT_MAX))
+        {
             return self.ask().await;
         }
         let at = Arc::clone(&self.at);
@@ -418,9 +421,11 @@ async fn first_answer(asked: &mut VecDeque<Asked>) -> Result<Result<Answer, AskE
 }
 
 impl Surroundings {
-    /// A few answers fit into the log's queue beside what producers send.
-    fn window_max(&self) -> usize {
-        (self.queue_bytes_max / 4).clamp(WINDOW_MIN, FETCH_BYTES_MAX)
+    /// A few answers fit into the log's queue beside what producers send, and those of all leaders
+    /// into the memory for fetch responses.
+    pub(super) fn window_max(&self) -> usize {
+        let leaders = self.image.load().cluster().alive().count().saturating_sub(1);
+        (self.queue_bytes_max / 4).max(WINDOW_MIN).min(response_bytes_max(leaders))
     }
 
     /// Waits in line with producers for room in the log's queue.

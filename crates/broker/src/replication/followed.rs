@@ -5,6 +5,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
+    ops::Bound,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -44,6 +45,9 @@ struct News {
     changes: Changes,
     /// Of which the leader is to hear what is on disk. Not what was: a cut may come between.
     unheard: BTreeSet<TopicIdPartition>,
+    /// The last partition of the previous report. The next one starts after it, so that busy
+    /// partitions with low ids can't starve the others.
+    reported_last: TopicIdPartition,
 }
 
 /// Partitions to be followed from now on, or in another epoch; `None` for those that are not any
@@ -125,12 +129,15 @@ impl AtLeader {
     /// What is on disk at this moment and the leader is to hear of, `most` partitions at most.
     pub fn take_held(&self, most: usize) -> Vec<Held> {
         let partitions: Vec<Arc<Partition>> = {
-            let News { followed, unheard, .. } = &mut *lock(&self.news);
-            let rest = match unheard.iter().nth(most).copied() {
-                Some(first) => unheard.split_off(&first),
-                None => BTreeSet::new(),
-            };
-            let taken = mem::replace(unheard, rest);
+            let News { followed, unheard, reported_last, .. } = &mut *lock(&self.news);
+            let later = unheard.range((Bound::Excluded(*reported_last), Bound::Unbounded));
+            let taken = later.chain(unheard.range(..=*reported_last)).take(most);
+            let taken: Vec<_> = taken.copied().collect();
+            for id in &taken {
+                unheard.remove(id);
+            }
+            *reported_last =
+                taken.last().copied().filter(|_| !unheard.is_empty()).unwrap_or_default();
             taken.iter().filter_map(|id| followed.get(id).cloned()).collect()
         };
         partitions.iter().filter_map(|partition| partition.held()).collect()

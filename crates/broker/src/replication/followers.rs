@@ -3,13 +3,13 @@
 use std::{
     collections::BTreeMap,
     future::poll_fn,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwap;
 use tidelog_metadata::MetadataImage;
-use tidelog_peers::{Answer, FETCH_BYTES_MAX};
+use tidelog_peers::Answer;
 use tidelog_types::{
     BrokerEpoch, BrokerId, Clock, ErrorCode, Offset, TopicIdPartition,
     replication::{FetchRecords, Fetched, Held, News, Position},
@@ -18,7 +18,8 @@ use tokio::time::timeout_at;
 
 use super::{
     isr::Candidates,
-    session::{Session, Turn},
+    response_bytes_max,
+    session::{PRIORITY_CHECK_INTERVAL, Session, Turn},
     throttle::{Throttle, names},
 };
 use crate::{metrics::BrokerMetrics, partition::Partition, replica_manager::ReplicaManager};
@@ -80,11 +81,20 @@ impl Followers {
             }
             Ok(high_watermark)
         };
-        Answer::Held(held.iter().map(count).collect())
+        let results = held.iter().map(count).collect();
+        let session = self.sessions().get(&follower).cloned();
+        if let Some(session) = session {
+            session.on_held(held, self.clock.elapsed());
+        }
+        Answer::Held(results)
+    }
+
+    fn sessions(&self) -> MutexGuard<'_, BTreeMap<BrokerId, Arc<Session>>> {
+        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn session(&self, follower: BrokerId, request: &FetchRecords) -> Option<Arc<Session>> {
-        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.sessions();
         if request.number == 0 {
             let session = Session::new(request.session);
             if let Some(before) = sessions.insert(follower, Arc::clone(&session)) {
@@ -101,16 +111,16 @@ impl Followers {
         turn: &mut Turn,
         request: FetchRecords,
     ) -> Vec<Fetched> {
-        let bytes_max = (request.bytes_max as usize).min(FETCH_BYTES_MAX);
+        let bytes_max = (request.bytes_max as usize).min(response_bytes_max(self.sessions().len()));
         let wait = Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
         let deadline = Instant::now() + wait;
-        request.left.into_iter().for_each(|id| turn.places.leave(id));
+        request.left.into_iter().for_each(|id| turn.leave(id));
         let mut fetched = Vec::new();
         for position in request.positions {
+            turn.leave(position.id);
             match self.check(follower, request.broker_epoch, &position) {
                 Ok(partition) => turn.places.join(partition, position),
                 Err(news) => {
-                    turn.places.leave(position.id);
                     let (id, leader_epoch) = (position.id, position.leader_epoch);
                     fetched.push(Fetched { id, leader_epoch, news });
                 }
@@ -124,7 +134,7 @@ impl Followers {
                 turn.places.hear_untold();
             }
             let rate = LimitedRate { followers: self, follower };
-            fetched.extend(turn.places.read(&wait, bytes_max, &rate).await);
+            fetched.extend(turn.read(bytes_max, &rate).await);
             if is_over || !fetched.is_empty() {
                 return fetched;
             }
@@ -132,7 +142,10 @@ impl Followers {
             // Whoever came before that was set has not ended the wait.
             if !turn.is_urged() {
                 let news = poll_fn(|context| wait.poll(context));
-                let until = rate.open_at().map_or(deadline, |at| at.min(deadline));
+                let mut until = rate.open_at().map_or(deadline, |at| at.min(deadline));
+                if turn.places.is_catching_up() {
+                    until = until.min(Instant::now() + PRIORITY_CHECK_INTERVAL);
+                }
                 let _ = timeout_at(until.into(), news).await; // then it looks again
             }
         }
@@ -170,22 +183,27 @@ pub(super) struct LimitedRate<'a> {
 }
 
 impl LimitedRate<'_> {
+    /// The time on the broker's monotonic clock.
+    pub fn now(&self) -> Duration {
+        self.followers.clock.elapsed()
+    }
+
     /// Whether nothing of this partition may go now.
     pub fn is_used_up(&self, id: TopicIdPartition) -> bool {
-        let now = self.followers.clock.elapsed();
+        let now = self.now();
         self.throttle().closed_until(now).is_some() && self.holds_for(id)
     }
 
     /// So much of a partition goes.
     pub fn spend(&self, id: TopicIdPartition, bytes: usize) {
         if bytes > 0 && self.throttle().is_limited() && self.holds_for(id) {
-            self.throttle().spend(bytes, self.followers.clock.elapsed());
+            self.throttle().spend(bytes, self.now());
         }
     }
 
     /// When more may go, if not now.
     fn open_at(&self) -> Option<Instant> {
-        let now = self.followers.clock.elapsed();
+        let now = self.now();
         self.throttle().closed_until(now).map(|until| Instant::now() + (until - now))
     }
 

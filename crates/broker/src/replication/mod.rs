@@ -6,6 +6,7 @@
 //! * A task waits for a disk or another node, and never blocks.
 
 mod activity;
+mod catch_up;
 mod conflicts;
 mod fetcher;
 mod followed;
@@ -26,6 +27,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use tidelog_metadata::MetadataImage;
+use tidelog_peers::FETCH_BYTES_MAX;
 use tidelog_types::{BrokerEpoch, BrokerId, Clock};
 use tidelog_wal::Wal;
 use tokio::{runtime::Handle, task::JoinSet};
@@ -35,6 +37,11 @@ pub(crate) use self::{
     conflicts::LogConflicts, followed::Followed, followers::Followers, throttle::Throttles,
 };
 use crate::{cluster::Cluster, metrics::BrokerMetrics, replica_manager::ReplicaManager};
+
+/// Memory for the fetch responses from all leaders together, and as much for those to all followers.
+const FETCH_MEMORY_MAX: usize = 64 << 20;
+/// Fetch requests in flight between one follower and one leader.
+const FETCHES_IN_FLIGHT_MAX: usize = 2;
 
 /// What replication works with.
 pub(crate) struct Surroundings {
@@ -105,6 +112,12 @@ impl Surroundings {
     fn broker_epoch(&self) -> Option<BrokerEpoch> {
         self.image.load().cluster().broker(self.me).map(|broker| broker.broker_epoch)
     }
+}
+
+/// The largest fetch response between this broker and one of `peers` others. The last batch may
+/// exceed it.
+fn response_bytes_max(peers: usize) -> usize {
+    (FETCH_MEMORY_MAX / (FETCHES_IN_FLIGHT_MAX * peers.max(1))).min(FETCH_BYTES_MAX)
 }
 
 /// A number that no other session has.

@@ -2,32 +2,39 @@
 //!
 //! Requests of a session are answered in the order of their numbers. Partitions report changes to
 //! the session, so that quiet ones cost nothing. What an answer had no room for comes first in the
-//! next one.
+//! next one. Partitions where the follower is in sync go before those where it catches up.
 
 use std::{
     collections::{BTreeSet, HashMap, VecDeque},
     mem,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use tidelog_replica::fetch_session::Slot;
 use tidelog_types::{
     Offset, TopicIdPartition,
-    replication::{Fetched, Position},
+    replication::{Fetched, Held, Position},
 };
 use tokio::sync::watch;
 
-use super::{followers::LimitedRate, reading::read_on};
+use super::{catch_up::CatchUpWindow, followers::LimitedRate, reading::read_on};
 use crate::{
-    partition::{Partition, Watch},
+    partition::{FetchPriority, Partition, Watch},
     waits::{FetchWait, FetchWaiter},
 };
 
 /// Most bytes of one partition in an answer, if others wait.
 const TURN_BYTES_MAX: usize = 1 << 20;
+/// How long one response may read for partitions that catch up. Old records come from the disk,
+/// and the records of in-sync partitions wait meanwhile.
+const CATCH_UP_READ_TIME_MAX: Duration = Duration::from_millis(20);
+/// How often the priority of queued catch-up partitions is checked: the follower may have joined
+/// their ISR.
+pub(super) const PRIORITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of no request: the session has ended.
 const ENDED: u64 = u64::MAX;
 
@@ -42,6 +49,7 @@ pub(super) struct Session {
     turn: watch::Sender<u64>,
     /// Taken by whoever has the turn.
     places: Mutex<Places>,
+    catch_up: Mutex<CatchUpWindow>,
 }
 
 /// One request's turn. A session whose request is given up has ended, for nobody knows what the
@@ -61,6 +69,9 @@ pub(super) struct Places {
     next_slot: u32,
     /// Partitions that may have something to say, in the order of their turns.
     line: VecDeque<Slot>,
+    /// Partitions where the follower catches up. They have a turn only when `line` is empty.
+    catch_up_queue: VecDeque<Slot>,
+    priorities_checked_at: Duration,
     /// Partitions of which the follower may not know the newest offsets.
     untold: BTreeSet<Slot>,
 }
@@ -83,6 +94,7 @@ impl Session {
             newest: AtomicU64::new(0),
             turn: watch::Sender::new(0),
             places: Mutex::default(),
+            catch_up: Mutex::default(),
         })
     }
 
@@ -109,6 +121,22 @@ impl Session {
     pub fn has_ended(&self) -> bool {
         *self.turn.borrow() == ENDED
     }
+
+    /// The follower reports what it has synced. That may make room for more catch-up records.
+    pub fn on_held(&self, held: &[Held], now: Duration) {
+        let (mut window, mut has_room) = (self.catch_up(), false);
+        for held in held {
+            has_room |= window.on_synced(held.id, held.durable_end_offset, now);
+        }
+        drop(window);
+        if has_room {
+            self.wait.interrupt();
+        }
+    }
+
+    fn catch_up(&self) -> MutexGuard<'_, CatchUpWindow> {
+        self.catch_up.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Turn {
@@ -120,6 +148,77 @@ impl Turn {
     /// Whether the follower, or whoever replaced it, waits for this answer.
     pub fn is_urged(&self) -> bool {
         self.session.newest.load(Ordering::SeqCst) > self.number || self.session.has_ended()
+    }
+
+    /// The follower stops fetching a partition, or names a new position for it.
+    pub fn leave(&mut self, id: TopicIdPartition) {
+        self.places.leave(id);
+        self.session.catch_up().forget(id);
+    }
+
+    /// Reads what there is, each partition in its turn, until the answer is full.
+    pub async fn read(&mut self, bytes_max: usize, rate: &LimitedRate<'_>) -> Vec<Fetched> {
+        let (mut fetched, mut bytes, mut held_back) = (Vec::new(), 0, Vec::new());
+        self.places.check_priorities(rate.now());
+        let mut catch_up_began = None;
+        // Whoever has more than its share comes again in the next round, if nobody else has news.
+        while bytes < bytes_max
+            && let Some((slot, catch_up_bytes)) = self.next_slot(rate, &mut catch_up_began)
+        {
+            let Some(place) = self.places.by_slot.get_mut(&slot) else { continue }; // it has left
+            place.is_in_line = false;
+            let id = place.position.id;
+            if rate.is_used_up(id) {
+                held_back.push(slot);
+                continue;
+            }
+            if !place.watch.as_ref().is_some_and(Watch::holds) {
+                let waiter = FetchWaiter { wait: Arc::clone(&self.session.wait), slot };
+                place.watch = place.partition.watch_log_end(waiter);
+            }
+            let share = (bytes_max - bytes).min(TURN_BYTES_MAX);
+            let read =
+                read_on(place, rate.follower, share.min(catch_up_bytes.unwrap_or(share))).await;
+            rate.spend(id, read.bytes);
+            let Position { leader_epoch, fetch_offset, .. } = place.position;
+            if catch_up_bytes.is_some() && read.bytes > 0 {
+                self.session.catch_up().on_sent(id, fetch_offset, read.bytes, rate.now());
+            }
+            if read.leaves {
+                self.leave(id);
+            } else if read.is_behind {
+                self.places.has_news(slot);
+            } else if read.is_unsettled {
+                self.places.untold.insert(slot);
+            }
+            bytes += read.bytes;
+            fetched.extend(read.news.map(|news| Fetched { id, leader_epoch, news }));
+        }
+        self.places.have_news(held_back);
+        fetched
+    }
+
+    /// The partition to read next. If the follower catches up there, also the most bytes to read.
+    fn next_slot(
+        &mut self,
+        rate: &LimitedRate<'_>,
+        catch_up_began: &mut Option<Duration>,
+    ) -> Option<(Slot, Option<usize>)> {
+        let Places { line, catch_up_queue, by_slot, .. } = &mut self.places;
+        while let Some(slot) = line.pop_front() {
+            let Some(place) = by_slot.get(&slot) else { continue };
+            match place.partition.fetch_priority(rate.follower, place.position.fetch_offset) {
+                FetchPriority::Immediate => return Some((slot, None)),
+                FetchPriority::UnderMinIsr => catch_up_queue.push_front(slot),
+                FetchPriority::CatchUp => catch_up_queue.push_back(slot),
+            }
+        }
+        catch_up_queue.front()?;
+        let now = rate.now();
+        let available = self.session.catch_up().available_bytes(now);
+        let began = *catch_up_began.get_or_insert(now);
+        let may_read = available > 0 && now.saturating_sub(began) < CATCH_UP_READ_TIME_MAX;
+        catch_up_queue.pop_front_if(|_| may_read).map(|slot| (slot, Some(available)))
     }
 
     /// Lets the next request have its turn.
@@ -152,7 +251,7 @@ impl Drop for Turn {
 impl Places {
     /// The follower reads a partition from here on.
     pub fn join(&mut self, partition: Arc<Partition>, position: Position) {
-        self.leave(position.id);
+        assert!(!self.by_id.contains_key(&position.id), "it left its old position before");
         let slot = Slot(self.next_slot);
         self.next_slot = self.next_slot.wrapping_add(1);
         let place = Place { partition, position, told: None, watch: None, is_in_line: false };
@@ -162,7 +261,7 @@ impl Places {
     }
 
     /// The follower does not read it any more.
-    pub fn leave(&mut self, id: TopicIdPartition) {
+    fn leave(&mut self, id: TopicIdPartition) {
         if let Some(slot) = self.by_id.remove(&id) {
             self.by_slot.remove(&slot);
             self.untold.remove(&slot);
@@ -187,44 +286,17 @@ impl Places {
         }
     }
 
-    /// Reads what there is, each partition in its turn, until the answer is full.
-    pub async fn read(
-        &mut self,
-        wait: &Arc<FetchWait>,
-        bytes_max: usize,
-        rate: &LimitedRate<'_>,
-    ) -> Vec<Fetched> {
-        let (mut fetched, mut bytes, mut held_back) = (Vec::new(), 0, Vec::new());
-        // Whoever has more than its share comes again in the next round, if nobody else has news.
-        while bytes < bytes_max
-            && let Some(slot) = self.line.pop_front()
-        {
-            let Some(place) = self.by_slot.get_mut(&slot) else { continue }; // it has left
-            place.is_in_line = false;
-            let id = place.position.id;
-            if rate.is_used_up(id) {
-                held_back.push(slot);
-                continue;
-            }
-            if !place.watch.as_ref().is_some_and(Watch::holds) {
-                let waiter = FetchWaiter { wait: Arc::clone(wait), slot };
-                place.watch = place.partition.watch_log_end(waiter);
-            }
-            let share = (bytes_max - bytes).min(TURN_BYTES_MAX);
-            let read = read_on(place, rate.follower, share).await;
-            rate.spend(id, read.bytes);
-            let leader_epoch = place.position.leader_epoch;
-            if read.leaves {
-                self.leave(id);
-            } else if read.is_behind {
-                self.has_news(slot);
-            } else if read.is_unsettled {
-                self.untold.insert(slot);
-            }
-            bytes += read.bytes;
-            fetched.extend(read.news.map(|news| Fetched { id, leader_epoch, news }));
+    /// Whether partitions wait for room in the catch-up window.
+    pub fn is_catching_up(&self) -> bool {
+        !self.catch_up_queue.is_empty()
+    }
+
+    /// Has the queued catch-up partitions sorted again, if that is due.
+    fn check_priorities(&mut self, now: Duration) {
+        if now.saturating_sub(self.priorities_checked_at) >= PRIORITY_CHECK_INTERVAL {
+            self.priorities_checked_at = now;
+            self.catch_up_queue.append(&mut self.line);
+            mem::swap(&mut self.line, &mut self.catch_up_queue);
         }
-        self.have_news(held_back);
-        fetched
     }
 }

@@ -283,6 +283,42 @@ async fn partitions_take_turns_where_an_answer_is_too_small_for_all() {
 }
 
 #[tokio::test]
+async fn in_sync_partitions_go_first_and_catching_up_waits_for_the_followers_disk() {
+    const BATCH_BYTES: usize = 300 << 10;
+    let leads = |isr: &[BrokerId]| {
+        Role::Leads(Leadership {
+            leader_epoch: LeaderEpoch(3),
+            partition_epoch: PartitionEpoch(0),
+            isr: isr.to_vec(),
+            replicas: vec![LEADER, FOLLOWER],
+            min_insync_replicas: 1,
+        })
+    };
+    let leader = Node::new(LEADER, 1, &leads(&[LEADER]));
+    let partitions = vec![leads(&[LEADER]), leads(&[LEADER, FOLLOWER])];
+    let spec = TopicSpec { partitions, ..topic(0, &leads(&[LEADER]), &[]) };
+    leader.replicas.apply(vec![spec], &[], &mut |_| None);
+    (0..3).for_each(|_| leader.append(0, BATCH_BYTES));
+    let followers = leader.followers();
+    let served = async |request| {
+        leader.append(1, 10);
+        let response = fetched(followers.fetch(FOLLOWER, request).await);
+        Vec::from_iter(records(&response).into_iter().map(|(partition, _)| partition))
+    };
+    assert_eq!(served(first(2, LONG)).await, [1, 0]);
+    assert_eq!(served(next(1, LONG)).await, [1], "the follower has synced nothing of 0");
+    let held = Held {
+        id: id(0),
+        leader_epoch: LeaderEpoch(3),
+        durable_end_offset: Offset(1),
+        log_start_offset: Offset::ZERO,
+        is_damaged: false,
+    };
+    followers.held(FOLLOWER, BROKER_EPOCH, &[held]);
+    assert_eq!(served(next(2, LONG)).await[..2], [1, 0]);
+}
+
+#[tokio::test]
 async fn a_leader_holds_back_only_what_a_topic_names_and_nobody_in_sync_waits_for() {
     let role = Role::Leads(Leadership {
         leader_epoch: LeaderEpoch(3),

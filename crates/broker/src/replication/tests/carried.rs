@@ -272,6 +272,37 @@ async fn a_partition_that_its_leader_refuses_holds_up_no_other() {
 }
 
 #[tokio::test]
+async fn busy_partitions_take_turns_in_reports_that_are_too_small_for_all() {
+    let node = Node::follower(3);
+    for partition in 0..3 {
+        assert_eq!(node.take(one_record(partition).await), Taken::On);
+    }
+    let at = node.replicas.followed().at(LEADER);
+    let reports = [(); 3].map(|()| {
+        at.hold((0..3).map(id));
+        Vec::from_iter(at.take_held(2).iter().map(|held| held.id.partition))
+    });
+    assert_eq!(reports, [[0, 1], [2, 0], [1, 2]]);
+}
+
+#[tokio::test]
+async fn the_responses_of_all_leaders_fit_into_the_memory_for_them() {
+    let node = Node::follower(1);
+    let Around { around, _events } = Around::new(FOLLOWER, &node, |_| None);
+    let around = Arc::into_inner(around).expect("no task runs");
+    let around = Surroundings { queue_bytes_max: 1 << 30, ..around };
+    for (brokers, expected) in [(3, 8 << 20), (33, 1 << 20)] {
+        let image = around.image.load_full();
+        let known = image.cluster().broker(LEADER).expect("registered").as_ref();
+        let register = |id| RegisterBroker { broker_id: BrokerId(id), ..known.clone() };
+        let new = (3..=brokers).filter(|id| image.cluster().broker(BrokerId(*id)).is_none());
+        let records: Vec<_> = new.map(register).map(MetadataRecord::RegisterBroker).collect();
+        around.image.store(Arc::new(image.apply(&records, image.index() + 1).0));
+        assert_eq!(around.window_max(), expected, "{brokers} brokers");
+    }
+}
+
+#[tokio::test]
 async fn a_follower_that_has_nothing_to_report_sends_keepalives() {
     let node = Node::follower(1);
     let (sent, received) = std::sync::mpsc::sync_channel(100);
