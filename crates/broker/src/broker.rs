@@ -207,6 +207,22 @@ impl Broker {
         }
     }
 
+    /// Calls `on_change` with the number of registered brokers, now and whenever it changes. Returns
+    /// at once on a node that is alone.
+    pub async fn watch_broker_count(&self, on_change: impl Fn(usize)) {
+        let Some(cluster) = &self.cluster else { return };
+        let (mut published, mut known) = (cluster.published.subscribe(), None);
+        loop {
+            let count = self.image.load().cluster().brokers().count();
+            if known.replace(count) != Some(count) {
+                on_change(count);
+            }
+            if published.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// The way to the metadata thread for a request.
     pub(crate) fn controller_for(&self, context: &RequestContext) -> Cow<'_, ControllerHandle> {
         match (context.refusal, &context.failure_slot) {

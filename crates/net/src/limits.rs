@@ -6,7 +6,7 @@ use std::{
     os::fd::RawFd,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -56,6 +56,8 @@ pub struct Limits {
     pub(crate) connections: Connections,
     admission: Mutex<Admission>,
     places: Places,
+    /// Places that connections to other nodes take from clients.
+    reserved_places: AtomicUsize,
     /// Bytes that requests may hold. Checked before a read, charged after it, so that the bytes
     /// held exceed it by one read for each thread and one request at most.
     bound: u64,
@@ -101,6 +103,7 @@ impl Limits {
             connections: Connections::default(),
             admission: Mutex::new(Admission { config: config.clone(), creation_rate }),
             places,
+            reserved_places: AtomicUsize::new(0),
             config,
             metrics,
             bound,
@@ -131,13 +134,23 @@ impl Limits {
         self.show_connections_max(config);
     }
 
+    /// Keeps so many of the places from clients. Open connections stay.
+    pub fn reserve_places(&self, places: usize) {
+        self.reserved_places.store(places, Ordering::Relaxed);
+        self.show_connections_max(&lock(&self.admission).config);
+    }
+
     /// Ends every connection now, whatever it waits for: clients are to look for another process.
     pub fn send_everybody_away(&self) {
         self.connections.order_everybody(Order::Abort);
     }
 
+    fn client_places(&self) -> usize {
+        self.places.connections_max.saturating_sub(self.reserved_places.load(Ordering::Relaxed))
+    }
+
     fn show_connections_max(&self, config: &NetConfig) {
-        let connections_max = config.connections().min(self.places.connections_max);
+        let connections_max = config.connections().min(self.client_places());
         self.metrics.connections_max.set(i64::try_from(connections_max).unwrap_or(i64::MAX));
     }
 
@@ -145,7 +158,7 @@ impl Limits {
     pub(crate) fn admission_bounds(&self, listener: &str, ip: IpAddr, is_own: bool) -> Bounds {
         let Admission { config, .. } = &*lock(&self.admission);
         Bounds {
-            places: self.places.connections_max,
+            places: self.client_places(),
             total: config.connections(),
             listener: config.listener_bounds(listener).connections_max,
             per_ip: config.connections_from(ip),
@@ -476,6 +489,16 @@ mod tests {
         assert_eq!(metrics.connections_max.get(), 50, "more than there are places");
         limits.follow(&NetConfig { connections_max: 7, ..NetConfig::default() });
         assert_eq!(metrics.connections_max.get(), 7);
+    }
+
+    #[test]
+    fn clients_do_not_get_reserved_places() {
+        let metrics = NetMetrics::register(&prometheus::Registry::new()).expect("new names");
+        let places = Places { connections_max: 50, descriptors_end: 100 };
+        let limits = Limits::new(NetConfig::default(), metrics.clone(), places);
+        limits.reserve_places(20);
+        let bounds = limits.admission_bounds("CLIENTS", IpAddr::from([127, 0, 0, 1]), false);
+        assert_eq!((bounds.places, metrics.connections_max.get()), (30, 30));
     }
 
     #[test]

@@ -25,8 +25,15 @@ const WRITING_MAX: u64 = 256;
 /// Files of which parts are being sent, at most: parts of others are copied.
 const SENDING_MAX: u64 = 1024;
 
-/// Connections between a node and others: a few for each of them, a listener and a name server.
+/// Connections with other nodes that are reserved at the start, when the cluster's size is unknown.
 const NODES: u64 = 64;
+/// Connections with one other node, in both directions: Raft's heartbeats, entries and snapshots,
+/// requests, and records.
+const PER_PEER: u64 = 10;
+/// The part of [`NODES`] for the listener, the name server and connections that are being replaced.
+const BESIDE_PEERS: u64 = 14;
+/// Connections of clients with which a node works.
+const CLIENTS_LEAST: u64 = 8;
 
 /// What a node needs descriptors for, as far as its settings say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +112,6 @@ impl OpenFiles {
     /// # Errors
     /// Where they are too few for the node itself and a handful of clients.
     pub fn share(allowed: u64, needs: Needs) -> Result<OpenFiles, TooFewFiles> {
-        const CLIENTS_LEAST: u64 = 8;
         let always = ALWAYS + FOR_A_MOMENT + 2 * needs.listeners + needs.nodes + WAL_BESIDE;
         // Where there is no descriptor for another file, producers wait until one is free again.
         let wal = Share { part: 4, least: needs.wal_files.min(WAL_LEAST), most: needs.wal_files };
@@ -134,6 +140,14 @@ impl OpenFiles {
                 sending: count(sending),
             },
         })
+    }
+
+    /// How many of the clients' descriptors go to other nodes in a cluster of this size.
+    #[must_use]
+    pub fn reserved_for_peers(&self, brokers: usize) -> usize {
+        let needed = PER_PEER * (brokers as u64).saturating_sub(1) + BESIDE_PEERS;
+        let reserved = needed.saturating_sub(NODES).min(self.clients.saturating_sub(CLIENTS_LEAST));
+        usize::try_from(reserved).unwrap_or(usize::MAX)
     }
 
     /// What is left for clients.
@@ -190,6 +204,14 @@ mod tests {
             shared.clients + (shared.admin + reading + writing + sending) as u64
         };
         assert!(given(among) <= given(alone) - NODES / 2, "{among:?} {alone:?}");
+    }
+
+    #[test]
+    fn each_broker_beyond_the_sixth_takes_descriptors_from_clients() {
+        let shared = OpenFiles::share(1024, Needs { nodes: NODES, ..NEEDS }).expect("enough");
+        let reserved =
+            [0, 3, 6, 7, 17, 1000].map(|brokers| shared.reserved_for_peers(brokers) as u64);
+        assert_eq!(reserved, [0, 0, 0, 10, 110, shared.clients - CLIENTS_LEAST]);
     }
 
     #[test]

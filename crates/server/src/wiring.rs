@@ -109,6 +109,11 @@ fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<(
     let problem = node.problem()();
     banner::print(problem, (&dir, known.is_none()), &identity, &sockets.places, admin_address);
     stage.change(Doing::Serving(node.health()));
+    let (broker, limits) = (Arc::clone(&node.broker), Arc::clone(&sockets.limits));
+    runtime.spawn(async move {
+        let reserve = |brokers| limits.reserve_places(open_files.reserved_for_peers(brokers));
+        broker.watch_broker_count(reserve).await;
+    });
     let served = runtime.block_on(serve(sockets, Arc::clone(&node.broker), signals, &stage));
     // A task that does not come to its end must not keep the log from coming to its own.
     runtime.shutdown_timeout(SHUTDOWN_PATIENCE);
