@@ -268,7 +268,7 @@ impl Broker {
         let leaderless = partitions.filter(|(_, partition)| partition.leader.is_none()).count();
         let leaderless = i64::try_from(leaderless).unwrap_or(i64::MAX);
         self.metrics.logs.without_leader.set(leaderless);
-        self.replicas.measure_replication();
+        self.replicas.measure_replication(&image);
         self.replicas.damaged_partitions()
     }
 

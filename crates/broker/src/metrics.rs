@@ -102,7 +102,7 @@ metrics_table! {
         pub bytes_in: IntCounter = counter("tidelog_replication_bytes_in_total");
         /// Bytes of records that other nodes copied from this one.
         pub bytes_out: IntCounter = counter("tidelog_replication_bytes_out_total");
-        /// Partitions led here that have a replica which is not in sync.
+        /// Partitions led here with a replica out of sync, not counting those being added.
         pub under_replicated: IntGauge = gauge("tidelog_partitions_under_replicated");
         /// Partitions led here that refuse writes with acks=all: too few replicas are in sync.
         pub under_min_isr: IntGauge = gauge("tidelog_partitions_under_min_isr");

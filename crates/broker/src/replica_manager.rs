@@ -179,13 +179,15 @@ impl ReplicaManager {
 
     /// Counts the partitions led here that lack replicas in sync, and how far each follower is
     /// behind.
-    pub(crate) fn measure_replication(&self) {
+    pub(crate) fn measure_replication(&self, image: &MetadataImage) {
         let (mut under_replicated, mut under_min_isr) = (0, 0);
         let mut lags: BTreeMap<BrokerId, i64> = BTreeMap::new();
         let topics = self.topics();
         let led = topics.iter().flat_map(|topic| topic.hosted_here());
-        for replication in led.filter_map(|partition| partition.replication()) {
-            under_replicated += i64::from(replication.in_sync <= replication.lags.len());
+        for partition in led {
+            let Some(replication) = partition.replication() else { continue };
+            let state = image.topics().partition(partition.id());
+            under_replicated += i64::from(state.is_some_and(|state| state.is_under_replicated()));
             under_min_isr += i64::from(replication.is_under_min_isr);
             for (follower, lag) in replication.lags {
                 let greatest = lags.entry(follower).or_default();

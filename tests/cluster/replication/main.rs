@@ -17,6 +17,7 @@ mod a_full_disk_keeps_no_node_from_voting;
 mod a_full_disk_stops_no_partition;
 mod a_hanging_disk_stops_no_partition;
 mod a_java_service_outlives_any_node;
+mod a_move_is_no_fault;
 mod a_node_is_replaced_under_load;
 mod a_returned_node_leads_again;
 mod a_slow_follower_slows_producers;

@@ -84,7 +84,8 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
     let responding = brokers.iter().filter(|broker| broker.answers).map(|broker| broker.id.into());
     let level = Level::of(&mut cluster, responding.collect()).await;
     let without_leader = partitions::without_leader(&cluster.metadata.topics);
-    problems.extend(partitions::problems(&cluster.metadata.topics, &without_leader));
+    let adding = partitions::adding_replicas(&mut cluster).await;
+    problems.extend(partitions::problems(&cluster.metadata.topics, &without_leader, &adding));
     let single_copy = partitions::single_copy(&cluster.metadata.topics, brokers.len());
     let own = cluster.metadata.topics.iter().filter(|topic| !topic.is_internal);
     let partitions: Vec<usize> = own.map(|topic| topic.partitions.len()).collect();

@@ -1,14 +1,23 @@
 //! Partitions that nobody can use, or that have fewer copies than they should.
 
-use kafka_protocol::messages::metadata_response::{
-    MetadataResponsePartition, MetadataResponseTopic,
+use std::collections::BTreeMap;
+
+use kafka_protocol::messages::{
+    ListPartitionReassignmentsRequest,
+    metadata_response::{MetadataResponsePartition, MetadataResponseTopic},
 };
 use serde_json::{Value, json};
 
-use crate::output::{count, some_of};
+use crate::{
+    cluster::Cluster,
+    output::{count, some_of},
+};
 
 /// Topics that are named at most for each kind of problem.
 const TOPICS_MAX: usize = 10;
+
+/// How many replicas reassignments are adding, by topic and partition.
+pub(super) type AddingReplicas = BTreeMap<(String, i32), usize>;
 
 /// Some partitions of one topic.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,21 +41,43 @@ impl Of {
 
 /// Partitions that nobody can use.
 pub(super) fn without_leader(topics: &[MetadataResponseTopic]) -> Vec<Of> {
-    find(topics, |partition| partition.leader_id.0 < 0)
+    find(topics, |_, partition| partition.leader_id.0 < 0)
+}
+
+/// Lists the reassignments, if any partition looks under-replicated. Without a
+/// response, replicas that are being added count as missing.
+pub(super) async fn adding_replicas(cluster: &mut Cluster) -> AddingReplicas {
+    let mut adding = AddingReplicas::new();
+    let is_needed = !under_replicated(&cluster.metadata.topics, &adding).is_empty();
+    let version = cluster.version::<ListPartitionReassignmentsRequest>(0..=0);
+    let Some(version) = version.filter(|_| is_needed) else { return adding };
+    let request = ListPartitionReassignmentsRequest::default()
+        .with_timeout_ms(cluster.timeout_ms())
+        .with_topics(None);
+    let Ok(response) = cluster.ask(&request, version).await else { return adding };
+    for topic in response.topics {
+        for partition in topic.partitions {
+            let key = (topic.name.to_string(), partition.partition_index);
+            adding.insert(key, partition.adding_replicas.len());
+        }
+    }
+    adding
 }
 
 /// The topics that have a partition with one replica. Always empty for a single broker, which can
 /// hold no second copy.
 pub(super) fn single_copy(topics: &[MetadataResponseTopic], brokers: usize) -> Vec<String> {
-    let found = find(topics, |partition| partition.replica_nodes.len() == 1);
+    let found = find(topics, |_, partition| partition.replica_nodes.len() == 1);
     found.into_iter().filter(|_| brokers > 1).map(|of| of.topic).collect()
 }
 
 /// One sentence for each kind of problem.
-pub(super) fn problems(topics: &[MetadataResponseTopic], leaderless: &[Of]) -> Vec<String> {
-    let few_copies = find(topics, |partition| {
-        partition.leader_id.0 >= 0 && partition.isr_nodes.len() < partition.replica_nodes.len()
-    });
+pub(super) fn problems(
+    topics: &[MetadataResponseTopic],
+    leaderless: &[Of],
+    adding: &AddingReplicas,
+) -> Vec<String> {
+    let few_copies = under_replicated(topics, adding);
     [("without a leader", leaderless), ("with fewer copies than they should have", &few_copies)]
         .into_iter()
         .filter(|(_, found)| !found.is_empty())
@@ -57,16 +88,25 @@ pub(super) fn problems(topics: &[MetadataResponseTopic], leaderless: &[Of]) -> V
         .collect()
 }
 
+/// Replicas that a reassignment is adding don't count as missing (KIP-352).
+fn under_replicated(topics: &[MetadataResponseTopic], adding: &AddingReplicas) -> Vec<Of> {
+    find(topics, |topic, partition| {
+        let missing = partition.replica_nodes.len().saturating_sub(partition.isr_nodes.len());
+        let added = adding.get(&(topic.to_owned(), partition.partition_index));
+        partition.leader_id.0 >= 0 && missing > added.copied().unwrap_or(0)
+    })
+}
+
 /// By topic, so that one with many partitions hides no other.
 fn find(
     topics: &[MetadataResponseTopic],
-    is_wrong: fn(&MetadataResponsePartition) -> bool,
+    is_wrong: impl Fn(&str, &MetadataResponsePartition) -> bool,
 ) -> Vec<Of> {
     let wrong = |topic: &MetadataResponseTopic| {
-        let partitions = topic.partitions.iter().filter(|partition| is_wrong(partition));
+        let topic_name = topic.name.as_ref().map_or(String::new(), |name| name.to_string());
+        let partitions = topic.partitions.iter().filter(|it| is_wrong(&topic_name, it));
         let mut partitions: Vec<i32> = partitions.map(|p| p.partition_index).collect();
         partitions.sort_unstable();
-        let topic_name = topic.name.as_ref().map_or(String::new(), |name| name.to_string());
         let found = Of { is_internal: topic.is_internal, topic: topic_name, partitions };
         (!found.partitions.is_empty()).then_some(found)
     };
@@ -111,7 +151,7 @@ mod tests {
         let topics = [topic("__i", &[-1; 12]), topic("b", &[1, -1, 2]), topic("a", &[-1])];
         let leaderless = without_leader(&topics);
         assert_eq!(
-            problems(&topics, &leaderless),
+            problems(&topics, &leaderless, &AddingReplicas::new()),
             [
                 "14 partitions without a leader: a-0; b-1; __i-0, __i-1, __i-2, __i-3, __i-4, \
                  __i-5, __i-6, __i-7, __i-8, __i-9, ...",
@@ -119,7 +159,7 @@ mod tests {
             ]
         );
         assert_eq!(leaderless[1].to_json(), json!({ "topic": "b", "partitions": [1] }));
-        assert_eq!(problems(&topics[2..], &[]), Vec::<String>::new());
+        assert_eq!(problems(&topics[2..], &[], &AddingReplicas::new()), Vec::<String>::new());
     }
 
     #[test]
@@ -135,7 +175,7 @@ mod tests {
     #[test]
     fn many_topics_are_counted() {
         let topics: Vec<_> = (10..22).map(|n| topic(&format!("t{n}"), &[-1])).collect();
-        let found = problems(&topics, &without_leader(&topics));
+        let found = problems(&topics, &without_leader(&topics), &AddingReplicas::new());
         assert!(
             found[0].starts_with("12 partitions without a leader: t10-0; t11-0; "),
             "{found:?}"

@@ -28,8 +28,8 @@ pub struct Reassignment {
 impl Controller {
     /// Plans moves, each for itself. Answers come in the order of the request.
     ///
-    /// New replicas are added first. Once all that are to stay are in sync, the others go, with the
-    /// change that says so. `allow_factor_change` lets the number of replicas change.
+    /// New replicas are added first. Once they are in sync, and enough replicas with them, the
+    /// removed ones go. `allow_factor_change` lets the number of replicas change.
     pub fn alter_reassignments(
         &self,
         wanted: &[Reassignment],

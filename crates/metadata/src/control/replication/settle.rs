@@ -39,6 +39,12 @@ impl PartitionRegistration {
         self.replicas.iter().copied().filter(is_complete)
     }
 
+    /// Whether fewer replicas are in sync than the partition had before any reassignment (KIP-352).
+    #[must_use]
+    pub fn is_under_replicated(&self) -> bool {
+        self.isr.len() + self.adding_replicas.len() < self.replicas.len()
+    }
+
     /// Whether replicas are being added or removed.
     #[must_use]
     pub fn is_reassigned(&self) -> bool {
@@ -61,7 +67,7 @@ pub(crate) fn settle(
     }
     let mut complete: Vec<BrokerId> = state.complete().collect();
     state.isr.retain(|id| state.replicas.contains(id) && cluster.is_active(*id));
-    if finish_reassignment(state) {
+    if finish_reassignment(state, rules) {
         complete.retain(|id| state.replicas.contains(id));
     }
     if state.isr.is_empty() && !state.awaits_best_log() {
@@ -96,17 +102,21 @@ fn heir(
     active.or(state.leader.filter(|leader| complete.contains(leader) && is_alive(*leader)))
 }
 
-/// Ends a reassignment as soon as all that are to stay are in sync; says whether it did.
-fn finish_reassignment(state: &mut PartitionRegistration) -> bool {
-    let removed = &state.removing_replicas;
-    let mut kept = state.replicas.iter().filter(|id| !removed.contains(id));
-    if !state.is_reassigned() || !kept.all(|id| state.isr.contains(id)) {
+/// Ends a reassignment once all new replicas are in sync, if that leaves `min.insync.replicas` in
+/// sync. A replica that stays may be down. Returns whether it ended.
+fn finish_reassignment(state: &mut PartitionRegistration, rules: ElectionRules) -> bool {
+    if !state.is_reassigned() || !state.adding_replicas.iter().all(|id| state.isr.contains(id)) {
         return false;
     }
-    state.replicas.retain(|id| !removed.contains(id));
-    state.isr.retain(|id| !removed.contains(id));
-    state.adding_replicas.clear();
-    state.removing_replicas.clear();
+    let mut finished = state.clone();
+    let removed = std::mem::take(&mut finished.removing_replicas);
+    finished.replicas.retain(|id| !removed.contains(id));
+    finished.isr.retain(|id| !removed.contains(id));
+    finished.adding_replicas.clear();
+    if finished.isr.len() < finished.min_insync_replicas(rules.min_insync_replicas) {
+        return false;
+    }
+    *state = finished;
     true
 }
 

@@ -81,6 +81,28 @@ fn old_replicas_go_once_all_new_ones_are_in_sync() {
 }
 
 #[test]
+fn a_move_completes_beside_a_replica_that_is_down_if_the_minimum_stays_in_sync() {
+    for (minimum, target, expected) in [
+        (1, &[3, 2][..], "3: 3,2 in sync 3"),
+        (2, &[1, 2, 3], "1: 1,2,3 in sync 1,3"),
+        (2, &[3, 2], "1: 3,2,1 in sync 1,3 adding 3 removing 1"),
+    ] {
+        let mut test = four();
+        let record = MetadataRecord::Config {
+            resource: crate::record::ConfigResource::Topic("topic".to_owned()),
+            key: "min.insync.replicas".to_owned(),
+            value: Some(minimum.to_string()),
+        };
+        test.play(ControllerResult { records: vec![record], response: () });
+        test.fence(2).expect("its present registration");
+        reassign(&mut test, target).expect("known brokers");
+        assert!(test.partition("topic", 0).is_reassigned(), "3 has nothing yet");
+        in_sync(&mut test, &[1, 3]);
+        assert_eq!(state(&test), expected);
+    }
+}
+
+#[test]
 fn what_needs_no_new_replica_is_done_at_once() {
     let mut test = four();
     reassign(&mut test, &[2, 1]).expect("known brokers");
