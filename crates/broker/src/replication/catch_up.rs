@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tidelog_types::{Offset, TopicIdPartition};
 
 /// The smallest window, and the first one.
-const WINDOW_BYTES_MIN: usize = 256 << 10;
+const WINDOW_BYTES_MIN: usize = 128 << 10;
 /// The largest window.
 const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// The delay that catching up may add. A slow disk's delay varies by one sync without any queue, so
