@@ -86,11 +86,14 @@ impl CatchUpWindow {
         while let Some(sent) = self.take_oldest(id, end_offset) {
             let delay = now.saturating_sub(sent.sent_at);
             self.base_delay = if sent.is_probe { delay } else { self.base_delay.min(delay) };
-            if delay > 2 * self.base_delay + QUEUE_DELAY_MAX {
+            let tolerated = 2 * self.base_delay + QUEUE_DELAY_MAX;
+            if delay > tolerated {
                 let halved = self.window_bytes.saturating_sub(sent.bytes / 2);
                 self.window_bytes = halved.max(WINDOW_BYTES_MIN);
             } else if sent.fills_window {
-                self.window_bytes = (self.window_bytes + sent.bytes).min(WINDOW_BYTES_MAX);
+                // The window doubles in each round trip only while twice the delay is tolerated.
+                let growth = if 2 * delay <= tolerated { sent.bytes } else { sent.bytes / 4 };
+                self.window_bytes = (self.window_bytes + growth).min(WINDOW_BYTES_MAX);
             }
             self.progress_at = now;
         }
@@ -142,7 +145,7 @@ mod tests {
     #[test]
     fn catching_up_uses_the_bottleneck_and_keeps_its_queue_short() {
         for (rate, delay_ms, queue_ms_max) in
-            [(2 << 20, 5, 600), (20 << 20, 5, 300), (20 << 20, 130, 600), (500 << 20, 5, 100)]
+            [(2 << 20, 5, 400), (20 << 20, 5, 200), (20 << 20, 130, 400), (500 << 20, 5, 100)]
         {
             let (queue, copied) = copy(rate, Duration::from_millis(delay_ms));
             assert!(queue.as_millis() <= queue_ms_max, "{rate} B/s, {delay_ms} ms: {queue:?}");
