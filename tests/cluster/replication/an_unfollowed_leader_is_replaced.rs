@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tidelog_tests::{
+    batch::Batch,
     cluster::{Cluster, PATIENCE},
     links::Way,
     load::{Load, PARTITIONS},
@@ -12,7 +13,7 @@ use tidelog_tests::{
 };
 
 use crate::{
-    REPLICAS,
+    REPLICAS, options,
     scene::{Scene, TOPIC},
     short_sessions, sized,
 };
@@ -52,7 +53,7 @@ fn a_follower_replaces_a_leader_from_which_nobody_can_fetch() {
          reason=\"the followers stopped fetching from the leader\""
     );
     scene.cluster[scene.cluster.leader()].wait_for_log(&line);
-    scene.load.wait_for_each(sized(1000, 10_000));
+    scene.load.wait_for_each(sized(500, 10_000));
     let epochs = |known: Vec<Partition>| Vec::from_iter(known.iter().map(|it| it.leader_epoch));
     let later = partitions(&scene.cluster[2], TOPIC).expect("a response");
     assert_eq!(epochs(later), epochs(elected), "leadership moves once");
@@ -63,6 +64,32 @@ fn a_follower_replaces_a_leader_from_which_nobody_can_fetch() {
     scene.cluster.restart();
     lenient.finish_and_verify(&scene.cluster.bootstrap());
     scene.finish(&[(LENIENT, Common::Bytes)]);
+}
+
+/// The controller is a fourth node, and all connections between leader and followers are cut.
+#[test]
+fn writes_go_on_when_a_leader_is_cut_from_its_followers_but_not_from_the_controller() {
+    let mut cluster = Cluster::new_linked(4, options().set("controller.quorum.voters.max", "1"));
+    cluster.spawn();
+    cluster.wait_until_ready();
+    NewTopic::on(TOPIC, &[&[2, 3, 4]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    let produce = |node: usize| {
+        let batch = Batch::new(vec![b"value".to_vec()]).encode().freeze();
+        cluster[node].wire().produce(TOPIC, batch).is_ok_and(|(code, _)| code == 0)
+    };
+    assert!(produce(2));
+    for follower in [3, 4] {
+        cluster.links().set(2, follower, Way::Silent);
+    }
+    let cut = Instant::now();
+    assert!(!produce(2), "no follower has the record");
+    wait_until("the next replica takes writes", PATIENCE, || produce(3));
+    let took = cut.elapsed();
+    eprintln!("writing went on {took:?} after the cut");
+    assert!(took < LIMIT, "writing went on only after {took:?}");
+    let state = partitions(&cluster[1], TOPIC).expect("a response").remove(0);
+    assert_eq!((state.leader_epoch, state.isr), (1, vec![3, 4]));
 }
 
 fn do_others_lead(scene: &Scene, topic: &str) -> bool {

@@ -21,7 +21,7 @@ pub struct LeaderIsolation {
 
 impl Controller {
     /// Returns the next leader and its ISR if too few followers fetch from the present leader, and
-    /// a complete replica can reach enough of the other replicas.
+    /// enough of the other replicas can reach a complete one.
     ///
     /// The old leader leaves the ISR. So the successor's writes don't wait for it, and it is not
     /// elected as preferred leader before it has fetched from the successor.
@@ -41,7 +41,9 @@ impl Controller {
             return None;
         }
         let is_usable = |id: &BrokerId| is_follower(id) && responsive.contains(id);
-        let can_follow = |id: BrokerId, leader: BrokerId| id != leader && is_usable(&id);
+        let can_follow = |id: BrokerId, leader: BrokerId| {
+            id != leader && is_usable(&id) && self.reachability.reaches(id, leader)
+        };
         let has_enough_followers = |leader: &BrokerId| {
             followers().filter(|id| can_follow(*id, *leader)).count() >= followers_needed
         };
@@ -49,8 +51,10 @@ impl Controller {
             .complete()
             .filter(is_usable)
             .filter(|id| state.isr.contains(id) || !recently_isolated.contains(id));
+        let mut candidates: Vec<_> = candidates.filter(has_enough_followers).collect();
+        candidates.sort_by_key(|id| !state.isr.contains(id));
         let successor =
-            candidates.filter(has_enough_followers).min_by_key(|id| !state.isr.contains(id))?;
+            self.reachability.best_leader(candidates.into_iter(), state, self.image.cluster())?;
         let in_sync = state.isr.iter().copied().filter(|id| can_follow(*id, successor));
         Some((successor, [successor].into_iter().chain(in_sync).collect()))
     }

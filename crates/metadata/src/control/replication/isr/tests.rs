@@ -1,6 +1,9 @@
 //! Who is taken into an ISR, who leaves it, and who leads then.
 
-use tidelog_types::{Uuid, replication::IsrState};
+use tidelog_types::{
+    Uuid,
+    replication::{BrokenLinks, IsrState},
+};
 
 use super::*;
 use crate::{
@@ -165,6 +168,19 @@ fn leadership_moves_only_if_all_followers_stopped_fetching_and_can_go_on_togethe
         let result = ask_isolated(&mut test, &[1], &isolation(silent, responsive, &[]));
         assert_eq!(result.err(), (expected.0 != Some(1)).then_some(ErrorCode::NewLeaderElected));
         assert_eq!(state(&test), expected, "{minimum} {silent:?} {responsive:?}");
+    }
+}
+
+#[test]
+fn the_successor_of_an_isolated_leader_is_one_that_the_other_follower_reaches() {
+    for (cuts, leader) in [(&[(3, 2)][..], 3), (&[(2, 3)], 2), (&[(2, 3), (3, 2)], 1)] {
+        let mut test = three(2);
+        for (from, to) in cuts {
+            let links = BrokenLinks { outbound: vec![BrokerId(*to)], inbound: Vec::new() };
+            test.controller.reachability_mut().report(BrokerId(*from), Some(links));
+        }
+        let _ = ask_isolated(&mut test, &[1], &isolation(&[2, 3], &[1, 2, 3], &[]));
+        assert_eq!(state(&test).0, Some(leader), "{cuts:?}");
     }
 }
 
