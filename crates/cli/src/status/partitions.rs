@@ -169,7 +169,7 @@ mod tests {
         let topics = [topic("pair", &[1]), single];
         assert_eq!(single_copy(&topics, 3), ["single"]);
         assert_eq!(single_copy(&topics, 1), [""; 0]);
-        assert_eq!(problems(&topics, &[]), [""; 0]);
+        assert_eq!(problems(&topics, &[], &AddingReplicas::new()), [""; 0]);
     }
 
     #[test]
