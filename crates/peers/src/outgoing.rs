@@ -127,7 +127,7 @@ impl Outgoing {
     }
 
     pub(crate) fn round_trip(&self) -> Option<Duration> {
-        lock(&self.link.round_trips).slow()
+        lock(&self.link.round_trips).typical()
     }
 }
 

@@ -377,7 +377,7 @@ impl Peers {
         BrokenLinks { outbound: down(PeersInner::is_up), inbound: down(PeersInner::is_reached_by) }
     }
 
-    /// How long a node takes to acknowledge a message: the 99th percentile of the last 100. `None`
+    /// How long a node takes to acknowledge a message: the median of the last 100. `None`
     /// until it was reached.
     #[must_use]
     pub fn round_trip(&self, raft_id: u64) -> Option<Duration> {
