@@ -207,8 +207,8 @@ impl Broker {
         }
     }
 
-    /// Calls `on_change` with the number of registered brokers, now and whenever it changes. Returns
-    /// at once on a node that is alone.
+    /// Calls `on_change` with the number of registered brokers, now and whenever it changes.
+    /// Returns at once on a node that is alone.
     pub async fn watch_broker_count(&self, on_change: impl Fn(usize)) {
         let Some(cluster) = &self.cluster else { return };
         let (mut published, mut known) = (cluster.published.subscribe(), None);

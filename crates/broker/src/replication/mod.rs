@@ -38,7 +38,7 @@ pub(crate) use self::{
 };
 use crate::{cluster::Cluster, metrics::BrokerMetrics, replica_manager::ReplicaManager};
 
-/// Memory for the fetch responses from all leaders together, and as much for those to all followers.
+/// Memory for the fetch responses from all leaders, and as much for those to all followers.
 const FETCH_MEMORY_MAX: usize = 64 << 20;
 /// Fetch requests in flight between one follower and one leader.
 const FETCHES_IN_FLIGHT_MAX: usize = 2;
