@@ -63,6 +63,13 @@ groups:
           summary: "Partitions keep changing their leaders"
           description: "{{ $value | humanize }} changes in half an hour. Each interrupts clients for a moment. Some node keeps failing and returning."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#partitionleadersunstable"
+      - alert: TruncatedRecords
+        expr: tidelog_log_truncated_files{job="tidelog"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has truncated records after an election with loss"
+          description: "The node keeps a copy for 7 days. `tidelog wal truncated` lists and prints the records."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#truncatedrecords"
       - alert: ClockSkewed
         expr: abs(tidelog_clock_skew_seconds{job="tidelog"}) > 30
         for: 2m

@@ -43,6 +43,22 @@ tests:
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#partitionswithoutleader
       - {alertname: PartitionsWithoutLeader, eval_time: 6m, exp_alerts: []}
 
+  - name: TruncatedRecords fires at once and ends with the last file
+    interval: 15s
+    input_series:
+      - {series: 'tidelog_log_truncated_files{job="tidelog",instance="a"}', values: '0x8 2x8 0x8'}
+    alert_rule_test:
+      - {alertname: TruncatedRecords, eval_time: 1m, exp_alerts: []}
+      - alertname: TruncatedRecords
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a}
+            exp_annotations:
+              summary: a has truncated records after an election with loss
+              description: The node keeps a copy for 7 days. `tidelog wal truncated` lists and prints the records.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#truncatedrecords
+      - {alertname: TruncatedRecords, eval_time: 6m, exp_alerts: []}
+
   - name: TooFewReplicasInSync fires after a minute and resolves
     interval: 15s
     input_series:

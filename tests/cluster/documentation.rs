@@ -19,13 +19,14 @@ use tidelog_tests::{
 /// Programs whose examples run. An example of any other has its path and flags looked at.
 const RUN: &[&str] = &["tidelog", "kcat", "printf", "echo", "seq", "curl"];
 /// Commands that take long, serve until they are ended, judge what differs from run to run, or need
-/// a stopped node.
+/// a stopped node or an election with loss.
 const LONG: &[&str] = &[
     "bench sweep",
     "bench verify",
     "bench compare",
     "tidelog serve",
     "wal accept-loss",
+    "wal truncated",
     "raft lead-alone",
 ];
 /// A load runs if it says that it is as short as this.

@@ -1,15 +1,15 @@
 //! What the broker counts. Every child is resolved once, never per request.
 
 use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
+    sync::{Arc, Mutex, OnceLock},
+    time::{Duration, Instant},
 };
 
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry,
 };
-use tidelog_journal::metrics_table;
+use tidelog_journal::{lock, metrics_table};
 use tidelog_net::service::Phase;
 use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;
@@ -22,10 +22,14 @@ const SECONDS: &[f64] = &[
     0.1, 0.25, 0.5, 1.0, 2.5, 10.0,
 ];
 
+/// How long `tidelog status` reports an election with loss.
+const UNCLEAN_ELECTION_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
+
 /// The broker's metrics.
 #[derive(Debug)]
 pub struct BrokerMetrics {
     apis: Vec<ApiMetrics>,
+    last_unclean_election: Mutex<Option<Instant>>,
     /// What producers send.
     pub produce: ProduceMetrics,
     /// What consumers fetch.
@@ -141,6 +145,7 @@ impl BrokerMetrics {
                          negative if it is behind. On a single node, the forward jump that it ignores.";
         Ok(BrokerMetrics {
             apis: register_apis(registry)?,
+            last_unclean_election: Mutex::default(),
             produce: ProduceMetrics::register(registry)?,
             fetch: FetchMetrics::register(registry)?,
             logs: LogMetrics::register(registry)?,
@@ -149,6 +154,18 @@ impl BrokerMetrics {
             clock_skew_seconds: gauge(registry, "tidelog_clock_skew_seconds", skew_help)?,
             coordinator: Arc::new(CoordinatorMetrics::register(registry)?),
         })
+    }
+
+    /// Counts an election that may have lost acknowledged records.
+    pub(crate) fn count_unclean_election(&self) {
+        self.replication.unclean_elections.inc();
+        *lock(&self.last_unclean_election) = Some(Instant::now());
+    }
+
+    /// Whether this broker has held such an election in the last hour.
+    pub(crate) fn has_recent_unclean_election(&self) -> bool {
+        let last = *lock(&self.last_unclean_election);
+        last.is_some_and(|at| at.elapsed() < UNCLEAN_ELECTION_REPORTED_FOR)
     }
 
     /// One API's metrics.

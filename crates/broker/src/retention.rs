@@ -52,6 +52,7 @@ impl Retention {
     /// One round of the thread.
     pub fn search(&self) {
         self.wal.run_retention(self.clock.expiry_ms());
+        self.wal.delete_truncated(|records| records.is_expired(self.clock.expiry_ms()));
         self.measure();
     }
 

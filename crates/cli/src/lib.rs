@@ -36,8 +36,10 @@ use std::{
 use tokio::{runtime::Builder, select, signal::ctrl_c};
 
 pub use args::{BrokerArgs, ClientCommand, Output};
+pub use consume::write_batch_json;
 use failure::{Exit, Failure};
 pub use later::Later;
+pub use position::local_time;
 
 /// Does what the command line asks, and says what went wrong.
 pub fn run(command: ClientCommand) -> ExitCode {

@@ -44,7 +44,8 @@ pub(crate) fn show_time<Z: TimeZone<Offset: std::fmt::Display>>(time: &DateTime<
 }
 
 /// A record's time as people here read it.
-pub(crate) fn local_time(timestamp_ms: i64) -> String {
+#[must_use]
+pub fn local_time(timestamp_ms: i64) -> String {
     let time = DateTime::from_timestamp_millis(timestamp_ms);
     time.map_or_else(|| timestamp_ms.to_string(), |time| show_time(&time.with_timezone(&Local)))
 }

@@ -17,6 +17,7 @@ pub mod fetch;
 pub mod frame;
 pub mod header;
 pub mod leader_hint;
+pub mod loss_report;
 pub mod outgoing;
 pub mod produce;
 pub mod recompression;

@@ -15,6 +15,7 @@ use crate::{
     lead_alone::LeadAlone,
     look::{Output, RaftCommand, WalCommand},
     settings::{Given, Origin, Remark},
+    truncated::Truncated,
 };
 
 /// A Kafka-compatible streaming broker: an acknowledged record is on disk.
@@ -76,6 +77,8 @@ pub enum LogCommand {
     Look(WalCommand),
     /// Gives up the lost records of a stopped node, so that their partitions refuse nothing.
     AcceptLoss(AcceptLoss),
+    /// Lists, prints or deletes the records that a node truncated after an election with loss.
+    Truncated(Truncated),
 }
 
 /// Which settings to print.

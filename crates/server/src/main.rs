@@ -25,6 +25,7 @@ mod sole_seed;
 mod stage;
 mod strangers;
 mod topic_names;
+mod truncated;
 mod wiring;
 
 use std::{
@@ -59,6 +60,9 @@ fn main() -> ExitCode {
         Some(Command::Config(ConfigCommand::Check { file, output })) => check(file, output),
         Some(Command::Wal(LogCommand::AcceptLoss(args))) => {
             accept_loss::run(&args).unwrap_or_else(|error| complain(&with_causes(&error), 1))
+        }
+        Some(Command::Wal(LogCommand::Truncated(args))) => {
+            truncated::run(&args).unwrap_or_else(|error| complain(&with_causes(&error), 1))
         }
         Some(Command::Wal(LogCommand::Look(command))) => match look::wal(&command) {
             Ok(true) => ExitCode::SUCCESS,

@@ -23,6 +23,7 @@ impl Filler {
     /// Has appends refused if a file is wanted and there is no room for one: before anybody is
     /// served, so that a disk too small is not taken for a node that is ready.
     pub(crate) fn check_room(&self) {
+        self.shard.free_truncated();
         if self.shard.pool.wants_file() && !self.shard.pool.has_room() {
             self.refuse();
         }
@@ -33,6 +34,7 @@ impl Filler {
         if self.shard.queue().is_closing && self.shard.is_writer_done() {
             return Ok(Step::Done);
         }
+        self.shard.free_truncated();
         if self.shard.is_disk_full() {
             // Appends are refused until there is a file again.
             self.shard.pool.hurry();

@@ -43,6 +43,7 @@ mod staging;
 mod stepped;
 mod swap_desk;
 mod threads;
+mod truncated;
 pub mod wal;
 mod writer;
 
@@ -63,6 +64,7 @@ pub use reservations::{Reservation, ReserveTicket};
 pub use segment::{SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport};
 #[cfg(any(test, feature = "test-fs"))]
 pub use stepped::{SteppedCleaner, SteppedWal};
+pub use truncated::{KeepError, TruncatedRecords};
 pub use wal::{CutReport, Recovered, Wal};
 
 // Fuzz bodies name the crate from outside.

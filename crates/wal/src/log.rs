@@ -165,8 +165,8 @@ pub struct LogDamage {
 /// One partition's log. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Log {
-    inner: Arc<LogInner>,
-    shard: Arc<Shard>,
+    pub(crate) inner: Arc<LogInner>,
+    pub(crate) shard: Arc<Shard>,
 }
 
 impl Log {

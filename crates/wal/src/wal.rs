@@ -127,6 +127,7 @@ impl Wal {
         let Recovery { shard, chain, segments, files, recovered, checkpoint_number } =
             recover(config, fs, metrics)?;
         shard.unknown_suspect.store(recovered.unknown_suspect, Ordering::Release);
+        shard.recover_truncated();
         let shard = Arc::new(shard);
         let steppers = Steppers {
             writer: Writer::new(Arc::clone(&shard), chain),
@@ -340,7 +341,6 @@ impl Wal {
         }
     }
 
-    #[cfg(any(test, feature = "test-fs"))]
     pub(crate) fn shard(&self) -> &Arc<Shard> {
         &self.shard
     }

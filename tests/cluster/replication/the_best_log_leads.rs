@@ -1,6 +1,7 @@
 //! After a restore, the replica with the best log leads, whatever the metadata says.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::Path,
     process::{Command, Output},
@@ -13,7 +14,7 @@ use tidelog_tests::{
     batch::{self, Batch},
     cluster::{Cluster, PATIENCE},
     node::{Node, Options},
-    programs::{finish, tidelog, wait_until},
+    programs::{files_below, finish, tidelog, wait_until},
     topics::{NewTopic, leader_of, partitions, wait_until_in_sync},
 };
 
@@ -21,6 +22,7 @@ use crate::{REPLICAS, options};
 
 const TOPIC: &str = "orders";
 const ELECTED_WITH_LOSS: &str = "elected the best log; acknowledged records may be lost";
+const TRUNCATED: &str = "truncated records after an election with loss; they are kept";
 const REPORTED: &str = "asks the controller to elect the best log";
 
 #[test]
@@ -70,6 +72,50 @@ fn snapshots_of_different_age_lose_no_record_that_one_of_them_holds() {
     assert_eq!(read(&cluster), values(0..31));
 }
 
+/// Node 3 knows from its high watermark that its records were acknowledged, but the others have
+/// acknowledged new ones at the same offsets.
+#[test]
+fn records_that_lose_an_election_are_kept_until_their_topic_is_deleted() {
+    let expected = [REPORTED, ELECTED_WITH_LOSS, TRUNCATED];
+    let mut cluster = start(expected.iter().fold(options(), |all, line| all.expect_log(line)));
+    write(&cluster, 0..10);
+    [1, 2].into_iter().for_each(|node| take_snapshot(&mut cluster, node));
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    write(&cluster, 10..19);
+    // The followers learn the high watermark with the next batch.
+    write(&cluster, 19..20);
+    assert!(cluster[3].terminate().success());
+    cluster.kill();
+    [1, 2].into_iter().for_each(|node| restore_snapshot(&cluster, node));
+    start_without_node_3(&mut cluster);
+    write(&cluster, 20..25);
+    cluster.restart();
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    assert_eq!(read(&cluster), values((0..10).chain(20..25)));
+
+    cluster[3].wait_for_log(REPORTED);
+    let warning = cluster[3].log().into_iter().find(|line| line.contains(TRUNCATED));
+    let warning = warning.expect("a warning");
+    assert!(warning.contains("orders-0") && warning.contains("/truncated/"), "{warning}");
+    let data_dir = cluster[3].dir().to_str().expect("a UTF-8 path");
+    let printed = command(&["wal", "truncated", "--records", "--data-dir", data_dir]).stdout;
+    let value = |line: &str| {
+        let record: serde_json::Value = serde_json::from_str(line).expect("JSON");
+        record["value"].as_str().expect("a value").to_owned()
+    };
+    let kept: BTreeSet<_> = String::from_utf8_lossy(&printed).lines().map(value).collect();
+    assert_eq!(Vec::from_iter(kept), values(10..20));
+    let status = command(&["status", "--bootstrap-servers", &cluster[1].bootstrap()]);
+    let text = String::from_utf8_lossy(&status.stdout);
+    assert_eq!(status.status.code(), Some(5), "{text}");
+    assert!(text.contains("broker 3 keeps 1 file") && text.contains("may have lost"), "{text}");
+
+    assert_eq!(cluster[1].wire().delete_topic(TOPIC).expect("a response"), 0);
+    wait_until("the copy is deleted", PATIENCE, || {
+        files_below(&cluster[3].dir().join("truncated")).is_empty()
+    });
+}
+
 fn start(options: Options) -> Cluster {
     let cluster = Cluster::start(3, options.small_bounds());
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
@@ -116,8 +162,8 @@ fn command(arguments: &[&str]) -> Output {
     finish(command, "")
 }
 
-fn values(numbers: impl Iterator<Item = usize>) -> Vec<Vec<u8>> {
-    numbers.map(|number| format!("record {number}").into_bytes()).collect()
+fn values(numbers: impl Iterator<Item = usize>) -> Vec<String> {
+    numbers.map(|number| format!("record {number}")).collect()
 }
 
 fn leader(cluster: &Cluster) -> &Node {
@@ -126,14 +172,15 @@ fn leader(cluster: &Cluster) -> &Node {
 
 /// Writes one batch with `acks=all`. A retry can store it twice, which [`read`] allows for.
 fn write(cluster: &Cluster, numbers: impl Iterator<Item = usize>) {
-    let batch = Batch::new(values(numbers)).encode().freeze();
+    let batch =
+        Batch::new(values(numbers).into_iter().map(String::into_bytes).collect()).encode().freeze();
     wait_until("the batch is acknowledged", PATIENCE, || {
         leader(cluster).wire().produce(TOPIC, batch.clone()).is_ok_and(|(code, _)| code == 0)
     });
 }
 
 /// The values up to the high watermark, without those that a retry repeated.
-fn read(cluster: &Cluster) -> Vec<Vec<u8>> {
+fn read(cluster: &Cluster) -> Vec<String> {
     let mut batches = Vec::new();
     wait_until("the leader serves its whole log", PATIENCE, || {
         let mut wire = leader(cluster).wire();
@@ -142,9 +189,11 @@ fn read(cluster: &Cluster) -> Vec<Vec<u8>> {
         batches = batch::split(fetched.records);
         is_settled && fetched.error_code == 0
     });
-    let values_of = |(_, batch): &(i64, Bytes)| -> Vec<Vec<u8>> {
+    let values_of = |(_, batch): &(i64, Bytes)| -> Vec<String> {
         let records = batch::records(batch).into_iter();
-        records.map(|(_, _, value)| value.expect("a value")).collect()
+        records
+            .map(|(_, _, value)| String::from_utf8(value.expect("a value")).expect("text"))
+            .collect()
     };
     let mut values: Vec<_> = batches.iter().map(values_of).collect();
     values.dedup();

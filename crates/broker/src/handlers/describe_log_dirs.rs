@@ -14,7 +14,7 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_net::service::Handled;
-use tidelog_protocol::{RequestError, request};
+use tidelog_protocol::{RequestError, loss_report::LossReport, request};
 
 use crate::{
     broker::Broker,
@@ -25,6 +25,8 @@ use crate::{
 
 /// First version with the disk's size (KIP-827).
 const DISK_BYTES_FROM: i16 = 4;
+/// First version with tagged fields.
+const TAGGED_FIELDS_FROM: i16 = 2;
 /// A size that nobody knows.
 const UNKNOWN_BYTES: i64 = -1;
 
@@ -52,6 +54,14 @@ pub(crate) fn handle(
         result = result.with_total_bytes(wire(total)).with_usable_bytes(wire(free));
     }
     let response = DescribeLogDirsResponse::default().with_results(vec![result]);
+    let loss = LossReport {
+        truncated_files: broker.wal.truncated_files(),
+        has_recent_election: broker.metrics.has_recent_unclean_election(),
+    };
+    let response = match context.version() >= TAGGED_FIELDS_FROM {
+        true => response.with_unknown_tagged_fields(loss.to_tagged_fields()),
+        false => response,
+    };
     Ok(context.answer(&broker.metrics, &response))
 }
 

@@ -163,7 +163,7 @@ impl RunningLoop {
         let BestLogElected { id, leader, leader_epoch, log_end_offset, .. } = *elected;
         let topic = self.image.topics().get_by_id(id.topic_id).map(|topic| topic.name());
         let (partition, log_end_offset) = (id.partition, log_end_offset.map(|offset| offset.0));
-        self.given.metrics.replication.unclean_elections.inc();
+        self.given.metrics.count_unclean_election();
         let not_compared: Vec<i32> = elected.not_compared.iter().map(|id| id.0).collect();
         warn!(
             topic, partition, %leader, %leader_epoch, log_end_offset, ?not_compared,

@@ -114,6 +114,10 @@ impl Publisher {
         let recovered = &mut self.given.recovered;
         self.given.replicas.apply(specs, &removed, &mut |id| recovered.remove(&id));
         self.remove_unopened(&removed);
+        if !was_registered || !removed.is_empty() {
+            let is_deleted = |id| self.image.topics().deleted().any(|(deleted, _)| deleted == id);
+            self.given.wal.delete_truncated(|records| is_deleted(records.id.topic_id));
+        }
         // Before anybody sees that a topic is gone, or there again.
         self.given.groups.published(!removed.is_empty());
         self.given.published.store(Arc::clone(&self.image));

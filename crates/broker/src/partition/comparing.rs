@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use tidelog_types::{LeaderEpoch, replication::LogSummary};
+use tidelog_types::{
+    LeaderEpoch,
+    replication::{Fetched, LogSummary},
+};
+use tidelog_wal::{KeepError, StorageError, TruncatedRecords};
+use tracing::warn;
 
 use super::Partition;
 
@@ -42,5 +47,38 @@ impl Partition {
         let mut summary = self.shared.lock().replica.describe_for_election();
         summary.is_damaged |= self.log.damage().is_some();
         summary
+    }
+
+    /// Keeps a copy of what this response truncates after an election with loss. Blocks on the
+    /// disk. Returns false if the leader epoch has ended meanwhile.
+    ///
+    /// A replica without room for the copy truncates all the same, so that it can rejoin the ISR.
+    pub(super) fn keep_truncated(&self, fetched: &Fetched) -> Result<bool, StorageError> {
+        let offsets =
+            self.shared.lock().replica.offsets_to_keep(fetched, self.log.log_start_offset());
+        let Some(offsets) = offsets else { return Ok(true) };
+        let (first_offset, last_offset) = (offsets.start.0, offsets.end.0 - 1);
+        let records = TruncatedRecords {
+            id: self.id(),
+            last_epoch: self.epoch_of(offsets.end.plus(-1)),
+            offsets,
+            truncated_ms: self.shared.clock.wall_ms(),
+        };
+        let is_following =
+            || self.position().is_some_and(|at| at.leader_epoch == fetched.leader_epoch);
+        match self.log.keep_truncated(&records, &is_following) {
+            Ok(path) => warn!(
+                partition = self.log.name(), first_offset, last_offset, file = %path.display(),
+                "truncated records after an election with loss; they are kept for 7 days, and \
+                 `tidelog wal truncated` reads them"
+            ),
+            Err(KeepError::Cancelled) => return Ok(false),
+            Err(error) if error.is_transient() => return Err(StorageError::Busy),
+            Err(error) => warn!(
+                partition = self.log.name(), first_offset, last_offset, %error,
+                "truncated records after an election with loss, and could not keep a copy"
+            ),
+        }
+        Ok(true)
     }
 }

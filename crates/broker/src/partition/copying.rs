@@ -103,6 +103,9 @@ impl Partition {
             News::Diverging { .. } | News::OutOfRange { .. } | News::Refused(_) => Vec::new(),
         };
         let _in_order = self.shared.news();
+        if may_cut(&fetched.news) && !self.keep_truncated(&fetched)? {
+            return Ok(Taken::Ignored);
+        }
         let alone = self.shared.changes();
         let mut state = self.shared.lock();
         let leader_epoch = fetched.leader_epoch;

@@ -100,6 +100,26 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), Failure> {
     print(args, &format, reader, committed).await
 }
 
+/// Writes the records of a stored batch, from offset `start` on, as `consume -o json` does.
+///
+/// # Errors
+/// If the batch is damaged, or `out` fails.
+pub fn write_batch_json(
+    out: &mut impl io::Write,
+    (topic, partition): (&str, i32),
+    start: i64,
+    batch: Vec<u8>,
+) -> io::Result<()> {
+    let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+    let mut log = PartitionLog::new(partition, start, None, i64::MAX);
+    log.take(batch.into(), &[], i64::MAX).map_err(invalid)?;
+    while log.peek().map_err(invalid)?.is_some() {
+        let record = log.pop().expect("it was peeked at");
+        Format::Json.write(out, Place { topic, partition }, &record, "")?;
+    }
+    Ok(())
+}
+
 impl ConsumeArgs {
     fn format(&self) -> Result<Format, Failure> {
         match (&self.format, self.output) {

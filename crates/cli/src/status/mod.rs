@@ -2,6 +2,7 @@
 
 mod admin;
 mod brokers;
+mod loss;
 mod partitions;
 
 use clap::Args;
@@ -83,6 +84,7 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
     problems.extend(cluster.strangers(missing).await);
     let responding = brokers.iter().filter(|broker| broker.answers).map(|broker| broker.id.into());
     let level = Level::of(&mut cluster, responding.collect()).await;
+    problems.extend(loss::problems(&mut cluster, &brokers).await);
     let without_leader = partitions::without_leader(&cluster.metadata.topics);
     let adding = partitions::adding_replicas(&mut cluster).await;
     problems.extend(partitions::problems(&cluster.metadata.topics, &without_leader, &adding));

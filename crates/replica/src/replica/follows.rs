@@ -1,5 +1,7 @@
 //! A follower copies what its leader has, and cuts what its leader never had.
 
+use std::ops::Range;
+
 use tidelog_types::{
     BatchHeader, LeaderEpoch, Offset, TopicIdPartition,
     replication::{Fetched, Held, News, Position},
@@ -50,16 +52,7 @@ impl<P, F> Replica<P, F> {
 
     /// What is to be done about a leader's news.
     pub fn plan(&mut self, fetched: &Fetched, log_start_offset: Offset) -> Step {
-        let own = OwnLog {
-            log_start_offset,
-            log_end_offset: self.log_end_offset,
-            leader_epochs: &self.leader_epochs,
-        };
-        match &self.role {
-            Role::Follows(follower) if follower.leader_epoch == fetched.leader_epoch => {}
-            Role::Rests | Role::Leads(_) | Role::Follows(_) => return Step::Ignore,
-        }
-        let step = own.step(&fetched.news);
+        let step = self.step(fetched, log_start_offset);
         // A damaged log may not know its own leader epochs, so it proves nothing.
         let is_protected = !self.accepts_loss() && self.doubted_below.is_none();
         let high_watermark = self.high_watermark;
@@ -75,9 +68,34 @@ impl<P, F> Replica<P, F> {
         step
     }
 
-    /// Whether this follower's leader was elected with loss: see [`Replica::accept_loss`].
+    /// The offsets that this response truncates after an election with loss. The caller keeps a
+    /// copy of them before it calls [`Replica::plan`]. An ordinary failover keeps nothing.
     #[must_use]
-    pub fn accepts_loss(&self) -> bool {
+    pub fn offsets_to_keep(
+        &self,
+        fetched: &Fetched,
+        log_start_offset: Offset,
+    ) -> Option<Range<Offset>> {
+        let step = self.accepts_loss().then(|| self.step(fetched, log_start_offset))?;
+        let from = step.truncates_from(log_start_offset, self.log_end_offset)?;
+        (from < self.log_end_offset).then_some(from..self.log_end_offset)
+    }
+
+    fn step(&self, fetched: &Fetched, log_start_offset: Offset) -> Step {
+        let own = OwnLog {
+            log_start_offset,
+            log_end_offset: self.log_end_offset,
+            leader_epochs: &self.leader_epochs,
+        };
+        match &self.role {
+            Role::Follows(follower) if follower.leader_epoch == fetched.leader_epoch => {
+                own.step(&fetched.news)
+            }
+            Role::Rests | Role::Leads(_) | Role::Follows(_) => Step::Ignore,
+        }
+    }
+
+    fn accepts_loss(&self) -> bool {
         matches!(&self.role, Role::Follows(follower) if follower.accepts_loss)
     }
 

@@ -27,5 +27,6 @@ mod spill;
 mod staged;
 pub(crate) mod support;
 mod threads;
+mod truncated;
 mod unreadable;
 mod unsynced;
