@@ -324,3 +324,28 @@ fn what_a_start_could_not_read_back_is_read_before_the_partition_is_led() {
     let (epoch, end_offset) = (LeaderEpoch(0), Offset(3));
     assert_eq!(news, News::Diverging { epoch, end_offset }, "it is not refused");
 }
+
+#[test]
+fn a_follower_deletes_by_size_but_only_a_leader_by_time() {
+    let by_time = LogSettings { retention_ms: 1, ..LogSettings::default() };
+    let by_size = LogSettings { retention_bytes: 0, ..LogSettings::default() };
+    for (settings, expected) in [(by_time, [1, 0]), (by_size, [1, 1])] {
+        let (mut leader, mut follower) = (Broker::new(ONE), Broker::new(TWO));
+        leader.lead(1);
+        follower.follow(1);
+        leader.append(batch(0), None).expect("it leads");
+        follower.catch_up(&leader, 1);
+        leader.sync();
+        follower.sync();
+        let held = follower.partition.held().expect("its log matches");
+        leader.partition.on_held(TWO, REGISTERED, &held).expect("it leads");
+        follower.catch_up(&leader, 1);
+        let log_starts = [leader, follower].map(|mut broker| {
+            broker.wal.wal().update_settings(broker.partition.id(), settings);
+            broker.wal.wal().run_retention(1_000_000);
+            broker.wal.rest().expect("a healthy disk");
+            broker.partition.log().log_start_offset().0
+        });
+        assert_eq!(log_starts, expected, "{settings:?}");
+    }
+}
