@@ -142,7 +142,8 @@ impl BrokerMetrics {
     pub fn register(registry: &Registry) -> Result<BrokerMetrics, prometheus::Error> {
         let help = "1 while this node leads the metadata and decides about topics and settings.";
         let skew_help = "Seconds by which this node's clock is ahead of a majority of voters; \
-                         negative if it is behind. On a single node, the forward jump that it ignores.";
+                         negative if it is behind. On a single node, the forward jump that it \
+                         ignores.";
         Ok(BrokerMetrics {
             apis: register_apis(registry)?,
             last_unclean_election: Mutex::default(),

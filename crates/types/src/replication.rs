@@ -142,8 +142,8 @@ pub enum News {
 
 impl News {
     /// The follower may have missed tombstones that the leader has removed. It must discard its log
-    /// and copy it again. No real divergence has these values, and earlier releases react to them in
-    /// the same way.
+    /// and copy it again. No real divergence has these values, and earlier releases react to them
+    /// in the same way.
     pub const DISCARD_LOG: News =
         News::Diverging { epoch: LeaderEpoch::NONE, end_offset: Offset(-1) };
 }

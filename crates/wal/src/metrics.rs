@@ -109,7 +109,7 @@ metrics_table! {
         pub cleaner_failures: IntCounter = counter("tidelog_log_cleaner_failures_total");
         /// Damaged partitions that are not compacted. Should be 0.
         pub cleaner_uncleanable: IntGauge = gauge("tidelog_log_cleaner_uncleanable_partitions");
-        /// Longest time that a tombstone has waited for a replica since its delete horizon, in seconds.
+        /// Longest wait of a tombstone for a replica since its delete horizon, in seconds.
         pub cleaner_tombstone_wait: IntGauge = gauge("tidelog_log_cleaner_tombstone_wait_seconds");
         /// Largest uncompacted part of a partition, 0 to 1. Stays near 1 if compaction lags.
         pub cleaner_dirty_ratio: Gauge = ratio("tidelog_log_cleaner_max_dirty_ratio");

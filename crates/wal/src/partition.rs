@@ -116,7 +116,7 @@ impl LogState {
     }
 
     /// A batch was enqueued, or found at replay. Offsets in front of it are a hole: the leader's
-    /// log was compacted. Any record that is missing there or in the batch may have been a tombstone.
+    /// log was compacted. Any record missing there or in the batch may have been a tombstone.
     pub(crate) fn append(&mut self, entry: Entry, sequence: u64) {
         self.unsynced_bytes += entry.len() as u64;
         let facts = entry.facts();

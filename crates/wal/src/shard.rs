@@ -1,9 +1,11 @@
 //! What the threads of one data directory share.
 
+mod paths;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
@@ -14,6 +16,7 @@ use std::{
 use tidelog_journal::{chain::FilePool, env::FileSystem, error::DiskError, lock, staging::Staged};
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 
+pub(crate) use self::paths::{partition_dir, partition_dir_in, wal_dir};
 use crate::{
     compaction::CompactionTime,
     config::{Durability, LogSettings, WalConfig},
@@ -76,7 +79,7 @@ pub(crate) struct Shard {
     pub(crate) damaged: Mutex<BTreeSet<TopicIdPartition>>,
     /// The time of a search for old records that is wanted, in milliseconds since 1970.
     retention_wanted: Mutex<Option<i64>>,
-    /// The time of a search for logs to compact that is wanted, in milliseconds since 1970.
+    /// The time of a requested search for logs to compact.
     compaction_wanted: Mutex<Option<CompactionTime>>,
     /// Between the cleaner and the spill thread.
     swaps: Mutex<SwapDesk>,
@@ -584,19 +587,4 @@ impl LogInner {
     pub(crate) fn is_gone(&self) -> bool {
         self.is_gone.load(Ordering::Acquire)
     }
-}
-
-/// Where the WAL files and the checkpoint of a directory are.
-pub(crate) fn wal_dir(config: &WalConfig) -> PathBuf {
-    config.dir.join("wal")
-}
-
-/// Where a partition's segments are.
-pub(crate) fn partition_dir(config: &WalConfig, id: TopicIdPartition) -> PathBuf {
-    partition_dir_in(&config.dir, id)
-}
-
-/// The same for a data directory.
-pub(crate) fn partition_dir_in(data_dir: &Path, id: TopicIdPartition) -> PathBuf {
-    data_dir.join("topics").join(id.topic_id.to_string()).join(id.partition.to_string())
 }

@@ -133,7 +133,7 @@ impl Partition {
                 drop(state);
                 info!(
                     partition = self.log.name(),
-                    "discarded a replica that may have missed tombstones which its leader has removed"
+                    "discarded a replica that may have missed tombstones that its leader removed"
                 );
             }
             Step::BeginAnew(at) => {

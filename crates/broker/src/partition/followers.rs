@@ -82,7 +82,7 @@ impl Partition {
         self.log.read(from, Offset(i64::MAX), bytes_max, true)
     }
 
-    /// Checks that batches which were just read from `fetch_offset` may go to this follower. Returns
+    /// Checks that batches just read from `fetch_offset` may go to this follower. Returns
     /// the offset below which every assigned replica has all records.
     ///
     /// # Errors

@@ -1,8 +1,8 @@
 //! Which tombstones the other replicas still need, and which follower has missed one.
 //!
 //! A follower whose log ends below a removed tombstone may still have the value that it deleted, so
-//! it must start over. Its new copy is below that tombstone too, for a long time. That is safe while
-//! no further tombstone goes ahead of it, so the leader tracks each such copy and keeps those.
+//! it must start over. Its new copy is below that tombstone too, for a long time. That is safe
+//! while no more tombstones are removed ahead of it, so the leader keeps them for each such copy.
 
 use std::time::Duration;
 

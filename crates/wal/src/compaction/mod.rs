@@ -4,7 +4,7 @@
 //! * Offsets never change, and no record moves in front of another.
 //! * The last segment is never touched, nor anything that may not be told to everybody yet.
 //! * What cannot be understood stays as it is, and with it every tombstone behind it.
-//! * A tombstone goes only after the checkpoint has its offset, so that no replica misses it unseen.
+//! * A tombstone is removed only after the checkpoint covers its offset.
 //!
 //! `plan`, `keys`, `retain` and `throttle` decide; `cleaner` reads and writes in steps of
 //! its thread; the spill thread, which owns segments, puts the result in its place.

@@ -454,8 +454,9 @@ impl Pass {
 
     // ---- fourth: in their place
 
-    /// Whether the durable checkpoint covers the tombstones that were left out; requests one if not.
+    /// Whether the durable checkpoint covers the omitted tombstones; requests one if not.
     fn record_removed_tombstones(&self, tools: &Tools<'_>) -> bool {
+        assert!(self.removed_below <= self.end, "only tombstones with known keys are removed");
         let mut state = self.log.state();
         if state.cuts != self.cuts {
             return false; // the next step ends the pass
