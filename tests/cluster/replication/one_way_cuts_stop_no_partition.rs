@@ -1,7 +1,10 @@
 //! A firewall keeps some nodes from connecting to others, for ever. Every partition takes writes as
 //! long as two nodes reach each other.
 
-use std::time::{Duration, Instant};
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
 
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
@@ -34,7 +37,7 @@ fn every_partition_takes_writes_under_one_way_cuts() {
             cluster.links().set_one_way(nodes[*from], nodes[*to], Way::Firewalled);
         }
         let began = Instant::now();
-        (0..ONE_ON_EACH.len()).for_each(|partition| write_anywhere(&cluster, TOPIC, partition));
+        write_to_all(&cluster);
         let took = began.elapsed();
         eprintln!("{shape:?}: every partition took a write after {took:?}");
         assert!(took < WRITABLE_WITHIN, "{shape:?}: {took:?}");
@@ -49,7 +52,7 @@ fn a_controller_that_cannot_reach_a_broker_hands_over_to_a_voter_that_can() {
     wait_until("the third node is the controller", PATIENCE, || cluster.leader() == third);
     // The creation returns once the node that forwarded it has the new metadata.
     NewTopic::on("later", &[&[unreachable, third]]).create(&cluster[unreachable]);
-    (0..ONE_ON_EACH.len()).for_each(|partition| write_anywhere(&cluster, TOPIC, partition));
+    write_to_all(&cluster);
 }
 
 fn start() -> Cluster {
@@ -58,13 +61,22 @@ fn start() -> Cluster {
     cluster
 }
 
+/// Writes to all partitions at once: a follower begins to lag only with the first write.
+fn write_to_all(cluster: &Cluster) {
+    thread::scope(|scope| {
+        for partition in 0..ONE_ON_EACH.len() {
+            scope.spawn(move || write_anywhere(cluster, TOPIC, partition));
+        }
+    });
+}
+
 /// Opens all links and waits until each node leads its partition. Returns the nodes by their roles.
 fn restore(cluster: &Cluster) -> [usize; 3] {
     cluster.numbers().for_each(|node| cluster.links().set_around(node, Way::Open));
     cluster.wait_until_whole();
     wait_until_in_sync(cluster, TOPIC, REPLICAS);
     elect_preferred(&mut cluster[cluster.leader()].wire(), TOPIC, ONE_ON_EACH.len());
-    (0..ONE_ON_EACH.len()).for_each(|partition| write_anywhere(cluster, TOPIC, partition));
+    write_to_all(cluster);
     let controller = cluster.leader();
     [0, 1, 2].map(|role| (controller - 1 + role) % 3 + 1)
 }
