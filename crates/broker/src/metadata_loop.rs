@@ -500,7 +500,9 @@ impl RunningLoop {
     }
 
     fn refuse(&mut self, replies: Vec<Reply>, error: &ProposeError) {
-        if replies.iter().all(|reply| matches!(reply, Reply::Elections(_))) {
+        // After a handover the next controller plans the same change again.
+        let is_deposed = matches!(error, ProposeError::NotLeader { .. });
+        if !is_deposed && replies.iter().all(|reply| matches!(reply, Reply::Elections(_))) {
             error!(%error, "the metadata log does not take a change of brokers");
         }
         let code = errors::propose(error);

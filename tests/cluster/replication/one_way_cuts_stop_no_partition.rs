@@ -31,6 +31,7 @@ fn every_partition_takes_writes_under_one_way_cuts() {
     let cluster = start();
     // A follower's controller port is closed to both peers, and then the controller's own.
     let ordinary = vec![vec![(0, 1), (2, 1)], vec![(1, 0), (2, 0)]];
+    let mut too_slow = Vec::new();
     for shape in sized(ordinary, shapes_with_a_working_pair()) {
         let nodes = restore(&cluster);
         for (from, to) in &shape {
@@ -40,8 +41,9 @@ fn every_partition_takes_writes_under_one_way_cuts() {
         write_to_all(&cluster);
         let took = began.elapsed();
         eprintln!("{shape:?}: every partition took a write after {took:?}");
-        assert!(took < WRITABLE_WITHIN, "{shape:?}: {took:?}");
+        too_slow.extend((took >= WRITABLE_WITHIN).then_some((shape, took)));
     }
+    assert_eq!(too_slow, []);
 }
 
 #[test]

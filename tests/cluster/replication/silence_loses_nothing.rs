@@ -6,7 +6,8 @@ use bytes::Bytes;
 use kafka_protocol::messages::ProduceRequest;
 use tidelog_tests::{
     batch::Batch,
-    cluster::Cluster,
+    cluster::{Cluster, PATIENCE},
+    programs::wait_until,
     replicas::Common,
     seed::Random,
     topics::{NewTopic, leader_of, wait_until_in_sync},
@@ -47,11 +48,12 @@ fn an_isolated_leader_acknowledges_nothing_and_clients_move_on() {
             assert_eq!(wire.produce(&topic, record("before")).expect("an answer"), (0, 0));
             isolate(&mut scene.cluster, leader, silence);
             send(&mut wire, &topic).expect("its kernel takes it");
+            let other = &scene.cluster[leader % 3 + 1];
+            wait_until(&format!("{silence:?}: another node leads"), PATIENCE, || {
+                leader_of(other, &topic, 0) != leader
+            });
             // Each partition, so also those that it led.
             scene.wait_for_each(100);
-            let other = leader % 3 + 1;
-            let now = leader_of(&scene.cluster[other], &topic, 0);
-            assert_ne!(now, leader, "{silence:?}: clients move on");
             heal(&mut scene.cluster, leader, silence);
             // Whatever it says, or that it closes the connection.
             let answer = receive(&mut wire);
