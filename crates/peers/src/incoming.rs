@@ -149,11 +149,12 @@ async fn meet(
     from: SocketAddr,
     place: OwnedSemaphorePermit,
 ) {
+    let mut is_client = false;
     let met = async {
-        if is_kafka_client(&socket).await {
+        is_client = is_kafka_client(&socket).await;
+        if is_client {
             complain(&shared, from, WRONG_LISTENER);
-            // However the client reacts, the connection ends, and the log has said why.
-            let _ = timeout(HELLO_PATIENCE / 2, offer_no_apis(socket)).await;
+            offer_no_apis(socket).await?;
             return Err(Broken::Closed);
         }
         let (mut reader, mut writer) = split(socket, &[Kind::Hello], &shared.metrics)?;
@@ -165,6 +166,7 @@ async fn meet(
     let silent = Broken::Silent(HELLO_PATIENCE);
     match timeout(HELLO_PATIENCE, met).await.unwrap_or(Err(silent)) {
         Ok((_, _, _, Purpose::Greeting)) | Err(Broken::Closed) => {}
+        Err(_) if is_client => {} // the log has said why
         Ok((reader, writer, it, purpose)) => {
             let runtime = match (purpose, shared.attached()) {
                 (Purpose::Records, Some(attached)) => attached.runtime.clone(),

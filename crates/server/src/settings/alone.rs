@@ -45,7 +45,10 @@ impl Loaded {
             }
         }
         let factor = self.settings.broker.offsets_topic_replication_factor;
-        if factor > 1 && self.settings.is_explicit(OFFSETS_FACTOR) {
+        // A file without seeds may only repeat the default, as `tidelog settings` does.
+        let is_chosen = matches!(self.origin(OFFSETS_FACTOR), Origin::Variable(_))
+            || self.settings.is_explicit(OFFSETS_FACTOR) && self.settings.broker.is_only_seed();
+        if factor > 1 && is_chosen {
             let text = format!(
                 "{OFFSETS_FACTOR} = {factor}, but this node runs alone and accepts no other \
                  nodes. To form a cluster, {SET_SEEDS}"

@@ -11,6 +11,14 @@ use tidelog_types::{
 const HEADING: &str = "\
 # Every setting of a node with its default, as a file for `tidelog serve --config FILE`.
 ";
+/// Settings that act differently once they are set, even to their default. For example, a new
+/// cluster would get one replica instead of three. The file has them as comments.
+const LEFT_UNSET: [&str; 4] = [
+    "broker.heartbeat.interval.ms",
+    "broker.session.timeout.ms",
+    "default.replication.factor",
+    "min.insync.replicas",
+];
 const TOPIC_HEADING: &str = "
 # Topics have settings of their own, given when a topic is created. They do not belong in this file.
 ";
@@ -22,7 +30,8 @@ pub fn text() -> String {
         let (key, expected) = (property.key, property.expected());
         let value = toml_value(property);
         line(&mut text, format_args!("\n# {}\n# Accepts: {expected}.", property.doc));
-        line(&mut text, format_args!("\"{key}\" = {value}"));
+        let comment = if LEFT_UNSET.contains(&key) { "# " } else { "" };
+        line(&mut text, format_args!("{comment}\"{key}\" = {value}"));
     }
     text.push_str(TOPIC_HEADING);
     for property in TopicSettings::PROPERTIES {
@@ -73,7 +82,8 @@ mod tests {
         assert_eq!((loaded.problems, loaded.warnings), (vec![], vec![]));
         let settings = loaded.settings;
         for property in NodeSettings::properties() {
-            assert!(settings.is_explicit(property.key), "{}", property.key);
+            let is_set = !LEFT_UNSET.contains(&property.key);
+            assert_eq!(settings.is_explicit(property.key), is_set, "{}", property.key);
             assert_eq!(settings.get(property.key).as_deref(), Some(property.default));
         }
     }
