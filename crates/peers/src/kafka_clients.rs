@@ -1,8 +1,8 @@
 //! Turns away Kafka clients that connect to the controller listener, as Kafka's tools do with
 //! `--bootstrap-controller`.
 //!
-//! If the connection were only closed, they would retry until their timeout. An ApiVersions response
-//! that offers no other API makes them fail at once.
+//! If the connection were only closed, they would retry until their timeout. An ApiVersions
+//! response that offers no other API makes them fail at once.
 
 use std::io;
 

@@ -1,6 +1,11 @@
 //! One node's logs and the broker over them: opened in this order, closed in the other.
 
-use std::{path::Path, sync::Arc, thread, time::Instant};
+use std::{
+    path::Path,
+    sync::{Arc, mpsc::SyncSender},
+    thread,
+    time::Instant,
+};
 
 use prometheus::Registry;
 use tidelog_broker::{
@@ -48,6 +53,8 @@ pub struct Node {
     /// The other nodes; `None` where this one is alone.
     peers: Option<Peers>,
     strangers: Option<Strangers>,
+    /// The disk reserve is refilled until this is dropped.
+    _refilling: Option<SyncSender<()>>,
 }
 
 /// What a node is made of, once its directory and its ports are its own.
@@ -108,8 +115,8 @@ impl Parts<'_> {
             peers.is_none(),
         )?;
         self.reserve.end_recovery();
+        let refilling = peers.is_some().then(|| reserve::keep_filled(self.reserve)).transpose()?;
         if peers.is_some() {
-            reserve::keep_filled(self.reserve)?;
             stage.change(joining(settings, was_member, &wal, &raft));
         }
         let parts = BrokerParts {
@@ -152,7 +159,7 @@ impl Parts<'_> {
                 if let (Some(peers), Some(strangers)) = (&peers, strangers.clone()) {
                     peers.runtime().spawn(strangers.log_first());
                 }
-                Ok(Node { broker, wal, raft, peers, strangers })
+                Ok(Node { broker, wal, raft, peers, strangers, _refilling: refilling })
             }
             Err((stopped, broker)) => {
                 raft.shutdown()?;

@@ -82,7 +82,10 @@ impl Sockets {
         let used = nodes.as_ref().map(|nodes| nodes.place.config.name.as_str());
         for ListenerConfig { name, .. } in &listeners.controllers {
             if used != Some(name) {
-                info!(listener = %name, "not opened: no other node connects there, and tools use --bootstrap-server");
+                info!(
+                    listener = %name,
+                    "not opened: no other node connects there, and tools use --bootstrap-server"
+                );
             }
         }
         let (mut clients, mut places) = (Vec::new(), Vec::new());
