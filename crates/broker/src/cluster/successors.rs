@@ -29,9 +29,9 @@ const LISTED_FOR: Duration = Duration::from_secs(3);
 
 /// Brokers that were alive and are fenced.
 ///
-/// Responses to librdkafka list them for [`LISTED_FOR`] more. An answer without a broker makes stock librdkafka end
-/// that broker's thread, and the thread takes back the partitions' new leaders that the same answer
-/// named.
+/// Responses to librdkafka list them for [`LISTED_FOR`] more. An answer without a broker makes
+/// stock librdkafka end that broker's thread, and the thread takes back the partitions' new leaders
+/// that the same answer named.
 #[derive(Debug, Default)]
 pub(crate) struct Departed(Mutex<Standings>);
 

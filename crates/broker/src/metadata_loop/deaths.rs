@@ -110,7 +110,7 @@ impl Signs {
 }
 
 impl Members {
-    /// How long a node may give no sign of life: as configured, or longer where elections take longer.
+    /// How long a node may give no sign of life: as configured, or longer with long ticks.
     pub(super) fn silence_max(&self, image: &MetadataImage) -> Duration {
         self.silence.max(self.tick(image) * SILENT_TICKS).min(self.session)
     }

@@ -34,7 +34,7 @@ impl RunningLoop {
             members.better_controller = Some(BetterController { broker_id, since });
             return;
         }
-        info!(to = %broker_id, "handing the metadata leadership to a voter that reaches more brokers");
+        info!(to = %broker_id, "handing the metadata over to a voter that reaches more brokers");
         let place = voters.iter().position(|id| *id == broker_id).expect("it is a voter");
         self.given.raft.transfer_leadership(raft_ids[place]);
     }
