@@ -4,8 +4,9 @@ use std::{fs, path::PathBuf};
 
 use tidelog_tests::{
     batch::Batch,
+    cluster::PATIENCE,
     node::{Node, Options},
-    programs::files_below,
+    programs::{files_below, wait_until},
 };
 
 use crate::damage::copy;
@@ -39,6 +40,32 @@ fn logs_newer_than_restored_metadata_are_set_aside_and_not_deleted() {
     }
     let warnings = node.log().iter().filter(|line| line.contains(SAID)).count();
     assert_eq!((warnings, segments_with(&node, NEWER)), (1, aside), "it is left alone");
+}
+
+#[test]
+fn a_log_with_later_leader_epochs_than_restored_metadata_is_led_in_a_still_later_one() {
+    let said = "the log has a later leader epoch than the metadata";
+    let mut node = Node::start(Options::default().expect_log(said));
+    create(&node, "older", "known to both");
+    assert!(node.terminate().success());
+    let backup = tempfile::tempdir().expect("a temporary directory");
+    copy(&node.dir().join("raft"), backup.path());
+    node.restart();
+    assert!(node.terminate().success());
+    node.restart();
+    let batch = || Batch::new(vec![NEWER.as_bytes().to_vec()]).encode().freeze();
+    assert_eq!(node.wire().produce("older", batch()).expect("an answer"), (0, 1));
+    let last_epoch = node.wire().leader_epoch("older").expect("an answer");
+    assert!(node.terminate().success());
+    fs::remove_dir_all(node.dir().join("raft")).expect("a directory of ours");
+    copy(backup.path(), &node.dir().join("raft"));
+
+    node.restart();
+    let mut wire = node.wire();
+    wait_until("the partition has a leader", PATIENCE, || {
+        wire.produce("older", batch()).expect("an answer") == (0, 2)
+    });
+    assert!(wire.leader_epoch("older").expect("an answer") > last_epoch);
 }
 
 fn create(node: &Node, topic: &str, value: &str) {

@@ -76,6 +76,7 @@ impl RunningLoop {
 
     /// Sends the requests that are due, and ends the elections that can end.
     pub(super) fn advance_elections(&mut self) {
+        self.take_own_conflicts();
         loop {
             let Some(leading) = &mut self.leading else { return };
             let requests = leading.best_logs.elections.next_requests(&self.image);
@@ -106,6 +107,23 @@ impl RunningLoop {
             }
         }
         self.advance_elections();
+    }
+
+    /// A node that runs alone sends no reports. Its logs are ahead of its metadata if only that was
+    /// restored.
+    fn take_own_conflicts(&mut self) {
+        while let (None, Some(leading), Publishing::Here(publisher)) =
+            (&self.given.members, &self.leading, &self.publishing)
+        {
+            let me = self.given.registration.broker_id;
+            let Some(own) = leading.controller.image().cluster().broker(me) else { return };
+            let conflicts = publisher.given.replicas.conflicts().take();
+            if conflicts.is_empty() {
+                return;
+            }
+            let planned = leading.controller.report_log_conflicts(me, own.broker_epoch, &conflicts);
+            self.propose(planned.records, Vec::new());
+        }
     }
 
     fn request_logs(&mut self, replica: BrokerId, partitions: Vec<TopicIdPartition>) {

@@ -39,7 +39,8 @@ impl LogConflicts {
         self.added.notify_one();
     }
 
-    fn take(&self) -> Vec<LogConflict> {
+    /// Removes as many reports as fit in one request.
+    pub fn take(&self) -> Vec<LogConflict> {
         let mut queued = self.lock();
         let taken = std::iter::from_fn(|| queued.pop_first()).take(CONFLICTS_PER_REQUEST_MAX);
         taken.map(|(id, leader_epoch)| LogConflict { id, leader_epoch }).collect()
