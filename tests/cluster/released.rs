@@ -48,6 +48,9 @@ fn opens_whole(release: &str, archive: &str) {
     assert!(stored.len() > 10, "the log has records: {stored:?}");
     holds_what_was_stored(&mut node, release);
     let records = metadata_records(node.dir());
+    // The second release's log is long enough for a start to compact it.
+    let is_compacted = release == SECOND && node.log_text().contains("compacted the Raft log");
+    let stored = if is_compacted { Vec::new() } else { stored };
     let (kept, added) = records.split_at(stored.len().min(records.len()));
     assert_eq!(kept, stored, "metadata is not rewritten");
     let is_usual =

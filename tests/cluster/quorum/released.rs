@@ -1,4 +1,4 @@
-//! What released versions stored opens whole in a cluster: a node that others join, and three nodes.
+//! What released versions stored opens whole in a cluster: one node that others join, or three.
 
 use tidelog_tests::{
     cluster::Cluster,
