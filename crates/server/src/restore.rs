@@ -366,9 +366,9 @@ fn explain(dir: &Path, behind: &Behind) -> anyhow::Error {
         ),
         Behind::Diverged => anyhow!(
             "{dir}: {behind}: nodes were restored from snapshots, and older ones have started \
-             without a newer one. To get the newest topics, stop all nodes, restore them again, and \
-             delete the file `original` in each data directory before the start. To keep what the \
-             cluster has now, {REJOIN}"
+             without a newer one. To get the newest topics, stop all nodes, restore them again, \
+             and delete the file `original` in each data directory before the start. To keep what \
+             the cluster has now, {REJOIN}"
         ),
         Behind::LeftOut { .. } => anyhow!("{dir}: {behind}. Stop this node for good, or {REJOIN}"),
     }

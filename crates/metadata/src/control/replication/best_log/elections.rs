@@ -38,7 +38,7 @@ struct PendingElection {
     leader_epoch: LeaderEpoch,
     /// `None` while all replicas are fenced.
     deadline: Option<Duration>,
-    /// Whether it has waited for restored replicas. They are still fenced right after they register.
+    /// Whether it has waited for restored replicas. They register fenced.
     expects_all: bool,
     /// Each is valid for one registration. `None`: the broker's release cannot describe logs.
     responses: BTreeMap<BrokerId, (BrokerEpoch, Option<LogSummary>)>,
