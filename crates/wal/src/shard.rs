@@ -84,8 +84,6 @@ pub(crate) struct Shard {
     /// Between the cleaner and the spill thread.
     swaps: Mutex<SwapDesk>,
     disk_full: Mutex<DiskFull>,
-    /// Held while the files of truncated records are counted.
-    pub(crate) truncated: Mutex<()>,
     log_start_waits: Mutex<Vec<LogStartWait>>,
     /// Who waits until frames up to a sequence are durable.
     pub(crate) durable_waits: DurableWaits,
@@ -263,7 +261,6 @@ impl Shard {
             allows_checkpoint_version_4: AtomicBool::new(false),
             swaps: Mutex::default(),
             disk_full: Mutex::default(),
-            truncated: Mutex::default(),
             log_start_waits: Mutex::default(),
             durable_waits: DurableWaits::default(),
             tombstones: Mutex::new(tombstones),

@@ -7,6 +7,7 @@ use std::{
     io::{self, IoSlice},
     ops::Range,
     path::{Path, PathBuf},
+    sync::Mutex,
 };
 
 use bytes::Bytes;
@@ -36,6 +37,9 @@ const UNFINISHED: &str = "tmp";
 const CHUNK_BYTES: usize = 1 << 20;
 /// Copies yield to the log while the free space is less than this many WAL files.
 const FREE_WAL_FILES_MIN: u64 = 2;
+
+/// Held while files are counted, so that an older count never overwrites a newer one.
+static COUNTING: Mutex<()> = Mutex::new(());
 
 /// One file of truncated records.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,6 +138,8 @@ impl Log {
         records: &TruncatedRecords,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<PathBuf, KeepError> {
+        assert_eq!(records.id, self.id(), "a log keeps its own records");
+        assert!(!records.offsets.is_empty(), "a truncation removes records");
         let (fs, data_dir) = (&*self.shard.fs, &self.shard.config.dir);
         // The truncation may have failed after an earlier copy, or the process may have ended.
         let is_same = |kept: &TruncatedRecords| {
@@ -273,7 +279,7 @@ impl Shard {
     }
 
     fn count_truncated(&self) -> Vec<TruncatedRecords> {
-        let _counting = lock(&self.truncated);
+        let _counting = lock(&COUNTING);
         let Ok(found) = TruncatedRecords::list(&*self.fs, &self.config.dir) else {
             self.metrics.truncated_files.set(self.metrics.truncated_files.get().max(1));
             return Vec::new(); // the next count tries again

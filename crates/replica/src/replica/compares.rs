@@ -102,7 +102,7 @@ impl<P, F> Replica<P, F> {
         false
     }
 
-    /// A report from an earlier leader epoch is void, so the followers have to show their logs again.
+    /// A report from an earlier leader epoch is void, so the followers are compared again.
     pub(super) fn forget_followers_ahead(&mut self) {
         if let Some(check) = &mut self.startup_check {
             check.ahead.clear();

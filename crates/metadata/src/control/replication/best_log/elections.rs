@@ -113,7 +113,7 @@ impl BestLogElections {
         next
     }
 
-    /// Takes a broker's logs, in the order of the request. `None`: its release cannot describe logs.
+    /// Takes a broker's logs, in request order. `None`: its release cannot describe logs.
     pub fn on_response(&mut self, from: BrokerId, logs: Option<Vec<LogSummary>>) {
         let Some(request) = self.in_flight.remove(&from) else { return };
         let logs: Vec<_> = match logs {
