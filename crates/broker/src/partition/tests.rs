@@ -349,3 +349,33 @@ fn a_follower_deletes_by_size_but_only_a_leader_by_time() {
         assert_eq!(log_starts, expected, "{settings:?}");
     }
 }
+
+#[test]
+fn a_follower_on_a_full_disk_deletes_by_time() {
+    let faults = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
+    let (mut leader, mut follower) =
+        (Broker::new(ONE), Broker::start(TWO, Arc::new(faults.clone()), || ()));
+    leader.lead(1);
+    follower.follow(1);
+    leader.append(batch(0), None).expect("it leads");
+    follower.catch_up(&leader, 1);
+    leader.sync();
+    follower.sync();
+    let held = follower.partition.held().expect("its log matches");
+    leader.partition.on_held(TWO, REGISTERED, &held).expect("it leads");
+    follower.catch_up(&leader, 1);
+    follower.wal.rest().expect("a healthy disk");
+    faults.inject(Fault::enospc(Call::Write));
+    // The writer finds the disk full, with a frame that changes no record.
+    let other = TopicIdPartition { partition: 1, ..follower.partition.id() };
+    let clock = Arc::new(SystemClock::default());
+    let other = Partition::open(follower.wal.wal(), other, None, LogSettings::default(), clock);
+    other.expect("a log").log().reset(LeaderEpoch(1), Offset(5)).expect("an open log");
+    follower.sync();
+    assert!(follower.wal.wal().refusal().is_some(), "it fetches nothing from now on");
+    let by_time = LogSettings { retention_ms: 1, ..LogSettings::default() };
+    follower.wal.wal().update_settings(follower.partition.id(), by_time);
+    follower.wal.wal().run_retention(1_000_000);
+    follower.wal.run_background().expect("a full disk is not fatal");
+    assert_eq!(follower.partition.log().log_start_offset(), Offset(1));
+}

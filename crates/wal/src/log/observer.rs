@@ -22,7 +22,7 @@ pub trait LogObserver: Send + Sync {
     /// The partition's producers and leader epochs as of the tag; `None` if there are none.
     fn snapshot(&self) -> Option<Snapshot>;
     /// Whether this replica leads. Only the leader applies retention by time; its followers delete
-    /// below its log start offset.
+    /// below its log start offset, unless their disks are full.
     fn is_leader(&self) -> bool {
         true
     }
