@@ -213,9 +213,11 @@ fn complete_logs<'a>(state: &PartitionRegistration, logs: &Logs<'a>) -> Logs<'a>
 /// Orders logs from worst to best.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    Suspect,
-    Empty {
+    /// A suspect log beats an empty one that ends earlier: as a follower it would be discarded, and
+    /// as the leader it waits for an operator to accept its loss.
+    EmptyOrSuspect {
         log_end_offset: Offset,
+        is_empty: bool,
     },
     /// The replica runs an older release. It was not wiped if it is a last known eligible replica.
     Unknown {
@@ -231,8 +233,9 @@ enum Rank {
 fn rank(state: &PartitionRegistration, replica: BrokerId, log: Option<&LogSummary>) -> Rank {
     match log {
         None => Rank::Unknown { was_eligible: state.last_known_elr.contains(&replica) },
-        Some(log) if log.is_suspect => Rank::Suspect,
-        Some(log) if log.epochs.is_empty() => Rank::Empty { log_end_offset: log.log_end_offset },
+        Some(log) if log.is_suspect || log.epochs.is_empty() => {
+            Rank::EmptyOrSuspect { log_end_offset: log.log_end_offset, is_empty: !log.is_suspect }
+        }
         Some(log) => Rank::Records {
             last_epoch: log.last_epoch(),
             log_end_offset: log.log_end_offset,

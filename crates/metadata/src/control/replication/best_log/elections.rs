@@ -16,6 +16,9 @@ use crate::{
 
 /// How long an election waits for the replicas' responses.
 pub const BEST_LOG_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much longer it waits for an unfenced replica after a restore of all nodes. A broker opens
+/// its logs only once it is unfenced, and responds after that.
+const OPEN_LOGS_TIMEOUT: Duration = Duration::from_secs(600);
 /// Most partitions in one request.
 const PARTITIONS_PER_REQUEST_MAX: usize = 1000;
 
@@ -167,7 +170,9 @@ impl BestLogElections {
                     true => state.replicas.len(),
                     false => asked.len(),
                 };
-            if logs.len() < expected && now < deadline {
+            let is_opening = election.expects_all && logs.len() < asked.len();
+            let extension = if is_opening { OPEN_LOGS_TIMEOUT } else { Duration::ZERO };
+            if logs.len() < expected && now < deadline + extension {
                 continue;
             }
             // A broker that is shutting down must not lead, and no worse log is to lead instead.

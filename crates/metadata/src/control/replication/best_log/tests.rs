@@ -95,7 +95,10 @@ fn an_election_with_loss_picks_the_last_leader_epoch_then_the_end_offset() {
         ([log(&[(1, 0)], 99), log(&[(1, 0)], 50), log(&[(1, 0), (2, 5)], 6)], 4),
         ([log(&[(1, 0)], 10), log(&[(1, 0)], 10), log(&[(1, 0)], 10)], 2),
         ([damaged, log(&[(1, 0)], 10), log(&[], 0)], 3),
-        ([suspect, log(&[], 0), log(&[], 0)], 3),
+        ([suspect.clone(), log(&[(0, 0)], 1), log(&[], 0)], 3),
+        ([suspect.clone(), log(&[], 99), log(&[], 0)], 3),
+        // A suspect follower discards its log, which here is the last one with records.
+        ([log(&[], 0), suspect, log(&[], 0)], 3),
         // A replica of an older release beats only those without records.
         ([log(&[], 0), None, log(&[], 0)], 3),
         ([None, None, log(&[(0, 0)], 1)], 4),
@@ -128,6 +131,8 @@ fn after_a_restore_an_election_waits_for_every_replica_unless_an_operator_ends_t
             assert_eq!(it.elect(&mut elections, 3 * LATER), None, "it is still fenced");
             it.test.unfence(4).expect("it is registered");
             elections.next_requests(&it.test.image);
+            let now = 3 * LATER + 2 * BEST_LOG_TIMEOUT;
+            assert_eq!(it.elect(&mut elections, now), None, "it is opening its logs");
             elections.on_response(BrokerId(4), log(&[(0, 0)], 2).map(|log| vec![log]));
         } else {
             let partitions = [("t".to_owned(), 0)];
@@ -135,7 +140,8 @@ fn after_a_restore_an_election_waits_for_every_replica_unless_an_operator_ends_t
             assert_eq!(it.test.play(planned), [Ok(())]);
             it.elect(&mut elections, 3 * LATER - BEST_LOG_TIMEOUT);
         }
-        assert_eq!(it.elect(&mut elections, 3 * LATER), Some((if returns { 4 } else { 3 }, true)));
+        let (now, expected) = if returns { (4 * LATER, 4) } else { (3 * LATER, 3) };
+        assert_eq!(it.elect(&mut elections, now), Some((expected, true)));
     }
 }
 
