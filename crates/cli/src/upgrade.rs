@@ -97,7 +97,7 @@ async fn update(cluster: &Cluster, level: i16, validate_only: bool) -> Result<()
 }
 
 impl Level {
-    /// Asks each of these brokers, because they differ during an upgrade. `None` for other products.
+    /// Asks each broker, because they differ during an upgrade. `None` for other products.
     pub(crate) async fn of(cluster: &mut Cluster, brokers: Vec<BrokerId>) -> Option<Level> {
         let version = cluster.version::<ApiVersionsRequest>(API_VERSIONS_VERSION..=4)?;
         let request = ApiVersionsRequest::default()

@@ -31,8 +31,8 @@ pub const METADATA_FEATURE: &str = "tidelog.metadata.version";
 /// the first other node joins.
 pub const CLUSTER_LEVEL: i16 = 2;
 
-/// The newest level of the metadata. New clusters start with it. Upgraded clusters keep their level,
-/// so that nodes can be downgraded, until an operator finalizes the upgrade.
+/// The newest level of the metadata. New clusters start with it. Upgraded clusters keep their
+/// level, so that nodes can be downgraded, until an operator finalizes the upgrade.
 pub const NEWEST_LEVEL: i16 = 3;
 
 /// Every feature that this release knows. `transaction.version` is not among them for as long as
@@ -169,8 +169,8 @@ impl Controller {
             )),
             (Ordering::Greater, _) if name == METADATA_FEATURE && *level == CLUSTER_LEVEL => {
                 Err(format!(
-                    "Level {CLUSTER_LEVEL} is set when a second node joins. To finalize an upgrade, \
-                     set level {NEWEST_LEVEL}."
+                    "Level {CLUSTER_LEVEL} is set when a second node joins. To finalize an \
+                     upgrade, set level {NEWEST_LEVEL}."
                 ))
             }
             (Ordering::Less | Ordering::Equal | Ordering::Greater, _) => Ok(()),

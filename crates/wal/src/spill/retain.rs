@@ -81,7 +81,7 @@ impl Spill {
     fn retain(&self, log: &Arc<LogInner>, now_ms: i64) {
         let settings = log.settings();
         let is_leader = log.observer().is_some_and(|observer| observer.is_leader());
-        // On a full disk a follower doesn't fetch, so it never learns the leader's log start offset.
+        // A follower on a full disk doesn't fetch, so it never learns the leader's log start.
         let deletes_by_time = is_leader || self.shard.is_disk_full();
         let limits = RetentionLimits {
             retention_ms: if deletes_by_time { settings.retention_ms } else { -1 },
