@@ -212,7 +212,8 @@ impl Group {
             (Asked::Join, Ok(GroupResponse::Join(joined))) => member.join(joined),
             (Asked::Sync, Ok(GroupResponse::Sync(synced))) => {
                 member.has_assignment = synced.error_code == ErrorCode::None;
-                if member.has_assignment {
+                // A group without offsets is removed when it is empty, and starts anew.
+                if member.has_assignment && self.committed > 0 {
                     self.generation = self.generation.max(member.generation);
                 }
                 synced.error_code

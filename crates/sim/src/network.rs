@@ -203,14 +203,11 @@ impl Network {
         for ticket in broken {
             state.post(REFUSED_AFTER, Packet::Reset { ticket });
         }
-        let heard = std::mem::take(&mut state.heard);
-        for ((to, from), heard) in heard {
-            if from == raft_id && heard.has_found {
-                let after = state.latency() + REFUSED_AFTER;
-                state.post(after, Packet::Refusal { to, from });
-            } else if to != raft_id && from != raft_id {
-                state.heard.insert((to, from), heard);
-            }
+        state.heard.retain(|(to, _), _| *to != raft_id);
+        let connected = state.heard.keys().filter(|(_, from)| *from == raft_id);
+        for (to, from) in connected.copied().collect::<Vec<_>>() {
+            let after = state.latency() + REFUSED_AFTER;
+            state.post(after, Packet::Refusal { to, from });
         }
         drop(state);
         drop(place); // its futures may speak to the network when they end
@@ -312,15 +309,7 @@ impl Network {
                     under_way.abort();
                 }
             }
-            Packet::Refusal { to, from } => {
-                let is_back = state.places.contains_key(&from);
-                let place = state.places.get(&to).filter(|_| !is_back)?;
-                if state.is_dropped(to, from) || state.is_response_dropped(to, from) {
-                    state.post(state.silence_max, Packet::Refusal { to, from });
-                } else {
-                    place.peers.find(from, false);
-                }
-            }
+            Packet::Refusal { to, from } => state.refuse(to, from),
             Packet::Reset { ticket } => {
                 let asked = state.asked.get(&ticket)?;
                 if state.is_response_dropped(asked.from, asked.to) {
@@ -454,6 +443,20 @@ impl Traffic {
         let way = (message.from, message.to);
         place.raft.step(message);
         self.note(way);
+    }
+
+    /// Node `to` tries to reconnect to `from`, whose process has ended.
+    fn refuse(&mut self, to: u64, from: u64) {
+        if self.places.contains_key(&from) {
+            return; // it is back
+        }
+        if self.is_dropped(to, from) || self.is_response_dropped(to, from) {
+            return self.post(self.silence_max, Packet::Refusal { to, from });
+        }
+        let heard = self.heard.get_mut(&(to, from));
+        if heard.is_some_and(|heard| std::mem::take(&mut heard.has_found)) {
+            self.places[&to].peers.find(from, false);
+        }
     }
 
     /// Something came from one node to another.
