@@ -3,7 +3,8 @@
 use std::{collections::BTreeSet, path::Path};
 
 use tidelog_protocol::record_batch;
-use tidelog_types::{Offset, TopicIdPartition};
+use tidelog_types::TopicIdPartition;
+use tidelog_wal::ReadError;
 
 use crate::{
     checks::Ghost,
@@ -12,6 +13,9 @@ use crate::{
     node::Node,
     violation::{Check, ensure},
 };
+
+/// A damaged replica is copied anew only if its partition has so many replicas.
+const REPLICAS_FOR_REPAIR: usize = 3;
 
 /// Whether all replicas are in sync and end at the high watermark.
 ///
@@ -41,7 +45,7 @@ pub fn is_settled(ghost: &Ghost, nodes: &[Node]) -> Result<(), String> {
 /// Reads every replica of a settled cluster, and compares it with the committed log.
 ///
 /// # Errors
-/// If a read finds a bit that the simulator flipped. The replica must then repair itself.
+/// If a read finds a bit that the simulator flipped, and the replica has yet to repair itself.
 pub fn read_all_replicas(ghost: &Ghost, nodes: &mut [Node]) -> Result<(), String> {
     for (id, truth) in &ghost.partitions {
         truth.check_all_acknowledged();
@@ -79,22 +83,31 @@ fn read_replica(ghost: &Ghost, node: &mut Node, id: TopicIdPartition) -> Result<
     let (truth, node_id) = (&ghost.partitions[&id], node.id);
     let partition = hosted(node, id).expect("the cluster is settled");
     node.clock.show(ghost.time.now);
-    let (mut next, mut records): (Offset, _) = (partition.log().log_start_offset(), Vec::new());
+    let (mut next, mut records, mut is_whole) = (partition.log().log_start_offset(), vec![], true);
+    let stays_damaged = ghost.state(id).replicas.len() < REPLICAS_FOR_REPAIR;
     while next < truth.committed_end {
         let pending = read(&partition, next, truth.committed_end);
         let running = node.running.as_mut().expect("the cluster is settled");
         running.wal.run_reader().expect("no disk fails any more");
-        let entries = pending.try_recv().expect("the reader has run").map_err(|error| {
-            ghost.damage.check_error(node, id, &error);
-            format!("{truth}: node {node_id} has not repaired its log: {error}")
-        })?;
+        let result = pending.try_recv().expect("the reader has run");
+        let entries = match result.inspect_err(|error| ghost.damage.check_error(node, id, error)) {
+            Ok(entries) => entries,
+            // The other replica has no flipped bit, so it must have these records.
+            Err(ReadError::Damaged { range }) if stays_damaged => {
+                (next, is_whole) = (range.end, false);
+                continue;
+            }
+            Err(error) => return Err(format!("{truth}: node {node_id} isn't repaired: {error}")),
+        };
         ensure!(Check::Readable, !entries.is_empty(), "{truth}: node {node_id} ends at {next}");
         for entry in entries {
             records.extend(truth.check_read(node_id, next, &entry, ghost.time));
             next = entry.facts().next_offset();
         }
     }
-    truth.check_keys(node_id, &records);
+    if is_whole {
+        truth.check_keys(node_id, &records);
+    }
     Ok(())
 }
 

@@ -86,7 +86,8 @@ const SETTINGS: [(&str, &str); 10] = [
 ];
 
 /// The settings of [`Timings::Short`].
-const SHORT_TIMINGS: [(&str, &str); 6] = [
+const SHORT_TIMINGS: [(&str, &str); 7] = [
+    ("log.cleaner.replica.wait.max.ms", "500"),
     ("broker.session.timeout.ms", "1000"),
     ("broker.heartbeat.interval.ms", "200"),
     ("replica.lag.time.max.ms", "600"),
