@@ -20,7 +20,7 @@ use tidelog_raft::{
     Event,
     eraftpb::{Message, MessageType},
 };
-use tidelog_replica::{PartitionSnapshot, ProducerState};
+use tidelog_replica::{LeaderEpochCache, PartitionSnapshot, ProducerState};
 use tidelog_types::{
     Acks, BrokerEpoch, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition,
     Uuid,
@@ -167,10 +167,15 @@ struct Memory {
     ends: BTreeMap<(u64, TopicIdPartition), Offset>,
     /// The last entry that was sent to each node, and in which term.
     entries: BTreeMap<u64, (u64, u64)>,
+    /// The leader epochs of each log when its process ended.
+    leader_epochs: BTreeMap<(BrokerId, TopicIdPartition), LeaderEpochCache>,
 }
 
-static MEMORY: Mutex<Memory> =
-    Mutex::new(Memory { ends: BTreeMap::new(), entries: BTreeMap::new() });
+static MEMORY: Mutex<Memory> = Mutex::new(Memory {
+    ends: BTreeMap::new(),
+    entries: BTreeMap::new(),
+    leader_epochs: BTreeMap::new(),
+});
 
 /// Leaves a rule out in this process.
 pub fn leave_out(lapse: Lapse) {
@@ -267,18 +272,33 @@ impl BatchRewriter for WrongRewriter {
     }
 }
 
-/// What a start finds.
-pub fn recovered(mut partitions: Vec<RecoveredPartition>) -> Vec<RecoveredPartition> {
-    if is(Lapse::ForgottenProducers) {
-        for found in &mut partitions {
-            let known = found.snapshot.as_ref();
-            let known = known.and_then(|known| PartitionSnapshot::decode(&known.bytes).ok());
-            let leader_epochs = known.map(|known| known.leader_epochs).unwrap_or_default();
-            let forgotten =
-                PartitionSnapshot { producers: ProducerState::default(), leader_epochs };
-            let tag = found.log_end_offset;
-            found.snapshot = Some(Snapshot { tag, bytes: forgotten.encode() });
+/// Remembers the leader epochs of a process that ends. Only its producers are to be forgotten.
+pub fn note_stop(id: BrokerId, running: &Running) {
+    if !is(Lapse::ForgottenProducers) {
+        return;
+    }
+    let topics = running.broker.replicas().topics();
+    for partition in topics.iter().flat_map(|topic| topic.logs_here()) {
+        let (log, mut leader_epochs) = (partition.log(), LeaderEpochCache::default());
+        for offset in (log.log_start_offset().0..log.log_end_offset().0).map(Offset) {
+            let epoch = partition.epoch_of(offset);
+            if epoch != LeaderEpoch::NONE {
+                leader_epochs.assign(epoch, offset);
+            }
         }
+        memory().leader_epochs.insert((id, partition.id()), leader_epochs);
+    }
+}
+
+/// What a start finds.
+pub fn recovered(id: BrokerId, mut partitions: Vec<RecoveredPartition>) -> Vec<RecoveredPartition> {
+    for found in &mut partitions {
+        let Some(mut leader_epochs) = memory().leader_epochs.remove(&(id, found.id)) else {
+            continue;
+        };
+        leader_epochs.truncate_from_end(found.log_end_offset);
+        let forgotten = PartitionSnapshot { producers: ProducerState::default(), leader_epochs };
+        found.snapshot = Some(Snapshot { tag: found.log_end_offset, bytes: forgotten.encode() });
     }
     partitions
 }

@@ -86,8 +86,7 @@ const SETTINGS: [(&str, &str); 10] = [
 ];
 
 /// The settings of [`Timings::Short`].
-const SHORT_TIMINGS: [(&str, &str); 7] = [
-    ("log.cleaner.replica.wait.max.ms", "500"),
+const SHORT_TIMINGS: [(&str, &str); 6] = [
     ("broker.session.timeout.ms", "1000"),
     ("broker.heartbeat.interval.ms", "200"),
     ("replica.lag.time.max.ms", "600"),
@@ -339,7 +338,7 @@ impl Node {
             },
             settings,
             wal: wal.wal().clone(),
-            recovered: lapses::recovered(recovered.partitions),
+            recovered: lapses::recovered(self.id, recovered.partitions),
             raft: raft.handle().clone(),
             raft_events,
             joining: Some(Joining { peers: peers.clone(), runtime: runtime.handle().clone() }),
@@ -403,6 +402,7 @@ impl Node {
     /// Its process ends, as if killed. The disk keeps what was written until it is told otherwise.
     pub fn stop(&mut self, network: &Network) {
         if let Some(running) = self.running.take() {
+            lapses::note_stop(self.id, &running);
             network.leave(self.raft_id);
             drop(running);
             self.disk.kill();

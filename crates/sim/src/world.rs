@@ -35,7 +35,7 @@ const STEP_MAX: Duration = Duration::from_millis(5);
 /// Shortest one.
 const STEP_MIN: Duration = Duration::from_millis(1);
 /// How long a cluster may take for what it does without faults.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(30);
 /// Time until an ended process is started again.
 const RESTARTS_AFTER: Duration = Duration::from_millis(300);
 /// How long lasting faults are observed beyond the limit of the availability rule.
