@@ -24,7 +24,7 @@ pub const DRIFT_PPM_MAX: i64 = 50_000;
 /// A date that is off by so much makes every record older than the default retention.
 pub const MONTH_MS: i64 = 30 * 86_400_000;
 /// Kinds of short faults; a history has a few of them, so that some are without the others.
-const KINDS: usize = 23;
+const KINDS: usize = 26;
 
 /// One thing that goes wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,9 +156,9 @@ impl Planner<'_> {
             9 => What::FailedSync { node, after: self.random.random_range(1..20) },
             10 => What::FullDisk { node, lasts },
             11 => What::Wipe { node, down: self.time(10..1500) },
-            12 => self.wrong_clock(),
+            12 | 23 | 24 => self.wrong_clock(),
             13 => What::Leave { node, down },
-            14 => What::Flip { node, place: self.random.random() },
+            14 | 25 => What::Flip { node, place: self.random.random() },
             15 => What::KillTwo { node, down: self.time(10..600) },
             16 => What::HangUp,
             17 => What::HangingDisk { node, lasts: self.time(500..4000) },

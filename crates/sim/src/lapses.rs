@@ -15,6 +15,7 @@ use tidelog_journal::env::{
     fault::{Call, Fault, FaultFileSystem},
     mem::MemFileSystem,
 };
+use tidelog_metadata::MetadataImage;
 use tidelog_peers::{Answer, Request};
 use tidelog_raft::{
     Event,
@@ -22,8 +23,7 @@ use tidelog_raft::{
 };
 use tidelog_replica::{LeaderEpochCache, PartitionSnapshot, ProducerState};
 use tidelog_types::{
-    Acks, BrokerEpoch, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition,
-    Uuid,
+    Acks, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
     replication::{Fetched, Held, IsrAnswer, IsrRequest, IsrState, News},
 };
 use tidelog_wal::{BatchRewriter, OpenedBatch, RecoveredPartition, Snapshot};
@@ -117,41 +117,42 @@ pub struct Expected {
 
 impl Lapse {
     pub fn expected(self) -> Expected {
+        use Check::*;
         let (check, side_effects): (Check, &[Check]) = match self {
-            Lapse::UnsyncedRecords
-            | Lapse::FailedSyncIgnored
-            | Lapse::PutBackUnnoticed
-            | Lapse::AcknowledgedByLeader
-            | Lapse::AcknowledgedAtOnce
-            | Lapse::ReceivedIsHeld
-            | Lapse::ElectedOutsideIsr => (Check::Durability, &[]),
-            Lapse::UnsyncedSegments | Lapse::UnsyncedNames | Lapse::SegmentsDamaged => {
-                (Check::Readable, &[])
+            Lapse::AcknowledgedByLeader | Lapse::AcknowledgedAtOnce => (Durability, &[]),
+            Lapse::ReceivedIsHeld => (Durability, &[HighWatermark]),
+            Lapse::ElectedOutsideIsr => (Durability, &[HighWatermark]),
+            Lapse::PutBackUnnoticed => (Durability, &[Assertion, SameMetadata, Convergence]),
+            Lapse::UnsyncedRecords | Lapse::FailedSyncIgnored => {
+                (Readable, &[Durability, Convergence])
             }
-            Lapse::UnsyncedMetadata | Lapse::MetadataSkipped => (Check::SameMetadata, &[]),
-            Lapse::ForgottenProducers | Lapse::Overtaken => (Check::Idempotence, &[]),
-            Lapse::SameEpochAfterRestart => (Check::OneLeader, &[]),
-            Lapse::SameVoterAfterWipe | Lapse::EntriesAcknowledgedTooEarly => {
-                (Check::Assertion, &[])
+            Lapse::UnsyncedSegments | Lapse::SegmentsDamaged => (Readable, &[]),
+            Lapse::UnsyncedNames => (SameMetadata, &[Assertion, Durability, Readable, Convergence]),
+            Lapse::MetadataSkipped => (SameMetadata, &[]),
+            // The node refuses to start or to join, which loses nothing.
+            Lapse::UnsyncedMetadata | Lapse::SameVoterAfterWipe => {
+                (Convergence, &[Assertion, SameMetadata])
             }
-            Lapse::ReadTooEarly | Lapse::HighWatermarkTooHigh => (Check::HighWatermark, &[]),
-            Lapse::EpochsNotCompared | Lapse::NothingCut => (Check::SameRecords, &[]),
-            Lapse::IsrShrunkAlone | Lapse::IsrJoinedTooEarly => (Check::WaitsForIsr, &[]),
-            Lapse::EmptyRangeOfEntries => (Check::Convergence, &[]),
-            Lapse::VotesForAll => (Check::OneController, &[]),
-            Lapse::WrongClockTrusted => (Check::Retention, &[]),
-            Lapse::LatestValueCompacted => (Check::Compaction, &[]),
-            Lapse::DeletedValueKept => (Check::DeletedKeys, &[]),
-            Lapse::FilesNotDeleted => (Check::Deletion, &[]),
-            Lapse::LeaseIgnored => (Check::Lease, &[]),
-            Lapse::SilenceIgnored => (Check::Availability, &[]),
-            Lapse::FencedTooSoon => (Check::StableLeaders, &[]),
-            Lapse::RacksIgnored => (Check::VoterRacks, &[]),
+            Lapse::ForgottenProducers | Lapse::Overtaken => (Idempotence, &[]),
+            Lapse::SameEpochAfterRestart => (OneLeader, &[Convergence]),
+            Lapse::EntriesAcknowledgedTooEarly => (Assertion, &[SameMetadata, Convergence]),
+            Lapse::ReadTooEarly | Lapse::HighWatermarkTooHigh => (HighWatermark, &[]),
+            Lapse::EpochsNotCompared | Lapse::NothingCut => (SameRecords, &[Convergence]),
+            Lapse::IsrShrunkAlone => (WaitsForIsr, &[Convergence]),
+            Lapse::IsrJoinedTooEarly => (WaitsForIsr, &[Durability]),
+            Lapse::EmptyRangeOfEntries => (Convergence, &[]),
+            Lapse::VotesForAll => (OneController, &[Assertion, SameMetadata]),
+            Lapse::WrongClockTrusted => (Retention, &[Compaction, Idempotence, GroupOffsets]),
+            Lapse::LatestValueCompacted => (Compaction, &[]),
+            Lapse::DeletedValueKept => (DeletedKeys, &[]),
+            Lapse::FilesNotDeleted => (Deletion, &[Bounds]),
+            Lapse::LeaseIgnored => (Lease, &[]),
+            Lapse::SilenceIgnored => (Availability, &[Lease]),
+            Lapse::FencedTooSoon => (StableLeaders, &[Availability]),
+            Lapse::RacksIgnored => (VoterRacks, &[]),
         };
         let mode = match check {
-            Check::Lease | Check::Availability | Check::StableLeaders | Check::VoterRacks => {
-                Mode::Liveness
-            }
+            Lease | Availability | StableLeaders | VoterRacks => Mode::Liveness,
             _ => Mode::Safety,
         };
         Expected { mode, check, side_effects }
@@ -169,12 +170,15 @@ struct Memory {
     entries: BTreeMap<u64, (u64, u64)>,
     /// The leader epochs of each log when its process ended.
     leader_epochs: BTreeMap<(BrokerId, TopicIdPartition), LeaderEpochCache>,
+    /// The newest metadata of any node.
+    metadata: Option<Arc<MetadataImage>>,
 }
 
 static MEMORY: Mutex<Memory> = Mutex::new(Memory {
     ends: BTreeMap::new(),
     entries: BTreeMap::new(),
     leader_epochs: BTreeMap::new(),
+    metadata: None,
 });
 
 /// Leaves a rule out in this process.
@@ -333,6 +337,12 @@ pub fn skips(id: BrokerId, event: &Event) -> bool {
 
 /// Looks at what a node has received.
 pub fn note_received(raft_id: u64, running: &Running) {
+    if is(Lapse::IsrJoinedTooEarly) {
+        let (image, known) = (running.broker.image(), &mut memory().metadata);
+        if known.as_ref().is_none_or(|known| known.index() < image.index()) {
+            *known = Some(Arc::clone(image));
+        }
+    }
     if !is(Lapse::ReceivedIsHeld) {
         return;
     }
@@ -371,16 +381,23 @@ pub fn on_the_way(from: u64, mut request: Request) -> Request {
             fetch.positions.iter_mut().for_each(|at| at.last_fetched_epoch = LeaderEpoch::NONE);
         }
         (Some(Lapse::IsrJoinedTooEarly), Request::AlterIsr { wishes, .. }) => {
-            for wish in wishes {
-                let missing = (1..=3).map(BrokerId);
-                let missing: Vec<_> =
-                    missing.filter(|id| wish.isr.iter().all(|(known, _)| known != id)).collect();
-                wish.isr.extend(missing.into_iter().map(|id| (id, BrokerEpoch(-1))));
-            }
+            let metadata = memory().metadata.clone().unwrap_or_default();
+            wishes.iter_mut().for_each(|request| add_all_replicas(request, &metadata));
         }
         _ => {}
     }
     request
+}
+
+/// Makes a request that expands an ISR add every active replica, caught up or not.
+fn add_all_replicas(request: &mut IsrRequest, metadata: &MetadataImage) {
+    let state = metadata.topics().partition(request.id);
+    let Some(state) = state.filter(|state| request.isr.len() > state.isr.len()) else { return };
+    for broker in metadata.cluster().alive().filter(|it| state.replicas.contains(&it.broker_id)) {
+        if request.isr.iter().all(|(id, _)| *id != broker.broker_id) {
+            request.isr.push((broker.broker_id, broker.broker_epoch));
+        }
+    }
 }
 
 /// An answer on its way back.

@@ -6,7 +6,8 @@ use std::{
 };
 
 /// Rules that only one history in a hundred needs: these take minutes.
-const RARE: &str = "failed-sync-ignored,received-is-held,entries-acknowledged-too-early";
+const RARE: &str =
+    "failed-sync-ignored,received-is-held,entries-acknowledged-too-early,elected-outside-isr";
 
 /// Plays with these arguments.
 fn play(arguments: &[&str]) -> Output {
