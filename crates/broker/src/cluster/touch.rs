@@ -58,6 +58,8 @@ pub(crate) struct Touch {
     is_fenced: AtomicBool,
     /// When each broker last asked for records.
     asked_at: Mutex<BTreeMap<BrokerId, Instant>>,
+    /// The same without keepalives, which a follower also sends while it can't store records.
+    replicated_at: Mutex<BTreeMap<BrokerId, Instant>>,
     /// When each began to ask again after a silence, until it has kept asking for a while.
     resumed_at: Mutex<BTreeMap<BrokerId, Instant>>,
     /// When each was found dead that hasn't asked since.
@@ -73,6 +75,7 @@ impl Default for Touch {
             counted_ms: AtomicU64::new(0),
             is_fenced: AtomicBool::new(false),
             asked_at: Mutex::default(),
+            replicated_at: Mutex::default(),
             resumed_at: Mutex::default(),
             died_at: Mutex::default(),
         }
@@ -101,8 +104,15 @@ impl Touch {
 
     /// Another broker asks something: a follower asks for records as long as it follows.
     pub fn hear(&self, from: BrokerId, request: &Request) {
-        if matches!(request, Request::Fetch(_) | Request::Held { .. }) {
-            self.on_fetch(from, Instant::now());
+        let is_keepalive = match request {
+            Request::Fetch(_) => false,
+            Request::Held { held, .. } => held.is_empty(),
+            _ => return,
+        };
+        let now = Instant::now();
+        self.on_fetch(from, now);
+        if !is_keepalive {
+            lock(&self.replicated_at).insert(from, now);
         }
     }
 
@@ -144,7 +154,12 @@ impl Touch {
         self.lease_ms.load(Ordering::Relaxed)
     }
 
-    /// Whether a broker has asked for records within this time.
+    /// Whether a follower has fetched, or reported synced records, within this time.
+    pub fn has_replicated(&self, follower: BrokerId, within: Duration) -> bool {
+        lock(&self.replicated_at).get(&follower).is_some_and(|at| at.elapsed() <= within)
+    }
+
+    /// Whether a broker has asked for records, or sent a keepalive, within this time.
     pub fn has_asked(&self, follower: BrokerId, within: Duration) -> bool {
         lock(&self.asked_at).get(&follower).is_some_and(|asked_at| asked_at.elapsed() <= within)
     }

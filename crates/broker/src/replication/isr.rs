@@ -218,7 +218,7 @@ impl Surroundings {
     fn eligible(&self, image: &MetadataImage, id: BrokerId) -> Option<BrokerEpoch> {
         let broker = image.cluster().broker(id)?;
         let stays = !broker.fenced && !broker.in_controlled_shutdown;
-        let follows = self.cluster.touch.has_asked(id, self.lag_max.max(2 * WAIT));
+        let follows = self.cluster.touch.has_replicated(id, self.lag_max.max(2 * WAIT));
         (stays && follows).then_some(broker.broker_epoch)
     }
 

@@ -202,6 +202,9 @@ async fn only_who_asks_for_records_may_join_the_isr() {
     let Around { around, _events } = Around::new(LEADER, &node, |_| None);
     let wishes = || around.wishes_of([id(0)].into());
     assert_eq!(wishes(), [], "it would join, fall behind and join again");
+    let keepalive = Request::Held { broker_epoch: BROKER_EPOCH, held: Vec::new() };
+    around.cluster.touch.hear(FOLLOWER, &keepalive);
+    assert_eq!(wishes(), [], "a follower with a full disk sends only keepalives");
     around.cluster.touch.hear(FOLLOWER, &Request::Fetch(first(1, 0)));
     assert_eq!(wishes()[0].isr, [(LEADER, BrokerEpoch(-1)), (FOLLOWER, BROKER_EPOCH)]);
 }
