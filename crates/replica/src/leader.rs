@@ -196,6 +196,7 @@ impl Leader {
             if self.isr.confirmed().contains(id) {
                 follower.is_joining = false;
                 if !is_caught_up {
+                    follower.stalled_at = Some(follower.held);
                     leaving.push(*id);
                 }
                 continue;
@@ -203,8 +204,10 @@ impl Leader {
             let registered = eligible(*id);
             let may_join =
                 follower.is_matched && registered.is_some() && registered == follower.broker_epoch;
-            // The high watermark may stand where it does because it waited for this one.
-            let has_stopped = follower.is_joining && !is_caught_up;
+            // The high watermark may stand where it does because it waited for this one, or because
+            // too few replicas are in sync without it.
+            let is_stalled = follower.stalled_at == Some(follower.held);
+            let has_stopped = (follower.is_joining || is_stalled) && !is_caught_up;
             follower.is_joining = may_join && is_caught_up;
             if may_join && follower.held >= floor && !has_stopped {
                 joining.push(*id);

@@ -22,6 +22,8 @@ pub(crate) struct Progress {
     pub(crate) is_damaged: bool,
     /// It is about to join the ISR, so that the high watermark waits for it already.
     pub(crate) is_joining: bool,
+    /// What it held when it last exceeded the lag limit as a member of the ISR.
+    pub(crate) stalled_at: Option<Offset>,
     /// It had everything that the log held at this time; `None` before it ever had.
     caught_up_at: Option<Duration>,
     /// What it has yet to reach.
@@ -74,6 +76,7 @@ impl Progress {
             log_start: Offset::ZERO,
             is_damaged: false,
             is_joining: false,
+            stalled_at: None,
             caught_up_at: is_member.then_some(now),
             goal: Some(Goal { log_end_offset, at: now }),
             full_copy: None,

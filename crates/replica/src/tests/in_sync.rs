@@ -253,6 +253,21 @@ fn a_member_that_is_not_caught_up_for_the_longest_lag_leaves() {
     assert_eq!(leading.high_watermark(), 15);
 }
 
+/// Below the minimum the high watermark stands, so the follower is still at it.
+#[test]
+fn a_stuck_follower_rejoins_only_after_it_has_synced_more() {
+    let mut leading = Leading::new(&[1, 2], 2);
+    leading.match_at(B, 10);
+    leading.write(5);
+    leading.write(5);
+    leading.pass(1501);
+    assert_eq!(leading.wish(), Some(vec![1]));
+    leading.answer(Ok((5, 3, &[1])));
+    assert_eq!((leading.wish(), leading.high_watermark()), (None, 10));
+    leading.hold(B, 15).expect("it has the same log");
+    assert_eq!(leading.wish(), Some(vec![1, 2]));
+}
+
 #[test]
 fn a_member_that_never_says_anything_leaves_though_the_log_is_empty() {
     let mut replica: Replica<u64, ()> = Replica::default();
