@@ -13,9 +13,10 @@ const HEADING: &str = "\
 ";
 /// Settings that act differently once they are set, even to their default. For example, a new
 /// cluster would get one replica instead of three. The file has them as comments.
-const LEFT_UNSET: [&str; 4] = [
+const LEFT_UNSET: [&str; 5] = [
     "broker.heartbeat.interval.ms",
     "broker.session.timeout.ms",
+    "broker.silence.timeout.ms",
     "default.replication.factor",
     "min.insync.replicas",
 ];
@@ -86,6 +87,15 @@ mod tests {
             assert_eq!(settings.is_explicit(property.key), is_set, "{}", property.key);
             assert_eq!(settings.get(property.key).as_deref(), Some(property.default));
         }
+    }
+
+    #[test]
+    fn the_silence_timeout_follows_a_session_timeout_that_is_added_to_the_text() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("tidelog.toml");
+        std::fs::write(&path, text() + "\"broker.session.timeout.ms\" = 9000\n").expect("a file");
+        let args = ServeArgs { config: Some(path), ..ServeArgs::default() };
+        assert_eq!(Loaded::read_with(&args, []).settings.broker.broker_silence_timeout_ms, 9000);
     }
 
     #[test]
