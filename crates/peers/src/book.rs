@@ -153,7 +153,7 @@ impl Book {
         let forgot = || {
             format!(
                 "the data directory of node.id {} at {} was put back from a copy: it has forgotten \
-                 what it promised since. Restart that node",
+                 what it promised since. It can rejoin only as a restored node",
                 it.node_id, it.address
             )
         };

@@ -44,9 +44,10 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(200);
 const COLD_START_DELAY_MAX: Duration = Duration::from_secs(3);
 /// How often the log repeats that a restored node waits.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
-const REMEDY: &str = "If no majority of the nodes has its own data directory, and not all can be \
-                      restored, stop the node with the newest metadata, run `tidelog raft \
-                      lead-alone --data-dir DIRECTORY` on it, and start it again";
+const REMEDY: &str = "Start the nodes that are missing. Only if not all can be restored, and no \
+                      majority has its own data directories, stop the node with the newest \
+                      metadata, run `tidelog raft lead-alone --data-dir DIRECTORY` on it, and \
+                      start it again";
 const SNAPSHOTS: &str = "a majority of the voters lacks committed metadata";
 
 /// The metadata on a node's disk, before Raft starts.

@@ -23,8 +23,8 @@ pub(super) async fn problems(cluster: &mut Cluster, brokers: &[Broker]) -> Vec<S
         let report = LossReport::from_tagged_fields(&response.unknown_tagged_fields);
         if report.has_recent_election {
             problems.push(format!(
-                "an election in the last hour may have lost acknowledged records; the log of \
-                 broker {id} names the partitions"
+                "a restore or an election in the last hour may have lost acknowledged records; \
+                 the log of broker {id} names the partitions"
             ));
         }
         if report.truncated_files > 0 {

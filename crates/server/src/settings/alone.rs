@@ -25,7 +25,8 @@ impl Loaded {
             if given.key.ends_with("zookeeper.connect") {
                 self.warnings.push(remark(format!(
                     "zookeeper.connect has no effect, so this node runs alone and shares no topics \
-                     with other brokers. To form a cluster, {SET_SEEDS}"
+                     with other brokers. To form a cluster, {SET_SEEDS}. Nodes that have run alone \
+                     don't merge: all but one then need an empty data directory"
                 )));
             }
             let remedy = remedy(given);
