@@ -18,6 +18,7 @@ use crate::{
     changes::change,
     image::{assert_same_logs, common_image},
     partitions::{fetch, leaders, partition_of, produce, record, wait_until_fenced},
+    restore::expect_restore,
     short_sessions,
     voters::voters,
 };
@@ -259,7 +260,7 @@ fn a_node_that_is_killed_right_after_its_first_snapshot_starts_again() {
 #[test]
 fn records_that_older_metadata_does_not_know_are_kept_and_named() {
     const ASIDE: &str = "metadata does not know this partition: its log was set aside";
-    let options = Options::default().small_bounds().expect_log(ASIDE).expect_absences();
+    let options = expect_restore().expect_log(ASIDE).expect_absences();
     let mut cluster = Cluster::start(3, options);
     NewTopic::new("old", 3, 1).create(&cluster[1]);
     cluster.terminate();

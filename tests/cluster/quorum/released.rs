@@ -1,9 +1,11 @@
 //! What released versions stored opens whole in a cluster: one node that others join, or three.
 
+use std::process::Command;
+
 use tidelog_tests::{
     cluster::Cluster,
     node::Options,
-    programs::{python, root, run, unpack},
+    programs::{python, root, run, tidelog, unpack},
 };
 
 use crate::{
@@ -25,8 +27,18 @@ fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
 }
 
 #[test]
-fn a_released_cluster_opens_whole_from_copies_after_its_stop() {
-    cluster_opens_whole("stopped.tar.zst", From::Copy);
+fn a_released_cluster_opens_whole_from_copies_and_keeps_its_level_until_it_is_finalized() {
+    let cluster = cluster_opens_whole("stopped.tar.zst", From::Copy);
+    let finalize = || {
+        let mut command = Command::new(tidelog());
+        command.args(["cluster", "finalize-upgrade", "--yes", "-b", &cluster.bootstrap()]);
+        run(command, "")
+    };
+    assert!(finalize().starts_with("finalized at level 3"));
+    for node in cluster.numbers() {
+        cluster[node].wait_for_log("no node can be downgraded to a release without it from=2 to=3");
+    }
+    assert!(finalize().starts_with("nothing to finalize"));
 }
 
 #[test]
@@ -35,7 +47,7 @@ fn a_released_cluster_opens_whole_from_copies_after_its_kill() {
 }
 
 /// Snapshots of all nodes from one moment are the same as directories that stayed in place.
-fn cluster_opens_whole(archive: &str, from: From) {
+fn cluster_opens_whole(archive: &str, from: From) -> Cluster {
     let mut cluster =
         Cluster::new(3, expect_restore().set("offsets.retention.minutes", "2147483647"));
     if from == From::Snapshot {
@@ -54,6 +66,7 @@ fn cluster_opens_whole(archive: &str, from: From) {
     let was_restored =
         cluster.numbers().any(|node| cluster[node].log_text().contains(ALL_RESTORED));
     assert_eq!(was_restored, from == From::Copy);
+    cluster
 }
 
 #[test]
