@@ -108,7 +108,11 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
         let failed = self.rest();
         self.forget_followers_ahead();
         self.leader_epochs.assign(to.leader_epoch, self.log_end_offset);
-        self.role = Role::Leads(Leader::new(me, to, self.log_end_offset, now));
+        let leader = Leader::new(me, to, self.log_end_offset, now);
+        if leader.followers().next().is_none() {
+            self.startup_check = None; // there is no log to compare with
+        }
+        self.role = Role::Leads(leader);
         let risen = self.raise_watermarks();
         assert!(risen.produces.is_empty() && risen.fetches.is_empty(), "nobody waits yet");
         failed
