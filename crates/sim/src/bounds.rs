@@ -1,6 +1,9 @@
-//! What a node may take at most, whatever happens to it: memory, files and tasks.
+//! What a node may take at most, whatever happens to it: memory, files, tasks and processor time.
+
+use std::{thread, time::Duration};
 
 use crate::{
+    history, machine,
     network::Network,
     node::{Node, QUEUE_BYTES_MAX, RAFT_MEMORY_BYTES, Running, WAL_BYTES_MAX},
     violation::{Check, ensure},
@@ -14,6 +17,26 @@ const OVERDRAFT_MAX: u64 = 64 << 10;
 const TASKS_MAX: usize = 60;
 /// Requests to other nodes that it may wait for.
 const REQUESTS_MAX: usize = 20;
+/// Processor time that one step may use. Unlike real time, it doesn't depend on the machine's load.
+const STEP_PROCESSOR_TIME_MAX: Duration = Duration::from_secs(5);
+/// Real time between two checks for an endless loop.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Fails a history whose simulated time stops. Runs on its own thread, because an endless loop
+/// never returns to the other checks.
+pub fn watch_for_endless_loop() {
+    loop {
+        let (step, started) = (history::now(), machine::processor_time());
+        while history::now() == step {
+            ensure!(
+                Check::Bounds,
+                machine::processor_time() - started < STEP_PROCESSOR_TIME_MAX,
+                "endless loop: one step has used {STEP_PROCESSOR_TIME_MAX:?} of processor time"
+            );
+            thread::sleep(WATCHDOG_INTERVAL);
+        }
+    }
+}
 
 /// Looks at every node that is up.
 pub fn check(nodes: &[Node], network: &Network) {

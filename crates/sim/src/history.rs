@@ -64,6 +64,11 @@ pub fn at(now: Duration, node: Option<BrokerId>) {
     NODE.store(node.map_or(0, |id| id.0), Ordering::Relaxed);
 }
 
+/// The simulated time of the current step.
+pub fn now() -> Duration {
+    Duration::from_micros(NOW.load(Ordering::Relaxed))
+}
+
 /// Whether a task would have ended its process since the last call.
 ///
 /// # Errors

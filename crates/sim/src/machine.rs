@@ -42,6 +42,17 @@ pub fn clock() -> Duration {
     Duration::from_nanos(CLOCK.load(Ordering::Relaxed))
 }
 
+/// The real processor time that this process has used.
+#[allow(unsafe_code, reason = "the standard library has no processor clock")]
+pub fn processor_time() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` is valid for a write.
+    unsafe {
+        libc::syscall(libc::SYS_clock_gettime, libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time)
+    };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
 /// In the place of the C library's function of this name.
 ///
 /// # Safety

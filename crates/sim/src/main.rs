@@ -2,7 +2,8 @@
 //!
 //! Architecture invariants:
 //! * What ships is what runs. Only sockets, threads, disks and time are false.
-//! * One thread, and one history for each process. The same seed gives the same bytes.
+//! * One thread, and one history for each process. The same seed gives the same bytes. A watchdog
+//!   thread only reads the time.
 //! * No rule of the cluster is decided here.
 //!
 //! `violation.rs` lists the checks. `checks.rs` and `truth.rs` run theirs after every event,
@@ -111,6 +112,7 @@ fn play(arguments: &Arguments) {
     history::begin(seed, detail);
     arguments.lapse.into_iter().for_each(lapses::leave_out);
     machine::begin(seed);
+    thread::spawn(bounds::watch_for_endless_loop);
     let (mode, without) = (arguments.mode, arguments.without.clone());
     // A thread of its own: what is random in it has not begun yet.
     let playing = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
