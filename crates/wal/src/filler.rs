@@ -64,6 +64,10 @@ impl Filler {
     /// Makes an early file ready if one is wanted. Nobody waits for it.
     fn make_early_file(&self) -> Result<Step, Fatal> {
         let Some(early_files) = &self.shard.early_files else { return Ok(Step::Idle) };
+        early_files.measure_room(&*self.shard.fs);
+        if self.shard.is_disk_full() {
+            return Ok(Step::Idle); // the remover would delete the file at once
+        }
         match early_files.make_ready(&*self.shard.fs) {
             Ok(made) => Ok(if made { Step::Worked } else { Step::Idle }),
             Err(DiskError::Fatal(fatal)) => Err(fatal),

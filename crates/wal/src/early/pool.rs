@@ -116,13 +116,17 @@ impl EarlyFiles {
         self.is_wanted() && self.ready().files.len() < FILES_READY
     }
 
+    /// Updates [`EarlyFiles::has_room`] from the disk's free space.
+    pub(crate) fn measure_room(&self, fs: &dyn FileSystem) {
+        let has_room = fs.free_bytes(&self.dir).unwrap_or(u64::MAX) >= self.free_min;
+        self.has_room.store(has_room, Ordering::Relaxed);
+    }
+
     /// Makes a new file ready if one is wanted; whether it did.
     ///
     /// # Errors
     /// As the file system fails.
     pub(crate) fn make_ready(&self, fs: &dyn FileSystem) -> Result<bool, DiskError> {
-        let has_room = fs.free_bytes(&self.dir).unwrap_or(u64::MAX) >= self.free_min;
-        self.has_room.store(has_room, Ordering::Relaxed);
         if !self.is_short() {
             return Ok(false);
         }

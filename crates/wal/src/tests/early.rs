@@ -15,7 +15,9 @@ use tidelog_journal::env::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{Log, LogSettings, WalConfig, inspect::inspect, segment::base_of, threads::Step};
+use crate::{
+    Log, LogSettings, WalConfig, inspect::inspect, segment::base_of, shard::DiskUser, threads::Step,
+};
 
 /// Every file is worth it, and every batch large enough for a new one.
 pub(super) fn config() -> WalConfig {
@@ -138,6 +140,20 @@ fn an_early_file_takes_no_room_that_the_wal_may_need() {
         assert_eq!(test.early_bytes() - before, expected, "{missing} bytes are missing");
     }
     test.check();
+}
+
+/// The remover deletes every ready file then, so the two threads would never become idle.
+#[test]
+fn the_filler_creates_no_early_file_while_the_disk_counts_as_full() {
+    for user in [DiskUser::Writer, DiskUser::Spill] {
+        let mut test = Test::new();
+        test.node.wal.shard().set_disk_full(user, Some(1));
+        test.node.remove().unwrap();
+        assert_eq!(test.node.steppers.filler.step().unwrap(), Step::Idle);
+        assert_eq!(test.files("early/"), Vec::<PathBuf>::new());
+        test.node.wal.shard().set_disk_full(user, None);
+        assert_eq!(test.node.steppers.filler.step().unwrap(), Step::Worked);
+    }
 }
 
 #[test]
