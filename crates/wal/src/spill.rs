@@ -321,7 +321,6 @@ impl Spill {
         };
         let segments = self.segments_of(log)?;
         segments.set_config(config);
-        segments.expect_holes(holes_below);
         if spilled_end < segments.start_offset() {
             // The log was cut in front of all that is here, before its start rose: only a start
             // that plays both again sees them in this order.
@@ -330,6 +329,7 @@ impl Spill {
             // A pass that was given up, or overtaken by a cut, wrote what does not count.
             segments.cut(spilled_end)?;
         }
+        segments.expect_holes(holes_below); // a reset or a truncation has lowered it
         let added = add_batches(segments, batches, &damaged);
         let is_untrimmed = segments.are_untrimmed();
         if let Some(lost) = segments.take_lost_end() {

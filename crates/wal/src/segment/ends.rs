@@ -106,7 +106,6 @@ impl Segments {
             config,
             reader: Arc::new(reader),
             holes_below,
-            damaged_below: Offset::ZERO,
             swapping: None,
             must_roll: false,
             touched: Vec::new(),

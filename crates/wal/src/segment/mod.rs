@@ -115,8 +115,6 @@ pub struct Segments {
     reader: Arc<SegmentReader>,
     /// Segments that begin below may have been compacted.
     holes_below: Offset,
-    /// Where the last damaged range ends that the next batches may lie behind.
-    damaged_below: Offset,
     /// A compacted segment that is taking the place of others.
     swapping: Option<Swap>,
     /// The last segment's end cannot be written to: it is damaged, or others must follow it.
@@ -154,6 +152,16 @@ impl Segments {
     /// # Errors
     /// As [`SegmentError`] says.
     pub fn append(&mut self, entries: &[Entry]) -> Result<(), SegmentError> {
+        self.append_after_damage(entries, Offset::ZERO)
+    }
+
+    /// Appends batches that follow a damaged range, which ends at `damaged_below`. A gap that
+    /// contains the end of this range is not a compaction hole, so no segment covers it.
+    pub(crate) fn append_after_damage(
+        &mut self,
+        entries: &[Entry],
+        damaged_below: Offset,
+    ) -> Result<(), SegmentError> {
         let end = self.end_offset();
         let new = entries.partition_point(|entry| entry.facts().next_offset() <= end);
         let entries = &entries[new..];
@@ -163,7 +171,7 @@ impl Segments {
         self.remove_begun()?;
         let limits = SegmentLimits {
             holes_below: self.holes_below,
-            damaged_below: self.damaged_below,
+            damaged_below,
             ..SegmentLimits::new(&self.config, &self.dir)
         };
         let active = self.active()?;
@@ -207,11 +215,6 @@ impl Segments {
     /// What the last append could not go on with, if there was such an end.
     pub(crate) fn take_lost_end(&mut self) -> Option<LostEnd> {
         self.lost_end.take()
-    }
-
-    /// A damaged range ends there, in front of the next batches or before: no segment holds it.
-    pub(crate) fn note_damage(&mut self, end: Offset) {
-        self.damaged_below = end;
     }
 
     /// Offsets that are missing below never were there.

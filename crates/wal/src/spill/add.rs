@@ -51,13 +51,12 @@ fn append_around(
     entries: &[Entry],
     damaged: &[Range<Offset>],
 ) -> Result<(), SegmentError> {
-    let mut rest = entries;
+    let (mut rest, mut damaged_below) = (entries, Offset::ZERO);
     for range in damaged {
         let before = rest.partition_point(|entry| entry.facts().base_offset < range.end);
         let (before, behind) = rest.split_at(before);
-        segments.append(before)?;
-        segments.note_damage(range.end);
-        rest = behind;
+        segments.append_after_damage(before, damaged_below)?;
+        (rest, damaged_below) = (behind, range.end);
     }
-    segments.append(rest)
+    segments.append_after_damage(rest, damaged_below)
 }

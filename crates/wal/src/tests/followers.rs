@@ -7,13 +7,17 @@ use std::sync::{
 };
 
 use tidelog_journal::{
-    env::{FileSystem, mem::MemFileSystem},
+    env::{
+        FileSystem,
+        fault::{Call, Fault, FaultFileSystem},
+        mem::MemFileSystem,
+    },
     lock,
 };
 use tidelog_types::{Entry, LeaderEpoch, Offset};
 
 use super::{model::Random, support::*};
-use crate::{Log, ReadOutcome, StorageError, WalConfig, threads::Step};
+use crate::{Log, ReadError, ReadOutcome, StorageError, WalConfig, threads::Step};
 
 /// A leader's log: batches in order, with holes between some of them.
 fn leader(random: &mut Random, batches: usize) -> Vec<Entry> {
@@ -114,6 +118,46 @@ fn a_follower_holds_what_its_leader_sent_through_crashes_and_truncations() {
         assert_eq!((log.log_end_offset(), log.durable_end_offset()), (end, end), "seed {seed}");
         assert_eq!(read_all(&mut node, &log, Offset(0)), bytes_of(&sent), "seed {seed}");
     }
+}
+
+/// Copies two batches with a hole at 2..4 into the segments, and reads from the hole there.
+fn read_copied_hole(node: &mut Node, log: &Log) -> Result<Vec<u8>, ReadError> {
+    copy(node, log, &[0, 4].map(|base| batch(Offset(base), 2, 100, 1))).unwrap();
+    rest(node);
+    node.spill().unwrap();
+    node.spill().unwrap(); // retries a pass that failed
+    let reader = node.wal.shard().logs()[&id(0)].reader().unwrap();
+    Ok(reader.read(Offset(2), Offset(6), 1 << 20, true)?.concat())
+}
+
+#[test]
+fn a_hole_is_no_damage_where_the_log_was_damaged_before_a_reset() {
+    let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let (log, _) = node.log(0);
+    node.append(&log, 4, 100, 1);
+    node.wal.shard().logs()[&id(0)].state().damage(Offset(0)..Offset(4));
+    rest(&mut node);
+    node.spill().unwrap();
+    log.reset(EPOCH, Offset(0)).unwrap();
+    assert_eq!(
+        read_copied_hole(&mut node, &log).unwrap(),
+        bytes_of(&[batch(Offset(4), 2, 100, 1)])
+    );
+}
+
+#[test]
+fn a_hole_is_no_damage_after_a_spill_pass_was_retried() {
+    let faults = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
+    let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let (log, _) = node.log(0);
+    faults.inject(Fault::emfile(Call::SyncDir).on_path("topics").times(1));
+    assert_eq!(
+        read_copied_hole(&mut node, &log).unwrap(),
+        bytes_of(&[batch(Offset(4), 2, 100, 1)])
+    );
+    assert!(faults.faults_met() > 0);
 }
 
 #[test]
