@@ -47,13 +47,22 @@ struct Session {
     /// When it counts as silent, unless it gives another sign; `None` before the first one.
     silent_at: Option<Duration>,
     has_died: bool,
+    /// A new process waits for its registration, and sends no heartbeats until then.
+    is_registering: bool,
     /// The metadata index at which it is stuck behind the controller, and since when.
     stuck_at: Option<(u64, Duration)>,
 }
 
 impl Session {
     fn new(heard_at: Duration) -> Session {
-        Session { heard_at, is_heard: false, silent_at: None, has_died: false, stuck_at: None }
+        Session {
+            heard_at,
+            is_heard: false,
+            silent_at: None,
+            has_died: false,
+            is_registering: false,
+            stuck_at: None,
+        }
     }
 }
 
@@ -155,7 +164,8 @@ impl BrokerSessions {
 
     /// A broker asks to be registered, so its node is alive.
     pub fn on_arrival(&mut self, broker_id: BrokerId) {
-        self.session(broker_id).is_heard = true;
+        let session = self.session(broker_id);
+        (session.is_heard, session.is_registering) = (true, true);
     }
 
     /// A broker's process has ended. If that was a mistake, its next heartbeat says so.
@@ -241,7 +251,7 @@ impl BrokerSessions {
     fn are_most_silent(&self, cluster: &ClusterImage) -> bool {
         let is_overdue = |session: &&Session| {
             session.silent_at.is_some_and(|at| self.ran_for + self.silence_max / 2 > at)
-                || self.ran_for - session.heard_at > self.length / 2
+                || !session.is_registering && self.ran_for - session.heard_at > self.length / 2
         };
         let others = cluster.alive().filter(|broker| broker.broker_id != self.me);
         let sessions = others.filter_map(|broker| self.sessions.get(&broker.broker_id));
@@ -445,6 +455,15 @@ mod tests {
         assert_eq!(first_fenced(&most[..2], 0), Some((1600, vec![3])));
         assert_eq!(first_fenced(&most, 0), Some((3200, vec![3, 4, 5])));
         assert_eq!(first_fenced(&most, 1000), None);
+    }
+
+    #[test]
+    fn a_broker_that_waits_for_its_registration_does_not_delay_the_fencing_of_others() {
+        let (test, mut sessions) = three();
+        sessions.set_silence_max(ms(1500));
+        sessions.expect_sign(BrokerId(3));
+        sessions.on_arrival(TWO);
+        assert_eq!(run(&mut sessions, &test, 0, 1600, &[]), [BrokerId(3)]);
     }
 
     #[test]

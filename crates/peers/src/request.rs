@@ -95,6 +95,8 @@ pub struct Heartbeat {
     pub damaged: Vec<DamagedReplica>,
     /// Its links to other brokers that are down; `None` from a peer of protocol version 3.
     pub broken_links: Option<BrokenLinks>,
+    /// Whether its disk has been slow for several writes; false from a peer of protocol version 3.
+    pub is_disk_slow: bool,
 }
 
 /// What a group coordinator needs to know about one partition.

@@ -263,6 +263,7 @@ fn has_controller(peers: &Peers, start: &Start, me: BrokerId) -> Result<bool, St
         metadata_index: 0,
         wants_shutdown: false,
         cannot_write: false,
+        is_disk_slow: false,
         damaged: Vec::new(),
         broken_links: None,
     });

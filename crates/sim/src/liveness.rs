@@ -138,22 +138,19 @@ impl StaleLeaders {
                     continue;
                 };
                 match led(node, *id) {
-                    Some(_) => serving.push((view.leader_epoch, node.id, *node.sync_takes.end())),
+                    Some(_) => serving.push((view.leader_epoch, node.id)),
                     None => reach(Situation::LeaseExpired),
                 }
             }
             serving.sort_unstable();
-            let Some(((_, successor, _), replaced)) = serving.split_last() else { continue };
-            for (_, node, sync_takes) in replaced {
-                // The lease covers silence. A node with a slow disk learns of its successor only
-                // after the sync in flight and the next one.
-                let limit = STALE_LEADER_MAX + 2 * *sync_takes;
+            let Some(((_, successor), replaced)) = serving.split_last() else { continue };
+            for (_, node) in replaced {
                 let since = before.get(&(*id, *node)).copied().unwrap_or(*now);
                 ensure!(
                     Check::Lease,
-                    *now - since <= limit,
+                    *now - since <= STALE_LEADER_MAX,
                     "{truth}: node {node} has served as leader beside its successor {successor} \
-                     for {limit:?}"
+                     for {STALE_LEADER_MAX:?}"
                 );
                 self.0.insert((*id, *node), since);
             }

@@ -45,6 +45,7 @@ mod swap_desk;
 mod threads;
 mod truncated;
 pub mod wal;
+mod write_times;
 mod writer;
 
 pub use compaction::{

@@ -33,6 +33,7 @@ use crate::{
     segment::SegmentReader,
     staging::TailStaging,
     swap_desk::{SwapDesk, SwapJob, SwapOutcome},
+    write_times::WriteTimes,
 };
 
 /// Cold reads that may wait for the reader thread.
@@ -57,8 +58,8 @@ pub(crate) struct Shard {
     cold: Mutex<ColdQueue>,
     /// Everything up to here is on disk.
     durable_sequence: AtomicU64,
-    /// When the group that is being written and synced was begun.
-    pub(crate) writing_since: Mutex<Option<Instant>>,
+    /// How long groups take to be written and synced.
+    pub(crate) write_times: Mutex<WriteTimes>,
     /// Whether a page-cache shard should sync before the next spill.
     pub(crate) sync_wanted: AtomicBool,
     pub(crate) spill_wanted: AtomicBool,
@@ -245,7 +246,7 @@ impl Shard {
             logs: Mutex::new(logs.into_iter().map(|log| (log.id, log)).collect()),
             cold: Mutex::default(),
             durable_sequence: AtomicU64::new(durable_sequence),
-            writing_since: Mutex::default(),
+            write_times: Mutex::default(),
             sync_wanted: AtomicBool::new(false),
             spill_wanted: AtomicBool::new(false),
             spill_due_bytes: AtomicU64::new(0),

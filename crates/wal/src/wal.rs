@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, atomic::Ordering},
     task::{Poll, Waker},
     thread::JoinHandle,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tidelog_journal::{env::FileSystem, error::DiskError, lock};
@@ -310,7 +310,14 @@ impl Wal {
     /// For how long a group has been on its way to the disk, if one is.
     #[must_use]
     pub fn writing_for(&self) -> Option<Duration> {
-        lock(&self.shard.writing_since).map(|since| since.elapsed())
+        lock(&self.shard.write_times).in_flight_for(Instant::now())
+    }
+
+    /// Whether the latest writes each took well over a quarter of `timeout`, and longer than
+    /// `timeout` together.
+    #[must_use]
+    pub fn is_disk_slow(&self, timeout: Duration) -> bool {
+        lock(&self.shard.write_times).is_slow(Instant::now(), timeout)
     }
 
     /// Writes what waits, moves everything to segments, checkpoints and ends the threads.

@@ -103,9 +103,9 @@ impl Writer {
         match gather(payloads, self.chain.room(), self.shard.config.commit_bytes_max) {
             Gathered::Group { frames, bytes } => {
                 self.is_quiet = false;
-                *lock(&self.shard.writing_since) = Some(Instant::now());
+                lock(&self.shard.write_times).start(Instant::now());
                 let step = self.write_group(frames, bytes);
-                *lock(&self.shard.writing_since) = None;
+                lock(&self.shard.write_times).complete(Instant::now());
                 step
             }
             Gathered::NeedsFile { bytes } => self.next_file(bytes),
@@ -118,15 +118,20 @@ impl Writer {
     pub(crate) fn begin_sync(&mut self) -> bool {
         self.take_queue();
         let has_frames = !self.pending.is_empty();
-        *lock(&self.shard.writing_since) = has_frames.then(Instant::now);
+        if has_frames {
+            lock(&self.shard.write_times).start(Instant::now());
+        }
         has_frames
     }
 
     /// Writes and syncs the frames that [`Writer::begin_sync`] took, and no later ones.
     #[cfg(any(test, feature = "test-fs"))]
     pub(crate) fn finish_sync(&mut self) -> Result<(), Fatal> {
+        // The steps count as the one write that `begin_sync` started.
+        let mut times = *lock(&self.shard.write_times);
         while !self.pending.is_empty() && self.step()? == Step::Worked {}
-        *lock(&self.shard.writing_since) = None;
+        times.complete(Instant::now());
+        *lock(&self.shard.write_times) = times;
         Ok(())
     }
 

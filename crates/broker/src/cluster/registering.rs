@@ -122,6 +122,10 @@ impl Registering {
             || self.cluster.raft.status().is_sync_overdue
     }
 
+    fn is_disk_slow(&self) -> bool {
+        self.wal.is_disk_slow(self.sync_timeout)
+    }
+
     async fn stay(&self, broker_epoch: BrokerEpoch) -> Stay {
         let mut leaving = self.cluster.leaving.subscribe();
         let mut standing = Standing { is_fenced: true, complaints: Complaints::default() };
@@ -134,6 +138,7 @@ impl Registering {
                 broker_epoch,
                 metadata_index: *self.cluster.followed.borrow(),
                 wants_shutdown,
+                is_disk_slow: self.is_disk_slow(),
                 cannot_write: hangs || self.is_disk_full(),
                 damaged: self.wal.damaged_logs(),
                 broken_links: Some(broken_links.clone()),
@@ -179,10 +184,12 @@ impl Registering {
             _ => Duration::from_millis(silence_timeout_ms),
         };
         let quorum_age = Duration::from_millis(quorum_age_ms);
-        if is_fenced {
+        // With such a disk the controller moves leadership, and this broker learns of it late. Its
+        // successors may keep fetching other partitions here, so it can't wait for their silence.
+        let is_behind = self.is_disk_slow() && *self.cluster.followed.borrow() < index;
+        if is_fenced || disk_hangs || is_behind && self.cluster.touch.has_lapsed() {
             self.cluster.touch.revoke();
-        } else if !disk_hangs && self.may_renew(index).await {
-            // With a hanging disk others lead, and this broker can't learn of it.
+        } else if !is_behind && self.may_renew(index).await {
             self.cluster.touch.renew(Grant { sent_at, quorum_age, silence }, self.session);
         }
         // The controller's timeout may be shorter than this broker's own settings expect.

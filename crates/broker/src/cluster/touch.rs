@@ -54,8 +54,8 @@ pub(crate) struct Touch {
     session_ms: AtomicU64,
     /// When the last heartbeat that counted was sent, in milliseconds since this broker began.
     counted_ms: AtomicU64,
-    /// The last heartbeat response said that this broker is fenced.
-    is_fenced: AtomicBool,
+    /// A heartbeat response showed that others may lead, and no later one has renewed the lease.
+    is_revoked: AtomicBool,
     /// When each broker last asked for records.
     asked_at: Mutex<BTreeMap<BrokerId, Instant>>,
     /// The same without keepalives, which a follower also sends while it can't store records.
@@ -73,7 +73,7 @@ impl Default for Touch {
             lease_ms: AtomicU64::new(0),
             session_ms: AtomicU64::new(0),
             counted_ms: AtomicU64::new(0),
-            is_fenced: AtomicBool::new(false),
+            is_revoked: AtomicBool::new(false),
             asked_at: Mutex::default(),
             replicated_at: Mutex::default(),
             resumed_at: Mutex::default(),
@@ -93,13 +93,14 @@ impl Touch {
         self.counted_ms.fetch_max(milliseconds(confirmed_at), Ordering::Relaxed);
         self.lease_ms.store(milliseconds(grant.silence / 6 * 5), Ordering::Relaxed);
         self.session_ms.store(milliseconds(session), Ordering::Relaxed);
-        self.is_fenced.store(false, Ordering::Relaxed);
+        self.is_revoked.store(false, Ordering::Relaxed);
     }
 
-    /// The controller has responded that this broker is fenced. Its metadata may never say so.
+    /// The controller has fenced this broker, or knows that its disk hangs or is slow. This
+    /// broker's own metadata may never name its successors.
     pub fn revoke(&self) {
         let had_lease = self.session_ms.load(Ordering::Relaxed) > 0;
-        self.is_fenced.store(had_lease, Ordering::Relaxed);
+        self.is_revoked.store(had_lease, Ordering::Relaxed);
     }
 
     /// Another broker asks something: a follower asks for records as long as it follows.
@@ -140,7 +141,7 @@ impl Touch {
 
     /// Whether others may have taken this broker for dead.
     pub fn has_lapsed(&self) -> bool {
-        self.is_fenced.load(Ordering::Relaxed) || self.overdue(self.lease()).is_some()
+        self.is_revoked.load(Ordering::Relaxed) || self.overdue(self.lease()).is_some()
     }
 
     /// For how long a heartbeat should have counted, if one has to within this time.
@@ -211,7 +212,7 @@ impl Touch {
 
     /// Whether an electable replica may lead instead of this broker, whose lease has expired.
     fn may_have_taken_over(&self, replica: BrokerId) -> bool {
-        self.is_fenced.load(Ordering::Relaxed) || self.is_silent(replica)
+        self.is_revoked.load(Ordering::Relaxed) || self.is_silent(replica)
     }
 
     /// As [`Broker::watch_touch`], for the broker `me`.

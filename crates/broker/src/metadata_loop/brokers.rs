@@ -105,9 +105,12 @@ impl RunningLoop {
         if planned.response.is_ok() && !was_fenced {
             self.replace_damaged(broker_id, &heartbeat.damaged);
         }
-        match heartbeat.cannot_write && !was_fenced {
-            true => self.relieve(broker_id, broker_epoch),
-            false => self.given.members.as_mut().expect("as above").signs.stays(broker_id),
+        if heartbeat.cannot_write && !was_fenced {
+            self.relieve(broker_id, broker_epoch);
+        } else if heartbeat.is_disk_slow && !was_fenced && planned.response.is_ok() {
+            self.replace_slow_leader(broker_id);
+        } else {
+            self.given.members.as_mut().expect("as above").signs.stays(broker_id);
         }
         let response = self.heartbeat_response(is_fenced);
         if planned.response.is_ok() && !was_fenced && !committed {
@@ -168,6 +171,21 @@ impl RunningLoop {
         if !records.is_empty() {
             info!(%broker_id, "a broker's disk takes nothing: others lead what it led");
             self.propose_for(Some(ElectionReason::CannotWrite), records, Vec::new());
+        }
+    }
+
+    /// Moves leadership from a broker with a slow disk to brokers that report no disk problem.
+    fn replace_slow_leader(&mut self, broker_id: BrokerId) {
+        if !self.knows_who_lives(broker_id) {
+            return; // the next heartbeat tries again
+        }
+        let signs = &self.given.members.as_ref().expect("only a cluster has heartbeats").signs;
+        let brokers = self.image.cluster().alive().map(|broker| broker.broker_id);
+        let healthy: Vec<_> = brokers.filter(|id| !signs.is_leaving(*id)).collect();
+        let controller = &self.leading.as_ref().expect("only the controller plans").controller;
+        let records = controller.replace_slow_leader(broker_id, &healthy);
+        if !records.is_empty() {
+            self.propose_for(Some(ElectionReason::SlowDisk), records, Vec::new());
         }
     }
 

@@ -154,6 +154,7 @@ impl Company {
             metadata_index: u64::MAX,
             wants_shutdown,
             cannot_write: false,
+            is_disk_slow: false,
             damaged: Vec::new(),
             broken_links: None,
         };

@@ -116,6 +116,7 @@ impl Author {
                 metadata_index: self.0.random(),
                 wants_shutdown: self.0.random(),
                 cannot_write: self.0.random(),
+                is_disk_slow: self.0.random(),
                 damaged: self.many(|author| DamagedReplica {
                     id: author.id(),
                     is_suspect: author.0.random(),

@@ -140,7 +140,7 @@ enums! {
 structs! {
     Heartbeat {
         broker_id, broker_epoch, metadata_index, wants_shutdown, cannot_write, damaged,
-        broken_links @ 4
+        broken_links @ 4, is_disk_slow @ 4
     }
     BrokenLinks { outbound, inbound }
     FetchRecords { broker_epoch, session, number, positions, left, bytes_max, wait_ms }

@@ -165,6 +165,7 @@ impl Trio {
             metadata_index: self.test.state.image.index(),
             wants_shutdown: false,
             cannot_write: false,
+            is_disk_slow: false,
             damaged,
             broken_links: None,
         };

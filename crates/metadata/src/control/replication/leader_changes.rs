@@ -38,6 +38,7 @@ pub enum ElectionReason {
     Unclean,
     Isolated,
     CannotWrite,
+    SlowDisk,
     Damaged,
     LeftIsr,
     LogConflict,
@@ -59,6 +60,7 @@ impl fmt::Display for ElectionReason {
             }
             ElectionReason::Isolated => "the followers stopped fetching from the leader",
             ElectionReason::CannotWrite => "the leader's disk is full or hangs",
+            ElectionReason::SlowDisk => "the leader's disk is slow",
             ElectionReason::Damaged => "the leader's log is damaged",
             ElectionReason::LeftIsr => "the leader left the ISR",
             ElectionReason::LogConflict => "another replica has records that the leader lacks",

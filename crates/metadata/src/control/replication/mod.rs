@@ -18,6 +18,7 @@ mod name;
 mod reassign;
 mod rules;
 mod settle;
+mod slow_leader;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -220,3 +220,20 @@ fn a_leader_that_stops_hands_over_to_whoever_catches_up() {
     let planned = test.controller.begin_shutdown(BrokerId(1), epoch(&test, 1));
     assert_eq!((&planned.records[..], planned.response), (&[][..], Ok(0)));
 }
+
+#[test]
+fn a_slow_leader_is_replaced_only_if_enough_healthy_replicas_are_in_sync() {
+    for (min_insync_replicas, healthy, leader, isr) in [
+        (2, vec![2, 3], 2, vec![2, 3]),
+        (1, vec![3], 3, vec![2, 3]),
+        (2, vec![3], 1, vec![1, 2, 3]),
+        (3, vec![2, 3], 1, vec![1, 2, 3]),
+        (1, vec![], 1, vec![1, 2, 3]),
+    ] {
+        let mut test = three(min_insync_replicas);
+        let healthy: Vec<_> = healthy.into_iter().map(BrokerId).collect();
+        let records = test.controller.replace_slow_leader(BrokerId(1), &healthy);
+        test.play(ControllerResult { records, response: () });
+        assert_eq!(state(&test), (Some(leader), isr, vec![]), "{min_insync_replicas}, {healthy:?}");
+    }
+}
