@@ -31,6 +31,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("crates/wal/src/file_cache.rs", "LruCache::unbounded()"),
     // A load tool keeps a pace.
     ("crates/bench/", "thread::sleep("),
+    // The watchdog needs real time, and every deadline in the simulator reads the simulated clock.
+    ("crates/sim/src/bounds.rs", "thread::sleep("),
 ];
 
 /// Crates without clocks, threads, files or sockets, whose order must be the same everywhere.

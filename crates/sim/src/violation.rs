@@ -39,7 +39,7 @@ pub enum Check {
     Deletion,
     /// A group's committed offset never decreases, and no old generation commits.
     GroupOffsets,
-    /// A node stays within its limits of memory, files, tasks and requests, and no step loops forever.
+    /// A node stays within its limits of memory, files, tasks, requests and processor time.
     Bounds,
     /// Without faults, all clients get responses and all replicas become equal.
     Convergence,
