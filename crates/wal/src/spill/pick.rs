@@ -114,6 +114,8 @@ impl Spill {
         let is_movable = |log: &Arc<LogInner>| {
             let state = log.state();
             match log.is_removed() {
+                // The cleaner requests a checkpoint when it releases the log.
+                true if log.is_cleaning.load(Ordering::SeqCst) => false,
                 true => !log.is_leaving() && state.last_sequence <= movable_through,
                 false => state.is_spillable(movable_through),
             }

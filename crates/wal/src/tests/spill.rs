@@ -1,7 +1,7 @@
 //! What the spill moves when memory is short, and how appends wait for it.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     task::{Poll, Waker},
 };
 
@@ -119,4 +119,18 @@ fn no_pass_begins_for_a_deleted_log_whose_files_are_yet_to_go() {
     let bytes_max = node.wal.shard().config.tail_bytes_max;
     let _reserved = node.wal.try_reserve(bytes_max / 4).unwrap().expect("there is room");
     assert_eq!(node.steppers.spill.step().unwrap(), Step::Idle);
+}
+
+#[test]
+fn the_spill_does_not_spin_on_a_removed_log_that_the_cleaner_still_uses() {
+    let mut node = open();
+    let (log, _) = node.log(0);
+    for tag in 0..5 {
+        node.append(&log, 1, 4000, tag);
+        node.write().unwrap();
+    }
+    log.inner.is_cleaning.store(true, Ordering::SeqCst);
+    node.wal.remove_log(id(0)).unwrap();
+    node.write().unwrap();
+    spill_if_due(&mut node);
 }
