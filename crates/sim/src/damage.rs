@@ -17,6 +17,8 @@ use crate::{
 
 /// The directory whose files hold records of all partitions. A disk lists relative paths.
 const WAL_DIRECTORY: &str = "data/wal";
+/// The directory of early files, each of which becomes a segment of some partition.
+const EARLY_DIRECTORY: &str = "data/early";
 /// The directory of all segments.
 pub const TOPICS_DIRECTORY: &str = "data/topics";
 
@@ -76,8 +78,9 @@ impl Damage {
     /// Checks that the simulator flipped a bit in a log that reports damage.
     pub fn check_report(&self, node: BrokerId, id: TopicIdPartition, report: &str) {
         let directory = partition_directory(id);
-        let is_cause =
-            |(at, other): &(BrokerId, PathBuf)| *at == node && overlap(&directory, other);
+        let is_cause = |(at, other): &(BrokerId, PathBuf)| {
+            *at == node && (overlap(&directory, other) || other == Path::new(EARLY_DIRECTORY))
+        };
         ensure!(
             Check::Readable,
             self.flipped.iter().any(is_cause),
