@@ -37,6 +37,13 @@ fn with_third_node_down(disk: &SmallDisk) -> Cluster {
     let record = Batch::new(vec![VALUE.to_vec()]).encode().freeze();
     assert_eq!(cluster[3].wire().produce(LONELY, record).expect("a response"), (0, 0));
     cluster[3].kill();
+    // A start deletes a WAL file that the kill left unfinished, and would gain its space.
+    for file in fs::read_dir(cluster[3].dir().join("wal")).expect("the node's WAL") {
+        let path = file.expect("an entry").path();
+        if path.extension().is_some_and(|extension| extension == "tmp") {
+            fs::remove_file(path).expect("a file of the stopped node");
+        }
+    }
     cluster
 }
 
