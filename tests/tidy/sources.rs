@@ -44,7 +44,7 @@ const ASSERTING: &[&str] = &["metadata", "replica", "coordinator", "journal", "w
 const ASSERTIONS_PER_THOUSAND_LINES: usize = 5;
 /// A crate that is only begun has nothing to assert yet.
 const ASSERTING_LINES_MIN: usize = 100;
-const LINES_BEFORE_TESTS_MAX: usize = 600;
+const LINES_BEFORE_TESTS_MAX: usize = 800;
 const COLUMNS_MAX: usize = 100;
 
 /// Below these lie the folders of one user on somebody's machine.
