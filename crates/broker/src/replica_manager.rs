@@ -31,6 +31,9 @@ use crate::{
 
 /// How long after a start a leader refuses appends while a follower has not shown its log.
 const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time that followers still get if the broker's registration was slow, as it is during a
+/// controller failover. They cannot fetch before the registration.
+const STARTUP_CHECK_TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 
 /// What metadata says of one topic.
 pub struct TopicSpec {
@@ -84,6 +87,10 @@ fn log_settings(settings: &TopicSettings) -> LogSettings {
     }
 }
 
+fn startup_check_deadline(started_at: Duration, registered_at: Duration) -> Duration {
+    (started_at + STARTUP_CHECK_TIMEOUT).max(registered_at + STARTUP_CHECK_TIMEOUT_MIN)
+}
+
 /// Opens, leads and removes partitions as metadata says.
 pub struct ReplicaManager {
     me: BrokerId,
@@ -100,6 +107,7 @@ pub struct ReplicaManager {
     /// The topics that existed at the start, and the deadline of their startup checks. A restored
     /// disk can lack such a topic's log altogether.
     at_startup: OnceLock<(BTreeSet<TopicId>, Duration)>,
+    started_at: Duration,
 }
 
 impl ReplicaManager {
@@ -113,6 +121,7 @@ impl ReplicaManager {
     ) -> ReplicaManager {
         let topics = ArcSwap::from_pointee(Topics::default());
         ReplicaManager {
+            started_at: clock.elapsed(),
             me,
             wal,
             clock,
@@ -139,7 +148,7 @@ impl ReplicaManager {
     /// Makes the logs of these topics check themselves against the other replicas before they take
     /// appends. Called once, before the first log is opened.
     pub(crate) fn begin_startup_checks(&self, topics: BTreeSet<TopicId>) {
-        let deadline = self.clock.elapsed() + STARTUP_CHECK_TIMEOUT;
+        let deadline = startup_check_deadline(self.started_at, self.clock.elapsed());
         assert!(self.at_startup.set((topics, deadline)).is_ok(), "a broker starts once");
     }
 
@@ -435,4 +444,17 @@ struct Place<'a> {
     id: TopicIdPartition,
     settings: LogSettings,
     before: &'a Hosted,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_registration_shortens_the_startup_check_down_to_its_minimum() {
+        let ms = Duration::from_millis;
+        for (registered_at, deadline) in [(1000, 4000), (2500, 4000), (3300, 4800), (9000, 10500)] {
+            assert_eq!(startup_check_deadline(ms(1000), ms(registered_at)), ms(deadline));
+        }
+    }
 }
