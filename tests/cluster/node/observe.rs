@@ -60,7 +60,7 @@ fn the_documentation_lists_every_metric() {
     const BEGIN: &str = "<!-- generated: begin -->\n";
     const END: &str = "<!-- generated: end -->\n";
     const REGENERATE: &str =
-        "TIDELOG_REGENERATE=1 cargo test -p tidelog-tests --test cluster every_metric";
+        "TIDELOG_REGENERATE=1 cargo test -p tidelog-tests --test node every_metric";
     let node = Node::start(Options::default().set("log.retention.check.interval.ms", "10"));
     // A log that is measured, so that there is a largest one.
     assert_eq!(node.wire().create_topic("measured", &[]).expect("an answer"), 0);
