@@ -19,8 +19,7 @@ use tidelog_types::{ErrorCode, ProducerId};
 
 use crate::{
     args::{AcksArg, KeyDistribution, LoadArgs, Mode, PARTITIONS},
-    batch::templates,
-    codec::produce_answer,
+    load::{batch::templates, codec::produce_answer},
     requests::{
         self, CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, INIT_PRODUCER_ID_VERSION,
         LIST_OFFSETS_VERSION, METADATA_VERSION, NewTopic, Place, topic_name,

@@ -8,25 +8,16 @@
 //! Never in it: anything that a broker needs. Nothing of ours but `types`, `protocol` and `net`.
 
 mod args;
-mod batch;
 mod cluster;
-mod codec;
-mod collect;
-mod content;
 mod load;
-mod machine;
+mod measure;
 mod output;
-mod pacer;
-mod process;
 mod progress;
 pub mod report;
 mod run;
-mod scrape;
-mod stats;
 mod storage;
 mod sweep;
 pub mod verify;
-mod watch;
 
 use tidelog_net::client::{requests, stop};
 

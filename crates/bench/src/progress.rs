@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
     args::{LoadArgs, OutputArgs},
-    collect::SecondOfAll,
+    measure::collect::SecondOfAll,
     report::{Second, clients, part_of_second},
 };
 

@@ -15,7 +15,9 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::{
     args::{BenchArgs, BrokerArgs, Command, LoadArgs, OutputArgs, PARTITIONS},
-    cluster, load, machine, output,
+    cluster, load,
+    measure::machine,
+    output,
     progress::Progress,
     report::{Report, Run, SCHEMA, compare, show},
     stop, sweep, verify,

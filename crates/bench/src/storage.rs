@@ -11,7 +11,7 @@ use tidelog_net::client::{Client, ClientConfig};
 
 use crate::{
     cluster::{DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, resolve, serves},
-    process,
+    measure::process,
     report::{Durability, Storage},
     requests::{self, METADATA_VERSION},
 };

@@ -16,10 +16,9 @@ use tidelog_net::client::Wire;
 use tokio::time::{Sleep, sleep};
 
 use crate::{
-    codec::correlation_id,
-    pacer::Schedule,
+    load::{codec::correlation_id, pacer::Schedule},
+    measure::stats::{Stats, Volume, Window},
     report::Operation,
-    stats::{Stats, Volume, Window},
     stop,
 };
 

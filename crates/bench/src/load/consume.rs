@@ -15,10 +15,10 @@ use super::{
 use crate::{
     args::LoadArgs,
     cluster::SETTLE_TIME,
-    codec::{Checks, FetchedPartition, fetch_answer, walk_batches},
+    load::codec::{Checks, FetchedPartition, fetch_answer, walk_batches},
+    measure::stats::{Batch, Stats, Volume},
     report::Operation,
     requests::{self, FETCH_VERSION, LIST_OFFSETS_VERSION, Place},
-    stats::{Batch, Stats, Volume},
 };
 
 const CLIENT_ID: &str = "tidelog-bench";

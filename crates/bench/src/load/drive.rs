@@ -19,14 +19,16 @@ use tokio::{
 use super::connection::{Client, Connection, Terms};
 use crate::{
     args::{BrokerArgs, LoadArgs},
-    collect::Collector,
-    pacer::{Bell, Pace, Schedule, run_pacer},
+    load::pacer::{Bell, Pace, Schedule, run_pacer},
+    measure::{
+        collect::Collector,
+        stats::{Handover, Stats, Window},
+        watch::{self, Watch},
+    },
     progress::Progress,
     report::BrokerSide,
     run::runtime,
-    stats::{Handover, Stats, Window},
     stop,
-    watch::{self, Watch},
 };
 
 /// Connections that one thread makes at a time: more would overflow a broker's backlog.

@@ -6,9 +6,9 @@ use tidelog_net::client::Wire;
 
 use super::connection::{Answer, Client, Outcome};
 use crate::{
-    codec::{CORRELATION_ID_START, metadata_answer},
+    load::codec::{CORRELATION_ID_START, metadata_answer},
+    measure::stats::{Stats, Volume},
     report::Operation,
-    stats::{Stats, Volume},
 };
 
 /// An independent client that wants to know where a topic is led.

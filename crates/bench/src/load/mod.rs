@@ -1,10 +1,14 @@
 //! The loads: each finds its topic, deals its client loops out and judges what came of them.
 
+pub(crate) mod batch;
+pub(crate) mod codec;
 mod connection;
 mod consume;
+mod content;
 mod deal;
 mod drive;
 mod metadata;
+mod pacer;
 mod produce;
 #[cfg(feature = "rdkafka")]
 pub(crate) mod rdkafka;
@@ -22,12 +26,11 @@ use anyhow::{Result, ensure};
 use crate::{
     args::{AcksArg, BrokerArgs, LoadArgs, Mode},
     cluster::{self, SETTLE_TIME, Topic},
-    collect::latency,
+    measure::{collect::latency, stats::Counts},
     progress::Progress,
     report::{Run, Storage},
     requests::Place,
     run::runtime,
-    stats::Counts,
     stop, storage,
 };
 use drive::{Driven, drive};

@@ -11,11 +11,13 @@ use super::{
     written::Writing,
 };
 use crate::{
-    batch::{Signature, Template},
-    codec::produce_answer,
+    load::{
+        batch::{Signature, Template},
+        codec::produce_answer,
+    },
+    measure::stats::{Batch, Stats, Volume},
     report::Operation,
     run::now_ms,
-    stats::{Batch, Stats, Volume},
 };
 
 /// An independent producer.
@@ -160,7 +162,7 @@ impl Identity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::tests::template;
+    use crate::load::batch::tests::template;
 
     #[test]
     fn sequences_count_records_by_partition_and_begin_anew_after_a_refusal() {

@@ -28,11 +28,13 @@ use super::{
 };
 use crate::{
     args::{BrokerArgs, KeyDistribution, LoadArgs, Mode},
-    content::Text,
-    pacer::{Pace, Schedule},
+    load::{
+        content::Text,
+        pacer::{Pace, Schedule},
+    },
+    measure::stats::{Stats, Volume, Window},
     progress::Progress,
     report::Operation,
-    stats::{Stats, Volume, Window},
     stop,
 };
 

@@ -18,9 +18,11 @@ use super::{
 };
 use crate::{
     args::{AcksArg, LoadArgs, Mode},
-    batch::{Template, templates},
     cluster::{self, Topic},
-    pacer::Pace,
+    load::{
+        batch::{Template, templates},
+        pacer::Pace,
+    },
     requests::{self, METADATA_VERSION},
     run::runtime,
 };

@@ -16,7 +16,7 @@ use super::{
     load::Round,
 };
 use crate::{
-    machine,
+    measure::machine,
     report::{Measured, Operation, Report, Run, SCHEMA, Storage},
 };
 

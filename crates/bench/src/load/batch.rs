@@ -9,8 +9,10 @@ use tidelog_types::{BATCH_HEADER_LEN, ProducerEpoch, ProducerId, batch_header::f
 
 use crate::{
     args::{KeyDistribution, LoadArgs},
-    codec::CORRELATION_ID_START,
-    content::{Keys, Text},
+    load::{
+        codec::CORRELATION_ID_START,
+        content::{Keys, Text},
+    },
     requests::{self, PRODUCE_VERSION},
     run::now_ms,
 };

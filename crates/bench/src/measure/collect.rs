@@ -13,8 +13,8 @@ use hdrhistogram::{
 };
 
 use crate::{
+    measure::stats::{Counts, Handover, Part, Tally, Volume, Window},
     report::{Latency, Measured, Operation, Second},
-    stats::{Counts, Handover, Part, Tally, Volume, Window},
 };
 
 /// One second of all threads.
@@ -197,7 +197,7 @@ mod tests {
     use hdrhistogram::serialization::Deserializer;
 
     use super::*;
-    use crate::stats::{Batch, Stats};
+    use crate::measure::stats::{Batch, Stats};
 
     fn at(start: Instant, milliseconds: u64) -> Instant {
         start + Duration::from_millis(milliseconds)

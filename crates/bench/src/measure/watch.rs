@@ -11,10 +11,12 @@ use anyhow::{Result, anyhow};
 
 use crate::{
     args::BrokerArgs,
-    process,
+    measure::{
+        process,
+        scrape::{Metrics, scrape},
+        stats::Window,
+    },
     report::{BrokerSide, ProcessUse},
-    scrape::{Metrics, scrape},
-    stats::Window,
 };
 
 const MEBIBYTE: f64 = 1_048_576.0;

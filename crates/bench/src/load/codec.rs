@@ -4,9 +4,9 @@ use anyhow::{Context, Result, bail, ensure};
 use tidelog_protocol::record_batch::crc;
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, batch_header::BATCH_OVERHEAD_LEN};
 
+use crate::measure::stats::Volume;
 #[cfg(doc)]
 use crate::requests::{FETCH_VERSION, METADATA_VERSION, PRODUCE_VERSION};
-use crate::stats::Volume;
 
 /// A frame's length, API key and version stand before a request's correlation id.
 pub(crate) const CORRELATION_ID_START: usize = 8;

@@ -17,7 +17,7 @@ use rustix::{
 };
 use tokio::{io::unix::AsyncFd, select};
 
-use crate::{stats::Window, stop};
+use crate::{measure::stats::Window, stop};
 
 /// The times at which all connections together send: one after the other, evenly.
 #[derive(Debug, Clone, Copy)]
