@@ -28,7 +28,7 @@ const BANNED: &[(&str, &str)] = &[
 /// Where a banned word is what it should be, and why.
 const ALLOWED: &[(&str, &str)] = &[
     // Bounded at once, without taking memory for the bound.
-    ("crates/wal/src/file_cache.rs", "LruCache::unbounded()"),
+    ("crates/wal/src/files/file_cache.rs", "LruCache::unbounded()"),
     // A load tool keeps a pace.
     ("crates/bench/", "thread::sleep("),
     // The watchdog needs real time, and every deadline in the simulator reads the simulated clock.

@@ -8,45 +8,27 @@
 //! * Nothing is asked twice that may have been done, and nothing is waited for without a limit.
 //! * Whoever opens a connection speaks on it, and hears acknowledgements and answers.
 
-mod arriving;
-mod behind;
-mod book;
-mod connection;
-mod courier;
-mod dial;
-mod followers;
-mod forming;
-mod incoming;
-mod introduction;
-mod kafka_clients;
-mod leader;
-mod letters;
-mod link;
+mod discovery;
 mod metrics;
-mod names;
-mod outgoing;
-mod pace;
+mod network;
 mod peers;
-mod questions;
-mod request;
-mod round_trips;
-mod seeds;
+mod raft;
+mod requests;
 mod shared;
-mod snapshots;
-mod survey;
 #[cfg(any(test, feature = "test-frames"))]
 pub mod test_frames;
-mod transport;
 mod wire;
 
-pub use behind::{Behind, incarnation, start_number};
-pub use courier::Courier;
-pub use forming::ClusterAt;
-pub use introduction::{Introduction, KnownPeer};
+pub use discovery::behind::{Behind, incarnation, start_number};
+pub use discovery::forming::ClusterAt;
+pub use discovery::introduction::{Introduction, KnownPeer};
+pub use discovery::survey::{Provenance, StoredState, Survey};
 pub use metrics::PeerMetrics;
+pub use network::courier::Courier;
 pub use peers::{FormError, Formed, Peers};
-pub use request::{Answer, AskError, Heartbeat, LogOffsets, OffsetsQuery, PeerService, Request};
-pub use survey::{Provenance, StoredState, Survey};
+pub use requests::request::{
+    Answer, AskError, Heartbeat, LogOffsets, OffsetsQuery, PeerService, Request,
+};
 pub use wire::{FETCH_BYTES_MAX, PROTOCOL_VERSION};
 
 // Fuzz bodies name the crate from outside.

@@ -15,18 +15,22 @@ use tidelog_types::{BrokerId, Uuid, replication::BrokenLinks};
 use tokio::runtime::{Builder, Handle};
 
 use crate::{
-    behind::Behind,
-    forming::{ClusterAt, Decision},
-    incoming,
-    introduction::{Introduction, KnownPeer},
-    leader,
+    discovery::{
+        behind::Behind,
+        forming::{ClusterAt, Decision},
+        introduction::{Introduction, KnownPeer},
+        names::NAMES_AT_ONCE,
+        seeds,
+        survey::{Provenance, StoredState, Survey},
+    },
     metrics::PeerMetrics,
-    names::NAMES_AT_ONCE,
-    request::{Answer, AskError, PeerService, Request},
-    seeds,
+    network::incoming,
+    raft::transport::PeerTransport,
+    requests::{
+        leader,
+        request::{Answer, AskError, PeerService, Request},
+    },
     shared::{Attached, Group, PeersInner, Surroundings, lock},
-    survey::{Provenance, StoredState, Survey},
-    transport::PeerTransport,
     wire::can_be_said,
 };
 

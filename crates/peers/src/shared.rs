@@ -16,18 +16,17 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    arriving::Arriving,
-    behind::Behind,
-    book::Book,
-    courier::Courier,
-    incoming::Accepted,
-    introduction::{Introduction, KnownPeer},
+    discovery::{
+        behind::Behind,
+        book::Book,
+        introduction::{Introduction, KnownPeer},
+        names::Names,
+        survey::StoredState,
+    },
     metrics::PeerMetrics,
-    names::Names,
-    outgoing::Outgoing,
-    pace::Complaints,
-    request::PeerService,
-    survey::StoredState,
+    network::{courier::Courier, incoming::Accepted, outgoing::Outgoing, pace::Complaints},
+    raft::arriving::Arriving,
+    requests::request::PeerService,
     wire::Broken,
 };
 
@@ -361,7 +360,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::introduction::member;
+    use crate::discovery::introduction::member;
 
     #[tokio::test]
     async fn a_node_that_only_said_hello_is_forgotten_with_its_tasks() {

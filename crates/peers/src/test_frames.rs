@@ -7,7 +7,7 @@ use tokio_util::codec::Decoder as _;
 
 use crate::{
     PROTOCOL_VERSION,
-    arriving::Arriving,
+    raft::arriving::Arriving,
     wire::{
         Broken, Frame, FrameCodec, Hello, Kind, Question, Reply, Welcome, raft_frame, raft_messages,
     },

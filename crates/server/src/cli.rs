@@ -10,12 +10,14 @@ use tidelog_bench::BenchArgs;
 use tidelog_cli::{ClientCommand, Later};
 
 use crate::{
-    accept_loss::AcceptLoss,
     dev::DevArgs,
-    lead_alone::LeadAlone,
-    look::{Output, RaftCommand, WalCommand},
     settings::{Given, Origin, Remark},
-    truncated::Truncated,
+    tools::{
+        accept_loss::AcceptLoss,
+        lead_alone::LeadAlone,
+        look::{Output, RaftCommand, WalCommand},
+        truncated::Truncated,
+    },
 };
 
 /// A Kafka-compatible streaming broker: an acknowledged record is on disk.

@@ -1,32 +1,13 @@
 //! `tidelog`: reads the command line and the settings, then runs what was asked for.
 
-mod accept_loss;
-mod admin_http;
-mod banner;
-mod claim;
+mod bootstrap;
 mod cli;
-mod clock;
-mod cluster;
+mod data_dir;
 mod dev;
-mod identity;
-mod lead_alone;
-mod log_throttle;
-mod logging;
-mod look;
-mod node;
-mod open_files;
-mod original;
-mod reserve;
-mod restore;
+mod monitoring;
+mod runtime;
 mod settings;
-mod signals;
-mod sockets;
-mod sole_seed;
-mod stage;
-mod strangers;
-mod topic_names;
-mod truncated;
-mod wiring;
+mod tools;
 
 use std::{
     io::{self, Write as _},
@@ -39,9 +20,14 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::{
     cli::{Cli, Command, ConfigCommand, LogCommand, MetadataCommand, ServeArgs, SettingsArgs},
-    logging::Format,
-    look::Output,
+    monitoring::logging::{self, Format},
+    runtime::wiring,
     settings::{Loaded, report, text},
+    tools::{
+        accept_loss, lead_alone,
+        look::{self, Output},
+        truncated,
+    },
 };
 
 /// Exit code of a command line or a setting that cannot be used.

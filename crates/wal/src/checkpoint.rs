@@ -19,7 +19,7 @@ use tidelog_journal::{
 use tidelog_types::{Offset, TopicIdPartition, Uuid};
 
 pub(crate) use self::copies::{Copies, settle};
-use crate::frame::SEQUENCE_END;
+use crate::write::frame::SEQUENCE_END;
 
 const MAGIC: [u8; 8] = *b"TIDECKP1";
 const VERSION: u16 = 3;

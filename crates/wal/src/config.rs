@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use tidelog_journal::chain::whole_blocks;
 
-use crate::{compaction::Compaction, file_cache::SegmentFilesMax, names::TopicNames};
+use crate::{compaction::Compaction, files::file_cache::SegmentFilesMax, names::TopicNames};
 
 /// When a producer may be told that its records are safe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

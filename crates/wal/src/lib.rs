@@ -7,7 +7,6 @@
 //! * Nobody is told of a record before the sync that covers it returned.
 //! * A failed sync, and any failed write but a full disk, ends the process.
 
-mod cache;
 mod checkpoint;
 pub mod compaction;
 pub mod config;
@@ -15,11 +14,8 @@ mod doorbell;
 mod durable_waits;
 mod early;
 pub mod error;
-pub mod file_cache;
-mod filler;
+mod files;
 mod found_damage;
-mod frame;
-mod group_commit;
 mod index;
 pub mod inspect;
 pub mod log;
@@ -27,26 +23,20 @@ pub mod loss;
 pub mod metrics;
 mod names;
 mod partition;
-mod read_ahead;
-mod reader;
+mod read;
 mod recovery;
-mod removals;
-pub mod reservations;
 mod retention;
 pub mod segment;
 mod shard;
 mod snapshot;
-mod spares;
 mod spill;
-mod staging;
 #[cfg(any(test, feature = "test-fs"))]
 mod stepped;
 mod swap_desk;
 mod threads;
 mod truncated;
 pub mod wal;
-mod write_times;
-mod writer;
+mod write;
 
 pub use compaction::{
     BatchRewriter, CleanerConfig, Compaction, CompactionTime, OpenedBatch, OpenedRecord,
@@ -54,19 +44,19 @@ pub use compaction::{
 };
 pub use config::{Durability, LogSettings, WalConfig};
 pub use error::{ReadError, StorageError, WalError};
-pub use file_cache::SegmentFilesMax;
+pub use files::file_cache::SegmentFilesMax;
 pub use log::{
     ColdRead, ColdReply, HeadersFound, Log, LogDamage, LogObserver, ReadOutcome,
     RecoveredPartition, Snapshot, ToSend,
 };
 pub use metrics::WalMetrics;
 pub use names::TopicNames;
-pub use reservations::{Reservation, ReserveTicket};
 pub use segment::{SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport};
 #[cfg(any(test, feature = "test-fs"))]
 pub use stepped::{SteppedCleaner, SteppedWal};
 pub use truncated::{KeepError, TruncatedRecords};
 pub use wal::{CutReport, Recovered, Wal};
+pub use write::reservations::{Reservation, ReserveTicket};
 
 // Fuzz bodies name the crate from outside.
 #[cfg(test)]

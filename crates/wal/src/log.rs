@@ -15,12 +15,14 @@ pub use self::observer::{LogObserver, Snapshot};
 use crate::{
     early,
     error::{ReadError, StorageError},
-    frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
     partition::LogState,
-    reader::ColdJob,
-    reservations::Reservation,
+    read::reader::ColdJob,
     shard::{LogInner, Queue, Queued, Shard, partition_dir},
     snapshot,
+    write::{
+        frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
+        reservations::Reservation,
+    },
 };
 
 /// What a read found.

@@ -18,7 +18,7 @@ use self::{mend::mend, walk::Found};
 use crate::{
     LogObserver, LogSettings, Snapshot, Wal, WalConfig, WalMetrics,
     checkpoint::{Checkpoint, PartitionEntry},
-    file_cache::FileCache,
+    files::file_cache::FileCache,
     segment::{Segments, SegmentsConfig},
     shard::{partition_dir, wal_dir},
 };

@@ -9,10 +9,10 @@ use std::{collections::VecDeque, ops::Range, sync::Arc};
 use tidelog_types::{Entry, Offset};
 
 use crate::{
-    cache::{Tail, TailEntry},
     checkpoint::{PartitionEntry, SnapshotName},
     early::{EarlyFile, EarlyFill},
-    staging::LogStager,
+    read::cache::{Tail, TailEntry},
+    write::staging::LogStager,
 };
 
 /// A truncation or reset that is enqueued and not durable.

@@ -24,16 +24,18 @@ use crate::{
     durable_waits::DurableWaits,
     early::{EarlyFiles, EarlyPlace},
     error::StorageError,
-    frame::{FrameHeader, FrameKind},
     log::LogObserver,
     metrics::WalMetrics,
     partition::LogState,
-    reader::ColdJob,
-    reservations::Budget,
+    read::reader::ColdJob,
     segment::SegmentReader,
-    staging::TailStaging,
     swap_desk::{SwapDesk, SwapJob, SwapOutcome},
-    write_times::WriteTimes,
+    write::{
+        frame::{FrameHeader, FrameKind},
+        reservations::Budget,
+        staging::TailStaging,
+        write_times::WriteTimes,
+    },
 };
 
 /// Cold reads that may wait for the reader thread.

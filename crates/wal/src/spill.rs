@@ -41,13 +41,13 @@ use self::{
 #[cfg(test)]
 use crate::tests::lapses::{from_checkpoint_on, select, settle};
 use crate::{
-    cache::TailEntry,
     checkpoint::Checkpoint,
     config::Durability,
     early::EarlyFile,
-    file_cache::FileCache,
+    files::file_cache::FileCache,
     log::Snapshot,
     partition::FileCut,
+    read::cache::TailEntry,
     segment::{Adopted, LostEnd, SegmentError, Segments, SegmentsConfig},
     shard::{DiskUser, LogInner, Shard, partition_dir},
     threads::Step,

@@ -29,11 +29,11 @@ use tokio::{
 
 use crate::{
     Answer, Introduction, PeerMetrics, PeerService, Peers, Request,
-    names::Names,
+    discovery::names::Names,
     shared::{Group, Surroundings, lock},
 };
 
-pub(super) use crate::introduction::member;
+pub(super) use crate::discovery::introduction::member;
 
 /// What takes longer than this never happens.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);

@@ -16,7 +16,7 @@ use tidelog_types::{BrokerId, Uuid};
 use super::harness::{Cable, NameServer, Node, Wire, eventually, listener, member, nobody};
 use crate::{
     Introduction, KnownPeer,
-    names::Names,
+    discovery::names::Names,
     shared::{Surroundings, lock},
 };
 

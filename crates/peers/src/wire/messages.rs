@@ -7,7 +7,7 @@ use tidelog_types::{
 };
 
 use super::{Broken, Frame, Kind, proto};
-use crate::{
+use crate::discovery::{
     introduction::{Introduction, KnownPeer},
     survey::{Provenance, StoredState},
 };

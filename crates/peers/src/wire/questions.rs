@@ -10,7 +10,7 @@ use super::{
     Broken, Frame, Kind, PROTOCOL_VERSION,
     fields::{Field, Pieces, Source, enums, structs},
 };
-use crate::request::{Answer, Heartbeat, LogOffsets, OffsetsQuery, Request};
+use crate::requests::request::{Answer, Heartbeat, LogOffsets, OffsetsQuery, Request};
 
 /// What one node asks another.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -27,7 +27,7 @@ use self::{
     layout::{PORT_MAX, Ports},
     nodes::{News, Nodes},
 };
-use crate::{claim::is_in_use, signals::Signals};
+use crate::runtime::{claim::is_in_use, signals::Signals};
 
 /// How long a start may take before it is told where to look.
 const PATIENCE: Duration = Duration::from_secs(15);

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::{io::AsyncReadExt as _, net::unix::pipe::Receiver};
 
 use super::layout::{self, Ports};
-use crate::banner::NOT_READY;
+use crate::runtime::banner::NOT_READY;
 
 /// How much of a log is shown of a node that has ended.
 const LAST_LINES: usize = 10;

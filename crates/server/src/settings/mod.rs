@@ -28,7 +28,7 @@ use tidelog_journal::env::std::StdFileSystem;
 use tidelog_types::property::PropertyError;
 
 use self::{file::Format, kafka_keys::Class};
-use crate::{claim::refuse_others, cli::ServeArgs, identity::Identity};
+use crate::{cli::ServeArgs, data_dir::identity::Identity, runtime::claim::refuse_others};
 
 /// Where a value was set.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -10,7 +10,7 @@ use tidelog_types::topic_settings::TopicSettings;
 use tracing::warn;
 
 use super::{Idle, Loaded, Origin, Remark};
-use crate::look::Output;
+use crate::tools::look::Output;
 
 /// Keys without effect that one line of the log names; a file of Kafka's may have hundreds.
 const NAMED_MAX: usize = 20;

@@ -18,7 +18,7 @@ use super::{
     throttle::Throttle,
 };
 use crate::{
-    file_cache::FileCache,
+    files::file_cache::FileCache,
     segment::filling,
     shard::{LogInner, Shard, partition_dir},
     threads::Step,

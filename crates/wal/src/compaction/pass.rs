@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     error::ReadError,
-    file_cache::FileCache,
+    files::file_cache::FileCache,
     metrics::WalMetrics,
     segment::{Compacted, CompactedWriter, SegmentReader},
     shard::{LogInner, Shard, partition_dir},

@@ -22,7 +22,7 @@ use tidelog_journal::{
 use super::EarlyFile;
 use crate::{
     config::WalConfig,
-    removals::{Removals, is_doomed},
+    files::removals::{Removals, is_doomed},
     segment::remove_if_there,
     shard::wal_dir,
 };

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::{
     checkpoint::write_synced,
-    frame::{EarlyRecord, FrameHeader, FrameKind},
     segment::is_whole,
+    write::frame::{EarlyRecord, FrameHeader, FrameKind},
 };
 
 /// Reads the batches of early frames.

@@ -21,13 +21,12 @@ use self::segments::verify_partition;
 use crate::{
     checkpoint::{Checkpoint, Copies, PartitionEntry},
     early::{self, EarlyReader},
-    file_cache::FileCache,
-    frame::{FrameHeader, FrameKind},
+    files::{file_cache::FileCache, removals::is_doomed},
     recovery::{OWNER, batch_of, replay_needs},
-    removals::is_doomed,
     segment::{Holes, Segment, Whereabouts, base_of},
     shard::partition_dir_in,
     spill::was_set_aside,
+    write::frame::{FrameHeader, FrameKind},
 };
 
 /// Enough to look at one segment and its index.

@@ -9,7 +9,7 @@ use tidelog_journal::{
 };
 
 use super::Item;
-use crate::{
+use crate::write::{
     frame::{FrameHeader, FrameKind, frame_bytes},
     writer::idle_frame,
 };

@@ -40,9 +40,8 @@ use crate::{
     checkpoint::{self, Checkpoint, PartitionEntry, write_synced},
     config::{Durability, LogSettings, WalConfig},
     early::{self, EarlyReader},
-    file_cache::FileCache,
+    files::file_cache::FileCache,
     found_damage,
-    frame::{FrameHeader, FrameKind},
     log::{RecoveredPartition, Snapshot},
     metrics::WalMetrics,
     names::TopicNames,
@@ -52,6 +51,7 @@ use crate::{
     snapshot,
     spill::was_set_aside,
     wal::{CutReport, Recovered},
+    write::frame::{FrameHeader, FrameKind},
 };
 
 /// Tells the partition WAL's files from those of other logs.

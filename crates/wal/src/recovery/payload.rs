@@ -6,7 +6,7 @@ use tidelog_types::{BATCH_HEADER_LEN, Entry};
 use crate::{
     checkpoint::Checkpoint,
     early::EarlyReader,
-    frame::{FrameHeader, FrameKind},
+    write::frame::{FrameHeader, FrameKind},
 };
 
 /// Whether a start has to read the frame's batch.

@@ -10,8 +10,8 @@ use super::Item;
 use crate::{
     checkpoint::{Checkpoint, PartitionEntry},
     early::FoundBatch,
-    frame::{FrameHeader, FrameKind},
     partition::LogState,
+    write::frame::{FrameHeader, FrameKind},
 };
 
 /// The partitions while frames are played into them.

@@ -23,9 +23,11 @@ use super::{
 };
 use crate::{
     early::EarlyFile,
-    file_cache::{FileCache, WriteHandle},
+    files::{
+        file_cache::{FileCache, WriteHandle},
+        removals::is_doomed,
+    },
     index::{Interval, entry_position},
-    removals::is_doomed,
     retention::SegmentAge,
 };
 

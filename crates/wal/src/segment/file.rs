@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     early::EarlyFile,
-    file_cache::{FileCache, FileId},
+    files::file_cache::{FileCache, FileId},
     index::{
         ENTRY_BYTES, Interval, entries_in, entry_position, file_header, is_foreign, tells_times,
     },

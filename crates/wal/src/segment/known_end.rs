@@ -10,7 +10,7 @@ use super::{
     file::{ENTRIES_AT_ONCE, Segment},
     lost::BLOCK_BYTES,
 };
-use crate::{file_cache::FileCache, index::Interval};
+use crate::{files::file_cache::FileCache, index::Interval};
 
 impl Segment {
     /// The last entry that ends at or below `upper` and `limit`, with how many there are up to it.

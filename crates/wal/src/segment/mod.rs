@@ -70,7 +70,7 @@ use tidelog_journal::{env::Open, error::Fatal};
 
 use crate::{
     config::LogSettings,
-    file_cache::{FileCache, WriteHandle},
+    files::file_cache::{FileCache, WriteHandle},
     index::{Interval, entry_position},
 };
 

@@ -8,7 +8,7 @@ use super::{
     Segment, SegmentReader, SegmentsConfig,
     plan::{Active, Filling, SegmentLimits},
 };
-use crate::{compaction::SegmentFacts, file_cache::FileCache};
+use crate::{compaction::SegmentFacts, files::file_cache::FileCache};
 
 impl SegmentReader {
     /// The segments, the oldest first. Asks the disk for their lengths, and only where it is wanted

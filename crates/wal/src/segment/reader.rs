@@ -23,7 +23,7 @@ use super::{
     lost::is_lost,
     region::Region,
 };
-use crate::{error::ReadError, file_cache::FileCache, index::Interval};
+use crate::{error::ReadError, files::file_cache::FileCache, index::Interval};
 
 /// The readers' side of a partition's segments, shared by all of them.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use super::{
     batches::{LogFile, Stop, walk},
     file::{ENTRIES_AT_ONCE, Extent, Segment},
 };
-use crate::{file_cache::FileCache, index::Interval};
+use crate::{files::file_cache::FileCache, index::Interval};
 
 impl Segment {
     /// Makes the index anew for the batches below `end`. Entries that are whole stay: they vouch

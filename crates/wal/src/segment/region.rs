@@ -7,7 +7,7 @@ use tidelog_journal::env::{DIRECT_ALIGN, File};
 
 use super::file::Segment;
 use crate::{
-    file_cache::{FileCache, FileId},
+    files::file_cache::{FileCache, FileId},
     index::Interval,
 };
 

@@ -26,7 +26,7 @@ use super::{
     write::write_entries,
 };
 use crate::{
-    file_cache::{FileCache, WriteHandle},
+    files::file_cache::{FileCache, WriteHandle},
     index::Interval,
 };
 

@@ -12,7 +12,7 @@ use super::{
     SegmentReader,
     file::{Segment, paths_of},
 };
-use crate::file_cache::FileCache;
+use crate::files::file_cache::FileCache;
 
 /// Where a damaged offset belongs.
 #[derive(Debug, Clone, PartialEq, Eq)]

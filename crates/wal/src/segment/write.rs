@@ -12,7 +12,7 @@ use tidelog_journal::{
 };
 use tidelog_types::Entry;
 
-use crate::file_cache::FileCache;
+use crate::files::file_cache::FileCache;
 
 /// From here on a pass goes past the page cache: writeback of so much would delay the log's syncs.
 const DIRECT_BYTES_MIN: u64 = 256 << 10;

@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc};
 use tidelog_types::{Entry, Offset};
 
 use crate::{
-    cache::TailEntry,
+    read::cache::TailEntry,
     segment::{Adopted, SegmentError, Segments},
 };
 

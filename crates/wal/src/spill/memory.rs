@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 use tidelog_types::Offset;
 
 use super::{Pass, Spill};
-use crate::{cache::TailEntry, reservations::Pressure, shard::LogInner};
+use crate::{read::cache::TailEntry, shard::LogInner, write::reservations::Pressure};
 
 /// Batches that are in segments, and still in memory.
 #[derive(Debug)]

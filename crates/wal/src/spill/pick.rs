@@ -12,7 +12,8 @@ use std::{
 
 use super::Spill;
 use crate::{
-    cache::TailEntry, config::Durability, reservations::Pressure, shard::LogInner, threads::Step,
+    config::Durability, read::cache::TailEntry, shard::LogInner, threads::Step,
+    write::reservations::Pressure,
 };
 
 /// Passes that may leave a partition out: for what it has in the WAL, files there stay.

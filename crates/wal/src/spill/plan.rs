@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use tidelog_types::{Offset, TopicIdPartition};
 
 use crate::{
-    cache::TailEntry,
     checkpoint::{Checkpoint, PartitionEntry, SnapshotName},
     config::Durability,
     partition::{FileCut, LogState},
+    read::cache::TailEntry,
 };
 
 /// Snapshots kept of a partition: the newest may be above what a truncation leaves.

@@ -17,7 +17,7 @@ use tidelog_journal::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{Log, frame::FRAME_HEADER_BYTES, threads::Step};
+use crate::{Log, threads::Step, write::frame::FRAME_HEADER_BYTES};
 
 const PARTITIONS: i32 = 3;
 

@@ -23,12 +23,14 @@ use super::support::{EPOCH, Node};
 use crate::{
     Log, StorageError, WalConfig,
     checkpoint::Checkpoint,
-    frame::{FrameHeader, frame_bytes},
     partition::LogState,
     recovery::go_on,
     shard::{LogInner, wal_dir},
     spill::plan::{self, Effect, Fate, Moved, Occasion, Selected, Settled, Standing},
-    writer::idle_frame,
+    write::{
+        frame::{FrameHeader, frame_bytes},
+        writer::idle_frame,
+    },
 };
 
 /// A rule; the number in front of each is the one it has in the design.

@@ -27,10 +27,12 @@ use super::{
 use crate::{
     WalConfig,
     checkpoint::{Checkpoint, PartitionEntry},
-    frame::{FrameHeader, FrameKind},
     log::Snapshot,
     recovery::{Item, replay::Replay},
-    writer::idle_frame,
+    write::{
+        frame::{FrameHeader, FrameKind},
+        writer::idle_frame,
+    },
 };
 
 /// Histories tried before a rule counts as not needed.

@@ -148,7 +148,7 @@ fn last_header(mut bytes: &[u8]) -> BatchHeader {
 fn names(machine: &MemFileSystem) -> Vec<String> {
     let name = |path: PathBuf| path.file_name().unwrap().to_str().unwrap().to_owned();
     let files = machine.files().into_iter();
-    files.filter(|path| !crate::removals::is_doomed(path)).map(name).collect()
+    files.filter(|path| !crate::files::removals::is_doomed(path)).map(name).collect()
 }
 
 fn log_path(base: i64) -> String {

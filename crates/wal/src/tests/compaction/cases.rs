@@ -3,7 +3,9 @@
 use tidelog_types::replication::DamagedReplica;
 
 use super::*;
-use crate::{checkpoint::Checkpoint, file_cache::FileCache, loss::StoppedLog, shard::wal_dir};
+use crate::{
+    checkpoint::Checkpoint, files::file_cache::FileCache, loss::StoppedLog, shard::wal_dir,
+};
 
 /// A batch of more records than there is room for keys: what its tombstones delete, nobody knows.
 #[test]

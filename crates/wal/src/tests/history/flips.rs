@@ -8,7 +8,7 @@ use tidelog_journal::{
 };
 
 use super::*;
-use crate::frame::FRAME_HEADER_BYTES;
+use crate::write::frame::FRAME_HEADER_BYTES;
 
 impl World {
     /// Flips a bit of a frame that another frame or the checkpoint vouches for.

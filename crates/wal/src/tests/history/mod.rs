@@ -39,12 +39,12 @@ use crate::{
     Durability, Log, LogSettings, ReadError, ReadOutcome, Snapshot, StorageError, WalConfig,
     WalError,
     checkpoint::{Checkpoint, Copies},
-    file_cache::FileCache,
-    frame::FrameHeader,
+    files::file_cache::FileCache,
     recovery::OWNER,
     segment::{Segments, SegmentsConfig},
     shard::{LogInner, partition_dir},
     snapshot,
+    write::frame::FrameHeader,
 };
 
 /// A violation of what the log promises, or the expected end of a life.

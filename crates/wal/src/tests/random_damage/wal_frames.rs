@@ -16,10 +16,10 @@ use tidelog_journal::{
 use super::changes::{Place, is_wal};
 use crate::{
     checkpoint::Checkpoint,
-    frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
     recovery::OWNER,
     shard::wal_dir,
     tests::support::small_config,
+    write::frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
 };
 
 pub(super) struct WalFrames {

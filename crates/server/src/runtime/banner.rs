@@ -1,0 +1,190 @@
+//! What a person reads after starting a node: where it listens, and lines to copy.
+
+use std::{env, io, net::SocketAddr, path::Path};
+
+use tidelog_broker::config::Endpoint;
+
+use crate::{data_dir::identity::Identity, runtime::sockets::Place};
+
+/// Between a node's name and why it runs and isn't ready.
+pub const NOT_READY: &str = " is running, but not ready: ";
+
+/// Prints whether the node is ready, where it listens, and whether its directory is new. Whoever
+/// does not read standard output misses nothing else.
+pub fn print(
+    problem: Option<String>,
+    dir: (&Path, bool),
+    identity: &Identity,
+    places: &[Place],
+    admin: Option<SocketAddr>,
+) {
+    // As it was typed: it need not be on the path.
+    let program = env::args().next().unwrap_or_else(|| "tidelog".to_owned());
+    let out = &mut io::stdout().lock();
+    let _ = write(out, &program, problem.as_deref(), dir, identity, places, admin);
+}
+
+fn write(
+    out: &mut impl io::Write,
+    program: &str,
+    problem: Option<&str>,
+    (dir, is_new): (&Path, bool),
+    identity: &Identity,
+    places: &[Place],
+    admin: Option<SocketAddr>,
+) -> io::Result<()> {
+    let (cluster_id, node_id) = (identity.cluster_id, identity.node_id);
+    // Its name may be mistyped.
+    let new = if is_new { "new and empty; " } else { "" };
+    let version = env!("CARGO_PKG_VERSION");
+    match problem {
+        None => writeln!(out, "tidelog {version} is ready")?,
+        Some(why) => writeln!(out, "tidelog {version}{NOT_READY}{why}")?,
+    }
+    writeln!(out, "  data      {} ({new}cluster {cluster_id}, node {node_id})", dir.display())?;
+    let mut heading = "clients";
+    for Place { config, listening, told } in places {
+        let name = if places.len() > 1 { format!("{}, ", config.name) } else { String::new() };
+        let told = told.as_ref().map(|Endpoint { host, port }| format!("{host}:{port}"));
+        let told = told.as_deref().unwrap_or("no address");
+        writeln!(out, "  {heading:9} {told} ({name}listening on {listening})")?;
+        heading = "";
+    }
+    if places.iter().all(is_for_this_machine) {
+        let address = match places {
+            [Place { told: Some(Endpoint { port, .. }), .. }] => format!("HOST:{port}"),
+            _ => "NAME://HOST:PORT,...".to_owned(),
+        };
+        writeln!(out, "            other machines need --advertise {address}")?;
+    }
+    if let Some(admin) = admin {
+        writeln!(out, "  metrics   http://{admin}/metrics")?;
+    }
+    let first = places.iter().find_map(|place| place.told.as_ref());
+    // Nobody is to try in vain.
+    if let Some(Endpoint { host, port }) = first.filter(|_| problem.is_none()) {
+        let broker = match (host.as_str(), port) {
+            ("localhost", 9092) => String::new(),
+            _ => format!(" -b {host}:{port}"),
+        };
+        writeln!(out)?;
+        writeln!(out, "  produce   echo hello | {program} produce greetings --create{broker}")?;
+        writeln!(out, "  consume   {program} consume greetings{broker}")?;
+    }
+    out.flush()
+}
+
+/// Whether other machines reach a listener whose clients are sent to their own machine.
+fn is_for_this_machine(place: &Place) -> bool {
+    let told = place.told.as_ref();
+    place.listening.ip().is_unspecified() && told.is_some_and(|told| told.host == "localhost")
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_broker::config::listeners::ListenerConfig;
+    use tidelog_metadata::record::SecurityProtocol;
+    use tidelog_types::{BrokerId, Uuid};
+
+    use super::*;
+    use crate::data_dir::identity::Beginning;
+
+    fn place(name: &str, listening: &str, told: Option<(&str, u16)>) -> Place {
+        let listening: SocketAddr = listening.parse().expect("an address");
+        let config = ListenerConfig {
+            name: name.to_owned(),
+            address: Endpoint { host: String::new(), port: listening.port() },
+            ipv6_only: false,
+            security_protocol: SecurityProtocol::Plaintext,
+            advertised: None,
+        };
+        let told = told.map(|(host, port)| Endpoint { host: host.to_owned(), port });
+        Place { config, listening, told }
+    }
+
+    fn printed(places: &[Place], is_new: bool) -> String {
+        printed_with(None, places, is_new)
+    }
+
+    fn printed_with(problem: Option<&str>, places: &[Place], is_new: bool) -> String {
+        let uuid = Uuid([1; 16]);
+        let node_id = BrokerId(1);
+        let (cluster_id, directory_id, beginning) = (uuid, uuid, Beginning::Alone);
+        let identity = Identity {
+            cluster_id,
+            node_id,
+            directory_id,
+            raft_id: 1,
+            beginning,
+            incarnation_id: None,
+            generation: 0,
+            location: None,
+        };
+        let mut out = Vec::new();
+        let dir = (Path::new("data"), is_new);
+        write(&mut out, "./tidelog", problem, dir, &identity, places, None).expect("memory");
+        String::from_utf8(out).expect("text")
+    }
+
+    #[test]
+    fn a_directory_that_may_be_mistyped_is_called_new() {
+        for (is_new, begins) in [(true, "data (new and empty; cluster "), (false, "data (cluster ")]
+        {
+            let printed = printed(&[], is_new);
+            assert!(printed.contains(&format!("  data      {begins}")), "{printed}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_is_not_ready_says_why_and_gives_no_example() {
+        let places = [place("PLAINTEXT", "[::]:9092", Some(("kafka-1", 9092)))];
+        let printed = printed_with(Some("disk full"), &places, false);
+        let first = concat!("tidelog ", env!("CARGO_PKG_VERSION"), " is running, but not ready: ");
+        assert!(printed.starts_with(&format!("{first}disk full\n")), "{printed}");
+        assert!(printed.contains("kafka-1:9092") && !printed.contains("produce"), "{printed}");
+    }
+
+    #[test]
+    fn a_node_that_only_its_own_machine_is_told_of_says_so() {
+        let hint = "other machines need --advertise HOST:9092";
+        for (host, listening, hinted) in [
+            ("localhost", "0.0.0.0:9092", true),
+            ("localhost", "[::]:9092", true),
+            ("localhost", "127.0.0.1:9092", false),
+            ("kafka-1", "0.0.0.0:9092", false),
+        ] {
+            let printed = printed(&[place("PLAINTEXT", listening, Some((host, 9092)))], false);
+            assert_eq!(printed.contains(hint), hinted, "{host} {listening}");
+        }
+    }
+
+    #[test]
+    fn each_listener_says_what_to_connect_to() {
+        let inside = || place("IN", "[::]:19092", Some(("broker", 19092)));
+        let outside = || place("OUT", "[::]:9092", Some(("localhost", 9092)));
+        let shown = |places: &[Place]| {
+            let printed = printed(places, false);
+            let lines = printed.lines().skip(2).filter(|line| !line.is_empty());
+            lines.map(str::to_owned).collect::<Vec<_>>()
+        };
+        let hidden = place("HIDDEN", "[::]:1", None);
+        assert_eq!(
+            shown(&[hidden.clone(), outside(), inside()]),
+            [
+                "  clients   no address (HIDDEN, listening on [::]:1)",
+                "            localhost:9092 (OUT, listening on [::]:9092)",
+                "            broker:19092 (IN, listening on [::]:19092)",
+                "  produce   echo hello | ./tidelog produce greetings --create",
+                "  consume   ./tidelog consume greetings",
+            ]
+        );
+        let last = shown(&[inside()]).pop();
+        assert_eq!(
+            last.as_deref(),
+            Some("  consume   ./tidelog consume greetings -b broker:19092")
+        );
+        assert_eq!(shown(&[hidden]).len(), 1, "nobody can be told to connect");
+        let hint = "            other machines need --advertise NAME://HOST:PORT,...";
+        assert_eq!(shown(&[outside(), outside()])[2], hint);
+    }
+}
