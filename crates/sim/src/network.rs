@@ -3,16 +3,16 @@
 //! Requests travel as over connections: in order, once, and not at all or without an answer where a
 //! connection breaks. Raft's messages may come twice, in another order, or never.
 
-mod line;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
+    future::Future,
+    pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use tidelog_peers::{Answer, AskError, Introduction, Peers, Request};
+use tidelog_peers::{Answer, AskError, Courier, Introduction, Peers, Request};
 use tidelog_raft::{
     Envelope, RaftHandle, Report,
     eraftpb::{Message, MessageType},
@@ -20,7 +20,6 @@ use tidelog_raft::{
 use tidelog_types::Uuid;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
 
-pub use self::line::Line;
 use crate::{lapses, scenario::Timings};
 
 /// After so much silence a connection counts as broken, as in `tidelog_peers`.
@@ -575,5 +574,41 @@ impl Answering {
 impl Drop for Answering {
     fn drop(&mut self) {
         self.network.give_up(self.ticket);
+    }
+}
+
+/// One node's way to the others.
+pub struct Line {
+    pub network: Arc<Network>,
+    pub me: Introduction,
+}
+
+impl Courier for Line {
+    fn ask(
+        &self,
+        raft_id: u64,
+        request: Request,
+    ) -> Pin<Box<dyn Future<Output = Result<Answer, AskError>> + Send>> {
+        let answering = self.network.ask(self.me.clone(), raft_id, request);
+        Box::pin(answering.wait())
+    }
+
+    fn is_up(&self, raft_id: u64) -> bool {
+        self.network.state().is_up(self.me.raft_id, raft_id)
+    }
+
+    fn heard_at(&self, raft_id: u64) -> Option<Instant> {
+        let Traffic { heard, now, .. } = &mut *self.network.state();
+        heard.get_mut(&(self.me.raft_id, raft_id))?.any.at(*now)
+    }
+
+    fn is_reached_by(&self, raft_id: u64) -> bool {
+        let state = self.network.state();
+        state.places.contains_key(&raft_id) && state.is_up(raft_id, self.me.raft_id)
+    }
+
+    fn exchanged_at(&self, raft_id: u64) -> Option<Instant> {
+        let Traffic { heard, now, .. } = &mut *self.network.state();
+        heard.get_mut(&(self.me.raft_id, raft_id))?.mutual.at(*now)
     }
 }

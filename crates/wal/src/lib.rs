@@ -32,7 +32,6 @@ mod snapshot;
 mod spill;
 #[cfg(any(test, feature = "test-fs"))]
 mod stepped;
-mod swap_desk;
 mod threads;
 mod truncated;
 pub mod wal;

@@ -1,11 +1,9 @@
 //! What the threads of one data directory share.
 
-mod paths;
-
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
@@ -16,7 +14,6 @@ use std::{
 use tidelog_journal::{chain::FilePool, env::FileSystem, error::DiskError, lock, staging::Staged};
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 
-pub(crate) use self::paths::{partition_dir, partition_dir_in, wal_dir};
 use crate::{
     compaction::CompactionTime,
     config::{Durability, LogSettings, WalConfig},
@@ -28,8 +25,7 @@ use crate::{
     metrics::WalMetrics,
     partition::LogState,
     read::reader::ColdJob,
-    segment::SegmentReader,
-    swap_desk::{SwapDesk, SwapJob, SwapOutcome},
+    segment::{Compacted, SegmentReader},
     write::{
         frame::{FrameHeader, FrameKind},
         reservations::Budget,
@@ -587,4 +583,44 @@ impl LogInner {
     pub(crate) fn is_gone(&self) -> bool {
         self.is_gone.load(Ordering::Acquire)
     }
+}
+
+/// A compacted segment that is to be put in its place.
+#[derive(Debug)]
+pub(crate) struct SwapJob {
+    pub(crate) log: Arc<LogInner>,
+    /// The partition's count of cuts when it was read.
+    pub(crate) cuts: u64,
+    pub(crate) compacted: Compacted,
+}
+
+/// What became of it.
+#[derive(Debug)]
+pub(crate) enum SwapOutcome {
+    Placed,
+    /// The log is not what it was.
+    Stale,
+    Refused(DiskError),
+}
+
+/// One job at a time: the cleaner waits for its outcome.
+#[derive(Debug, Default)]
+pub(crate) struct SwapDesk {
+    pub(crate) wanted: Option<SwapJob>,
+    pub(crate) outcome: Option<SwapOutcome>,
+}
+
+/// Where the WAL files and the checkpoint of a directory are.
+pub(crate) fn wal_dir(config: &WalConfig) -> PathBuf {
+    config.dir.join("wal")
+}
+
+/// Where a partition's segments are.
+pub(crate) fn partition_dir(config: &WalConfig, id: TopicIdPartition) -> PathBuf {
+    partition_dir_in(&config.dir, id)
+}
+
+/// The same for a data directory.
+pub(crate) fn partition_dir_in(data_dir: &Path, id: TopicIdPartition) -> PathBuf {
+    data_dir.join("topics").join(id.topic_id.to_string()).join(id.partition.to_string())
 }

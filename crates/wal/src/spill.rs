@@ -4,9 +4,7 @@
 //! two effects (appends, truncations) is noticed by the partition's count of cuts. One thread does
 //! all of it, so nobody else writes segments or checkpoints.
 
-mod add;
 mod aside;
-mod measure;
 mod memory;
 mod pick;
 mod place;
@@ -17,6 +15,7 @@ mod snapshots;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Instant,
 };
@@ -25,13 +24,12 @@ use tidelog_journal::{
     error::{DiskError, Fatal},
     lock,
 };
-use tidelog_types::{Offset, TopicIdPartition};
+use tidelog_types::{Entry, Offset, TopicIdPartition};
 
 pub(crate) use self::aside::was_set_aside;
 #[cfg(not(test))]
 use self::plan::{from_checkpoint_on, select, settle};
 use self::{
-    add::add_batches,
     memory::Evictable,
     pick::{Begun, Quiet, Reach},
     plan::{Again, Effect, Fate, Moved, NewEntry, Occasion, Settled, Standing, up_to_checkpoint},
@@ -52,6 +50,9 @@ use crate::{
     shard::{DiskUser, LogInner, Shard, partition_dir},
     threads::Step,
 };
+
+/// Logs that are measured between two looks at what else there is to do.
+const LOGS_A_STEP: usize = 8;
 
 /// The spill thread's body.
 #[derive(Debug)]
@@ -557,10 +558,76 @@ impl Spill {
         }
         Ok(())
     }
+
+    /// Measures some of the logs that nobody has looked at since the start; whether there were any.
+    fn measure_some(&mut self) -> bool {
+        let rest = self.unmeasured.len().saturating_sub(LOGS_A_STEP);
+        let some = self.unmeasured.split_off(rest);
+        for id in &some {
+            // Removed meanwhile, or not.
+            let log = self.shard.logs().get(id).cloned();
+            if let (Some(log), Some(segments)) = (log, self.segments.get(id)) {
+                log.segment_bytes.store(segments.bytes(), Ordering::Release);
+            }
+        }
+        !some.is_empty()
+    }
 }
 
 /// The count of cuts first: a high watermark from before a cut must not be used after it.
 fn observe_high_watermark(log: &LogInner) -> Option<(u64, Offset)> {
     let cuts = log.state().cuts;
     Some((cuts, log.observer()?.high_watermark()))
+}
+
+/// Makes batches a part of the segments: copies them, or lets them lie where they are.
+fn add_batches(
+    segments: &mut Segments,
+    batches: &[TailEntry],
+    damaged: &[Range<Offset>],
+) -> Result<Adopted, SegmentError> {
+    let entries = |batches: &[TailEntry]| -> Vec<Entry> {
+        batches.iter().map(|batch| batch.entry.clone()).collect()
+    };
+    if !damaged.is_empty() {
+        return append_around(segments, &entries(batches), damaged).map(|()| Adopted::Yes);
+    }
+    for run in batches.chunk_by(goes_on) {
+        let Some(place) = &run[0].early else {
+            segments.append(&entries(run))?;
+            continue;
+        };
+        if segments.adopt(place, &entries(run))? == Adopted::NoSecondName {
+            return segments.append(&entries(batches)).map(|()| Adopted::NoSecondName);
+        }
+    }
+    Ok(Adopted::Yes)
+}
+
+/// Whether a batch lies behind another, or both are to be copied.
+fn goes_on(batch: &TailEntry, next: &TailEntry) -> bool {
+    match (&batch.early, &next.early) {
+        (Some(place), Some(next)) => {
+            Arc::ptr_eq(&place.file, &next.file)
+                && place.position + batch.entry.len() as u64 == next.position
+        }
+        (None, None) => true,
+        _ => false,
+    }
+}
+
+/// Appends batches that damaged ranges may lie between.
+fn append_around(
+    segments: &mut Segments,
+    entries: &[Entry],
+    damaged: &[Range<Offset>],
+) -> Result<(), SegmentError> {
+    let (mut rest, mut damaged_below) = (entries, Offset::ZERO);
+    for range in damaged {
+        let before = rest.partition_point(|entry| entry.facts().base_offset < range.end);
+        let (before, behind) = rest.split_at(before);
+        segments.append_after_damage(before, damaged_below)?;
+        (rest, damaged_below) = (behind, range.end);
+    }
+    segments.append_after_damage(rest, damaged_below)
 }

@@ -1,4 +1,6 @@
 //! A follower copies what its leader has, and cuts what its leader never had.
+//!
+//! A follower serves consumers that are near it, up to its own high watermark (KIP-392).
 
 use std::ops::Range;
 
@@ -7,13 +9,17 @@ use tidelog_types::{
     replication::{Fetched, Held, News, Position},
 };
 
-use super::{Replica, Role};
+use super::{Replica, Role, tell};
 use crate::{
     error::CopyError,
     follower::{OwnLog, Step},
     leader_epoch_cache::LeaderEpochCache,
     producer_state::ProducerState,
+    waiting::Fetch,
 };
+
+/// More than any fetch waits for: a follower doesn't count what became readable.
+const ENOUGH_BYTES: u64 = 1 << 32;
 
 impl<P, F> Replica<P, F> {
     /// Where to read on; `None` unless it follows.
@@ -240,6 +246,27 @@ impl<P, F> Replica<P, F> {
     pub(super) fn last_batch_epoch(&self) -> LeaderEpoch {
         let last = Offset(self.log_end_offset.0 - 1);
         self.leader_epochs.epoch_of(last).unwrap_or(LeaderEpoch::NONE)
+    }
+
+    /// The epoch in which consumers may read here; `None` where this broker neither leads nor
+    /// follows.
+    #[must_use]
+    pub fn serving_epoch(&self) -> Option<LeaderEpoch> {
+        (!matches!(self.role, Role::Rests)).then(|| self.leader_epoch())
+    }
+}
+
+impl<P, F: Fetch> Replica<P, F> {
+    /// Fetches that wait at a follower and are to look again: its high watermark is another than
+    /// when this was asked last.
+    #[must_use]
+    pub fn follow_fetches(&mut self) -> Vec<F> {
+        let Role::Follows(follower) = &mut self.role else { return Vec::new() };
+        let told: Offset = std::mem::replace(&mut follower.told, self.high_watermark);
+        if told == self.high_watermark {
+            return Vec::new();
+        }
+        tell(&mut self.purgatory.fetches, ENOUGH_BYTES)
     }
 }
 

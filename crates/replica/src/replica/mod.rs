@@ -4,7 +4,6 @@ mod compares;
 mod follows;
 mod leads;
 mod restores;
-mod serves;
 mod tombstones;
 
 use std::{collections::VecDeque, time::Duration};

@@ -24,8 +24,7 @@ use crate::{
     files::file_cache::FileCache,
     metrics::WalMetrics,
     segment::{Compacted, CompactedWriter, SegmentReader},
-    shard::{LogInner, Shard, partition_dir},
-    swap_desk::{SwapJob, SwapOutcome},
+    shard::{LogInner, Shard, SwapJob, SwapOutcome, partition_dir},
 };
 
 /// Bytes that are read in one step.

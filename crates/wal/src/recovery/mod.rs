@@ -5,7 +5,6 @@
 
 pub(crate) mod go_on;
 mod own_checkpoint;
-mod payload;
 pub(crate) mod replay;
 
 use std::{
@@ -15,6 +14,7 @@ use std::{
     time::Instant,
 };
 
+use bytes::Bytes;
 #[cfg(not(test))]
 use tidelog_journal::recovery::{judge, scan};
 use tidelog_journal::{
@@ -23,11 +23,10 @@ use tidelog_journal::{
     error::{DiskError, sync_dir},
     recovery::{self, End, Extent, Judged, Place},
 };
-use tidelog_types::{Entry, Offset, TopicIdPartition, Uuid};
+use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset, TopicIdPartition, Uuid};
 
 #[cfg(not(test))]
 use self::go_on::go_on;
-pub(crate) use self::payload::{batch_of, replay_needs};
 use self::{
     go_on::idle_from,
     own_checkpoint::{cut_files, write_checkpoint},
@@ -582,4 +581,29 @@ fn hand_over(
         logs.push(Arc::new(log));
     }
     logs
+}
+
+/// Whether a start has to read the frame's batch.
+pub(crate) fn replay_needs(checkpoint: &Checkpoint, header: &FrameHeader) -> bool {
+    if header.sequence < checkpoint.oldest_needed {
+        return false; // also of partitions that are gone, and that nothing tells of any more
+    }
+    let entries = &checkpoint.partitions;
+    match entries.binary_search_by_key(&header.id, |(id, _)| *id) {
+        Ok(found) => header.sequence > entries[found].1.spilled_through,
+        Err(_) => true,
+    }
+}
+
+/// The batch of a whole frame; `None` where it lies in an early file and is not what was written.
+pub(crate) fn batch_of(
+    header: &FrameHeader,
+    payload: &[u8],
+    early: &mut EarlyReader<'_>,
+) -> Option<Entry> {
+    if header.kind == FrameKind::Early {
+        return early.read(header, payload);
+    }
+    let (header, records) = payload.split_first_chunk::<BATCH_HEADER_LEN>()?;
+    Some(Entry { header: *header, records: Bytes::copy_from_slice(records) })
 }

@@ -11,7 +11,6 @@ mod disk;
 mod early;
 mod ends;
 mod file;
-mod known_end;
 mod long;
 mod lost;
 mod pieces;

@@ -6,10 +6,7 @@ use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::Offset;
 
 use super::Spill;
-use crate::{
-    shard::LogInner,
-    swap_desk::{SwapJob, SwapOutcome},
-};
+use crate::shard::{LogInner, SwapJob, SwapOutcome};
 
 impl Spill {
     /// Puts a compacted segment in its place, if one waits; whether one did.
