@@ -11,7 +11,6 @@ mod checkpoint;
 pub mod compaction;
 pub mod config;
 mod doorbell;
-mod durable_waits;
 mod early;
 pub mod error;
 mod files;

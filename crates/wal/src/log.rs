@@ -310,13 +310,6 @@ impl Log {
         Ok(())
     }
 
-    /// Has `done` called once everything is durable that was done to this log until now: appends,
-    /// truncations, resets. Not at all if the log closes before.
-    pub fn when_durable(&self, done: Box<dyn FnOnce() + Send>) {
-        let sequence = self.inner.state().last_sequence;
-        self.shard.durable_waits.add(sequence, || self.shard.durable_sequence(), done);
-    }
-
     /// What the log is, for whoever gave it up and opens it again. The producers' state is the
     /// newest that is not above the end; batches behind it have to be read.
     ///

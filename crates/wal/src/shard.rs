@@ -18,7 +18,6 @@ use crate::{
     compaction::CompactionTime,
     config::{Durability, LogSettings, WalConfig},
     doorbell::Doorbell,
-    durable_waits::DurableWaits,
     early::{EarlyFiles, EarlyPlace},
     error::StorageError,
     log::LogObserver,
@@ -84,8 +83,6 @@ pub(crate) struct Shard {
     swaps: Mutex<SwapDesk>,
     disk_full: Mutex<DiskFull>,
     log_start_waits: Mutex<Vec<LogStartWait>>,
-    /// Who waits until frames up to a sequence are durable.
-    pub(crate) durable_waits: DurableWaits,
     /// Removed partitions, with the sequence up to which frames are of the removed log.
     pub(crate) tombstones: Mutex<BTreeMap<TopicIdPartition, u64>>,
     /// Why not everything could be written, or moved, before closing.
@@ -261,7 +258,6 @@ impl Shard {
             swaps: Mutex::default(),
             disk_full: Mutex::default(),
             log_start_waits: Mutex::default(),
-            durable_waits: DurableWaits::default(),
             tombstones: Mutex::new(tombstones),
             close_error: Mutex::default(),
             is_writer_done: AtomicBool::new(false),

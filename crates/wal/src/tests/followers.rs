@@ -1,10 +1,7 @@
 //! What a replica does with its log: copies with the leader's offsets, holes of compacted topics
 //! included, truncations that are durable before they are answered, and a log that is opened again.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicI64, Ordering},
-};
+use std::sync::Arc;
 
 use tidelog_journal::{
     env::{
@@ -48,12 +45,16 @@ fn rest(node: &mut Node) {
         while node.steppers.writer.step().unwrap() != Step::Idle
             || node.steppers.filler.step().unwrap() != Step::Idle
         {}
-        let shard = node.wal.shard();
-        if shard.durable_sequence() + 1 == shard.queue().next_sequence {
+        if is_all_durable(node) {
             return;
         }
         node.spill().unwrap();
     }
+}
+
+fn is_all_durable(node: &Node) -> bool {
+    let shard = node.wal.shard();
+    shard.durable_sequence() + 1 == shard.queue().next_sequence
 }
 
 #[test]
@@ -193,7 +194,7 @@ fn followers_read_up_to_the_log_end_before_it_is_synced() {
 }
 
 #[test]
-fn a_truncation_and_a_reset_are_answered_when_they_are_durable() {
+fn a_truncation_and_a_reset_are_durable_after_the_next_write() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
@@ -207,14 +208,10 @@ fn a_truncation_and_a_reset_are_answered_when_they_are_durable() {
         }];
     for (cut, expected) in cuts.iter().zip([sent[1].facts().next_offset(), Offset(1000)]) {
         cut();
-        let end = Arc::new(AtomicI64::new(-1));
-        let (told, asked) = (Arc::clone(&end), log.clone());
-        log.when_durable(Box::new(move || {
-            told.store(asked.durable_end_offset().0, Ordering::SeqCst);
-        }));
-        assert_eq!(end.load(Ordering::SeqCst), -1, "it is in the queue");
+        assert!(!is_all_durable(&node), "it is in the queue");
         node.write().unwrap();
-        assert_eq!(Offset(end.load(Ordering::SeqCst)), log.log_end_offset());
+        assert!(is_all_durable(&node));
+        assert_eq!(log.durable_end_offset(), log.log_end_offset());
         assert!(log.log_end_offset() >= expected);
         let after = mem.fork();
         after.crash(1);
@@ -222,10 +219,6 @@ fn a_truncation_and_a_reset_are_answered_when_they_are_durable() {
         let restarted = Node::open(&fs, small_config()).unwrap();
         assert_eq!(restarted.log(0).0.log_end_offset(), log.log_end_offset());
     }
-    let is_told = Arc::new(AtomicBool::new(false));
-    let told = Arc::clone(&is_told);
-    log.when_durable(Box::new(move || told.store(true, Ordering::SeqCst)));
-    assert!(is_told.load(Ordering::SeqCst), "nothing is waited for");
 }
 
 #[test]

@@ -367,7 +367,6 @@ impl Writer {
         if self.shard.removal_ahead.swap(false, Ordering::SeqCst) {
             self.shard.want_log_spills();
         }
-        self.shard.durable_waits.tell(self.shard.durable_sequence());
     }
 
     /// Stores the durable end of every log that the group touched.
