@@ -1,4 +1,6 @@
 //! The log of a new node says whom it waits for, each time that this changes.
+//!
+//! This test needs its own process, because it installs the global tracing subscriber.
 
 use std::{
     fmt::{self, Write as _},

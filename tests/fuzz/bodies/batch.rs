@@ -1,20 +1,13 @@
 //! One partition's records from a producer: judged by their header, then opened and walked.
 
-#[path = "../../../crates/protocol/tests/common/allocation.rs"]
-pub mod allocation;
-mod input;
-
-use allocation::{Counting, peak_of};
 use bytes::Bytes;
-use input::Input;
 use tidelog_protocol::{
     record_batch::{self, BatchRules, TimestampType, validate},
     records::{Records, first_at_or_after, with_max_timestamp},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
 
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
+use super::{allocation::peak_of, input::Input};
 
 /// What a batch's records may become.
 const OPENED_BYTES_MAX: usize = 1 << 20;

@@ -1,12 +1,6 @@
 //! A connection's bytes, in pieces: no panic, and no more memory than was promised.
 
-#[path = "../../../crates/protocol/tests/common/allocation.rs"]
-pub mod allocation;
-mod input;
-
-use allocation::{Counting, peak_of};
 use bytes::Bytes;
-use input::Input;
 use tidelog_protocol::{
     ApiKey,
     frame::FrameDecoder,
@@ -15,8 +9,7 @@ use tidelog_protocol::{
     shape::{MEMORY_FACTOR, MEMORY_SLACK_BYTES},
 };
 
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
+use super::{allocation::peak_of, input::Input};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
 /// What the decoders of Produce and Fetch may take beyond twice the frame.

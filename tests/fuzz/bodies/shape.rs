@@ -1,12 +1,6 @@
 //! One request's body: what the walk lets through decodes, within the memory that it counted.
 
-#[path = "../../../crates/protocol/tests/common/allocation.rs"]
-pub mod allocation;
-mod input;
-
-use allocation::{Counting, peak_of};
 use bytes::Bytes;
-use input::Input;
 use tidelog_protocol::{
     ApiKey,
     api_versions::TABLE,
@@ -14,8 +8,7 @@ use tidelog_protocol::{
     shape::{self, MEMORY_FACTOR, MEMORY_SLACK_BYTES},
 };
 
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
+use super::{allocation::peak_of, input::Input};
 
 /// What the decoders of Produce and Fetch may take beyond twice the frame.
 const OWN_SLACK_BYTES: usize = 64 << 10;

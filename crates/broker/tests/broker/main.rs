@@ -4,6 +4,7 @@ mod admin;
 mod cluster;
 mod company;
 mod configs;
+mod configuration;
 mod context;
 mod features;
 mod fetch;

@@ -7,6 +7,7 @@ mod fuzz;
 mod harness;
 mod links;
 mod questions;
+mod raft_group;
 mod records;
 mod strangers;
 mod versions;

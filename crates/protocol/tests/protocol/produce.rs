@@ -1,16 +1,8 @@
 //! Our Produce decoder and encoder against the codec's, in every version.
 
-mod common;
-
 use std::borrow::Cow;
 
 use bytes::{Buf, Bytes};
-use common::{
-    Random,
-    allocation::{Counting, peak_of},
-    mutate::mutate,
-    samples::{tags, text, topic_name, uuid, versions},
-};
 use kafka_protocol::messages::{
     self as codec,
     produce_request::{PartitionProduceData, TopicProduceData},
@@ -31,8 +23,12 @@ use tidelog_protocol::{
 };
 use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Offset, Uuid};
 
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
+use crate::common::{
+    Random,
+    allocation::peak_of,
+    mutate::mutate,
+    samples::{tags, text, topic_name, uuid, versions},
+};
 
 const MUTATIONS: usize = 60;
 

@@ -6,7 +6,8 @@ use tidelog_protocol::compatibility;
 
 const BEGIN: &str = "<!-- generated: begin -->\n";
 const END: &str = "<!-- generated: end -->\n";
-const REGENERATE: &str = "TIDELOG_REGENERATE=1 cargo test -p tidelog-protocol --test compatibility";
+const REGENERATE: &str =
+    "TIDELOG_REGENERATE=1 cargo test -p tidelog-protocol --test protocol compatibility";
 
 #[test]
 fn the_documentation_lists_what_is_served() {

@@ -1,14 +1,6 @@
 //! Our Fetch decoder and encoder against the codec's, in every version.
 
-mod common;
-
 use bytes::{Buf, Bytes};
-use common::{
-    Random,
-    allocation::{Counting, peak_of},
-    mutate::mutate,
-    samples::{tags, text, topic_name, uuid, versions},
-};
 use kafka_protocol::messages::{
     self as codec,
     fetch_request::{FetchPartition as CodecPartition, FetchTopic, ForgottenTopic, ReplicaState},
@@ -30,8 +22,12 @@ use tidelog_protocol::{
 use tidelog_types::{BATCH_HEADER_LEN, BrokerId, Entry, ErrorCode, LeaderEpoch, Offset};
 use tidelog_types::{ProducerId, Uuid};
 
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
+use crate::common::{
+    Random,
+    allocation::peak_of,
+    mutate::mutate,
+    samples::{tags, text, topic_name, uuid, versions},
+};
 
 const MUTATIONS: usize = 60;
 

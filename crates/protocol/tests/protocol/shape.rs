@@ -1,22 +1,21 @@
 //! The walk in front of the codec: it accepts what clients send and bounds what anyone sends.
 
-mod common;
-
 use bytes::Bytes;
-use common::{
-    Random,
-    allocation::{Counting, peak_of},
-    mutate::mutate,
-    samples::{Sample, encode, versions},
-};
 use proptest::prelude::*;
 use tidelog_protocol::{
     ApiKey, RequestError, request,
     shape::{self, MEMORY_FACTOR, MEMORY_SLACK_BYTES},
 };
 
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
+use crate::{
+    common::{
+        Random,
+        allocation::peak_of,
+        mutate::mutate,
+        samples::{Sample, encode, versions},
+    },
+    for_every_codec_request,
+};
 
 /// Requests spoiled for each API, version and seed.
 const MUTATIONS: usize = 40;

@@ -1,7 +1,5 @@
 //! What the integration tests share: seeded samples, mutations and an allocator that counts.
 
-#![allow(dead_code, reason = "each test uses its part")]
-
 pub mod admin_samples;
 pub mod allocation;
 pub mod group_samples;

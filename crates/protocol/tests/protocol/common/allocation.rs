@@ -7,7 +7,10 @@ use std::{
     cell::Cell,
 };
 
-pub struct Counting;
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+struct Counting;
 
 thread_local! {
     static HELD: Cell<isize> = const { Cell::new(0) };

@@ -1,20 +1,13 @@
 //! A corpus of frames that only an attacker sends. Each names what it tries.
 
-mod common;
-
 use bytes::Bytes;
-use common::{
-    Random,
-    allocation::{Counting, peak_of},
-};
 use tidelog_protocol::{
     ApiKey, RequestError, api_versions::TABLE, batch_builder::BatchBuilder, compression,
     compression::DecompressError, header::decode_request_header, record_batch, request, shape,
 };
 use tidelog_types::Compression;
 
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
+use crate::common::{Random, allocation::peak_of};
 
 /// Reads a frame as a broker does, whatever it asks for.
 fn serve(frame: Bytes) -> Result<ApiKey, RequestError> {

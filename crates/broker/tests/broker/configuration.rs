@@ -6,7 +6,8 @@ use tidelog_broker::config_doc;
 
 const BEGIN: &str = "<!-- generated: begin -->\n";
 const END: &str = "<!-- generated: end -->\n";
-const REGENERATE: &str = "TIDELOG_REGENERATE=1 cargo test -p tidelog-broker --test configuration";
+const REGENERATE: &str =
+    "TIDELOG_REGENERATE=1 cargo test -p tidelog-broker --test broker configuration";
 
 #[test]
 fn the_documentation_lists_every_setting() {

@@ -1,0 +1,4 @@
+//! Integration tests that run the `tidelog` binary.
+
+mod nodes;
+mod scripts;
