@@ -22,6 +22,7 @@ const LAYERS: &[Layer] = &[
     Layer { name: "wal", ours: &["types", "journal"], effects: &["crossbeam", "libc"] },
     Layer { name: "raft", ours: &["types", "journal"], effects: &["crossbeam", "tokio", "raft"] },
     Layer { name: "net", ours: &["types", "protocol"], effects: &["tokio", "rustix", "socket2"] },
+    Layer { name: "client", ours: &["types"], effects: &["tokio", "rustix"] },
     Layer { name: "peers", ours: &["types", "journal", "raft"], effects: &["crossbeam", "tokio"] },
     Layer {
         name: "broker",
@@ -49,10 +50,10 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "bench",
-        ours: &["types", "protocol", "net"],
+        ours: &["types", "protocol", "net", "client"],
         effects: &["tokio", "clap", "rustix", "rdkafka"],
     },
-    Layer { name: "cli", ours: &["types", "protocol", "net"], effects: &["tokio", "clap"] },
+    Layer { name: "cli", ours: &["types", "protocol", "client"], effects: &["tokio", "clap"] },
     Layer {
         name: "sim",
         ours: &[

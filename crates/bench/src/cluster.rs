@@ -14,7 +14,7 @@ use kafka_protocol::{
     },
     protocol::{Request, StrBytes},
 };
-use tidelog_net::client::{Client, ClientConfig, ClientError, ConnectError, connect_any};
+use tidelog_client::{Client, ClientConfig, ClientError, ConnectError, connect_any};
 use tidelog_types::{ErrorCode, ProducerId};
 
 use crate::{

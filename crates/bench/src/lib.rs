@@ -5,7 +5,8 @@
 //! Architecture invariant: no answer is taken on trust. Correlation ids, error codes, and the
 //! offsets that were acknowledged or fetched are checked; what does not fit ends in the report.
 //!
-//! Never in it: anything that a broker needs. Nothing of ours but `types`, `protocol` and `net`.
+//! Never in it: anything that a broker needs. Nothing of ours but `types`, `protocol`, `net` and
+//! `client`.
 
 mod args;
 mod cluster;
@@ -19,7 +20,7 @@ mod storage;
 mod sweep;
 pub mod verify;
 
-use tidelog_net::client::{requests, stop};
+use tidelog_client::{requests, stop};
 
 pub use args::{BenchArgs, BrokerArgs, Command, LoadArgs, OutputArgs};
 pub use run::{RunArgs, measure, run};

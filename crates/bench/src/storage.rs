@@ -7,7 +7,7 @@ use kafka_protocol::{
     messages::{DescribeConfigsRequest, describe_configs_request::DescribeConfigsResource},
     protocol::StrBytes,
 };
-use tidelog_net::client::{Client, ClientConfig};
+use tidelog_client::{Client, ClientConfig};
 
 use crate::{
     cluster::{DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, resolve, serves},

@@ -15,7 +15,7 @@ use kafka_protocol::{
     },
     protocol::Request,
 };
-use tidelog_net::client::{
+use tidelog_client::{
     Client, ClientConfig, ClientError, ConnectError, ServedVersions, connect,
     requests::{
         Coordinated, FIND_COORDINATOR_VERSION, METADATA_VERSION, find_coordinator, server_of,

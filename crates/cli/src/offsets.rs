@@ -6,7 +6,7 @@ use std::{
 };
 
 use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, ListOffsetsResponse};
-use tidelog_net::client::requests::{Place, list_offsets, topic_name};
+use tidelog_client::requests::{Place, list_offsets, topic_name};
 use tidelog_types::ErrorCode;
 
 use crate::{

@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
     describe_quorum_response::{PartitionData, ReplicaState},
 };
 use serde_json::{Value, json};
-use tidelog_net::client::requests::topic_name;
+use tidelog_client::requests::topic_name;
 use tidelog_types::ErrorCode;
 
 use crate::{

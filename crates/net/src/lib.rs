@@ -1,4 +1,4 @@
-//! Sockets: listeners, connections with bounded memory, and a client of the same protocol.
+//! Sockets: listeners, and connections with bounded memory.
 //!
 //! Architecture invariant: no task, channel, timer or oneshot for a request. A connection is one
 //! task and one small state machine; what it does not read, it does not hold.
@@ -12,7 +12,6 @@
 //!
 //! Never in it: files, the log, authorization, retries.
 
-pub mod client;
 pub mod client_log;
 pub mod config;
 mod connection;

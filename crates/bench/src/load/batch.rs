@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::TopicName;
-use tidelog_net::client::{encode_request, partition_of_key};
+use tidelog_client::{encode_request, partition_of_key};
 use tidelog_protocol::{batch_builder::BatchBuilder, record_batch::crc};
 use tidelog_types::{BATCH_HEADER_LEN, ProducerEpoch, ProducerId, batch_header::field};
 

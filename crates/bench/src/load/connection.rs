@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tidelog_net::client::Wire;
+use tidelog_client::Wire;
 use tokio::time::{Sleep, sleep};
 
 use crate::{

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use kafka_protocol::messages::{FetchRequest, ListOffsetsRequest, TopicName};
-use tidelog_net::client::{Wire, decode_response, encode_request};
+use tidelog_client::{Wire, decode_response, encode_request};
 use tidelog_types::ErrorCode;
 
 use super::{

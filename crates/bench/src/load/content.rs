@@ -8,7 +8,7 @@ use rand::{
     rngs::StdRng,
 };
 use rand_distr::Zipf;
-use tidelog_net::client::partition_of_key;
+use tidelog_client::partition_of_key;
 
 use crate::args::{KeyDistribution, LoadArgs};
 

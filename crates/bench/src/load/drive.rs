@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use tidelog_net::client::Wire;
+use tidelog_client::Wire;
 use tokio::{
     task::{JoinHandle, JoinSet, LocalSet, spawn_local},
     time::{sleep_until, timeout_at},

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};
-use tidelog_net::client::Wire;
+use tidelog_client::Wire;
 
 use super::connection::{Answer, Client, Outcome};
 use crate::{

@@ -3,7 +3,7 @@
 use std::{mem, sync::Arc, time::Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use tidelog_net::client::Wire;
+use tidelog_client::Wire;
 use tidelog_types::{ProducerEpoch, ProducerId};
 
 use super::{

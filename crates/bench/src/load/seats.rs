@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Instant};
 
 use anyhow::{Result, ensure};
 use kafka_protocol::messages::TopicName;
-use tidelog_net::client::encode_request;
+use tidelog_client::encode_request;
 use tidelog_types::ProducerId;
 
 use super::{

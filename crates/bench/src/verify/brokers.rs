@@ -15,7 +15,7 @@ use kafka_protocol::{
     },
     protocol::Request,
 };
-use tidelog_net::client::{Client, ClientConfig, ClientError};
+use tidelog_client::{Client, ClientConfig, ClientError};
 use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 
 use crate::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use tidelog_net::client::Client;
+use tidelog_client::Client;
 
 use super::{
     brokers::{RETRY_PAUSE, check_code},

@@ -4,7 +4,7 @@ use std::{cell::Cell, rc::Rc, time::Instant};
 
 use anyhow::{Result, ensure};
 use kafka_protocol::messages::{FetchRequest, fetch_response::PartitionData};
-use tidelog_net::client::Client;
+use tidelog_client::Client;
 use tidelog_types::ErrorCode;
 
 use super::{

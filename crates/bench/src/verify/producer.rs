@@ -6,7 +6,7 @@ use std::{collections::VecDeque, future::poll_fn, rc::Rc, time::Instant};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use kafka_protocol::messages::ProduceRequest;
-use tidelog_net::client::{Wire, decode_response, encode_request};
+use tidelog_client::{Wire, decode_response, encode_request};
 use tidelog_types::ErrorCode;
 use tokio::{select, time::timeout_at};
 

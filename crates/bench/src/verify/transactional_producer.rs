@@ -11,7 +11,7 @@ use kafka_protocol::{
     messages::{AddPartitionsToTxnResponse, EndTxnResponse, InitProducerIdResponse},
     protocol::Request,
 };
-use tidelog_net::client::Client;
+use tidelog_client::Client;
 use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 use tokio::select;
 

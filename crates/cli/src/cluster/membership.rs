@@ -6,7 +6,7 @@ use kafka_protocol::{
     messages::{BrokerId, MetadataRequest},
     protocol::StrBytes,
 };
-use tidelog_net::client::{
+use tidelog_client::{
     Client, ClientError, connect,
     requests::{METADATA_VERSION, server_of},
 };

@@ -7,7 +7,7 @@ mod reader;
 use std::io::{self, BufWriter, Write as _};
 
 use clap::{Args, ValueEnum};
-use tidelog_net::client::stop;
+use tidelog_client::stop;
 use tokio::select;
 
 use crate::{

@@ -6,7 +6,7 @@ use std::{
 };
 
 use kafka_protocol::messages::{BrokerId, FetchResponse, fetch_response::PartitionData};
-use tidelog_net::client::{
+use tidelog_client::{
     ClientError,
     requests::{FETCH_VERSION, fetch, topic_name},
 };

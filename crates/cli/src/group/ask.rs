@@ -14,7 +14,7 @@ use kafka_protocol::{
     },
     protocol::Decodable as _,
 };
-use tidelog_net::client::{
+use tidelog_client::{
     Client, ClientError,
     requests::{OFFSET_FETCH_VERSION, Place, group_id},
 };
@@ -372,7 +372,7 @@ mod tests {
         messages::{ApiKey, consumer_protocol_assignment::TopicPartition},
         protocol::Encodable as _,
     };
-    use tidelog_net::client::requests::{METADATA_VERSION, topic_name};
+    use tidelog_client::requests::{METADATA_VERSION, topic_name};
 
     use super::*;
     use crate::{

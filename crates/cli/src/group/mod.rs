@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use kafka_protocol::messages::DeleteGroupsRequest;
 pub(crate) use reset::commit_offsets;
 use serde_json::{Value, json};
-use tidelog_net::client::requests::group_id;
+use tidelog_client::requests::group_id;
 use tidelog_types::ErrorCode;
 
 use crate::{
@@ -228,7 +228,7 @@ mod tests {
     use std::{sync::Arc, time::Duration};
 
     use kafka_protocol::messages::{ApiKey, ListGroupsResponse, list_groups_response::ListedGroup};
-    use tidelog_net::client::requests::METADATA_VERSION;
+    use tidelog_client::requests::METADATA_VERSION;
 
     use super::*;
     use crate::scripted::{Scripted, bind, encoded, metadata, reserve};

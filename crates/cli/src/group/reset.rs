@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use tidelog_net::client::requests::{OFFSET_COMMIT_VERSION, offset_commit, topic_name};
+use tidelog_client::requests::{OFFSET_COMMIT_VERSION, offset_commit, topic_name};
 use tidelog_types::ErrorCode;
 
 use super::{ResetArgs, ask, refuse_members};

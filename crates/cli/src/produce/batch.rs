@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use tidelog_net::client::{partition_of_key, requests::Identity};
+use tidelog_client::{partition_of_key, requests::Identity};
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::Compression;
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use clap::{Args, ValueEnum};
-use tidelog_net::client::{requests::NewTopic, stop};
+use tidelog_client::{requests::NewTopic, stop};
 use tidelog_types::Compression;
 use tokio::{select, sync::mpsc::Receiver};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kafka_protocol::messages::{
     BrokerId, InitProducerIdRequest, ProduceResponse, produce_response::PartitionProduceResponse,
 };
-use tidelog_net::client::{
+use tidelog_client::{
     ClientError,
     requests::{
         INIT_PRODUCER_ID_VERSION, Identity, PRODUCE_VERSION, init_producer_id, produce, topic_name,

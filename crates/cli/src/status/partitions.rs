@@ -128,7 +128,7 @@ fn name(found: &[Of]) -> String {
 #[cfg(test)]
 mod tests {
     use kafka_protocol::messages::BrokerId;
-    use tidelog_net::client::requests::topic_name;
+    use tidelog_client::requests::topic_name;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Makes and deletes topics.
 
 use kafka_protocol::messages::{CreateTopicsRequest, DeleteTopicsRequest};
-use tidelog_net::client::{
+use tidelog_client::{
     ClientError,
     requests::{
         CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, NewTopic, create_topic, delete_topic,
@@ -169,7 +169,7 @@ mod tests {
     use kafka_protocol::messages::{
         ApiKey, CreateTopicsResponse, create_topics_response::CreatableTopicResult,
     };
-    use tidelog_net::client::requests::METADATA_VERSION;
+    use tidelog_client::requests::METADATA_VERSION;
 
     use super::*;
     use crate::{

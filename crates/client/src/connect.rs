@@ -4,7 +4,7 @@ use std::{io, sync::Arc};
 
 use tokio::net::lookup_host;
 
-use super::{Client, ClientConfig, ClientError};
+use crate::{Client, ClientConfig, ClientError};
 
 /// Why there is no connection to a broker that somebody named.
 #[derive(Debug, thiserror::Error)]

@@ -2,12 +2,6 @@
 //!
 //! Never in it: retries, metadata, a pool. Its user knows which broker it wants.
 
-mod connect;
-mod partitioner;
-pub mod requests;
-pub mod stop;
-mod wire;
-
 use std::{
     collections::{BTreeMap, VecDeque},
     future::poll_fn,
@@ -32,9 +26,7 @@ use tokio::{
     time::timeout,
 };
 
-pub use connect::{ConnectError, connect, connect_any};
-pub use partitioner::partition_of_key;
-pub use wire::Wire;
+use crate::Wire;
 
 /// Calls that may wait to be sent.
 const CALLS_MAX: usize = 1024;

@@ -1,0 +1,98 @@
+//! The client against a listener: pipelining, order, and what it says when things go wrong.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidelog_client::{Client, ClientConfig, ClientError};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+};
+
+/// Returns a client and the broker's end of its connection.
+async fn connect(config: ClientConfig) -> (Client, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("bound");
+    let client = Client::connect(address, config).await.expect("a listener");
+    (client, listener.accept().await.expect("a client").0)
+}
+
+/// A request or a response: its length, its correlation id and padding.
+fn frame(correlation_id: i32, padding: usize) -> Bytes {
+    let length = (4 + padding as u32).to_be_bytes();
+    [&length[..], &correlation_id.to_be_bytes(), &vec![7; padding]].concat().into()
+}
+
+/// Reads a request without padding and returns its correlation id.
+async fn receive(broker: &mut TcpStream) -> i32 {
+    assert_eq!(broker.read_u32().await.expect("a request"), 4);
+    broker.read_i32().await.expect("a whole request")
+}
+
+#[tokio::test]
+async fn calls_of_all_clones_are_pipelined_and_answered_in_order() {
+    let (client, mut broker) = connect(ClientConfig::default()).await;
+    let responses = [(1, 0), (2, 10), (3, 3_000_000)];
+    let calls = responses.map(|(id, _)| {
+        let client = client.clone();
+        tokio::spawn(async move { client.exchange(frame(id, 0), id).await })
+    });
+    for (id, _) in responses {
+        assert_eq!(receive(&mut broker).await, id, "all are in flight");
+    }
+    for (call, (id, padding)) in calls.into_iter().zip(responses) {
+        broker.write_all(&frame(id, padding)).await.expect("an open connection");
+        let answer = call.await.expect("no panic").expect("an answer");
+        assert!(answer == frame(id, padding)[4..], "response {id}");
+    }
+    drop(client);
+    assert_eq!(broker.read(&mut [0]).await.expect("a clean close"), 0);
+}
+
+#[tokio::test]
+async fn a_broker_that_hangs_up_fails_what_is_in_flight() {
+    let (client, mut broker) = connect(ClientConfig::default()).await;
+    let close = async move {
+        assert_eq!([receive(&mut broker).await, receive(&mut broker).await], [1, 2]);
+    };
+    let (waiting, ending) = (client.exchange(frame(1, 0), 1), client.exchange(frame(2, 0), 2));
+    let (waiting, ending, ()) = tokio::join!(waiting, ending, close);
+    assert!(matches!(waiting, Err(ClientError::Disconnected(_))), "{waiting:?}");
+    assert!(matches!(ending, Err(ClientError::Disconnected(_))), "{ending:?}");
+    assert!(client.is_closed());
+    let late = client.exchange(frame(3, 0), 3).await;
+    assert!(matches!(late, Err(ClientError::Disconnected(_))), "{late:?}");
+}
+
+#[tokio::test]
+async fn an_answer_to_another_request_ends_the_connection() {
+    let (client, mut broker) = connect(ClientConfig::default()).await;
+    let respond = async {
+        receive(&mut broker).await;
+        broker.write_all(&frame(1, 0)).await.expect("an open connection");
+    };
+    let (answer, ()) = tokio::join!(client.exchange(frame(7, 0), 7), respond);
+    let Err(ClientError::Disconnected(cause)) = answer else { panic!("{answer:?}") };
+    assert!(cause.to_string().contains("no request waits"), "{cause}");
+}
+
+#[tokio::test]
+async fn a_call_waits_only_so_long() {
+    let request_timeout = Duration::from_millis(30);
+    let (client, mut broker) =
+        connect(ClientConfig { request_timeout, ..Default::default() }).await;
+    let silent = client.exchange(frame(1, 0), 1).await;
+    assert!(matches!(silent, Err(ClientError::TimedOut(_))), "{silent:?}");
+    // The late answer finds nobody and harms no one.
+    tokio::spawn(async move {
+        let (mut requests, mut responses) = broker.split();
+        tokio::io::copy(&mut requests, &mut responses).await
+    });
+    for id in 2..1000 {
+        match client.exchange(frame(id, 0), id).await {
+            Err(ClientError::TimedOut(_)) => {} // a busy machine
+            next => return assert_eq!(next.expect("an answer")[..4], id.to_be_bytes()),
+        }
+    }
+    panic!("no later request got a response");
+}
