@@ -42,7 +42,7 @@ impl Options {
 }
 
 /// Lets a node say in which terms it leads the metadata.
-const LOG_LEVEL: &str = "info,tidelog_broker::metadata_loop=debug";
+const LOG_LEVEL: &str = "info,tidelog_broker::metadata::metadata_loop=debug";
 const LEADS: &str = "DEBUG leads the metadata term=";
 
 /// Some nodes, and where they find each other.

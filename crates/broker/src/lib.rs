@@ -7,53 +7,42 @@
 //! * Readers of metadata and of the partition map take no lock; one thread writes.
 //! * A partition is led in a leader epoch of this very process before anything of it is served.
 //! * Every error becomes a Kafka code in one match without `_`.
+//!
+//! A folder imports only from those below it in this table, in its unit tests too. Only `api` and
+//! `startup` name [`Broker`]. The `tidy` test checks both rules.
+//!
+//! | folder | holds |
+//! |---|---|
+//! | `startup` | builds a broker, with threads or stepped for the simulator |
+//! | `api` | [`Broker`], dispatch, handlers, forwarding, and requests from other nodes |
+//! | `coordinator` | the coordinator `runtime`, and the `group` coordinator that runs on it |
+//! | `metadata` | the metadata thread: it runs the controller and publishes each image |
+//! | `replication` | the `leader`'s and the `follower`'s side of replica fetches |
+//! | `lifecycle` | registration, heartbeats, the lease and controlled shutdown |
+//! | `partition` | hosted partitions, the replica manager, the purgatory, retention, compaction |
+//! | `metrics` | the broker's metrics |
+//! | `config` | static, dynamic and topic settings |
+//! | `common` | clocks, blocking work, random ids and shared limits |
 
-mod absent;
-mod blocking;
-pub mod broker;
-pub mod clock;
-mod cluster;
-mod cluster_time;
-pub mod compaction;
+mod api;
+mod common;
 pub mod config;
-pub mod config_doc;
-mod config_resource;
-mod controller_handle;
 mod coordinator;
-mod damage;
-pub mod dispatch;
-mod dynamic_config;
-mod errors;
-mod fetch_sessions;
-mod handlers;
-mod leader_hints;
-pub mod metadata_loop;
+mod lifecycle;
+mod metadata;
 pub mod metrics;
-mod nearest;
 pub mod partition;
-mod partition_state;
-mod pending;
-mod reachable;
-mod recompressor;
-mod record_walker;
-mod refusals;
-pub mod refused;
-pub mod replica_manager;
 mod replication;
-mod request_context;
-mod retention;
-pub mod stepped;
-pub mod topic_config;
-mod waiting_room;
-pub mod waits;
+mod startup;
 
-pub use broker::{
-    Broker, BrokerIdentity, BrokerParts, Joining, OnSettings, StartError, metadata_events,
-    random_uuid,
+pub use api::{
+    broker::{Broker, BrokerIdentity},
+    dispatch::BrokerService,
 };
-pub use clock::SystemClock;
+pub use common::{clock::SystemClock, random_uuid};
 pub use config::NodeSettings;
-pub use damage::{DamagedPartitions, PartitionNames};
-pub use dispatch::BrokerService;
+pub use lifecycle::{Joining, startup_signal::MetadataLoopError};
+pub use metadata::metadata_loop::OnSettings;
 pub use metrics::BrokerMetrics;
-pub use stepped::SteppedBroker;
+pub use partition::damaged_partitions::{DamagedPartitions, PartitionNames};
+pub use startup::{BrokerParts, StartError, metadata_events, stepped::SteppedBroker};

@@ -1,5 +1,7 @@
 //! What the broker counts. Every child is resolved once, never per request.
 
+pub(crate) mod coordinator;
+
 use std::{
     sync::{Arc, Mutex, OnceLock},
     time::{Duration, Instant},
@@ -14,7 +16,7 @@ use tidelog_net::service::Phase;
 use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;
 
-use crate::coordinator::metrics::CoordinatorMetrics;
+use crate::metrics::coordinator::CoordinatorMetrics;
 
 /// Upper bounds of request durations, in seconds.
 const SECONDS: &[f64] = &[

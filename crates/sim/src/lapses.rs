@@ -9,7 +9,7 @@ use std::{
 };
 
 use clap::ValueEnum;
-use tidelog_broker::{compaction::Rewriter, partition::View};
+use tidelog_broker::partition::{View, compaction::Rewriter};
 use tidelog_journal::env::{
     FileSystem,
     fault::{Call, Fault, FaultFileSystem},

@@ -5,10 +5,10 @@
 use std::{collections::VecDeque, iter, sync::Arc, time::Duration};
 
 use rand::{Rng as _, rngs::StdRng};
-use tidelog_broker::{
-    partition::AppendError,
-    refused::{RefusedBatches, Sent},
-    waits::{ProduceWait, ProduceWaiter},
+use tidelog_broker::partition::{
+    AppendError,
+    purgatory::{ProduceWait, ProduceWaiter},
+    rejected_batches::{RefusedBatches, Sent},
 };
 use tidelog_types::{
     Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,

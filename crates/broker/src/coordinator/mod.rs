@@ -7,16 +7,5 @@
 //! * No timer, task or lock belongs to a group: a shard says when it has something to do.
 //! * Commands, gathered records and parked replies have bounds; at a bound sockets are not read.
 
-pub(crate) mod commands;
-mod gathered;
-pub(crate) mod groups;
-mod lag;
-mod loading;
-pub(crate) mod log_offsets;
-mod memory;
-pub(crate) mod metrics;
-pub(crate) mod offsets_topic;
-pub(crate) mod reply;
-pub(crate) mod run;
-mod serving;
-mod shard;
+pub(crate) mod group;
+pub(crate) mod runtime;

@@ -19,8 +19,8 @@ use tidelog_wal::{LogObserver, LogSettings, ReadOutcome, SteppedWal, WalConfig, 
 
 use super::{AppendError, Leadership, Partition, Placed, TakeError, Taken};
 use crate::{
-    clock::SystemClock,
-    waits::{ProduceWait, ProduceWaiter},
+    common::clock::SystemClock,
+    partition::purgatory::{ProduceWait, ProduceWaiter},
 };
 
 const ONE: BrokerId = BrokerId(1);
@@ -28,7 +28,7 @@ const TWO: BrokerId = BrokerId(2);
 const REGISTERED: BrokerEpoch = BrokerEpoch(7);
 
 /// A broker's log with one partition.
-struct Broker {
+struct TestBroker {
     me: BrokerId,
     wal: SteppedWal,
     partition: Partition,
@@ -36,13 +36,13 @@ struct Broker {
     held: Arc<Mutex<Vec<Held>>>,
 }
 
-impl Broker {
-    fn new(me: BrokerId) -> Broker {
-        Broker::start(me, Arc::new(MemFileSystem::new()), || ())
+impl TestBroker {
+    fn new(me: BrokerId) -> TestBroker {
+        TestBroker::start(me, Arc::new(MemFileSystem::new()), || ())
     }
 
     /// Opens what is on disk; `before_partition` is called once the log is open, and nothing else.
-    fn start(me: BrokerId, fs: Arc<dyn FileSystem>, before_partition: impl FnOnce()) -> Broker {
+    fn start(me: BrokerId, fs: Arc<dyn FileSystem>, before_partition: impl FnOnce()) -> TestBroker {
         let mut config = WalConfig::new("/data");
         (config.file_bytes, config.first_file_bytes) = (1 << 20, 1 << 20);
         let metrics = WalMetrics::register(&Registry::new()).expect("new names");
@@ -51,7 +51,7 @@ impl Broker {
         let (id, found) = (TopicIdPartition::default(), recovered.partitions.first());
         before_partition();
         let partition = Partition::open(wal.wal(), id, found, LogSettings::default(), clock);
-        Broker { me, wal, partition: partition.expect("a log"), held: Arc::default() }
+        TestBroker { me, wal, partition: partition.expect("a log"), held: Arc::default() }
     }
 
     fn lead(&self, leader_epoch: i32) {
@@ -84,7 +84,7 @@ impl Broker {
     }
 
     /// What this leader has to say to a follower that reads on there.
-    fn answer(&self, follower: &Broker) -> News {
+    fn answer(&self, follower: &TestBroker) -> News {
         let position = follower.partition.position().expect("it follows");
         let leader_epoch = position.leader_epoch;
         if let Err(news) = self.partition.check_position(follower.me, REGISTERED, &position) {
@@ -102,7 +102,7 @@ impl Broker {
     }
 
     /// Takes a leader's answers until it has everything; returns how many there were.
-    fn catch_up(&self, leader: &Broker, leader_epoch: i32) -> usize {
+    fn catch_up(&self, leader: &TestBroker, leader_epoch: i32) -> usize {
         for answers in 1..10 {
             let taken = self.take(leader.answer(self), leader_epoch).expect("a lawful leader");
             if taken == Taken::On {
@@ -144,7 +144,7 @@ fn batch(sequence: i32) -> Entry {
 
 #[test]
 fn a_record_is_safe_once_it_is_on_both_disks() {
-    let (mut leader, mut follower) = (Broker::new(ONE), Broker::new(TWO));
+    let (mut leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
     leader.lead(3);
     follower.follow(3);
     let wait = ProduceWait::new(1);
@@ -164,7 +164,7 @@ fn a_record_is_safe_once_it_is_on_both_disks() {
 
 #[test]
 fn a_former_leader_takes_back_what_only_it_had_and_knows_its_producers() {
-    let (mut old, mut new) = (Broker::new(ONE), Broker::new(TWO));
+    let (mut old, mut new) = (TestBroker::new(ONE), TestBroker::new(TWO));
     old.lead(0);
     new.follow(0);
     for sequence in 0..3 {
@@ -196,7 +196,7 @@ fn a_former_leader_takes_back_what_only_it_had_and_knows_its_producers() {
 
 #[test]
 fn news_of_a_sync_from_before_a_cut_is_not_taken_for_what_came_after_it() {
-    let mut leader = Broker::new(ONE);
+    let mut leader = TestBroker::new(ONE);
     leader.lead(0);
     leader.append(batch(0), None).unwrap();
     leader.sync();
@@ -207,7 +207,7 @@ fn news_of_a_sync_from_before_a_cut_is_not_taken_for_what_came_after_it() {
 
 #[test]
 fn what_is_damaged_on_its_way_is_not_appended() {
-    let (leader, follower) = (Broker::new(ONE), Broker::new(TWO));
+    let (leader, follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
     leader.lead(0);
     leader.append(batch(0), None).unwrap();
     follower.follow(0);
@@ -232,12 +232,12 @@ fn what_is_damaged_on_its_way_is_not_appended() {
 
 #[test]
 fn a_damaged_copy_is_fetched_anew() {
-    let (leader, mut follower) = (Broker::new(ONE), Broker::new(TWO));
+    let (leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
     leader.lead(0);
     for sequence in 0..3 {
         leader.append(batch(sequence), None).unwrap();
     }
-    let copy_anew = |of: &Broker, epoch| of.partition.copy_anew(LeaderEpoch(epoch));
+    let copy_anew = |of: &TestBroker, epoch| of.partition.copy_anew(LeaderEpoch(epoch));
     assert_eq!(copy_anew(&follower, 0), Ok(Taken::Ignored), "it follows nobody");
     follower.follow(0);
     follower.catch_up(&leader, 0);
@@ -255,14 +255,14 @@ fn a_damaged_copy_is_fetched_anew() {
 
 #[test]
 fn a_deletion_is_answered_once_both_disks_are_rid_of_the_records() {
-    let (mut leader, mut follower) = (Broker::new(ONE), Broker::new(TWO));
+    let (mut leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
     leader.lead(0);
     follower.follow(0);
     for sequence in 0..3 {
         leader.append(batch(sequence), None).unwrap();
     }
     assert_eq!(follower.take(leader.answer(&follower), 0), Ok(Taken::On));
-    let tell = |leader: &mut Broker, follower: &mut Broker| {
+    let tell = |leader: &mut TestBroker, follower: &mut TestBroker| {
         leader.wal.rest().expect("a healthy disk");
         follower.wal.rest().expect("a healthy disk");
         let held = follower.partition.held().expect("it follows");
@@ -281,7 +281,7 @@ fn a_deletion_is_answered_once_both_disks_are_rid_of_the_records() {
 
 #[test]
 fn a_follower_that_is_out_of_its_leaders_range_begins_where_the_leader_does() {
-    let follower = Broker::new(TWO);
+    let follower = TestBroker::new(TWO);
     follower.follow(0);
     let (log_start_offset, log_end_offset) = (Offset(5), Offset(9));
     let out_of_range = || News::OutOfRange { log_start_offset, log_end_offset };
@@ -298,7 +298,7 @@ fn what_a_start_could_not_read_back_is_read_before_the_partition_is_led() {
     let mem = MemFileSystem::new();
     let faults = FaultFileSystem::new(Arc::new(mem.clone()));
     let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
-    let mut leader = Broker::start(ONE, Arc::clone(&fs), || ());
+    let mut leader = TestBroker::start(ONE, Arc::clone(&fs), || ());
     leader.lead(0);
     for sequence in 0..3 {
         leader.append(batch(sequence), None).unwrap();
@@ -308,13 +308,13 @@ fn what_a_start_could_not_read_back_is_read_before_the_partition_is_led() {
     }
     drop(leader);
     mem.kill();
-    let leader = Broker::start(ONE, fs, || faults.inject(Fault::emfile(Call::Open).times(9)));
+    let leader = TestBroker::start(ONE, fs, || faults.inject(Fault::emfile(Call::Open).times(9)));
     assert_eq!(leader.partition.producers(), [], "there was no descriptor");
     faults.clear();
     leader.lead(1);
     assert!(leader.append(batch(2), None).expect("a known producer").duplicate);
 
-    let follower = Broker::new(TWO);
+    let follower = TestBroker::new(TWO);
     follower.lead(0);
     for sequence in 0..5 {
         follower.append(batch(sequence), None).unwrap();
@@ -330,7 +330,7 @@ fn a_follower_deletes_by_size_but_only_a_leader_by_time() {
     let by_time = LogSettings { retention_ms: 1, ..LogSettings::default() };
     let by_size = LogSettings { retention_bytes: 0, ..LogSettings::default() };
     for (settings, expected) in [(by_time, [1, 0]), (by_size, [1, 1])] {
-        let (mut leader, mut follower) = (Broker::new(ONE), Broker::new(TWO));
+        let (mut leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
         leader.lead(1);
         follower.follow(1);
         leader.append(batch(0), None).expect("it leads");
@@ -354,7 +354,7 @@ fn a_follower_deletes_by_size_but_only_a_leader_by_time() {
 fn a_follower_on_a_full_disk_deletes_by_time() {
     let faults = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
     let (mut leader, mut follower) =
-        (Broker::new(ONE), Broker::start(TWO, Arc::new(faults.clone()), || ()));
+        (TestBroker::new(ONE), TestBroker::start(TWO, Arc::new(faults.clone()), || ()));
     leader.lead(1);
     follower.follow(1);
     leader.append(batch(0), None).expect("it leads");

@@ -6,7 +6,7 @@ use tidelog_replica::{Purgatory, Ticket, Watchers};
 use tidelog_types::{LeaderEpoch, Offset};
 
 use super::{Partition, PartitionInner};
-use crate::waits::{FetchWaiter, ProduceWaiter};
+use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
 
 /// A place among those who are told of what happens to the partition; leaving it is dropping it.
 pub struct Watch {

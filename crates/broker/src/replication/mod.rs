@@ -5,20 +5,12 @@
 //! * No rule of replication is decided here: partitions decide, this carries.
 //! * A task waits for a disk or another node, and never blocks.
 
-mod activity;
-mod catch_up;
-mod conflicts;
-mod fetcher;
-mod followed;
-mod followers;
-mod holding;
-mod isr;
-mod pause;
-mod reading;
-mod session;
+mod backoff;
+mod conflict_reports;
+mod follower;
+mod leader;
 #[cfg(test)]
 mod tests;
-mod throttle;
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -32,11 +24,14 @@ use tidelog_types::{BrokerEpoch, BrokerId, Clock};
 use tidelog_wal::Wal;
 use tokio::{runtime::Handle, task::JoinSet};
 
-use self::isr::Candidates;
-pub(crate) use self::{
-    conflicts::LogConflicts, followed::Followed, followers::Followers, throttle::Throttles,
+pub(crate) use self::leader::fetch_handler::Followers;
+use self::{
+    follower::{durable_offsets, fetcher},
+    leader::alter_isr::{self, Candidates},
 };
-use crate::{cluster::Cluster, metrics::BrokerMetrics, replica_manager::ReplicaManager};
+use crate::{
+    lifecycle::Cluster, metrics::BrokerMetrics, partition::replica_manager::ReplicaManager,
+};
 
 /// Memory for the fetch responses from all leaders, and as much for those to all followers.
 const FETCH_MEMORY_MAX: usize = 64 << 20;
@@ -80,8 +75,8 @@ impl Replication {
             Arc::clone(&around.clock),
         );
         let mut tasks = JoinSet::new();
-        tasks.spawn_on(isr::keep_in_sync(Arc::clone(&around), candidates), runtime);
-        tasks.spawn_on(conflicts::keep_reporting(Arc::clone(&around)), runtime);
+        tasks.spawn_on(alter_isr::keep_in_sync(Arc::clone(&around), candidates), runtime);
+        tasks.spawn_on(conflict_reports::keep_reporting(Arc::clone(&around)), runtime);
         tasks.spawn_on(follow(Arc::clone(&around)), runtime);
         Arc::new(Replication { followers, around, tasks: Mutex::new(tasks) })
     }
@@ -100,7 +95,7 @@ async fn follow(around: Arc<Surroundings>) {
         let leaders = followed.all();
         for at in leaders.iter().skip(known) {
             fetchers.spawn(fetcher::keep_fetching(Arc::clone(&around), Arc::clone(at)));
-            fetchers.spawn(holding::keep_telling(Arc::clone(&around), Arc::clone(at)));
+            fetchers.spawn(durable_offsets::keep_telling(Arc::clone(&around), Arc::clone(at)));
         }
         known = leaders.len();
         followed.bell.notified().await;
@@ -118,9 +113,4 @@ impl Surroundings {
 /// exceed it.
 fn response_bytes_max(peers: usize) -> usize {
     (FETCH_MEMORY_MAX / (FETCHES_IN_FLIGHT_MAX * peers.max(1))).min(FETCH_BYTES_MAX)
-}
-
-/// A number that no other session has.
-fn random() -> u64 {
-    uuid::Uuid::new_v4().as_u64_pair().0
 }

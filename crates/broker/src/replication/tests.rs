@@ -18,9 +18,11 @@ use tidelog_wal::WalConfig;
 
 use super::*;
 use crate::{
-    clock::SystemClock,
-    partition::{Leadership, Partition, Taken},
-    replica_manager::{Following, Role, TopicSpec},
+    common::clock::SystemClock,
+    partition::{
+        Leadership, Partition, Taken,
+        replica_manager::{Following, Role, TopicSpec},
+    },
 };
 
 const LEADER: BrokerId = BrokerId(1);

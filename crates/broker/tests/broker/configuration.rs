@@ -2,7 +2,7 @@
 
 use std::{env, fs, path::Path};
 
-use tidelog_broker::config_doc;
+use tidelog_broker::config::config_doc;
 
 const BEGIN: &str = "<!-- generated: begin -->\n";
 const END: &str = "<!-- generated: end -->\n";

@@ -22,6 +22,7 @@ use tidelog_protocol::{
 };
 
 use crate::{
+    admin::delete_records,
     configs::{TOPIC, described},
     context::{BrokerTest, decode, is_pending, resolve, text},
     records::{batch, produce},
@@ -157,6 +158,15 @@ fn asking_for_a_coordinator_creates_the_offsets_topic() {
     let topic = metadata.topics.iter().find(|t| t.is_internal).expect("an internal topic");
     assert_eq!(topic.name.as_ref().map(|name| name.as_str()), Some("__consumer_offsets"));
     assert_eq!(topic.partitions.len(), 50);
+}
+
+#[test]
+fn clients_neither_write_to_the_brokers_own_topics_nor_delete_from_them() {
+    const INVALID_TOPIC_EXCEPTION: i16 = 17;
+    let (test, name) = (with_groups(), "__consumer_offsets");
+    assert_eq!(produce(&test, name, batch(&["forged"])).0, INVALID_TOPIC_EXCEPTION);
+    assert_eq!(delete_records(&test, name, 0).0, INVALID_TOPIC_EXCEPTION);
+    assert_eq!(fetch(&test, "group").0, NONE, "it serves others");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_broker::topic_config::broker_synonyms;
+use tidelog_broker::config::topic_config::broker_synonyms;
 use tidelog_types::topic_settings::{Support, TopicSettings};
 
 /// What follows from a key of Kafka's.

@@ -19,8 +19,7 @@ use tidelog_wal::ReadOutcome;
 use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::*;
-use crate::broker::Joining;
-use crate::clock::ClusterClock;
+use crate::{common::clock::ClusterClock, lifecycle::Joining};
 
 /// How long anything may take before a test fails.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -266,7 +265,7 @@ async fn a_partition_that_its_leader_refuses_holds_up_no_other() {
     };
     let Around { around, _events } = Around::new(FOLLOWER, &node, refuses_the_first);
     at.hold([id(0), id(1)]);
-    let telling = tokio::spawn(holding::keep_telling(around, at));
+    let telling = tokio::spawn(durable_offsets::keep_telling(around, at));
     let heard = spawn_blocking(move || {
         [0; 3].map(|_| heard.recv_timeout(PATIENCE).expect("the leader is told"))
     });
@@ -315,7 +314,8 @@ async fn a_follower_that_has_nothing_to_report_sends_keepalives() {
         Some(Answer::Held(Vec::new()))
     };
     let Around { around, _events } = Around::new(FOLLOWER, &node, records_reports);
-    let task = tokio::spawn(holding::keep_telling(around, node.replicas.followed().at(LEADER)));
+    let task =
+        tokio::spawn(durable_offsets::keep_telling(around, node.replicas.followed().at(LEADER)));
     let first = spawn_blocking(move || received.recv_timeout(PATIENCE));
     assert_eq!(first.await.expect("no panic"), Ok(Vec::new()));
     task.abort();

@@ -3,7 +3,7 @@
 use tidelog_metadata::MetadataRecord;
 
 use super::{carried::image_of, *};
-use crate::replication::activity::FetchActivity;
+use crate::replication::leader::fetch_activity::FetchActivity;
 
 const THIRD: BrokerId = BrokerId(3);
 

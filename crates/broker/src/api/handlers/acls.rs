@@ -1,0 +1,63 @@
+//! DescribeAcls, CreateAcls, DeleteAcls: there is no authorizer, and so no rules for access.
+
+use bytes::Bytes;
+use kafka_protocol::{
+    messages::{
+        CreateAclsRequest, CreateAclsResponse, DeleteAclsRequest, DeleteAclsResponse,
+        DescribeAclsRequest, DescribeAclsResponse, create_acls_response::AclCreationResult,
+        delete_acls_response::DeleteAclsFilterResult,
+    },
+    protocol::StrBytes,
+};
+use tidelog_net::service::Handled;
+use tidelog_protocol::{RequestError, request};
+use tidelog_types::ErrorCode;
+
+use crate::api::{broker::Broker, request_context::RequestContext};
+
+/// Programs such as MirrorMaker 2 know SECURITY_DISABLED and leave access rules alone.
+fn refusal(broker: &Broker, context: &RequestContext) -> (i16, Option<StrBytes>) {
+    let code = context.error(&broker.metrics, ErrorCode::SecurityDisabled);
+    (code, Some(StrBytes::from_static_str("No Authorizer is configured.")))
+}
+
+pub(crate) fn describe(
+    broker: &Broker,
+    context: &RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let _: DescribeAclsRequest = request::decode(context.version(), body)?;
+    let (code, text) = refusal(broker, context);
+    let response = DescribeAclsResponse::default().with_error_code(code).with_error_message(text);
+    Ok(context.answer(&broker.metrics, &response))
+}
+
+pub(crate) fn create(
+    broker: &Broker,
+    context: &RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: CreateAclsRequest = request::decode(context.version(), body)?;
+    context.check_items(request.creations.len())?;
+    let results = request.creations.iter().map(|_| {
+        let (code, text) = refusal(broker, context);
+        AclCreationResult::default().with_error_code(code).with_error_message(text)
+    });
+    let response = CreateAclsResponse::default().with_results(results.collect());
+    Ok(context.answer(&broker.metrics, &response))
+}
+
+pub(crate) fn delete(
+    broker: &Broker,
+    context: &RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: DeleteAclsRequest = request::decode(context.version(), body)?;
+    context.check_items(request.filters.len())?;
+    let results = request.filters.iter().map(|_| {
+        let (code, text) = refusal(broker, context);
+        DeleteAclsFilterResult::default().with_error_code(code).with_error_message(text)
+    });
+    let response = DeleteAclsResponse::default().with_filter_results(results.collect());
+    Ok(context.answer(&broker.metrics, &response))
+}

@@ -1,0 +1,56 @@
+//! AlterReplicaLogDirs: a partition is to move to another of a broker's directories (KIP-113), of
+//! which there is one.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use kafka_protocol::messages::{
+    AlterReplicaLogDirsRequest, AlterReplicaLogDirsResponse,
+    alter_replica_log_dirs_response::{
+        AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult,
+    },
+};
+use tidelog_net::service::Handled;
+use tidelog_protocol::{RequestError, request};
+use tidelog_types::ErrorCode;
+
+use crate::api::{
+    broker::Broker, handlers::describe_log_dirs::log_dir, request_context::RequestContext,
+};
+
+pub(crate) fn handle(
+    broker: &Broker,
+    context: &RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: AlterReplicaLogDirsRequest = request::decode(context.version(), body)?;
+    let wanted = request.dirs.iter().flat_map(|dir| &dir.topics);
+    context.check_items(wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
+    let topics = broker.replicas.topics();
+    let here = log_dir(broker);
+    // Where a partition is already it need not move.
+    let outcome = |path: &str, topic: &str, index| match Path::new(path) == Path::new(&here) {
+        true => {
+            let found = topics.named(topic).and_then(|topic| topic.partition(index));
+            found.map_or_else(|error| error.error_code(), |_| ErrorCode::None)
+        }
+        false => ErrorCode::LogDirNotFound,
+    };
+    let mut results = Vec::new();
+    for dir in request.dirs {
+        results.extend(dir.topics.into_iter().map(|topic| {
+            let partitions = topic.partitions.iter().map(|index| {
+                let code = outcome(&dir.path, &topic.name, *index);
+                AlterReplicaLogDirPartitionResult::default()
+                    .with_partition_index(*index)
+                    .with_error_code(context.error(&broker.metrics, code))
+            });
+            let partitions = partitions.collect();
+            AlterReplicaLogDirTopicResult::default()
+                .with_topic_name(topic.name)
+                .with_partitions(partitions)
+        }));
+    }
+    let response = AlterReplicaLogDirsResponse::default().with_results(results);
+    Ok(context.answer(&broker.metrics, &response))
+}

@@ -1,0 +1,109 @@
+//! ElectLeaders: a partition is to be led by its preferred replica (KIP-183), or by any (KIP-460).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kafka_protocol::{
+    messages::{
+        ElectLeadersRequest, ElectLeadersResponse, TopicName,
+        elect_leaders_request::TopicPartitions,
+        elect_leaders_response::{PartitionResult, ReplicaElectionResult},
+    },
+    protocol::StrBytes,
+};
+use tidelog_metadata::{ControllerError, Election};
+use tidelog_net::service::Handled;
+use tidelog_protocol::{RequestError, request};
+use tidelog_types::ErrorCode;
+
+use crate::{
+    api::{
+        broker::Broker,
+        pending_reply::{park, timeout},
+        request_context::{RequestContext, message},
+    },
+    metadata::controller_handle::Elected,
+};
+
+pub(crate) fn handle(
+    broker: &Arc<Broker>,
+    context: RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: ElectLeadersRequest = request::decode(context.version(), body)?;
+    let wanted = request.topic_partitions.iter().flatten();
+    context.check_items(wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
+    let election = match request.election_type {
+        0 => Election::Preferred,
+        1 => Election::Unclean,
+        _ => {
+            let asked = request.topic_partitions.as_deref().unwrap_or_default();
+            let response = refused(broker, &context, asked, ErrorCode::InvalidRequest);
+            return Ok(context.answer(&broker.metrics, &response));
+        }
+    };
+    let asked = request.topic_partitions.clone().unwrap_or_default();
+    let partitions = request.topic_partitions.map(|topics| {
+        let named = topics.iter().flat_map(|topic| {
+            topic.partitions.iter().map(|partition| (topic.topic.to_string(), *partition))
+        });
+        named.collect::<Vec<_>>()
+    });
+    // Of all partitions, only those are told that need an election.
+    let is_for_all = partitions.is_none();
+    let receiver = broker.controller_for(&context).elect_leaders(partitions, election);
+    let (broker, patience) = (Arc::clone(broker), timeout(request.timeout_ms));
+    Ok(park(receiver, Some(patience), move |elected| {
+        let mut response = ElectLeadersResponse::default();
+        match elected.settled() {
+            Ok(mut elected) => {
+                let is_needed = |one: &Elected| {
+                    !is_for_all || one.result != Err(ControllerError::ElectionNotNeeded)
+                };
+                elected.retain(is_needed);
+                let topics = elected.chunk_by(|one, next| one.topic == next.topic);
+                response.replica_election_results =
+                    topics.map(|elected| told(&broker, &context, elected)).collect();
+            }
+            Err(code) => response = refused(&broker, &context, &asked, code),
+        }
+        context.encode(&broker.metrics, &response)
+    }))
+}
+
+/// Version 0 has no place for an error but at each partition.
+fn refused(
+    broker: &Broker,
+    context: &RequestContext,
+    asked: &[TopicPartitions],
+    code: ErrorCode,
+) -> ElectLeadersResponse {
+    let code = context.error(&broker.metrics, code);
+    let results = asked.iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|partition| {
+            PartitionResult::default().with_partition_id(*partition).with_error_code(code)
+        });
+        ReplicaElectionResult::default()
+            .with_topic(topic.topic.clone())
+            .with_partition_result(partitions.collect())
+    });
+    let response = ElectLeadersResponse::default().with_replica_election_results(results.collect());
+    response.with_error_code(if context.version() == 0 { 0 } else { code })
+}
+
+/// What became of one topic's partitions.
+fn told(broker: &Broker, context: &RequestContext, elected: &[Elected]) -> ReplicaElectionResult {
+    let partitions = elected.iter().map(|elected| {
+        let (code, text) = match &elected.result {
+            Ok(()) => (ErrorCode::None, None),
+            Err(error) => (error.error_code(), Some(message(error.to_string()))),
+        };
+        PartitionResult::default()
+            .with_partition_id(elected.partition)
+            .with_error_code(context.error(&broker.metrics, code))
+            .with_error_message(text)
+    });
+    let partitions = partitions.collect();
+    let topic = TopicName(StrBytes::from_string(elected[0].topic.clone()));
+    ReplicaElectionResult::default().with_topic(topic).with_partition_result(partitions)
+}

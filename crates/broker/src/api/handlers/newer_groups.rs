@@ -1,0 +1,143 @@
+//! Groups of the newer protocols: of consumers (KIP-848), share groups (KIP-932) and those of
+//! Streams (KIP-1071). There are none; clients then look for a classic group.
+
+use bytes::Bytes;
+use kafka_protocol::{
+    messages::{
+        ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse,
+        DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse,
+        DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, GroupId,
+        ShareGroupDescribeRequest, ShareGroupDescribeResponse,
+        consumer_group_describe_response as consumer,
+        describe_share_group_offsets_response::{
+            DescribeShareGroupOffsetsResponseGroup, DescribeShareGroupOffsetsResponsePartition,
+            DescribeShareGroupOffsetsResponseTopic,
+        },
+        share_group_describe_response as share,
+    },
+    protocol::StrBytes,
+};
+use tidelog_net::service::{Handled, Reply};
+use tidelog_protocol::{
+    RequestError, request,
+    streams_groups::{self, Missing},
+};
+use tidelog_types::ErrorCode;
+
+use crate::api::{
+    broker::Broker,
+    handlers::metadata::uuid,
+    request_context::{RequestContext, message},
+};
+
+/// An offset that nobody has reached.
+const NO_OFFSET: i64 = -1;
+
+/// Why a group of this kind is not described.
+fn missing(kind: &str, id: &GroupId) -> (ErrorCode, String) {
+    match id.is_empty() {
+        true => (ErrorCode::InvalidGroupId, ErrorCode::InvalidGroupId.text().to_owned()),
+        false => (ErrorCode::GroupIdNotFound, format!("{kind} group {} not found.", id.as_str())),
+    }
+}
+
+/// The same as the codec's answers have it.
+fn refusal(broker: &Broker, context: &RequestContext, kind: &str, id: &GroupId) -> (i16, StrBytes) {
+    let (code, text) = missing(kind, id);
+    (context.error(&broker.metrics, code), message(text))
+}
+
+pub(crate) fn describe_consumer_groups(
+    broker: &Broker,
+    context: &RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: ConsumerGroupDescribeRequest = request::decode(context.version(), body)?;
+    context.check_items(request.group_ids.len())?;
+    let groups = request.group_ids.into_iter().map(|group_id| {
+        let (code, text) = refusal(broker, context, "Consumer", &group_id);
+        let group = consumer::DescribedGroup::default().with_group_id(group_id);
+        group.with_error_code(code).with_error_message(Some(text))
+    });
+    let response = ConsumerGroupDescribeResponse::default().with_groups(groups.collect());
+    Ok(context.answer(&broker.metrics, &response))
+}
+
+pub(crate) fn describe_share_groups(
+    broker: &Broker,
+    context: &RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: ShareGroupDescribeRequest = request::decode(context.version(), body)?;
+    context.check_items(request.group_ids.len())?;
+    let groups = request.group_ids.into_iter().map(|group_id| {
+        let (code, text) = refusal(broker, context, "Share", &group_id);
+        let group = share::DescribedGroup::default().with_group_id(group_id);
+        group.with_error_code(code).with_error_message(Some(text))
+    });
+    let response = ShareGroupDescribeResponse::default().with_groups(groups.collect());
+    Ok(context.answer(&broker.metrics, &response))
+}
+
+pub(crate) fn describe_streams_groups(
+    broker: &Broker,
+    context: &RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let group_ids = streams_groups::decode(context.version(), body)?;
+    context.check_items(group_ids.len())?;
+    let groups = group_ids.into_iter().map(|group_id| {
+        let (error_code, text) = missing("Streams", &group_id);
+        context.error(&broker.metrics, error_code);
+        Missing { group_id, error_code, error_message: message(text).to_string() }
+    });
+    let outgoing = streams_groups::encode(&context.header, &groups.collect::<Vec<_>>());
+    Ok(Handled::Reply(Reply::Ready(context.finish(&broker.metrics, outgoing))))
+}
+
+/// Of a group that does not exist Kafka too says that it has no offsets.
+pub(crate) fn describe_share_offsets(
+    broker: &Broker,
+    context: &RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: DescribeShareGroupOffsetsRequest = request::decode(context.version(), body)?;
+    let topics = request.groups.iter().flat_map(|group| group.topics.iter().flatten());
+    let items: usize = topics.map(|topic| 1 + topic.partitions.len()).sum();
+    context.check_items(request.groups.len() + items)?;
+    let image = broker.image.load();
+    let partition = |index| {
+        DescribeShareGroupOffsetsResponsePartition::default()
+            .with_partition_index(index)
+            .with_start_offset(NO_OFFSET)
+            .with_error_message(None)
+    };
+    let groups = request.groups.into_iter().map(|group| {
+        let topics = group.topics.into_iter().flatten().map(|topic| {
+            let known = image.topics().get(&topic.topic_name);
+            DescribeShareGroupOffsetsResponseTopic::default()
+                .with_topic_id(known.map_or_else(uuid::Uuid::nil, |topic| uuid(topic.topic_id())))
+                .with_topic_name(topic.topic_name)
+                .with_partitions(topic.partitions.into_iter().map(partition).collect())
+        });
+        DescribeShareGroupOffsetsResponseGroup::default()
+            .with_group_id(group.group_id)
+            .with_topics(topics.collect())
+            .with_error_message(None)
+    });
+    let response = DescribeShareGroupOffsetsResponse::default().with_groups(groups.collect());
+    Ok(context.answer(&broker.metrics, &response))
+}
+
+pub(crate) fn delete_share_offsets(
+    broker: &Broker,
+    context: &RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: DeleteShareGroupOffsetsRequest = request::decode(context.version(), body)?;
+    let (code, text) = refusal(broker, context, "Share", &request.group_id);
+    let response = DeleteShareGroupOffsetsResponse::default()
+        .with_error_code(code)
+        .with_error_message(Some(text));
+    Ok(context.answer(&broker.metrics, &response))
+}

@@ -1,0 +1,21 @@
+//! The broker's APIs for clients and for other nodes: dispatch, handlers and the state they share.
+
+pub(crate) mod broker;
+mod config_resource;
+pub(crate) mod dispatch;
+pub(crate) mod fetch_sessions;
+mod forwarding;
+mod group_requests;
+mod handlers;
+mod leader_failover;
+mod leader_hints;
+pub(crate) mod offsets_topic;
+mod partition_state;
+pub(crate) mod peer_service;
+mod pending_reply;
+mod reachable_brokers;
+pub(crate) mod recompressor;
+pub(crate) mod record_walker;
+mod replica_selector;
+mod request_context;
+pub(crate) mod unsupported_features;

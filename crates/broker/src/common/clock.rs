@@ -1,0 +1,214 @@
+//! The one place where this broker reads the time.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicI64, Ordering},
+    },
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use prometheus::IntGauge;
+use tidelog_journal::lock;
+use tidelog_types::Clock;
+use tracing::{info, warn};
+
+use crate::common::cluster_time::{ClusterTime, SKEW_MAX_MS, TimeSource, VoterClock};
+
+/// Longest time for which [`ClusterClock`] uses one reading of the machine's clock as a limit.
+const UPDATE_INTERVAL_MS: i64 = 1000;
+/// An offset that puts any time before 1970.
+const NO_OFFSET: i64 = i64::MIN;
+
+/// The machine's clocks.
+#[derive(Debug)]
+pub struct SystemClock {
+    started: Instant,
+}
+
+impl Default for SystemClock {
+    fn default() -> Self {
+        SystemClock { started: Instant::now() }
+    }
+}
+
+impl Clock for SystemClock {
+    fn wall_ms(&self) -> i64 {
+        // A clock set before 1970 is stamped 0: wrong, and plainly so.
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+}
+
+/// The machine's clock, checked against the voters' clocks. All parts of a broker read this one.
+///
+/// Timestamps use the later of the machine's time and the majority's, and expiry the earlier. So
+/// one wrong clock can only make data live longer.
+pub(crate) struct ClusterClock {
+    machine: Arc<dyn Clock>,
+    time: Mutex<ClusterTime>,
+    /// Added to the monotonic clock: the earliest time that a timestamp may have.
+    timestamp_offset_ms: AtomicI64,
+    /// Added to the monotonic clock: the latest time by which data may expire.
+    expiry_offset_ms: AtomicI64,
+    /// When both offsets are computed again, on the monotonic clock.
+    next_update_ms: AtomicI64,
+    is_skewed: AtomicBool,
+    skew_seconds: IntGauge,
+}
+
+impl ClusterClock {
+    pub fn new(machine: Arc<dyn Clock>, is_alone: bool, skew_seconds: IntGauge) -> ClusterClock {
+        let elapsed = machine.elapsed();
+        let time = ClusterTime::new(is_alone, offset_ms(machine.wall_ms(), elapsed));
+        ClusterClock {
+            machine,
+            time: Mutex::new(time),
+            timestamp_offset_ms: AtomicI64::new(NO_OFFSET),
+            expiry_offset_ms: AtomicI64::new(NO_OFFSET),
+            next_update_ms: AtomicI64::new(0),
+            is_skewed: AtomicBool::new(false),
+            skew_seconds,
+        }
+    }
+
+    /// The clock of a broker whose test does not depend on the time of day.
+    #[cfg(test)]
+    pub fn for_test() -> Arc<ClusterClock> {
+        let skew_seconds = IntGauge::new("skew", "unused").expect("a valid name");
+        Arc::new(ClusterClock::new(Arc::new(SystemClock::default()), true, skew_seconds))
+    }
+
+    /// The machine's own time, which this node reports to the others.
+    pub fn machine_wall_ms(&self) -> i64 {
+        self.machine.wall_ms()
+    }
+
+    /// Whether there is a time by which data may expire.
+    pub fn is_known(&self) -> bool {
+        self.expiry_offset_ms.load(Ordering::Relaxed) != NO_OFFSET
+    }
+
+    /// Sets the voters by Raft id.
+    pub fn set_voters(&self, me: u64, voters: &[u64]) {
+        lock(&self.time).set_voters(me, voters);
+        self.update();
+    }
+
+    /// Records the time that a voter has just reported; `None` if its release reports none.
+    pub fn on_voter_time(&self, voter: u64, wall_ms: Option<i64>) {
+        let reading = |wall_ms| VoterClock::Offset(offset_ms(wall_ms, self.machine.elapsed()));
+        lock(&self.time).on_response(voter, wall_ms.map_or(VoterClock::Unsupported, reading));
+        self.update();
+    }
+
+    fn update(&self) {
+        let mut time = lock(&self.time);
+        // In this order, a pause between the two readings can't make the trusted time lag.
+        let elapsed = self.machine.elapsed();
+        let own = offset_ms(self.machine.wall_ms(), elapsed);
+        let source = time.update(own, elapsed);
+        let (timestamp, expiry) = match source {
+            TimeSource::Unknown => (NO_OFFSET, None),
+            TimeSource::Majority(majority) => (majority, Some(majority)),
+            TimeSource::OwnClock(trusted) => (NO_OFFSET, Some(trusted)),
+        };
+        self.timestamp_offset_ms.store(timestamp, Ordering::Relaxed);
+        self.expiry_offset_ms.store(expiry.unwrap_or(NO_OFFSET), Ordering::Relaxed);
+        self.next_update_ms.store(milliseconds(elapsed) + UPDATE_INTERVAL_MS, Ordering::Release);
+        self.report_skew(source, expiry.map_or(0, |expiry| own.saturating_sub(expiry)));
+    }
+
+    /// Logs once when the clock goes wrong, and once when that ends.
+    fn report_skew(&self, source: TimeSource, skew_ms: i64) {
+        let (skew_seconds, is_skewed) = (skew_ms / 1000, skew_ms.saturating_abs() > SKEW_MAX_MS);
+        self.skew_seconds.set(skew_seconds);
+        if self.is_skewed.swap(is_skewed, Ordering::Relaxed) == is_skewed {
+            return;
+        }
+        match source {
+            _ if !is_skewed => info!("this node trusts its clock again"),
+            TimeSource::OwnClock(_) => warn!(
+                skew_seconds,
+                "this node's clock jumped forward: retention and expiry ignore the jump for an \
+                 hour. If the new time is wrong, correct it before then, and before any restart"
+            ),
+            TimeSource::Majority(_) | TimeSource::Unknown => warn!(
+                skew_seconds,
+                "this node's clock differs from the time of a majority of voters: retention and \
+                 expiry use the earlier time. Check the time synchronization of all nodes"
+            ),
+        }
+    }
+}
+
+impl Clock for ClusterClock {
+    fn wall_ms(&self) -> i64 {
+        let offset_ms = self.timestamp_offset_ms.load(Ordering::Relaxed);
+        self.machine.wall_ms().max(milliseconds(self.elapsed()).saturating_add(offset_ms))
+    }
+
+    fn expiry_ms(&self) -> i64 {
+        let elapsed_ms = milliseconds(self.elapsed());
+        if elapsed_ms >= self.next_update_ms.load(Ordering::Acquire) {
+            self.update();
+        }
+        let offset_ms = self.expiry_offset_ms.load(Ordering::Relaxed);
+        self.machine.wall_ms().min(milliseconds(self.elapsed()).saturating_add(offset_ms)).max(0)
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.machine.elapsed()
+    }
+}
+
+fn offset_ms(wall_ms: i64, elapsed: Duration) -> i64 {
+    wall_ms.saturating_sub(milliseconds(elapsed))
+}
+
+fn milliseconds(elapsed: Duration) -> i64 {
+    i64::try_from(elapsed.as_millis()).expect("a process runs for less than a million years")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: i64 = 1_800_000_000_000;
+    const MONTH_MS: i64 = 30 * 86_400_000;
+
+    /// A machine whose monotonic clock stands still.
+    struct Stopped(i64);
+
+    impl Clock for Stopped {
+        fn wall_ms(&self) -> i64 {
+            self.0
+        }
+
+        fn elapsed(&self) -> Duration {
+            Duration::from_secs(5)
+        }
+    }
+
+    #[test]
+    fn timestamps_use_the_later_time_and_expiry_the_earlier() {
+        for (skew_ms, timestamp_ms, expiry_ms) in [
+            (0, NOW_MS, NOW_MS),
+            (MONTH_MS, NOW_MS + MONTH_MS, NOW_MS),
+            (-MONTH_MS, NOW_MS, NOW_MS - MONTH_MS),
+        ] {
+            let skew = IntGauge::new("skew", "skew").unwrap();
+            let clock = ClusterClock::new(Arc::new(Stopped(NOW_MS + skew_ms)), false, skew.clone());
+            clock.set_voters(1, &[1, 2, 3]);
+            assert_eq!((clock.wall_ms(), clock.expiry_ms()), (NOW_MS + skew_ms, 0));
+            clock.on_voter_time(2, Some(NOW_MS));
+            clock.on_voter_time(3, Some(NOW_MS));
+            let found = (clock.wall_ms(), clock.expiry_ms(), skew.get());
+            assert_eq!(found, (timestamp_ms, expiry_ms, skew_ms / 1000));
+        }
+    }
+}

@@ -1,0 +1,506 @@
+//! The broker's settings: one table, from which help, checks and `DescribeConfigs` come.
+//!
+//! Every key here is read somewhere. A setting that does nothing yet is not in the table.
+
+pub mod config_doc;
+pub(crate) mod dynamic_config;
+pub mod listeners;
+pub mod nodes;
+pub mod seeds;
+pub(crate) mod timeouts;
+pub mod topic_config;
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use tidelog_net::config::NetConfig;
+use tidelog_raft::RaftSettings;
+use tidelog_types::{
+    property::{Kind, Property, PropertyError, nearest},
+    settings,
+};
+
+/// The value of `replica.selector.class` that sends consumers to a replica near them.
+pub(crate) const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
+/// The one that has all of them read from leaders.
+const LEADERS_ONLY: &str = "org.apache.kafka.common.replica.LeaderSelector";
+
+/// Greatest value of a Kafka `int`.
+const INT_MAX: i64 = i32::MAX as i64;
+
+settings! {
+    /// What a broker is started with. Kafka's key where Kafka has one.
+    pub struct BrokerSettings {
+        /// This node's number. Each node of a cluster needs its own.
+        node_id: i32 = "node.id", Kind::Int { min: 0, max: INT_MAX }, "1";
+        /// The directory for all data of this node. Only one is supported.
+        log_dirs: String = "log.dirs", Kind::Text, "./tidelog-data";
+        /// Lets an empty directory replace one that had the only complete replica of a partition.
+        /// Those records are then lost. Remove the setting after the start.
+        node_accept_loss: bool = "node.accept.loss", Kind::Boolean, "false";
+        /// Addresses that the node listens on for clients: NAME://HOST:PORT, separated by commas.
+        /// An empty host means every address, IPv4 and IPv6.
+        listeners: String = "listeners", Kind::Text, "PLAINTEXT://:9092";
+        /// Addresses that clients are told to connect to, one for each listener. Set it if clients
+        /// run on other machines or in containers. If empty, it is derived from `listeners`.
+        advertised_listeners: String = "advertised.listeners", Kind::Text, "";
+        /// The protocol of each listener: NAME:PLAINTEXT, separated by commas. Needed only for
+        /// listeners that are not named after a protocol.
+        listener_security_protocol_map: String = "listener.security.protocol.map", Kind::Text,
+            "PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL";
+        /// Where the nodes of the cluster find each other: HOST:PORT of their controller listeners,
+        /// separated by commas, the same on every node. If empty, this node is alone.
+        cluster_seeds: String = "cluster.seeds", Kind::Text, "";
+        /// The listener of `listeners` that other nodes connect to; CONTROLLER if empty. It is
+        /// opened only if `cluster.seeds` is set, on port 9093 if `listeners` does not have it.
+        controller_listener_names: String = "controller.listener.names", Kind::Text, "";
+        /// How long a node may exchange no messages with the controller before it is fenced, in
+        /// milliseconds. Other in-sync replicas then lead its partitions. A crash is noticed at
+        /// once. If not set, it follows an explicit `broker.session.timeout.ms` or
+        /// `broker.heartbeat.interval.ms`.
+        broker_silence_timeout_ms: i32 = "broker.silence.timeout.ms",
+            Kind::Int { min: 100, max: INT_MAX }, "1500";
+        /// How long a node that still responds may send no heartbeat before it is fenced, in
+        /// milliseconds. If not set, it is at least `broker.silence.timeout.ms`.
+        broker_session_timeout_ms: i32 = "broker.session.timeout.ms",
+            Kind::Int { min: 100, max: INT_MAX }, "3000";
+        /// Time between two heartbeats that a node sends to the metadata leader, in milliseconds.
+        broker_heartbeat_interval_ms: i32 = "broker.heartbeat.interval.ms",
+            Kind::Int { min: 10, max: INT_MAX }, "500";
+        /// How long a replica may lag behind its leader and still count as in sync, in
+        /// milliseconds. A replica that is stuck can delay writes with `acks=all` for this long.
+        replica_lag_time_max_ms: i64 = "replica.lag.time.max.ms",
+            Kind::Long { min: 100, max: 86_400_000 }, "1500";
+        /// Most bytes a second that this node sends to replicas that are not in sync. Applies to
+        /// the replicas that a topic's `leader.replication.throttled.replicas` names.
+        leader_replication_throttled_rate: i64 = "leader.replication.throttled.rate",
+            Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// Most bytes a second that this node copies from leaders. Applies to the replicas that a
+        /// topic's `follower.replication.throttled.replicas` names.
+        follower_replication_throttled_rate: i64 = "follower.replication.throttled.rate",
+            Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// Lets the first replica of each partition lead again once it is back in sync, so that all
+        /// nodes lead about the same number of partitions.
+        auto_leader_rebalance_enable: bool = "auto.leader.rebalance.enable",
+            Kind::Boolean, "true";
+        /// Time between two checks for nodes that lead too few partitions, in seconds.
+        leader_imbalance_check_interval_seconds: i64 = "leader.imbalance.check.interval.seconds",
+            Kind::Long { min: 1, max: 31_536_000 }, "300";
+        /// How many of the partitions that a node should lead may have another leader before
+        /// leadership returns to the node, in percent.
+        leader_imbalance_per_broker_percentage: i32 = "leader.imbalance.per.broker.percentage",
+            Kind::Int { min: 0, max: 100 }, "10";
+        /// Address of the HTTP pages with metrics and health, as HOST:PORT; empty turns them off.
+        /// They have no authentication: only your monitoring should reach them.
+        admin_listener: String = "admin.listener", Kind::Text, "127.0.0.1:9644";
+        /// The format of log lines: text for people, or one JSON object per line for programs. What
+        /// a node prints on standard output is always text.
+        logging_format: String = "logging.format", Kind::Choice(&["plain", "json"]), "plain";
+        /// How much is logged. `debug` and `trace` are for tracking down a problem. The environment
+        /// variable `TIDELOG_LOG` overrides this setting at a start; a later change by request
+        /// overrides both.
+        logging_level: String = "logging.level",
+            Kind::Choice(&["off", "error", "warn", "info", "debug", "trace"]), "info", dynamic;
+        /// The rack or zone that this node is in. Replicas of a partition are spread over racks.
+        broker_rack: String = "broker.rack", Kind::Text, "";
+        /// Which replica consumers read from. The rack-aware class sends those that set
+        /// `client.rack` to an in-sync replica on a node with the same `broker.rack`.
+        replica_selector_class: String = "replica.selector.class",
+            Kind::Choice(&[LEADERS_ONLY, RACK_AWARE]),
+            "org.apache.kafka.common.replica.LeaderSelector";
+        /// Partitions of a new topic if its creator does not say how many.
+        num_partitions: i32 = "num.partitions", Kind::Int { min: 1, max: 10_000 }, "1";
+        /// Replicas of a new topic if its creator does not say how many. Each is on another node.
+        /// In a cluster that was formed from three or more seeds, the default is 3.
+        default_replication_factor: i32 = "default.replication.factor",
+            Kind::Int { min: 1, max: 32767 }, "1";
+        /// Creates a topic when a client asks for one that is missing. Turn it off if a mistyped
+        /// name must not create a topic.
+        auto_create_topics_enable: bool = "auto.create.topics.enable",
+            Kind::Boolean, "true", dynamic;
+        /// Lets clients delete topics.
+        delete_topic_enable: bool = "delete.topic.enable", Kind::Boolean, "true";
+        /// Size of the largest record batch that a topic accepts, in bytes after compression. Raise
+        /// it if producers get MESSAGE_TOO_LARGE.
+        message_max_bytes: i32 = "message.max.bytes",
+            Kind::Int { min: 0, max: INT_MAX }, "1048588", dynamic;
+        /// Replicas that must be in sync for a write with `acks=all`. A number above a topic's
+        /// replicas counts as all of them. In a cluster the first node's value holds for all:
+        /// change it with `kafka-configs --entity-type brokers --entity-default`. In a cluster that
+        /// was formed from three or more seeds, the default is 2 for partitions with three or more
+        /// replicas.
+        min_insync_replicas: i32 = "min.insync.replicas",
+            Kind::Int { min: 1, max: INT_MAX }, "1", dynamic;
+        /// Size at which a segment file is closed and the next one begun, in bytes. Old records are
+        /// deleted by whole segments, so smaller ones free space sooner.
+        log_segment_bytes: i32 = "log.segment.bytes",
+            Kind::Int { min: 1024, max: INT_MAX }, "1073741824", dynamic;
+        /// Bytes of records between two entries of a segment's index. Smaller values speed up small
+        /// reads of old records and make the index larger.
+        log_index_interval_bytes: i32 = "log.index.interval.bytes",
+            Kind::Int { min: 0, max: INT_MAX }, "4096", dynamic;
+        /// No effect: `wal.durability` decides when records are on disk.
+        log_flush_interval_messages: i64 = "log.flush.interval.messages",
+            Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// No effect: `wal.durability` decides when records are on disk.
+        log_flush_interval_ms: i64 = "log.flush.interval.ms",
+            Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// How long records are kept, in milliseconds; -1 keeps them forever. Overrides
+        /// `log.retention.minutes` and `log.retention.hours`.
+        log_retention_ms: i64 = "log.retention.ms",
+            Kind::Long { min: -1, max: i64::MAX }, "604800000", dynamic;
+        /// How long records are kept, in minutes; -1 keeps them forever. Overrides
+        /// `log.retention.hours`.
+        log_retention_minutes: i32 = "log.retention.minutes",
+            Kind::Int { min: -1, max: INT_MAX }, "10080", dynamic;
+        /// How long records are kept, in hours; -1 keeps them forever.
+        log_retention_hours: i32 = "log.retention.hours",
+            Kind::Int { min: -1, max: INT_MAX }, "168", dynamic;
+        /// Size that each partition may reach before its oldest segments are deleted, in bytes; -1
+        /// sets no limit.
+        log_retention_bytes: i64 = "log.retention.bytes",
+            Kind::Long { min: -1, max: i64::MAX }, "-1", dynamic;
+        /// Time between two searches for records to delete, because of their age or because of
+        /// their partition's size, in milliseconds.
+        log_retention_check_interval_ms: i64 = "log.retention.check.interval.ms",
+            Kind::Long { min: 1, max: i64::MAX }, "300000";
+        /// How long the files of a deleted segment stay on disk at least, in milliseconds. Some
+        /// stay for five minutes more, to be used again.
+        log_segment_delete_delay_ms: i64 = "log.segment.delete.delay.ms",
+            Kind::Long { min: 0, max: i64::MAX }, "60000", dynamic;
+        /// What happens to old records: `delete` removes whole segments, `compact` keeps the last
+        /// record of each key. Both can be set; empty keeps everything.
+        log_cleanup_policy: String = "log.cleanup.policy",
+            Kind::List(&["delete", "compact"]), "delete", dynamic;
+        /// Time between two searches for logs that need compaction, in milliseconds.
+        log_cleaner_backoff_ms: i64 = "log.cleaner.backoff.ms",
+            Kind::Long { min: 1, max: i64::MAX }, "15000";
+        /// Memory for the keys of one compaction pass, in bytes. A log with more keys takes several
+        /// passes; raise it if compaction falls behind.
+        log_cleaner_dedupe_buffer_size: i64 = "log.cleaner.dedupe.buffer.size",
+            Kind::Long { min: 1_048_576, max: i64::MAX }, "134217728";
+        /// Most bytes that compaction reads and writes per second. Lower it if compaction slows
+        /// clients down.
+        log_cleaner_io_max_bytes_per_second: i64 = "log.cleaner.io.max.bytes.per.second",
+            Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807";
+        /// Part of a log that must be new since its last compaction before it is compacted again.
+        /// Lower values save disk space and cost more reading and writing.
+        log_cleaner_min_cleanable_ratio: f64 = "log.cleaner.min.cleanable.ratio",
+            Kind::Double { min: 0.0, max: 1.0 }, "0.5", dynamic;
+        /// How long compaction leaves a new record alone, in milliseconds. Raise it if consumers
+        /// must see every change of a key.
+        log_cleaner_min_compaction_lag_ms: i64 = "log.cleaner.min.compaction.lag.ms",
+            Kind::Long { min: 0, max: i64::MAX }, "0", dynamic;
+        /// Age at which a record must have been compacted, in milliseconds. Set it if old values
+        /// have to disappear by a deadline.
+        log_cleaner_max_compaction_lag_ms: i64 = "log.cleaner.max.compaction.lag.ms",
+            Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// How long compaction keeps a tombstone, a record without a value, in milliseconds. A
+        /// consumer that reads from the start in less time sees every deletion.
+        log_cleaner_delete_retention_ms: i64 = "log.cleaner.delete.retention.ms",
+            Kind::Long { min: 0, max: i64::MAX }, "86400000", dynamic;
+        /// How much longer compaction keeps a tombstone that a replica lacks, in milliseconds. A
+        /// replica that returns later copies the whole partition again.
+        log_cleaner_replica_wait_max_ms: i64 = "log.cleaner.replica.wait.max.ms",
+            Kind::Long { min: 0, max: i64::MAX }, "604800000";
+        /// Age at which a segment file is closed and the next one begun, in milliseconds. Overrides
+        /// `log.roll.hours`.
+        log_roll_ms: i64 = "log.roll.ms",
+            Kind::Long { min: 1, max: i64::MAX }, "604800000", dynamic;
+        /// Age at which a segment file is closed and the next one begun, in hours.
+        log_roll_hours: i32 = "log.roll.hours", Kind::Int { min: 1, max: INT_MAX }, "168", dynamic;
+        /// Segments close earlier by a random time of up to this many milliseconds, so that not all
+        /// close at once. Overrides `log.roll.jitter.hours`.
+        log_roll_jitter_ms: i64 = "log.roll.jitter.ms",
+            Kind::Long { min: 0, max: i64::MAX }, "0", dynamic;
+        /// Segments close earlier by a random time of up to this many hours, so that not all close
+        /// at once.
+        log_roll_jitter_hours: i32 = "log.roll.jitter.hours",
+            Kind::Int { min: 0, max: INT_MAX }, "0", dynamic;
+        /// How stored batches are compressed. `producer` keeps what each producer chose; with
+        /// anything else the broker compresses again, which takes processor time.
+        compression_type: String = "compression.type",
+            Kind::Choice(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]),
+            "producer", dynamic;
+        /// Level of gzip when the broker compresses; -1 is gzip's default. Higher levels are slower
+        /// and save more space.
+        compression_gzip_level: i32 =
+            "compression.gzip.level", Kind::Int { min: -1, max: 9 }, "-1", dynamic;
+        /// No effect: the broker always uses the fastest level of lz4.
+        compression_lz4_level: i32 =
+            "compression.lz4.level", Kind::Int { min: 1, max: 17 }, "9", dynamic;
+        /// Level of zstd when the broker compresses. Higher levels are slower and save more space.
+        compression_zstd_level: i32 =
+            "compression.zstd.level", Kind::Int { min: -131_072, max: 22 }, "3", dynamic;
+        /// Which time a record gets: `CreateTime` is the producer's, `LogAppendTime` the broker's.
+        log_message_timestamp_type: String = "log.message.timestamp.type",
+            Kind::Choice(&["CreateTime", "LogAppendTime"]), "CreateTime", dynamic;
+        /// How far a record's time may lie in the past, in milliseconds. Older records are refused.
+        log_message_timestamp_before_max_ms: i64 = "log.message.timestamp.before.max.ms",
+            Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// How far a record's time may lie in the future, in milliseconds. Later records are
+        /// refused; check the producer's clock.
+        log_message_timestamp_after_max_ms: i64 = "log.message.timestamp.after.max.ms",
+            Kind::Long { min: 0, max: i64::MAX }, "3600000", dynamic;
+        /// Most bytes of records in one answer to a consumer, even if it asks for more.
+        fetch_max_bytes: i32 = "fetch.max.bytes", Kind::Int { min: 1024, max: INT_MAX }, "57671680";
+        /// Fetch sessions that are kept. With a session a consumer names only what changed, not
+        /// every partition in every request. Raise it if `tidelog_fetch_session_evictions_total`
+        /// keeps rising.
+        max_incremental_fetch_session_cache_slots: i32 =
+            "max.incremental.fetch.session.cache.slots", Kind::Int { min: 0, max: 100_000 }, "1000";
+        /// Partitions in all fetch sessions together. Each takes about 500 bytes of memory.
+        max_incremental_fetch_session_cache_partitions: i32 =
+            "max.incremental.fetch.session.cache.partitions",
+            Kind::Int { min: 0, max: INT_MAX }, "100000";
+        /// How long a fetch session can't be replaced, in milliseconds: after its last request, or
+        /// after its first one if a larger session needs the place.
+        min_incremental_fetch_session_eviction_ms: i64 =
+            "min.incremental.fetch.session.eviction.ms", Kind::Long { min: 0, max: i64::MAX },
+            "120000";
+        /// Partitions of `__consumer_offsets`, which holds consumer groups and their offsets.
+        /// Counts only when that topic is created.
+        offsets_topic_num_partitions: i32 = "offsets.topic.num.partitions",
+            Kind::Int { min: 1, max: 10_000 }, "50";
+        /// Replicas of `__consumer_offsets`. If there are fewer brokers, it has one on each, and
+        /// gets the others when more join.
+        offsets_topic_replication_factor: i32 = "offsets.topic.replication.factor",
+            Kind::Int { min: 1, max: 32767 }, "3";
+        /// Size of a segment file of `__consumer_offsets`, in bytes. Counts only when that topic is
+        /// created.
+        offsets_topic_segment_bytes: i32 = "offsets.topic.segment.bytes",
+            Kind::Int { min: 1024, max: INT_MAX }, "104857600";
+        /// How long a group's offsets are kept once it has no members or no longer reads the topic,
+        /// in minutes. Raise it if your consumers pause for longer: without offsets they start
+        /// over.
+        offsets_retention_minutes: i32 = "offsets.retention.minutes",
+            Kind::Int { min: 1, max: INT_MAX }, "10080";
+        /// Time between two searches for offsets that are too old, in milliseconds.
+        offsets_retention_check_interval_ms: i64 = "offsets.retention.check.interval.ms",
+            Kind::Long { min: 1, max: i64::MAX }, "600000";
+        /// Longest note that a client may store with a committed offset, in characters.
+        offset_metadata_max_bytes: i32 = "offset.metadata.max.bytes",
+            Kind::Int { min: 0, max: INT_MAX }, "4096";
+        /// How long a new group waits for more members before it assigns partitions, in
+        /// milliseconds. Lower it if consumers should start sooner.
+        group_initial_rebalance_delay_ms: i32 = "group.initial.rebalance.delay.ms",
+            Kind::Int { min: 0, max: INT_MAX }, "3000";
+        /// Shortest `session.timeout.ms` that a consumer may ask for, in milliseconds.
+        group_min_session_timeout_ms: i32 = "group.min.session.timeout.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "6000";
+        /// Longest `session.timeout.ms` that a consumer may ask for, in milliseconds.
+        group_max_session_timeout_ms: i32 = "group.max.session.timeout.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "1800000";
+        /// Most members of one group. Others are refused.
+        group_max_size: i32 = "group.max.size", Kind::Int { min: 1, max: INT_MAX }, "10000";
+        /// Memory for all groups, their members and offsets, in bytes. New groups and members are
+        /// refused when it is almost full; raise it if `tidelog_group_memory_refusals_total` rises.
+        group_memory_max_bytes: i64 = "group.memory.max.bytes",
+            Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456";
+        /// How many partitions of groups have lag metrics, those with the greatest lag first.
+        group_lag_metrics_max: i32 = "group.lag.metrics.max",
+            Kind::Int { min: 0, max: 100_000 }, "1000";
+        /// When a record is acknowledged: `synced` once it is on disk, `page-cache` before. With
+        /// `page-cache` a power loss takes acknowledged records; it is meant for comparisons.
+        wal_durability: String = "wal.durability", Kind::Choice(&["synced", "page-cache"]),
+            "synced";
+        /// Memory for recent records that are not in segment files yet, in bytes. Consumers that
+        /// keep up read from it. When it is full, producers wait.
+        wal_tail_max_bytes: i64 = "wal.tail.max.bytes",
+            Kind::Long { min: 65536, max: i64::MAX }, "50331648";
+        /// Bytes of records that may wait to be written to the write-ahead log. Beyond that,
+        /// producers wait.
+        wal_queue_max_bytes: i64 = "wal.queue.max.bytes",
+            Kind::Long { min: 65536, max: i64::MAX }, "33554432";
+        /// Disk space for the write-ahead log, in bytes; at least four files of `wal.file.bytes`.
+        /// When it is full, producers wait until records are in segment files.
+        wal_max_bytes: i64 = "wal.max.bytes",
+            Kind::Long { min: 1_048_576, max: i64::MAX }, "1073741824";
+        /// Size of one file of the write-ahead log, in bytes. Every batch must fit into a file.
+        wal_file_bytes: i64 = "wal.file.bytes",
+            Kind::Long { min: 1_048_576, max: 1_073_741_824 }, "67108864";
+        /// Size of the first write-ahead log file of a new directory, in bytes. A small file makes
+        /// the first start quick.
+        wal_first_file_bytes: i64 = "wal.first.file.bytes",
+            Kind::Long { min: 1_048_576, max: 1_073_741_824 }, "8388608";
+        /// Most bytes that are written to the write-ahead log under one sync.
+        wal_commit_max_bytes: i64 = "wal.commit.max.bytes",
+            Kind::Long { min: 4096, max: 1_073_741_824 }, "4194304";
+        /// Segment files that are kept open for reading, fewer if the process may open few files.
+        /// Each takes a file descriptor.
+        wal_open_files_max: i32 = "wal.open.files.max", Kind::Int { min: 8, max: INT_MAX }, "1024";
+        /// Bytes that a partition writes before the state of its producers is saved again; fewer if
+        /// many partitions are written to. A start reads the rest back, so smaller values make it
+        /// quicker.
+        wal_snapshot_interval_bytes: i64 = "wal.snapshot.interval.bytes",
+            Kind::Long { min: 1, max: i64::MAX }, "67108864";
+    }
+}
+
+/// Everything a node is started with.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct NodeSettings {
+    /// Keys that the operator set, to the default or not.
+    explicit: BTreeSet<String>,
+    /// The broker's.
+    pub broker: BrokerSettings,
+    /// The listeners'.
+    pub net: NetConfig,
+    /// The metadata log's.
+    pub raft: RaftSettings,
+}
+
+impl NodeSettings {
+    /// Every setting of a node.
+    pub fn properties() -> impl Iterator<Item = &'static Property> {
+        let tables = [BrokerSettings::PROPERTIES, NetConfig::PROPERTIES, RaftSettings::PROPERTIES];
+        tables.into_iter().flatten()
+    }
+
+    /// The setting of this key.
+    #[must_use]
+    pub fn property(key: &str) -> Option<&'static Property> {
+        NodeSettings::properties().find(|property| property.key == key)
+    }
+
+    /// Sets one value from text.
+    ///
+    /// # Errors
+    /// For an unknown key, or a value outside its type or bounds.
+    pub fn set(&mut self, key: &str, text: &str) -> Result<(), PropertyError> {
+        let has = |table: &[Property]| table.iter().any(|property| property.key == key);
+        if has(BrokerSettings::PROPERTIES) {
+            self.broker.set(key, text)?;
+        } else if has(NetConfig::PROPERTIES) {
+            self.net.set(key, text)?;
+        } else if has(RaftSettings::PROPERTIES) {
+            self.raft.set(key, text)?;
+        } else {
+            let every: Vec<Property> = NodeSettings::properties().copied().collect();
+            let nearest = nearest(key, &every);
+            return Err(PropertyError::Unknown { key: key.to_owned(), nearest });
+        }
+        self.explicit.insert(key.to_owned());
+        self.derive_timeouts(key);
+        Ok(())
+    }
+
+    /// Whether the operator set this key.
+    #[must_use]
+    pub fn is_explicit(&self, key: &str) -> bool {
+        self.explicit.contains(key)
+    }
+
+    /// One value as text, `None` for an unknown key.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<String> {
+        self.broker.get(key).or_else(|| self.net.get(key)).or_else(|| self.raft.get(key))
+    }
+}
+
+/// Why a set of settings cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// One setting is wrong by itself.
+    #[error(transparent)]
+    Property(#[from] PropertyError),
+    /// An address is not of the form that can be served, or a directory is none.
+    #[error("{key} = {value:?}: expected {expected}")]
+    Place {
+        /// The setting.
+        key: &'static str,
+        /// As written.
+        value: String,
+        /// What would have been right.
+        expected: &'static str,
+    },
+}
+
+impl ConfigError {
+    /// The setting that is wrong, as far as it exists.
+    #[must_use]
+    pub fn key(&self) -> &str {
+        match self {
+            ConfigError::Property(PropertyError::Unknown { key, .. }) => key,
+            ConfigError::Property(PropertyError::Invalid { key, .. })
+            | ConfigError::Place { key, .. } => key,
+        }
+    }
+}
+
+/// A host and a port. An empty host, where one listens, is every address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    /// Name or address, IPv6 without brackets.
+    pub host: String,
+    /// TCP port; 0 lets the system choose where one listens.
+    pub port: u16,
+}
+
+impl BrokerSettings {
+    /// The directory that holds everything.
+    ///
+    /// # Errors
+    /// For none, and for Kafka's list of several.
+    pub fn data_dir(&self) -> Result<PathBuf, ConfigError> {
+        let expected = match self.log_dirs.as_str() {
+            dir if dir.trim().is_empty() => "a directory",
+            dir if dir.contains(',') => "one directory: several are not supported",
+            dir => return Ok(PathBuf::from(dir)),
+        };
+        Err(ConfigError::Place { key: "log.dirs", value: self.log_dirs.clone(), expected })
+    }
+
+    /// Where metrics and health are served, if anywhere.
+    ///
+    /// # Errors
+    /// For anything but nothing or `host:port`.
+    pub fn admin(&self) -> Result<Option<Endpoint>, ConfigError> {
+        if self.admin_listener.is_empty() {
+            return Ok(None);
+        }
+        let value = self.admin_listener.clone();
+        let expected = "host:port, such as 127.0.0.1:9644";
+        let error = ConfigError::Place { key: "admin.listener", value, expected };
+        host_and_port(&self.admin_listener).map(Some).ok_or(error)
+    }
+}
+
+fn host_and_port(text: &str) -> Option<Endpoint> {
+    let (host, port) = text.rsplit_once(':')?;
+    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let plain = host.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+    if bracketed.is_none() && !plain {
+        return None;
+    }
+    let host = bracketed.unwrap_or(host).to_owned();
+    Some(Endpoint { host, port: port.parse().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_default_passes_its_own_check() {
+        for property in NodeSettings::properties() {
+            assert_eq!(property.check(property.default), Ok(()), "{}", property.key);
+        }
+    }
+
+    #[test]
+    fn no_key_is_defined_twice() {
+        let mut keys: Vec<&str> = NodeSettings::properties().map(|p| p.key).collect();
+        keys.sort_unstable();
+        let count = keys.len();
+        keys.dedup();
+        assert_eq!(keys.len(), count);
+    }
+
+    #[test]
+    fn there_is_one_directory() {
+        for (log_dirs, expected) in [("/a", true), ("", false), (" ", false), ("/a,/b", false)] {
+            let settings = BrokerSettings { log_dirs: log_dirs.to_owned(), ..Default::default() };
+            assert_eq!(settings.data_dir().is_ok(), expected, "{log_dirs:?}");
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! The follower's side of replication: it fetches from each leader and reports what is durable.
+
+pub(super) mod durable_offsets;
+pub(super) mod fetcher;

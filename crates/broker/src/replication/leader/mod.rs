@@ -1,0 +1,8 @@
+//! The leader's side of replication: it serves its followers' fetches and proposes ISR changes.
+
+pub(super) mod alter_isr;
+mod catch_up_window;
+pub(super) mod fetch_activity;
+pub(super) mod fetch_handler;
+mod fetch_session;
+mod log_reader;
