@@ -52,8 +52,8 @@ const MACHINE_PATHS: &[&str] = &["/home/", "/root/", "/Users/"];
 
 /// A file of the project: its path below the root, and its text.
 pub struct Source {
-    path: PathBuf,
-    text: String,
+    pub path: PathBuf,
+    pub text: String,
 }
 
 /// Whether the walk goes into a folder.
