@@ -1,6 +1,6 @@
 //! Nodes that were away: cut off, wiped or paused. Each comes back as what it was.
 
-use std::{fs, path::PathBuf, process::Command};
+use std::{fs, io, path::PathBuf, process::Command};
 
 use tidelog_tests::{
     batch::Batch,
@@ -10,7 +10,7 @@ use tidelog_tests::{
     node::{Node, Options},
     programs::{files_below, finish, tidelog, wait_until},
     seed::Random,
-    topics::{NewTopic, partitions, partitions_by},
+    topics::{NewTopic, partitions},
     wire::Wire,
 };
 
@@ -173,15 +173,18 @@ fn a_broker_that_was_paused_until_it_was_fenced_leads_again_from_its_real_end() 
         let mut wire = cluster[paused].wire();
         let mut producer = Producer::new(&mut wire, partition);
         let end = producer.next(&mut wire);
-        let (_, epoch) = leadership(&mut wire, partition);
+        let (_, epoch) = leadership(&cluster[paused], partition).expect("a response");
         cluster[paused].pause();
         wait_until_fenced(&cluster, paused % 3 + 1, &[paused]);
         cluster[paused].resume();
         // At first it knows only what was true before.
         wait_until("it leads again", PATIENCE, || {
-            let (leader, now) = leadership(&mut wire, partition);
-            leader == Some(paused) && now > epoch
+            let known = leadership(&cluster[paused], partition);
+            known.is_ok_and(|(leader, now)| leader == Some(paused) && now > epoch)
         });
+        // While its lease was expired, the broker may have closed its client connections.
+        cluster[paused].wait_until_ready();
+        wire.reconnect().expect("the broker accepts connections");
         assert_eq!(producer.again(&mut wire), end, "a retry is a duplicate");
         assert_eq!(producer.next(&mut wire), end + 1, "it goes on at the real end");
         load.wait_for_more(&mut random);
@@ -191,9 +194,9 @@ fn a_broker_that_was_paused_until_it_was_fenced_leads_again_from_its_real_end() 
 }
 
 /// Leader and leader epoch, as a node knows.
-fn leadership(wire: &mut Wire, partition: i32) -> (Option<usize>, i32) {
-    let known = &partitions_by(wire, "by-hand").expect("an answer")[partition as usize];
-    (known.leader, known.leader_epoch)
+fn leadership(node: &Node, partition: i32) -> io::Result<(Option<usize>, i32)> {
+    let known = &partitions(node, "by-hand")?[partition as usize];
+    Ok((known.leader, known.leader_epoch))
 }
 
 /// An idempotent producer by hand, of one record a batch.

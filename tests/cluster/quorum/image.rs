@@ -100,10 +100,10 @@ impl Image {
 /// The metadata that all nodes tell, once nobody changes it any more.
 pub fn common_image(cluster: &Cluster) -> Image {
     let deadline = Instant::now() + PATIENCE;
-    let mut wires: Vec<Wire> = cluster.numbers().map(|node| cluster[node].wire()).collect();
     loop {
-        let images = wires.iter_mut().map(|wire| Image::of(wire).expect("an answer"));
-        let images: Vec<Image> = images.collect();
+        // A broker that is still fenced closes a connection at its second Metadata request.
+        let image = |node: usize| Image::of(&mut cluster[node].wire()).expect("an answer");
+        let images: Vec<Image> = cluster.numbers().map(image).collect();
         let differs = images.iter().find_map(|image| images[0].difference(image));
         let Some(difference) = differs else { return images.into_iter().next().expect("a node") };
         assert!(Instant::now() < deadline, "nodes differ: {difference}");
