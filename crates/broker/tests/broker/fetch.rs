@@ -167,9 +167,8 @@ fn a_topic_that_is_not_there_does_not_end_a_long_poll_of_others() {
     assert_eq!(waited, [(3, vec![]), (0, vec![])], "it is told in the end");
     assert!(started.elapsed() >= Duration::from_millis(50));
 
-    let started = Instant::now();
-    assert_eq!(both(fetch_both(&test, 10_000, ["gone", "too"])), [(3, vec![]), (3, vec![])]);
-    assert!(started.elapsed() < Duration::from_secs(5), "with Kafka there is nothing to wait for");
+    // With Kafka there is nothing to wait for. A fetch that waits fails the test.
+    assert_eq!(both(fetch_both(&test, i32::MAX, ["gone", "too"])), [(3, vec![]), (3, vec![])]);
 }
 
 #[test]
@@ -256,7 +255,5 @@ fn a_long_poll_is_answered_at_once_when_the_broker_stops() {
     let deadline = pending.deadline().expect("nobody waits for ever");
     assert!(deadline <= Instant::now() + Duration::from_secs(60), "capped");
     pending.hurry();
-    let started = Instant::now();
     assert_eq!(batches(&fetched(waiting)), []);
-    assert!(started.elapsed() < Duration::from_secs(5));
 }

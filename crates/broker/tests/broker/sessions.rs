@@ -281,11 +281,9 @@ fn a_topic_that_is_not_there_is_told_when_the_wait_for_others_is_over() {
         assert!(started.elapsed() >= Duration::from_millis(50));
     }
     assert_eq!(delete(&test, "topic"), 0);
-    client.max_wait_ms = 10_000;
-    let started = Instant::now();
+    client.max_wait_ms = i32::MAX; // a fetch that waits fails the test
     let nothing_is_left = [is("gone", 0, 3, &[]), is("topic", 0, 3, &[])];
     assert_eq!(said(&answered(client.send(&[]), NAMES)), nothing_is_left);
-    assert!(started.elapsed() < Duration::from_secs(5));
 }
 
 #[test]
