@@ -9,6 +9,7 @@ pub mod batch;
 pub mod cluster;
 pub mod dialogue;
 pub mod disks;
+pub mod full_run;
 pub mod groups;
 pub mod http;
 pub mod links;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use kafka_protocol::messages::{ApiVersionsRequest, ProduceRequest};
 use tidelog_tests::{
     batch::Batch,
+    full_run::check_speed,
     node::{Node, Options},
     wire::{encode, fetch_request, produce_request},
 };
@@ -44,13 +45,14 @@ fn a_waiting_fetch_is_woken_by_a_record_and_by_its_deadline() {
     reader.call(&wait(300), 11).expect("an empty answer");
     let waited = asked.elapsed();
     assert!(waited >= Duration::from_millis(290), "answered after {waited:?}");
-    assert!(waited < Duration::from_secs(5), "answered after {waited:?}");
+    check_speed("a fetch that waits for 300 ms", waited, Duration::from_secs(5));
 
+    // The read times out long before this deadline, so only the record can end the wait.
     reader.send_frame(&encode(&wait(60_000), 11, 9)).expect("sent");
     let asked = Instant::now();
     writer.call(&produce("woken", b"hello", -1), 9).expect("an answer");
     reader.receive_frame().expect("an answer");
-    assert!(asked.elapsed() < Duration::from_secs(5), "woken after {:?}", asked.elapsed());
+    check_speed("waking the fetch", asked.elapsed(), Duration::from_secs(5));
 }
 
 #[test]

@@ -16,9 +16,10 @@ use kafka_protocol::messages::{
 };
 use tidelog_tests::{
     batch::Batch,
+    full_run::check_speed,
     http,
     node::{Node, Options, PATIENCE},
-    programs::{files_below, tidelog, wait_until},
+    programs::{files_below, finish, tidelog, wait_until},
     wire::{Wire, produce_request, topic_name},
 };
 
@@ -314,7 +315,9 @@ fn a_consumer_prints_what_can_be_read_and_then_says_where_damage_begins() {
     let consume = |more: &[&str]| {
         let mut command = Command::new(tidelog());
         command.args(["consume", "pay", "-b", &node.bootstrap(), "--format", "%p\\n"]).args(more);
-        let output = command.output().expect("tidelog runs");
+        // A consumer that retries the damaged records until its timeout fails the test.
+        command.args(["--timeout", "1h"]);
+        let output = finish(command, "");
         let printed = String::from_utf8(output.stdout).expect("text");
         let count = |partition| printed.lines().filter(|line| *line == partition).count() as i64;
         let said = String::from_utf8(output.stderr).expect("text");
@@ -322,7 +325,7 @@ fn a_consumer_prints_what_can_be_read_and_then_says_where_damage_begins() {
     };
     let start = Instant::now();
     let (damaged, whole, said, code) = consume(&["--group", "readers"]);
-    assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
+    check_speed("consuming up to the damage", start.elapsed(), Duration::from_secs(15));
     assert_eq!((whole, code), (RECORDS, Some(1)), "{said}");
     assert!((1..RECORDS).contains(&damaged), "{damaged} records: {said}");
     let place =

@@ -12,6 +12,7 @@ use kafka_protocol::{
     protocol::{Request, StrBytes},
 };
 use tidelog_tests::{
+    full_run::check_speed,
     node::{Node, Options},
     wire::{Wire, topic_name},
 };
@@ -32,8 +33,7 @@ fn fifty_thousand_names_in_one_request_cost_little_time_and_memory() {
         ("DescribeConfigs", ask(&mut wire, &describe_configs(), 4, |it| it.results.len())),
     ];
     for (api, (results, took)) in answered {
-        eprintln!("{api}: {results} results in {took:?}");
-        assert!(took < Duration::from_secs(20), "{api} took {took:?}");
+        check_speed(&format!("{api} with {results} results"), took, Duration::from_secs(20));
     }
     let results = answered.map(|(api, (results, _))| (api, results));
     let expected =

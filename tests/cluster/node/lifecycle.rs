@@ -8,6 +8,7 @@ use std::{
 use rustix::process::Signal;
 use tidelog_tests::{
     batch::Batch,
+    full_run::check_speed,
     http,
     node::{Node, Options, PATIENCE},
     ports,
@@ -37,8 +38,7 @@ fn a_new_broker_answers_its_first_request_quickly() {
         best = best.min(started.elapsed());
     }
     // The promise, 100 ms, is for a release build on an idle machine; this is neither.
-    eprintln!("from start to the first ApiVersions reply: {best:?}");
-    assert!(best < Duration::from_millis(300), "{best:?}");
+    check_speed("the first ApiVersions response", best, Duration::from_millis(300));
 }
 
 #[test]
@@ -131,20 +131,25 @@ fn a_setting_that_does_not_exist_is_refused_by_name() {
     assert!(said.contains("num.partition") && said.contains("num.partitions"), "{said}");
 }
 
+/// A stop that waits for this timeout fails the test.
+fn long_drain_timeout() -> Options {
+    Options::default().set("connection.drain.timeout.ms", "600000")
+}
+
 #[test]
 fn a_clean_stop_is_quick_and_closes_connections() {
-    let mut node = Node::start(Options::default());
+    let mut node = Node::start(long_drain_timeout());
     let mut idle = node.wire();
     idle.api_versions().expect("an answer");
     let asked = Instant::now();
     assert!(node.terminate().success(), "{}", node.log_text());
-    assert!(asked.elapsed() < Duration::from_secs(10), "took {:?}", asked.elapsed());
+    check_speed("the stop", asked.elapsed(), Duration::from_secs(10));
     assert!(idle.receive_frame().is_err(), "the idle connection is closed");
 }
 
 #[test]
 fn a_long_poll_is_answered_when_the_broker_stops() {
-    let mut node = Node::start(Options::default());
+    let mut node = Node::start(long_drain_timeout());
     let mut wire = node.wire();
     assert_eq!(wire.create_topic("quiet", &[]).expect("an answer"), 0);
     let request = fetch_request("quiet", 0, 1).with_max_wait_ms(i32::MAX).with_min_bytes(1);
@@ -155,7 +160,7 @@ fn a_long_poll_is_answered_when_the_broker_stops() {
     });
     let asked = Instant::now();
     assert!(node.terminate().success(), "{}", node.log_text());
-    assert!(asked.elapsed() < Duration::from_secs(4), "took {:?}", asked.elapsed());
+    check_speed("the stop", asked.elapsed(), Duration::from_secs(4));
     let answer = wire.receive_frame().expect("an answer");
     assert_eq!(answer[..4], 7_i32.to_be_bytes());
 }
@@ -174,7 +179,7 @@ fn a_node_that_logs_little_serves_until_it_is_told_to_stop() {
 
 #[test]
 fn a_second_signal_cuts_a_long_stop_short_unless_it_comes_with_the_first() {
-    let mut node = Node::start(Options::default().set("connection.drain.timeout.ms", "600000"));
+    let mut node = Node::start(long_drain_timeout());
     let mut wire = node.wire();
     assert_eq!(wire.create_topic("large", &[]).expect("an answer"), 0);
     for _ in 0..20 {

@@ -1,9 +1,7 @@
 //! Memory is what the settings say, however much is produced.
 
-use std::time::Duration;
-
 use tidelog_tests::{
-    node::{Node, Options},
+    node::{Node, Options, PATIENCE},
     programs::{bytes_on_disk, finish, python, raise_open_files},
 };
 
@@ -55,8 +53,7 @@ fn connections_leave_no_descriptor_behind() {
             wire.api_versions().expect("an answer");
         }
     }
-    let patience = Duration::from_secs(10);
-    tidelog_tests::programs::wait_until("descriptors are closed", patience, || {
+    tidelog_tests::programs::wait_until("descriptors are closed", PATIENCE, || {
         node.open_files() <= before + 1
     });
 }

@@ -8,8 +8,9 @@ use std::{
 
 use tidelog_tests::{
     batch::Batch,
+    full_run::check_speed,
     http,
-    node::{Node, Options},
+    node::{Node, Options, PATIENCE},
     programs::{raise_open_files, wait_until},
     wire::{Wire, encode, fetch_request, produce_request},
 };
@@ -111,8 +112,7 @@ fn fetches_of_what_is_on_disk_take_no_more_than_their_bound() {
     let asked = Instant::now();
     while asked.elapsed() < Duration::from_secs(3) {
         // While the bound is spent a fetch that does not wait is answered empty, and asks again.
-        let patience = Duration::from_secs(5);
-        wait_until("others are served", patience, || {
+        wait_until("others are served", PATIENCE, || {
             !friend.fetch("alive", 99, 1).expect("an answer").records.is_empty()
         });
     }
@@ -120,7 +120,7 @@ fn fetches_of_what_is_on_disk_take_no_more_than_their_bound() {
     eprintln!("{} MiB before, peak {} MiB", before / MIB, peak / MIB);
     assert!(peak < before + bound + 32 * MIB, "peak {} MiB", peak / MIB);
     drop(attackers);
-    wait_until("the disk is read again", Duration::from_secs(5), || {
+    wait_until("the disk is read again", PATIENCE, || {
         !friend.fetch("alive", 0, 1).expect("an answer").records.is_empty()
     });
 }
@@ -156,8 +156,7 @@ fn running_out_of_descriptors_is_load_and_passes() {
     }
     served(&mut friend, "alive", &node);
     drop(crowd);
-    let patience = Duration::from_secs(10);
-    wait_until("newcomers are served again", patience, || {
+    wait_until("newcomers are served again", PATIENCE, || {
         Wire::connect(node.port()).and_then(|mut wire| wire.api_versions()).is_ok()
     });
 }
@@ -172,7 +171,7 @@ fn served(friend: &mut Wire, topic: &str, node: &Node) {
     });
     let got = served.as_ref().is_ok_and(|fetched| !fetched.records.is_empty());
     assert!(got, "{served:?}:\n{}", node.log_text());
-    assert!(asked.elapsed() < Duration::from_secs(5), "took {:?}", asked.elapsed());
+    check_speed("a produce and a fetch", asked.elapsed(), Duration::from_secs(5));
 }
 
 /// Sends a request again and again until the broker stops reading; how many times.

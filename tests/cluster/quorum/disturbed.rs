@@ -8,6 +8,7 @@ use std::{
 
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
+    full_run::check_speed,
     links::Way,
     node::Options,
     programs::wait_until,
@@ -91,9 +92,7 @@ fn a_node_is_back_soon_after_a_silent_link_has_healed() {
         let index = |node: usize| cluster[node].metric("tidelog_raft_commit_index").expect("one");
         let newest = index(near);
         wait_until("it follows again", PATIENCE, || index(silent) >= newest);
-        let back = healed.elapsed();
-        eprintln!("node {silent} was back after {back:?}");
-        assert!(back <= BACK_WITHIN, "node {silent} was back only after {back:?}");
+        check_speed(&format!("the return of node {silent}"), healed.elapsed(), BACK_WITHIN);
     }
     common_image(&cluster);
 }

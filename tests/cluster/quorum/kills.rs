@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use tidelog_tests::{cluster::Cluster, load::Load, node::Options, seed::Random};
+use tidelog_tests::{
+    cluster::Cluster, full_run::check_speed, load::Load, node::Options, seed::Random,
+};
 
 use crate::{
     changes::Changes,
@@ -26,10 +28,8 @@ fn no_acknowledged_change_is_lost_while_metadata_leaders_are_killed() {
     }
     times.sort_unstable();
     eprintln!("another node led after {times:?}");
-    // A machine that does other things too may take longer.
-    let limit = Duration::from_secs(sized(2, 1));
-    let late = times.iter().filter(|time| **time > limit).count();
-    assert!(late <= kills.div_ceil(10), "{late} of {kills} were late: {times:?}");
+    let p90 = times[kills - kills.div_ceil(10) - 1];
+    check_speed("the failover at the 90th percentile", p90, Duration::from_secs(1));
     changes.wait_for_topics(sized(200, 2_000));
     finish(cluster, changes);
 }

@@ -21,14 +21,7 @@ mod sole_voter;
 mod stuck;
 mod voters;
 
-use std::env;
-
-use tidelog_tests::node::Options;
-
-/// How much of something: little in an ordinary run.
-fn sized<T>(ordinary: T, full: T) -> T {
-    if env::var_os("TIDELOG_TEST_FULL").is_some() { full } else { ordinary }
-}
+use tidelog_tests::{full_run::sized, node::Options};
 
 /// Nodes that notice soon that one of them is silent.
 fn short_sessions() -> Options {

@@ -9,6 +9,7 @@ use std::{
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
     disks::hanging_disks,
+    full_run::check_speed,
     http,
     node::{Node, Options},
     programs::wait_until,
@@ -27,12 +28,11 @@ fn others_lead_the_metadata_while_its_leaders_disk_hangs() {
     let disks = hanging_disks(&mut cluster);
     cluster.restart();
     let changes = Changes::start(&cluster);
-    let mut times = Vec::new();
     for _ in 0..sized(2, 10) {
         changes.wait_for_more(50);
         let stuck = cluster.leader();
         disks[stuck - 1].lock().expect("nobody holds it for long");
-        times.push(changes.time_to_next().saturating_sub(OVERDUE_AFTER));
+        check_speed("the failover", changes.time_to_next(), OVERDUE_AFTER + Duration::from_secs(1));
         assert_ne!(cluster.leader(), stuck);
         cluster[stuck].wait_for_log(HANGS);
         assert_eq!(readiness(&cluster[stuck]), (503, format!("{HANGS}\n")));
@@ -48,10 +48,6 @@ fn others_lead_the_metadata_while_its_leaders_disk_hangs() {
         wait_until("it is ready again", PATIENCE, || cluster[stuck].is_ready());
         cluster.wait_until_whole();
     }
-    eprintln!("others led {times:?} after the disk had counted as hanging");
-    // A machine that does other things too may take longer.
-    let limit = Duration::from_secs(sized(2, 1));
-    assert!(times.iter().all(|time| *time <= limit), "{times:?}");
     changes.finish().assert_kept(&common_image(&cluster));
 }
 

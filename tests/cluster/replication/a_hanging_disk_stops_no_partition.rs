@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
     disks::hanging_disks,
+    full_run::check_speed,
     programs::wait_until,
     topics::partitions,
 };
@@ -24,7 +25,10 @@ fn others_lead_the_partitions_of_a_node_whose_disk_hangs() {
     let mut cluster = Cluster::new(3, options);
     let disks = hanging_disks(&mut cluster);
     cluster.restart();
-    let mut scene = Scene::start(cluster, &[]);
+    // The producer must leave the stuck node because that node sends it away, not by a timeout.
+    let timeouts =
+        ["--config", "request.timeout.ms=300000", "--config", "socket.timeout.ms=300000"];
+    let mut scene = Scene::start(cluster, &timeouts);
     scene.wait_until_in_sync();
     let stuck = scene.leader_of(0);
     disks[stuck - 1].lock().expect("nobody holds it for long");
@@ -36,9 +40,7 @@ fn others_lead_the_partitions_of_a_node_whose_disk_hangs() {
     });
     eprintln!("others led after {:?}", hung.elapsed());
     scene.load.wait_for_each(50);
-    let took = hung.elapsed();
-    eprintln!("all partitions went on after {took:?}");
-    assert!(took < LIMIT, "writing went on only after {took:?}");
+    check_speed("the failover of all partitions", hung.elapsed(), LIMIT);
     disks[stuck - 1].unlock().expect("it is held here");
     scene.wait_until_in_sync();
     scene.finish(&[]);

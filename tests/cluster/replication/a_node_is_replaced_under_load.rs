@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, fs};
 
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
+    full_run::pause_limit,
     groups::{commit, committed, group_at},
     programs::{java, run, wait_until},
     replicas::Common,
@@ -21,7 +22,7 @@ const GROUPS: i64 = 50;
 
 #[test]
 fn a_new_node_takes_the_place_of_another_under_load() {
-    let scene = Scene::start(Cluster::start(3, options()), &["--pause-max", "5"]);
+    let scene = Scene::start(Cluster::start(3, options()), &pause_limit("5"));
     let mut scene = scene.with_java_at_full_size(&[]);
     let _ = group_at(&mut scene.cluster[1].wire(), 1); // which has the offsets topic made
     let topics: BTreeSet<&str> = scene.topics().iter().copied().chain([OFFSETS_TOPIC]).collect();

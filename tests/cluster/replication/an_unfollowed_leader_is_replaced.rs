@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use tidelog_tests::{
     batch::Batch,
     cluster::{Cluster, PATIENCE},
+    full_run::check_speed,
     links::Way,
     load::{Load, PARTITIONS},
     programs::wait_until,
@@ -45,9 +46,7 @@ fn a_follower_replaces_a_leader_from_which_nobody_can_fetch() {
     let elected = partitions(&scene.cluster[2], TOPIC).expect("a response");
     scene.load.wait_for_each(10);
     lenient.wait_for_each(10);
-    let took = cut.elapsed();
-    eprintln!("writing went on {took:?} after the cut");
-    assert!(took < LIMIT, "writing went on only after {took:?}");
+    check_speed("the failover", cut.elapsed(), LIMIT);
     let line = format!(
         "partition leader changed partition={TOPIC}-0 from=1 to=2 leader_epoch=1 \
          reason=\"the followers stopped fetching from the leader\""
@@ -85,9 +84,7 @@ fn writes_go_on_when_a_leader_is_cut_from_its_followers_but_not_from_the_control
     let cut = Instant::now();
     assert!(!produce(2), "no follower has the record");
     wait_until("the next replica takes writes", PATIENCE, || produce(3));
-    let took = cut.elapsed();
-    eprintln!("writing went on {took:?} after the cut");
-    assert!(took < LIMIT, "writing went on only after {took:?}");
+    check_speed("the failover", cut.elapsed(), LIMIT);
     let state = partitions(&cluster[1], TOPIC).expect("a response").remove(0);
     assert_eq!((state.leader_epoch, state.isr), (1, vec![3, 4]));
 }

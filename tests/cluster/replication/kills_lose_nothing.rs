@@ -1,6 +1,6 @@
 //! `kill -9` of any node, the leaders among them.
 
-use tidelog_tests::{cluster::Cluster, seed::Random};
+use tidelog_tests::{cluster::Cluster, full_run::pause_limit, seed::Random};
 
 use crate::{
     options,
@@ -15,7 +15,7 @@ const PAUSE_MAX: &str = "5";
 fn nothing_is_lost_and_writing_goes_on_within_seconds_while_nodes_are_killed() {
     let mut random = Random::new("nothing_is_lost_and_writing_goes_on_within_seconds");
     let cluster = Cluster::start(3, options());
-    let mut scene = Scene::start(cluster, &["--pause-max", PAUSE_MAX]);
+    let mut scene = Scene::start(cluster, &pause_limit(PAUSE_MAX));
     for kill in 0..sized(3, 20) {
         // Two nodes that are away at once may stop a partition for as long as they are.
         scene.wait_until_in_sync();

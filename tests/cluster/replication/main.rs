@@ -56,17 +56,10 @@ mod the_best_log_leads;
 mod waiting_clients_hear_of_the_new_leader;
 mod writing_goes_on_soon_after_a_failure;
 
-use std::env;
-
-use tidelog_tests::node::Options;
+use tidelog_tests::{full_run::sized, node::Options};
 
 /// Of each partition.
 const REPLICAS: usize = 3;
-
-/// How much of something: little in an ordinary run.
-fn sized<T>(ordinary: T, full: T) -> T {
-    if env::var_os("TIDELOG_TEST_FULL").is_some() { full } else { ordinary }
-}
 
 /// Nodes that acknowledge what two of them have, and expect others to be gone at times.
 fn options() -> Options {
@@ -77,4 +70,11 @@ fn options() -> Options {
 /// As [`options`], and nodes notice soon that one of them sends no heartbeats.
 fn short_sessions() -> Options {
     options().set("broker.session.timeout.ms", "1500").set("broker.heartbeat.interval.ms", "300")
+}
+
+/// As [`options`], but no node is fenced and no follower leaves the ISR because it is slow. Only a
+/// crash or a stop changes leaders, however busy the machine is.
+fn long_timeouts() -> Options {
+    let keys = ["broker.session.timeout.ms", "replica.lag.time.max.ms", "raft.sync.timeout.ms"];
+    keys.iter().fold(options(), |options, key| options.set(key, "600000"))
 }

@@ -8,6 +8,7 @@ use std::{
 
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
+    full_run::check_speed,
     links::Way,
     programs::wait_until,
     topics::{NewTopic, wait_until_in_sync},
@@ -31,7 +32,6 @@ fn every_partition_takes_writes_under_one_way_cuts() {
     let cluster = start();
     // A follower's controller port is closed to both peers, and then the controller's own.
     let ordinary = vec![vec![(0, 1), (2, 1)], vec![(1, 0), (2, 0)]];
-    let mut too_slow = Vec::new();
     for shape in sized(ordinary, shapes_with_a_working_pair()) {
         let nodes = restore(&cluster);
         for (from, to) in &shape {
@@ -39,11 +39,8 @@ fn every_partition_takes_writes_under_one_way_cuts() {
         }
         let began = Instant::now();
         write_to_all(&cluster);
-        let took = began.elapsed();
-        eprintln!("{shape:?}: every partition took a write after {took:?}");
-        too_slow.extend((took >= WRITABLE_WITHIN).then_some((shape, took)));
+        check_speed(&format!("writing under {shape:?}"), began.elapsed(), WRITABLE_WITHIN);
     }
-    assert_eq!(too_slow, []);
 }
 
 #[test]

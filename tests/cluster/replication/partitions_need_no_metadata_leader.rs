@@ -1,6 +1,6 @@
 //! Partitions whose replicas are healthy don't notice that the metadata has no leader.
 
-use tidelog_tests::{cluster::Cluster, load::PARTITIONS, topics::NewTopic};
+use tidelog_tests::{cluster::Cluster, full_run::pause_limit, load::PARTITIONS, topics::NewTopic};
 
 use crate::{
     options,
@@ -15,9 +15,7 @@ fn writing_goes_on_without_a_gap_while_the_metadata_leader_stands_still() {
     let leader = cluster.leader();
     let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     NewTopic::on(TOPIC, &[&[one, other][..]; PARTITIONS]).create(&cluster[leader]);
-    // A machine that does other things too may take longer.
-    let pause_max = sized("1.5", "0.5");
-    let mut scene = Scene::start_on(cluster, &["--pause-max", pause_max]);
+    let mut scene = Scene::start_on(cluster, &pause_limit("0.5"));
     let before = scene.cluster[one].metric("tidelog_raft_term").expect("a metric");
     scene.cluster[leader].pause();
     while scene.cluster[one].metric("tidelog_raft_term").expect("a metric") == before {

@@ -1,6 +1,6 @@
 //! One node after the other is restarted, each as soon as the last one says that it is ready.
 
-use tidelog_tests::{cluster::Cluster, topics::partitions};
+use tidelog_tests::{cluster::Cluster, full_run::pause_limit, topics::partitions};
 
 use crate::{
     options,
@@ -13,7 +13,7 @@ const PAUSE_MAX: &str = "4";
 
 #[test]
 fn a_rolling_restart_that_waits_for_readiness_fails_no_write() {
-    let mut scene = Scene::start(Cluster::start(3, options()), &["--pause-max", PAUSE_MAX]);
+    let mut scene = Scene::start(Cluster::start(3, options()), &pause_limit(PAUSE_MAX));
     for _ in 0..sized(1, 2) {
         for node in scene.cluster.numbers() {
             assert!(scene.cluster[node].terminate().success());

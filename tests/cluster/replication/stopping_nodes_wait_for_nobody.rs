@@ -3,15 +3,24 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tidelog_tests::{cluster::Cluster, topics::NewTopic};
+use tidelog_tests::{
+    cluster::{Cluster, PATIENCE},
+    full_run::check_speed,
+    topics::NewTopic,
+};
 
 use crate::options;
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
+const HANDOVER_TIMED_OUT: &str = "others did not take over in time";
 
 #[test]
 fn all_nodes_stop_by_themselves_when_they_are_told_at_once() {
-    let mut cluster = Cluster::start(3, options());
+    let mut cluster = Cluster::new(3, options());
+    for node in cluster.numbers() {
+        cluster[node].change(|options| options.env("TIDELOG_LOG", "info,tidelog_broker=debug"));
+    }
+    cluster.restart();
     for (topic, replicas) in [("three", 3), ("one", 1)] {
         NewTopic::new(topic, 3, replicas).create(&cluster[1]);
         let told = Instant::now();
@@ -19,12 +28,11 @@ fn all_nodes_stop_by_themselves_when_they_are_told_at_once() {
             cluster[node].signal(Signal::TERM);
         }
         for node in cluster.numbers() {
-            let status = cluster[node].wait_for_exit(STOPS_WITHIN);
+            let status = cluster[node].wait_for_exit(PATIENCE);
             assert!(status.success(), "{status}");
+            assert!(!cluster[node].log_text().contains(HANDOVER_TIMED_OUT), "node {node} waited");
         }
-        let took = told.elapsed();
-        assert!(took < STOPS_WITHIN, "they took {took:?}");
-        eprintln!("all stopped after {took:?}, with {replicas} replicas at last");
+        check_speed(&format!("the stop with {replicas} replicas"), told.elapsed(), STOPS_WITHIN);
         cluster.restart();
     }
 }

@@ -4,15 +4,16 @@ use std::time::{Duration, Instant};
 
 use tidelog_tests::{
     cluster::{Cluster, PATIENCE},
+    full_run::{check_speed, pause_limit},
     links::Way,
     load::PARTITIONS,
-    node::Node,
+    node::{Node, Options},
     programs::wait_until,
     topics::{NewTopic, wait_until_in_sync},
 };
 
 use crate::{
-    REPLICAS, options,
+    REPLICAS, long_timeouts, options,
     requests::{elect_preferred, write, write_at},
     scene::{Scene, TOPIC},
     sized,
@@ -34,10 +35,11 @@ const SILENCE_MAX: Duration = Duration::from_millis(2500);
 
 #[test]
 fn writing_goes_on_within_a_second_when_the_node_dies_that_leads_metadata_and_partitions() {
-    let cluster = Cluster::start(3, options());
+    // A crash must be noticed without any timeout.
+    let cluster = Cluster::start(3, long_timeouts());
     NewTopic::on(TOPIC, &EVERYWHERE).create(&cluster[1]);
     let settings = DEFAULTS.iter().flat_map(|setting| ["--config", setting]);
-    let arguments: Vec<&str> = ["--pause-max", "1"].into_iter().chain(settings).collect();
+    let arguments: Vec<&str> = pause_limit("1").into_iter().chain(settings).collect();
     let mut scene = Scene::start_on(cluster, &arguments);
     for _ in 0..sized(5, 20) {
         scene.wait_until_in_sync();
@@ -53,7 +55,7 @@ fn writing_goes_on_within_a_second_when_the_node_dies_that_leads_metadata_and_pa
 
 #[test]
 fn others_take_writes_soon_when_a_leader_stands_still() {
-    let mut cluster = Cluster::start(3, options());
+    let mut cluster = Cluster::start(3, only_silence_expires());
     NewTopic::on(TOPIC, &EVERYWHERE).create(&cluster[1]);
     for leads_metadata in [false, true] {
         wait_until_in_sync(&cluster, TOPIC, REPLICAS);
@@ -64,9 +66,8 @@ fn others_take_writes_soon_when_a_leader_stands_still() {
         cluster[still].pause();
         let began = Instant::now();
         write_at(&cluster, &others, TOPIC, partition);
-        let took = began.elapsed();
-        eprintln!("another node took writes after {took:?}; it led metadata: {leads_metadata}");
-        assert!(took < SILENCE_MAX, "{took:?}");
+        let what = format!("the failover (of the controller too: {leads_metadata})");
+        check_speed(&what, began.elapsed(), SILENCE_MAX);
         cluster[still].resume();
     }
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
@@ -74,7 +75,7 @@ fn others_take_writes_soon_when_a_leader_stands_still() {
 
 #[test]
 fn an_isolated_leader_sends_its_clients_away_when_its_lease_expires() {
-    let cluster = Cluster::start_linked(3, options());
+    let cluster = Cluster::start_linked(3, only_silence_expires());
     NewTopic::on(TOPIC, &EVERYWHERE).create(&cluster[1]);
     for isolated in [cluster.follower(), cluster.leader()] {
         wait_until_in_sync(&cluster, TOPIC, REPLICAS);
@@ -84,12 +85,15 @@ fn an_isolated_leader_sends_its_clients_away_when_its_lease_expires() {
         cluster.links().set_around(isolated, Way::Silent);
         let began = Instant::now();
         wait_until("it sends clients away", PATIENCE, || refuses(&cluster[isolated], isolated - 1));
-        let took = began.elapsed();
-        eprintln!("node {isolated} sent its clients away after {took:?}");
-        assert!(took < SILENCE_MAX, "{took:?}");
+        check_speed(&format!("the lease expiry on node {isolated}"), began.elapsed(), SILENCE_MAX);
         cluster.links().set_around(isolated, Way::Open);
     }
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+}
+
+/// The default silence timeout, and a session that outlasts the test.
+fn only_silence_expires() -> Options {
+    options().set("broker.silence.timeout.ms", "1500").set("broker.session.timeout.ms", "600000")
 }
 
 /// Whether a node says that it doesn't lead, or closes the connection.
