@@ -411,7 +411,13 @@ impl Node {
         self.status_kib("VmRSS:") * 1024
     }
 
-    /// The most that it ever held.
+    /// As [`Node::resident_bytes`], without pages of the binary and of other files. The page cache
+    /// decides how many of those are mapped.
+    pub fn anonymous_bytes(&self) -> u64 {
+        self.status_kib("RssAnon:") * 1024
+    }
+
+    /// The peak of [`Node::resident_bytes`].
     pub fn peak_resident_bytes(&self) -> u64 {
         self.status_kib("VmHWM:") * 1024
     }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::{CreateTopicsRequest, create_topics_request::CreatableTopic};
 use tidelog_tests::{
     batch::Batch,
+    full_run::check_speed,
     http,
     node::{Node, Options, PATIENCE},
     programs::wait_until,
@@ -27,17 +28,16 @@ const SENT_START: usize = 17;
 
 #[test]
 fn ten_thousand_partitions_cost_little_time_and_memory() {
-    let mut node = Node::start(Options::default());
-    let empty = node.resident_bytes();
+    // With an adaptive threshold, glibc keeps a varying number of large freed buffers.
+    let mut node = Node::start(Options::default().env("MALLOC_MMAP_THRESHOLD_", "131072"));
+    let empty = node.anonymous_bytes();
     let (_, took) = timed(|| create_topic(&mut node.wire()));
-    eprintln!("created in {took:?}");
-    assert!(took < Duration::from_secs(10), "created in {took:?}");
+    check_speed("the creation", took, Duration::from_secs(10));
     check(&node, empty);
 
     node.kill();
     let (_, took) = timed(|| node.restart());
-    eprintln!("restarted in {took:?}");
-    assert!(took < Duration::from_secs(10), "restarted in {took:?}");
+    check_speed("the restart", took, Duration::from_secs(10));
     check(&node, empty);
 
     let batches: Vec<Bytes> = (0..WRITTEN).map(batch).collect();
@@ -59,10 +59,10 @@ fn check(node: &Node, empty: u64) {
     let metrics = || timed(|| http::get(node.admin_port(), "/metrics").expect("an answer").1);
     wait_until("all partitions are there", PATIENCE, || metrics().0.contains(&count));
     let (_, took) = metrics();
-    let cost = node.resident_bytes().saturating_sub(empty);
+    let cost = node.anonymous_bytes().saturating_sub(empty);
     let open_files = node.open_files();
-    eprintln!("{} KiB, {open_files} descriptors, /metrics in {took:?}", cost / 1024);
-    assert!(took < Duration::from_secs(1), "/metrics took {took:?}");
+    eprintln!("{} KiB, {open_files} descriptors", cost / 1024);
+    check_speed("/metrics", took, Duration::from_secs(1));
     assert!(cost < BYTES_MAX, "they cost {} KiB", cost / 1024);
     assert!(open_files < OPEN_FILES_MAX, "{open_files} descriptors");
 }
