@@ -4,12 +4,14 @@ use std::time::{Duration, Instant};
 
 use tidelog_tests::{
     batch::Batch,
-    cluster::Cluster,
+    cluster::{Cluster, PATIENCE},
     disks::hanging_disks,
+    full_run::check_speed,
+    programs::wait_until,
     topics::{NewTopic, partitions, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, options};
+use crate::{REPLICAS, long_timeouts};
 
 const TOPIC: &str = "lenient";
 /// `replica.lag.time.max.ms` is 1.5 s. The rest is for a loaded machine.
@@ -18,7 +20,8 @@ const LIMIT: Duration = Duration::from_secs(4);
 /// A burst on a busy machine has the same effect as slow disks: all followers lag at once.
 #[test]
 fn the_leader_stays_when_all_followers_lag() {
-    let options = options().held().expect_log("the disk hangs");
+    // Only the lag limit can end the wait of the write.
+    let options = long_timeouts().set("replica.lag.time.max.ms", "1500").held();
     // The metadata log needs no disk but that of node 1.
     let mut cluster = Cluster::new(3, options.set("controller.quorum.voters.max", "1"));
     let disks = hanging_disks(&mut cluster);
@@ -33,12 +36,13 @@ fn the_leader_stays_when_all_followers_lag() {
     disks[1..].iter().for_each(|disk| disk.lock().expect("an unlocked file"));
     let began = Instant::now();
     let produced = wire.produce(TOPIC, batch()).expect("a response");
-    let took = began.elapsed();
-    let state = partitions(&cluster[1], TOPIC).expect("a response").remove(0);
+    check_speed("the write", began.elapsed(), LIMIT);
+    // A broker applies a new ISR to the partition just before Metadata responses show it.
+    let state = || partitions(&cluster[1], TOPIC).expect("a response").remove(0);
+    wait_until("the ISR shrinks to one replica", PATIENCE, || state().isr.len() == 1);
+    let shrunk = state();
     disks[1..].iter().for_each(|disk| disk.unlock().expect("a locked file"));
-    eprintln!("the write waited for {took:?}");
-    assert_eq!((produced, state.leader, state.isr), ((0, 1), Some(1), vec![1]));
-    assert!(took < LIMIT, "the write waited for {took:?}");
+    assert_eq!((produced, shrunk.leader, shrunk.isr), ((0, 1), Some(1), vec![1]));
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
-    assert_eq!(partitions(&cluster[1], TOPIC).expect("a response")[0].leader_epoch, 0);
+    assert_eq!(state().leader_epoch, 0);
 }
