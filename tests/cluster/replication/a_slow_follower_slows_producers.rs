@@ -10,7 +10,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, options};
+use crate::{REPLICAS, long_timeouts};
 
 const TOPIC: &str = "paced";
 /// Of the records on their way to the follower, and again of its word that it has them.
@@ -18,7 +18,7 @@ const DELAY: Duration = Duration::from_millis(150);
 
 #[test]
 fn a_slow_follower_holds_producers_back_though_enough_others_have_their_records() {
-    let mut cluster = Cluster::start_linked(3, options().set("replica.lag.time.max.ms", "30000"));
+    let mut cluster = Cluster::start_linked(3, long_timeouts());
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     cluster.links().set_records_around(3, Way::Slow(DELAY));

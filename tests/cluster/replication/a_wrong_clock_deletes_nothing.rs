@@ -10,7 +10,7 @@ use tidelog_tests::{
 };
 
 use crate::{
-    REPLICAS, options,
+    REPLICAS, long_timeouts,
     requests::{elect_preferred, produce_to, reassign},
 };
 
@@ -22,7 +22,7 @@ const AHEAD: usize = 3;
 
 #[test]
 fn a_clock_30_days_ahead_deletes_nothing_on_a_follower_or_a_leader() {
-    let options = options().set("log.retention.check.interval.ms", "50");
+    let options = long_timeouts().set("log.retention.check.interval.ms", "50");
     let options = options.set("log.segment.delete.delay.ms", "0");
     let options = options.expect_log("this node's clock differs from the time of a majority");
     let mut cluster = Cluster::new(3, options);

@@ -8,7 +8,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::options;
+use crate::long_timeouts;
 
 /// The coordinator, node 1, leads the first, follows the second and has no replica of the third.
 const TOPICS: [(&str, &[usize]); 3] =
@@ -17,7 +17,7 @@ const HOUR_MS: i64 = 3_600_000;
 
 #[test]
 fn the_coordinator_reports_the_lag_in_partitions_that_other_nodes_lead() {
-    let cluster = Cluster::start(3, options().set("offsets.topic.num.partitions", "3"));
+    let cluster = Cluster::start(3, long_timeouts().set("offsets.topic.num.partitions", "3"));
     let mut coordinator = cluster[1].wire();
     let group = group_at(&mut coordinator, 1);
     for (topic, replicas) in TOPICS {

@@ -6,7 +6,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, options};
+use crate::{REPLICAS, long_timeouts};
 
 const TOPIC: &str = "many";
 const PARTITIONS: usize = 300;
@@ -17,7 +17,8 @@ const ENTRIES_OF_A_RETURN_MAX: f64 = 100.0;
 
 #[test]
 fn a_death_and_a_return_take_few_entries_of_the_metadata_log() {
-    let mut cluster = Cluster::start(3, options().set("auto.leader.rebalance.enable", "false"));
+    let mut cluster =
+        Cluster::start(3, long_timeouts().set("auto.leader.rebalance.enable", "false"));
     NewTopic::new(TOPIC, PARTITIONS, REPLICAS).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     let entries = |cluster: &Cluster| cluster[1].metric("tidelog_raft_commit_index").expect("one");

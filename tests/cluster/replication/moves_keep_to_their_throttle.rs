@@ -9,7 +9,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use crate::{requests::reassign, short_sessions};
+use crate::{long_timeouts, requests::reassign};
 
 const MIB: usize = 1 << 20;
 const COPIED: usize = 4 * MIB;
@@ -20,7 +20,7 @@ const AT_LEAST: Duration = Duration::from_secs(((COPIED - RATE - MIB) / RATE) as
 
 #[test]
 fn a_new_replica_is_copied_as_slowly_as_its_leader_and_it_must_go() {
-    let cluster = Cluster::start(3, short_sessions());
+    let cluster = Cluster::start(3, long_timeouts());
     let mut wire = cluster[1].wire();
     for (side, limited) in [("leader", 1), ("follower", 3)] {
         let topic = &format!("of-a-limited-{side}");

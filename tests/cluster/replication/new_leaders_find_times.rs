@@ -10,7 +10,7 @@ use tidelog_tests::{
 };
 
 use crate::{
-    REPLICAS, options,
+    REPLICAS, long_timeouts,
     requests::{elect_preferred, reassign},
 };
 
@@ -23,8 +23,8 @@ const MAX_TIMESTAMP: i64 = -3;
 
 #[test]
 fn a_new_leader_finds_records_below_its_unsettled_high_watermark() {
-    let options = options().set("replica.lag.time.max.ms", "120000");
-    let cluster = Cluster::start_linked(3, options.set("replica.selector.class", RACK_AWARE));
+    let cluster =
+        Cluster::start_linked(3, long_timeouts().set("replica.selector.class", RACK_AWARE));
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     let first = Batch::new(vec![b"value".to_vec()]);

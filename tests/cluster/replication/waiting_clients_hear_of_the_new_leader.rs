@@ -8,8 +8,8 @@ use tidelog_tests::{
 };
 
 use crate::{
+    long_timeouts,
     requests::{elect_preferred, reassign},
-    short_sessions,
 };
 
 const TOPIC: &str = "handed-over";
@@ -18,7 +18,7 @@ const FENCED_LEADER_EPOCH: i16 = 74;
 
 #[test]
 fn a_fetch_that_waits_is_sent_to_the_new_leader() {
-    let cluster = Cluster::start(3, short_sessions());
+    let cluster = Cluster::start(3, long_timeouts());
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 3);
     let mut consumer = cluster[1].wire();
