@@ -43,3 +43,10 @@ apt_install() {
                 apt-get install -y -qq --no-install-recommends "$@" </dev/null >/dev/null
     } || die "Could not install. As root, run: apt-get install $*"
 }
+
+# Prints the comment at the top of the running script.
+print_help() { sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$0"; }
+
+require_rust() {
+    have cargo || die "Rust is missing: install it from https://rustup.rs, then run this again."
+}
