@@ -15,15 +15,10 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes};
-use rustix::{
-    buffer::spare_capacity,
-    event::{PollFd, PollFlags, Timespec, poll},
-};
 use tidelog_protocol::{
     frame::{FrameDecoder, FrameError, SpareFrame},
     stranger::Stranger,
 };
-use tokio::{io::Interest, net::TcpStream};
 
 use crate::{
     config::NetConfig,
@@ -34,6 +29,7 @@ use crate::{
     replies::{Front, Replies, Spent, Taken, Timed},
     reply_budget::ReplyRoom,
     service::{CloseReason, ConnectionInfo, Handled, Phase, Reply, Service},
+    socket::Socket,
     strangers,
 };
 
@@ -61,7 +57,7 @@ type Waiting = Pin<Box<dyn Future<Output = Handled> + Send>>;
 
 /// The task of one connection. Ends when the connection has.
 pub(crate) struct Connection<S: Service> {
-    socket: TcpStream,
+    socket: Socket,
     info: ConnectionInfo,
     service: Arc<S>,
     notes: Arc<S::Notes>,
@@ -103,7 +99,7 @@ struct Counted {
 
 impl<S: Service> Connection<S> {
     pub fn new(
-        socket: TcpStream,
+        socket: Socket,
         info: ConnectionInfo,
         service: Arc<S>,
         listener: Arc<ListenerState>,
@@ -205,7 +201,7 @@ impl<S: Service> Connection<S> {
                 return Ok(false);
             }
             let spent: Spent<'_> = &|key, phase, time| self.service.spent(key, phase, time);
-            let written = self.replies.flush(&self.socket, cx, spent);
+            let written = self.replies.flush(&mut self.socket, cx, spent);
             let written = written.map_err(|_| CloseReason::Disconnected)?;
             self.listener.metrics.sent_bytes.inc_by(written.bytes as u64);
             self.deadlines.on_written(now, written.bytes as u64, written.blocked);
@@ -284,7 +280,7 @@ impl<S: Service> Connection<S> {
         let trickles = || decoder.held_bytes() > 0 && trickles(socket, decoder.wanted(), config);
         if !account.may_read(trickles) {
             // What was sent last never comes to its end, so room would be waited for in vain.
-            let is_over = trickles() && has_left(socket);
+            let is_over = trickles() && socket.has_left();
             return if is_over { Err(CloseReason::Disconnected) } else { Ok(false) };
         }
         self.arrived = now;
@@ -310,9 +306,7 @@ impl<S: Service> Connection<S> {
     fn read_direct(&mut self) -> io::Result<usize> {
         let mut room = self.decoder.body_mut().expect("a request that misses bytes has begun");
         let asked = room.remaining_mut();
-        let body = room.get_mut();
-        let read = || Ok(rustix::io::read(&self.socket, spare_capacity(body))?);
-        let count = try_read(&self.socket, asked, read)?;
+        let count = self.socket.read_spare(room.get_mut(), asked)?;
         if let Some(frame) = self.decoder.take_frame() {
             let cost = self.service.cost(&frame);
             self.handle_request(frame, cost);
@@ -322,8 +316,7 @@ impl<S: Service> Connection<S> {
 
     fn read_scratch(&mut self) -> io::Result<usize> {
         SCRATCH.with_borrow_mut(|scratch| {
-            let read = || Ok(rustix::io::read(&self.socket, scratch.as_mut_slice())?);
-            let count = try_read(&self.socket, SCRATCH_BYTES, read)?;
+            let count = self.socket.read(scratch)?;
             let mut rest = &scratch[..count];
             self.handle_requests(&mut rest);
             if !rest.is_empty() && !self.input_ended {
@@ -457,7 +450,7 @@ impl<S: Service> Connection<S> {
         }
         if now >= self.looked + LOOK_PAUSE {
             self.looked = now;
-            if is_deaf && has_left(&self.socket) {
+            if is_deaf && self.socket.has_left() {
                 return Err(CloseReason::Disconnected);
             }
         }
@@ -514,39 +507,11 @@ fn api_key_of(frame: &Bytes) -> i16 {
 }
 
 /// Whether less has arrived of a half-sent request than an honest client would have sent.
-fn trickles(socket: &TcpStream, wanted: usize, config: &NetConfig) -> bool {
-    let arrived = rustix::io::ioctl_fionread(socket).unwrap_or(0);
+fn trickles(socket: &Socket, wanted: usize, config: &NetConfig) -> bool {
+    let arrived = socket.unread_bytes();
     // More than the kernel takes nobody can send. Half of it is for the kernel's own account.
     let taken = u64::try_from(config.receive_buffer_bytes).map_or(u64::MAX, |bytes| bytes / 2);
     arrived < PROGRESS_BYTES.min(wanted as u64).min(taken)
-}
-
-/// Whether the client has closed its end, or reset the connection, behind what is not read yet.
-fn has_left(socket: &TcpStream) -> bool {
-    let mut asked = [PollFd::new(socket, PollFlags::RDHUP)];
-    // A reset is told without being asked for.
-    poll(&mut asked, Some(&Timespec::default())).is_ok() && !asked[0].revents().is_empty()
-}
-
-/// Reads once. A read that got less than it asked for has emptied the socket: saying so to the
-/// runtime spares the call that would find nothing.
-fn try_read(
-    socket: &TcpStream,
-    asked: usize,
-    read: impl FnOnce() -> io::Result<usize>,
-) -> io::Result<usize> {
-    let mut outcome = Err(io::ErrorKind::WouldBlock.into());
-    let told = socket.try_io(Interest::READABLE, || {
-        outcome = read();
-        match outcome {
-            Ok(count) if count == 0 || count == asked => Ok(()),
-            Ok(_) => Err(io::ErrorKind::WouldBlock.into()),
-            Err(ref error) => Err(error.kind().into()),
-        }
-    });
-    match told {
-        Ok(()) | Err(_) => outcome,
-    }
 }
 
 fn reason_of(error: &FrameError) -> CloseReason {

@@ -25,6 +25,7 @@ mod registry;
 mod replies;
 pub mod reply_budget;
 pub mod service;
+mod socket;
 mod strangers;
 
 pub use client_log::ClientLog;

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, Type};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::Notify,
@@ -31,6 +31,7 @@ use crate::{
     refusal_log::{Pacer, RefusalLog},
     registry::{Handle, Order, Refusal},
     service::{CloseReason, ConnectionInfo, Service},
+    socket::Socket,
 };
 
 /// How long the accept loop rests when the process has no descriptor left, not even a spare one.
@@ -302,7 +303,7 @@ impl<'a> Acceptor<'a> {
         let software = OnceLock::new();
         let info = ConnectionInfo { id: handle.id, listener, peer, local, replies, software };
         let (service, state) = (Arc::clone(service), Arc::clone(self.state));
-        tokio::spawn(Connection::new(socket, info, service, state, handle));
+        tokio::spawn(Connection::new(Socket::new(socket), info, service, state, handle));
     }
 
     /// Deals with a failed accept so that the next one has a chance. Out of descriptors, it takes
@@ -370,8 +371,9 @@ pub fn bind(address: SocketAddr) -> io::Result<StdListener> {
     Ok(socket.into())
 }
 
-fn open(address: SocketAddr, ipv6_only: bool) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+fn open(address: SocketAddr, ipv6_only: bool) -> io::Result<socket2::Socket> {
+    let socket =
+        socket2::Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() && address.ip().is_unspecified() {
         // Whatever the machine's own default is: every address is IPv4's too, unless another

@@ -7,15 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::{
-    fs::sendfile,
-    net::{SendAncillaryBuffer, SendFlags, sendmsg},
-};
 use tidelog_protocol::outgoing::Outgoing;
-use tidelog_types::FileBytes;
-use tokio::{io::Interest, net::TcpStream};
 
-use crate::service::{CloseReason, PendingReply, Phase, Reply};
+use crate::{
+    service::{CloseReason, PendingReply, Phase, Reply},
+    socket::Socket,
+};
 
 /// Slices handed to one write.
 const SLICES_MAX: usize = 128;
@@ -200,7 +197,7 @@ impl Replies {
     /// The connection is of no more use.
     pub fn flush(
         &mut self,
-        socket: &TcpStream,
+        socket: &mut Socket,
         cx: &mut Context<'_>,
         spent: Spent<'_>,
     ) -> io::Result<Written> {
@@ -228,7 +225,7 @@ impl Replies {
         Ok(written)
     }
 
-    fn write(&self, socket: &TcpStream) -> io::Result<usize> {
+    fn write(&self, socket: &mut Socket) -> io::Result<usize> {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let (mut filled, mut is_all) = (0, true);
         for slot in self.slots.iter().take(self.front) {
@@ -236,7 +233,7 @@ impl Replies {
             if filled == 0
                 && let Some(file) = outgoing.next_file()
             {
-                return send_file(socket, &file);
+                return socket.send_file(&file);
             }
             let more = outgoing.fill_io_slices(&mut slices[filled..]);
             filled += more.slices;
@@ -246,7 +243,7 @@ impl Replies {
             }
         }
         let slices = &slices[..filled];
-        if is_all { socket.try_write_vectored(slices) } else { write_more(socket, slices) }
+        if is_all { socket.write(slices) } else { socket.write_more(slices) }
     }
 
     /// Drops `count` written bytes and the replies that they end.
@@ -271,27 +268,6 @@ impl Replies {
         }
         assert!(left == 0, "written bytes belong to replies");
     }
-}
-
-/// Writes what more follows: no packet of its own for the few bytes in front of many.
-fn write_more(socket: &TcpStream, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-    let mut control = SendAncillaryBuffer::default();
-    socket.try_io(Interest::WRITABLE, || {
-        Ok(sendmsg(socket, slices, &mut control, SendFlags::MORE | SendFlags::NOSIGNAL)?)
-    })
-}
-
-/// Has the kernel send what it has in its page cache.
-///
-/// # Errors
-/// [`io::ErrorKind::UnexpectedEof`] where the file was shortened meanwhile: the client was promised
-/// more, so there is no answer but to close.
-fn send_file(socket: &TcpStream, file: &FileBytes) -> io::Result<usize> {
-    let mut position = file.position;
-    let sent = socket.try_io(Interest::WRITABLE, || {
-        Ok(sendfile(socket, &*file.file, Some(&mut position), file.len)?)
-    })?;
-    if sent == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(sent) }
 }
 
 fn poll_pending(

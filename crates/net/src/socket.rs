@@ -1,0 +1,106 @@
+//! A client connection's transport: every read and write of a connection goes through [`Socket`].
+//!
+//! No call blocks: one that can't proceed returns `WouldBlock`. I/O takes `&mut self`, so that a
+//! transport with state, such as TLS, needs no change in the callers.
+
+use std::{
+    io::{self, IoSlice},
+    task::{Context, Poll},
+};
+
+use rustix::{
+    buffer::spare_capacity,
+    event::{PollFd, PollFlags, Timespec, poll},
+    fs::sendfile,
+    net::{SendAncillaryBuffer, SendFlags, sendmsg},
+};
+use tidelog_types::FileBytes;
+use tokio::{io::Interest, net::TcpStream};
+
+/// An accepted connection.
+pub(crate) struct Socket {
+    stream: TcpStream,
+}
+
+impl Socket {
+    pub fn new(stream: TcpStream) -> Socket {
+        Socket { stream }
+    }
+
+    pub fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.poll_read_ready(cx)
+    }
+
+    pub fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.poll_write_ready(cx)
+    }
+
+    /// Reads once into `buffer`. Returns 0 at the end of the stream.
+    pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        try_read(&self.stream, buffer.len(), || Ok(rustix::io::read(&self.stream, buffer)?))
+    }
+
+    /// Reads once into the spare capacity of `body`, where the caller expects `wanted` bytes.
+    pub fn read_spare(&mut self, body: &mut Vec<u8>, wanted: usize) -> io::Result<usize> {
+        try_read(&self.stream, wanted, || Ok(rustix::io::read(&self.stream, spare_capacity(body))?))
+    }
+
+    /// Bytes that have arrived and are not read yet.
+    pub fn unread_bytes(&self) -> u64 {
+        rustix::io::ioctl_fionread(&self.stream).unwrap_or(0)
+    }
+
+    /// Whether the client has closed its end, or reset the connection, behind what is not read yet.
+    pub fn has_left(&self) -> bool {
+        let mut asked = [PollFd::new(&self.stream, PollFlags::RDHUP)];
+        // A reset is told without being asked for.
+        poll(&mut asked, Some(&Timespec::default())).is_ok() && !asked[0].revents().is_empty()
+    }
+
+    /// Writes once and sends the bytes immediately.
+    pub fn write(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.stream.try_write_vectored(slices)
+    }
+
+    /// Writes what more follows: no packet of its own for the few bytes in front of many.
+    pub fn write_more(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        let mut control = SendAncillaryBuffer::default();
+        self.stream.try_io(Interest::WRITABLE, || {
+            Ok(sendmsg(&self.stream, slices, &mut control, SendFlags::MORE | SendFlags::NOSIGNAL)?)
+        })
+    }
+
+    /// Has the kernel send what it has in its page cache.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::UnexpectedEof`] where the file was shortened meanwhile: the client was promised
+    /// more, so there is no answer but to close.
+    pub fn send_file(&mut self, file: &FileBytes) -> io::Result<usize> {
+        let mut position = file.position;
+        let sent = self.stream.try_io(Interest::WRITABLE, || {
+            Ok(sendfile(&self.stream, &*file.file, Some(&mut position), file.len)?)
+        })?;
+        if sent == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(sent) }
+    }
+}
+
+/// Reads once. A read that got less than it asked for has emptied the socket: saying so to the
+/// runtime spares the call that would find nothing.
+fn try_read(
+    socket: &TcpStream,
+    asked: usize,
+    read: impl FnOnce() -> io::Result<usize>,
+) -> io::Result<usize> {
+    let mut outcome = Err(io::ErrorKind::WouldBlock.into());
+    let told = socket.try_io(Interest::READABLE, || {
+        outcome = read();
+        match outcome {
+            Ok(count) if count == 0 || count == asked => Ok(()),
+            Ok(_) => Err(io::ErrorKind::WouldBlock.into()),
+            Err(ref error) => Err(error.kind().into()),
+        }
+    });
+    match told {
+        Ok(()) | Err(_) => outcome,
+    }
+}
