@@ -9,7 +9,6 @@
 //! `client`.
 
 mod args;
-mod cluster;
 mod load;
 mod measure;
 mod output;

@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::{
     args::{BenchArgs, BrokerArgs, Command, LoadArgs, OutputArgs, PARTITIONS},
-    cluster, load,
+    load,
     measure::machine,
     output,
     progress::Progress,
@@ -86,7 +86,7 @@ pub(crate) fn measure_steps(
     raise_open_files();
     steps.iter().try_for_each(|concurrency| load.check(*concurrency))?;
     output::check(&output.files())?;
-    let features = runtime()?.block_on(cluster::features(&load.bootstrap_servers))?;
+    let features = runtime()?.block_on(load::topic::features(&load.bootstrap_servers))?;
     let started_ms = now_ms();
     let (mut runs, mut storage) = (Vec::new(), None);
     for &concurrency in steps {

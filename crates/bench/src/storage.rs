@@ -3,21 +3,18 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
-use kafka_protocol::{
-    messages::{DescribeConfigsRequest, describe_configs_request::DescribeConfigsResource},
-    protocol::StrBytes,
-};
-use tidelog_client::{Client, ClientConfig};
+use kafka_protocol::messages::DescribeConfigsRequest;
+use tidelog_client::{Client, ClientConfig, resolve};
 
 use crate::{
-    cluster::{DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, resolve, serves},
     measure::process,
     report::{Durability, Storage},
-    requests::{self, METADATA_VERSION},
+    requests::{
+        self, BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, METADATA_VERSION, TOPIC_RESOURCE,
+        config_resource,
+    },
 };
 
-/// What DescribeConfigs calls a broker.
-const BROKER_RESOURCE: i8 = 4;
 const BROKER_SETTINGS: &[&str] =
     &["wal.durability", "log.dirs", "log.dir", "process.roles", "zookeeper.connect"];
 
@@ -27,7 +24,7 @@ const BROKER_SETTINGS: &[&str] =
 /// # Errors
 /// When a broker is gone, or the partition has no leader yet.
 pub(crate) async fn ask(client: &Client, topic: &str, pid: Option<u32>) -> Result<Storage> {
-    if !serves::<DescribeConfigsRequest>(client).await? {
+    if !client.serves::<DescribeConfigsRequest>().await? {
         return Ok(Storage::default());
     }
     let metadata = client.call(&requests::metadata(topic), METADATA_VERSION).await?;
@@ -36,8 +33,12 @@ pub(crate) async fn ask(client: &Client, topic: &str, pid: Option<u32>) -> Resul
     let server = leader.and_then(|leader| requests::server_of(&metadata, leader));
     let address = resolve(&server.context("the topic's first partition has no leader")?)?;
     let request = DescribeConfigsRequest::default().with_resources(vec![
-        resource(TOPIC_RESOURCE, topic, &["flush.messages"]),
-        resource(BROKER_RESOURCE, &leader.unwrap_or_default().0.to_string(), BROKER_SETTINGS),
+        config_resource(TOPIC_RESOURCE, topic, Some(&["flush.messages"])),
+        config_resource(
+            BROKER_RESOURCE,
+            &leader.unwrap_or_default().0.to_string(),
+            Some(BROKER_SETTINGS),
+        ),
     ]);
     let client = Client::connect(address, ClientConfig::default()).await?;
     let answer = client.call(&request, DESCRIBE_CONFIGS_VERSION).await?;
@@ -47,14 +48,6 @@ pub(crate) async fn ask(client: &Client, topic: &str, pid: Option<u32>) -> Resul
     let directories = told.get("log.dirs").or_else(|| told.get("log.dir"));
     let file_system = pid.zip(directories).and_then(|(pid, of)| process::file_system(pid, of));
     Ok(Storage { file_system, ..judge(&told) })
-}
-
-fn resource(kind: i8, name: &str, settings: &'static [&'static str]) -> DescribeConfigsResource {
-    let settings = settings.iter().copied().map(StrBytes::from_static_str).collect();
-    DescribeConfigsResource::default()
-        .with_resource_type(kind)
-        .with_resource_name(StrBytes::from_string(name.to_owned()))
-        .with_configuration_keys(Some(settings))
 }
 
 /// What settings say. `flush.messages` alone says nothing: other brokers tell it too, and do as

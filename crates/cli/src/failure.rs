@@ -92,11 +92,6 @@ pub(crate) fn explain(code: i16, words: Option<&str>) -> String {
     }
 }
 
-/// Whether the same request may work a little later.
-pub(crate) fn is_passing(code: i16) -> bool {
-    ErrorCode::from_wire(code).is_some_and(ErrorCode::is_retriable)
-}
-
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Failure::Told { what, tip, .. } = self else { return Ok(()) };

@@ -1,17 +1,17 @@
 //! How far partitions reach, and where a place that somebody named lies in each of them.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, ListOffsetsResponse};
-use tidelog_client::requests::{Place, list_offsets, topic_name};
+use tidelog_client::{
+    Cluster, is_passing,
+    requests::{Place, list_offsets, topic_name},
+};
 use tidelog_types::ErrorCode;
 
 use crate::{
-    cluster::{Cluster, DISK_PATIENCE, Patience, no_leader},
-    failure::{DISK_FAILS, Failure, is_passing},
+    cluster::{DISK_PATIENCE, no_leader},
+    failure::{DISK_FAILS, Failure},
     position::Position,
 };
 
@@ -126,12 +126,11 @@ async fn all(
     place: Place,
     isolation: Isolation,
 ) -> Result<Offsets, Failure> {
-    let began = Instant::now();
+    let retries = cluster.retry.start();
     loop {
         let found = some(cluster, partitions, place, isolation).await;
         let Some(Miss { failure, passes_within }) = found.miss else { return Ok(found.offsets) };
-        let timeout = passes_within.min(cluster.timeout());
-        Patience::since(began, timeout).rest(failure).await?;
+        retries.within(passes_within).backoff(failure).await?;
         let mut topics: Vec<String> = partitions.iter().map(|(topic, _)| topic.clone()).collect();
         topics.dedup();
         cluster.refresh(Some(&topics)).await?;
@@ -214,10 +213,10 @@ pub(crate) async fn some(
                 Ok(answer) => found.take(&answer),
                 Err(error) => {
                     cluster.hang_up(leader);
-                    found.miss(cluster.unanswered(leader, &error), Duration::MAX);
+                    found.miss(cluster.unanswered(leader, &error).into(), Duration::MAX);
                 }
             },
-            Err(unreachable) => found.miss(unreachable, cluster.death_patience()),
+            Err(unreachable) => found.miss(unreachable.into(), cluster.death_patience()),
         }
     }
     found

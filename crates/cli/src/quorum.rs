@@ -8,13 +8,13 @@ use kafka_protocol::messages::{
     describe_quorum_response::{PartitionData, ReplicaState},
 };
 use serde_json::{Value, json};
-use tidelog_client::requests::topic_name;
+use tidelog_client::{is_passing, requests::topic_name};
 use tidelog_types::ErrorCode;
 
 use crate::{
     args::{BrokerArgs, Output},
-    cluster::{Cluster, Patience},
-    failure::{Exit, Failure, is_passing},
+    cluster::connect,
+    failure::{Exit, Failure},
     output::{self, Align, NONE, format_table},
 };
 
@@ -50,7 +50,7 @@ pub(crate) async fn run(brokers: &BrokerArgs, output: Output) -> Result<(), Fail
 }
 
 async fn ask(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
-    let cluster = Cluster::connect(brokers).await?;
+    let cluster = connect(brokers).await?;
     let version = cluster.version::<DescribeQuorumRequest>(0..=2).ok_or_else(|| {
         let what = format!("{} does not tell who keeps its metadata", cluster.server);
         Failure::new(Exit::Failed, what).tip("Apache Kafka does from version 3.3 on")
@@ -59,7 +59,7 @@ async fn ask(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
         .with_topic_name(topic_name(METADATA_TOPIC))
         .with_partitions(vec![AskedPartition::default()]);
     let request = DescribeQuorumRequest::default().with_topics(vec![topic]);
-    let patience = Patience::new(cluster.timeout());
+    let patience = cluster.retry.start();
     loop {
         let answer = cluster.ask(&request, version).await?;
         let (code, words) = refusal(&answer);
@@ -76,7 +76,7 @@ async fn ask(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
         if !is_passing(code) {
             return Err(failure);
         }
-        patience.rest(failure).await?;
+        patience.backoff(failure).await?;
     }
 }
 

@@ -9,10 +9,11 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use serde_json::{Value, json};
+use tidelog_client::Cluster;
 
 use crate::{
     args::BrokerArgs,
-    cluster::Cluster,
+    cluster::connect,
     failure::{Exit, Failure},
     output, prompt,
 };
@@ -51,7 +52,7 @@ pub(crate) struct Level {
 pub(crate) async fn run(
     ClusterCommand::FinalizeUpgrade(args): &ClusterCommand,
 ) -> Result<(), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     cluster.refresh(Some(&[])).await?;
     let brokers = cluster.metadata.brokers.iter().map(|broker| broker.node_id).collect();
     let Some(Level { finalized, supported }) = Level::of(&mut cluster, brokers).await else {
@@ -84,7 +85,7 @@ async fn update(cluster: &Cluster, level: i16, validate_only: bool) -> Result<()
     let request = UpdateFeaturesRequest::default()
         .with_feature_updates(vec![update])
         .with_validate_only(validate_only)
-        .with_timeout_ms(cluster.timeout_ms());
+        .with_timeout_ms(cluster.config.timeout_ms());
     let response = cluster.ask(&request, 2).await?;
     match response.error_code {
         0 => Ok(()),

@@ -1,10 +1,13 @@
 //! Connects to brokers by name: each address that a name has is tried in turn.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
-use tokio::net::lookup_host;
+use tokio::{net::lookup_host, task::JoinSet, time::timeout};
 
-use crate::{Client, ClientConfig, ClientError};
+use crate::{Client, ClientConfig, ClientError, ServedVersions};
+
+/// A server that says nothing for so long is not waited for alone: the next one is tried too.
+const GREETING_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Why there is no connection to a broker that somebody named.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +34,14 @@ pub enum ConnectError {
         server: String,
         /// Of the last address that was tried.
         #[source]
+        source: ClientError,
+    },
+    /// The server accepts the connection, but the first request fails.
+    #[error("{server} does not respond like a broker")]
+    Handshake {
+        /// As it was named.
+        server: String,
+        /// Why ApiVersions failed.
         source: ClientError,
     },
 }
@@ -77,4 +88,41 @@ pub async fn connect(server: &str, config: &ClientConfig) -> Result<Client, Conn
     let source = failure
         .unwrap_or_else(|| ClientError::Disconnected(Arc::new(io::ErrorKind::NotFound.into())));
     Err(ConnectError::Unreachable { server: owned(), source })
+}
+
+/// Finds the first of some servers that answers. The failures are those of all, of one at least.
+pub(crate) async fn greet_any(
+    servers: &[String],
+    config: &ClientConfig,
+) -> Result<(String, Client, ServedVersions), Vec<ConnectError>> {
+    let (mut greeting, mut failures) = (JoinSet::new(), Vec::new());
+    let mut servers = servers.iter();
+    loop {
+        if let Some(server) = servers.next() {
+            greeting.spawn(greet(server.clone(), config.clone()));
+        }
+        let is_last = servers.as_slice().is_empty();
+        let answered = match is_last {
+            true => greeting.join_next().await,
+            false => timeout(GREETING_PATIENCE, greeting.join_next()).await.unwrap_or_default(),
+        };
+        match answered.map(|answered| answered.expect("greeting does not panic")) {
+            Some(Ok(found)) => return Ok(found),
+            Some(Err(failure)) => failures.push(failure),
+            None if is_last => return Err(failures),
+            None => {} // silence
+        }
+    }
+}
+
+/// Connects and asks which versions are served: whoever answers that is a broker.
+async fn greet(
+    server: String,
+    config: ClientConfig,
+) -> Result<(String, Client, ServedVersions), ConnectError> {
+    let client = connect(&server, &config).await?;
+    match client.served_versions().await {
+        Ok(versions) => Ok((server, client, versions)),
+        Err(source) => Err(ConnectError::Handshake { server, source }),
+    }
 }

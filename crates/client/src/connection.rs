@@ -55,8 +55,15 @@ impl Default for ClientConfig {
     }
 }
 
+impl ClientConfig {
+    /// The request timeout, for requests that pass it on to the broker.
+    pub fn timeout_ms(&self) -> i32 {
+        i32::try_from(self.request_timeout.as_millis()).unwrap_or(i32::MAX)
+    }
+}
+
 /// Why a call failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
     /// The connection could not be made or has ended. What was in flight may have been done.
     #[error("no connection to the broker")]
@@ -198,6 +205,11 @@ impl Client {
         Ok(ServedVersions(ranges.collect()))
     }
 
+    /// Whether the broker knows a request at all.
+    pub async fn serves<R: Request>(&self) -> Result<bool, ClientError> {
+        Ok(self.served_versions().await?.0.contains_key(&R::KEY))
+    }
+
     fn encode<R: Request>(&self, request: &R, version: i16) -> Result<(Bytes, i32), ClientError> {
         let correlation_id = self.correlation_ids.fetch_add(1, Ordering::Relaxed);
         let frame = encode_request(request, version, correlation_id, &self.config.client_id)?;
@@ -212,12 +224,6 @@ impl ServedVersions {
         let served = self.0.get(&api_key)?;
         let newest = *served.end().min(ours.end());
         (newest >= *served.start() && newest >= *ours.start()).then_some(newest)
-    }
-
-    /// The range of an API.
-    #[must_use]
-    pub fn range(&self, api_key: i16) -> Option<RangeInclusive<i16>> {
-        self.0.get(&api_key).cloned()
     }
 }
 

@@ -10,6 +10,7 @@ use kafka_protocol::{
         OffsetFetchRequest, ProduceRequest, TopicName, TransactionalId,
         add_partitions_to_txn_request::AddPartitionsToTxnTopic,
         create_topics_request::{CreatableTopic, CreatableTopicConfig},
+        describe_configs_request::DescribeConfigsResource,
         fetch_request::{FetchPartition, FetchTopic},
         list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
         metadata_request::MetadataRequestTopic,
@@ -46,6 +47,12 @@ pub const OFFSET_FETCH_VERSION: i16 = 5;
 pub const ADD_PARTITIONS_TO_TXN_VERSION: i16 = 1;
 /// Ends a transaction.
 pub const END_TXN_VERSION: i16 = 1;
+/// Reads the settings of topics and brokers.
+pub const DESCRIBE_CONFIGS_VERSION: i16 = 1;
+/// What DescribeConfigs calls a topic.
+pub const TOPIC_RESOURCE: i8 = 2;
+/// What DescribeConfigs calls a broker.
+pub const BROKER_RESOURCE: i8 = 4;
 /// How long the broker may keep a fetch that it has nothing for.
 const MAX_WAIT_MS: i32 = 100;
 
@@ -133,11 +140,27 @@ pub fn delete_topic(topic: &str, timeout_ms: i32) -> DeleteTopicsRequest {
     DeleteTopicsRequest::default().with_topic_names(names).with_timeout_ms(timeout_ms)
 }
 
+/// Requests the metadata of these topics, or of all if `None`. Creates no topic.
+#[must_use]
+pub fn metadata_of(topics: Option<&[String]>) -> MetadataRequest {
+    let asked = |topic: &String| MetadataRequestTopic::default().with_name(Some(topic_name(topic)));
+    let topics = topics.map(|topics| topics.iter().map(asked).collect());
+    MetadataRequest::default().with_topics(topics).with_allow_auto_topic_creation(false)
+}
+
 /// Asks for one topic, and has none created.
 #[must_use]
 pub fn metadata(topic: &str) -> MetadataRequest {
-    let asked = MetadataRequestTopic::default().with_name(Some(topic_name(topic)));
-    MetadataRequest::default().with_topics(Some(vec![asked])).with_allow_auto_topic_creation(false)
+    metadata_of(Some(&[topic.to_owned()]))
+}
+
+/// Selects settings of one resource for DescribeConfigs; all of them if `keys` is `None`.
+#[must_use]
+pub fn config_resource(kind: i8, name: &str, keys: Option<&[&str]>) -> DescribeConfigsResource {
+    DescribeConfigsResource::default()
+        .with_resource_type(kind)
+        .with_resource_name(text(name))
+        .with_configuration_keys(keys.map(|keys| keys.iter().copied().map(text).collect()))
 }
 
 /// Asks where one place lies in each of these partitions.

@@ -14,8 +14,10 @@ use super::{
 };
 use crate::{
     args::LoadArgs,
-    cluster::SETTLE_TIME,
-    load::codec::{Checks, FetchedPartition, fetch_answer, walk_batches},
+    load::{
+        codec::{Checks, FetchedPartition, fetch_answer, walk_batches},
+        topic::SETTLE_TIME,
+    },
     measure::stats::{Batch, Stats, Volume},
     report::Operation,
     requests::{self, FETCH_VERSION, LIST_OFFSETS_VERSION, Place},

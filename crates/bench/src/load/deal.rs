@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::cluster::Leader;
+use tidelog_client::Leader;
 
 /// What one connection is for.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! The loads: each finds its topic, deals its client loops out and judges what came of them.
 
-pub(crate) mod batch;
-pub(crate) mod codec;
+mod batch;
+mod codec;
 mod connection;
 mod consume;
 mod content;
@@ -13,6 +13,7 @@ mod produce;
 #[cfg(feature = "rdkafka")]
 pub(crate) mod rdkafka;
 mod seats;
+pub(crate) mod topic;
 mod written;
 
 use std::{
@@ -25,7 +26,6 @@ use anyhow::{Result, ensure};
 
 use crate::{
     args::{AcksArg, BrokerArgs, LoadArgs, Mode},
-    cluster::{self, SETTLE_TIME, Topic},
     measure::{collect::latency, stats::Counts},
     progress::Progress,
     report::{Run, Storage},
@@ -35,6 +35,7 @@ use crate::{
 };
 use drive::{Driven, drive};
 use seats::Plan;
+use topic::{SETTLE_TIME, Topic};
 
 /// Rest before partitions are asked again how far they reach.
 const SETTLE_PAUSE: Duration = Duration::from_millis(50);
@@ -51,13 +52,13 @@ pub(crate) fn measure(
     progress: Progress,
 ) -> Result<(Run, Storage)> {
     args.check(concurrency)?;
-    let topic = runtime()?.block_on(cluster::open_topic(args, topic))?;
+    let topic = runtime()?.block_on(topic::open_topic(args, topic))?;
     // Nobody needs it to go on.
     let storage = runtime()?.block_on(storage_of(args, &topic.name, broker)).unwrap_or_default();
     let mut measured = measure_on(args, concurrency, &topic, broker, progress);
     if topic.first_produce_ms.is_some()
         && !args.keep_topic
-        && let Err(error) = runtime()?.block_on(cluster::delete_topic(args, &topic.name))
+        && let Err(error) = runtime()?.block_on(topic::delete_topic(args, &topic.name))
         && let Ok(run) = &mut measured
     {
         run.problems.push(format!("topic {} is left behind: {error:#}", topic.name));
@@ -66,7 +67,7 @@ pub(crate) fn measure(
 }
 
 async fn storage_of(args: &LoadArgs, topic: &str, broker: &BrokerArgs) -> Result<Storage> {
-    storage::ask(&cluster::connect(&args.bootstrap_servers).await?, topic, broker.pid).await
+    storage::ask(&topic::connect(&args.bootstrap_servers).await?, topic, broker.pid).await
 }
 
 fn measure_on(
@@ -76,7 +77,7 @@ fn measure_on(
     broker: &BrokerArgs,
     progress: Progress,
 ) -> Result<Run> {
-    let offsets = |place| runtime()?.block_on(cluster::offsets(&topic.leaders, &topic.name, place));
+    let offsets = |place| runtime()?.block_on(topic::offsets(&topic.leaders, &topic.name, place));
     let (starts, ends) = (offsets(Place::Start)?, offsets(Place::End)?);
     let empty = args.mode == Mode::Consume && starts == ends;
     ensure!(!empty, "topic {} is empty: there is nothing to read", topic.name);

@@ -18,10 +18,10 @@ use super::{
 };
 use crate::{
     args::{AcksArg, LoadArgs, Mode},
-    cluster::{self, Topic},
     load::{
         batch::{Template, templates},
         pacer::Pace,
+        topic::{Topic, producer_ids},
     },
     requests::{self, METADATA_VERSION},
     run::runtime,
@@ -78,7 +78,7 @@ impl Plan<'_> {
         let by_broker = self.templates(places)?;
         let mut ids: Vec<Option<ProducerId>> = vec![None; self.concurrency];
         if self.args.idempotent {
-            let made = runtime()?.block_on(cluster::producer_ids(self.args, self.concurrency))?;
+            let made = runtime()?.block_on(producer_ids(self.args, self.concurrency))?;
             ids = made.into_iter().map(Some).collect();
         }
         let producer = |place: &Place, client: usize| {

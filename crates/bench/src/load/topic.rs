@@ -2,42 +2,44 @@
 
 use std::{
     collections::BTreeMap,
-    net::{SocketAddr, ToSocketAddrs},
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use kafka_protocol::{
     messages::{
         ApiVersionsRequest, CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest,
-        describe_configs_request::DescribeConfigsResource,
     },
-    protocol::{Request, StrBytes},
+    protocol::StrBytes,
 };
-use tidelog_client::{Client, ClientConfig, ClientError, ConnectError, connect_any};
+use tidelog_client::{
+    AttemptError, Client, ClientConfig, ClientError, ConnectError, Leader, RetryPolicy,
+    connect_any, find_leaders, is_passing, list_offsets,
+};
 use tidelog_types::{ErrorCode, ProducerId};
 
+use super::{batch::templates, codec::produce_answer};
 use crate::{
     args::{AcksArg, KeyDistribution, LoadArgs, Mode, PARTITIONS},
-    load::{batch::templates, codec::produce_answer},
     requests::{
-        self, CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, INIT_PRODUCER_ID_VERSION,
-        LIST_OFFSETS_VERSION, METADATA_VERSION, NewTopic, Place, topic_name,
+        self, CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, DESCRIBE_CONFIGS_VERSION,
+        INIT_PRODUCER_ID_VERSION, METADATA_VERSION, NewTopic, Place, TOPIC_RESOURCE, topic_name,
     },
     run::now_ms,
 };
 
 /// The first that tells of features.
 const API_VERSIONS_VERSION: i16 = 3;
-pub(crate) const DESCRIBE_CONFIGS_VERSION: i16 = 1;
-/// What DescribeConfigs calls a topic.
-pub(crate) const TOPIC_RESOURCE: i8 = 2;
 const UNKNOWN_TOPIC: i16 = 3;
 /// What a broker gets to create or delete a topic.
 const TOPIC_TIMEOUT_MS: i32 = 30_000;
 /// How long a new topic may take until it can be written to.
 const TOPIC_PATIENCE: Duration = Duration::from_secs(20);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy {
+    timeout: TOPIC_PATIENCE,
+    backoff: Duration::from_millis(50),
+    is_interruptible: false,
+};
 /// How long the high watermark may take to reach what was acknowledged before it was replicated.
 pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(3);
 
@@ -50,14 +52,6 @@ pub(crate) struct Topic {
     pub compacted: bool,
     /// From asking for it to its first acknowledged record, if it was created.
     pub first_produce_ms: Option<f64>,
-}
-
-/// One partition's leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Leader {
-    pub partition: i32,
-    pub address: SocketAddr,
-    pub replicas: usize,
 }
 
 /// Connects to the first broker of the list that answers.
@@ -88,8 +82,8 @@ pub(crate) async fn features(servers: &[String]) -> Result<BTreeMap<String, i16>
 /// Finds a topic or, unless it is to be read, creates a missing one and sees it work.
 pub(crate) async fn open_topic(args: &LoadArgs, name: &str) -> Result<Topic> {
     let client = connect(&args.bootstrap_servers).await?;
-    let (leaders, first_produce_ms) = match try_leaders(&client, name).await? {
-        Err(UNKNOWN_TOPIC) if args.mode != Mode::Consume => {
+    let (leaders, first_produce_ms) = match find_leaders(&client, name, None).await {
+        Err(AttemptError::Code(UNKNOWN_TOPIC)) if args.mode != Mode::Consume => {
             let start = Instant::now();
             create_topic(&client, args, name).await?;
             let leaders = match first_record(&client, args, name).await {
@@ -102,10 +96,11 @@ pub(crate) async fn open_topic(args: &LoadArgs, name: &str) -> Result<Topic> {
             };
             (leaders, Some(start.elapsed().as_secs_f64() * 1000.0))
         }
-        Err(UNKNOWN_TOPIC) => {
+        Err(AttemptError::Code(UNKNOWN_TOPIC)) => {
             bail!("topic {name} does not exist; `--mode produce --keep-topic` creates and fills it")
         }
-        _ => (leaders(&client, args, name).await?, None),
+        Ok(_) | Err(AttemptError::Code(_)) => (leaders(&client, args, name).await?, None),
+        Err(error) => return Err(error.into()),
     };
     let reads = args.mode == Mode::Consume || args.mode.reads_along();
     let compacted = reads && is_compacted(&client, name).await;
@@ -114,11 +109,7 @@ pub(crate) async fn open_topic(args: &LoadArgs, name: &str) -> Result<Topic> {
 
 /// A broker that does not tell is taken at its strictest: then a gap is a loss.
 async fn is_compacted(client: &Client, topic: &str) -> bool {
-    let policy = StrBytes::from_static_str("cleanup.policy");
-    let asked = DescribeConfigsResource::default()
-        .with_resource_type(TOPIC_RESOURCE)
-        .with_resource_name(StrBytes::from_string(topic.to_owned()))
-        .with_configuration_keys(Some(vec![policy]));
+    let asked = requests::config_resource(TOPIC_RESOURCE, topic, Some(&["cleanup.policy"]));
     let request = DescribeConfigsRequest::default().with_resources(vec![asked]);
     let Ok(response) = client.call(&request, DESCRIBE_CONFIGS_VERSION).await else { return false };
     let mut configs = response.results.iter().flat_map(|topic| &topic.configs);
@@ -149,7 +140,7 @@ pub(crate) async fn producer_ids(args: &LoadArgs, count: usize) -> Result<Vec<Pr
 /// Deletes a topic that [`open_topic`] created, where the broker can.
 pub(crate) async fn delete_topic(args: &LoadArgs, name: &str) -> Result<()> {
     let client = connect(&args.bootstrap_servers).await?;
-    if !serves::<DeleteTopicsRequest>(&client).await? {
+    if !client.serves::<DeleteTopicsRequest>().await? {
         return Ok(());
     }
     let request = requests::delete_topic(name, TOPIC_TIMEOUT_MS);
@@ -161,7 +152,7 @@ pub(crate) async fn delete_topic(args: &LoadArgs, name: &str) -> Result<()> {
 }
 
 async fn create_topic(client: &Client, args: &LoadArgs, name: &str) -> Result<()> {
-    if !serves::<CreateTopicsRequest>(client).await? {
+    if !client.serves::<CreateTopicsRequest>().await? {
         // Such as librdkafka's mock broker: it makes what somebody asks for.
         let request = requests::metadata(name).with_allow_auto_topic_creation(true);
         client.call(&request, METADATA_VERSION).await?;
@@ -182,24 +173,19 @@ async fn create_topic(client: &Client, args: &LoadArgs, name: &str) -> Result<()
     Ok(())
 }
 
-/// Whether the broker knows a request at all.
-pub(crate) async fn serves<R: Request>(client: &Client) -> Result<bool> {
-    Ok(client.served_versions().await?.range(R::KEY).is_some())
-}
-
 /// The leaders of all partitions of a topic that is there or on its way; brokers hear of it one by
 /// one.
 async fn leaders(client: &Client, args: &LoadArgs, topic: &str) -> Result<Vec<Leader>> {
-    let start = Instant::now();
-    loop {
-        match try_leaders(client, topic).await? {
-            Ok(leaders) => return check_shape(args, topic, &leaders).map(|()| leaders),
-            Err(code) if start.elapsed() > TOPIC_PATIENCE => {
-                bail!("topic {topic} has not all its leaders: {}", name_of(code))
-            }
-            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+    let has_code = |error: &AttemptError| matches!(error, AttemptError::Code(_));
+    let leaders = match RETRY.run(has_code, async || find_leaders(client, topic, None).await).await
+    {
+        Err(AttemptError::Code(code)) => {
+            bail!("topic {topic} has not all its leaders: {}", name_of(code))
         }
-    }
+        found => found?,
+    };
+    ensure!(!leaders.is_empty(), "the topic has no partitions");
+    check_shape(args, topic, &leaders).map(|()| leaders)
 }
 
 /// Refuses a topic that is not as the flags want it: its report would mislead.
@@ -219,7 +205,7 @@ fn check_shape(args: &LoadArgs, name: &str, leaders: &[Leader]) -> Result<()> {
 
 /// Writes one batch to one partition; tries again until its leader takes it.
 async fn first_produce(args: &LoadArgs, topic: &str, leader: Leader) -> Result<()> {
-    let start = Instant::now();
+    let retries = RETRY.start();
     let client = Client::connect(leader.address, ClientConfig::default()).await?;
     let args = LoadArgs {
         acks: AcksArg::All,
@@ -231,13 +217,11 @@ async fn first_produce(args: &LoadArgs, topic: &str, leader: Leader) -> Result<(
     for correlation_id in 0.. {
         let frame = template.stamp(correlation_id, now_ms(), None).concat().into();
         let answer = produce_answer(&client.exchange(frame, correlation_id).await?)?;
-        match answer.error_code {
-            0 => break,
-            code if start.elapsed() > TOPIC_PATIENCE => {
-                bail!("topic {topic} was created and takes no record: {}", name_of(code))
-            }
-            _ => tokio::time::sleep(RETRY_PAUSE).await,
+        if answer.error_code == 0 {
+            break;
         }
+        let name = name_of(answer.error_code);
+        retries.backoff(anyhow!("topic {topic} was created and takes no record: {name}")).await?;
     }
     Ok(())
 }
@@ -249,80 +233,18 @@ pub(crate) async fn offsets(
     topic: &str,
     place: Place,
 ) -> Result<BTreeMap<i32, i64>> {
-    let start = Instant::now();
-    loop {
-        match try_offsets(leaders, topic, place).await? {
-            Ok(offsets) => return Ok(offsets),
-            Err(code) => {
-                let passing = ErrorCode::from_wire(code).is_some_and(ErrorCode::is_retriable);
-                let patient = passing && start.elapsed() < TOPIC_PATIENCE;
-                ensure!(patient, "ListOffsets answers {}", name_of(code));
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-        }
-    }
-}
-
-/// The offsets, or the first error code.
-async fn try_offsets(
-    leaders: &[Leader],
-    topic: &str,
-    place: Place,
-) -> Result<Result<BTreeMap<i32, i64>, i16>> {
-    let mut offsets = BTreeMap::new();
-    let mut by_address: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
-    for leader in leaders {
-        by_address.entry(leader.address).or_default().push(leader.partition);
-    }
-    for (address, partitions) in by_address {
-        let client = Client::connect(address, ClientConfig::default()).await?;
-        let request = requests::list_offsets(topic_name(topic), partitions, place);
-        let response = client.call(&request, LIST_OFFSETS_VERSION).await?;
-        for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
-            if partition.error_code != 0 {
-                return Ok(Err(partition.error_code));
-            }
-            offsets.insert(partition.partition_index, partition.offset);
-        }
-    }
+    let config = ClientConfig::default();
+    let is_retriable = |error: &_| matches!(error, AttemptError::Code(code) if is_passing(*code));
+    let attempt = async || list_offsets(leaders, topic, place, &config).await;
+    let offsets = match RETRY.run(is_retriable, attempt).await {
+        Err(AttemptError::Code(code)) => bail!("ListOffsets answers {}", name_of(code)),
+        found => found?,
+    };
     ensure!(offsets.len() == leaders.len(), "ListOffsets leaves partitions out");
-    Ok(Ok(offsets))
+    Ok(offsets)
 }
 
 /// Kafka's name of an error code, or its number.
-pub(crate) fn name_of(code: i16) -> String {
+fn name_of(code: i16) -> String {
     ErrorCode::from_wire(code).map_or_else(|| format!("error {code}"), ErrorCode::name)
-}
-
-pub(crate) fn resolve(server: &str) -> Result<SocketAddr> {
-    let unresolved = || format!("{server} is no address of a broker (host:port)");
-    let mut addresses = server.to_socket_addrs().with_context(unresolved)?;
-    addresses.next().with_context(unresolved)
-}
-
-/// The leaders, or the error code that says why they are not all there yet.
-async fn try_leaders(client: &Client, topic: &str) -> Result<Result<Vec<Leader>, i16>> {
-    let response = client.call(&requests::metadata(topic), METADATA_VERSION).await?;
-    let mut brokers = BTreeMap::new();
-    for broker in &response.brokers {
-        brokers.insert(broker.node_id, resolve(&format!("{}:{}", broker.host, broker.port))?);
-    }
-    let topic = response.topics.first().context("Metadata answered for no topic")?;
-    if topic.error_code != 0 {
-        return Ok(Err(topic.error_code));
-    }
-    let mut leaders = Vec::new();
-    for partition in &topic.partitions {
-        match brokers.get(&partition.leader_id) {
-            Some(&address) if partition.error_code == 0 => {
-                let (partition, replicas) =
-                    (partition.partition_index, partition.replica_nodes.len());
-                leaders.push(Leader { partition, address, replicas });
-            }
-            _ => return Ok(Err(ErrorCode::LeaderNotAvailable.code())),
-        }
-    }
-    leaders.sort_by_key(|leader| leader.partition);
-    ensure!(!leaders.is_empty(), "the topic has no partitions");
-    Ok(Ok(leaders))
 }

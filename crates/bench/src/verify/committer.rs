@@ -7,10 +7,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use tidelog_client::Client;
+use tidelog_client::{Client, check_code};
 
 use super::{
-    brokers::{RETRY_PAUSE, check_code},
+    RETRY_PAUSE,
     history::{GroupOffsets, OffsetCommit, OffsetFetch, Reader},
     load::Load,
 };
@@ -53,7 +53,7 @@ impl Committer {
         while let Err(error) = self.connect_and_commit().await {
             load.trouble(&error);
             let waited = self.last_answer.elapsed();
-            if waited > load.brokers.patience {
+            if waited > load.args.patience {
                 let (group, waited) = (&self.group, waited.as_secs_f64());
                 if !self.was_served() {
                     // A cluster of one that wants three replicas of its offsets topic, or an ACL.
@@ -80,7 +80,7 @@ impl Committer {
     async fn connect_and_commit(&mut self) -> Result<()> {
         let load = Rc::clone(&self.load);
         let coordinator = load.brokers.coordinator(Coordinated::Group, &self.group).await?;
-        let client = Client::connect(coordinator, load.brokers.client_config()).await?;
+        let client = Client::connect(coordinator, load.brokers.config.clone()).await?;
         self.fetch(&client).await?;
         for number in 1.. {
             let is_last = load.is_over();
@@ -103,7 +103,7 @@ impl Committer {
         let answer = client.call(&request, OFFSET_COMMIT_VERSION).await;
         let outcome = answer.map_err(anyhow::Error::new).and_then(|answer| {
             let partition = answer.topics.first().and_then(|topic| topic.partitions.first());
-            check_code(partition.context("OffsetCommit answers for no partition")?.error_code)
+            Ok(check_code(partition.context("OffsetCommit answers for no partition")?.error_code)?)
         });
         let (is_acknowledged, end_ns) = (outcome.is_ok(), self.load.nanoseconds(Instant::now()));
         self.seen.commits.push(OffsetCommit { offset, is_acknowledged, start_ns, end_ns });

@@ -4,17 +4,16 @@ use std::{cell::Cell, rc::Rc, time::Instant};
 
 use anyhow::{Result, ensure};
 use kafka_protocol::messages::{FetchRequest, fetch_response::PartitionData};
-use tidelog_client::Client;
+use tidelog_client::{Client, check_code};
 use tidelog_types::ErrorCode;
 
 use super::{
-    brokers::{RETRY_PAUSE, check_code},
-    fetched,
+    RETRY_PAUSE, fetched,
     history::{HighWatermark, Reader, Reading},
     load::Load,
 };
 use crate::{
-    cluster::SETTLE_TIME,
+    load::topic::SETTLE_TIME,
     requests::{self, FETCH_VERSION, Place, topic_name},
 };
 
@@ -90,7 +89,7 @@ impl Consumer {
                 Ok(Stop::PastEnd) => return Ok((self.partition, self.reading)),
                 Ok(Stop::Enough) if is_whole => return Ok((self.partition, self.reading)),
                 Ok(Stop::Enough) => {}
-                Err(error) if self.moved.elapsed() > load.brokers.patience => return Err(error),
+                Err(error) if self.moved.elapsed() > load.args.patience => return Err(error),
                 Err(error) => load.trouble(&error),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -104,7 +103,7 @@ impl Consumer {
         }
         let load = Rc::clone(&self.load);
         let leader = load.brokers.leader(&load.topic, self.partition).await?;
-        let client = Client::connect(leader, load.brokers.client_config()).await?;
+        let client = Client::connect(leader, load.brokers.config.clone()).await?;
         self.connection += 1;
         while !self.is_enough(until)? {
             let asked_ns = load.nanoseconds(Instant::now());
@@ -125,7 +124,7 @@ impl Consumer {
     /// An error where the next record is there and does not come.
     fn is_enough(&self, until: Until) -> Result<bool> {
         let Until::Offset(end) = until else { return Ok(self.load.is_over()) };
-        let (Consumer { partition, position, .. }, patience) = (self, self.load.brokers.patience);
+        let (Consumer { partition, position, .. }, patience) = (self, self.load.args.patience);
         ensure!(
             *position >= end || self.moved.elapsed() <= patience,
             "partition {partition} reaches to offset {end}, and nothing comes from {position} on, \

@@ -8,18 +8,23 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use kafka_protocol::messages::ApiKey;
+use tidelog_client::{AttemptError, Brokers};
 use tokio::task::{JoinSet, LocalSet};
 
 use super::{
     args::VerifyArgs,
-    brokers::Brokers,
     committer::Committer,
     consumer::Consumer,
     history::{History, PartitionHistory, Reader, Send},
     producer::Producer,
     transactional_producer::TransactionalProducer,
 };
-use crate::{report::Storage, requests::NewTopic, stop};
+use crate::{
+    report::Storage,
+    requests::{self, NewTopic},
+    stop, storage,
+};
 
 /// A history of so many batches takes about a gigabyte: the round ends.
 const BATCHES_MAX: u64 = 10_000_000;
@@ -27,6 +32,18 @@ const BATCHES_MAX: u64 = 10_000_000;
 const NOTHING_DELETED: &[(&str, &str)] = &[("retention.ms", "-1"), ("retention.bytes", "-1")];
 /// Kinds of trouble that are counted each by itself.
 const TROUBLES_MAX: usize = 100;
+/// The APIs and versions with which consumer groups commit offsets.
+const OFFSET_COMMIT_APIS: &[(ApiKey, i16)] = &[
+    (ApiKey::FindCoordinator, requests::FIND_COORDINATOR_VERSION),
+    (ApiKey::OffsetCommit, requests::OFFSET_COMMIT_VERSION),
+    (ApiKey::OffsetFetch, requests::OFFSET_FETCH_VERSION),
+];
+/// The APIs and versions that transactional producers need.
+const TRANSACTION_APIS: &[(ApiKey, i16)] = &[
+    (ApiKey::FindCoordinator, requests::FIND_COORDINATOR_VERSION),
+    (ApiKey::AddPartitionsToTxn, requests::ADD_PARTITIONS_TO_TXN_VERSION),
+    (ApiKey::EndTxn, requests::END_TXN_VERSION),
+];
 
 /// What all producers and consumers of a round share.
 pub(super) struct Load {
@@ -75,15 +92,19 @@ pub(super) async fn run_round(
 ) -> Result<Round> {
     let VerifyArgs { partitions, replication_factor, transactions, .. } = **args;
     if transactions {
-        let served = brokers.serves_transactions().await?;
+        let served = brokers.serves(TRANSACTION_APIS).await?;
         ensure!(served, "--transactions: this broker has none (no AddPartitionsToTxn, no EndTxn)");
     }
     let configs = NOTHING_DELETED;
     let new = NewTopic { name: &topic, partitions, replication_factor, configs };
     brokers.create_topic(new).await?;
-    let serves_offset_commits = brokers.serves_offset_commits().await?;
+    let serves_offset_commits = brokers.serves(OFFSET_COMMIT_APIS).await?;
     // Nobody needs it to go on.
-    let storage = brokers.storage(&topic).await.unwrap_or_default();
+    let storage = brokers.persist("DescribeConfigs is not answered", async |client| {
+        // Every failure is retried, as if the new topic had no leader yet.
+        storage::ask(client, &topic, None).await.or(Err(AttemptError::NO_LEADER))
+    });
+    let storage = storage.await.unwrap_or_default();
     let mut load = Load::new(args, brokers.clone(), topic, duration);
     load.serves_offset_commits = serves_offset_commits;
     let load = Rc::new(load);

@@ -5,7 +5,6 @@
 //! checkers judge what they saw.
 
 mod args;
-mod brokers;
 mod checkers;
 mod committer;
 mod consumer;
@@ -21,13 +20,13 @@ use std::{
     io::{self, Write as _},
     process::ExitCode,
     rc::Rc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::Result;
+use tidelog_client::{Brokers, ClientConfig, RetryPolicy};
 
 pub use args::VerifyArgs;
-use brokers::Brokers;
 use load::run_round;
 pub use verdict::Verdict;
 
@@ -36,6 +35,11 @@ use crate::{
     run::{now_ms, runtime},
     stop,
 };
+
+/// Rest before whatever failed is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// What brokers' logs call us.
+const CLIENT_ID: &str = "tidelog-bench-verify";
 
 /// Verifies and prints the verdict. The exit code is 0 only if nothing that was acknowledged is
 /// lost, repeated or out of order.
@@ -64,12 +68,15 @@ pub fn verify(args: VerifyArgs) -> Result<Verdict> {
 }
 
 async fn run_rounds(args: &Rc<VerifyArgs>) -> Result<Verdict> {
-    let brokers = Brokers {
-        bootstrap_servers: args.bootstrap_servers.clone(),
-        first: Rc::default(),
-        patience: args.patience,
+    let config = ClientConfig {
+        client_id: CLIENT_ID.to_owned(),
+        connect_timeout: args.request_timeout,
         request_timeout: args.request_timeout,
+        ..ClientConfig::default()
     };
+    let retry =
+        RetryPolicy { timeout: args.patience, backoff: RETRY_PAUSE, is_interruptible: false };
+    let brokers = Brokers::new(args.bootstrap_servers.clone(), config, retry);
     let started_ms = now_ms();
     let mut verdict = Verdict::new(args, started_ms);
     let end = Instant::now() + args.duration;
@@ -94,7 +101,7 @@ async fn run_rounds(args: &Rc<VerifyArgs>) -> Result<Verdict> {
         if verdict.is_clean_so_far()
             && let Err(error) = brokers.delete_topic(&round.topic).await
         {
-            verdict.leave_behind(format!("{}: {error:#}", round.topic));
+            verdict.leave_behind(format!("{}: {:#}", round.topic, anyhow::Error::new(error)));
         }
         if stop::is_asked() {
             let left = end.saturating_duration_since(Instant::now());

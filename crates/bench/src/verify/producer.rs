@@ -11,7 +11,7 @@ use tidelog_types::ErrorCode;
 use tokio::{select, time::timeout_at};
 
 use super::{
-    brokers::{CLIENT_ID, RETRY_PAUSE},
+    CLIENT_ID, RETRY_PAUSE,
     history::{Outcome, Send, Value},
     load::Load,
     record::{self, BatchPlace},
@@ -92,7 +92,7 @@ impl Producer {
             let Err(error) = self.connect_and_send().await else { break };
             self.load.trouble(&error);
             let waited = self.waiting_since().elapsed();
-            if waited > self.load.brokers.patience {
+            if waited > self.load.args.patience {
                 let (number, partition, waited) =
                     (self.number, self.partition, waited.as_secs_f64());
                 self.load.problem(format!(
@@ -132,7 +132,7 @@ impl Producer {
         }
         let leader = load.brokers.leader(&load.topic, self.partition).await?;
         let connecting = Wire::connect(leader, RESPONSE_BYTES_MAX);
-        let deadline = Instant::now() + load.brokers.request_timeout;
+        let deadline = Instant::now() + load.args.request_timeout;
         let wire = timeout_at(deadline.into(), connecting).await.context(TIMED_OUT)??;
         let unanswered = VecDeque::new();
         let mut session = Session { wire, unanswered, next_correlation_id: 0, refused: None };
@@ -291,12 +291,12 @@ impl Session {
             partition,
             pending.batch.clone(),
             load.args.acks.wire(),
-            load.brokers.timeout_ms(),
+            load.brokers.config.timeout_ms(),
         );
         let correlation_id = self.next_correlation_id;
         self.next_correlation_id = correlation_id.wrapping_add(1);
         self.wire.push(encode_request(&request, PRODUCE_VERSION, correlation_id, CLIENT_ID)?);
-        let deadline = Instant::now() + load.brokers.request_timeout;
+        let deadline = Instant::now() + load.args.request_timeout;
         self.unanswered.push_back(Unanswered { correlation_id, first: pending.first, deadline });
         Ok(())
     }

@@ -11,13 +11,12 @@ use kafka_protocol::{
     messages::{AddPartitionsToTxnResponse, EndTxnResponse, InitProducerIdResponse},
     protocol::Request,
 };
-use tidelog_client::Client;
+use tidelog_client::{Client, ClientError, check_code};
 use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 use tokio::select;
 
 use super::{
-    brokers::{RETRY_PAUSE, Trouble, check_code},
-    fetched,
+    RETRY_PAUSE, fetched,
     history::{End, Outcome, Reader, Reading, Send, Span, Transaction, Value, Write},
     load::Load,
     record::{self, BatchPlace},
@@ -107,7 +106,7 @@ impl TransactionalProducer {
             self.owes_one = true;
             self.load.trouble(&error);
             let waited = waiting_since.elapsed();
-            if waited > self.load.brokers.patience {
+            if waited > self.load.args.patience {
                 self.give_up(&error.context(format!("no transaction ended for {waited:.1?}")));
                 return self.seen;
             }
@@ -149,14 +148,14 @@ impl TransactionalProducer {
         let (load, mut leaders) = (Rc::clone(&self.load), Vec::new());
         for partition in 0..load.args.partitions {
             let leader = load.brokers.leader(&load.topic, partition).await?;
-            leaders.push(Client::connect(leader, load.brokers.client_config()).await?);
+            leaders.push(Client::connect(leader, load.brokers.config.clone()).await?);
         }
         Ok(Session { identity, next_sequence: 0, leaders, is_spent: false })
     }
 
     /// The next epoch: what the last one has left open is aborted.
     async fn new_identity(&mut self) -> Result<Identity> {
-        let timeout_ms = self.load.brokers.timeout_ms();
+        let timeout_ms = self.load.brokers.config.timeout_ms();
         let request = requests::init_producer_id(Some(&self.transactional_id), timeout_ms);
         let code = |given: &InitProducerIdResponse| given.error_code;
         let (given, _) = self.ask_coordinator(&request, INIT_PRODUCER_ID_VERSION, code).await?;
@@ -212,7 +211,7 @@ impl TransactionalProducer {
         let batch =
             record::batch(&place, load.args.batch_records, load.args.message_size, now_ms());
         load.count_batch();
-        let timeout_ms = load.brokers.timeout_ms();
+        let timeout_ms = load.brokers.config.timeout_ms();
         let request = requests::produce(topic, partition, batch, load.args.acks.wire(), timeout_ms)
             .with_transactional_id(Some(requests::transactional_id(&self.transactional_id)));
         let leader = &session.leaders[partition as usize];
@@ -301,42 +300,44 @@ impl TransactionalProducer {
     ) -> Result<(R::Response, bool)> {
         let (load, start, mut is_repeated) = (Rc::clone(&self.load), Instant::now(), false);
         loop {
-            let answer = self.ask_once(request, version).await;
+            let answer = self.ask_once(request, version).await?;
             let code = answer.as_ref().map_or(0, &code);
-            let error = match answer.and_then(|answer| Trouble::of_code(code).map(|()| answer)) {
+            let error = match check_code(code).and_then(|()| Ok(answer?)) {
                 Ok(answer) => return Ok((answer, is_repeated)),
-                Err(Trouble::Lasting(error)) => return Err(error),
-                Err(Trouble::Passing(error)) => error,
+                Err(error) => error,
             };
-            if start.elapsed() > load.brokers.patience {
-                return Err(error);
+            if !error.is_retriable() || start.elapsed() > load.args.patience {
+                return Err(error.into());
             }
             if code == ErrorCode::ConcurrentTransactions.code() {
                 tokio::time::sleep(CONCURRENT_PAUSE).await;
                 continue;
             }
-            load.trouble(&error);
+            load.trouble(&error.into());
             (self.coordinator, is_repeated) = (None, true);
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
+    /// The outer error means that the coordinator lookup failed, after its own retries.
     async fn ask_once<R: Request>(
         &mut self,
         request: &R,
         version: i16,
-    ) -> Result<R::Response, Trouble> {
+    ) -> Result<Result<R::Response, ClientError>> {
         let brokers = &self.load.brokers;
         let coordinator = match &self.coordinator {
             Some(coordinator) => coordinator,
             None => {
                 let found =
                     brokers.coordinator(Coordinated::TransactionalId, &self.transactional_id);
-                let address = found.await.map_err(Trouble::Lasting)?;
-                self.coordinator.insert(Client::connect(address, brokers.client_config()).await?)
+                match Client::connect(found.await?, brokers.config.clone()).await {
+                    Ok(client) => self.coordinator.insert(client),
+                    Err(error) => return Ok(Err(error)),
+                }
             }
         };
-        Ok(coordinator.call(request, version).await?)
+        Ok(coordinator.call(request, version).await)
     }
 }
 

@@ -1,8 +1,9 @@
 //! Finding leaders, of a scripted broker.
 
-use std::{slice, sync::Arc};
+use std::{slice, sync::Arc, time::Instant};
 
-use kafka_protocol::messages::ApiKey;
+use kafka_protocol::messages::{ApiKey, BrokerId};
+use tidelog_client::requests::METADATA_VERSION;
 use tokio::net::TcpListener;
 
 use super::*;
@@ -10,7 +11,7 @@ use crate::scripted::{Scripted, bind, encoded, metadata, reserve};
 
 async fn connect_to(ports: &[u16], timeout: Duration) -> Cluster {
     let bootstrap_servers = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    Cluster::connect(&BrokerArgs { bootstrap_servers, timeout }).await.expect("a broker")
+    connect(&BrokerArgs { bootstrap_servers, timeout }).await.expect("a broker")
 }
 
 /// The leaders, the partitions that are used, and what is found of them.
@@ -34,7 +35,7 @@ async fn only_the_partitions_that_are_used_need_a_leader() {
         let _broker = Scripted::start(listener, Arc::new(script));
         let mut cluster = connect_to(&[port], Duration::from_secs(1)).await;
         cluster.find_topics(slice::from_ref(&topic)).await.expect("it is there");
-        let found = cluster.reachable(&topic, wanted).await;
+        let found = cluster.reachable(&topic, wanted).await.map_err(Failure::from);
         match (&found, expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, expected),
             (Err(Failure::Told { exit: Exit::NoAnswer, what, .. }), Err(expected)) => {
@@ -71,6 +72,7 @@ async fn a_broker_of_another_cluster_is_told_from_those_that_belong_here() {
         cluster.check(BrokerId(3)).await.expect_err("a stranger"),
         cluster.broker(BrokerId(3)).await.expect_err("nothing else is asked of it"),
     ] {
+        let failure = Failure::from(failure);
         assert!(failure.to_string().contains(&expected), "{failure}");
     }
     let expected =
@@ -84,7 +86,7 @@ async fn where_nothing_listens_a_node_is_started_again_before_a_new_one_is() {
     let (_nobody, port) = reserve(0);
     let bootstrap_servers = vec![format!("127.0.0.1:{port}")];
     let args = BrokerArgs { bootstrap_servers, timeout: Duration::from_secs(30) };
-    let said = Cluster::connect(&args).await.expect_err("nobody").to_string();
+    let said = connect(&args).await.expect_err("nobody").to_string();
     let expected = format!(
         "tidelog: 127.0.0.1:{port}: nothing listens there\n  tip: if a node ran there, start it \
          again with its own settings; for a first try, `tidelog` starts a new one. "
@@ -106,7 +108,7 @@ async fn a_broker_that_only_accepts_connections_holds_nobody_up() {
     cluster.refresh(None).await.expect("an answer");
     cluster.check(BrokerId(1)).await.expect("it answers");
     let expected = "broker 2 accepts connections, but doesn't answer";
-    let said = |failure| match failure {
+    let said = |failure| match Failure::from(failure) {
         Failure::Told { what, .. } => what,
         other => panic!("{other:?}"),
     };

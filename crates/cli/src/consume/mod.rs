@@ -7,12 +7,12 @@ mod reader;
 use std::io::{self, BufWriter, Write as _};
 
 use clap::{Args, ValueEnum};
-use tidelog_client::stop;
+use tidelog_client::{Cluster, stop};
 use tokio::select;
 
 use crate::{
     args::BrokerArgs,
-    cluster::Cluster,
+    cluster::connect,
     failure::{Exit, Failure},
     group::{ask, refuse_members},
     offsets::{self, Isolation, Offsets, Partition, Reach},
@@ -136,7 +136,7 @@ impl ConsumeArgs {
 
 /// Finds out where to begin and to end in each partition, and what the group has committed.
 async fn open(args: &ConsumeArgs) -> Result<(Reader, Offsets), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(std::slice::from_ref(&args.topic)).await?;
     let partitions: Vec<Partition> = chosen(&cluster, &args.topic, &args.partition)?;
     let isolation = match args.read_uncommitted {

@@ -7,7 +7,7 @@ use std::{
 
 use kafka_protocol::messages::{BrokerId, FetchResponse, fetch_response::PartitionData};
 use tidelog_client::{
-    ClientError,
+    ClientError, Cluster, Retries, is_passing,
     requests::{FETCH_VERSION, fetch, topic_name},
 };
 use tidelog_protocol::records::KeyedRecord;
@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 
 use super::log::PartitionLog;
 use crate::{
-    cluster::{Cluster, DISK_PATIENCE, Patience, no_leader},
-    failure::{DISK_FAILS, Exit, Failure, explain, is_passing},
+    cluster::{DISK_PATIENCE, no_leader},
+    failure::{DISK_FAILS, Exit, Failure, explain},
     group::commit_offsets,
     offsets::{self, Isolation, Offsets, Reach},
     output::note,
@@ -42,7 +42,7 @@ pub(super) struct Reader {
     fetches: JoinSet<Answer>,
     busy: BTreeSet<BrokerId>,
     /// Since brokers began to fail.
-    patience: Option<Patience>,
+    patience: Option<Retries>,
     /// The partition whose record was last handed out, and until when no other has one.
     run: Option<(i32, i64)>,
     /// Partitions that cannot be read on, in the order in which that was found.
@@ -177,9 +177,9 @@ impl Reader {
                 Ok(answer) => self.take(answer).await?,
                 Err(error @ (ClientError::Disconnected(_) | ClientError::TimedOut(_))) => {
                     self.cluster.hang_up(leader);
-                    self.look_again(self.cluster.unanswered(leader, &error)).await?;
+                    self.look_again(self.cluster.unanswered(leader, &error).into()).await?;
                 }
-                Err(error) => return Err(self.cluster.unanswered(leader, &error)),
+                Err(error) => return Err(self.cluster.unanswered(leader, &error).into()),
             }
         }
         Ok(())
@@ -220,7 +220,7 @@ impl Reader {
             let client = match self.cluster.broker(leader).await {
                 Ok(client) => client,
                 // It was there before, and may come back.
-                Err(failure) => return self.look_again(failure).await,
+                Err(failure) => return self.look_again(failure.into()).await,
             };
             let share = ANSWER_BYTES_MAX / i32::try_from(positions.len()).unwrap_or(i32::MAX);
             let share = share.clamp(PARTITION_BYTES.0, PARTITION_BYTES.1);
@@ -278,7 +278,7 @@ impl Reader {
 
     /// Whether a partition's error is one of the broker's disk that does not pass.
     fn is_damaged(&mut self, partition: i32, code: i16) -> bool {
-        let patience = DISK_PATIENCE.min(self.cluster.timeout());
+        let patience = DISK_PATIENCE.min(self.cluster.retry.timeout);
         let log = self.logs.get_mut(&partition);
         code == ErrorCode::KafkaStorageError.code()
             && log.is_some_and(|log| log.find_refused(Instant::now()) >= patience)
@@ -329,10 +329,10 @@ impl Reader {
 
     /// Brokers fail, or leaders have changed: rests, and finds out who leads now.
     async fn look_again(&mut self, failure: Failure) -> Result<(), Failure> {
-        let timeout = self.cluster.timeout();
-        self.patience.get_or_insert_with(|| Patience::new(timeout)).rest(failure).await?;
+        let retry = self.cluster.retry;
+        self.patience.get_or_insert_with(|| retry.start()).backoff(failure).await?;
         let topics = [self.topic.clone()];
-        match self.cluster.refresh(Some(&topics)).await {
+        match self.cluster.refresh(Some(&topics)).await.map_err(Failure::from) {
             // A broker that is being restarted is asked again.
             Err(Failure::Told { exit: Exit::NoAnswer, .. }) | Ok(()) => Ok(()),
             Err(failure) => Err(failure),

@@ -1,9 +1,6 @@
 //! What brokers know of groups: who is in them, what they have committed, how far they are behind.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Buf as _;
 use kafka_protocol::{
@@ -15,7 +12,7 @@ use kafka_protocol::{
     protocol::Decodable as _,
 };
 use tidelog_client::{
-    Client, ClientError,
+    Client, ClientError, Cluster, Retries, RetryPolicy, is_passing,
     requests::{OFFSET_FETCH_VERSION, Place, group_id},
 };
 use tidelog_types::ErrorCode;
@@ -23,8 +20,7 @@ use tokio::task::JoinSet;
 
 use super::lag::{self, ToldReach};
 use crate::{
-    cluster::{Cluster, Patience},
-    failure::{Exit, Failure, is_passing},
+    failure::{Exit, Failure},
     names,
     offsets::{self, Isolation, Offsets, Partition, Reach},
     output::count,
@@ -116,20 +112,14 @@ pub(crate) async fn list(cluster: &mut Cluster) -> Result<Listing, Failure> {
 async fn list_of(cluster: &mut Cluster, coordinator: BrokerId) -> Result<Vec<Listed>, Failure> {
     let version = cluster.version::<ListGroupsRequest>(0..=5).unwrap_or(0);
     let client = cluster.broker(coordinator).await?;
-    let patience = Patience::new(cluster.timeout());
+    let patience = cluster.retry.start();
     let what = format!("broker {} lists no groups", coordinator.0);
     let listed = loop {
         let answer = client.call(&ListGroupsRequest::default(), version).await;
         let answer = answer.map_err(|error| Failure::from(&error).at(&what))?;
         match answer.error_code {
             0 => break answer.groups,
-            code => {
-                let failure = Failure::of_code(code, &what, None);
-                match is_passing(code) {
-                    true => patience.rest(failure).await?,
-                    false => return Err(failure),
-                }
-            }
+            code => backoff_or_fail(patience, code, &what).await?,
         }
     };
     let groups = listed.iter().map(|group| Listed {
@@ -145,7 +135,7 @@ async fn list_of(cluster: &mut Cluster, coordinator: BrokerId) -> Result<Vec<Lis
 pub(crate) async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option<Group>, Failure> {
     let client = cluster.coordinator(name).await?;
     let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
-    describe_at(&client, version, name, Patience::new(cluster.timeout())).await
+    describe_at(&client, version, name, cluster.retry.start()).await
 }
 
 /// Asks the group's coordinator, which may know groups of the newer protocol, in this version.
@@ -153,7 +143,7 @@ async fn describe_at(
     client: &Client,
     version: Option<i16>,
     name: &str,
-    patience: Patience,
+    patience: Retries,
 ) -> Result<Option<Group>, Failure> {
     let what = format!("group {name}");
     if let Some(version) = version {
@@ -181,13 +171,7 @@ async fn describe_at(
         match described.error_code {
             0 => break described,
             code if code == ErrorCode::GroupIdNotFound.code() => return Ok(None),
-            code => {
-                let failure = Failure::of_code(code, &what, None);
-                match is_passing(code) {
-                    true => patience.rest(failure).await?,
-                    false => return Err(failure),
-                }
-            }
+            code => backoff_or_fail(patience, code, &what).await?,
         }
     };
     if described.group_state.as_str() == "Dead" {
@@ -253,22 +237,22 @@ fn assigned(member: &DescribedGroupMember) -> Option<BTreeSet<Partition>> {
 /// What a group has committed.
 pub(crate) async fn committed(cluster: &mut Cluster, group: &str) -> Result<Offsets, Failure> {
     let client = cluster.coordinator(group).await?;
-    let patience = Patience::new(cluster.timeout());
+    let patience = cluster.retry.start();
     let what = format!("cannot read the offsets of group {group}");
     loop {
         let answer = fetch_offsets(&client, group).await;
         let answer = answer.map_err(|error| Failure::from(&error).at(&what))?;
         match answer.error_code {
             0 => return Ok(offsets_of(&answer)),
-            code => {
-                let failure = Failure::of_code(code, &what, None);
-                match is_passing(code) {
-                    true => patience.rest(failure).await?,
-                    false => return Err(failure),
-                }
-            }
+            code => backoff_or_fail(patience, code, &what).await?,
         }
     }
+}
+
+/// Sleeps before the next attempt if `code` is retriable and time remains. Fails otherwise.
+async fn backoff_or_fail(retries: Retries, code: i16, what: &str) -> Result<(), Failure> {
+    let failure = Failure::of_code(code, what, None);
+    if is_passing(code) { retries.backoff(failure).await } else { Err(failure) }
 }
 
 async fn fetch_offsets(client: &Client, group: &str) -> Result<OffsetFetchResponse, ClientError> {
@@ -329,7 +313,7 @@ async fn reads_of(client: &Client, version: Option<i16>, group: &Listed) -> Opti
     let mut reads: Reads = committed.into_iter().map(|(at, offset)| (at, Some(offset))).collect();
     if group.state != "Empty" {
         // Groups of other kinds can't be described, and are known by what they have committed.
-        let once = Patience::new(Duration::ZERO);
+        let once = RetryPolicy::NEVER.start();
         let described = describe_at(client, version, &group.name, once).await.unwrap_or_default();
         let members = described.into_iter().flat_map(|group| group.members);
         for partition in members.flat_map(|member| member.partitions) {
@@ -365,7 +349,7 @@ pub(super) async fn reaches(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::{sync::Arc, time::Duration};
 
     use bytes::{BufMut as _, BytesMut};
     use kafka_protocol::{
@@ -390,7 +374,7 @@ mod tests {
             bootstrap_servers: vec![format!("127.0.0.1:{port}")],
             timeout: Duration::from_secs(5),
         };
-        let mut cluster = Cluster::connect(&brokers).await.expect("a broker");
+        let mut cluster = crate::cluster::connect(&brokers).await.expect("a broker");
         let [there, gone] = [("t".to_owned(), 0), ("gone".to_owned(), 0)];
         let asked = BTreeSet::from([there.clone(), gone.clone()]);
         let expected = [(there, ToldReach::Unknown), (gone, ToldReach::Deleted)].into();

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     args::Output,
-    cluster::Cluster,
+    cluster::connect,
     failure::Failure,
     offsets::{Offsets, Partition, Reach},
     output::{self, Align, NONE, count, format_table},
@@ -25,7 +25,7 @@ struct Progress {
 }
 
 pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     let mut all = Vec::new();
     for name in &args.groups {
         let Some(group) = ask::describe(&mut cluster, name).await? else {

@@ -16,7 +16,7 @@ use tidelog_types::ErrorCode;
 
 use crate::{
     args::{BrokerArgs, Output},
-    cluster::Cluster,
+    cluster::connect,
     failure::{Exit, Failure},
     output::{self, Align, NONE, count},
     position::{self, Position},
@@ -132,7 +132,7 @@ pub(crate) async fn run(command: &GroupCommand) -> Result<(), Failure> {
 
 /// Lists what can be listed. Whether that is all, programs are told by the exit code.
 async fn list(args: &ListArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     let ask::Listing { groups, gaps } = ask::list(&mut cluster).await?;
     gaps.iter().for_each(|gap| output::note(&format!("some groups may be missing: {gap}")));
     let lags = ask::lags(&mut cluster, &groups).await?;
@@ -174,7 +174,7 @@ fn print_table(groups: &[ask::Listed], lags: &BTreeMap<String, i64>) -> Result<(
 }
 
 async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     for name in &args.groups {
         let Some(group) = ask::describe(&mut cluster, name).await? else {
             return Err(ask::no_group(&mut cluster, name).await);
@@ -185,7 +185,7 @@ async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         let groups = count(args.groups.len() as u64, "group");
         let question = format!("Delete {groups} ({}) and their offsets?", args.groups.join(", "));
         confirm(&question, "nothing is deleted")?;
-        cluster = Cluster::connect(&args.brokers).await?;
+        cluster = connect(&args.brokers).await?;
     }
     for name in &args.groups {
         let client = cluster.coordinator(name).await?;

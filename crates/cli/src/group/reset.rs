@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use tidelog_client::requests::{OFFSET_COMMIT_VERSION, offset_commit, topic_name};
+use tidelog_client::{
+    Cluster,
+    requests::{OFFSET_COMMIT_VERSION, offset_commit, topic_name},
+};
 use tidelog_types::ErrorCode;
 
 use super::{ResetArgs, ask, refuse_members};
 use crate::{
     args::Output,
-    cluster::Cluster,
+    cluster::connect,
     consume::chosen,
     failure::{Exit, Failure},
     offsets::{self, Isolation, Offsets, Partition},
@@ -38,7 +41,7 @@ impl Move {
 }
 
 pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     match ask::describe(&mut cluster, &args.group).await? {
         Some(group) => refuse_members(&group, "moved")?,
         None if args.create => {}
@@ -58,7 +61,7 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     }
     if !args.yes {
         confirm(&format!("Move group {}?", args.group), "nothing is changed")?;
-        cluster = Cluster::connect(&args.brokers).await?;
+        cluster = connect(&args.brokers).await?;
     }
     commit(&mut cluster, &args.group, &moves).await?;
     if args.output == Output::Table {

@@ -18,7 +18,7 @@ use tokio::{select, sync::mpsc::Receiver};
 
 use crate::{
     args::{BrokerArgs, Output, parse_pair},
-    cluster::Cluster,
+    cluster::connect,
     consume::chosen,
     failure::{Exit, Failure},
     output::{self, note},
@@ -150,9 +150,9 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
 
 /// Finds the topic, or makes it.
 async fn open(args: &ProduceArgs) -> Result<(Writer, Partitioner), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     let topics = std::slice::from_ref(&args.topic);
-    match cluster.find_topics(topics).await {
+    match cluster.find_topics(topics).await.map_err(Failure::from) {
         Err(Failure::Told { exit: Exit::NotFound, .. }) if args.create => {
             let new = NewTopic {
                 name: &args.topic,

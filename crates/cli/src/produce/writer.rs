@@ -6,7 +6,7 @@ use kafka_protocol::messages::{
     BrokerId, InitProducerIdRequest, ProduceResponse, produce_response::PartitionProduceResponse,
 };
 use tidelog_client::{
-    ClientError,
+    ClientError, Cluster, Retries, is_passing,
     requests::{
         INIT_PRODUCER_ID_VERSION, Identity, PRODUCE_VERSION, init_producer_id, produce, topic_name,
     },
@@ -19,8 +19,8 @@ use super::{
     report::{Incomplete, Written},
 };
 use crate::{
-    cluster::{Cluster, Patience, no_leader},
-    failure::{Exit, Failure, is_passing},
+    cluster::no_leader,
+    failure::{Exit, Failure},
 };
 
 /// Every in-sync replica has it.
@@ -78,7 +78,7 @@ impl Writer {
     /// # Errors
     /// Says which lines are not in, or may not be. Nothing behind them was sent.
     pub async fn write(&mut self, mut queues: Queues) -> Result<(), Incomplete> {
-        let mut patience = Patience::new(self.cluster.timeout());
+        let mut patience = self.cluster.retry.start();
         while !queues.is_empty() {
             let (mut passing, mut refused) = (None, None);
             for (partition, outcome) in self.attempt(&queues).await {
@@ -87,7 +87,7 @@ impl Writer {
                 let failure = match outcome {
                     Outcome::Written(base_offset) => {
                         self.count(partition, base_offset, &batch);
-                        patience = Patience::new(self.cluster.timeout());
+                        patience = self.cluster.retry.start();
                         continue;
                     }
                     Outcome::TooLarge(failure) => match batch.clone().split() {
@@ -145,7 +145,7 @@ impl Writer {
             let client = match self.cluster.broker(leader).await {
                 Ok(client) => client,
                 Err(failure) => {
-                    outcomes.push((partition, Outcome::Passing(failure)));
+                    outcomes.push((partition, Outcome::Passing(failure.into())));
                     continue;
                 }
             };
@@ -153,7 +153,7 @@ impl Writer {
             let sequence = if self.identity == Identity::NONE { -1 } else { sequence };
             let batch = queue.front().expect("no queue is empty");
             let batch = batch.encode(self.compression, self.identity, sequence);
-            let (topic, timeout_ms) = (topic_name(&self.topic), self.cluster.timeout_ms());
+            let (topic, timeout_ms) = (topic_name(&self.topic), self.cluster.config.timeout_ms());
             let request = produce(topic, partition, batch, ACKS_ALL, timeout_ms);
             sending.spawn(async move {
                 (partition, leader, client.call(&request, PRODUCE_VERSION).await)
@@ -177,9 +177,9 @@ impl Writer {
             Ok(answer) => answer,
             Err(error @ (ClientError::Disconnected(_) | ClientError::TimedOut(_))) => {
                 self.cluster.hang_up(leader);
-                return Outcome::Unanswered(self.cluster.unanswered(leader, &error));
+                return Outcome::Unanswered(self.cluster.unanswered(leader, &error).into());
             }
-            Err(error) => return Outcome::Refused(self.cluster.unanswered(leader, &error)),
+            Err(error) => return Outcome::Refused(self.cluster.unanswered(leader, &error).into()),
         };
         let mut partitions = answer.responses.iter().flat_map(|topic| &topic.partition_responses);
         match partitions.next() {
@@ -196,10 +196,10 @@ impl Writer {
         self.written.entry(partition).or_default().add(base_offset, count as u64);
     }
 
-    async fn look_again(&mut self, patience: Patience, failure: Failure) -> Result<(), Failure> {
-        patience.rest(failure).await?;
+    async fn look_again(&mut self, patience: Retries, failure: Failure) -> Result<(), Failure> {
+        patience.backoff(failure).await?;
         let topics = [self.topic.clone()];
-        match self.cluster.refresh(Some(&topics)).await {
+        match self.cluster.refresh(Some(&topics)).await.map_err(Failure::from) {
             // A broker that is being restarted is asked again.
             Err(Failure::Told { exit: Exit::NoAnswer, .. }) | Ok(()) => Ok(()),
             Err(failure) => Err(failure),
@@ -213,7 +213,7 @@ async fn identity(cluster: &Cluster) -> Result<Identity, Failure> {
     if cluster.version::<InitProducerIdRequest>(version..=version).is_none() {
         return Ok(Identity::NONE);
     }
-    let patience = Patience::new(cluster.timeout());
+    let patience = cluster.retry.start();
     loop {
         let answer = cluster.ask(&init_producer_id(None, i32::MAX), version).await?;
         match answer.error_code {
@@ -223,7 +223,7 @@ async fn identity(cluster: &Cluster) -> Result<Identity, Failure> {
             }
             code if is_passing(code) => {
                 let failure = Failure::of_code(code, "no producer id is given", None);
-                patience.rest(failure.at(&cluster.server)).await?;
+                patience.backoff(failure.at(&cluster.server)).await?;
             }
             // Whoever may not have one may still write.
             _ => return Ok(Identity::NONE),

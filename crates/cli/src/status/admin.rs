@@ -2,17 +2,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kafka_protocol::{
-    messages::{DescribeConfigsRequest, describe_configs_request::DescribeConfigsResource},
-    protocol::StrBytes,
+use kafka_protocol::messages::DescribeConfigsRequest;
+use tidelog_client::{
+    Cluster,
+    requests::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
 };
 
 use super::brokers;
-use crate::{cluster::Cluster, failure::Failure};
+use crate::failure::Failure;
 
-const DESCRIBE_CONFIGS_VERSION: i16 = 1;
-/// What DescribeConfigs calls a broker.
-const BROKER_RESOURCE: i8 = 4;
 /// What a page may take: nobody waits long for a look.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Part of the disk that is free where it begins to be too little, as in `operations/alerts.yml`.
@@ -51,12 +49,8 @@ pub(super) async fn find(cluster: &Cluster) -> Result<Option<String>, Failure> {
         return Ok(None);
     }
     // It tells its own settings only, and nothing says which of the brokers it is.
-    let asked = |id: i32| {
-        DescribeConfigsResource::default()
-            .with_resource_type(BROKER_RESOURCE)
-            .with_resource_name(StrBytes::from_string(id.to_string()))
-            .with_configuration_keys(Some(vec![StrBytes::from_static_str("admin.listener")]))
-    };
+    let asked =
+        |id: i32| config_resource(BROKER_RESOURCE, &id.to_string(), Some(&["admin.listener"]));
     let asked = brokers::registered(cluster).await.into_keys().map(asked).collect();
     let request = DescribeConfigsRequest::default().with_resources(asked);
     let answer = cluster.ask(&request, DESCRIBE_CONFIGS_VERSION).await?;

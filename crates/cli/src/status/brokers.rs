@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use kafka_protocol::messages::{
     DescribeClusterRequest, describe_cluster_response::DescribeClusterBroker,
 };
+use tidelog_client::Cluster;
 
-use crate::{cluster::Cluster, failure::Failure};
+use crate::failure::Failure;
 
 /// The first that tells of brokers whom the cluster has lost touch with.
 const DESCRIBE_CLUSTER_VERSION: i16 = 2;
@@ -27,7 +28,7 @@ pub(super) struct Broker {
 pub(super) async fn find(cluster: &mut Cluster, problems: &mut Vec<String>) -> Vec<Broker> {
     let mut brokers = Vec::new();
     for broker in cluster.metadata.brokers.clone() {
-        let answered = cluster.check(broker.node_id).await;
+        let answered = cluster.check(broker.node_id).await.map_err(Failure::from);
         if let Err(Failure::Told { what, .. }) = &answered {
             problems.push(what.clone());
         }

@@ -1,10 +1,11 @@
 //! Asks every broker whether elections have lost records.
 
 use kafka_protocol::messages::{BrokerId, DescribeLogDirsRequest};
+use tidelog_client::Cluster;
 use tidelog_protocol::loss_report::LossReport;
 
 use super::brokers::Broker;
-use crate::{cluster::Cluster, output::count};
+use crate::output::count;
 
 /// The first version with tagged fields.
 const DESCRIBE_LOG_DIRS_VERSION: i16 = 2;

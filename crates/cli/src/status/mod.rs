@@ -7,10 +7,11 @@ mod partitions;
 
 use clap::Args;
 use serde_json::{Value, json};
+use tidelog_client::Cluster;
 
 use crate::{
     args::{BrokerArgs, Output},
-    cluster::Cluster,
+    cluster::connect,
     failure::{Exit, Failure},
     group::ask::{self, Listed, Listing},
     output::{self, Align, NONE, count, format_table, some_of},
@@ -70,11 +71,11 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
 }
 
 async fn look(args: &StatusArgs) -> Result<Status, Failure> {
-    let mut cluster = match Cluster::connect(&args.brokers).await {
+    let mut cluster = match connect(&args.brokers).await {
         Ok(cluster) => cluster,
         Err(failure) => return Err(explain_silence(failure, args.admin.as_deref()).await),
     };
-    if let Err(failure) = cluster.refresh(None).await {
+    if let Err(failure) = cluster.refresh(None).await.map_err(Failure::from) {
         return Err(explain_silence(failure, args.admin.as_deref()).await);
     }
     let mut problems = Vec::new();

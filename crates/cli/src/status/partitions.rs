@@ -7,11 +7,9 @@ use kafka_protocol::messages::{
     metadata_response::{MetadataResponsePartition, MetadataResponseTopic},
 };
 use serde_json::{Value, json};
+use tidelog_client::Cluster;
 
-use crate::{
-    cluster::Cluster,
-    output::{count, some_of},
-};
+use crate::output::{count, some_of};
 
 /// Topics that are named at most for each kind of problem.
 const TOPICS_MAX: usize = 10;
@@ -52,7 +50,7 @@ pub(super) async fn adding_replicas(cluster: &mut Cluster) -> AddingReplicas {
     let version = cluster.version::<ListPartitionReassignmentsRequest>(0..=0);
     let Some(version) = version.filter(|_| is_needed) else { return adding };
     let request = ListPartitionReassignmentsRequest::default()
-        .with_timeout_ms(cluster.timeout_ms())
+        .with_timeout_ms(cluster.config.timeout_ms())
         .with_topics(None);
     let Ok(response) = cluster.ask(&request, version).await else { return adding };
     for topic in response.topics {

@@ -2,7 +2,7 @@
 
 use kafka_protocol::messages::{CreateTopicsRequest, DeleteTopicsRequest};
 use tidelog_client::{
-    ClientError,
+    ClientError, Cluster,
     requests::{
         CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, NewTopic, create_topic, delete_topic,
     },
@@ -11,7 +11,7 @@ use tidelog_types::ErrorCode;
 
 use super::{CreateArgs, DeleteArgs};
 use crate::{
-    cluster::Cluster,
+    cluster::connect,
     failure::Failure,
     offsets::{Offsets, Partition, reaches_now},
     output::{self, count},
@@ -19,7 +19,7 @@ use crate::{
 };
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     let configs: Vec<(&str, &str)> =
         args.config.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
     for name in &args.topics {
@@ -50,7 +50,7 @@ pub(crate) async fn create_one(
     new: &NewTopic<'_>,
     if_not_exists: bool,
 ) -> Result<bool, Failure> {
-    let request: CreateTopicsRequest = create_topic(new, cluster.timeout_ms());
+    let request: CreateTopicsRequest = create_topic(new, cluster.config.timeout_ms());
     let controller = cluster.controller().await?;
     let what = format!("cannot create topic {}", new.name);
     let response = controller.call(&request, CREATE_TOPICS_VERSION).await;
@@ -76,7 +76,7 @@ pub(crate) async fn create_one(
 }
 
 pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(&args.topics).await?;
     if !args.yes {
         // A partition without a leader may be why the topic goes.
@@ -84,10 +84,10 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         let records = records(&partitions, &starts, &ends);
         let question = format!("Delete {} with {records}?", args.topics.join(", "));
         confirm(&question, "nothing is deleted")?;
-        cluster = Cluster::connect(&args.brokers).await?;
+        cluster = connect(&args.brokers).await?;
     }
     for name in &args.topics {
-        let request: DeleteTopicsRequest = delete_topic(name, cluster.timeout_ms());
+        let request: DeleteTopicsRequest = delete_topic(name, cluster.config.timeout_ms());
         let controller = cluster.controller().await?;
         let what = format!("cannot delete topic {name}");
         let response = controller.call(&request, DELETE_TOPICS_VERSION).await;
@@ -203,7 +203,7 @@ mod tests {
             bootstrap_servers: vec![format!("127.0.0.1:{port}")],
             timeout: Duration::from_secs(5),
         };
-        let mut cluster = Cluster::connect(&brokers).await.expect("a broker");
+        let mut cluster = connect(&brokers).await.expect("a broker");
         let new = NewTopic { name: "t", partitions: -1, replication_factor: -1, configs: &[] };
         let made = create_one(&mut cluster, &new, true).await.expect("it is there soon");
         assert!(!made, "somebody else has made it");
@@ -227,7 +227,7 @@ mod tests {
             bootstrap_servers: vec![format!("127.0.0.1:{port}")],
             timeout: Duration::from_secs(30),
         };
-        let mut cluster = Cluster::connect(&brokers).await.expect("a broker");
+        let mut cluster = connect(&brokers).await.expect("a broker");
         let new =
             NewTopic { name: "n", partitions: -1, replication_factor: replicas, configs: &[] };
         let said = create_one(&mut cluster, &new, false).await.expect_err("refused").to_string();

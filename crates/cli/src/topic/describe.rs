@@ -2,27 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use kafka_protocol::{
-    messages::{
-        DescribeConfigsRequest, describe_configs_request::DescribeConfigsResource,
-        metadata_response::MetadataResponsePartition,
-    },
-    protocol::StrBytes,
+use kafka_protocol::messages::{
+    DescribeConfigsRequest, metadata_response::MetadataResponsePartition,
 };
 use serde_json::{Value, json};
+use tidelog_client::{
+    Cluster,
+    requests::{DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, config_resource},
+};
 
 use super::DescribeArgs;
 use crate::{
     args::Output,
-    cluster::Cluster,
+    cluster::connect,
     failure::Failure,
     offsets::{Offsets, reaches_now},
     output::{self, Align, NONE, count, format_table},
 };
 
-const DESCRIBE_CONFIGS_VERSION: i16 = 1;
-/// What DescribeConfigs calls a topic.
-const TOPIC_RESOURCE: i8 = 2;
 /// What it calls a setting that was made for the topic itself.
 const SET_FOR_TOPIC: i8 = 1;
 
@@ -36,7 +33,7 @@ struct Described<'a> {
 }
 
 pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     cluster.refresh(Some(&args.topics)).await?;
     for name in &args.topics {
         if cluster.partitions(name).is_empty() {
@@ -66,10 +63,7 @@ async fn configs(cluster: &Cluster, topic: &str) -> Result<BTreeMap<String, Stri
     if cluster.version::<DescribeConfigsRequest>(DESCRIBE_CONFIGS_VERSION..=1).is_none() {
         return Ok(BTreeMap::new());
     }
-    let asked = DescribeConfigsResource::default()
-        .with_resource_type(TOPIC_RESOURCE)
-        .with_resource_name(StrBytes::from_string(topic.to_owned()))
-        .with_configuration_keys(None);
+    let asked = config_resource(TOPIC_RESOURCE, topic, None);
     let request = DescribeConfigsRequest::default().with_resources(vec![asked]);
     let answer = cluster.ask(&request, DESCRIBE_CONFIGS_VERSION).await?;
     let configs = answer.results.iter().flat_map(|topic| &topic.configs);

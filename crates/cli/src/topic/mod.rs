@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     args::{BrokerArgs, Output},
-    cluster::Cluster,
+    cluster::connect,
     failure::Failure,
     output::{self, Align},
 };
@@ -109,7 +109,7 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
 }
 
 async fn list(args: &ListArgs) -> Result<(), Failure> {
-    let mut cluster = Cluster::connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     cluster.refresh(None).await?;
     let shown = cluster.metadata.topics.iter().filter(|topic| args.internal || !topic.is_internal);
     let mut topics: Vec<(&str, usize, usize, bool)> = shown

@@ -2,18 +2,15 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kafka_protocol::{
-    messages::{BrokerId, MetadataRequest},
-    protocol::StrBytes,
-};
-use tidelog_client::{
-    Client, ClientError, connect,
-    requests::{METADATA_VERSION, server_of},
-};
+use kafka_protocol::{messages::BrokerId, protocol::StrBytes};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::Cluster;
-use crate::failure::{Exit, Failure};
+use super::{Cluster, ClusterError};
+use crate::{
+    Client, ClientError,
+    connect::connect,
+    requests::{METADATA_VERSION, metadata_of, server_of},
+};
 
 /// How soon a broker answers that is well.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
@@ -23,7 +20,7 @@ const STRANGER_PATIENCE: Duration = Duration::from_secs(2);
 impl Cluster {
     /// Whether a broker answers soon, as one of this cluster. One that doesn't is asked for nothing
     /// else: the process may stand still while the system still accepts connections for it.
-    pub async fn check(&mut self, id: BrokerId) -> Result<(), Failure> {
+    pub async fn check(&mut self, id: BrokerId) -> Result<(), ClusterError> {
         let client = self.broker(id).await?;
         let why = match timeout(ANSWER_PATIENCE, cluster_id(&client)).await {
             Ok(Ok(found)) => match self.differs_from(found) {
@@ -44,7 +41,7 @@ impl Cluster {
             Ok(Err(error)) => return Err(self.unanswered(id, &error)),
         };
         self.unusable.insert(id.0, why.clone());
-        Err(Failure::new(Exit::NoAnswer, why))
+        Err(ClusterError::Unavailable(why))
     }
 
     /// Says which servers belong to other clusters: of the command line, and where brokers are
@@ -82,8 +79,5 @@ impl Cluster {
 }
 
 async fn cluster_id(client: &Client) -> Result<Option<StrBytes>, ClientError> {
-    let request = MetadataRequest::default()
-        .with_topics(Some(Vec::new()))
-        .with_allow_auto_topic_creation(false);
-    Ok(client.call(&request, METADATA_VERSION).await?.cluster_id)
+    Ok(client.call(&metadata_of(Some(&[])), METADATA_VERSION).await?.cluster_id)
 }
