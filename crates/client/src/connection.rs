@@ -114,8 +114,7 @@ pub struct ServedVersions(BTreeMap<i16, RangeInclusive<i16>>);
 struct Call {
     frame: Bytes,
     correlation_id: i32,
-    /// `None` where no answer is expected.
-    answer: Option<Answer>,
+    answer: Answer,
 }
 
 type Answer = oneshot::Sender<Result<Bytes, Arc<io::Error>>>;
@@ -160,19 +159,10 @@ impl Client {
         request: &R,
         version: i16,
     ) -> Result<R::Response, ClientError> {
-        let (frame, correlation_id) = self.encode(request, version)?;
+        let correlation_id = self.correlation_ids.fetch_add(1, Ordering::Relaxed);
+        let frame = encode_request(request, version, correlation_id, &self.config.client_id)?;
         let answer = self.exchange(frame, correlation_id).await?;
         decode_response::<R>(answer, version)
-    }
-
-    /// Sends a request that gets no response, such as Produce with `acks=0`.
-    ///
-    /// # Errors
-    /// [`ClientError::Unencodable`] or [`ClientError::Disconnected`].
-    pub async fn send<R: Request>(&self, request: &R, version: i16) -> Result<(), ClientError> {
-        let (frame, correlation_id) = self.encode(request, version)?;
-        let call = Call { frame, correlation_id, answer: None };
-        self.calls.send(call).await.map_err(|_| gone())
     }
 
     /// Sends a frame as it is, length included, whose header carries `correlation_id`, and returns
@@ -182,7 +172,7 @@ impl Client {
     /// [`ClientError::Disconnected`] or [`ClientError::TimedOut`].
     pub async fn exchange(&self, frame: Bytes, correlation_id: i32) -> Result<Bytes, ClientError> {
         let (answer, answered) = oneshot::channel();
-        let call = Call { frame, correlation_id, answer: Some(answer) };
+        let call = Call { frame, correlation_id, answer };
         let exchange = async {
             self.calls.send(call).await.map_err(|_| gone())?;
             answered.await.map_err(|_| gone())?.map_err(ClientError::Disconnected)
@@ -208,12 +198,6 @@ impl Client {
     /// Whether the broker knows a request at all.
     pub async fn serves<R: Request>(&self) -> Result<bool, ClientError> {
         Ok(self.served_versions().await?.0.contains_key(&R::KEY))
-    }
-
-    fn encode<R: Request>(&self, request: &R, version: i16) -> Result<(Bytes, i32), ClientError> {
-        let correlation_id = self.correlation_ids.fetch_add(1, Ordering::Relaxed);
-        let frame = encode_request(request, version, correlation_id, &self.config.client_id)?;
-        Ok((frame, correlation_id))
     }
 }
 
@@ -321,7 +305,7 @@ fn take_calls(
         match calls.poll_recv(cx) {
             Poll::Ready(Some(call)) => {
                 wire.push(call.frame);
-                in_flight.extend(call.answer.map(|answer| (call.correlation_id, answer)));
+                in_flight.push_back((call.correlation_id, call.answer));
             }
             Poll::Ready(None) => return true,
             Poll::Pending => return false,

@@ -3,7 +3,6 @@
 use std::{
     cell::RefCell,
     collections::VecDeque,
-    future::poll_fn,
     io::{self, IoSlice},
     net::SocketAddr,
     task::{Context, Poll, ready},
@@ -53,19 +52,13 @@ impl Wire {
     pub async fn connect(address: SocketAddr, response_bytes_max: usize) -> io::Result<Wire> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
-        Ok(Wire::new(socket, response_bytes_max))
-    }
-
-    /// Uses a connected socket.
-    #[must_use]
-    pub fn new(socket: TcpStream, response_bytes_max: usize) -> Wire {
         let incoming = Incoming::new(response_bytes_max);
-        Wire { socket, outgoing: VecDeque::new(), position: 0, incoming }
+        Ok(Wire { socket, outgoing: VecDeque::new(), position: 0, incoming })
     }
 
     /// The socket itself, for its options.
     #[must_use]
-    pub fn socket(&self) -> &TcpStream {
+    pub(crate) fn socket(&self) -> &TcpStream {
         &self.socket
     }
 
@@ -119,27 +112,6 @@ impl Wire {
                 read => return Poll::Ready(read),
             }
         }
-    }
-
-    /// Sends what was pushed.
-    ///
-    /// # Errors
-    /// As [`Wire::poll_flush`].
-    pub async fn flush(&mut self) -> io::Result<()> {
-        poll_fn(|cx| self.poll_flush(cx)).await
-    }
-
-    /// Sends what was pushed and waits for the next response. Only for clients with one request
-    /// in flight: of several responses in one read, the last is returned.
-    ///
-    /// # Errors
-    /// As [`Wire::poll_frames`].
-    pub async fn exchange(&mut self) -> io::Result<Bytes> {
-        self.flush().await?;
-        let mut answer = None;
-        let mut on_frame = |bytes: &[u8]| answer = Some(Bytes::copy_from_slice(bytes));
-        while poll_fn(|cx| self.poll_frames(cx, &mut on_frame)).await? == 0 {}
-        answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
     fn write(&self) -> io::Result<usize> {
