@@ -58,7 +58,7 @@ type Waiting = Pin<Box<dyn Future<Output = Handled> + Send>>;
 /// The task of one connection. Ends when the connection has.
 pub(crate) struct Connection<S: Service> {
     socket: Socket,
-    info: ConnectionInfo,
+    info: Arc<ConnectionInfo>,
     service: Arc<S>,
     notes: Arc<S::Notes>,
     listener: Arc<ListenerState>,
@@ -114,7 +114,7 @@ impl<S: Service> Connection<S> {
         listener.opened();
         Connection {
             socket,
-            info,
+            info: Arc::new(info),
             service,
             notes: Arc::default(),
             listener,

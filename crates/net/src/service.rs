@@ -27,7 +27,7 @@ pub trait Service: Send + Sync + 'static {
     /// `now` is when it was taken.
     fn handle(
         &self,
-        connection: &ConnectionInfo,
+        connection: &Arc<ConnectionInfo>,
         notes: &Arc<Self::Notes>,
         frame: Bytes,
         now: Instant,

@@ -258,7 +258,7 @@ impl Mock {
 impl Service for Mock {
     type Notes = ();
 
-    fn handle(&self, _: &ConnectionInfo, _: &Arc<()>, frame: Bytes, _: Instant) -> Handled {
+    fn handle(&self, _: &Arc<ConnectionInfo>, _: &Arc<()>, frame: Bytes, _: Instant) -> Handled {
         let (header, body) = decode_request_header(frame).expect("a good header");
         let answer = match header.api_key {
             ApiKey::Produce => return self.produce(&header, body),

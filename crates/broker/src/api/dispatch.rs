@@ -2,15 +2,12 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use tidelog_net::{
-    ReplyBudget,
-    service::{ConnectionInfo, Handled, Phase, Service},
-};
+use tidelog_net::service::{ConnectionInfo, Handled, Phase, Service};
 use tidelog_protocol::{ApiKey, RequestError, header::decode_request_header, request};
 use tracing::debug;
 
@@ -27,9 +24,12 @@ use super::{
         offset_delete, offset_fetch, offset_for_leader_epoch, produce, raft_voters, reassignments,
         sync_group, transactions, unregister_broker, update_features,
     },
-    request_context::{RequestContext, close_reason},
+    request_context::{ClientConnection, Origin, RequestContext, close_reason},
 };
 use crate::{metadata::controller_handle::FailureSlot, partition::rejected_batches::Refusals};
+
+/// The signature of every handler. The last argument is the request's body.
+type Handler = fn(&Arc<Broker>, RequestContext, Bytes) -> Result<Handled, RequestError>;
 
 /// A broker as a listener's connections see it.
 pub struct BrokerService(pub Arc<Broker>);
@@ -53,12 +53,13 @@ impl Service for BrokerService {
 
     fn handle(
         &self,
-        connection: &ConnectionInfo,
+        connection: &Arc<ConnectionInfo>,
         refusals: &Arc<Refusals>,
         frame: Bytes,
         now: Instant,
     ) -> Handled {
-        match dispatch(&self.0, (connection, refusals), frame, now) {
+        let (info, refusals) = (Arc::clone(connection), Arc::clone(refusals));
+        match dispatch(&self.0, ClientConnection { info, refusals }, frame, now) {
             Ok(handled) => handled,
             Err(error) => {
                 debug!(peer = %connection.peer, %error, "closing a connection");
@@ -70,23 +71,23 @@ impl Service for BrokerService {
 
 fn dispatch(
     broker: &Arc<Broker>,
-    (connection, refusals): (&ConnectionInfo, &Arc<Refusals>),
+    connection: ClientConnection,
     frame: Bytes,
     now: Instant,
 ) -> Result<Handled, RequestError> {
     let bytes = frame.len();
-    let original = Original::keep(broker, connection, &frame);
+    let original = Original::keep(broker, &frame);
     let (header, body) = decode_request_header(frame)?;
     let api_key = header.api_key;
     broker.metrics.api(api_key).received(bytes);
-    let mut context = RequestContext::new(header, Arc::clone(&connection.listener), now);
+    let mut context = RequestContext::new(header, Origin::Connection(connection), now);
     match original {
         Some(original) if forwarding::is_for_leader(api_key) => {
             return forwarding::to_controller(broker, context, original);
         }
         original => context.original = original,
     }
-    handle(broker, context, connection, refusals, body)
+    handle(broker, context, body)
 }
 
 /// Handles a request that came to another broker, whose client is at `client`.
@@ -103,10 +104,10 @@ pub(crate) fn handle_forwarded(
         return Err(RequestError::NotServed { api_key, api_version });
     }
     broker.metrics.api(header.api_key).received(body.len());
-    let mut context = RequestContext::new(header, listener.into(), Instant::now());
+    let origin = Origin::Forwarded { listener: listener.into(), client };
+    let mut context = RequestContext::new(header, origin, Instant::now());
     context.failure_slot = Some(Arc::clone(failure_slot));
-    let connection = connection_to(&context, client);
-    handle(broker, context, &connection, &Arc::default(), body)
+    handle(broker, context, body)
 }
 
 /// Handles a request on this node although it was kept for forwarding.
@@ -114,110 +115,83 @@ pub(crate) fn handle_again(
     broker: &Arc<Broker>,
     context: RequestContext,
     frame: Bytes,
-    client: SocketAddr,
 ) -> Result<Handled, RequestError> {
     let (_, body) = decode_request_header(frame)?;
-    let connection = connection_to(&context, client);
-    handle(broker, context, &connection, &Arc::default(), body)
-}
-
-/// The connection as far as requests that are forwarded look at it: none has a large reply.
-fn connection_to(context: &RequestContext, client: SocketAddr) -> ConnectionInfo {
-    ConnectionInfo {
-        id: 0,
-        listener: Arc::clone(&context.listener),
-        peer: client,
-        local: client,
-        replies: ReplyBudget::unshared(u64::MAX),
-        software: OnceLock::new(),
-    }
+    handle(broker, context, body)
 }
 
 fn handle(
     broker: &Arc<Broker>,
     context: RequestContext,
-    connection: &ConnectionInfo,
-    refusals: &Arc<Refusals>,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
-    let peer = connection.peer;
-    match context.header.api_key {
-        ApiKey::Produce => produce::handle(broker, context, refusals, body),
-        ApiKey::Fetch => fetch::handle(broker, context, connection, body),
-        ApiKey::ListOffsets => list_offsets::handle(broker, context, body),
-        ApiKey::Metadata => metadata::handle(broker, context, connection, refusals, body),
-        ApiKey::OffsetCommit => offset_commit::handle(broker, context, body),
-        ApiKey::OffsetFetch => offset_fetch::handle(broker, context, body),
-        ApiKey::FindCoordinator => find_coordinator::handle(broker, context, peer, refusals, body),
-        ApiKey::JoinGroup => join_group::handle(broker, context, peer, body),
-        ApiKey::Heartbeat => heartbeat::handle(broker, context, body),
-        ApiKey::LeaveGroup => leave_group::handle(broker, context, body),
-        ApiKey::SyncGroup => sync_group::handle(broker, context, body),
-        ApiKey::DescribeGroups => describe_groups::handle(broker, context, body),
-        ApiKey::ListGroups => list_groups::handle(broker, context, body),
-        ApiKey::ApiVersions => api_versions::handle(broker, &context, connection, body),
-        ApiKey::CreateTopics => create_topics::handle(broker, context, body),
-        ApiKey::DeleteTopics => delete_topics::handle(broker, context, body),
-        ApiKey::InitProducerId => init_producer_id::handle(broker, context, peer, refusals, body),
-        ApiKey::OffsetForLeaderEpoch => offset_for_leader_epoch::handle(broker, &context, body),
-        ApiKey::DescribeConfigs => describe_configs::handle(broker, &context, body),
-        ApiKey::DescribeCluster => describe_cluster::handle(broker, &context, body),
-        ApiKey::DeleteRecords => delete_records::handle(broker, context, body),
-        ApiKey::AlterConfigs => alter_configs::handle(broker, context, body),
-        ApiKey::DescribeLogDirs => describe_log_dirs::handle(broker, &context, body),
-        ApiKey::CreatePartitions => create_partitions::handle(broker, context, body),
-        ApiKey::DeleteGroups => delete_groups::handle(broker, context, body),
-        ApiKey::IncrementalAlterConfigs => incremental_alter_configs::handle(broker, context, body),
-        ApiKey::OffsetDelete => offset_delete::handle(broker, context, body),
-        ApiKey::DescribeQuorum => describe_quorum::handle(broker, &context, body),
-        ApiKey::UpdateFeatures => update_features::handle(broker, context, body),
-        ApiKey::DescribeProducers => describe_producers::handle(broker, context, connection, body),
-        ApiKey::ListConfigResources => list_config_resources::handle(broker, &context, body),
-        ApiKey::DescribeTopicPartitions => {
-            describe_topic_partitions::handle(broker, &context, body)
-        }
-        ApiKey::SaslHandshake => authentication::sasl_handshake(broker, &context, connection, body),
-        ApiKey::SaslAuthenticate => authentication::sasl_authenticate(broker, &context, body),
-        ApiKey::CreateDelegationToken => authentication::create_token(broker, &context, body),
-        ApiKey::RenewDelegationToken => authentication::renew_token(broker, &context, body),
-        ApiKey::ExpireDelegationToken => authentication::expire_token(broker, &context, body),
-        ApiKey::DescribeDelegationToken => authentication::describe_tokens(broker, &context, body),
-        ApiKey::DescribeUserScramCredentials => {
-            authentication::describe_credentials(broker, &context, body)
-        }
-        ApiKey::AlterUserScramCredentials => {
-            authentication::alter_credentials(broker, &context, body)
-        }
-        ApiKey::DescribeAcls => acls::describe(broker, &context, body),
-        ApiKey::CreateAcls => acls::create(broker, &context, body),
-        ApiKey::DeleteAcls => acls::delete(broker, &context, body),
-        ApiKey::DescribeClientQuotas => client_quotas::describe(broker, &context, body),
-        ApiKey::AlterClientQuotas => client_quotas::alter(broker, &context, body),
-        ApiKey::AddPartitionsToTxn => transactions::add_partitions(broker, &context, body),
-        ApiKey::AddOffsetsToTxn => transactions::add_offsets(broker, &context, body),
-        ApiKey::EndTxn => transactions::end(broker, &context, body),
-        ApiKey::TxnOffsetCommit => transactions::commit_offsets(broker, &context, body),
-        ApiKey::DescribeTransactions => transactions::describe(broker, &context, body),
-        ApiKey::ListTransactions => transactions::list(broker, &context, body),
-        ApiKey::ElectLeaders => elect_leaders::handle(broker, context, body),
-        ApiKey::AlterPartitionReassignments => reassignments::alter(broker, context, body),
-        ApiKey::ListPartitionReassignments => reassignments::list(broker, &context, body),
-        ApiKey::AlterReplicaLogDirs => alter_replica_log_dirs::handle(broker, &context, body),
-        ApiKey::UnregisterBroker => unregister_broker::handle(broker, context, body),
-        ApiKey::AddRaftVoter => raft_voters::add(broker, context, body),
-        ApiKey::RemoveRaftVoter => raft_voters::remove(broker, context, body),
-        ApiKey::ConsumerGroupDescribe => {
-            newer_groups::describe_consumer_groups(broker, &context, body)
-        }
-        ApiKey::ShareGroupDescribe => newer_groups::describe_share_groups(broker, &context, body),
-        ApiKey::StreamsGroupDescribe => {
-            newer_groups::describe_streams_groups(broker, &context, body)
-        }
-        ApiKey::DescribeShareGroupOffsets => {
-            newer_groups::describe_share_offsets(broker, &context, body)
-        }
-        ApiKey::DeleteShareGroupOffsets => {
-            newer_groups::delete_share_offsets(broker, &context, body)
-        }
+    handler_for(context.header.api_key)(broker, context, body)
+}
+
+fn handler_for(api_key: ApiKey) -> Handler {
+    match api_key {
+        ApiKey::Produce => produce::handle,
+        ApiKey::Fetch => fetch::handle,
+        ApiKey::ListOffsets => list_offsets::handle,
+        ApiKey::Metadata => metadata::handle,
+        ApiKey::OffsetCommit => offset_commit::handle,
+        ApiKey::OffsetFetch => offset_fetch::handle,
+        ApiKey::FindCoordinator => find_coordinator::handle,
+        ApiKey::JoinGroup => join_group::handle,
+        ApiKey::Heartbeat => heartbeat::handle,
+        ApiKey::LeaveGroup => leave_group::handle,
+        ApiKey::SyncGroup => sync_group::handle,
+        ApiKey::DescribeGroups => describe_groups::handle,
+        ApiKey::ListGroups => list_groups::handle,
+        ApiKey::ApiVersions => api_versions::handle,
+        ApiKey::CreateTopics => create_topics::handle,
+        ApiKey::DeleteTopics => delete_topics::handle,
+        ApiKey::InitProducerId => init_producer_id::handle,
+        ApiKey::OffsetForLeaderEpoch => offset_for_leader_epoch::handle,
+        ApiKey::DescribeConfigs => describe_configs::handle,
+        ApiKey::DescribeCluster => describe_cluster::handle,
+        ApiKey::DeleteRecords => delete_records::handle,
+        ApiKey::AlterConfigs => alter_configs::handle,
+        ApiKey::DescribeLogDirs => describe_log_dirs::handle,
+        ApiKey::CreatePartitions => create_partitions::handle,
+        ApiKey::DeleteGroups => delete_groups::handle,
+        ApiKey::IncrementalAlterConfigs => incremental_alter_configs::handle,
+        ApiKey::OffsetDelete => offset_delete::handle,
+        ApiKey::DescribeQuorum => describe_quorum::handle,
+        ApiKey::UpdateFeatures => update_features::handle,
+        ApiKey::DescribeProducers => describe_producers::handle,
+        ApiKey::ListConfigResources => list_config_resources::handle,
+        ApiKey::DescribeTopicPartitions => describe_topic_partitions::handle,
+        ApiKey::SaslHandshake => authentication::sasl_handshake,
+        ApiKey::SaslAuthenticate => authentication::sasl_authenticate,
+        ApiKey::CreateDelegationToken => authentication::create_token,
+        ApiKey::RenewDelegationToken => authentication::renew_token,
+        ApiKey::ExpireDelegationToken => authentication::expire_token,
+        ApiKey::DescribeDelegationToken => authentication::describe_tokens,
+        ApiKey::DescribeUserScramCredentials => authentication::describe_credentials,
+        ApiKey::AlterUserScramCredentials => authentication::alter_credentials,
+        ApiKey::DescribeAcls => acls::describe,
+        ApiKey::CreateAcls => acls::create,
+        ApiKey::DeleteAcls => acls::delete,
+        ApiKey::DescribeClientQuotas => client_quotas::describe,
+        ApiKey::AlterClientQuotas => client_quotas::alter,
+        ApiKey::AddPartitionsToTxn => transactions::add_partitions,
+        ApiKey::AddOffsetsToTxn => transactions::add_offsets,
+        ApiKey::EndTxn => transactions::end,
+        ApiKey::TxnOffsetCommit => transactions::commit_offsets,
+        ApiKey::DescribeTransactions => transactions::describe,
+        ApiKey::ListTransactions => transactions::list,
+        ApiKey::ElectLeaders => elect_leaders::handle,
+        ApiKey::AlterPartitionReassignments => reassignments::alter,
+        ApiKey::ListPartitionReassignments => reassignments::list,
+        ApiKey::AlterReplicaLogDirs => alter_replica_log_dirs::handle,
+        ApiKey::UnregisterBroker => unregister_broker::handle,
+        ApiKey::AddRaftVoter => raft_voters::add,
+        ApiKey::RemoveRaftVoter => raft_voters::remove,
+        ApiKey::ConsumerGroupDescribe => newer_groups::describe_consumer_groups,
+        ApiKey::ShareGroupDescribe => newer_groups::describe_share_groups,
+        ApiKey::StreamsGroupDescribe => newer_groups::describe_streams_groups,
+        ApiKey::DescribeShareGroupOffsets => newer_groups::describe_share_offsets,
+        ApiKey::DeleteShareGroupOffsets => newer_groups::delete_share_offsets,
     }
 }

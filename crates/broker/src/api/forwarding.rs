@@ -2,13 +2,12 @@
 //! what it led to: a topic that was created can be used here at once.
 
 use std::{
-    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use tidelog_net::service::{CloseReason, ConnectionInfo, Handled};
+use tidelog_net::service::{CloseReason, Handled};
 use tidelog_peers::{Answer, AskError, Request};
 use tidelog_protocol::{ApiKey, Outgoing, RequestError};
 use tidelog_types::ErrorCode;
@@ -20,7 +19,7 @@ use super::{
     dispatch,
     peer_service::complete,
     pending_reply::{self, PATIENCE, park},
-    request_context::{RequestContext, close_reason},
+    request_context::{Origin, RequestContext, close_reason},
 };
 use crate::{
     lifecycle::Cluster,
@@ -44,19 +43,18 @@ enum Planner {
 #[derive(Debug, Clone)]
 pub(crate) struct Original {
     frame: Bytes,
-    client: SocketAddr,
 }
 
 impl Original {
     /// Keeps a request that the metadata leader may have to answer; `None` for others.
-    pub fn keep(broker: &Broker, connection: &ConnectionInfo, frame: &Bytes) -> Option<Original> {
+    pub fn keep(broker: &Broker, frame: &Bytes) -> Option<Original> {
         let cluster = broker.cluster.as_ref()?;
         let is_kept = match planner(api_key_of(frame)?) {
             Planner::Leader => true, // this node may lose the leadership before it has planned
             Planner::Perhaps => !cluster.leads(),
             Planner::Anybody => false,
         };
-        is_kept.then(|| Original { frame: frame.clone(), client: connection.peer })
+        is_kept.then(|| Original { frame: frame.clone() })
     }
 }
 
@@ -137,7 +135,7 @@ pub(crate) fn to_controller(
     }
     let (mut local, failure_slot) = (context.clone(), FailureSlot::default());
     local.failure_slot = Some(Arc::clone(&failure_slot));
-    let handled = dispatch::handle_again(broker, local, original.frame.clone(), original.client)?;
+    let handled = dispatch::handle_again(broker, local, original.frame.clone())?;
     let broker = Arc::clone(broker);
     Ok(respond_later(cluster, async move {
         let response = complete(handled).await;
@@ -188,7 +186,10 @@ async fn answer(
         // Its own handler knows how to say so.
         Err(code) => {
             context.refusal = Some(code);
-            let refused = dispatch::handle_again(broker, context, original.frame, original.client);
+            // Like the controller's response, this one doesn't depend on the connection's state.
+            let (listener, client) = (Arc::clone(context.listener()), context.client_address());
+            context.origin = Origin::Forwarded { listener, client };
+            let refused = dispatch::handle_again(broker, context, original.frame);
             complete(refused.map_err(|error| close_reason(&error))?).await
         }
     }
@@ -204,8 +205,8 @@ async fn ask(
     loop {
         let request = Request::Forward {
             frame: original.frame.clone(),
-            listener: context.listener.to_string(),
-            client: original.client,
+            listener: context.listener().to_string(),
+            client: context.client_address(),
         };
         match cluster.peers.ask_leader(request, deadline).await {
             Ok(Answer::Forwarded { frame, index }) => {

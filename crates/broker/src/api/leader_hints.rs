@@ -75,7 +75,7 @@ impl Hints {
         let registration = topic_of(&image, topic)?.partition(index)?;
         // Whoever refuses as this broker does doesn't know who leads.
         let leader_id = registration.leader.filter(|id| *id != broker.identity.node_id)?;
-        image.cluster().endpoint(leader_id, &context.listener)?;
+        image.cluster().endpoint(leader_id, context.listener())?;
         self.leaders.insert(leader_id);
         Some(CurrentLeader { leader_id, leader_epoch: registration.leader_epoch })
     }
@@ -87,7 +87,7 @@ impl Hints {
         let image = newest_image(broker);
         let endpoint = |node_id: BrokerId| {
             let registered = image.cluster().broker(node_id)?;
-            let endpoint = registered.endpoint(&context.listener)?;
+            let endpoint = registered.endpoint(context.listener())?;
             let (host, port) = (endpoint.host.clone(), i32::from(endpoint.port));
             Some(NodeEndpoint { node_id, host, port, rack: registered.rack.clone() })
         };

@@ -60,7 +60,7 @@ impl Nearby {
         };
         let brokers = (follower_reads == FollowerReads::InSync).then(|| {
             let (image, me) = (broker.image.load(), broker.identity.node_id);
-            in_rack(&image, me, &context.listener, &request.rack_id)
+            in_rack(&image, me, context.listener(), &request.rack_id)
         });
         Nearby { follower_reads, brokers: brokers.unwrap_or_default() }
     }

@@ -1,15 +1,18 @@
 //! What a handler knows of the request it answers, and how it answers.
 
-use std::{sync::Arc, time::Instant};
+use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use kafka_protocol::protocol::{Encodable, StrBytes};
-use tidelog_net::service::{CloseReason, Handled, Reply};
+use tidelog_net::service::{CloseReason, ConnectionInfo, Handled, Reply};
 use tidelog_protocol::{Outgoing, RequestError, RequestHeader, response};
 use tidelog_types::ErrorCode;
 use tracing::error;
 
 use super::forwarding::Original;
-use crate::{metadata::controller_handle::FailureSlot, metrics::BrokerMetrics};
+use crate::{
+    metadata::controller_handle::FailureSlot, metrics::BrokerMetrics,
+    partition::rejected_batches::Refusals,
+};
 
 /// Topics, partitions or other things that one request decoded by the codec may be about.
 const ITEMS_MAX: usize = 100_000;
@@ -21,8 +24,8 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 pub(crate) struct RequestContext {
     /// Which API, in which version, and the client's number for it.
     pub header: RequestHeader,
-    /// The listener it came in by, which decides what addresses the client is told.
-    pub listener: Arc<str>,
+    /// The client's connection, or what a forwarding broker reported about it.
+    pub origin: Origin,
     /// Kept for as long as the metadata leader may have to answer it.
     pub original: Option<Original>,
     /// Why nothing can be changed for this request: the metadata leader did not answer it.
@@ -32,16 +35,72 @@ pub(crate) struct RequestContext {
     started: Instant,
 }
 
+/// How a request reached this broker.
+#[derive(Debug, Clone)]
+pub(crate) enum Origin {
+    /// On a client's connection to this broker.
+    Connection(ClientConnection),
+    /// Through forwarding. Only the client's listener and address are known.
+    Forwarded { listener: Arc<str>, client: SocketAddr },
+}
+
+/// A client's connection and the state that the broker keeps for it.
+#[derive(Debug, Clone)]
+pub(crate) struct ClientConnection {
+    pub info: Arc<ConnectionInfo>,
+    pub refusals: Arc<Refusals>,
+}
+
 impl RequestContext {
     /// A request that was taken from its connection at `started`.
-    pub fn new(header: RequestHeader, listener: Arc<str>, started: Instant) -> RequestContext {
+    pub fn new(header: RequestHeader, origin: Origin, started: Instant) -> RequestContext {
         RequestContext {
             header,
-            listener,
+            origin,
             original: None,
             refusal: None,
             failure_slot: None,
             started,
+        }
+    }
+
+    /// The listener it came in by, which decides what addresses the client is told.
+    pub fn listener(&self) -> &Arc<str> {
+        match &self.origin {
+            Origin::Connection(connection) => &connection.info.listener,
+            Origin::Forwarded { listener, .. } => listener,
+        }
+    }
+
+    /// The client's address.
+    pub fn client_address(&self) -> SocketAddr {
+        match &self.origin {
+            Origin::Connection(connection) => connection.info.peer,
+            Origin::Forwarded { client, .. } => *client,
+        }
+    }
+
+    /// The client library and its version, if the client has named them on this connection.
+    pub fn client_software(&self) -> Option<&str> {
+        match &self.origin {
+            Origin::Connection(connection) => connection.info.software.get().map(|name| &**name),
+            Origin::Forwarded { .. } => None,
+        }
+    }
+
+    /// The client's connection. Only for handlers of APIs that are never forwarded.
+    pub fn connection(&self) -> &ClientConnection {
+        match &self.origin {
+            Origin::Connection(connection) => connection,
+            Origin::Forwarded { .. } => unreachable!("dispatch rejects this API when forwarded"),
+        }
+    }
+
+    /// As [`Refusals::note_cut_off`]. A forwarded request has no connection to close.
+    pub fn note_cut_off(&self) -> Result<(), CloseReason> {
+        match &self.origin {
+            Origin::Connection(connection) => connection.refusals.note_cut_off(),
+            Origin::Forwarded { .. } => Ok(()),
         }
     }
 

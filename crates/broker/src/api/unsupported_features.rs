@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use tidelog_net::{ClientLog, ConnectionInfo};
+use tidelog_net::ClientLog;
 use tracing::{field, info};
 
 use super::request_context::{RequestContext, message};
@@ -27,13 +27,13 @@ impl Absent {
     }
 
     /// A client is set to log in, which it cannot do here.
-    pub fn login_asked_for(&self, client: &ConnectionInfo, context: &RequestContext, how: &str) {
-        let peer = client.peer;
+    pub fn login_asked_for(&self, context: &RequestContext, how: &str) {
+        let peer = context.client_address();
         let Some(suppressed) = self.logins.may_tell(peer.ip(), (), Instant::now()) else { return };
         // In quotes, because a client may say anything.
         let quoted = |text: &str| field::debug(message(text.to_owned()).to_string());
         let client_id = context.header.client_id.as_ref().map(|id| quoted(id));
-        let software = client.software.get().map(|name| &**name);
+        let software = context.client_software();
         info!(
             %peer, client_id, software, mechanism = quoted(how), suppressed,
             "a client logs in with SASL, and this listener has no logins: set the client's \

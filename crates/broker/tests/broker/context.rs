@@ -57,6 +57,8 @@ pub struct BrokerTest {
     /// What its connections' replies may hold.
     pub replies: Arc<ReplyBudget>,
     service: BrokerService,
+    /// The default listener's name. Shared, because the allocation counts include this harness.
+    listener: Arc<str>,
     /// What the broker notes of the connection that is asked by.
     pub notes: Arc<<BrokerService as Service>::Notes>,
     /// The client library that this connection has named.
@@ -151,6 +153,7 @@ impl BrokerTest {
             broker,
             replies,
             service,
+            listener: "PLAINTEXT".into(),
             notes,
             software,
             registry,
@@ -204,7 +207,7 @@ impl BrokerTest {
 
     /// As [`BrokerTest::call`], on a connection to the listener of this name.
     pub fn call_by<R: Request>(&self, listener: &str, version: i16, request: &R) -> R::Response {
-        let handled = self.send_frame_by(listener, encode(version, request));
+        let handled = self.send_frame_by(listener.into(), encode(version, request));
         let answer = resolve(handled).expect("the connection stays").expect("an answer");
         decode::<R>(version, answer)
     }
@@ -216,15 +219,15 @@ impl BrokerTest {
 
     /// Hands bytes in.
     pub fn send_frame(&self, frame: Bytes) -> Handled {
-        self.send_frame_by("PLAINTEXT", frame)
+        self.send_frame_by(Arc::clone(&self.listener), frame)
     }
 
-    fn send_frame_by(&self, listener: &str, frame: Bytes) -> Handled {
+    fn send_frame_by(&self, listener: Arc<str>, frame: Bytes) -> Handled {
         let address = "127.0.0.1:1".parse().expect("an address");
-        let (listener, replies) = (listener.into(), Arc::clone(&self.replies));
+        let replies = Arc::clone(&self.replies);
         let software = self.software.clone();
         let (id, peer, local) = (1, address, address);
-        let connection = ConnectionInfo { id, listener, peer, local, replies, software };
+        let connection = Arc::new(ConnectionInfo { id, listener, peer, local, replies, software });
         self.service.handle(&connection, &self.notes, frame, Instant::now())
     }
 

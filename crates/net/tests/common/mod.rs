@@ -145,7 +145,7 @@ impl Obedient {
 impl Service for Obedient {
     type Notes = ();
 
-    fn handle(&self, _: &ConnectionInfo, _: &Arc<()>, frame: Bytes, _: Instant) -> Handled {
+    fn handle(&self, _: &Arc<ConnectionInfo>, _: &Arc<()>, frame: Bytes, _: Instant) -> Handled {
         self.frame_bytes.fetch_add(frame.len(), Ordering::SeqCst);
         let number = |at: usize| i32::from_be_bytes(frame[at..at + 4].try_into().expect("four"));
         let (correlation_id, code, argument) = (number(4), frame[8], number(9));

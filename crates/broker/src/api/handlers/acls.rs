@@ -1,5 +1,7 @@
 //! DescribeAcls, CreateAcls, DeleteAcls: there is no authorizer, and so no rules for access.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
@@ -22,25 +24,25 @@ fn refusal(broker: &Broker, context: &RequestContext) -> (i16, Option<StrBytes>)
 }
 
 pub(crate) fn describe(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let _: DescribeAclsRequest = request::decode(context.version(), body)?;
-    let (code, text) = refusal(broker, context);
+    let (code, text) = refusal(broker, &context);
     let response = DescribeAclsResponse::default().with_error_code(code).with_error_message(text);
     Ok(context.answer(&broker.metrics, &response))
 }
 
 pub(crate) fn create(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: CreateAclsRequest = request::decode(context.version(), body)?;
     context.check_items(request.creations.len())?;
     let results = request.creations.iter().map(|_| {
-        let (code, text) = refusal(broker, context);
+        let (code, text) = refusal(broker, &context);
         AclCreationResult::default().with_error_code(code).with_error_message(text)
     });
     let response = CreateAclsResponse::default().with_results(results.collect());
@@ -48,14 +50,14 @@ pub(crate) fn create(
 }
 
 pub(crate) fn delete(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DeleteAclsRequest = request::decode(context.version(), body)?;
     context.check_items(request.filters.len())?;
     let results = request.filters.iter().map(|_| {
-        let (code, text) = refusal(broker, context);
+        let (code, text) = refusal(broker, &context);
         DeleteAclsFilterResult::default().with_error_code(code).with_error_message(text)
     });
     let response = DeleteAclsResponse::default().with_filter_results(results.collect());

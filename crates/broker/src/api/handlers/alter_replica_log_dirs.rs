@@ -1,7 +1,7 @@
 //! AlterReplicaLogDirs: a partition is to move to another of a broker's directories (KIP-113), of
 //! which there is one.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
@@ -19,8 +19,8 @@ use crate::api::{
 };
 
 pub(crate) fn handle(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: AlterReplicaLogDirsRequest = request::decode(context.version(), body)?;

@@ -1,8 +1,10 @@
 //! ApiVersions: what is served, from the table that the dispatcher's match is made of.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tidelog_metadata::control::features::FEATURES;
-use tidelog_net::service::{CloseReason, ConnectionInfo, Handled, Reply};
+use tidelog_net::service::{CloseReason, Handled, Reply};
 use tidelog_protocol::{
     RequestError,
     api_versions::{self, Feature},
@@ -12,9 +14,8 @@ use tracing::error;
 use crate::api::{broker::Broker, request_context::RequestContext};
 
 pub(crate) fn handle(
-    broker: &Broker,
-    context: &RequestContext,
-    connection: &ConnectionInfo,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let image = broker.image.load();
@@ -30,7 +31,7 @@ pub(crate) fn handle(
     let answer = api_versions::respond(&context.header, body, &features, image.features().epoch())?;
     if let Some(software) = answer.software {
         // A client may ask again; what it was first is good enough.
-        let _ = connection.software.set(software.into());
+        let _ = context.connection().info.software.set(software.into());
     }
     Ok(match answer.outgoing {
         Ok(outgoing) => Handled::Reply(Reply::Ready(context.finish(&broker.metrics, outgoing))),

@@ -1,7 +1,7 @@
 //! SASL, delegation tokens and SCRAM credentials: nobody logs in here, so that clients get the
 //! answers of an Apache Kafka whose listener is PLAINTEXT.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -18,7 +18,7 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use tidelog_net::service::{ConnectionInfo, Handled};
+use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 
@@ -31,21 +31,20 @@ use crate::api::{
 const NO_TIME: i64 = -1;
 
 pub(crate) fn sasl_handshake(
-    broker: &Broker,
-    context: &RequestContext,
-    connection: &ConnectionInfo,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: SaslHandshakeRequest = request::decode(context.version(), body)?;
-    broker.absent.login_asked_for(connection, context, &request.mechanism);
+    broker.absent.login_asked_for(&context, &request.mechanism);
     let code = context.error(&broker.metrics, ErrorCode::IllegalSaslState);
     let response = SaslHandshakeResponse::default().with_error_code(code);
     Ok(context.answer(&broker.metrics, &response))
 }
 
 pub(crate) fn sasl_authenticate(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let _: SaslAuthenticateRequest = request::decode(context.version(), body)?;
@@ -62,13 +61,13 @@ fn no_tokens(broker: &Broker, context: &RequestContext) -> i16 {
 }
 
 pub(crate) fn create_token(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let _: CreateDelegationTokenRequest = request::decode(context.version(), body)?;
     let response = CreateDelegationTokenResponse::default()
-        .with_error_code(no_tokens(broker, context))
+        .with_error_code(no_tokens(broker, &context))
         .with_issue_timestamp_ms(NO_TIME)
         .with_expiry_timestamp_ms(NO_TIME)
         .with_max_timestamp_ms(NO_TIME);
@@ -76,44 +75,44 @@ pub(crate) fn create_token(
 }
 
 pub(crate) fn renew_token(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let _: RenewDelegationTokenRequest = request::decode(context.version(), body)?;
     let response = RenewDelegationTokenResponse::default()
-        .with_error_code(no_tokens(broker, context))
+        .with_error_code(no_tokens(broker, &context))
         .with_expiry_timestamp_ms(NO_TIME);
     Ok(context.answer(&broker.metrics, &response))
 }
 
 pub(crate) fn expire_token(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let _: ExpireDelegationTokenRequest = request::decode(context.version(), body)?;
     let response = ExpireDelegationTokenResponse::default()
-        .with_error_code(no_tokens(broker, context))
+        .with_error_code(no_tokens(broker, &context))
         .with_expiry_timestamp_ms(NO_TIME);
     Ok(context.answer(&broker.metrics, &response))
 }
 
 pub(crate) fn describe_tokens(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let _: DescribeDelegationTokenRequest = request::decode(context.version(), body)?;
-    let code = no_tokens(broker, context);
+    let code = no_tokens(broker, &context);
     let response = DescribeDelegationTokenResponse::default().with_error_code(code);
     Ok(context.answer(&broker.metrics, &response))
 }
 
 /// No user has credentials. Whoever asks for all of them gets an empty list.
 pub(crate) fn describe_credentials(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeUserScramCredentialsRequest = request::decode(context.version(), body)?;
@@ -139,8 +138,8 @@ pub(crate) fn describe_credentials(
 
 /// There is nothing to delete, and no place for anything new.
 pub(crate) fn alter_credentials(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: AlterUserScramCredentialsRequest = request::decode(context.version(), body)?;

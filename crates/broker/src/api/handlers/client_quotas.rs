@@ -1,7 +1,7 @@
 //! DescribeClientQuotas, AlterClientQuotas: no client is throttled, so that no quota can be set
 //! (KIP-546).
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -32,8 +32,8 @@ const MATCH_DEFAULT: i8 = 1;
 const MATCH_SPECIFIED: i8 = 2;
 
 pub(crate) fn describe(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeClientQuotasRequest = request::decode(context.version(), body)?;
@@ -78,8 +78,8 @@ fn check_filter(components: &[ComponentData]) -> Result<(), Refusal> {
 }
 
 pub(crate) fn alter(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: AlterClientQuotasRequest = request::decode(context.version(), body)?;

@@ -1,5 +1,7 @@
 //! DescribeCluster: who is in the cluster (KIP-700).
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
@@ -26,8 +28,8 @@ const FENCED_FROM: i16 = 2;
 pub(crate) const CLUSTER_OPERATIONS: i32 = 0b1_1111_1010_0000;
 
 pub(crate) fn handle(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeClusterRequest = request::decode(context.version(), body)?;
@@ -43,11 +45,11 @@ pub(crate) fn handle(
         return Ok(context.answer(&broker.metrics, &response));
     }
     let image = broker.image.load();
-    let reachable = ReachableBrokers::of(&image, &context.listener);
+    let reachable = ReachableBrokers::of(&image, context.listener());
     let mut response = DescribeClusterResponse::default()
         .with_cluster_id(broker.cluster_id())
         .with_controller_id(reachable.some_controller(broker.identity.node_id))
-        .with_brokers(brokers(&image, context, request.include_fenced_brokers));
+        .with_brokers(brokers(&image, &context, request.include_fenced_brokers));
     if request.include_cluster_authorized_operations {
         response.cluster_authorized_operations = CLUSTER_OPERATIONS;
     }
@@ -61,7 +63,7 @@ fn brokers(
 ) -> Vec<DescribeClusterBroker> {
     let wanted = image.cluster().brokers().filter(|broker| !broker.fenced || include_fenced);
     let described = wanted.filter_map(|broker| {
-        let endpoint = broker.endpoint(&context.listener)?;
+        let endpoint = broker.endpoint(context.listener())?;
         let described = DescribeClusterBroker::default()
             .with_broker_id(WireBrokerId(broker.broker_id.0))
             .with_host(StrBytes::from_string(endpoint.host.clone()))

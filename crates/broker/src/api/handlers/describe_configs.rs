@@ -1,6 +1,6 @@
 //! DescribeConfigs: settings of topics and of this broker, each with where it comes from.
 
-use std::{cell::LazyCell, collections::BTreeSet, ops::Deref};
+use std::{cell::LazyCell, collections::BTreeSet, ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -64,8 +64,8 @@ pub(crate) struct Described {
 pub(crate) type Synonym = (&'static str, String, Source);
 
 pub(crate) fn handle(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeConfigsRequest = request::decode(context.version(), body)?;
@@ -84,7 +84,7 @@ pub(crate) fn handle(
             false => Err((ErrorCode::InvalidRequest, "named twice".to_owned())),
             true => describe(broker, &image, &defaults, resource),
         };
-        let result = result(broker, context, &request, resource, described);
+        let result = result(broker, &context, &request, resource, described);
         bytes += result.compute_size(context.version()).unwrap_or(0);
         results.push(result);
     }

@@ -32,8 +32,8 @@ const TAGGED_FIELDS_FROM: i16 = 2;
 const UNKNOWN_BYTES: i64 = -1;
 
 pub(crate) fn handle(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeLogDirsRequest = request::decode(context.version(), body)?;

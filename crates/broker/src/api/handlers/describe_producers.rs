@@ -21,7 +21,7 @@ use kafka_protocol::{
 };
 use tidelog_net::{
     ReplyRoom,
-    service::{CloseReason, ConnectionInfo, Handled, PendingReply, Reply},
+    service::{CloseReason, Handled, PendingReply, Reply},
 };
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_replica::ActiveProducer;
@@ -47,18 +47,18 @@ const NO_TRANSACTION: i64 = -1;
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     context: RequestContext,
-    connection: &ConnectionInfo,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeProducersRequest = request::decode(context.version(), body)?;
     let items = request.topics.iter().map(|topic| 1 + topic.partition_indexes.len()).sum();
     context.check_items(items)?;
+    let connection = &context.connection().info;
     Ok(Handled::Reply(Reply::Pending(Box::new(DescribeProducers {
         broker: Arc::clone(broker),
         deadline: context.started().checked_add(PATIENCE),
+        room: ReplyRoom::new(&connection.replies, connection.id),
         context,
         topics: request.topics,
-        room: ReplyRoom::new(&connection.replies, connection.id),
         found: None,
     }))))
 }

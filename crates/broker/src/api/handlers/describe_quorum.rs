@@ -3,7 +3,7 @@
 //! Kafka counts the metadata log in offsets, Raft in indexes that start at 1: an entry's index is
 //! told as its offset, and what comes after it as the end.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -36,8 +36,8 @@ const DIRECTORIES_FROM: i16 = 2;
 const UNKNOWN: i32 = -1;
 
 pub(crate) fn handle(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeQuorumRequest = request::decode(context.version(), body)?;

@@ -1,6 +1,6 @@
 //! DescribeTopicPartitions: topics page by page, each page ended by a cursor (KIP-966).
 
-use std::{collections::BTreeSet, ops::Bound};
+use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -42,8 +42,8 @@ struct Page<'a> {
 }
 
 pub(crate) fn handle(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeTopicPartitionsRequest = request::decode(context.version(), body)?;
@@ -59,7 +59,7 @@ pub(crate) fn handle(
     let image = broker.image.load();
     let mut page = Page {
         image: &image,
-        reachable: ReachableBrokers::of(&image, &context.listener),
+        reachable: ReachableBrokers::of(&image, context.listener()),
         topics: Vec::new(),
         room: request.response_partition_limit.clamp(1, PARTITIONS_MAX),
         next_cursor: None,

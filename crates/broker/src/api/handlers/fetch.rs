@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidelog_net::{CloseReason, ConnectionInfo, Handled, PendingReply, Reply, ReplyBudget};
+use tidelog_net::{CloseReason, Handled, PendingReply, Reply, ReplyBudget};
 use tidelog_protocol::{
     Outgoing, RequestError,
     fetch::{FetchPartition, FetchRequest, FetchResponse},
@@ -53,7 +53,6 @@ const STORAGE_ERROR_FROM: i16 = 6;
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     context: RequestContext,
-    connection: &ConnectionInfo,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request = FetchRequest::decode(context.version(), body)?;
@@ -65,7 +64,7 @@ pub(crate) fn handle(
             return Ok(Handled::Reply(Reply::Ready(outgoing)));
         }
     };
-    let mut fetch = Fetch::new(broker, context, connection, &request, subject, wanted);
+    let mut fetch = Fetch::new(broker, context, &request, subject, wanted);
     if fetch.subject.unasked_len() > UNASKED_MAX {
         fetch.is_next = true; // when it is polled
         return Ok(Handled::Reply(Reply::Pending(Box::new(fetch))));
@@ -135,7 +134,6 @@ impl Fetch {
     fn new(
         broker: &Arc<Broker>,
         context: RequestContext,
-        connection: &ConnectionInfo,
         request: &FetchRequest,
         subject: Subject,
         wanted: Vec<Wanted>,
@@ -143,6 +141,7 @@ impl Fetch {
         let wait = timeout(request.max_wait_ms).min(WAIT_MAX);
         let deadline = context.started().checked_add(wait).filter(|_| !wait.is_zero());
         let patience = context.started().checked_add(ROOM_WAIT).filter(|_| wait < ROOM_WAIT);
+        let connection = &context.connection().info;
         Fetch {
             limits: Limits::of(request, broker.settings.broker.fetch_max_bytes),
             replies: Arc::clone(&connection.replies),

@@ -1,7 +1,7 @@
 //! FindCoordinator: where a group is looked after. There are no transactions yet, which any broker
 //! can say.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -17,16 +17,13 @@ use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 
-use crate::{
-    api::{
-        broker::Broker,
-        forwarding::forward,
-        offsets_topic::{self, OFFSETS_TOPIC},
-        pending_reply::park,
-        reachable_brokers::ReachableBrokers,
-        request_context::RequestContext,
-    },
-    partition::rejected_batches::Refusals,
+use crate::api::{
+    broker::Broker,
+    forwarding::forward,
+    offsets_topic::{self, OFFSETS_TOPIC},
+    pending_reply::park,
+    reachable_brokers::ReachableBrokers,
+    request_context::RequestContext,
 };
 
 /// What a key names, as the wire says it.
@@ -50,8 +47,6 @@ struct Place {
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     mut context: RequestContext,
-    peer: SocketAddr,
-    refusals: &Refusals,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let mut request: FindCoordinatorRequest = request::decode(context.version(), body)?;
@@ -60,10 +55,10 @@ pub(crate) fn handle(
         request.coordinator_keys = vec![request.key.clone()];
     }
     if request.key_type == TRANSACTION {
-        broker.absent.transactions_asked_for(peer);
+        broker.absent.transactions_asked_for(context.client_address());
     }
     if request.key_type == GROUP && broker.may_mislead([OFFSETS_TOPIC]) {
-        return Ok(match refusals.note_cut_off() {
+        return Ok(match context.note_cut_off() {
             Ok(()) => context.answer(&broker.metrics, &respond(broker, &context, &request)),
             Err(reason) => Handled::Close(reason),
         });
@@ -100,8 +95,8 @@ fn respond(
     let is_cut_off = broker.may_mislead([OFFSETS_TOPIC]);
     let found = request.coordinator_keys.iter().map(|key| match request.key_type {
         GROUP if is_cut_off => Err(ErrorCode::CoordinatorNotAvailable),
-        GROUP => find(&image, &context.listener, key),
-        TRANSACTION => any_broker(&image, &context.listener),
+        GROUP => find(&image, context.listener(), key),
+        TRANSACTION => any_broker(&image, context.listener()),
         other => Err(refusal(other, context.version())),
     });
     let coordinators = found.zip(&request.coordinator_keys).map(|(found, key)| {

@@ -1,6 +1,6 @@
 //! InitProducerId: an identity for an idempotent producer (KIP-98). Transactions are not served.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
@@ -10,13 +10,10 @@ use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{ErrorCode, ProducerId};
 
-use crate::{
-    api::{
-        broker::Broker,
-        pending_reply::{Answer, park},
-        request_context::RequestContext,
-    },
-    partition::rejected_batches::Refusals,
+use crate::api::{
+    broker::Broker,
+    pending_reply::{Answer, park},
+    request_context::RequestContext,
 };
 
 /// How long a new block of ids may take: clients ask again.
@@ -25,25 +22,23 @@ const PATIENCE: Duration = Duration::from_secs(2);
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     context: RequestContext,
-    peer: SocketAddr,
-    refusals: &Arc<Refusals>,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: InitProducerIdRequest = request::decode(context.version(), body)?;
     if request.transactional_id.is_some() {
-        broker.absent.transactions_asked_for(peer);
+        broker.absent.transactions_asked_for(context.client_address());
     }
     if !is_lawful(&request) {
         let response = answer(broker, &context, Err(ErrorCode::InvalidRequest));
         return Ok(context.answer(&broker.metrics, &response));
     }
     let receiver = broker.controller.next_producer_id();
-    let (broker, refusals) = (Arc::clone(broker), Arc::clone(refusals));
+    let broker = Arc::clone(broker);
     Ok(park(receiver, Some(PATIENCE), move |given| {
         let given = outcome(given);
         // librdkafka asks any broker that it is connected to, which may be this one alone.
         if given.is_err() && broker.out_of_touch().is_some() {
-            refusals.note_cut_off()?;
+            context.note_cut_off()?;
         }
         context.encode(&broker.metrics, &answer(&broker, &context, given))
     }))

@@ -1,6 +1,6 @@
 //! JoinGroup: a client becomes, or stays, a member; answered when the rebalance lets it in.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -37,7 +37,6 @@ const SKIP_ASSIGNMENT_FROM: i16 = 9;
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     context: RequestContext,
-    peer: SocketAddr,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: JoinGroupRequest = request::decode(context.version(), body)?;
@@ -46,7 +45,7 @@ pub(crate) fn handle(
     let question = match request.group_id.is_empty() {
         true => Question::Known(ErrorCode::InvalidGroupId),
         false => {
-            let join = join(&context, peer, request);
+            let join = join(&context, request);
             Question::Of(join.group_id.clone(), GroupRequest::Join(join))
         }
     };
@@ -57,7 +56,7 @@ pub(crate) fn handle(
     }))
 }
 
-fn join(context: &RequestContext, peer: SocketAddr, request: JoinGroupRequest) -> JoinGroup {
+fn join(context: &RequestContext, request: JoinGroupRequest) -> JoinGroup {
     let version = context.version();
     let rebalance_timeout_ms = match version {
         REBALANCE_TIMEOUT_FROM.. => request.rebalance_timeout_ms,
@@ -69,7 +68,7 @@ fn join(context: &RequestContext, peer: SocketAddr, request: JoinGroupRequest) -
         member_id: string(&request.member_id),
         group_instance_id: optional(request.group_instance_id.as_ref()),
         client_id: optional(context.header.client_id.as_ref()).unwrap_or_default(),
-        client_host: format!("/{}", peer.ip()),
+        client_host: format!("/{}", context.client_address().ip()),
         new_member: random_uuid(),
         session_timeout: duration(request.session_timeout_ms),
         rebalance_timeout: duration(rebalance_timeout_ms),

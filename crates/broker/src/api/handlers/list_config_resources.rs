@@ -1,7 +1,7 @@
 //! ListConfigResources: what there is that has settings (KIP-1142). Version 0 is called
 //! ListClientMetricsResources and asks for client metrics alone (KIP-714).
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -28,8 +28,8 @@ const TYPES: [i8; 5] = [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP];
 const TYPES_FROM: i16 = 1;
 
 pub(crate) fn handle(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: ListConfigResourcesRequest = request::decode(context.version(), body)?;

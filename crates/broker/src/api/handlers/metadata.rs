@@ -22,21 +22,18 @@ use tidelog_metadata::{
     is_internal_topic,
     record::{Endpoint, PartitionRegistration},
 };
-use tidelog_net::service::{CloseReason, ConnectionInfo, Handled, Reply};
+use tidelog_net::service::{CloseReason, Handled, Reply};
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{BrokerId, ErrorCode, TopicId, Uuid};
 
-use crate::{
-    api::{
-        broker::Broker,
-        forwarding::forward,
-        handlers::describe_cluster::CLUSTER_OPERATIONS,
-        partition_state::PartitionState,
-        pending_reply::{Answer, park},
-        reachable_brokers::ReachableBrokers,
-        request_context::RequestContext,
-    },
-    partition::rejected_batches,
+use crate::api::{
+    broker::Broker,
+    forwarding::forward,
+    handlers::describe_cluster::CLUSTER_OPERATIONS,
+    partition_state::PartitionState,
+    pending_reply::{Answer, park},
+    reachable_brokers::ReachableBrokers,
+    request_context::RequestContext,
 };
 
 /// Up to this version replicas that the client cannot reach are left out, with an error.
@@ -61,12 +58,6 @@ struct View<'a> {
     version: i16,
 }
 
-/// What a response depends on of the client's connection.
-struct Client {
-    is_librdkafka: bool,
-    refusals: Arc<rejected_batches::Refusals>,
-}
-
 /// One topic that a client asks for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Wanted {
@@ -77,22 +68,18 @@ enum Wanted {
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     mut context: RequestContext,
-    connection: &ConnectionInfo,
-    refusals: &Arc<rejected_batches::Refusals>,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: MetadataRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.as_ref().map_or(0, Vec::len))?;
     let wanted = wanted(&request, context.version());
     let creatable = creatable(broker, &request, wanted.as_ref());
-    let is_librdkafka = connection.software.get().is_some_and(|name| is_librdkafka(name));
-    let client = Client { is_librdkafka, refusals: Arc::clone(refusals) };
     if creatable.is_empty() {
         let broker = Arc::clone(broker);
         let settled = broker.await_successors(|| known_topics(&broker, wanted.as_ref()));
         let answer = move || {
             let response = respond(&broker, &context, &request, wanted.as_ref(), &Refusals::new());
-            finish(&broker, &context, &client, response)
+            finish(&broker, &context, response)
         };
         return Ok(match settled {
             Some(settled) => park(settled, None, move |_| answer()),
@@ -106,7 +93,7 @@ pub(crate) fn handle(
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(PATIENCE), move |created| {
         let response = respond(&broker, &context, &request, wanted.as_ref(), &not_created(created));
-        finish(&broker, &context, &client, response)
+        finish(&broker, &context, response)
     }))
 }
 
@@ -114,18 +101,17 @@ pub(crate) fn handle(
 fn finish(
     broker: &Broker,
     context: &RequestContext,
-    client: &Client,
     mut response: MetadataResponse,
 ) -> Result<Outgoing, CloseReason> {
     // Only librdkafka needs them, beside new leaders. An admin client would connect to them.
-    if client.is_librdkafka && !response.topics.is_empty() {
+    if context.client_software().is_some_and(is_librdkafka) && !response.topics.is_empty() {
         let image = broker.image.load();
-        let mut departed = broker.departed(&image, &context.listener);
+        let mut departed = broker.departed(&image, context.listener());
         departed.retain(|(it, _)| response.brokers.iter().all(|b| b.node_id.0 != it.broker_id.0));
         response.brokers.extend(departed.into_iter().map(told));
     }
     if hide_deposed_leader(broker, &mut response) || has_only_stale_leaders(broker, &response) {
-        client.refusals.note_cut_off()?;
+        context.note_cut_off()?;
     }
     context.encode(&broker.metrics, &response)
 }
@@ -235,7 +221,7 @@ fn respond(
     refusals: &Refusals,
 ) -> MetadataResponse {
     let image = broker.image.load();
-    let reachable = ReachableBrokers::of(&image, &context.listener);
+    let reachable = ReachableBrokers::of(&image, context.listener());
     let view = View { image: &image, reachable, version: context.version() };
     let mut topics: Vec<MetadataResponseTopic> = match wanted {
         None => image.topics().iter().map(|topic| known(&view, topic)).collect(),

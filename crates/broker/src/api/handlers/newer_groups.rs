@@ -1,6 +1,8 @@
 //! Groups of the newer protocols: of consumers (KIP-848), share groups (KIP-932) and those of
 //! Streams (KIP-1071). There are none; clients then look for a classic group.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
@@ -48,14 +50,14 @@ fn refusal(broker: &Broker, context: &RequestContext, kind: &str, id: &GroupId) 
 }
 
 pub(crate) fn describe_consumer_groups(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: ConsumerGroupDescribeRequest = request::decode(context.version(), body)?;
     context.check_items(request.group_ids.len())?;
     let groups = request.group_ids.into_iter().map(|group_id| {
-        let (code, text) = refusal(broker, context, "Consumer", &group_id);
+        let (code, text) = refusal(broker, &context, "Consumer", &group_id);
         let group = consumer::DescribedGroup::default().with_group_id(group_id);
         group.with_error_code(code).with_error_message(Some(text))
     });
@@ -64,14 +66,14 @@ pub(crate) fn describe_consumer_groups(
 }
 
 pub(crate) fn describe_share_groups(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: ShareGroupDescribeRequest = request::decode(context.version(), body)?;
     context.check_items(request.group_ids.len())?;
     let groups = request.group_ids.into_iter().map(|group_id| {
-        let (code, text) = refusal(broker, context, "Share", &group_id);
+        let (code, text) = refusal(broker, &context, "Share", &group_id);
         let group = share::DescribedGroup::default().with_group_id(group_id);
         group.with_error_code(code).with_error_message(Some(text))
     });
@@ -80,8 +82,8 @@ pub(crate) fn describe_share_groups(
 }
 
 pub(crate) fn describe_streams_groups(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let group_ids = streams_groups::decode(context.version(), body)?;
@@ -97,8 +99,8 @@ pub(crate) fn describe_streams_groups(
 
 /// Of a group that does not exist Kafka too says that it has no offsets.
 pub(crate) fn describe_share_offsets(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeShareGroupOffsetsRequest = request::decode(context.version(), body)?;
@@ -130,12 +132,12 @@ pub(crate) fn describe_share_offsets(
 }
 
 pub(crate) fn delete_share_offsets(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DeleteShareGroupOffsetsRequest = request::decode(context.version(), body)?;
-    let (code, text) = refusal(broker, context, "Share", &request.group_id);
+    let (code, text) = refusal(broker, &context, "Share", &request.group_id);
     let response = DeleteShareGroupOffsetsResponse::default()
         .with_error_code(code)
         .with_error_message(Some(text));

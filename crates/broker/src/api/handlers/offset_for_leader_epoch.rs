@@ -1,5 +1,7 @@
 //! OffsetForLeaderEpoch: how far an earlier leader epoch reaches (KIP-101, KIP-320).
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kafka_protocol::messages::{
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
@@ -18,8 +20,8 @@ use crate::{
 };
 
 pub(crate) fn handle(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: OffsetForLeaderEpochRequest = request::decode(context.version(), body)?;

@@ -42,7 +42,6 @@ const PINNED_DIVISOR: u64 = 8;
 
 /// A request whose batches are checked and may be appended.
 struct Plan {
-    refusals: Arc<Refusals>,
     acks: Acks,
     timeout_ms: i32,
     topics: Vec<(TopicRef, Vec<PlannedPartition>)>,
@@ -87,7 +86,6 @@ struct Failure {
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     mut context: RequestContext,
-    refusals: &Arc<Refusals>,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     // The reply keeps nothing of the frame. Where the log copies the batches, the next request gets
@@ -98,7 +96,7 @@ pub(crate) fn handle(
     let Some(acks) = Acks::from_wire(request.acks) else {
         return Ok(refuse_all(broker, context, &request, ErrorCode::InvalidRequiredAcks));
     };
-    let mut plan = plan(broker, (&context, refusals), &request, acks);
+    let mut plan = plan(broker, &context, &request, acks);
     if let Some(code) = refusal(&request, &plan) {
         return Ok(refuse_all(broker, context, &request, code));
     }
@@ -118,22 +116,17 @@ pub(crate) fn handle(
 }
 
 /// Checks every batch. No partition is changed.
-fn plan(
-    broker: &Broker,
-    (context, refusals): (&RequestContext, &Arc<Refusals>),
-    request: &ProduceRequest,
-    acks: Acks,
-) -> Plan {
+fn plan(broker: &Broker, context: &RequestContext, request: &ProduceRequest, acks: Acks) -> Plan {
     let topics = broker.replicas.topics();
     let now_ms = broker.clock.wall_ms();
     let timeout_ms = request.timeout_ms;
-    let refusals = Arc::clone(refusals);
+    let refusals = &context.connection().refusals;
     let topics_planned = Vec::with_capacity(request.topics().len());
-    let mut plan = Plan { refusals, acks, timeout_ms, topics: topics_planned, bytes: 0 };
+    let mut plan = Plan { acks, timeout_ms, topics: topics_planned, bytes: 0 };
     for (topic, partitions) in request.topics() {
         let mut planned = Vec::with_capacity(partitions.len());
         for records in partitions {
-            let (sent, refusal) = refusal_before(&topics, &plan.refusals, topic, records);
+            let (sent, refusal) = refusal_before(&topics, refusals, topic, records);
             let one = match refusal {
                 Some(code) => PlannedPartition::failed(records.index, Failure::new(code)),
                 None => plan_partition(&topics, topic, records, context.version(), now_ms),
@@ -329,7 +322,7 @@ fn act(
     plan: Plan,
     mut reservation: Option<Reservation>,
 ) -> Handled {
-    let wait = wait_for(&plan);
+    let wait = wait_for(&plan, &context.connection().refusals);
     let topics = Vec::with_capacity(plan.topics.len());
     let mut response = ProduceResponse { topics, ..ProduceResponse::default() };
     let mut slot = 0;
@@ -357,12 +350,12 @@ fn act(
     answer(ProduceReply { broker, context, response, wait, deadline }, plan.acks)
 }
 
-fn wait_for(plan: &Plan) -> Arc<ProduceWait> {
+fn wait_for(plan: &Plan, refusals: &Arc<Refusals>) -> Arc<ProduceWait> {
     if !plan.partitions().any(|planned| planned.sent.is_some()) {
         return ProduceWait::new(plan.partitions().count());
     }
     let sent = plan.partitions().map(|planned| planned.sent).collect();
-    ProduceWait::ordered(OrderedBatches { refusals: Arc::clone(&plan.refusals), sent })
+    ProduceWait::ordered(OrderedBatches { refusals: Arc::clone(refusals), sent })
 }
 
 fn append(
@@ -537,8 +530,8 @@ fn refuse_all(
         (topic.clone(), partitions.iter().map(refused).collect())
     });
     let acks = Acks::from_wire(request.acks).unwrap_or(Acks::Leader);
-    let (refusals, topics) = (Arc::default(), topics.collect());
-    let plan = Plan { refusals, acks, timeout_ms: 0, topics, bytes: 0 };
+    let topics = topics.collect();
+    let plan = Plan { acks, timeout_ms: 0, topics, bytes: 0 };
     act(Arc::clone(broker), context, plan, None)
 }
 

@@ -105,8 +105,8 @@ fn told(
 }
 
 pub(crate) fn list(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: ListPartitionReassignmentsRequest = request::decode(context.version(), body)?;

@@ -3,6 +3,8 @@
 //! InitProducerId refuses what begins a transaction. What would come after it is answered as by a
 //! Kafka that has never heard of the producer.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest,
@@ -37,8 +39,8 @@ const STATES: [&str; 8] = [
 const BATCHED_FROM: i16 = 4;
 
 pub(crate) fn list(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: ListTransactionsRequest = request::decode(context.version(), body)?;
@@ -49,8 +51,8 @@ pub(crate) fn list(
 }
 
 pub(crate) fn describe(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeTransactionsRequest = request::decode(context.version(), body)?;
@@ -74,15 +76,15 @@ fn unknown_producer(broker: &Broker, context: &RequestContext) -> i16 {
 }
 
 pub(crate) fn add_partitions(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: AddPartitionsToTxnRequest = request::decode(context.version(), body)?;
     let batched = request.transactions.iter().flat_map(|transaction| &transaction.topics);
     let topics = batched.chain(&request.v3_and_below_topics);
     context.check_items(topics.map(|topic| 1 + topic.partitions.len()).sum())?;
-    let refused = |topics: Vec<AddPartitionsToTxnTopic>| refuse_topics(broker, context, topics);
+    let refused = |topics: Vec<AddPartitionsToTxnTopic>| refuse_topics(broker, &context, topics);
     let response = AddPartitionsToTxnResponse::default();
     let response = if context.version() < BATCHED_FROM {
         response.with_results_by_topic_v3_and_below(refused(request.v3_and_below_topics))
@@ -116,18 +118,18 @@ fn refuse_topics(
 }
 
 pub(crate) fn add_offsets(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let _: AddOffsetsToTxnRequest = request::decode(context.version(), body)?;
-    let code = unknown_producer(broker, context);
+    let code = unknown_producer(broker, &context);
     Ok(context.answer(&broker.metrics, &AddOffsetsToTxnResponse::default().with_error_code(code)))
 }
 
 pub(crate) fn commit_offsets(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: TxnOffsetCommitRequest = request::decode(context.version(), body)?;
@@ -136,7 +138,7 @@ pub(crate) fn commit_offsets(
         let partitions = topic.partitions.iter().map(|partition| {
             TxnOffsetCommitResponsePartition::default()
                 .with_partition_index(partition.partition_index)
-                .with_error_code(unknown_producer(broker, context))
+                .with_error_code(unknown_producer(broker, &context))
         });
         let partitions = partitions.collect();
         TxnOffsetCommitResponseTopic::default().with_name(topic.name).with_partitions(partitions)
@@ -146,11 +148,11 @@ pub(crate) fn commit_offsets(
 }
 
 pub(crate) fn end(
-    broker: &Broker,
-    context: &RequestContext,
+    broker: &Arc<Broker>,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let _: EndTxnRequest = request::decode(context.version(), body)?;
-    let code = unknown_producer(broker, context);
+    let code = unknown_producer(broker, &context);
     Ok(context.answer(&broker.metrics, &EndTxnResponse::default().with_error_code(code)))
 }
