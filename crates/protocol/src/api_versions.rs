@@ -30,11 +30,24 @@ pub struct Api {
     pub flexible_from: i16,
     /// Largest frame that is read for it, in bytes; `usize::MAX` leaves that to the listener.
     pub frame_bytes_max: usize,
+    /// Which node handles it.
+    pub route: Route,
+}
+
+/// Which node of a cluster handles a request that a broker receives (KIP-590).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    /// That broker.
+    Local,
+    /// The active controller.
+    Forward,
+    /// That broker, or the active controller if a topic has to be created first.
+    ForwardToCreate,
 }
 
 macro_rules! apis {
     ($($name:ident = $key:literal, advertised $least:literal, served $min:literal to $max:literal,
-       flexible $flexible:expr, frame $frame:expr;)*) => {
+       flexible $flexible:expr, frame $frame:expr, $route:ident;)*) => {
         /// An API that is served.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(i16)]
@@ -44,7 +57,7 @@ macro_rules! apis {
         /// Every API that is served, by key. Dispatcher, ApiVersions and documentation read it.
         pub const TABLE: &[Api] = &[$(Api {
             key: ApiKey::$name, name: stringify!($name), advertised_min: $least, served_min: $min,
-            max: $max, flexible_from: $flexible, frame_bytes_max: $frame,
+            max: $max, flexible_from: $flexible, frame_bytes_max: $frame, route: Route::$route,
         },)*];
 
         impl ApiKey {
@@ -75,69 +88,69 @@ const UNLIMITED: usize = usize::MAX;
 const NEVER: i16 = i16::MAX;
 
 apis! {
-    Produce = 0, advertised 0, served 3 to 13, flexible 9, frame UNLIMITED;
-    Fetch = 1, advertised 4, served 4 to 18, flexible 12, frame 8 * MIB;
-    ListOffsets = 2, advertised 1, served 1 to 11, flexible 6, frame MIB;
-    Metadata = 3, advertised 0, served 0 to 13, flexible 9, frame 8 * MIB;
-    OffsetCommit = 8, advertised 2, served 2 to 10, flexible 8, frame 8 * MIB;
-    OffsetFetch = 9, advertised 1, served 1 to 10, flexible 6, frame MIB;
-    FindCoordinator = 10, advertised 0, served 0 to 6, flexible 3, frame MIB;
-    JoinGroup = 11, advertised 0, served 0 to 9, flexible 6, frame 8 * MIB;
-    Heartbeat = 12, advertised 0, served 0 to 4, flexible 4, frame MIB;
-    LeaveGroup = 13, advertised 0, served 0 to 5, flexible 4, frame MIB;
-    SyncGroup = 14, advertised 0, served 0 to 5, flexible 4, frame 8 * MIB;
-    DescribeGroups = 15, advertised 0, served 0 to 6, flexible 5, frame MIB;
-    ListGroups = 16, advertised 0, served 0 to 5, flexible 3, frame MIB;
-    SaslHandshake = 17, advertised 0, served 0 to 1, flexible NEVER, frame MIB;
-    ApiVersions = 18, advertised 0, served 0 to 4, flexible 3, frame MIB;
-    CreateTopics = 19, advertised 2, served 2 to 7, flexible 5, frame 8 * MIB;
-    DeleteTopics = 20, advertised 1, served 1 to 6, flexible 4, frame MIB;
-    DeleteRecords = 21, advertised 0, served 0 to 2, flexible 2, frame MIB;
-    InitProducerId = 22, advertised 0, served 0 to 5, flexible 2, frame MIB;
-    OffsetForLeaderEpoch = 23, advertised 2, served 2 to 4, flexible 4, frame MIB;
-    AddPartitionsToTxn = 24, advertised 0, served 0 to 5, flexible 3, frame MIB;
-    AddOffsetsToTxn = 25, advertised 0, served 0 to 4, flexible 3, frame MIB;
-    EndTxn = 26, advertised 0, served 0 to 5, flexible 3, frame MIB;
-    TxnOffsetCommit = 28, advertised 0, served 0 to 5, flexible 3, frame MIB;
-    DescribeAcls = 29, advertised 1, served 1 to 3, flexible 2, frame MIB;
-    CreateAcls = 30, advertised 1, served 1 to 3, flexible 2, frame MIB;
-    DeleteAcls = 31, advertised 1, served 1 to 3, flexible 2, frame MIB;
-    DescribeConfigs = 32, advertised 1, served 1 to 4, flexible 4, frame MIB;
-    AlterConfigs = 33, advertised 0, served 0 to 2, flexible 2, frame MIB;
-    AlterReplicaLogDirs = 34, advertised 1, served 1 to 2, flexible 2, frame MIB;
-    DescribeLogDirs = 35, advertised 1, served 1 to 4, flexible 2, frame MIB;
-    SaslAuthenticate = 36, advertised 0, served 0 to 2, flexible 2, frame MIB;
-    CreatePartitions = 37, advertised 0, served 0 to 3, flexible 2, frame MIB;
-    CreateDelegationToken = 38, advertised 1, served 1 to 3, flexible 2, frame MIB;
-    RenewDelegationToken = 39, advertised 1, served 1 to 2, flexible 2, frame MIB;
-    ExpireDelegationToken = 40, advertised 1, served 1 to 2, flexible 2, frame MIB;
-    DescribeDelegationToken = 41, advertised 1, served 1 to 3, flexible 2, frame MIB;
-    DeleteGroups = 42, advertised 0, served 0 to 2, flexible 2, frame MIB;
-    ElectLeaders = 43, advertised 0, served 0 to 2, flexible 2, frame MIB;
-    IncrementalAlterConfigs = 44, advertised 0, served 0 to 1, flexible 1, frame MIB;
-    AlterPartitionReassignments = 45, advertised 0, served 0 to 1, flexible 0, frame MIB;
-    ListPartitionReassignments = 46, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    OffsetDelete = 47, advertised 0, served 0 to 0, flexible NEVER, frame MIB;
-    DescribeClientQuotas = 48, advertised 0, served 0 to 1, flexible 1, frame MIB;
-    AlterClientQuotas = 49, advertised 0, served 0 to 1, flexible 1, frame MIB;
-    DescribeUserScramCredentials = 50, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    AlterUserScramCredentials = 51, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    DescribeQuorum = 55, advertised 0, served 0 to 2, flexible 0, frame MIB;
-    UpdateFeatures = 57, advertised 0, served 0 to 2, flexible 0, frame MIB;
-    DescribeCluster = 60, advertised 0, served 0 to 2, flexible 0, frame MIB;
-    DescribeProducers = 61, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    UnregisterBroker = 64, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    DescribeTransactions = 65, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    ListTransactions = 66, advertised 0, served 0 to 2, flexible 0, frame MIB;
-    ConsumerGroupDescribe = 69, advertised 0, served 0 to 1, flexible 0, frame MIB;
-    ListConfigResources = 74, advertised 0, served 0 to 1, flexible 0, frame MIB;
-    DescribeTopicPartitions = 75, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    ShareGroupDescribe = 77, advertised 1, served 1 to 1, flexible 1, frame MIB;
-    AddRaftVoter = 80, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    RemoveRaftVoter = 81, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    StreamsGroupDescribe = 89, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    DescribeShareGroupOffsets = 90, advertised 0, served 0 to 0, flexible 0, frame MIB;
-    DeleteShareGroupOffsets = 92, advertised 0, served 0 to 0, flexible 0, frame MIB;
+    Produce = 0, advertised 0, served 3 to 13, flexible 9, frame UNLIMITED, Local;
+    Fetch = 1, advertised 4, served 4 to 18, flexible 12, frame 8 * MIB, Local;
+    ListOffsets = 2, advertised 1, served 1 to 11, flexible 6, frame MIB, Local;
+    Metadata = 3, advertised 0, served 0 to 13, flexible 9, frame 8 * MIB, ForwardToCreate;
+    OffsetCommit = 8, advertised 2, served 2 to 10, flexible 8, frame 8 * MIB, Local;
+    OffsetFetch = 9, advertised 1, served 1 to 10, flexible 6, frame MIB, Local;
+    FindCoordinator = 10, advertised 0, served 0 to 6, flexible 3, frame MIB, ForwardToCreate;
+    JoinGroup = 11, advertised 0, served 0 to 9, flexible 6, frame 8 * MIB, Local;
+    Heartbeat = 12, advertised 0, served 0 to 4, flexible 4, frame MIB, Local;
+    LeaveGroup = 13, advertised 0, served 0 to 5, flexible 4, frame MIB, Local;
+    SyncGroup = 14, advertised 0, served 0 to 5, flexible 4, frame 8 * MIB, Local;
+    DescribeGroups = 15, advertised 0, served 0 to 6, flexible 5, frame MIB, Local;
+    ListGroups = 16, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
+    SaslHandshake = 17, advertised 0, served 0 to 1, flexible NEVER, frame MIB, Local;
+    ApiVersions = 18, advertised 0, served 0 to 4, flexible 3, frame MIB, Local;
+    CreateTopics = 19, advertised 2, served 2 to 7, flexible 5, frame 8 * MIB, Forward;
+    DeleteTopics = 20, advertised 1, served 1 to 6, flexible 4, frame MIB, Forward;
+    DeleteRecords = 21, advertised 0, served 0 to 2, flexible 2, frame MIB, Local;
+    InitProducerId = 22, advertised 0, served 0 to 5, flexible 2, frame MIB, Local;
+    OffsetForLeaderEpoch = 23, advertised 2, served 2 to 4, flexible 4, frame MIB, Local;
+    AddPartitionsToTxn = 24, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
+    AddOffsetsToTxn = 25, advertised 0, served 0 to 4, flexible 3, frame MIB, Local;
+    EndTxn = 26, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
+    TxnOffsetCommit = 28, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
+    DescribeAcls = 29, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
+    CreateAcls = 30, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
+    DeleteAcls = 31, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
+    DescribeConfigs = 32, advertised 1, served 1 to 4, flexible 4, frame MIB, Local;
+    AlterConfigs = 33, advertised 0, served 0 to 2, flexible 2, frame MIB, Forward;
+    AlterReplicaLogDirs = 34, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
+    DescribeLogDirs = 35, advertised 1, served 1 to 4, flexible 2, frame MIB, Local;
+    SaslAuthenticate = 36, advertised 0, served 0 to 2, flexible 2, frame MIB, Local;
+    CreatePartitions = 37, advertised 0, served 0 to 3, flexible 2, frame MIB, Forward;
+    CreateDelegationToken = 38, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
+    RenewDelegationToken = 39, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
+    ExpireDelegationToken = 40, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
+    DescribeDelegationToken = 41, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
+    DeleteGroups = 42, advertised 0, served 0 to 2, flexible 2, frame MIB, Local;
+    ElectLeaders = 43, advertised 0, served 0 to 2, flexible 2, frame MIB, Forward;
+    IncrementalAlterConfigs = 44, advertised 0, served 0 to 1, flexible 1, frame MIB, Forward;
+    AlterPartitionReassignments = 45, advertised 0, served 0 to 1, flexible 0, frame MIB, Forward;
+    ListPartitionReassignments = 46, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    OffsetDelete = 47, advertised 0, served 0 to 0, flexible NEVER, frame MIB, Local;
+    DescribeClientQuotas = 48, advertised 0, served 0 to 1, flexible 1, frame MIB, Local;
+    AlterClientQuotas = 49, advertised 0, served 0 to 1, flexible 1, frame MIB, Local;
+    DescribeUserScramCredentials = 50, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    AlterUserScramCredentials = 51, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    DescribeQuorum = 55, advertised 0, served 0 to 2, flexible 0, frame MIB, Forward;
+    UpdateFeatures = 57, advertised 0, served 0 to 2, flexible 0, frame MIB, Forward;
+    DescribeCluster = 60, advertised 0, served 0 to 2, flexible 0, frame MIB, Local;
+    DescribeProducers = 61, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    UnregisterBroker = 64, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
+    DescribeTransactions = 65, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    ListTransactions = 66, advertised 0, served 0 to 2, flexible 0, frame MIB, Local;
+    ConsumerGroupDescribe = 69, advertised 0, served 0 to 1, flexible 0, frame MIB, Local;
+    ListConfigResources = 74, advertised 0, served 0 to 1, flexible 0, frame MIB, Local;
+    DescribeTopicPartitions = 75, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    ShareGroupDescribe = 77, advertised 1, served 1 to 1, flexible 1, frame MIB, Local;
+    AddRaftVoter = 80, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
+    RemoveRaftVoter = 81, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
+    StreamsGroupDescribe = 89, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    DescribeShareGroupOffsets = 90, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    DeleteShareGroupOffsets = 92, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
 }
 
 impl ApiKey {

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use tidelog_net::service::{CloseReason, Handled};
 use tidelog_peers::{Answer, AskError, Request};
-use tidelog_protocol::{ApiKey, Outgoing, RequestError};
+use tidelog_protocol::{ApiKey, Outgoing, RequestError, api_versions::Route};
 use tidelog_types::ErrorCode;
 use tokio::{sync::oneshot, time::timeout_at};
 use tracing::{debug, warn};
@@ -28,16 +28,6 @@ use crate::{
 
 /// How long an election takes, and more.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
-/// Who plans a client's request, if the metadata leader is another broker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Planner {
-    /// The metadata leader, always.
-    Leader,
-    /// The metadata leader, where it turns out that something has to be created first.
-    Perhaps,
-    /// Any broker.
-    Anybody,
-}
 
 /// A request as it came, for as long as it may have to be forwarded.
 #[derive(Debug, Clone)]
@@ -49,10 +39,10 @@ impl Original {
     /// Keeps a request that the metadata leader may have to answer; `None` for others.
     pub fn keep(broker: &Broker, frame: &Bytes) -> Option<Original> {
         let cluster = broker.cluster.as_ref()?;
-        let is_kept = match planner(api_key_of(frame)?) {
-            Planner::Leader => true, // this node may lose the leadership before it has planned
-            Planner::Perhaps => !cluster.leads(),
-            Planner::Anybody => false,
+        let is_kept = match api_key_of(frame)?.api().route {
+            Route::Forward => true, // this node may lose the leadership before it has planned
+            Route::ForwardToCreate => !cluster.leads(),
+            Route::Local => false,
         };
         is_kept.then(|| Original { frame: frame.clone() })
     }
@@ -74,31 +64,12 @@ pub(crate) fn is_for_next_controller(frame: &Bytes, failure_slot: &FailureSlot) 
 
 /// Whether only the metadata leader can answer requests of this kind.
 pub(crate) fn is_for_leader(api_key: ApiKey) -> bool {
-    planner(api_key) == Planner::Leader
+    api_key.api().route == Route::Forward
 }
 
 /// Whether another broker may send a client's request of this kind here.
 pub(crate) fn is_forwarded(api_key: ApiKey) -> bool {
-    planner(api_key) != Planner::Anybody
-}
-
-fn planner(api_key: ApiKey) -> Planner {
-    match api_key {
-        ApiKey::CreateTopics
-        | ApiKey::DeleteTopics
-        | ApiKey::CreatePartitions
-        | ApiKey::AlterConfigs
-        | ApiKey::IncrementalAlterConfigs
-        | ApiKey::UpdateFeatures
-        | ApiKey::UnregisterBroker
-        | ApiKey::ElectLeaders
-        | ApiKey::AlterPartitionReassignments
-        | ApiKey::AddRaftVoter
-        | ApiKey::RemoveRaftVoter
-        | ApiKey::DescribeQuorum => Planner::Leader,
-        ApiKey::Metadata | ApiKey::FindCoordinator => Planner::Perhaps,
-        _ => Planner::Anybody,
-    }
+    api_key.api().route != Route::Local
 }
 
 /// Whether a request can be carried out twice and say the same.
@@ -116,10 +87,10 @@ fn is_repeatable(api_key: ApiKey) -> bool {
 /// How long a metadata leader may take. Other requests of the same connection wait behind this one,
 /// and those that this broker can answer by itself wait for an election at most.
 fn patience(api_key: ApiKey) -> Duration {
-    match planner(api_key) {
+    match api_key.api().route {
         _ if api_key == ApiKey::DescribeQuorum => ELECTION_PATIENCE,
-        Planner::Perhaps => ELECTION_PATIENCE,
-        Planner::Leader | Planner::Anybody => PATIENCE,
+        Route::ForwardToCreate => ELECTION_PATIENCE,
+        Route::Forward | Route::Local => PATIENCE,
     }
 }
 
