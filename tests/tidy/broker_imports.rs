@@ -43,6 +43,13 @@ pub fn check(files: &[Source]) -> Vec<String> {
             continue;
         };
         let tokens = tokenize(&file.text);
+        // Its unit tests need some shard, and use the group coordinator's.
+        if module.starts_with(&["coordinator", "runtime"]) && !module.contains(&"tests") {
+            let about_groups = tokens.iter().find(|token| token.to_lowercase().contains("group"));
+            if let Some(name) = about_groups {
+                report(format!("the coordinator runtime names {name}"));
+            }
+        }
         for target in imported_roots(module, &tokens) {
             match rank(target) {
                 Some(target_rank) if target_rank <= own_rank => {}

@@ -1,6 +1,7 @@
 //! What the broker counts. Every child is resolved once, never per request.
 
 pub(crate) mod coordinator;
+pub(crate) mod groups;
 
 use std::{
     sync::{Arc, Mutex, OnceLock},
@@ -16,7 +17,7 @@ use tidelog_net::service::Phase;
 use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;
 
-use crate::metrics::coordinator::CoordinatorMetrics;
+use self::groups::GroupMetrics;
 
 /// Upper bounds of request durations, in seconds.
 const SECONDS: &[f64] = &[
@@ -45,7 +46,7 @@ pub struct BrokerMetrics {
     /// How far this node's clock is ahead of the time that it trusts.
     pub clock_skew_seconds: IntGauge,
     /// The group coordinator's.
-    pub coordinator: Arc<CoordinatorMetrics>,
+    pub coordinator: Arc<GroupMetrics>,
 }
 
 metrics_table! {
@@ -155,7 +156,7 @@ impl BrokerMetrics {
             replication: ReplicationMetrics::register(registry)?,
             is_controller: gauge(registry, "tidelog_controller_active", help)?,
             clock_skew_seconds: gauge(registry, "tidelog_clock_skew_seconds", skew_help)?,
-            coordinator: Arc::new(CoordinatorMetrics::register(registry)?),
+            coordinator: Arc::new(GroupMetrics::register(registry)?),
         })
     }
 

@@ -38,7 +38,7 @@ use crate::{
     },
     metadata::{
         controller_handle::{COMMANDS_MAX, ControllerHandle},
-        coordinator_mailbox::GroupsMailbox,
+        coordinator_mailbox::CoordinatorMailbox,
         metadata_loop::{
             Hosted, Members, MembersConfig, MetadataLoop, OnSettings, Publisher, Publishing,
             run_metadata_loop,
@@ -168,7 +168,7 @@ impl Background {
         replicas: &Arc<ReplicaManager>,
         clock: &Arc<dyn Clock>,
         metrics: &Arc<BrokerMetrics>,
-        news: Arc<GroupsMailbox>,
+        news: Arc<CoordinatorMailbox>,
         cluster: Option<Arc<Cluster>>,
     ) -> io::Result<Background> {
         let (replicas, clock) = (Arc::clone(replicas), Arc::clone(clock));
@@ -189,7 +189,7 @@ pub(crate) struct Followed {
     pub image: Arc<ArcSwap<MetadataImage>>,
     pub replicas: Arc<ReplicaManager>,
     pub metrics: Arc<BrokerMetrics>,
-    pub news: Arc<GroupsMailbox>,
+    pub news: Arc<CoordinatorMailbox>,
     pub controller: ControllerHandle,
     pub clock: Arc<dyn Clock>,
     cluster: Option<Arc<Cluster>>,
@@ -236,7 +236,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
     let clock = Arc::clone(&cluster_clock) as Arc<dyn Clock>;
     let told = Arc::clone(&clock);
     let replicas = ReplicaManager::new(identity.node_id, wal.clone(), told, Arc::clone(&metrics));
-    let (replicas, news) = (Arc::new(replicas), Arc::new(GroupsMailbox::default()));
+    let (replicas, news) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
     let (commands, command_queue) = bounded(COMMANDS_MAX);
     let (starter, registered) = Starter::new();
     let (starter, settings) = (Arc::new(starter), Arc::new(settings));
@@ -270,7 +270,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
         published: Arc::clone(&image),
         settings: Arc::clone(&settings),
         recovered,
-        groups: Arc::clone(&news),
+        coordinators: vec![Arc::clone(&news)],
         on_settings: parts.on_settings,
         starter: Arc::clone(&starter),
         cluster: cluster.clone(),

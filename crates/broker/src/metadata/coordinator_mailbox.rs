@@ -6,7 +6,7 @@ use tokio::sync::Notify;
 
 /// What the loop and the metadata thread share.
 #[derive(Debug, Default)]
-pub(crate) struct GroupsMailbox {
+pub(crate) struct CoordinatorMailbox {
     /// Rung when metadata has changed, or the loop is to stop.
     pub bell: Notify,
     news: Mutex<News>,
@@ -20,7 +20,7 @@ struct News {
     is_stopping: bool,
 }
 
-impl GroupsMailbox {
+impl CoordinatorMailbox {
     /// Metadata has changed. Call this before any client can see the change.
     pub fn published(&self, has_deletions: bool) {
         self.news(|news| *news.change.get_or_insert_default() |= has_deletions);

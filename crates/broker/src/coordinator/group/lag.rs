@@ -18,8 +18,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::log_offsets;
 use crate::{
-    lifecycle::Cluster, metrics::coordinator::CoordinatorMetrics,
-    partition::replica_manager::ReplicaManager,
+    lifecycle::Cluster, metrics::groups::GroupMetrics, partition::replica_manager::ReplicaManager,
 };
 
 /// Offsets of all groups that one measurement looks at.
@@ -47,7 +46,7 @@ pub(crate) struct LagMeter {
     /// `None` on a single node.
     pub cluster: Option<Arc<Cluster>>,
     pub clock: Arc<dyn Clock>,
-    pub metrics: Arc<CoordinatorMetrics>,
+    pub metrics: Arc<GroupMetrics>,
     /// Series of each metric. `group.lag.metrics.max`
     pub series_max: usize,
 }

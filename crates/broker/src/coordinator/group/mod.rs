@@ -2,6 +2,7 @@
 
 pub(crate) mod lag;
 pub(crate) mod log_offsets;
+mod shard;
 
 use std::{
     io, process,
@@ -10,11 +11,11 @@ use std::{
     time::Duration,
 };
 
-use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard};
+use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard, Rebalance};
 use tidelog_types::Clock;
 use tidelog_wal::Wal;
 use tokio::runtime::Builder;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{
     group::lag::{LagMeter, Measurements, OFFSETS_MAX, Progress},
@@ -25,19 +26,23 @@ use super::{
 };
 use crate::{
     config::BrokerSettings,
+    coordinator::runtime::shard::Reporter,
     lifecycle::Cluster,
-    metadata::coordinator_mailbox::GroupsMailbox,
+    metadata::coordinator_mailbox::CoordinatorMailbox,
     metrics::{
         BrokerMetrics,
-        coordinator::{CoordinatorMetrics, STATES},
+        groups::{GroupMetrics, STATES},
     },
     partition::replica_manager::ReplicaManager,
 };
 
+/// Bytes of a group's id that a log line takes.
+const TOLD_BYTES_MAX: usize = 255;
+
 /// The way to all groups that this broker looks after.
 pub(crate) struct GroupCoordinator {
     pub handle: CoordinatorHandle<GroupRequest, GroupResponse>,
-    shared: Arc<GroupsMailbox>,
+    shared: Arc<CoordinatorMailbox>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -48,7 +53,7 @@ impl GroupCoordinator {
     /// When the system gives no thread.
     pub fn start(
         settings: &BrokerSettings,
-        shared: Arc<GroupsMailbox>,
+        shared: Arc<CoordinatorMailbox>,
         replicas: Arc<ReplicaManager>,
         wal: Wal,
         clock: Arc<dyn Clock>,
@@ -84,7 +89,7 @@ impl GroupCoordinator {
 /// The loop over all groups, for whoever runs it, and the way to it.
 pub(crate) fn coordinator(
     settings: &BrokerSettings,
-    shared: &Arc<GroupsMailbox>,
+    shared: &Arc<CoordinatorMailbox>,
     (replicas, wal, clock): (Arc<ReplicaManager>, Wal, Arc<dyn Clock>),
     metrics: &BrokerMetrics,
     survey: Survey<GroupShard>,
@@ -96,16 +101,28 @@ pub(crate) fn coordinator(
         replicas,
         wal,
         clock,
-        metrics: Arc::clone(&metrics.coordinator),
+        metrics: Arc::clone(&metrics.coordinator.runtime),
         shared: Arc::clone(shared),
         commands,
         survey,
+        reporter: rebalance_reporter(Arc::clone(&metrics.coordinator)),
     };
     (handle, given)
 }
 
+/// Counts and logs each rebalance that begins.
+fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
+    Arc::new(move |begun: &Rebalance| {
+        let Rebalance { group_id, generation_id, cause, reason } = begun;
+        metrics.count_rebalance(*cause);
+        let group = &group_id[..group_id.floor_char_boundary(TOLD_BYTES_MAX)];
+        let (cause, reason) = (cause.name(), reason.as_deref());
+        info!(group, generation = generation_id, cause, reason, "a group rebalances");
+    })
+}
+
 /// Counts groups, members and what they take, and has lags measured.
-fn survey(metrics: Arc<CoordinatorMetrics>, measurements: Measurements) -> Survey<GroupShard> {
+fn survey(metrics: Arc<GroupMetrics>, measurements: Measurements) -> Survey<GroupShard> {
     let mut refused = Refused::default();
     Box::new(move |shards| {
         let (mut groups, mut members, mut progress) = ([0; STATES.len()], 0, Vec::new());
@@ -125,7 +142,7 @@ fn survey(metrics: Arc<CoordinatorMetrics>, measurements: Measurements) -> Surve
         metrics.set_groups(&groups);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
-        refused.tell(metrics.memory_refusals.get(), memory_bytes);
+        refused.tell(metrics.runtime.memory_refusals.get(), memory_bytes);
         // Where the last measurement is not over yet, the next one will do.
         let _ = measurements.try_send(progress);
     })

@@ -9,16 +9,15 @@ use std::{
     time::Duration,
 };
 
-use tidelog_coordinator::{Now, Rebalance, RequestId};
+use tidelog_coordinator::{Now, RequestId};
 use tidelog_types::{Acks, Entry, ErrorCode, LeaderEpoch, Offset};
 use tidelog_wal::{Reservation, ReserveTicket, Wal};
-use tracing::info;
 
 use super::{
     batch_accumulator::{Gathered, fits},
     commands::ReplyTo,
     memory_limit::Memory,
-    shard::{Plan, Shard},
+    shard::{Plan, Reporter, Shard},
 };
 use crate::{
     metrics::coordinator::CoordinatorMetrics,
@@ -31,8 +30,6 @@ use crate::{
 
 /// Bytes of records that may be planned and not yet appended.
 const GATHERED_BYTES_MAX: usize = 4 << 20;
-/// Bytes of a group's id that a log line takes.
-const TOLD_BYTES_MAX: usize = 255;
 /// Replies that may wait for the log.
 const PARKED_MAX: usize = 16_384;
 
@@ -67,7 +64,7 @@ pub(crate) struct Serving<S: Shard> {
     /// Where the next record goes, if nobody else appends.
     end_offset: Offset,
     next_request: u64,
-    /// Clients that have no answer yet, some of them for as long as a rebalance takes.
+    /// Clients that have no answer yet, some of them until a later plan responds.
     waiting: BTreeMap<RequestId, ReplyTo<S::Response>>,
     /// Planned and replayed, not yet appended; and who is answered once that is safe.
     gathered: Gathered,
@@ -77,6 +74,7 @@ pub(crate) struct Serving<S: Shard> {
     /// The place in line for room in the log.
     ticket: ReserveTicket,
     metrics: Arc<CoordinatorMetrics>,
+    reporter: Reporter<S>,
 }
 
 struct InFlight<R> {
@@ -94,6 +92,7 @@ impl<S: Shard> Serving<S> {
         batch_bytes_max: usize,
         end_offset: Offset,
         metrics: Arc<CoordinatorMetrics>,
+        reporter: Reporter<S>,
     ) -> Serving<S> {
         shard.set_batch_bytes_max(batch_bytes_max);
         Serving {
@@ -109,6 +108,7 @@ impl<S: Shard> Serving<S> {
             in_flight: None,
             ticket: ReserveTicket::default(),
             metrics,
+            reporter,
         }
     }
 
@@ -238,7 +238,7 @@ impl<S: Shard> Serving<S> {
             }
             self.shard.replay(event);
         }
-        plan.rebalances.iter().for_each(|begun| self.tell(begun));
+        plan.notices.iter().for_each(&*self.reporter);
         if !self.gathered.is_empty() {
             self.gathered_replies.extend(plan.replies);
         } else if let Some(in_flight) = &mut self.in_flight {
@@ -246,14 +246,6 @@ impl<S: Shard> Serving<S> {
         } else {
             self.answer(plan.replies);
         }
-    }
-
-    fn tell(&self, begun: &Rebalance) {
-        let Rebalance { group_id, generation_id, cause, reason } = begun;
-        self.metrics.count_rebalance(*cause);
-        let group = &group_id[..group_id.floor_char_boundary(TOLD_BYTES_MAX)];
-        let (cause, reason) = (cause.name(), reason.as_deref());
-        info!(group, generation = generation_id, cause, reason, "a group rebalances");
     }
 
     fn append(&mut self, mut reservation: Reservation) -> Result<(), Lost> {

@@ -21,11 +21,11 @@ use super::{
     active_shard::{Lost, Serving},
     commands::{Ask, Asks},
     memory_limit::Memory,
-    shard::Shard,
+    shard::{Reporter, Shard},
     shard_loader::{LoadError, Loading},
 };
 use crate::{
-    metadata::coordinator_mailbox::GroupsMailbox,
+    metadata::coordinator_mailbox::CoordinatorMailbox,
     metrics::coordinator::CoordinatorMetrics,
     partition::{
         AppendError, Partition, error_codes,
@@ -49,10 +49,11 @@ pub(crate) struct Coordinator<S: Shard> {
     pub wal: Wal,
     pub clock: Arc<dyn Clock>,
     pub metrics: Arc<CoordinatorMetrics>,
-    pub shared: Arc<GroupsMailbox>,
+    pub shared: Arc<CoordinatorMailbox>,
     pub commands: mpsc::Receiver<Asks<S::Request, S::Response>>,
     /// Looks at all shards, now and then.
     pub survey: Survey<S>,
+    pub reporter: Reporter<S>,
 }
 
 /// Counts what the shards are like.
@@ -72,6 +73,7 @@ pub(crate) async fn run_coordinator<S: Shard>(given: Coordinator<S>) {
         wal: given.wal,
         clock: given.clock,
         metrics: given.metrics,
+        reporter: given.reporter,
         is_behind: false,
         not_before: Duration::ZERO,
     };
@@ -117,6 +119,7 @@ struct Shards<S: Shard> {
     wal: Wal,
     clock: Arc<dyn Clock>,
     metrics: Arc<CoordinatorMetrics>,
+    reporter: Reporter<S>,
     /// More requests wait than were taken.
     is_behind: bool,
     /// Until then time does nothing: requests that came before may not have been read.
@@ -171,7 +174,7 @@ impl<S: Shard> Shards<S> {
     }
 
     /// Takes over what this broker has come to lead, and gives up what it does not lead any more.
-    fn follow(&mut self, shared: &GroupsMailbox) {
+    fn follow(&mut self, shared: &CoordinatorMailbox) {
         let Some(has_deletions) = shared.take_change() else { return };
         if has_deletions {
             self.owned.values_mut().for_each(|owned| owned.is_reconciled = false);
@@ -211,7 +214,7 @@ impl<S: Shard> Shards<S> {
             Owned { partition, leader_epoch, batch_bytes_max, is_reconciled: false, phase };
         // An empty log needs no loading: a cluster's first group is answered at once.
         if matches!(&owned.phase, Phase::Loading(loading) if loading.is_complete()) {
-            owned.serve(index, self.now(), &self.metrics);
+            owned.serve(index, self.now(), &self.metrics, &self.reporter);
         }
         self.owned.insert(index, owned);
     }
@@ -222,7 +225,7 @@ impl<S: Shard> Shards<S> {
     /// anew, and is told what there is.
     fn ask_all(
         &mut self,
-        shared: &GroupsMailbox,
+        shared: &CoordinatorMailbox,
         asks: impl IntoIterator<Item = Ask<S::Request, S::Response>>,
     ) {
         self.follow(shared);
@@ -309,7 +312,7 @@ impl<S: Shard> Shards<S> {
                     Poll::Ready(Ok(())) => {
                         has_changed = true;
                         if loading.is_complete() {
-                            owned.serve(*index, now, &self.metrics);
+                            owned.serve(*index, now, &self.metrics, &self.reporter);
                         }
                         continue;
                     }
@@ -379,7 +382,13 @@ impl<S: Shard> Owned<S> {
     }
 
     /// Everything was read: from now on it answers.
-    fn serve(&mut self, index: i32, now: Now, metrics: &Arc<CoordinatorMetrics>) {
+    fn serve(
+        &mut self,
+        index: i32,
+        now: Now,
+        metrics: &Arc<CoordinatorMetrics>,
+        reporter: &Reporter<S>,
+    ) {
         let phase = std::mem::replace(&mut self.phase, Phase::Failed(now.elapsed));
         let Phase::Loading(loading) = phase else { unreachable!("only what was loaded serves") };
         let loaded = loading.finish();
@@ -393,6 +402,7 @@ impl<S: Shard> Owned<S> {
             self.batch_bytes_max,
             loaded.end,
             Arc::clone(metrics),
+            Arc::clone(reporter),
         );
         serving.begin(now);
         self.is_reconciled = false;

@@ -1,4 +1,4 @@
-//! How much all groups of this broker may hold in memory, and who is let in while they do.
+//! How much the shards of one coordinator may hold in memory, and who is let in while they do.
 //!
 //! Architecture invariant: pure.
 
@@ -7,7 +7,7 @@ use tidelog_coordinator::Growth;
 /// What is held, against what may be.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Memory {
-    /// `group.memory.max.bytes`
+    /// The coordinator's limit, such as `group.memory.max.bytes`.
     pub bytes_max: usize,
     /// All shards together, near enough.
     pub held_bytes: usize,

@@ -1,18 +1,12 @@
 //! What the coordinator's loop asks of a state machine over one partition of an internal topic.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tidelog_coordinator::{
-    Event, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Growth, Now,
-    Planned, Rebalance, RequestId,
-};
+use tidelog_coordinator::{Growth, Now, RequestId};
 use tidelog_types::{ErrorCode, TopicId};
 
 use crate::partition::replica_manager::Topics;
-
-/// Bytes of a batch of one record besides the record's value, at most: a group's id and then some.
-const FRAME_BYTES_MAX: usize = 34 << 10;
 
 /// One partition's state machine. Pure: it neither waits nor writes, and plans change nothing.
 pub(crate) trait Shard: Send + 'static {
@@ -24,6 +18,8 @@ pub(crate) trait Shard: Send + 'static {
     type Response: Send + 'static;
     /// What a plan says has happened.
     type Event;
+    /// What a plan reports for metrics and the operator's log. It changes no state.
+    type Notice;
 
     /// The internal topic whose partitions are its logs.
     const TOPIC: &'static str;
@@ -71,6 +67,9 @@ pub(crate) trait Shard: Send + 'static {
     fn too_large(request: &Self::Request) -> ErrorCode;
 }
 
+/// Counts and logs the notices of applied plans.
+pub(crate) type Reporter<S> = Arc<dyn Fn(&<S as Shard>::Notice) + Send + Sync>;
+
 /// One record, as the log keeps it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LoggedRecord {
@@ -86,97 +85,8 @@ pub(crate) struct Plan<S: Shard + ?Sized> {
     pub events: Vec<S::Event>,
     /// To requests of this plan or of earlier ones.
     pub replies: Vec<(RequestId, S::Response)>,
-    /// Rebalances that begin, if it is groups that the shard looks after: to be counted and told.
-    pub rebalances: Vec<Rebalance>,
+    /// Passed to the [`Reporter`] if the plan is applied.
+    pub notices: Vec<S::Notice>,
     /// What a request adds to [`Shard::memory_bytes`].
     pub growth: Growth,
-}
-
-impl Shard for GroupShard {
-    type Settings = GroupSettings;
-    type Request = GroupRequest;
-    type Response = GroupResponse;
-    type Event = Event;
-
-    const TOPIC: &'static str = "__consumer_offsets";
-
-    fn new(settings: &GroupSettings) -> GroupShard {
-        GroupShard::new(settings.clone())
-    }
-
-    fn load(&mut self, LoggedRecord { key, value }: LoggedRecord) -> Result<(), String> {
-        let record = GroupRecord::decode(&key, value.as_ref());
-        record.map(|record| GroupShard::load(self, &record)).map_err(|error| error.to_string())
-    }
-
-    fn plan_loaded(&self, now: Now) -> Plan<GroupShard> {
-        GroupShard::plan_loaded(self, now).into()
-    }
-
-    fn plan(&self, id: RequestId, request: &GroupRequest, now: Now) -> Plan<GroupShard> {
-        GroupShard::plan(self, id, request, now).into()
-    }
-
-    fn plan_due(&self, now: Now) -> Plan<GroupShard> {
-        GroupShard::plan_due(self, now).into()
-    }
-
-    fn replay(&mut self, event: &Event) {
-        GroupShard::replay(self, event);
-    }
-
-    fn logged(event: &Event) -> Option<LoggedRecord> {
-        match event {
-            Event::Record(record) => {
-                let (key, value) = record.encode();
-                Some(LoggedRecord { key, value })
-            }
-            Event::Volatile(_) => None,
-        }
-    }
-
-    fn next_deadline(&self) -> Option<Duration> {
-        GroupShard::next_deadline(self)
-    }
-
-    fn memory_bytes(&self) -> usize {
-        GroupShard::memory_bytes(self)
-    }
-
-    fn plan_reconcile(&self, topics: &Topics) -> Plan<GroupShard> {
-        GroupShard::plan_reconcile(self, |name| Some(topics.named(name).ok()?.id)).into()
-    }
-
-    fn set_batch_bytes_max(&mut self, bytes: usize) {
-        self.set_group_record_bytes_max(bytes - FRAME_BYTES_MAX.min(bytes / 2));
-    }
-
-    fn topics(request: &GroupRequest) -> impl Iterator<Item = (&str, TopicId)> {
-        let offsets = match request {
-            GroupRequest::CommitOffsets(commit) => commit.offsets.as_slice(),
-            _ => &[],
-        };
-        offsets.iter().map(|offset| (&*offset.topic, offset.topic_id))
-    }
-
-    fn too_large(request: &GroupRequest) -> ErrorCode {
-        match request {
-            GroupRequest::CommitOffsets(_) => ErrorCode::InvalidCommitOffsetSize,
-            GroupRequest::Join(_)
-            | GroupRequest::Sync(_)
-            | GroupRequest::Heartbeat(_)
-            | GroupRequest::Leave(_)
-            | GroupRequest::FetchOffsets(_)
-            | GroupRequest::DeleteOffsets(_)
-            | GroupRequest::List(_)
-            | GroupRequest::Describe { .. }
-            | GroupRequest::Delete { .. } => ErrorCode::UnknownServerError,
-        }
-    }
-}
-
-impl From<Planned> for Plan<GroupShard> {
-    fn from(Planned { events, replies, rebalances, growth }: Planned) -> Plan<GroupShard> {
-        Plan { events, replies, rebalances, growth }
-    }
 }

@@ -26,7 +26,7 @@ use crate::{
         topic_config::topic_defaults,
     },
     lifecycle::{Cluster, startup_signal::Starter},
-    metadata::coordinator_mailbox::GroupsMailbox,
+    metadata::coordinator_mailbox::CoordinatorMailbox,
     partition::{
         Leadership,
         replica_manager::{Following, ReplicaManager, Role, TopicSpec},
@@ -48,7 +48,7 @@ pub(crate) struct Hosted {
     /// What is on disk and not opened yet.
     pub recovered: BTreeMap<TopicIdPartition, RecoveredPartition>,
     /// Told whenever metadata has changed.
-    pub groups: Arc<GroupsMailbox>,
+    pub coordinators: Vec<Arc<CoordinatorMailbox>>,
     /// Heeds what `logging.level` was changed to.
     pub on_settings: OnSettings,
     /// Told once this broker is registered and leads its partitions.
@@ -127,7 +127,7 @@ impl Publisher {
             self.given.wal.delete_truncated(|records| is_deleted(records.id.topic_id));
         }
         // Before anybody sees that a topic is gone, or there again.
-        self.given.groups.published(!removed.is_empty());
+        self.notify_coordinators(!removed.is_empty());
         self.given.published.store(Arc::clone(&self.image));
         if let Some(cluster) = &self.given.cluster {
             cluster.published.send_replace(self.image.index());
@@ -135,6 +135,10 @@ impl Publisher {
         if !was_registered {
             self.on_registered();
         }
+    }
+
+    fn notify_coordinators(&self, has_deletions: bool) {
+        self.given.coordinators.iter().for_each(|mailbox| mailbox.published(has_deletions));
     }
 
     fn log_raised_level(&self, before: &MetadataImage) {
@@ -155,7 +159,7 @@ impl Publisher {
         let specs: Vec<_> = topics.map(|topic| self.spec(topic)).collect();
         if !specs.is_empty() {
             self.given.replicas.apply(specs, &[], &mut |_| None);
-            self.given.groups.published(false);
+            self.notify_coordinators(false);
         }
     }
 

@@ -18,7 +18,7 @@ use crate::{
     common::{clock::SystemClock, random_uuid},
     metadata::{
         controller_handle::{ControllerHandle, FailureSlot, plan},
-        coordinator_mailbox::GroupsMailbox,
+        coordinator_mailbox::CoordinatorMailbox,
     },
     partition::{Partition, replica_manager::ReplicaManager},
 };
@@ -28,7 +28,7 @@ struct LoopTest {
     state: RunningLoop,
     wal: Wal,
     replicas: Arc<ReplicaManager>,
-    groups: Arc<GroupsMailbox>,
+    groups: Arc<CoordinatorMailbox>,
     withheld: Receiver<Event>,
     ready: Receiver<Result<(), MetadataLoopError>>,
     term: u64,
@@ -80,14 +80,14 @@ impl LoopTest {
             starter: Arc::clone(&starter),
             members: None,
         };
-        let (replicas, groups) = (Arc::new(replicas), Arc::new(GroupsMailbox::default()));
+        let (replicas, groups) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
         let hosted = Hosted {
             wal: wal.clone(),
             replicas: Arc::clone(&replicas),
             published: Arc::default(),
             settings: Arc::default(),
             recovered: recovered.into_iter().map(|found| (found.id, found)).collect(),
-            groups: Arc::clone(&groups),
+            coordinators: vec![Arc::clone(&groups)],
             on_settings: Box::new(|_, _| {}),
             starter,
             cluster: None,

@@ -23,7 +23,7 @@ use crate::{
         group::lag::{Known, LagMeter, Progress},
         runtime::commands::{Asked, ReplyTo},
     },
-    metrics::BrokerMetrics,
+    metrics::{BrokerMetrics, groups::GroupMetrics},
     partition::{
         Leadership,
         purgatory::{ProduceWait, ProduceWaiter},
@@ -40,9 +40,10 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// The loop's state with the only partition of the offsets topic, and what metadata tells it.
 struct ShardsTest {
     shards: Shards<GroupShard>,
-    shared: GroupsMailbox,
+    shared: CoordinatorMailbox,
     replicas: Arc<ReplicaManager>,
     partition: Arc<Partition>,
+    metrics: Arc<GroupMetrics>,
 }
 
 impl ShardsTest {
@@ -69,13 +70,15 @@ impl ShardsTest {
             replicas: Arc::clone(&replicas),
             wal,
             clock,
-            metrics: Arc::clone(&metrics.coordinator),
+            metrics: Arc::clone(&metrics.coordinator.runtime),
+            reporter: Arc::new(|_| {}),
             is_behind: false,
             not_before: Duration::ZERO,
         };
         let partition = partition.expect("led here");
-        let shared = GroupsMailbox::default();
-        let mut test = ShardsTest { shards, shared, replicas, partition };
+        let shared = CoordinatorMailbox::default();
+        let metrics = Arc::clone(&metrics.coordinator);
+        let mut test = ShardsTest { shards, shared, replicas, partition, metrics };
         test.follow();
         test
     }
@@ -338,14 +341,14 @@ async fn a_group_does_not_lag_where_all_that_it_lacked_was_deleted() {
         test.commit("topic", offset); // any log will do: this one has a record of each now
         test.settle();
     }
-    let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.shards.metrics));
+    let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.metrics));
     let meter =
         LagMeter { replicas, cluster: None, clock: Arc::new(Later), metrics, series_max: 1 };
     let group_id: Arc<str> = "group".into();
     let progress = Progress { group_id, topic: OFFSETS.into(), partition: 0, offset: Offset(1) };
     let seconds = || {
         let labels = ["group", OFFSETS, "0"];
-        test.shards.metrics.lag_seconds.with_label_values(&labels).get()
+        test.metrics.lag_seconds.with_label_values(&labels).get()
     };
     let known = meter.show(&meter.lags(vec![progress.clone()]).await, &Known::new()).await;
     assert!(seconds() >= 3_600.0, "{}", seconds());
@@ -369,7 +372,7 @@ async fn a_record_without_a_time_has_no_age() {
     while end() == before {
         std::thread::yield_now();
     }
-    let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.shards.metrics));
+    let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.metrics));
     let clock = Arc::new(SystemClock::default());
     let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 1 };
     let mut known = Known::new();
@@ -377,7 +380,7 @@ async fn a_record_without_a_time_has_no_age() {
         let group_id: Arc<str> = "group".into();
         let progress = Progress { group_id, topic: OFFSETS.into(), partition: 0, offset };
         known = meter.show(&meter.lags(vec![progress]).await, &known).await;
-        let shown = test.shards.metrics.lag_seconds.collect()[0].get_metric().len();
+        let shown = test.metrics.lag_seconds.collect()[0].get_metric().len();
         assert_eq!(shown, usize::from(has_age), "{offset}");
     }
 }
@@ -386,7 +389,7 @@ async fn a_record_without_a_time_has_no_age() {
 #[tokio::test]
 async fn lags_of_any_committed_offset_can_be_told() {
     let test = ShardsTest::new();
-    let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.shards.metrics));
+    let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.metrics));
     let clock = Arc::new(SystemClock::default());
     let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 3 };
     let progress = [i64::MIN, 0, i64::MAX].map(|offset| Progress {
@@ -398,7 +401,7 @@ async fn lags_of_any_committed_offset_can_be_told() {
     meter.show(&meter.lags(progress.to_vec()).await, &Known::new()).await;
     let records = |group: i64| {
         let labels = [&*group.to_string(), OFFSETS, "0"];
-        test.shards.metrics.lag_records.with_label_values(&labels).get()
+        test.metrics.lag_records.with_label_values(&labels).get()
     };
     assert_eq!([i64::MIN, 0, i64::MAX].map(records), [i64::MAX, 0, 0]);
 }
