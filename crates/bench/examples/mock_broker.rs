@@ -1,6 +1,6 @@
 //! A broker that keeps nothing, to measure sockets alone: `mock_broker PORT [SYNC_MICROSECONDS]`.
 
-#[path = "../tests/mock/mod.rs"]
+#[path = "../tests/bench/mock/mod.rs"]
 #[allow(dead_code, reason = "shared with the tests")]
 mod mock;
 

@@ -1,16 +1,14 @@
 //! Ctrl-C: the load ends, its topic goes, and what was measured is told.
 
-#[allow(dead_code, reason = "shared with other tests")]
-mod mock;
-
 use std::{
     io::{BufRead as _, BufReader},
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
-use mock::{Fault, Mock, MockConfig};
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::mock::{Fault, Mock, MockConfig};
 
 #[test]
 fn a_load_that_is_interrupted_removes_its_topic_and_says_what_it_came_to() {

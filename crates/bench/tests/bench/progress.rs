@@ -1,11 +1,8 @@
 //! What is told while a load runs.
 
-#[allow(dead_code, reason = "shared with other tests")]
-mod mock;
-
 use std::{process::Command, time::Duration};
 
-use mock::{Fault, Mock, MockConfig};
+use crate::mock::{Fault, Mock, MockConfig};
 
 /// Runs the load tool; gives its report and the lines of its progress.
 fn bench(address: &str, load: &str) -> (String, Vec<String>) {

@@ -1,8 +1,5 @@
 //! Loads against a broker in this process: what is measured, and what is noticed.
 
-#[allow(dead_code, reason = "shared with other tests")]
-mod mock;
-
 use std::{
     collections::BTreeMap,
     io::{Read as _, Write as _},
@@ -13,11 +10,12 @@ use std::{
 };
 
 use clap::Parser;
-use mock::{Fault, Mock, MockConfig};
 use tidelog_bench::{
     BenchArgs, Command, measure, measure_sweep,
     report::{Measured, Operation, Report, Run},
 };
+
+use crate::mock::{Fault, Mock, MockConfig};
 
 #[derive(Parser)]
 struct Cli {

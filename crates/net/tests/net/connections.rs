@@ -1,7 +1,5 @@
 //! Connections over real sockets: order, back-pressure, limits, deadlines, drain.
 
-mod common;
-
 use std::{
     collections::BTreeMap,
     io::Write as _,
@@ -9,10 +7,11 @@ use std::{
     time::Duration,
 };
 
-use common::{Ask, NetTest, in_time, request, request_of};
 use tidelog_net::{Drained, NetConfig, Phase};
 use tidelog_types::FileBytes;
 use tokio::io::AsyncReadExt as _;
+
+use crate::common::{Ask, NetTest, in_time, request, request_of};
 
 #[tokio::test]
 async fn replies_leave_in_the_order_of_their_requests() {
@@ -60,7 +59,7 @@ async fn requests_of_any_size_cut_anywhere_are_whole() {
             assert!(body.len() >= *size);
         }
         let writer = sending.await.expect("no panic");
-        peer = common::Peer(reader.reunite(writer).expect("halves of one socket"));
+        peer = crate::common::Peer(reader.reunite(writer).expect("halves of one socket"));
         drop(peer);
     }
     let bytes = frames.iter().map(|frame| frame.len() - 4).sum::<usize>();
@@ -327,7 +326,7 @@ async fn clients_that_do_what_they_can_all_get_their_turn() {
     }
     test.service.gate.open();
     for task in tasks {
-        assert!(common::in_time(task).await.expect("no panic"), "each is answered");
+        assert!(crate::common::in_time(task).await.expect("no panic"), "each is answered");
     }
     assert_eq!(test.metric("tidelog_connections_closed_total", "evicted"), 0.0);
     test.until("all closed", |test| test.metric("tidelog_connections", "") == 0.0).await;

@@ -1,9 +1,5 @@
 //! `bench verify` against brokers that err, and against right ones behind bad networks.
 
-#[allow(dead_code, reason = "shared with other tests")]
-mod mock;
-mod proxy;
-
 use std::{
     fmt::Display,
     net::{SocketAddr, TcpListener},
@@ -12,11 +8,14 @@ use std::{
 };
 
 use clap::Parser;
-use mock::{Fault, Mock, MockConfig};
-use proxy::Loss;
 use tidelog_bench::{
     report::{Report, page},
     verify::{Verdict, VerifyArgs, verify},
+};
+
+use crate::{
+    mock::{Fault, Mock, MockConfig},
+    proxy::{self, Loss},
 };
 
 #[derive(Parser)]

@@ -1,15 +1,14 @@
 //! Polite and rude clients over a small bound: nobody waits for ever and nothing stays behind.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{Ask, NetTest, PATIENCE, Peer, request_of};
 use tidelog_net::NetConfig;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::{sleep, timeout},
 };
+
+use crate::common::{Ask, NetTest, PATIENCE, Peer, request_of};
 
 const CLIENTS: u64 = 60;
 const REQUESTS: usize = 12;

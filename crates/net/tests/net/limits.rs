@@ -1,12 +1,11 @@
 //! Limits of connections over real sockets: how many, how fast, and what each must do in time.
 
-mod common;
-
 use std::time::{Duration, Instant};
 
-use common::{Ask, NetTest, Peer, request, request_of};
 use tidelog_net::NetConfig;
 use tokio::time::sleep;
+
+use crate::common::{Ask, NetTest, Peer, request, request_of};
 
 /// Connections from this very machine that are let in beyond all limits: whoever set one too low
 /// has to come in to alter it.
