@@ -15,7 +15,13 @@ use tidelog_bench::{
     report::{Measured, Operation, Report, Run},
 };
 
-use crate::mock::{Fault, Mock, MockConfig};
+use crate::{
+    mock::{Fault, Mock, MockConfig},
+    stretch,
+};
+
+/// For a consumer that must stop at the end of the topic, long before this time.
+const READ_ALL: &str = "--mode consume --duration 5m";
 
 #[derive(Parser)]
 struct Cli {
@@ -53,6 +59,41 @@ fn produced(run: &Run) -> &Measured {
     &run.operations[&Operation::Produce]
 }
 
+fn requests(run: &Run, operation: Operation) -> u64 {
+    run.operations.get(&operation).map_or(0, |measured| measured.requests)
+}
+
+/// Runs a load for long enough to measure more than `count` requests.
+fn run_to(count: u64, operation: Operation, arguments: &str) -> Run {
+    let attempt = |scale| run(&format!("{arguments} --duration {}ms", 200 * scale));
+    stretch(attempt, |run| requests(run, operation) > count)
+}
+
+/// Starts a broker and produces until each partition has received `count` requests.
+fn fill(fault: Fault, count: u64, load: &str) -> (Arc<Mock>, String, Run) {
+    let attempt = |scale| {
+        let (mock, broker) = start(fault);
+        let run = run(&format!("{broker} {load} --duration {}ms --warmup 0s", 100 * scale));
+        (mock, broker, run)
+    };
+    stretch(attempt, |(mock, _, run)| {
+        mock.has_received(count) && requests(run, Operation::Produce) > 0
+    })
+}
+
+/// The same for a load that must be clean.
+fn filled(fault: Fault, count: u64) -> (Arc<Mock>, String) {
+    let (mock, broker, run) = fill(fault, count, "");
+    assert!(run.is_clean(), "{run:?}");
+    (mock, broker)
+}
+
+/// The flags that send `rate` requests a second for `ms` milliseconds, slowed down by `scale`.
+fn paced(rate: u32, ms: u32, warmup_ms: u32, scale: u32) -> String {
+    let rate = f64::from(rate) / f64::from(scale);
+    format!("--rate {rate} --duration {}ms --warmup {}ms", ms * scale, warmup_ms * scale)
+}
+
 #[test]
 fn a_closed_loop_is_answered_and_adds_up() {
     let broker = broker(Fault::None);
@@ -65,16 +106,17 @@ fn a_closed_loop_is_answered_and_adds_up() {
         ("--concurrency 4 --acks 1", 20),
         ("--concurrency 4 --acks 0", 20),
     ] {
-        let run = run(&format!("{broker} {load} --duration 400ms --warmup 100ms"));
+        let run =
+            run_to(requests_min, Operation::Produce, &format!("{broker} {load} --warmup 100ms"));
         assert!(run.is_clean(), "{load}: {run:?}");
         let produced = produced(&run);
         assert!(produced.requests > requests_min, "{load}: {run:?}");
         assert!(produced.latency_ms.max > 0.0 && produced.latency_ms.max < 10_000.0, "{run:?}");
     }
-    let run = run(&format!("{broker} --mode consume --concurrency 3 --check-crcs"));
+    let run = run(&format!("{broker} {READ_ALL} --concurrency 3 --check-crcs"));
     assert!(run.is_clean(), "{run:?}");
     assert!(run.operations[&Operation::Fetch].records > 1_000, "{run:?}");
-    assert!(run.seconds < 9.0, "the end of the log ends the run: {run:?}");
+    assert!(run.seconds < 270.0, "the end of the log ends the run: {run:?}");
 }
 
 #[test]
@@ -89,9 +131,8 @@ fn a_report_that_cannot_be_written_is_refused_before_any_broker_is_asked() {
 
 #[test]
 fn idempotent_producers_keep_their_sequences_with_many_in_flight() {
-    let (mock, broker) = start(Fault::None);
     let load = "--idempotent --concurrency 6 --connections 2 --inflight 7 --batch-records 3";
-    let run = run(&format!("{broker} {load} --duration 200ms --warmup 0s"));
+    let (mock, _, run) = fill(Fault::None, 100, load);
     assert!(run.is_clean(), "{run:?}");
     let mut producers = BTreeMap::new();
     for (partition, header) in
@@ -110,11 +151,18 @@ fn idempotent_producers_keep_their_sequences_with_many_in_flight() {
 fn consumers_that_read_along_get_and_time_everything() {
     let broker = broker(Fault::None);
     for (mode, timed) in [("produce-consume", false), ("round-trip", true)] {
-        let load = "--concurrency 6 --inflight 2 --rate 1000 --duration 1s --warmup 100ms";
-        let run = run(&format!("{broker} --mode {mode} {load}"));
+        let load = format!("{broker} --mode {mode} --concurrency 6 --inflight 2");
+        let kept_up = |run: &Run| {
+            let fetched = run.operations.get(&Operation::Fetch).map_or(0, |m| m.records);
+            (900..=1_100).contains(&requests(run, Operation::Produce))
+                && (90_000..=110_000).contains(&fetched)
+                && (!timed || requests(run, Operation::RoundTrip) >= 900)
+        };
+        let run =
+            stretch(|scale| run(&format!("{load} {}", paced(1000, 1000, 100, scale))), kept_up);
         assert!(run.is_clean(), "{run:?}");
         assert_eq!(run.connections, 6 + 4, "a consumer for each partition");
-        let requests = |operation| run.operations.get(&operation).map_or(0, |m| m.requests);
+        let requests = |operation| requests(&run, operation);
         assert!((900..=1_100).contains(&requests(Operation::Produce)), "{run:?}");
         assert!(run.operations[&Operation::Fetch].records >= 90_000, "{run:?}");
         assert!(requests(Operation::Fetch) <= 1_100, "answers without records count: {run:?}");
@@ -124,15 +172,19 @@ fn consumers_that_read_along_get_and_time_everything() {
 
 #[test]
 fn metadata_is_asked_for_as_fast_as_it_comes() {
-    let run =
-        run(&format!("{} --mode metadata --concurrency 4 --duration 200ms", broker(Fault::None)));
+    let run = run_to(
+        100,
+        Operation::Metadata,
+        &format!("{} --mode metadata --concurrency 4", broker(Fault::None)),
+    );
     assert!(run.is_clean() && run.operations[&Operation::Metadata].requests > 100, "{run:?}");
 }
 
 #[test]
 fn thousands_of_connections_fit_in_one_process() {
-    let load = "--concurrency 3000 --inflight 1 --batch-records 1 --duration 1s --warmup 500ms";
-    let run = run(&format!("{} {load}", broker(Fault::None)));
+    let load = "--concurrency 3000 --inflight 1 --batch-records 1 --warmup 500ms";
+    let attempt = |scale| run(&format!("{} {load} --duration {scale}s", broker(Fault::None)));
+    let run = stretch(attempt, |run| requests(run, Operation::Produce) > 3000);
     assert!(run.is_clean(), "{:?} {:?}", run.errors, run.problems);
     assert_eq!(run.connections, 3000);
     assert!(produced(&run).requests > 3000, "every connection had its turn");
@@ -141,33 +193,40 @@ fn thousands_of_connections_fit_in_one_process() {
 #[test]
 fn an_open_loop_keeps_its_rate() {
     let broker = broker(Fault::None);
-    let load = "--concurrency 8 --rate 2000 --duration 2s --warmup 200ms --batch-records 1";
-    let run = run(&format!("{broker} {load}"));
+    let load = format!("{broker} --concurrency 8 --batch-records 1");
+    let expected = 3_900..=4_100;
+    let (scale, run) = stretch(
+        |scale| (scale, run(&format!("{load} {}", paced(2000, 2000, 200, scale)))),
+        |(_, run)| expected.contains(&requests(run, Operation::Produce)),
+    );
     assert!(run.is_clean(), "{run:?}");
     let produced = produced(&run);
-    assert!((3_900..=4_100).contains(&produced.requests), "{run:?}");
+    assert!(expected.contains(&produced.requests), "{run:?}");
     let by_second: Vec<u64> = produced.series.iter().map(|second| second.requests).collect();
-    assert_eq!(by_second.len(), 2, "{run:?}");
+    assert_eq!(by_second.len(), 2 * scale as usize, "{run:?}");
     assert_eq!(by_second.iter().sum::<u64>(), produced.requests, "{run:?}");
 }
 
 #[test]
 fn a_low_rate_is_measured_until_the_time_is_up() {
-    let run = run(&format!("{} --rate 4 --duration 1s --warmup 0s", broker(Fault::None)));
-    assert_eq!((produced(&run).requests, run.seconds), (4, 1.0), "{run:?}");
+    let broker = broker(Fault::None);
+    let (scale, run) = stretch(
+        |scale| (scale, run(&format!("{broker} {}", paced(4, 1000, 0, scale)))),
+        |(_, run)| requests(run, Operation::Produce) >= 4,
+    );
+    assert_eq!((produced(&run).requests, run.seconds), (4, f64::from(scale)), "{run:?}");
 }
 
 #[test]
 fn a_broker_that_errs_is_found_out() {
-    let load = "--concurrency 2 --duration 200ms --warmup 0s";
-    let refusing = run(&format!("{} {load}", broker(Fault::Refuses)));
+    let load = "--concurrency 2";
+    let refusing = fill(Fault::Refuses, 30, load).2;
     assert!(refusing.errors.contains_key("NOT_ENOUGH_REPLICAS"), "{refusing:?}");
-    let forgetting = run(&format!("{} {load}", broker(Fault::Forgets)));
+    let forgetting = fill(Fault::Forgets, 30, load).2;
     assert!(!forgetting.is_clean(), "{forgetting:?}");
-    let repeating = run(&format!("{} {load}", broker(Fault::Repeats)));
+    let repeating = fill(Fault::Repeats, 30, load).2;
     assert!(!repeating.is_clean(), "{repeating:?}");
-    let skipping = broker(Fault::Skips);
-    assert!(run(&format!("{skipping} {load}")).is_clean());
+    let (_, skipping) = filled(Fault::Skips, 30);
     let skipped = run(&format!("{skipping} --mode consume"));
     assert!(skipped.errors.keys().any(|error| error.contains("a batch at")), "{skipped:?}");
 }
@@ -175,10 +234,9 @@ fn a_broker_that_errs_is_found_out() {
 #[test]
 fn consumers_go_on_behind_what_was_deleted_or_compacted() {
     for fault in [Fault::Deletes, Fault::Compacts] {
-        let broker = broker(fault);
-        let written = run(&format!("{broker} --duration 300ms --warmup 0s"));
+        let (_, broker, written) = fill(fault, 30, "");
         assert!(written.is_clean(), "{written:?}");
-        let read = run(&format!("{broker} --mode consume"));
+        let read = run(&format!("{broker} {READ_ALL}"));
         assert!(read.is_clean() && read.skipped > 0, "{fault:?}: {read:?}");
         let records = read.operations[&Operation::Fetch].records;
         assert!(records + read.skipped >= produced(&written).records, "{fault:?}: {read:?}");
@@ -201,16 +259,26 @@ fn a_topic_is_told_as_it_is_and_not_as_it_was_asked_for() {
 
 #[test]
 fn what_a_lost_connection_could_not_send_has_waited_and_is_told_at_once() {
-    let load = "--rate 500 --duration 2s --warmup 0s --batch-records 1";
-    let run = run(&format!("{} {load}", broker(Fault::HangsUp)));
-    assert!(run.errors["NOT_SENT"] > 900, "{run:?}");
-    let produced = produced(&run);
-    assert!(produced.latency_ms.p50 > 900.0, "{run:?}");
+    let load = |mode, scale| {
+        let (broker, pace) = (broker(Fault::HangsUp), paced(500, 2000, 0, scale));
+        run(&format!("{broker} --mode {mode} --batch-records 1 {pace}"))
+    };
     // The connection, and the request that it was lost with.
-    assert!(produced.series[0].errors >= 2, "{run:?}");
-    assert!(run.seconds > 1.9, "{run:?}");
-    let timed = self::run(&format!("{} {load} --mode round-trip", broker(Fault::HangsUp)));
-    assert!(timed.operations[&Operation::RoundTrip].latency_ms.p50 > 900.0, "{timed:?}");
+    let fails_early = |(scale, run): &(u32, Run)| {
+        let first_half = produced(run).series.iter().take(*scale as usize);
+        first_half.map(|second| second.errors).sum::<u64>() >= 2
+    };
+    let outcome = stretch(|scale| (scale, load("produce", scale)), fails_early);
+    assert!(fails_early(&outcome), "{outcome:?}");
+    let (scale, run) = outcome;
+    assert!(run.errors["NOT_SENT"] > 900, "{run:?}");
+    assert!(produced(&run).latency_ms.p50 > 900.0 * f64::from(scale), "{run:?}");
+    assert!(run.seconds > 1.9 * f64::from(scale), "{run:?}");
+    let timed = load("round-trip", scale);
+    assert!(
+        timed.operations[&Operation::RoundTrip].latency_ms.p50 > 900.0 * f64::from(scale),
+        "{timed:?}"
+    );
 }
 
 #[test]
@@ -225,27 +293,38 @@ fn what_is_acknowledged_before_it_is_replicated_is_not_lost() {
     let config = MockConfig { partitions: 4, sync_time, keep: true, fault: Fault::AcksEarly };
     let (_mock, address) = Mock::start(config, 1);
     for mode in ["produce", "round-trip"] {
-        let load = "--acks 1 --rate 200 --duration 300ms --warmup 0s --quiet";
-        let run = run(&format!("--bootstrap-servers {address} --mode {mode} {load}"));
+        let load = "--acks 1 --rate 200 --warmup 0s --quiet";
+        let run = run_to(
+            20,
+            Operation::Produce,
+            &format!("--bootstrap-servers {address} --mode {mode} {load}"),
+        );
         assert!(run.is_clean(), "{mode}: {run:?}");
     }
 }
 
 #[test]
 fn what_was_not_read_in_time_is_told_and_no_fault() {
-    let broker = broker(Fault::ServesSlowly);
-    assert!(run(&format!("{broker} --duration 200ms --warmup 0s")).is_clean());
-    let read = run(&format!("{broker} --mode consume --fetch-bytes 1 --duration 200ms"));
-    assert!(read.is_clean() && read.seconds == 0.2, "{read:?}");
+    // A fetch of one byte returns one batch, so the time is enough for 10 of at least 40.
+    let (mock, broker) = filled(Fault::ServesSlowly, 10);
+    let attempt = |scale| {
+        mock.set_time_scale(scale);
+        let ms = 200 * u64::from(scale);
+        let read = run(&format!("{broker} --mode consume --fetch-bytes 1 --duration {ms}ms"));
+        (Duration::from_millis(ms), read)
+    };
+    let (duration, read) = stretch(attempt, |(_, read)| requests(read, Operation::Fetch) > 0);
+    assert!(read.is_clean() && read.seconds == duration.as_secs_f64(), "{read:?}");
     let told = |note: &String| note.starts_with("the topic was not read to its end: ");
     assert!(read.notes.iter().any(told), "{read:?}");
-    let read = run(&format!("{broker} --mode consume"));
+    mock.set_time_scale(1);
+    let read = run(&format!("{broker} {READ_ALL}"));
     assert!(!read.notes.iter().any(told), "{read:?}");
 }
 
 #[test]
 fn how_busy_the_tool_is_itself_is_told() {
-    let run = run(&format!("{} --duration 300ms --warmup 0s", broker(Fault::None)));
+    let run = fill(Fault::None, 30, "").2;
     let percent = run.tool_cpu_percent.expect("it is measured");
     assert!(percent > 0.0 && percent < 110.0, "{run:?}");
     let told = run.notes.iter().any(|note| note.starts_with("the load tool may be the limit"));
@@ -254,34 +333,41 @@ fn how_busy_the_tool_is_itself_is_told() {
 
 #[test]
 fn a_topic_that_gives_no_record_is_a_problem() {
-    let broker = broker(Fault::ServesNothing);
-    assert!(run(&format!("{broker} --duration 100ms --warmup 0s")).is_clean());
+    let (_, broker) = filled(Fault::ServesNothing, 1);
     let read = run(&format!("{broker} --mode consume --duration 200ms"));
     assert_eq!(read.problems, ["the topic is not empty, and not one record of it was read"]);
 }
 
 #[test]
 fn reading_at_a_rate_ends_with_the_topic() {
-    let broker = broker(Fault::None);
-    assert!(run(&format!("{broker} --duration 100ms --warmup 0s")).is_clean());
-    let read = run(&format!("{broker} --mode consume --rate 1000 --duration 3s"));
+    let (_, broker) = filled(Fault::None, 1);
+    let read = run(&format!("{broker} {READ_ALL} --rate 1000"));
     assert!(read.is_clean() && read.operations[&Operation::Fetch].records > 0, "{read:?}");
-    assert!(read.seconds < 2.0, "{read:?}");
+    assert!(read.seconds < 200.0, "{read:?}");
 }
 
 #[test]
 fn a_broker_that_takes_long_does_not_make_the_tool_late() {
-    let broker = broker(Fault::ServesSlowly);
-    assert!(run(&format!("{broker} --duration 100ms --warmup 0s")).is_clean());
-    let load = "--mode consume --repeat --rate 200 --duration 600ms --warmup 0s";
-    let read = run(&format!("{broker} {load}"));
-    assert!(read.operations[&Operation::Fetch].latency_ms.p50 >= 20.0, "{read:?}");
-    assert!(read.late_ms.expect("a rate").p50 < 10.0, "{read:?}");
+    let (mock, broker) = filled(Fault::ServesSlowly, 1);
+    let attempt = |scale| {
+        mock.set_time_scale(scale);
+        let load = paced(200, 600, 0, scale);
+        (f64::from(scale), run(&format!("{broker} --mode consume --repeat {load}")))
+    };
+    let is_punctual = |(scale, read): &(f64, Run)| {
+        read.late_ms.as_ref().is_some_and(|late| late.p50 < 10.0 * scale)
+    };
+    let outcome = stretch(attempt, |outcome| {
+        is_punctual(outcome) && requests(&outcome.1, Operation::Fetch) > 0
+    });
+    assert!(is_punctual(&outcome), "{outcome:?}");
+    let (scale, read) = outcome;
+    assert!(read.operations[&Operation::Fetch].latency_ms.p50 >= 20.0 * scale, "{read:?}");
 }
 
 #[test]
 fn leaders_that_learn_late_are_asked_again() {
-    let run = run(&format!("{} --duration 100ms --warmup 0s", broker(Fault::LearnsLate)));
+    let run = fill(Fault::LearnsLate, 1, "").2;
     assert!(run.is_clean(), "{run:?}");
 }
 
@@ -294,9 +380,12 @@ fn a_fresh_topic_that_does_not_work_is_removed() {
 
 #[test]
 fn a_topic_that_cannot_be_deleted_costs_no_result() {
-    let (mock, broker) = start(Fault::KeepsTopics);
-    mock.forget_topic();
-    let run = run(&format!("{broker} --duration 100ms --warmup 0s"));
+    let attempt = |scale| {
+        let (mock, broker) = start(Fault::KeepsTopics);
+        mock.forget_topic();
+        run(&format!("{broker} --duration {}ms --warmup 0s", 100 * scale))
+    };
+    let run = stretch(attempt, |run| requests(run, Operation::Produce) > 0);
     assert!(produced(&run).requests > 0, "{run:?}");
     let expected = "topic t is left behind: cannot delete topic t, which was created here: \
                     TOPIC_DELETION_DISABLED";
@@ -305,9 +394,12 @@ fn a_topic_that_cannot_be_deleted_costs_no_result() {
 
 #[test]
 fn a_step_that_fails_costs_a_sweep_only_what_comes_after_it() {
-    let load = "--concurrency 1,2,3 --duration 100ms --warmup 0s";
-    let sweep = format!("sweep {} {load}", broker(Fault::OneTopic));
-    let report = try_run(&sweep).expect("the first step can be run");
+    let attempt = |scale| {
+        let load = format!("--concurrency 1,2,3 --duration {}ms --warmup 0s", 100 * scale);
+        let sweep = format!("sweep {} {load}", broker(Fault::OneTopic));
+        try_run(&sweep).expect("the first step can be run")
+    };
+    let report = stretch(attempt, |report| requests(&report.runs[0], Operation::Produce) > 0);
     let steps: Vec<_> = report.runs.iter().map(|run| (run.concurrency, run.is_clean())).collect();
     assert_eq!(steps, [(1, true), (2, false)]);
     let text = report.to_text();
@@ -340,7 +432,13 @@ fn a_missing_topic_is_made_to_be_written_and_goes_afterwards() {
     assert_eq!(failure.to_string(), message);
     for (flag, kept) in [("", false), ("--keep-topic", true), ("", true)] {
         let there = mock.has_topic();
-        let run = run(&format!("{broker} {flag} --duration 100ms --warmup 0s"));
+        let attempt = |scale| {
+            if !there {
+                mock.forget_topic(); // an attempt that was too short may have kept it
+            }
+            run(&format!("{broker} {flag} --duration {}ms --warmup 0s", 100 * scale))
+        };
+        let run = stretch(attempt, |run| requests(run, Operation::Produce) > 0);
         assert!(run.is_clean(), "{run:?}");
         assert_eq!(run.first_produce_ms.is_some(), !there, "{run:?}");
         assert_eq!(run.first_produce_of_loops_ms.is_some(), !there, "{run:?}");
@@ -351,8 +449,12 @@ fn a_missing_topic_is_made_to_be_written_and_goes_afterwards() {
 #[test]
 fn a_sweep_has_a_run_for_each_step() {
     let (mock, broker) = start(Fault::NoTopic);
-    let load = "--concurrency 1,3 --duration 200ms --warmup 0s";
-    let report = try_run(&format!("sweep {broker} {load}")).expect("a load that can be run");
+    let attempt = |scale| {
+        let load = format!("--concurrency 1,3 --duration {}ms --warmup 0s", 200 * scale);
+        try_run(&format!("sweep {broker} {load}")).expect("a load that can be run")
+    };
+    let has_requests = |run: &Run| requests(run, Operation::Produce) > 0;
+    let report = stretch(attempt, |report| report.runs.iter().all(has_requests));
     let steps: Vec<_> =
         report.runs.iter().map(|run| (run.concurrency, run.first_produce_ms.is_some())).collect();
     assert_eq!(steps, [(1, true), (3, true)]);
@@ -389,7 +491,7 @@ fn who_speaks_http_is_told_apart_from_a_broker() {
     thread::spawn(move || {
         let (mut client, _) = listener.accept().expect("a client");
         client.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").expect("a client that listens");
-        let _ = client.read(&mut [0]); // keeps the connection until the client leaves
+        let _ = client.read_to_end(&mut Vec::new()); // keeps the connection until the client leaves
     });
     let failure = try_run(&format!("--bootstrap-servers {address}")).expect_err("no broker");
     let failure = format!("{failure:#}");

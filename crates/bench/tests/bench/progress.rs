@@ -2,7 +2,10 @@
 
 use std::{process::Command, time::Duration};
 
-use crate::mock::{Fault, Mock, MockConfig};
+use crate::{
+    mock::{Fault, Mock, MockConfig},
+    stretch,
+};
 
 /// Runs the load tool; gives its report and the lines of its progress.
 fn bench(address: &str, load: &str) -> (String, Vec<String>) {
@@ -23,9 +26,13 @@ fn start() -> String {
 
 #[test]
 fn a_topic_that_is_read_within_a_second_has_one_rate() {
-    let broker = start();
-    bench(&broker, "--duration 100ms --warmup 0s");
-    let (report, progress) = bench(&broker, "--mode consume");
+    // Ten small batches, however fast the machine writes.
+    let attempt = |scale| {
+        let (broker, rate) = (start(), 10.0 / f64::from(scale));
+        bench(&broker, &format!("--rate {rate} --duration {scale}s --warmup 0s"));
+        bench(&broker, "--mode consume")
+    };
+    let (report, progress) = stretch(attempt, |(_, progress)| progress.len() == 1);
     let [line] = progress.as_slice() else { panic!("no single line: {progress:?}") };
     let before = |text: &str, unit: &str| -> f64 {
         let number = text.split(unit).next().and_then(|text| text.split(' ').next_back());

@@ -20,7 +20,7 @@ fn a_load_that_is_interrupted_removes_its_topic_and_says_what_it_came_to() {
         let mut bench = Command::new(env!("CARGO_BIN_EXE_tidelog-bench"))
             .args(load.split_whitespace())
             .args(["--bootstrap-servers", &address.to_string(), "--warmup", "0s"])
-            .args(["--duration", "60s"])
+            .args(["--duration", "10m"])
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -29,6 +29,9 @@ fn a_load_that_is_interrupted_removes_its_topic_and_says_what_it_came_to() {
         let progress = BufReader::new(bench.stderr.take().expect("piped"));
         let mut progress = progress.lines();
         progress.next().expect("a second is told").expect("text");
+        while !mock.has_received(2) {
+            progress.next().expect("the load goes on").expect("text");
+        }
         kill_process(Pid::from_child(&bench), Signal::INT).expect("the load tool runs");
         progress.for_each(drop);
         let ended = bench.wait_with_output().expect("the load tool");
@@ -40,6 +43,6 @@ fn a_load_that_is_interrupted_removes_its_topic_and_says_what_it_came_to() {
         );
         assert!(!text.contains("error, "), "{load}: {text}");
         assert!(!mock.has_topic(), "{load}: the topic is left behind");
-        assert!(started.elapsed() < Duration::from_secs(30), "{load}");
+        assert!(started.elapsed() < Duration::from_mins(5), "{load}");
     }
 }

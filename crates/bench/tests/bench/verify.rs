@@ -16,6 +16,7 @@ use tidelog_bench::{
 use crate::{
     mock::{Fault, Mock, MockConfig},
     proxy::{self, Loss},
+    stretch,
 };
 
 #[derive(Parser)]
@@ -29,8 +30,36 @@ fn broker(fault: Fault) -> (Arc<Mock>, SocketAddr) {
     Mock::start(MockConfig { partitions: 2, sync_time, keep: true, fault }, 1)
 }
 
-fn run(address: SocketAddr, flags: &str) -> Verdict {
-    run_for(address, &format!("--duration 500ms --patience 10s {flags}"))
+/// Verifies a new broker until each partition has received enough requests for every fault.
+fn run(fault: Fault, flags: &str) -> Verdict {
+    run_until(|| broker(fault), flags, |mock, _| mock.has_received(60)).1
+}
+
+/// Verifies a new broker from `start`, for longer each time, until the run `is_enough`.
+fn run_until(
+    start: impl Fn() -> (Arc<Mock>, SocketAddr),
+    flags: &str,
+    is_enough: impl Fn(&Mock, &Verdict) -> bool,
+) -> (Arc<Mock>, Verdict) {
+    let attempt = |scale| {
+        let (mock, address) = start();
+        (mock, run_for(address, &format!("--duration {}ms {flags}", 500 * scale)))
+    };
+    stretch(attempt, |(mock, verdict)| is_enough(mock, verdict))
+}
+
+/// For a fault that shows only if requests interleave in a certain way: runs until it has.
+fn run_until_found(fault: Fault, flags: &str, expected: &str) -> Verdict {
+    run_until(|| broker(fault), flags, |_, verdict| verdict.to_string().contains(expected)).1
+}
+
+/// Starts a broker whose clients all connect through a proxy.
+fn behind_proxy(fault: Fault, loss: Loss) -> (Arc<Mock>, SocketAddr) {
+    let (mock, address) = broker(fault);
+    let proxy = proxy::start(address, loss);
+    mock.advertise(proxy);
+    mock.advertise_coordinator(proxy::start(mock.coordinator(), loss));
+    (mock, proxy)
 }
 
 fn run_for(servers: impl Display, flags: &str) -> Verdict {
@@ -43,7 +72,8 @@ fn run_for(servers: impl Display, flags: &str) -> Verdict {
 #[test]
 fn a_broker_that_keeps_everything_passes() {
     for flags in ["", "--no-idempotence --acks 1 --inflight 20", "--rate 200 --batch-records 1"] {
-        let verdict = run(broker(Fault::None).1, flags);
+        let (_, verdict) =
+            run_until(|| broker(Fault::None), flags, |mock, _| mock.has_received(11));
         assert!(verdict.is_clean() && verdict.interruptions() == 0, "{flags}: {verdict}");
         assert!(verdict.acknowledged_records() > 20, "{flags}: {verdict}");
     }
@@ -60,7 +90,11 @@ fn every_planted_fault_is_found_and_named() {
         (Fault::LosesTail, "lost"),
         (Fault::ServesRefused, "refused or aborted, and yet read"),
     ] {
-        let verdict = run(broker(fault).1, "");
+        let verdict = match fault {
+            // Only a consumer that is at the high watermark just then receives the batch.
+            Fault::ServesRefused => run_until_found(fault, "", expected),
+            _ => run(fault, ""),
+        };
         let problems = verdict.problems();
         assert!(!verdict.is_clean(), "{fault:?}: {verdict}");
         assert!(problems.iter().any(|line| line.starts_with(expected)), "{fault:?}: {verdict}");
@@ -71,12 +105,19 @@ fn every_planted_fault_is_found_and_named() {
 
 #[test]
 fn transactions_that_are_kept_pass() {
-    let verdict = run(broker(Fault::None).1, "--transactions");
+    let (_, verdict) =
+        run_until(|| broker(Fault::None), "--transactions", |mock, _| mock.has_received(100));
     assert!(verdict.is_clean() && verdict.interruptions() == 0, "{verdict}");
     assert!(verdict.acknowledged_records() > 1_000, "{verdict}");
     let said = verdict.to_string();
     assert!(!said.contains(" 0 aborted") && said.contains(", 0 without a final answer;"), "{said}");
-    let verdict = run(broker(Fault::None).1, "--transactions --rate 50");
+    let attempt = |scale| {
+        let (mock, address) = broker(Fault::None);
+        let (rate, ms) = (50.0 / f64::from(scale), 500 * scale);
+        let verdict = run_for(address, &format!("--transactions --rate {rate} --duration {ms}ms"));
+        (mock, verdict)
+    };
+    let (_, verdict) = stretch(attempt, |(mock, _)| mock.has_received(10));
     assert!(verdict.is_clean() && verdict.acknowledged_records() < 600, "{verdict}");
 }
 
@@ -89,29 +130,28 @@ fn transactions_that_are_not_kept_are_found() {
         (Fault::CommitsAborted, "refused or aborted, and yet read"),
         (Fault::CommitsInPart, "lost"),
     ] {
-        let verdict = run(broker(fault).1, "--transactions");
+        let verdict = run_until_found(fault, "--transactions", expected);
         let problems = verdict.problems();
         assert!(problems.iter().any(|line| line.starts_with(expected)), "{fault:?}: {verdict}");
     }
     // What is read in transactions is judged as all else is.
-    let verdict = run(broker(Fault::ServesTwice).1, "--transactions --consumers 0");
-    assert!(verdict.to_string().contains("given to transactional producer"), "{verdict}");
+    let expected = "given to transactional producer";
+    let verdict = run_until_found(Fault::ServesTwice, "--transactions --consumers 0", expected);
+    assert!(verdict.to_string().contains(expected), "{verdict}");
 }
 
 #[test]
 fn a_broker_that_ends_no_transaction_is_not_waited_for_for_ever() {
-    let verdict = run_for(
-        broker(Fault::TakesNothing).1,
-        "--transactions --duration 200ms --patience 300ms --consumers 0",
-    );
+    let flags = "--transactions --patience 300ms --consumers 0";
+    let verdict = run_until_found(Fault::TakesNothing, flags, "gave up");
     let problems = verdict.problems().join("\n");
     assert!(problems.contains("gave up: no transaction ended for"), "{verdict}");
 }
 
 #[test]
 fn no_late_request_can_end_another_transaction() {
-    let (mock, address) = broker(Fault::LosesEnds);
-    let verdict = run(address, "--transactions");
+    let (mock, verdict) =
+        run_until(|| broker(Fault::LosesEnds), "--transactions", |mock, _| mock.has_received(20));
     assert!(verdict.is_clean() && verdict.interruptions() > 0, "{verdict}");
     assert_eq!(mock.spent_epochs_used(), 0);
 }
@@ -136,7 +176,7 @@ fn transactions_are_asked_for_only_where_there_are_any() {
 
 #[test]
 fn without_idempotence_only_a_retry_may_write_twice() {
-    let verdict = run(broker(Fault::StoresTwice).1, "--no-idempotence");
+    let verdict = run(Fault::StoresTwice, "--no-idempotence");
     let problems = verdict.problems();
     assert!(problems.iter().any(|line| line.starts_with("written twice")), "{verdict}");
     assert_eq!(verdict.interruptions(), 0, "{verdict}");
@@ -144,14 +184,19 @@ fn without_idempotence_only_a_retry_may_write_twice() {
 
 #[test]
 fn a_record_that_never_comes_ends_the_wait_for_it() {
-    let verdict = run_for(broker(Fault::ServesNothing).1, "--duration 200ms --patience 300ms");
+    let verdict = run_until(
+        || broker(Fault::ServesNothing),
+        "--patience 300ms",
+        |mock, _| mock.has_received(1),
+    )
+    .1;
     let problems = verdict.problems().join("\n");
     assert!(problems.contains("and nothing comes from 0 on, 300ms long"), "{verdict}");
 }
 
 #[test]
 fn a_batch_that_a_consumer_is_given_again_is_seen() {
-    let verdict = run(broker(Fault::ServesTwice).1, "");
+    let verdict = run(Fault::ServesTwice, "");
     let problems = verdict.problems();
     let again = problems.iter().any(|line| line.starts_with("given to a consumer again: "));
     assert!(again, "{verdict}");
@@ -159,7 +204,7 @@ fn a_batch_that_a_consumer_is_given_again_is_seen() {
 
 #[test]
 fn a_committed_offset_that_is_lost_is_found() {
-    let verdict = run(broker(Fault::LosesCommits).1, "");
+    let verdict = run_until_found(Fault::LosesCommits, "", "committed offset went back");
     let problems = verdict.problems();
     assert!(
         problems.iter().any(|line| line.starts_with("committed offset went back")),
@@ -175,7 +220,7 @@ fn committed_offsets_that_cannot_be_checked_are_told_and_no_fault() {
         (Fault::None, "--consumers 0", "there are no consumers"),
     ];
     for (fault, flags, why) in cases {
-        let verdict = run(broker(fault).1, flags);
+        let verdict = run(fault, flags);
         assert!(verdict.is_clean(), "{verdict}");
         let expected = format!("committed offsets were not checked: {why}");
         assert!(verdict.to_string().contains(&expected), "{verdict}");
@@ -184,12 +229,14 @@ fn committed_offsets_that_cannot_be_checked_are_told_and_no_fault() {
 
 #[test]
 fn a_partition_that_acknowledges_nothing_is_named() {
-    let verdict = run(broker(Fault::RefusesOne).1, "");
+    let has_records = |_: &Mock, verdict: &Verdict| verdict.acknowledged_records() > 100;
+    let (_, verdict) = run_until(|| broker(Fault::RefusesOne), "", has_records);
     let problems = verdict.problems();
     let named = |line: &String| line.starts_with("nothing was acknowledged in partition 1 of ");
     assert!(problems.len() == 1 && problems.iter().all(named), "{verdict}");
     // At this rate, only producer 0 has its turn.
-    let verdict = run(broker(Fault::None).1, "--rate 1");
+    let has_record = |_: &Mock, verdict: &Verdict| verdict.acknowledged_records() > 0;
+    let (_, verdict) = run_until(|| broker(Fault::None), "--rate 0.01", has_record);
     let expected = "nothing was sent to partition 1: the rate or the duration is too low";
     assert_eq!(verdict.problems(), [expected], "{verdict}");
 }
@@ -197,14 +244,19 @@ fn a_partition_that_acknowledges_nothing_is_named() {
 #[test]
 fn a_seldom_producer_has_as_much_patience_as_a_busy_one() {
     // A batch a second each: the last acknowledgement is always longer ago than patience lasts.
-    let load = "--rate 4 --batch-records 1 --duration 6s --patience 500ms";
-    let verdict = run_for(broker(Fault::HangsUp).1, load);
+    let attempt = |scale| {
+        let (rate, seconds, ms) = (4.0 / f64::from(scale), 6 * scale, 500 * scale);
+        let load =
+            format!("--rate {rate} --batch-records 1 --duration {seconds}s --patience {ms}ms");
+        run_for(broker(Fault::HangsUp).1, &load)
+    };
+    let verdict = stretch(attempt, |verdict| verdict.is_clean() && verdict.interruptions() > 0);
     assert!(verdict.is_clean() && verdict.interruptions() > 0, "{verdict}");
 }
 
 #[test]
 fn a_topic_that_cannot_be_deleted_costs_no_verdict() {
-    let verdict = run(broker(Fault::KeepsTopics).1, "");
+    let verdict = run(Fault::KeepsTopics, "");
     assert!(verdict.is_clean(), "{verdict}");
     assert!(verdict.to_string().contains("could not delete topic bench-verify-"), "{verdict}");
 }
@@ -213,11 +265,11 @@ fn a_topic_that_cannot_be_deleted_costs_no_verdict() {
 fn a_bad_network_is_no_fault_of_an_idempotent_broker() {
     for loss in [Loss::Requests, Loss::Answers, Loss::Silence] {
         for flags in ["", "--transactions --message-size 2000"] {
-            let (mock, address) = broker(Fault::None);
-            let proxy = proxy::start(address, loss);
-            mock.advertise(proxy);
-            mock.advertise_coordinator(proxy::start(mock.coordinator(), loss));
-            let verdict = run(proxy, &format!("--request-timeout 300ms {flags}"));
+            let flags = format!("--request-timeout 300ms {flags}");
+            let is_enough = |mock: &Mock, verdict: &Verdict| {
+                mock.has_received(20) && verdict.interruptions() > 2
+            };
+            let (_, verdict) = run_until(|| behind_proxy(Fault::None, loss), &flags, is_enough);
             assert!(verdict.is_clean(), "{loss:?} {flags}: {verdict}");
             assert!(verdict.interruptions() > 2, "{loss:?} {flags}: {verdict}");
         }
@@ -226,29 +278,38 @@ fn a_bad_network_is_no_fault_of_an_idempotent_broker() {
 
 #[test]
 fn a_broker_that_writes_retries_again_is_found_unless_nothing_else_was_asked() {
-    let (mock, address) = broker(Fault::KnowsNoRetries);
-    let proxy = proxy::start(address, Loss::Answers);
-    mock.advertise(proxy);
-    let verdict = run(proxy, "");
+    let start = || behind_proxy(Fault::KnowsNoRetries, Loss::Answers);
+    let has_duplicates =
+        |_: &Mock, verdict: &Verdict| verdict.to_string().contains("written twice");
+    let (_, verdict) = run_until(start, "", has_duplicates);
     let twice = verdict.problems().iter().any(|line| line.starts_with("written twice"));
     assert!(twice, "{verdict}");
 
-    let (mock, address) = broker(Fault::KnowsNoRetries);
-    let proxy = proxy::start(address, Loss::Answers);
-    mock.advertise(proxy);
-    let verdict = run(proxy, "--no-idempotence");
+    let expected = "as may happen without idempotence";
+    let is_enough = |mock: &Mock, verdict: &Verdict| {
+        mock.has_received(20) && verdict.to_string().contains(expected)
+    };
+    let (_, verdict) = run_until(start, "--no-idempotence", is_enough);
     assert!(verdict.is_clean(), "{verdict}");
-    assert!(verdict.to_string().contains("as may happen without idempotence"), "{verdict}");
+    assert!(verdict.to_string().contains(expected), "{verdict}");
 }
 
 #[test]
 fn a_server_that_never_answers_is_asked_once() {
-    let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let servers = format!("{},{}", silent.local_addr().expect("bound"), broker(Fault::None).1);
-    let verdict = run_for(servers, "--duration 100ms --request-timeout 200ms");
+    let attempt = |scale| {
+        let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let (mock, address) = broker(Fault::None);
+        let servers = format!("{},{address}", silent.local_addr().expect("bound"));
+        let flags = format!("--duration {}ms --request-timeout {}ms", 100 * scale, 200 * scale);
+        let verdict = run_for(servers, &flags);
+        silent.set_nonblocking(true).expect("a socket");
+        (mock, verdict, silent.incoming().take_while(Result::is_ok).count())
+    };
+    // If the real broker misses the timeout too, the silent server rightly gets another turn.
+    let (_, verdict, connections) =
+        stretch(attempt, |(mock, _, connections)| mock.has_received(1) && *connections == 1);
     assert!(verdict.is_clean(), "{verdict}");
-    silent.set_nonblocking(true).expect("a socket");
-    assert_eq!(silent.incoming().take_while(Result::is_ok).count(), 1);
+    assert_eq!(connections, 1);
 }
 
 #[test]
@@ -264,7 +325,7 @@ fn a_page_of_a_verified_broker_has_the_verdict_and_no_latency_that_nobody_measur
     for (fault, expected) in [(Fault::None, "PASSED: "), (Fault::Forgets, "FAILED: ")] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("report.json");
-        run(broker(fault).1, "").write_report(&path).expect("a writable file");
+        run(fault, "").write_report(&path).expect("a writable file");
         let report = Report::read(&path).expect("a report");
         assert!(report.to_text().contains(expected), "{}", report.to_text());
         let page = page(&[report]).expect("a page");

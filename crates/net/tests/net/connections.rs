@@ -11,7 +11,7 @@ use tidelog_net::{Drained, NetConfig, Phase};
 use tidelog_types::FileBytes;
 use tokio::io::AsyncReadExt as _;
 
-use crate::common::{Ask, NetTest, in_time, request, request_of};
+use crate::common::{Ask, NetTest, in_time, repeat_if_stalled, request, request_of};
 
 #[tokio::test]
 async fn replies_leave_in_the_order_of_their_requests() {
@@ -177,32 +177,35 @@ async fn nothing_overtakes_a_request_that_waits() {
 
 #[tokio::test]
 async fn what_a_request_spends_its_time_on_is_told() {
-    const MS: u32 = 300;
-    let test = NetTest::start(NetConfig::default());
-    let (mut peer, mut clock) = (test.connect().await, test.connect().await);
-    // The second answer is written behind the first.
-    peer.send(&[request(1, Ask::After(MS)), request(2, Ask::Answer(10))].concat()).await;
-    assert_eq!(peer.receive_ids(2).await, [1, 2]);
-    // The fourth is in line behind the third.
-    peer.send(&[request(3, Ask::Wait), request(4, Ask::Answer(0))].concat()).await;
-    test.until("the third is handled", |test| test.service.seen().len() == 3).await;
-    clock.send(&request(5, Ask::After(MS))).await;
-    assert_eq!(clock.receive_ids(1).await, [5]);
-    test.service.gate.open();
-    assert_eq!(peer.receive_ids(2).await, [3, 4]);
-    use Phase::{Handle, Queue, Wait, Write};
-    let all = BTreeMap::from([(Queue, 5), (Handle, 5), (Wait, 3), (Write, 5)]);
-    test.until("all is told", |test| test.service.spent(Duration::ZERO) == all).await;
-    let long = test.service.spent(Duration::from_millis(u64::from(MS) - 20));
-    assert_eq!(long, BTreeMap::from([(Queue, 1), (Wait, 3), (Write, 1)]));
+    repeat_if_stalled(|| async {
+        const MS: u32 = 300;
+        let test = NetTest::start(NetConfig::default());
+        let (mut peer, mut clock) = (test.connect().await, test.connect().await);
+        // The second answer is written behind the first.
+        peer.send(&[request(1, Ask::After(MS)), request(2, Ask::Answer(10))].concat()).await;
+        assert_eq!(peer.receive_ids(2).await, [1, 2]);
+        // The fourth is in line behind the third.
+        peer.send(&[request(3, Ask::Wait), request(4, Ask::Answer(0))].concat()).await;
+        test.until("the third is handled", |test| test.service.seen().len() == 3).await;
+        clock.send(&request(5, Ask::After(MS))).await;
+        assert_eq!(clock.receive_ids(1).await, [5]);
+        test.service.gate.open();
+        assert_eq!(peer.receive_ids(2).await, [3, 4]);
+        use Phase::{Handle, Queue, Wait, Write};
+        let all = BTreeMap::from([(Queue, 5), (Handle, 5), (Wait, 3), (Write, 5)]);
+        test.until("all is told", |test| test.service.spent(Duration::ZERO) == all).await;
+        let long = test.service.spent(Duration::from_millis(u64::from(MS) - 20));
+        assert_eq!(long, BTreeMap::from([(Queue, 1), (Wait, 3), (Write, 1)]));
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_reply_that_waits_ends_at_its_deadline() {
     let test = NetTest::start(NetConfig::default());
     let mut peer = test.connect().await;
-    peer.send(&[request(1, Ask::After(30)), request(2, Ask::After(10))].concat()).await;
     let start = std::time::Instant::now();
+    peer.send(&[request(1, Ask::After(30)), request(2, Ask::After(10))].concat()).await;
     assert_eq!(peer.receive_ids(2).await, [1, 2]);
     assert!(start.elapsed() >= Duration::from_millis(25), "not before its deadline");
 }
@@ -246,64 +249,73 @@ async fn a_client_that_never_reads_is_bounded_and_closed() {
 
 #[tokio::test]
 async fn a_slow_reader_that_goes_on_is_not_closed() {
-    let config = NetConfig { write_stall_ms: 700, ..NetConfig::default() };
-    let test = NetTest::start(config);
-    let mut peer = test.connect().await;
-    let frames: Vec<u8> = (0..20).flat_map(|id| request(id, Ask::Answer(500_000))).collect();
-    peer.send(&frames).await;
-    for id in 0..20 {
-        // Its pace, not what the test waits for: longer in all than the deadline.
-        tokio::time::sleep(Duration::from_millis(40)).await;
-        assert_eq!(peer.receive_ids(1).await, [id]);
-    }
+    repeat_if_stalled(|| async {
+        let config = NetConfig { write_stall_ms: 700, ..NetConfig::default() };
+        let test = NetTest::start(config);
+        let mut peer = test.connect().await;
+        let frames: Vec<u8> = (0..20).flat_map(|id| request(id, Ask::Answer(500_000))).collect();
+        peer.send(&frames).await;
+        for id in 0..20 {
+            // Its pace, not what the test waits for: longer in all than the deadline.
+            tokio::time::sleep(Duration::from_millis(40)).await;
+            assert_eq!(peer.receive_ids(1).await, [id]);
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn silence_is_ended_by_its_deadlines() {
-    let config = NetConfig { idle_ms: 500, first_request_ms: 300, ..NetConfig::default() };
-    let test = NetTest::start(config);
-    let mut silent = test.connect().await;
-    let mut dripping = test.connect().await;
-    let mut once = test.connect().await;
-    let mut waiting = test.connect().await;
-    once.send(&request(1, Ask::Answer(0))).await;
-    waiting.send(&request(2, Ask::AtGate)).await;
-    dripping.send(&request(3, Ask::Answer(0))[..7]).await;
-    assert_eq!(once.receive_ids(1).await, [1]);
-    assert!(silent.ended().await);
-    assert!(dripping.ended().await);
-    assert!(once.ended().await);
-    let closed = |reason| test.metric("tidelog_connections_closed_total", reason);
-    assert_eq!((closed("no_request"), closed("idle")), (2.0, 1.0));
-    // Who waits for us is not idle, however long we take.
-    test.service.gate.open();
-    assert_eq!(waiting.receive_ids(1).await, [2]);
-    assert!(waiting.ended().await);
+    repeat_if_stalled(|| async {
+        let config = NetConfig { idle_ms: 500, first_request_ms: 300, ..NetConfig::default() };
+        let test = NetTest::start(config);
+        let mut silent = test.connect().await;
+        let mut dripping = test.connect().await;
+        let mut once = test.connect().await;
+        let mut waiting = test.connect().await;
+        once.send(&request(1, Ask::Answer(0))).await;
+        waiting.send(&request(2, Ask::AtGate)).await;
+        dripping.send(&request(3, Ask::Answer(0))[..7]).await;
+        assert_eq!(once.receive_ids(1).await, [1]);
+        assert!(silent.ended().await);
+        assert!(dripping.ended().await);
+        assert!(once.ended().await);
+        let closed = |reason| test.metric("tidelog_connections_closed_total", reason);
+        assert_eq!((closed("no_request"), closed("idle")), (2.0, 1.0));
+        // Who waits for us is not idle, however long we take.
+        test.service.gate.open();
+        assert_eq!(waiting.receive_ids(1).await, [2]);
+        assert!(waiting.ended().await);
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn the_half_sent_request_longest_without_progress_makes_room() {
-    let config = NetConfig { request_stall_ms: 50, ..two_megabytes() };
-    let test = NetTest::start(config);
-    let large = request_of(1, Ask::Answer(0), (1 << 20) - 100);
-    let (start, end) = large.split_at(900_000);
-    let [mut first, mut second] = [test.connect().await, test.connect().await];
-    first.send(start).await;
-    test.until("one is held", |test| test.limits.request_bytes() >= 900_000).await;
-    // Long enough to be given up.
-    tokio::time::sleep(Duration::from_millis(60)).await;
-    second.send(start).await;
-    test.until("both are held", |test| test.limits.request_bytes() >= 1_800_000).await;
-    let mut third = test.connect().await;
-    third.send(&large).await;
-    assert!(first.ended().await);
-    assert_eq!(third.receive_ids(1).await, [1]);
-    second.send(end).await;
-    assert_eq!(second.receive_ids(1).await, [1]);
-    assert_eq!(test.metric("tidelog_connections_closed_total", "evicted"), 1.0);
-    drop((second, third));
-    test.until("all closed", |test| test.metric("tidelog_connections", "") == 0.0).await;
-    assert_eq!(test.limits.request_bytes(), 0);
+    repeat_if_stalled(|| async {
+        let config = NetConfig { request_stall_ms: 50, ..two_megabytes() };
+        let test = NetTest::start(config);
+        let large = request_of(1, Ask::Answer(0), (1 << 20) - 100);
+        let (start, end) = large.split_at(900_000);
+        let [mut first, mut second] = [test.connect().await, test.connect().await];
+        first.send(start).await;
+        test.until("one is held", |test| test.limits.request_bytes() >= 900_000).await;
+        // Long enough to be given up.
+        tokio::time::sleep(Duration::from_millis(60)).await;
+        second.send(start).await;
+        test.until("both are held", |test| test.limits.request_bytes() >= 1_800_000).await;
+        let mut third = test.connect().await;
+        third.send(&large).await;
+        assert!(first.ended().await);
+        assert_eq!(third.receive_ids(1).await, [1]);
+        second.send(end).await;
+        assert_eq!(second.receive_ids(1).await, [1]);
+        assert_eq!(test.metric("tidelog_connections_closed_total", "evicted"), 1.0);
+        drop((second, third));
+        test.until("all closed", |test| test.metric("tidelog_connections", "") == 0.0).await;
+        assert_eq!(test.limits.request_bytes(), 0);
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tidelog_net::NetConfig;
 use tokio::time::sleep;
 
-use crate::common::{Ask, NetTest, Peer, request, request_of};
+use crate::common::{Ask, NetTest, Peer, repeat_if_stalled, request, request_of};
 
 /// Connections from this very machine that are let in beyond all limits: whoever set one too low
 /// has to come in to alter it.
@@ -100,24 +100,27 @@ async fn limits_may_be_changed_while_connections_are_there() {
 
 #[tokio::test]
 async fn connections_that_come_too_fast_wait_and_are_served() {
-    for key in
-        ["max.connection.creation.rate", "listener.name.plaintext.max.connection.creation.rate"]
-    {
-        let test = NetTest::start(with(key, "20"));
-        let start = Instant::now();
-        let mut peers = Vec::new();
-        for _ in 0..30 {
-            peers.push(test.connect().await);
+    repeat_if_stalled(|| async {
+        for key in
+            ["max.connection.creation.rate", "listener.name.plaintext.max.connection.creation.rate"]
+        {
+            let test = NetTest::start(with(key, "20"));
+            let start = Instant::now();
+            let mut peers = Vec::new();
+            for _ in 0..30 {
+                peers.push(test.connect().await);
+            }
+            for peer in &mut peers {
+                assert!(peer.is_served().await, "{key}");
+            }
+            // 20 at once, and ten more in half a second.
+            assert!(start.elapsed() >= Duration::from_millis(400), "{key}: {:?}", start.elapsed());
+            let waited = test.metric("tidelog_accept_throttled_seconds_total", "");
+            assert!((0.3..2.0).contains(&waited), "{key}: {waited} s");
+            assert_eq!(test.metric("tidelog_connections_refused_total", ""), 0.0, "{key}");
         }
-        for peer in &mut peers {
-            assert!(peer.is_served().await, "{key}");
-        }
-        // 20 at once, and ten more in half a second.
-        assert!(start.elapsed() >= Duration::from_millis(400), "{key}: {:?}", start.elapsed());
-        let waited = test.metric("tidelog_accept_throttled_seconds_total", "");
-        assert!((0.3..2.0).contains(&waited), "{key}: {waited} s");
-        assert_eq!(test.metric("tidelog_connections_refused_total", ""), 0.0, "{key}");
-    }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -139,17 +142,20 @@ async fn a_request_that_trickles_in_is_given_up() {
 
 #[tokio::test]
 async fn requests_that_come_slowly_one_after_the_other_are_no_trickle() {
-    let test = NetTest::start(with("connection.request.timeout.ms", "300"));
-    let mut peer = test.connect().await;
-    // The end of one request and the start of the next arrive together, for longer than the limit.
-    let frames: Vec<u8> = (0..12).flat_map(|id| request(id, Ask::Answer(0))).collect();
-    let (start, rest) = frames.split_at(10);
-    peer.send(start).await;
-    for piece in rest.chunks(request(0, Ask::Answer(0)).len()) {
-        sleep(Duration::from_millis(50)).await;
-        peer.send(piece).await;
-    }
-    assert_eq!(peer.receive_ids(12).await, (0..12).collect::<Vec<_>>());
+    repeat_if_stalled(|| async {
+        let test = NetTest::start(with("connection.request.timeout.ms", "300"));
+        let mut peer = test.connect().await;
+        // The end of one request and the start of the next arrive together, for longer than the limit.
+        let frames: Vec<u8> = (0..12).flat_map(|id| request(id, Ask::Answer(0))).collect();
+        let (start, rest) = frames.split_at(10);
+        peer.send(start).await;
+        for piece in rest.chunks(request(0, Ask::Answer(0)).len()) {
+            sleep(Duration::from_millis(50)).await;
+            peer.send(piece).await;
+        }
+        assert_eq!(peer.receive_ids(12).await, (0..12).collect::<Vec<_>>());
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicUsize, Ordering},
     },
     thread,
     time::{Duration, Instant},
@@ -153,6 +153,7 @@ pub struct Mock {
     transactions: Transactions,
     spent_epochs_used: AtomicUsize,
     ends: AtomicUsize,
+    time_scale: AtomicU32,
     /// Who is to be woken, and the appended ends to be published first.
     queue: Arc<Mutex<Queue>>,
     thread: OnceLock<thread::Thread>,
@@ -190,6 +191,7 @@ impl Mock {
             transactions: Transactions::default(),
             spent_epochs_used: AtomicUsize::new(0),
             ends: AtomicUsize::new(0),
+            time_scale: AtomicU32::new(1),
             queue: Arc::default(),
             thread: OnceLock::new(),
         });
@@ -225,6 +227,16 @@ impl Mock {
     /// Tells them from now on that it is there.
     pub fn advertise_coordinator(&self, address: SocketAddr) {
         *lock(&self.advertised_transactions) = address;
+    }
+
+    /// Multiplies the time that a fetch takes under [`Fault::ServesSlowly`].
+    pub fn set_time_scale(&self, scale: u32) {
+        self.time_scale.store(scale, Ordering::SeqCst);
+    }
+
+    /// Whether every partition has received `count` produce requests, not counting duplicates.
+    pub fn has_received(&self, count: u64) -> bool {
+        self.logs.iter().all(|log| lock(&log.state).requests >= count)
     }
 
     /// The headers of all batches that were kept, by partition.

@@ -152,7 +152,7 @@ impl Mock {
     pub(super) fn fetch(&self, header: &RequestHeader, body: Bytes) -> Outgoing {
         let request = FetchRequest::decode(header.api_version, body).expect("a good request");
         if self.config.fault == Fault::ServesSlowly {
-            thread::sleep(SLOW);
+            thread::sleep(SLOW * self.time_scale.load(Ordering::SeqCst));
         }
         let mut left = request.max_bytes as usize;
         let mut topics = Vec::new();
