@@ -88,12 +88,6 @@ impl RefusedBatches {
         self.by_source.insert(source, Refused { epoch, sequence, code, number, followers_left });
         self.noted += 1;
     }
-
-    /// Whether none is remembered.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.by_source.is_empty()
-    }
 }
 
 impl Sent {
@@ -207,7 +201,7 @@ mod tests {
         let mut refused = RefusedBatches::default();
         refused.note(&sent(0, 0, 10), ErrorCode::NotLeaderOrFollower);
         assert_eq!(refused.refusal(&sent(0, 0, 101), || true), None);
-        assert!(refused.is_empty());
+        assert!(refused.by_source.is_empty());
     }
 
     #[test]
@@ -231,13 +225,13 @@ mod tests {
             refused.note(&next, code);
         }
         assert_eq!(refused.refusal(&sent(0, 0, 4), || false), None);
-        assert!(refused.is_empty());
+        assert!(refused.by_source.is_empty());
     }
 
     #[test]
     fn a_batch_that_its_client_gives_up_holds_nothing_up() {
         let mut refused = RefusedBatches::default();
         refused.note(&sent(0, 0, 10), ErrorCode::MessageTooLarge);
-        assert!(refused.is_empty());
+        assert!(refused.by_source.is_empty());
     }
 }
