@@ -46,6 +46,9 @@ pub enum ConnectError {
     },
 }
 
+/// A server, the connection to it, and the versions that it serves.
+type Handshake = (String, Client, ServedVersions);
+
 /// Connects to the first of these brokers that answers.
 ///
 /// # Errors
@@ -94,7 +97,7 @@ pub async fn connect(server: &str, config: &ClientConfig) -> Result<Client, Conn
 pub(crate) async fn greet_any(
     servers: &[String],
     config: &ClientConfig,
-) -> Result<(String, Client, ServedVersions), Vec<ConnectError>> {
+) -> Result<Handshake, Vec<ConnectError>> {
     let (mut greeting, mut failures) = (JoinSet::new(), Vec::new());
     let mut servers = servers.iter();
     loop {
@@ -116,10 +119,7 @@ pub(crate) async fn greet_any(
 }
 
 /// Connects and asks which versions are served: whoever answers that is a broker.
-async fn greet(
-    server: String,
-    config: ClientConfig,
-) -> Result<(String, Client, ServedVersions), ConnectError> {
+async fn greet(server: String, config: ClientConfig) -> Result<Handshake, ConnectError> {
     let client = connect(&server, &config).await?;
     match client.served_versions().await {
         Ok(versions) => Ok((server, client, versions)),

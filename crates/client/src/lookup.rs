@@ -30,6 +30,8 @@ pub enum AttemptError {
     Unresolved(String, #[source] Option<io::Error>),
 }
 
+type Result<T> = std::result::Result<T, AttemptError>;
+
 impl AttemptError {
     /// A partition has no leader, or the metadata does not list its broker.
     pub const NO_LEADER: AttemptError = AttemptError::Code(ErrorCode::LeaderNotAvailable as i16);
@@ -47,7 +49,7 @@ impl AttemptError {
 }
 
 /// An error for an error code, whether it passes or not.
-pub fn check_code(code: i16) -> Result<(), AttemptError> {
+pub fn check_code(code: i16) -> Result<()> {
     if code == 0 { Ok(()) } else { Err(AttemptError::Code(code)) }
 }
 
@@ -63,11 +65,7 @@ pub struct Leader {
 }
 
 /// Finds the leaders of a topic's partitions, or of `only` one. Each of them must have a leader.
-pub async fn find_leaders(
-    client: &Client,
-    topic: &str,
-    only: Option<i32>,
-) -> Result<Vec<Leader>, AttemptError> {
+pub async fn find_leaders(client: &Client, topic: &str, only: Option<i32>) -> Result<Vec<Leader>> {
     let response = client.call(&requests::metadata(topic), METADATA_VERSION).await?;
     let topic = response.topics.first();
     let topic = topic.ok_or(AttemptError::Incomplete("Metadata answers for no topic"))?;
@@ -95,11 +93,7 @@ pub async fn find_leaders(
 }
 
 /// Finds the leader of one partition.
-pub async fn find_leader(
-    client: &Client,
-    topic: &str,
-    partition: i32,
-) -> Result<Leader, AttemptError> {
+pub async fn find_leader(client: &Client, topic: &str, partition: i32) -> Result<Leader> {
     find_leaders(client, topic, Some(partition)).await?.pop().ok_or(AttemptError::NO_LEADER)
 }
 
@@ -109,7 +103,7 @@ pub async fn list_offsets(
     topic: &str,
     place: Place,
     config: &ClientConfig,
-) -> Result<BTreeMap<i32, i64>, AttemptError> {
+) -> Result<BTreeMap<i32, i64>> {
     let mut offsets = BTreeMap::new();
     let mut by_address: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
     for leader in leaders {
@@ -128,7 +122,7 @@ pub async fn list_offsets(
 }
 
 /// Resolves `host:port` to its first address. Blocks while the resolver runs.
-pub fn resolve(server: &str) -> Result<SocketAddr, AttemptError> {
+pub fn resolve(server: &str) -> Result<SocketAddr> {
     let unresolved = |source| AttemptError::Unresolved(server.to_owned(), source);
     let mut addresses = server.to_socket_addrs().map_err(|error| unresolved(Some(error)))?;
     addresses.next().ok_or_else(|| unresolved(None))

@@ -7,12 +7,12 @@ use tidelog_client::{encode_request, partition_of_key};
 use tidelog_protocol::{batch_builder::BatchBuilder, record_batch::crc};
 use tidelog_types::{BATCH_HEADER_LEN, ProducerEpoch, ProducerId, batch_header::field};
 
+use super::{
+    codec::CORRELATION_ID_START,
+    content::{Keys, Text},
+};
 use crate::{
     args::{KeyDistribution, LoadArgs},
-    load::{
-        codec::CORRELATION_ID_START,
-        content::{Keys, Text},
-    },
     requests::{self, PRODUCE_VERSION},
     run::now_ms,
 };

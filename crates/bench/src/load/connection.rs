@@ -15,8 +15,8 @@ use anyhow::{Context as _, Result, ensure};
 use tidelog_client::Wire;
 use tokio::time::{Sleep, sleep};
 
+use super::{codec::correlation_id, pacer::Schedule};
 use crate::{
-    load::{codec::correlation_id, pacer::Schedule},
     measure::stats::{Stats, Volume, Window},
     report::Operation,
     stop,

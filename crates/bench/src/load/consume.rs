@@ -9,15 +9,13 @@ use tidelog_client::{Wire, decode_response, encode_request};
 use tidelog_types::ErrorCode;
 
 use super::{
+    codec::{Checks, FetchedPartition, fetch_answer, walk_batches},
     connection::{Answer, Client, Outcome},
+    topic::SETTLE_TIME,
     written::Written,
 };
 use crate::{
     args::LoadArgs,
-    load::{
-        codec::{Checks, FetchedPartition, fetch_answer, walk_batches},
-        topic::SETTLE_TIME,
-    },
     measure::stats::{Batch, Stats, Volume},
     report::Operation,
     requests::{self, FETCH_VERSION, LIST_OFFSETS_VERSION, Place},

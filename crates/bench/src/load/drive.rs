@@ -16,10 +16,12 @@ use tokio::{
     time::{sleep_until, timeout_at},
 };
 
-use super::connection::{Client, Connection, Terms};
+use super::{
+    connection::{Client, Connection, Terms},
+    pacer::{Bell, Pace, Schedule, run_pacer},
+};
 use crate::{
     args::{BrokerArgs, LoadArgs},
-    load::pacer::{Bell, Pace, Schedule, run_pacer},
     measure::{
         collect::Collector,
         stats::{Handover, Stats, Window},

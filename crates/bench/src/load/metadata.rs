@@ -4,9 +4,11 @@ use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};
 use tidelog_client::Wire;
 
-use super::connection::{Answer, Client, Outcome};
+use super::{
+    codec::{CORRELATION_ID_START, metadata_answer},
+    connection::{Answer, Client, Outcome},
+};
 use crate::{
-    load::codec::{CORRELATION_ID_START, metadata_answer},
     measure::stats::{Stats, Volume},
     report::Operation,
 };

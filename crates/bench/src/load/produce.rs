@@ -7,14 +7,12 @@ use tidelog_client::Wire;
 use tidelog_types::{ProducerEpoch, ProducerId};
 
 use super::{
+    batch::{Signature, Template},
+    codec::produce_answer,
     connection::{Answer, Client, Outcome},
     written::Writing,
 };
 use crate::{
-    load::{
-        batch::{Signature, Template},
-        codec::produce_answer,
-    },
     measure::stats::{Batch, Stats, Volume},
     report::Operation,
     run::now_ms,

@@ -23,15 +23,13 @@ use rdkafka::{
 use tidelog_types::ErrorCode;
 
 use super::{
+    content::Text,
     drive::{ANSWER_TIME, Driven, Line, run_crew},
+    pacer::{Pace, Schedule},
     seats::Plan,
 };
 use crate::{
     args::{BrokerArgs, KeyDistribution, LoadArgs, Mode},
-    load::{
-        content::Text,
-        pacer::{Pace, Schedule},
-    },
     measure::stats::{Stats, Volume, Window},
     progress::Progress,
     report::Operation,

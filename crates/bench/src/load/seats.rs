@@ -8,21 +8,19 @@ use tidelog_client::encode_request;
 use tidelog_types::ProducerId;
 
 use super::{
+    batch::{Template, templates},
     connection::{Client, Terms},
     consume::{Consumer, Until},
     deal::{Place, deal, share},
     drive::Seat,
     metadata::Asker,
+    pacer::Pace,
     produce::Producer,
+    topic::{Topic, producer_ids},
     written::{Writing, Written},
 };
 use crate::{
     args::{AcksArg, LoadArgs, Mode},
-    load::{
-        batch::{Template, templates},
-        pacer::Pace,
-        topic::{Topic, producer_ids},
-    },
     requests::{self, METADATA_VERSION},
     run::runtime,
 };

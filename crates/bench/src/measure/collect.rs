@@ -12,10 +12,8 @@ use hdrhistogram::{
     serialization::{Serializer as _, V2DeflateSerializer},
 };
 
-use crate::{
-    measure::stats::{Counts, Handover, Part, Tally, Volume, Window},
-    report::{Latency, Measured, Operation, Second},
-};
+use super::stats::{Counts, Handover, Part, Tally, Volume, Window};
+use crate::report::{Latency, Measured, Operation, Second};
 
 /// One second of all threads.
 pub(crate) type SecondOfAll = BTreeMap<Operation, Second>;

@@ -9,13 +9,13 @@ use std::{
 
 use anyhow::{Result, anyhow};
 
+use super::{
+    process,
+    scrape::{Metrics, scrape},
+    stats::Window,
+};
 use crate::{
     args::BrokerArgs,
-    measure::{
-        process,
-        scrape::{Metrics, scrape},
-        stats::Window,
-    },
     report::{BrokerSide, ProcessUse},
 };
 

@@ -55,6 +55,8 @@ pub enum ClusterError {
     Code { code: i16, context: String, message: Option<String> },
 }
 
+type Result<T> = std::result::Result<T, ClusterError>;
+
 impl ClusterError {
     fn is_retriable(&self) -> bool {
         matches!(self, ClusterError::Code { code, .. } if is_passing(*code))
@@ -88,7 +90,7 @@ impl Cluster {
         servers: Vec<String>,
         config: ClientConfig,
         retry: RetryPolicy,
-    ) -> Result<Cluster, ClusterError> {
+    ) -> Result<Cluster> {
         let (server, entry, versions) =
             greet_any(&servers, &config).await.map_err(ClusterError::Bootstrap)?;
         Ok(Cluster {
@@ -105,18 +107,14 @@ impl Cluster {
     }
 
     /// Asks the broker that answered first.
-    pub async fn ask<R: Request>(
-        &self,
-        request: &R,
-        version: i16,
-    ) -> Result<R::Response, ClusterError> {
+    pub async fn ask<R: Request>(&self, request: &R, version: i16) -> Result<R::Response> {
         let failed =
             |source| ClusterError::BootstrapRequest { server: self.server.clone(), source };
         self.entry.call(request, version).await.map_err(failed)
     }
 
     /// Asks who leads what: of these topics, or of all.
-    pub async fn refresh(&mut self, topics: Option<&[String]>) -> Result<(), ClusterError> {
+    pub async fn refresh(&mut self, topics: Option<&[String]>) -> Result<()> {
         let asks_for_none = topics.is_some_and(<[String]>::is_empty);
         let request = metadata_of(topics);
         let mut metadata = match self.entry.call(&request, METADATA_VERSION).await {
@@ -138,7 +136,7 @@ impl Cluster {
     }
 
     /// Connects to the broker that was asked so far, or to another one that is known.
-    async fn enter_again(&mut self) -> Result<(), ClusterError> {
+    async fn enter_again(&mut self) -> Result<()> {
         let told = self.metadata.brokers.iter();
         let told = told.filter_map(|broker| server_of(&self.metadata, broker.node_id));
         let mut servers = vec![self.server.clone()];
@@ -163,7 +161,7 @@ impl Cluster {
 
     /// Refreshes until each of these topics is there. Their partitions may lack leaders: only those
     /// that a command uses matter to it, and it waits for them itself.
-    pub async fn find_topics(&mut self, topics: &[String]) -> Result<(), ClusterError> {
+    pub async fn find_topics(&mut self, topics: &[String]) -> Result<()> {
         let retry = self.retry;
         let attempt = async || {
             self.refresh(Some(topics)).await?;
@@ -187,7 +185,7 @@ impl Cluster {
     }
 
     /// Waits for a topic that this command has made, until each partition has a leader.
-    pub async fn find_new_topic(&mut self, name: &str) -> Result<(), ClusterError> {
+    pub async fn find_new_topic(&mut self, name: &str) -> Result<()> {
         let codes = |topic: &MetadataResponseTopic| {
             let partitions = topic.partitions.iter().map(|partition| partition.error_code);
             [topic.error_code].into_iter().chain(partitions).find(|code| *code != 0)
@@ -197,7 +195,7 @@ impl Cluster {
 
     /// Waits for a topic that somebody else has made, perhaps just now. Its partitions may lack
     /// leaders.
-    pub async fn find_made_topic(&mut self, name: &str) -> Result<(), ClusterError> {
+    pub async fn find_made_topic(&mut self, name: &str) -> Result<()> {
         let code = |topic: &MetadataResponseTopic| Some(topic.error_code).filter(|code| *code != 0);
         self.find_made(name, code).await
     }
@@ -207,7 +205,7 @@ impl Cluster {
         &mut self,
         name: &str,
         trouble: impl Fn(&MetadataResponseTopic) -> Option<i16>,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<()> {
         let (retry, topics) = (self.retry, [name.to_owned()]);
         let attempt = async || {
             self.refresh(Some(&topics)).await?;
@@ -257,11 +255,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If none can be reached in time; at once where there is only one broker.
-    pub async fn reachable(
-        &mut self,
-        topic: &str,
-        partitions: &[i32],
-    ) -> Result<Vec<i32>, ClusterError> {
+    pub async fn reachable(&mut self, topic: &str, partitions: &[i32]) -> Result<Vec<i32>> {
         let (retries, topics) = (self.retry.start(), [topic.to_owned()]);
         loop {
             let (failure, retries) = match self.reachable_now(topic, partitions).await {
@@ -313,13 +307,13 @@ impl Cluster {
     }
 
     /// Whom to ask for changes: any broker of a cluster that has no ZooKeeper.
-    pub async fn controller(&mut self) -> Result<Client, ClusterError> {
+    pub async fn controller(&mut self) -> Result<Client> {
         self.refresh(Some(&[])).await?;
         self.broker(self.metadata.controller_id).await
     }
 
     /// The broker that looks after a group.
-    pub async fn coordinator(&mut self, group: &str) -> Result<Client, ClusterError> {
+    pub async fn coordinator(&mut self, group: &str) -> Result<Client> {
         let (retry, request) = (self.retry, find_coordinator(Coordinated::Group, group));
         let attempt = async || {
             self.refresh(Some(&[])).await?;
@@ -335,7 +329,7 @@ impl Cluster {
     }
 
     /// A connection to one broker, where it tells its clients to connect.
-    pub async fn broker(&mut self, id: BrokerId) -> Result<Client, ClusterError> {
+    pub async fn broker(&mut self, id: BrokerId) -> Result<Client> {
         if let Some(why) = self.unusable.get(&id.0) {
             return Err(ClusterError::Unavailable(why.clone()));
         }
