@@ -73,8 +73,8 @@ impl Socket {
     /// Has the kernel send what it has in its page cache.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] where the file was shortened meanwhile: the client was promised
-    /// more, so there is no answer but to close.
+    /// [`io::ErrorKind::UnexpectedEof`] where the file was shortened meanwhile: the client was
+    /// promised more, so there is no answer but to close.
     pub fn send_file(&mut self, file: &FileBytes) -> io::Result<usize> {
         let mut position = file.position;
         let sent = self.stream.try_io(Interest::WRITABLE, || {

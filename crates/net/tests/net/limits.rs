@@ -145,7 +145,8 @@ async fn requests_that_come_slowly_one_after_the_other_are_no_trickle() {
     repeat_if_stalled(|| async {
         let test = NetTest::start(with("connection.request.timeout.ms", "300"));
         let mut peer = test.connect().await;
-        // The end of one request and the start of the next arrive together, for longer than the limit.
+        // The end of one request and the start of the next arrive together, for longer than the
+        // limit.
         let frames: Vec<u8> = (0..12).flat_map(|id| request(id, Ask::Answer(0))).collect();
         let (start, rest) = frames.split_at(10);
         peer.send(start).await;
