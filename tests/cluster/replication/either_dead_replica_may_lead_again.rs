@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use tidelog_tests::{
     cluster::Cluster,
-    topics::{NewTopic, leader_of, wait_until_in_sync},
+    topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
 use crate::options;
@@ -25,7 +25,10 @@ fn either_of_two_replicas_that_died_together_may_lead_again() {
         pair.iter().for_each(|node| cluster[*node].pause());
         pair.iter().for_each(|node| cluster[*node].kill());
         cluster[returning].restart();
-        assert_eq!(leader_of(&cluster[returning], PAIR, 0), returning);
+        // As the next controller, the node is ready before the dead leader's session expires.
+        wait_until_all(&cluster, PAIR, "led by the returned node", |it| {
+            it.leader == Some(returning)
+        });
         cluster.restart();
     }
 }
