@@ -181,13 +181,15 @@ fn write(cluster: &Cluster, numbers: impl Iterator<Item = usize>) {
 
 /// The values up to the high watermark, without those that a retry repeated.
 fn read(cluster: &Cluster) -> Vec<String> {
-    let mut batches = Vec::new();
+    let (mut batches, mut offset) = (Vec::new(), 0);
     wait_until("the leader serves its whole log", PATIENCE, || {
         let mut wire = leader(cluster).wire();
         let is_settled = wire.list_offset(TOPIC, -1).is_ok_and(|(code, _)| code == 0);
-        let fetched = wire.fetch(TOPIC, 0, 1 << 20).expect("a response");
-        batches = batch::split(fetched.records);
-        is_settled && fetched.error_code == 0
+        // A response may end with a segment, before the records that are only in memory.
+        let fetched = wire.fetch(TOPIC, offset, 1 << 20).expect("a response");
+        batches.extend(batch::split(fetched.records));
+        offset = batches.last().map_or(0, |(_, batch)| batch::next_offset(batch));
+        is_settled && fetched.error_code == 0 && offset >= fetched.high_watermark
     });
     let values_of = |(_, batch): &(i64, Bytes)| -> Vec<String> {
         let records = batch::records(batch).into_iter();
