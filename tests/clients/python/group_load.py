@@ -17,6 +17,8 @@ PARTITIONS = 20
 TOPIC = "work"
 GROUP = "workers"
 SETTLE_SECONDS = 90
+# Records by which the producer may be ahead. The members must consume them all at the end.
+BACKLOG_MAX = 5000
 
 
 class Work:
@@ -45,6 +47,10 @@ class Work:
             self.commits += 1
             if self.commits % 1000 == 0:
                 print(".", end="", flush=True)
+
+    def consumed_count(self):
+        with self.lock:
+            return sum(map(len, self.consumed))
 
     def known(self, partition):
         with self.lock:
@@ -112,6 +118,8 @@ def producer(bootstrap, work, acked, wants_more):
         client.poll(0)
         if number % 100 == 0:
             time.sleep(0.01)
+            while wants_more() and number - work.consumed_count() > BACKLOG_MAX:
+                client.poll(0.01)
     if client.flush(SETTLE_SECONDS) > 0:
         work.mistake("what was produced was not acknowledged in time")
 
