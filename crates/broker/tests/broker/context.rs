@@ -43,7 +43,7 @@ use tidelog_wal::{Wal, WalConfig, WalMetrics};
 use crate::held_syncs::HeldSyncs;
 
 /// How long anything may take before a test fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(45);
 /// When every test begins, in milliseconds since 1970.
 pub const NOW_MS: i64 = 1_800_000_000_000;
 

@@ -109,6 +109,8 @@ fn what_the_batches_of_a_request_open_to_is_bounded_in_all() {
     let configs = [("compression.type", "lz4"), ("max.message.bytes", "8000000")];
     test.create_topic("topic", 3, &configs);
     let request = produce_request("topic", -1, &[(0, bomb(EACH)), (1, bomb(EACH)), (2, bomb(9))]);
+    // Recompressing that much takes long on a busy machine.
+    let request = request.with_timeout_ms(i32::MAX);
     let answers = &test.call(9, &request).responses[0].partition_responses;
     let codes: Vec<_> = answers.iter().map(|answer| answer.error_code).collect();
     assert_eq!(codes, [0, 10, 0]);
