@@ -23,7 +23,7 @@ use crate::{
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What nodes say of another one that is gone, cut off or slow.
-const OF_THE_ABSENT: [&str; 7] = [
+const OF_THE_ABSENT: [&str; 9] = [
     "not connected to another node; trying again",
     "a broker counts as dead: others lead what it led",
     "the cluster had not heard of this broker for too long",
@@ -31,6 +31,9 @@ const OF_THE_ABSENT: [&str; 7] = [
     "not registered with the cluster yet; trying again",
     "out of touch with the cluster: others may lead by now",
     "a snapshot of the metadata did not reach another node",
+    // A node is paused during a handshake, or connections queue up while it is paused.
+    "no sign of life for",
+    "too many connections say nothing",
 ];
 
 impl Options {

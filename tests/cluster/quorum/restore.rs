@@ -23,8 +23,8 @@ const DIVERGED: &str = "it has committed metadata that the controller of the clu
 const PRODUCER_ID_JUMP: i64 = 1_000_000_000;
 
 pub fn expect_restore() -> Options {
-    // Connections queue up at a node that is paused for its backup.
-    let said = [ALL_RESTORED, "elected the best log", "too many connections say nothing"];
+    // A node that notices its restore takes a new Raft id, and rejects messages to the old one.
+    let said = [ALL_RESTORED, "elected the best log", "sent a message from"];
     said.iter().fold(expect_put_back().small_bounds(), |options, said| options.expect_log(said))
 }
 
