@@ -1,7 +1,8 @@
 //! A node that lost its disk gets everything again.
 
 use tidelog_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, PATIENCE},
+    programs::wait_until,
     replicas::Common,
     topics::{NewTopic, wait_until_in_sync},
     updates::Updates,
@@ -37,7 +38,7 @@ fn a_wiped_node_fills_up_by_itself_while_others_write() {
             let removed = scene.cluster[node].metric("tidelog_log_cleaner_removed_records_total");
             removed.is_ok_and(|removed| removed > 0.0)
         };
-        assert!(scene.cluster.numbers().any(has_removed), "the log has holes");
+        wait_until("the log has holes", PATIENCE, || scene.cluster.numbers().any(has_removed));
         scene.cluster[wiped].kill();
         scene.cluster[wiped].wipe();
         updates.wait_for_more(10);
