@@ -4,7 +4,7 @@
     scripts/compare                      every load once, for 5 s: some ten minutes
     scripts/compare --full               every load, five rounds of 30 s: some two hours
     scripts/compare --loads 128x100,1x1 --rounds 5 --duration 10
-    scripts/compare --into docs/performance.md README.md      puts the figures there
+    scripts/compare --into docs/performance.md README.md      three rounds, then publishes
     scripts/compare --broker Other=127.0.0.1:9092     a third one, which runs already
     scripts/compare --show DIRECTORY     prints the tables of an earlier comparison again
 
@@ -16,6 +16,10 @@ says of each goal whether it was reached. Brokers are paired by what an acknowle
     X  Tidelog synced, Kafka as it comes: it acknowledges from the page cache
     F  both sync before they acknowledge (flush.messages=1 on Kafka's topic)
     P  both acknowledge from the page cache (wal.durability=page-cache)
+
+If other processes disturb a round of a load, that round is repeated for all brokers; after four
+attempts the script stops. --into publishes only figures from at least three undisturbed rounds
+without errors. The goals and the tables about Tidelog's disk use are printed, never published.
 
 Whatever was started is ended, and its data removed. Needs Linux and Rust; scripts/compare brings
 the rest. TIDELOG_BIN=PATH names a release build of Tidelog that is there already.
@@ -34,8 +38,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from compare_brokers import (
     JVM,
@@ -51,6 +58,14 @@ from compare_brokers import (
 from compare_disk import add_disk
 from compare_documents import PARTS, markers, parts_of, put_into
 from compare_loads import LOADS, raft, run, stock_producers, warm_up_all
+from compare_publish import objections, published
+from compare_rounds import (
+    ROUNDS_MIN,
+    DisturbanceMeter,
+    TooBusy,
+    discard_round,
+    repeat_disturbed,
+)
 from compare_summary import headlines
 from compare_tables import Results, markdown, read
 
@@ -90,13 +105,24 @@ def main():
     if not arguments.show:
         draw(arguments.tidelog, out)
         say(f"what was measured is in {out}")
-    if not arguments.into:
-        print(tables, flush=True)
-    for document in arguments.into:
+    print(tables, flush=True)
+    if arguments.into:
+        publish(results, out, arguments.into)
+
+
+def publish(results: Results, out: Path, documents: list[Path]) -> None:
+    if reasons := objections(results):
+        sys.exit("\n".join(["Nothing was published:", *reasons]))
+    picture = out / "report.svg"
+    for document in documents:
+        tables = published(results)
+        if "generated" in parts_of(document):
+            copy = document.with_suffix(".svg")
+            copy.unlink(missing_ok=True)  # it shows the figures that are being replaced
+            if picture.exists():
+                shutil.copyfile(picture, copy)
+                tables += f"\n![Requests a second and latency, by number of clients]({copy.name})\n"
         put_into(document, {"generated": tables, "figures": headlines(results)})
-        picture = out / "report.svg"
-        if "generated" in parts_of(document) and picture.exists():
-            shutil.copyfile(picture, document.with_suffix(".svg"))
 
 
 def parse_arguments():
@@ -106,7 +132,9 @@ def parse_arguments():
     parser.add_argument("--full", action="store_true", help="every load, 5 rounds of 30 s")
     parser.add_argument("--loads", help=f"some of {','.join(LOADS)}")
     parser.add_argument("--pairs", default="X,F,P", help="only some of X, F and P")
-    parser.add_argument("--rounds", type=int)
+    parser.add_argument("--rounds", type=int, help=f"1 by default, {ROUNDS_MIN} with --into")
+    parser.add_argument("--allow-disturbed", action="store_true",
+                        help="keep disturbed rounds instead of repeating them; not with --into")
     parser.add_argument("--duration", type=int, help="measured seconds of one run")
     parser.add_argument("--broker", action="append", default=[], metavar="NAME=HOST:PORT",
                         help="compare with this one too; it must be running; may be repeated")
@@ -118,7 +146,7 @@ def parse_arguments():
     parser.add_argument("--out", type=Path, help="keep the figures here; rounds there add up")
     parser.add_argument("--show", type=Path, metavar="DIRECTORY", help="only print its tables")
     parser.add_argument("--into", type=Path, metavar="FILE.md", nargs="+", default=[],
-                        help="put the figures into these documents instead of printing them, and "
+                        help="publish the figures in these documents, and put "
                              "the picture beside the one with the tables")
     parser.add_argument("--raft", action="store_true",
                         help="time reads of Raft's log too, which `cargo bench` builds first; "
@@ -130,7 +158,7 @@ def parse_arguments():
     parser.add_argument("--kafka", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--python", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    rounds, duration = (5, 30) if arguments.full else (1, 5)
+    rounds, duration = (5, 30) if arguments.full else (ROUNDS_MIN if arguments.into else 1, 5)
     arguments.rounds = arguments.rounds or rounds
     arguments.duration = arguments.duration or duration
     if arguments.in_memory:  # there is no disk
@@ -154,6 +182,14 @@ def parse_arguments():
                                      for part, what in PARTS.items())
             parser.error(f"--into {document}: expected a document with these lines, once:\n"
                          f"{expected}")
+    if arguments.into and not arguments.show:
+        earlier = last_round(arguments.out) if arguments.out else 0
+        if earlier + arguments.rounds < ROUNDS_MIN:
+            parser.error(f"--into needs at least {ROUNDS_MIN} rounds")
+        if arguments.allow_disturbed or arguments.in_memory or arguments.broker:
+            parser.error("--into can't be used with --allow-disturbed, --in-memory or --broker")
+        if "X" not in arguments.pairs:
+            parser.error("--into needs X among the --pairs")
     if not all(re.fullmatch(r"[^=]+=.+:\d+", broker) for broker in arguments.broker):
         parser.error("--broker: expected NAME=HOST:PORT, such as Other=127.0.0.1:9092")
     names = [broker.split("=", 1)[0] for broker in arguments.broker]
@@ -204,28 +240,50 @@ def compare(arguments, out, data):
     ]
     note_setup(out / "setup.json", setup(arguments, data, subjects))
     say(f"this takes about {minutes(arguments, subjects)} min; figures go to {out}")
-    first = 1 + max((int(file.stem.split(".")[2]) for file in out.glob("*.*.*.json")), default=0)
+    first = 1 + last_round(out)
     for number in range(first, first + arguments.rounds):
-        with ExitStack() as stack:
-            brokers = {name: Broker(address) for name, address in named.items()}
-            brokers |= start_all(stack, arguments, data, out, number)
-            warm_up_all(arguments, out, brokers, subjects, number)
-            for turn, load in enumerate(rotated(arguments.loads, number - 1)):
-                taking = [subject for subject in subjects if load in subject["loads"]]
-                # Nobody is always the first, nor always behind the same load.
-                for subject in rotated(taking, number + turn):
-                    file = out / f"{load}.{subject['name']}.{number}.json"
-                    run(arguments, out, load, brokers[subject["broker"]], subject, file)
-                    settle(brokers.values())
-                    if arguments.disk and subject["name"] == "tidelog":
-                        add_disk(arguments.disk, data, file)
-                    say(f"round {number}, {load}, {subject['title']}: {summary(read(file))}")
-                if load == "stock":
-                    most = stock_producers(arguments, "mock", "compare", arguments.duration)
-                    write(out / f"stock.mock.{number}.json", most)
+        try:
+            with ExitStack() as stack:
+                brokers = {name: Broker(address) for name, address in named.items()}
+                brokers |= start_all(stack, arguments, data, out, number)
+                warm_up_all(arguments, out, brokers, subjects, number)
+                for turn, load in enumerate(rotated(arguments.loads, number - 1)):
+                    taking = [subject for subject in subjects if load in subject["loads"]]
+                    # Nobody is always the first, nor always behind the same load.
+                    measure = partial(measure_load, arguments, out, data, brokers,
+                                      rotated(taking, number + turn), load, number)
+                    repeat_disturbed(f"round {number} of {load}", measure,
+                                     arguments.allow_disturbed)
+                    if load == "stock":
+                        most = stock_producers(arguments, "mock", "compare", arguments.duration)
+                        write(out / f"stock.mock.{number}.json", most)
+        except TooBusy:
+            discard_round(out, number)
+            say(f"the finished rounds are in {out}; --out {out} adds more to them")
+            raise
     if arguments.raft:
         say("reads of Raft's log")
         write(out / "raft.tidelog.1.json", raft())
+
+
+def last_round(out: Path) -> int:
+    return max((int(file.stem.split(".")[2]) for file in out.glob("*.*.*.json")), default=0)
+
+
+def measure_load(arguments: argparse.Namespace, out: Path, data: Path, brokers: dict[str, Broker],
+                 subjects: list[dict[str, Any]], load: str, number: int) -> tuple[None, float]:
+    """Runs one round of a load into its files, and returns the worst disturbance of its runs."""
+    shares = []
+    for subject in subjects:
+        file = out / f"{load}.{subject['name']}.{number}.json"
+        run(arguments, out, load, brokers[subject["broker"]], subject, file)
+        settle(brokers.values())
+        if arguments.disk and subject["name"] == "tidelog":
+            add_disk(arguments.disk, data, file)
+        found = read(file)
+        say(f"round {number}, {load}, {subject['title']}: {summary(found)}")
+        shares.append(found.get("strangers", 0))
+    return None, max(shares)
 
 
 def minutes(arguments, subjects):
@@ -254,12 +312,26 @@ def start_all(stack, arguments, data, out, number):
     }
     brokers = {}
     for name, starting in start.items():
-        (home / name).mkdir(parents=True)
-        broker = brokers[name] = stack.enter_context(starting(home / name))
-        time.sleep(IDLE_SECONDS)  # so long it is left alone before its memory is read
-        idle = broker.process("status", "VmRSS") / 1024
-        write(out / f"start.{name}.{number}.json", {"start_ms": broker.start_ms, "idle_mib": idle})
+        measure = partial(measure_start, stack.enter_context(ExitStack()), starting, home / name,
+                          out / f"start.{name}.{number}.json")
+        brokers[name] = repeat_disturbed(f"round {number} of the start of {name}", measure,
+                                         arguments.allow_disturbed)
     return brokers
+
+
+def measure_start(running: ExitStack, start: Callable[[Path], AbstractContextManager[Broker]],
+                  home: Path, file: Path) -> tuple[Broker, float]:
+    """Starts a broker on a new directory, in place of the previous attempt's."""
+    running.close()
+    shutil.rmtree(home, ignore_errors=True)
+    home.mkdir(parents=True)
+    meter = DisturbanceMeter()
+    broker = running.enter_context(start(home))
+    time.sleep(IDLE_SECONDS)  # so long it is left alone before its memory is read
+    idle = broker.process("status", "VmRSS") / 1024
+    share = meter.share(broker.cpu_seconds())
+    write(file, {"start_ms": broker.start_ms, "idle_mib": idle, "strangers": share})
+    return broker, share
 
 
 def rotated(items, places):
@@ -295,27 +367,44 @@ def note_setup(file, setup):
 
 def setup(arguments, data, subjects):
     """What a stranger needs to judge the figures, or to get them again."""
-    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    memory = re.search(r"MemTotal:\s+(\d+)", Path("/proc/meminfo").read_text())
     version = output(arguments.tidelog, "--version").split()[-1]
     kafka = next(arguments.kafka.glob("kafka-server-[0-9]*.jar")).stem.split("-")[-1]
     java = output("java", "--version").splitlines()[0]
     client = output(arguments.python, "-c", "import confluent_kafka as c; print(c.libversion()[0])")
     listed = [f"`{key}={value}`" for key, value in {**TOPIC, **RETENTION}.items()]
+    build = hashlib.sha256(Path(arguments.tidelog).read_bytes()).hexdigest()
     described = {
+        "Build": build_name(build),
         "Versions": f"Tidelog {version}, Apache Kafka {kafka} on {java}; "
                     f"stock producers: librdkafka {client}",
-        "Machine": f"{cpu[1] if cpu else platform.machine()}, {os.cpu_count()} cores, "
-                   f"{int(memory[1]) / MIB:.0f} GiB, Linux {platform.release()}, "
-                   f"{file_system(data)}; brokers and clients share it",
+        "Machine": machine(data),
         "All brokers": f"{PARTITIONS} partitions, {', '.join(listed)}",
         "Kafka's Java": f"`{' '.join(JVM)}`",
     }
-    build = hashlib.sha256(Path(arguments.tidelog).read_bytes()).hexdigest()
     return {"day": time.strftime("%Y-%m-%d"), "seconds": arguments.duration,
             "loads": arguments.loads, "brokers": arguments.broker, "build": build,
-            "dir": str(arguments.dir), "in_memory": arguments.in_memory,
+            "pairs": sorted(arguments.pairs), "dir": str(arguments.dir),
+            "in_memory": arguments.in_memory,
             "described": described, "subjects": subjects}
+
+
+def machine(data: Path) -> str:
+    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    memory = re.search(r"MemTotal:\s+(\d+)", Path("/proc/meminfo").read_text())
+    assert memory, "/proc/meminfo has no MemTotal"
+    return (f"{cpu[1] if cpu else platform.machine()}, {os.cpu_count()} cores, "
+            f"{int(memory[1]) / MIB:.0f} GiB, Linux {platform.release()}, "
+            f"{file_system(data)}; brokers and clients share it")
+
+
+def build_name(sha256: str) -> str:
+    """The commit that scripts/compare built, or else the binary's checksum."""
+    root = Path(__file__).parents[1]
+    if os.environ.get("TIDELOG_BIN") or not (root / ".git").exists():
+        return f"a binary with SHA-256 `{sha256[:12]}`"
+    commit = output("git", "-C", root, "rev-parse", "--short", "HEAD")
+    changes = output("git", "-C", root, "status", "--porcelain", "crates", "Cargo.*")
+    return f"`{commit}`" + (" with local changes" if changes else "")
 
 
 def output(*command):

@@ -3,12 +3,13 @@
 Three nodes of Tidelog and three of Apache Kafka run on this machine, each on a fresh directory, and
 a single node of Tidelog beside them. Producers wait for all in-sync replicas (`acks=all`,
 `min.insync.replicas=2`). Each load goes to one cluster after the other, in an order that changes.
-Tidelog syncs on every replica before it acknowledges, Kafka on none.
+Tidelog syncs on every replica before it acknowledges, Kafka on none. A disturbed round of a load is
+repeated. --into needs three rounds, and leaves out the single node, which has its own tables.
 """
 
 import argparse
+import hashlib
 import json
-import os
 import signal
 import statistics
 import subprocess
@@ -21,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from compare import ENDING, end, rotated, say
+from compare import ENDING, build_name, end, machine, rotated, say
 from compare_brokers import (
     JVM,
     RETENTION,
@@ -32,8 +33,9 @@ from compare_brokers import (
     settle,
     topic_of,
 )
-from compare_documents import put_into
+from compare_documents import parts_of, put_into
 from compare_loads import LOADS, bench
+from compare_rounds import P99_SAMPLES_MIN, ROUNDS_MIN, DisturbanceMeter, repeat_disturbed
 from compare_tables import amount, figures
 from compare_warmup import warm_up
 
@@ -71,15 +73,28 @@ def main() -> None:
                 say(f"{name}, {what}: warm at {max(rates):,.0f} requests/s")
         for number in range(arguments.rounds):
             for what in arguments.loads:
-                for name in rotated([*clusters], number):  # nobody is always the first
-                    settle([node for cluster in clusters.values() for node in cluster.nodes])
-                    found = load(arguments, clusters[name], what, arguments.duration)
-                    say(f"round {number + 1}, {what}, {name}: {found['rate']:,.0f}/s")
-                    measured.setdefault((what, name), []).append(found)
-    text = described(arguments) + "\n" + table(measured)
-    print(text)
+                measure = partial(measure_load, arguments, clusters, what, number)
+                by_cluster = repeat_disturbed(f"round {number + 1} of {what}", measure,
+                                              arguments.allow_disturbed)
+                for name in clusters:
+                    measured.setdefault((what, name), []).append(by_cluster[name])
+    print(described(arguments) + "\n" + table(measured))
+    replicated = {key: rounds for key, rounds in measured.items() if key[1] != ONE}
     for document in arguments.into:
-        put_into(document, {"cluster": text})
+        put_into(document, {"cluster": described(arguments) + "\n" + table(replicated)})
+
+
+def measure_load(arguments: argparse.Namespace, clusters: dict[str, Cluster], what: str,
+                 number: int) -> tuple[dict[str, dict[str, float]], float]:
+    """One round of a load by cluster, and the worst disturbance of its runs."""
+    found, shares = {}, []
+    for name in rotated([*clusters], number):  # nobody is always the first
+        settle([node for cluster in clusters.values() for node in cluster.nodes])
+        meter = DisturbanceMeter(clusters[name].cpu_seconds())
+        found[name] = load(arguments, clusters[name], what, arguments.duration)
+        shares.append(meter.share(clusters[name].cpu_seconds()))
+        say(f"round {number + 1}, {what}, {name}: {found[name]['rate']:,.0f}/s")
+    return found, max(shares)
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -96,7 +111,20 @@ def parse_arguments() -> argparse.Namespace:
     unknown = [name for name in arguments.loads if name not in possible]
     if unknown:
         parser.error(f"--loads: {', '.join(unknown)}: expected some of {', '.join(possible)}")
+    check_publishing(parser, arguments, "cluster", arguments.rounds)
     return arguments
+
+
+def check_publishing(parser: argparse.ArgumentParser, arguments: argparse.Namespace, part: str,
+                     rounds: int) -> None:
+    """Refuses, before anything is measured, a run whose figures can't be published."""
+    for document in arguments.into:
+        if rounds < ROUNDS_MIN:
+            parser.error(f"--into needs at least {ROUNDS_MIN} rounds for each cluster")
+        if arguments.allow_disturbed:
+            parser.error("--into can't be used with --allow-disturbed")
+        if part not in parts_of(document):
+            parser.error(f"--into {document}: expected <!-- {part}: begin --> and its end marker")
 
 
 def add_places(parser: argparse.ArgumentParser) -> None:
@@ -105,6 +133,8 @@ def add_places(parser: argparse.ArgumentParser) -> None:
                         help="where data directories go: on the disk that is to be measured")
     parser.add_argument("--into", type=Path, metavar="FILE.md", nargs="+", default=[],
                         help="put the figures into these documents too")
+    parser.add_argument("--allow-disturbed", action="store_true",
+                        help="keep disturbed rounds instead of repeating them; not with --into")
     for internal in ["--tidelog", "--kafka"]:
         parser.add_argument(internal, type=Path, help=argparse.SUPPRESS)
 
@@ -126,7 +156,7 @@ def load(arguments: argparse.Namespace, cluster: Cluster, what: str,
     found: dict[str, Any] = figures(report)
     if found["errors"]:
         raise SystemExit(f"{what}: {', '.join(found['errors'])}\n{json.dumps(report)[:2000]}")
-    return {**{name: found[name] for name in ["rate", "p50", "p99"]},
+    return {**{name: found[name] for name in ["rate", "p50", "p99", "samples"]},
             "cpu": 1e6 * used / (found["rate"] * seconds)}
 
 
@@ -175,27 +205,43 @@ def kafka(arguments: argparse.Namespace, home: Path) -> Iterator[Cluster]:
 
 def described(arguments: argparse.Namespace) -> str:
     rounds = f"Medians of {arguments.rounds} rounds" if arguments.rounds > 1 else "One round"
-    return (f"{rounds} of {arguments.duration} s on {date.today()}, "
-            f"{os.cpu_count()} processors for all nodes and the load: `scripts/compare cluster "
+    return (f"{rounds} of {arguments.duration} s {conditions(arguments)}: `scripts/compare cluster "
             f"--loads {','.join(arguments.loads)} --rounds {arguments.rounds} "
             f"--duration {arguments.duration}`\n")
+
+
+def conditions(arguments: argparse.Namespace) -> str:
+    build = build_name(hashlib.sha256(arguments.tidelog.read_bytes()).hexdigest())
+    return f"on {date.today()}, build {build}, on {machine(arguments.dir)}"
 
 
 def table(measured: dict[tuple[str, str], list[dict[str, float]]]) -> str:
     """A row for each load and cluster; ratios are of the medians."""
     lines = ["| | " + " | ".join(COLUMNS) + " |", "| --- |" + " --: |" * len(COLUMNS)]
     for what in dict.fromkeys(load for load, _ in measured):
-        middle = {name: {key: statistics.median(found[key] for found in rounds)
-                         for key in COLUMNS.values()}
+        values = {name: {key: [found[key] for found in rounds] for key in COLUMNS.values()
+                         if key != "p99" or min(f["samples"] for f in rounds) >= P99_SAMPLES_MIN}
                   for (load, name), rounds in measured.items() if load == what}
-        for name, found in middle.items():
-            cells = [amount(found[key]) for key in COLUMNS.values()]
+        for name, found in values.items():
+            cells = [with_range(found[key]) if key in found else "–" for key in COLUMNS.values()]
             lines.append(f"| {LOADS[what][0]}: {name} | {' | '.join(cells)} |")
         for over, title in {KAFKA: "over Kafka's", ONE: "over one node's"}.items():
-            ratios = [f"**{amount(middle[THREE][key] / middle[over][key])}×**"
-                      for key in COLUMNS.values()]
-            lines.append(f"| Tidelog's three nodes {title} | {' | '.join(ratios)} |")
+            if over in values:
+                ratios = [ratio(values[THREE].get(key), values[over].get(key))
+                          for key in COLUMNS.values()]
+                lines.append(f"| Tidelog's three nodes {title} | {' | '.join(ratios)} |")
     return "\n".join(lines) + "\n"
+
+
+def with_range(values: list[float]) -> str:
+    spread = f" ({amount(min(values))}–{amount(max(values))})" if len(values) > 1 else ""
+    return f"{amount(statistics.median(values))}{spread}"
+
+
+def ratio(ours: list[float] | None, theirs: list[float] | None) -> str:
+    if not ours or not theirs:
+        return "–"
+    return f"**{amount(statistics.median(ours) / statistics.median(theirs))}×**"
 
 
 STARTS: dict[str, Callable[[argparse.Namespace, Path], AbstractContextManager[Cluster]]] = {

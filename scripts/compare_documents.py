@@ -3,9 +3,10 @@
 from pathlib import Path
 
 # What may stand between `<!-- NAME: begin -->` and `<!-- NAME: end -->`.
-PARTS = {"generated": "every table", "figures": "the headline figures",
+PARTS = {"generated": "the tables of one node", "figures": "the headline figures",
          "cluster": "the figures of three nodes",
-         "failover": "how long writing stops when a leader dies"}
+         "failover": "how long writing stops when a leader dies",
+         "failover-all": "the same with partitions on all nodes"}
 
 
 def markers(part: str) -> tuple[str, str]:

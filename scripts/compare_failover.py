@@ -6,7 +6,8 @@ one record every 2 ms. It is librdkafka with its default settings, but for idemp
 that leads both the partition and the metadata gets `kill -9`, again and again. What counts is the
 longest time between two acknowledgements. With `--partitions 3`, the topic has partitions on the
 other nodes too, as most have, and the producer writes to them now and then. At the end of each
-round every acknowledged record is looked for.
+round every acknowledged record is looked for. A kill that other processes disturbed is repeated.
+--into needs three kills of each cluster, and a 99th percentile needs a hundred.
 """
 
 import argparse
@@ -19,17 +20,27 @@ import subprocess
 import tempfile
 import time
 from contextlib import ExitStack
-from datetime import date
+from functools import partial
 from pathlib import Path
 
 from compare import ENDING, end, say
 from compare_brokers import Broker, stop
-from compare_cluster import KAFKA, NODES, STARTS, THREE, Cluster, add_places
+from compare_cluster import (
+    KAFKA,
+    NODES,
+    STARTS,
+    THREE,
+    Cluster,
+    add_places,
+    check_publishing,
+    conditions,
+)
 from compare_documents import put_into
+from compare_rounds import P99_SAMPLES_MIN, DisturbanceMeter, repeat_disturbed
 
 # Writing goes on so long before the leader is looked at, and then before it is killed.
 SECONDS_BEFORE, SECONDS_BEFORE_KILL = 1.0, 0.1
-MEASURED = ["median, ms", "99th percentile, ms", "longest, ms", "lost", "twice"]
+MEASURED = ["shortest, ms", "median, ms", "99th percentile, ms", "longest, ms", "lost", "twice"]
 
 
 def main() -> None:
@@ -41,13 +52,20 @@ def main() -> None:
         with ExitStack() as stack:
             home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir)))
             cluster = stack.enter_context(STARTS[name](arguments, home))
-            found = [one_round(arguments, cluster, stack) for _ in range(kills)]
-        rows.append((name, summary(found)))
+            checks: list[tuple[int, int]] = []
+            measure = partial(one_round, arguments, cluster, stack, checks)
+            gaps = [repeat_disturbed(f"kill {number} of {name}", measure, arguments.allow_disturbed)
+                    for number in range(1, kills + 1)]
+        rows.append((name, summary(gaps, checks)))
         say(f"{name}: {rows[-1][1]}")
     text = described(arguments) + "\n" + table(rows)
     print(text)
     for document in arguments.into:
-        put_into(document, {"failover" if arguments.partitions == 1 else "failover-all": text})
+        put_into(document, {document_part(arguments): text})
+
+
+def document_part(arguments: argparse.Namespace) -> str:
+    return "failover" if arguments.partitions == 1 else "failover-all"
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -64,12 +82,17 @@ def parse_arguments() -> argparse.Namespace:
         arguments.kafka_kills = arguments.kills
     if min(arguments.kills, arguments.kafka_kills) < 1:
         parser.error("each cluster needs at least one kill")
+    check_publishing(parser, arguments, document_part(arguments),
+                     min(arguments.kills, arguments.kafka_kills))
     return arguments
 
 
 def one_round(arguments: argparse.Namespace, cluster: Cluster,
-              stack: ExitStack) -> tuple[float, int, int]:
-    """The longest gap in seconds, and how many records were lost or are there twice."""
+              stack: ExitStack, checks: list[tuple[int, int]]) -> tuple[float, float]:
+    """The longest gap in seconds, and the share of the processors that other processes took.
+
+    Adds to `checks` how many records were lost or are there twice: a disturbed round counts too.
+    """
     # Who only asks for help may not have the client.
     from compare_writer import Writer, look_for, new_topic, wait_until_in_sync
 
@@ -77,11 +100,12 @@ def one_round(arguments: argparse.Namespace, cluster: Cluster,
     leader = metadata_leader(arguments, servers)
     others = [node for node in range(1, NODES + 1) if node != leader]
     topic = new_topic(servers, [leader, *others], arguments.partitions)
+    meter = DisturbanceMeter(cluster.cpu_seconds())
     writer = Writer(servers, topic, arguments.partitions)
     writer.write_until(time.monotonic() + SECONDS_BEFORE + random.random())
     if wait_until_in_sync(servers, topic, NODES) != leader:
         say(f"node {leader} leads no more: once again")
-        return one_round(arguments, cluster, stack)
+        return one_round(arguments, cluster, stack, checks)
     writer.write_until(time.monotonic() + SECONDS_BEFORE_KILL)
     node = cluster.nodes[leader - 1]
     command = Path(f"/proc/{node.pid}/cmdline").read_text().split("\0")[:-1]
@@ -89,11 +113,12 @@ def one_round(arguments: argparse.Namespace, cluster: Cluster,
     os.kill(node.pid, signal.SIGKILL)
     writer.write_on_after(killed)
     gap = writer.longest_gap(killed)
+    share = meter.share(cluster.cpu_seconds())  # the killed node is not reaped yet
     start_again(node, command, stack)
     wait_until_in_sync(servers, topic, NODES)
-    lost, twice = look_for(writer.acknowledged, servers, topic)
+    checks.append(look_for(writer.acknowledged, servers, topic))
     say(f"node {leader} died: {1000 * gap:,.0f} ms without an acknowledgement")
-    return gap, lost, twice
+    return gap, share
 
 
 def metadata_leader(arguments: argparse.Namespace, servers: str) -> int:
@@ -115,11 +140,12 @@ def start_again(node: Broker, command: list[str], stack: ExitStack) -> None:
     node.pid = process.pid
 
 
-def summary(found: list[tuple[float, int, int]]) -> list[str]:
-    gaps = sorted(1000 * gap for gap, _, _ in found)
-    late = gaps[-(-99 * len(gaps) // 100) - 1]
-    times = [f"{gap:,.0f}" for gap in [statistics.median(gaps), late, gaps[-1]]]
-    return [*times, str(sum(lost for _, lost, _ in found)), str(sum(twice for *_, twice in found))]
+def summary(seconds: list[float], checks: list[tuple[int, int]]) -> list[str]:
+    gaps = sorted(1000 * gap for gap in seconds)
+    late = gaps[-(-99 * len(gaps) // 100) - 1] if len(gaps) >= P99_SAMPLES_MIN else None
+    times = ["–" if gap is None else f"{gap:,.0f}"
+             for gap in [gaps[0], statistics.median(gaps), late, gaps[-1]]]
+    return [*times, str(sum(lost for lost, _ in checks)), str(sum(twice for _, twice in checks))]
 
 
 def described(arguments: argparse.Namespace) -> str:
@@ -128,8 +154,7 @@ def described(arguments: argparse.Namespace) -> str:
     command = f"scripts/compare failover --kills {ours}"
     command += "" if ours == theirs else f" --kafka-kills {theirs}"
     command += "" if arguments.partitions == 1 else f" --partitions {arguments.partitions}"
-    return (f"Time without an acknowledgement, {each} on {date.today()}, "
-            f"{os.cpu_count()} processors for all nodes and the producer: `{command}`\n")
+    return f"Time without an acknowledgement, {each} {conditions(arguments)}: `{command}`\n"
 
 
 def table(rows: list[tuple[str, list[str]]]) -> str:

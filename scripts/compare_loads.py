@@ -23,6 +23,7 @@ from compare_brokers import (
     tidelog,
     topic_of,
 )
+from compare_rounds import DisturbanceMeter
 from compare_tables import figures, read
 from compare_warmup import SLICE_SECONDS, warm_up
 
@@ -99,7 +100,7 @@ def warm_up_for(arguments, broker, load):
 
 def run(arguments, out, load, broker, subject, file):
     """One load, on a fresh topic or a fresh broker, measured into `file`."""
-    started, strangers = time.monotonic(), broker.pid and strangers_seconds(broker)
+    meter = DisturbanceMeter(broker.cpu_seconds() if broker.pid else 0)
     if load == "restart":
         try:
             measured = restart(arguments, KILLED[subject["name"]])
@@ -112,8 +113,7 @@ def run(arguments, out, load, broker, subject, file):
         settings = {**TOPIC, **subject.get("topic", {})}
         measured = put_on(arguments, broker, settings, load, arguments.duration, *more)
     if broker.pid:  # else nobody can tell it from a stranger
-        share = (strangers_seconds(broker) - strangers) / (time.monotonic() - started)
-        measured["strangers"] = max(share, 0) / os.cpu_count()
+        measured["strangers"] = meter.share(broker.cpu_seconds())
     file.write_text(json.dumps(measured, indent=2) + "\n")
 
 
@@ -255,16 +255,6 @@ def times(printed):
 def bytes_of(report):
     return sum(measured["bytes"] for run in report.get("runs", [])
                for measured in run["operations"].values())
-
-
-def strangers_seconds(broker):
-    """Processor time of all but this broker and the load tool, what neighbours stole included."""
-    ticks = Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]
-    user, nice, system, _, _, interrupts, soft_interrupts, stolen = map(int, ticks)
-    busy = user + nice + system + interrupts + soft_interrupts + stolen
-    ours = os.times()
-    ours = broker.cpu_seconds() + ours.children_user + ours.children_system
-    return busy / os.sysconf("SC_CLK_TCK") - ours
 
 
 def half_of_kafkas_best(out):

@@ -7,6 +7,7 @@ import statistics
 from collections import defaultdict
 
 from compare_goals import GOALS
+from compare_rounds import STRANGERS_MAX
 from compare_warmup import has_settled
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -62,7 +63,6 @@ DISK = [
     ("the disk, MB/s", ["disk_mb"]),
     ("a group on the disk: median / 99th percentile, ms", ["disk_p50", "disk_p99"]),
 ]
-STRANGERS_MAX = 0.15
 OPERATIONS = ["round-trip", "produce", "fetch"]
 NOTHING = {"requests": 0, "bytes": 0, "latency_ms": {}}
 
@@ -90,7 +90,7 @@ def figures(report):
     latency = measured["latency_ms"] if timed else {}
     return {
         "rate": amount / run["seconds"] if amount else 0, "errors": errors,
-        "strangers": report.get("strangers", 0),
+        "strangers": report.get("strangers", 0), "samples": measured["requests"],
         "asked": float(report.get("settings", {}).get("rate", 0)),
         **{name: latency.get(name) for name in ["p50", "p99", "p999"]},
         **cost(run.get("broker") or {}, operations),
@@ -272,6 +272,7 @@ def described(results):
     setup = results.setup
     command = ["scripts/compare", "--loads", ",".join(setup["loads"]), "--rounds", rounds(results),
                "--duration", setup["seconds"],
+               *(["--pairs", ",".join(setup["pairs"])] if setup.get("pairs") else []),
                *(word for each in setup["brokers"] for word in ["--broker", each]),
                *(["--dir", setup["dir"]] if setup.get("dir") else []),
                *(["--in-memory"] if setup.get("in_memory") else []),

@@ -89,6 +89,11 @@ fn a_comparison_is_fair_and_the_readme_has_its_figures() {
 }
 
 #[test]
+fn a_comparison_publishes_only_three_undisturbed_rounds() {
+    unittest("test_compare_publish");
+}
+
+#[test]
 fn a_soak_reports_what_no_kill_explains() {
     unittest("test_soak");
 }

@@ -17,7 +17,6 @@ sys.path.insert(0, str(ROOT / "scripts"))
 from compare_builds import answered, table
 from compare_documents import markers, part_in, parts_of, put_into
 from compare_loads import LOADS, half_of_slowest_best, warming
-from compare_summary import headlines
 from compare_tables import BEHIND, Results, markdown
 from compare_warmup import SLICES_MAX, warm_up
 
@@ -128,21 +127,6 @@ class Documents(unittest.TestCase):
 
 
 class Summary(unittest.TestCase):
-    def test_it_says_what_was_measured_on_what_and_what_speaks_against_it(self) -> None:
-        start = {"start_ms": 50, "idle_mib": 13, "errors": []}
-        slow = {"start_ms": 3000, "idle_mib": 376, "errors": ["gone"], "strangers": 0.2}
-        found = results(["trip"], start_tidelog=start, start_kafka=slow,
-                        trip_tidelog=trip(5000, 1), trip_kafka=trip(4000, 600))
-        self.assertEqual(headlines(found).replace("\n  ", " ").splitlines(), [
-            "* **Start:** 50.0 ms until the first answer, and 13.0 MiB of memory when idle. Apache "
-            "Kafka: 3,000 ms and 376 MiB.",
-            "* **Measured on** a box, 2 cores. One round of 5 s on 2026-01-02, which does not say "
-            "how far rounds lie apart.",
-            "* **The machine was not idle**: others took up to 20% of its processors during a run, "
-            "and the figures say little",
-            "* **Errors** in start of kafka, round 1: gone",
-        ])
-
     def test_each_figure_of_the_readme_stands_in_the_tables(self) -> None:
         headlines = part_in(ROOT / "README.md", "figures")
         tables = part_in(ROOT / "docs/performance.md", "generated")

@@ -1,0 +1,67 @@
+"""Detects rounds that other processes disturbed, and repeats them."""
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+# Published figures come from at least this many undisturbed rounds.
+ROUNDS_MIN = 3
+ATTEMPTS_MAX = 4
+# A run is disturbed if other processes and the hypervisor took more of the processors than this.
+STRANGERS_MAX = 0.15
+# With fewer samples, the 99th percentile is just the maximum.
+P99_SAMPLES_MIN = 100
+
+Result = TypeVar("Result")
+
+
+class TooBusy(SystemExit):
+    """Every attempt at a round was disturbed."""
+
+
+def repeat_disturbed(name: str, measure: Callable[[], tuple[Result, float]],
+                     allow_disturbed: bool = False) -> Result:
+    """The first undisturbed result. `measure` also returns the share that other processes took."""
+    shares = []
+    for attempt in range(1, ATTEMPTS_MAX + 1):
+        result, share = measure()
+        if share <= STRANGERS_MAX or allow_disturbed:
+            return result
+        shares.append(f"{share:.0%}")
+        print(f"{name}: attempt {attempt} of {ATTEMPTS_MAX} is discarded, because other processes "
+              f"took {share:.0%} of the processors", file=sys.stderr, flush=True)
+    raise TooBusy(f"{name} was disturbed {ATTEMPTS_MAX} times: other processes took "
+                  f"{', '.join(shares)} of the processors, and the limit is {STRANGERS_MAX:.0%}. "
+                  "Nothing was published. Stop other work on this machine, or use "
+                  "--allow-disturbed to print figures without publishing them.")
+
+
+class DisturbanceMeter:
+    """Measures the processor time that neither this script nor the brokers under test use."""
+
+    def __init__(self, broker_cpu_seconds: float = 0) -> None:
+        self.started = time.monotonic()
+        self.other_seconds = busy_seconds_outside_script() - broker_cpu_seconds
+
+    def share(self, broker_cpu_seconds: float) -> float:
+        """The share of all processors since the meter was created."""
+        used = busy_seconds_outside_script() - broker_cpu_seconds - self.other_seconds
+        return max(used, 0) / (time.monotonic() - self.started) / (os.cpu_count() or 1)
+
+
+def busy_seconds_outside_script() -> float:
+    """The machine's busy and stolen time, less that of this script and its finished children."""
+    ticks = Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]
+    user, nice, system, _, _, interrupts, soft_interrupts, stolen = map(int, ticks)
+    busy = user + nice + system + interrupts + soft_interrupts + stolen
+    return busy / os.sysconf("SC_CLK_TCK") - sum(os.times()[:4])
+
+
+def discard_round(out: Path, number: int) -> None:
+    """Removes an unfinished round, so that a later run with the same `--out` measures it again."""
+    for file in out.glob(f"*.*.{number}.json"):
+        if not file.name.startswith("raft."):  # belongs to no round
+            file.unlink()
