@@ -1,7 +1,7 @@
-//! How often a request makes this process allocate: a figure that no noise on the machine changes.
+//! Counts heap allocations per request, a figure that doesn't depend on machine load.
 //!
-//! Counted is the whole way of a request on every thread: decoding, checking, planning, the log's
-//! write and sync, the answer. The baseline is `allocations.tsv` beside this file.
+//! The count covers a request's whole path on every thread: decoding, validation, planning, the WAL
+//! write and sync, and the response. The baseline is `allocations.tsv` next to this file.
 
 use std::{
     alloc::System,
@@ -20,35 +20,37 @@ use tidelog_protocol::kafka_protocol::messages::{
 };
 
 use crate::{
-    context::{BrokerTest, encode, resolve, text},
-    records::{Fetch, batch, first, produce_request},
+    harness::{BrokerTest, encode, resolve, text},
+    record_helpers::{Fetch, batch, first, produce_request},
     stepped_log::SteppedLog,
 };
 
-#[path = "../crates/broker/tests/broker/context.rs"]
+#[path = "../crates/broker/tests/broker/harness.rs"]
 #[allow(dead_code, reason = "written for the broker's own tests")]
-mod context;
+mod harness;
 #[path = "../crates/broker/tests/broker/held_syncs.rs"]
 #[allow(dead_code, reason = "written for the broker's own tests")]
 mod held_syncs;
-#[path = "../crates/broker/tests/broker/records.rs"]
+#[path = "../crates/broker/tests/broker/record_helpers.rs"]
 #[allow(dead_code, reason = "written for the broker's own tests")]
-mod records;
+mod record_helpers;
 mod stepped_log;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// So much more than the baseline is a change and no chance: an answer that is waited for, and not
-/// there at once, takes two allocations more.
+/// The fraction above the baseline that counts as a regression rather than noise. A response that
+/// isn't ready at once takes two more allocations.
 const TOLERANCE: f64 = 0.1;
 const REQUESTS: usize = 10;
-/// The least of so many short counts: what goes on beside the requests now and then only adds.
+/// The number of short measurements whose minimum is used. Background activity can only add
+/// allocations.
 const SERIES: usize = 200;
-/// A machine that is busy with other things adds now and then, a change to the code each time.
+/// The number of attempts before the test fails. A busy machine adds allocations occasionally, but
+/// a regression adds them every time.
 const TRIES: usize = 5;
-/// How long a broker may take until it serves groups.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long the broker may take to load its group coordinator.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(20);
 const REGENERATE: &str = "TIDELOG_REGENERATE=1 cargo test -p tidelog-benches --test allocations";
 
 #[test]
@@ -112,8 +114,8 @@ fn of_requests(test: &BrokerTest, frame: &Bytes) -> f64 {
     least(|| {
         count(|| {
             for _ in 0..REQUESTS {
-                let answer = resolve(test.send_frame(frame.clone()));
-                answer.expect("the connection stays").expect("an answer");
+                let response = resolve(test.send_frame(frame.clone()));
+                response.expect("the connection stays").expect("an answer");
             }
         })
     })
@@ -128,7 +130,7 @@ fn of_group_commits() -> f64 {
                 log.commit();
             }
         });
-        log.rest();
+        log.spill_if_due();
         counted
     })
 }
@@ -145,7 +147,7 @@ fn count(work: impl FnOnce()) -> usize {
     change.allocations + change.reallocations
 }
 
-/// One offset, by a consumer that is no member.
+/// Builds an OffsetCommit request for one offset, from a consumer that isn't a group member.
 fn offset_commit() -> OffsetCommitRequest {
     let partition = OffsetCommitRequestPartition::default().with_committed_offset(1);
     let topic = OffsetCommitRequestTopic::default()
@@ -157,13 +159,17 @@ fn offset_commit() -> OffsetCommitRequest {
         .with_topics(vec![topic])
 }
 
-/// Groups are served once somebody has asked where, and their topic is there.
+/// Triggers creation of the offsets topic with FindCoordinator, and waits until offset commits
+/// succeed.
 fn until_groups_are_served(test: &BrokerTest, commit: &OffsetCommitRequest) {
     let find = FindCoordinatorRequest::default().with_coordinator_keys(vec![text("group")]);
     test.call(4, &find);
     let started = Instant::now();
     while test.call(8, commit).topics[0].partitions[0].error_code != 0 {
-        assert!(started.elapsed() < PATIENCE, "no group is served after {PATIENCE:?}");
+        assert!(
+            started.elapsed() < COORDINATOR_TIMEOUT,
+            "no group is served after {COORDINATOR_TIMEOUT:?}"
+        );
         thread::yield_now();
     }
 }

@@ -1,4 +1,4 @@
-//! How fast one pass of compaction goes over a log on disk, most of whose records have newer ones.
+//! Benchmarks one compaction pass over a log on disk in which most records are superseded.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -14,8 +14,8 @@ use tidelog_journal::env::std::StdFileSystem;
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::{Compression, LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tidelog_wal::{
-    CleanerConfig, Compaction, CompactionTime, Log, LogObserver, LogSettings, Snapshot, SteppedWal,
-    Wal, WalConfig, WalMetrics,
+    CleanerConfig, CompactionConfig, CompactionTime, Log, LogObserver, LogSettings, Snapshot,
+    SteppedWal, Wal, WalConfig, WalMetrics,
 };
 
 /// Bytes of the log before it is compacted.
@@ -24,17 +24,17 @@ const RECORDS_PER_BATCH: u64 = 100;
 const VALUE_BYTES: usize = 200;
 /// Keys, each of which is written again and again.
 const KEYS: u64 = 20_000;
-/// Far longer than a pass takes.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// The timeout for a compaction pass, far longer than one takes.
+const PASS_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A partition without replicas elsewhere: what is durable may be compacted.
-struct Alone {
+/// The observer of an unreplicated partition, whose durable records may all be compacted.
+struct SoleReplica {
     durable_end: Mutex<Offset>,
-    /// Told of each search for logs to compact.
+    /// Notified each time the cleaner searches for logs to compact.
     searches: Sender<()>,
 }
 
-impl LogObserver for Alone {
+impl LogObserver for SoleReplica {
     fn on_durable(&self, durable_end: Offset) {
         *self.durable_end.lock().unwrap_or_else(PoisonError::into_inner) = durable_end;
     }
@@ -48,7 +48,7 @@ impl LogObserver for Alone {
     }
 
     fn stable_offset(&self) -> Offset {
-        // Nobody listens while the log is filled.
+        // There is no receiver while the log is being filled.
         let _ = self.searches.try_send(());
         self.high_watermark()
     }
@@ -59,9 +59,10 @@ fn config_of(directory: &TempDir) -> (WalConfig, WalMetrics) {
     (WalConfig::new(directory.path()), metrics)
 }
 
-/// The log's only partition, and news of each search for logs to compact.
+/// Opens the WAL's only partition. The receiver is notified each time the cleaner searches for logs
+/// to compact.
 fn open_partition(wal: &Wal) -> (Log, Receiver<()>) {
-    let compaction = Compaction {
+    let compaction = CompactionConfig {
         min_dirty_ratio: 0.0,
         min_lag_ms: 0,
         max_lag_ms: i64::MAX,
@@ -74,7 +75,7 @@ fn open_partition(wal: &Wal) -> (Log, Receiver<()>) {
     };
     let id = TopicIdPartition { topic_id: Uuid([1; 16]), partition: 0 };
     let (searches, searched) = bounded(1);
-    let partition = Arc::new(Alone { durable_end: Mutex::default(), searches });
+    let partition = Arc::new(SoleReplica { durable_end: Mutex::default(), searches });
     let log = wal.open_log(id, settings, Arc::clone(&partition) as _).expect("a partition");
     partition.on_durable(log.durable_end_offset());
     (log, searched)
@@ -96,12 +97,12 @@ fn fill(directory: &TempDir, codec: Compression) {
             batch.push(0, Some(&key.to_be_bytes()), Some(value.as_bytes()));
         }
         let mut entry = batch.entry();
-        entry.place(log.log_end_offset(), LeaderEpoch(0));
+        entry.assign_offset_and_epoch(log.log_end_offset(), LeaderEpoch(0));
         bytes += entry.len() as u64;
         let mut reservation = loop {
             match stepped.wal().try_reserve(entry.memory_bytes()).expect("a disk with room") {
                 Some(reservation) => break reservation,
-                None => stepped.rest().expect("a disk that works"),
+                None => stepped.run_until_idle().expect("a disk that works"),
             }
         };
         log.append(LeaderEpoch(0), vec![entry], &mut reservation).expect("a log that takes it");
@@ -120,8 +121,8 @@ fn pass(codec: Compression) -> Duration {
     let began = Instant::now();
     wal.run_compaction(CompactionTime::at(1));
     while metrics.cleaner_passes.get() == 0 {
-        searched.recv_timeout(PATIENCE).expect("the cleaner works");
-        // The next search begins once the pass has ended, and tells of it.
+        searched.recv_timeout(PASS_TIMEOUT).expect("the cleaner works");
+        // The cleaner's next search begins once the pass has ended, and wakes this loop.
         wal.run_compaction(CompactionTime::at(1));
     }
     let took = began.elapsed();

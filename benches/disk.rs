@@ -1,8 +1,9 @@
-//! Measures what a disk can do for a log: groups of one size, one behind the other, each synced.
+//! Measures a disk's raw WAL performance: sequential writes of fixed-size groups, each followed by
+//! a sync.
 //!
-//! They are written as Tidelog's log writes them: over a file that was filled with zeros before,
-//! past the page cache where the file system takes that, and from the start again at its end.
-//! There is no broker, so whatever a broker does not reach of this is its own.
+//! Groups are written as Tidelog's WAL writes them: into a zero-filled file, with direct I/O where
+//! the file system supports it, wrapping around at the end. No broker is involved, so any gap to a
+//! broker's figures is the broker's overhead.
 
 use std::{
     fmt,
@@ -18,20 +19,20 @@ use clap::{Parser, value_parser};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use tidelog_journal::{
+    buffer_pool::{DiskBuffer, HUGE_PAGE_BYTES},
     chain::block_align,
-    disk_buffers::{DiskBuffer, HUGE_PAGE_BYTES},
-    env::{Caching, File, FileSystem, Open, std::StdFileSystem, write_all_at},
+    env::{Caching, File, FileSystem, OpenMode, std::StdFileSystem, write_all_at},
     error::DiskError,
 };
 
-/// Bytes of the file that is written: as many as a file of the log has by default.
+/// The size of the benchmark's file, which is the default size of a WAL file.
 const FILE_BYTES: u64 = 64 << 20;
 /// Bytes of zeros written at once.
 const ZEROS_BYTES: u64 = 1 << 20;
-/// Longest time that is told apart, in nanoseconds: a minute.
+/// The longest latency that the histogram distinguishes, in nanoseconds: one minute.
 const GROUP_NS_MAX: u64 = 60_000_000_000;
-/// What `statfs` calls tmpfs and ramfs.
-const MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+/// The `statfs` magic numbers of tmpfs and ramfs.
+const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Measures how many groups a second a disk writes and syncs, without a broker.
 #[derive(Debug, Parser)]
@@ -52,7 +53,7 @@ struct Arguments {
     json: bool,
 }
 
-/// What the disk did.
+/// The measured throughput and latency of the disk.
 #[derive(Debug, Serialize)]
 struct Figures {
     group_bytes: u64,
@@ -61,7 +62,7 @@ struct Figures {
     mb_per_second: f64,
     median_ms: f64,
     p99_ms: f64,
-    /// Whether the writes went past the page cache.
+    /// Whether the writes used direct I/O, bypassing the page cache.
     is_direct: bool,
 }
 
@@ -72,7 +73,7 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    refuse_memory(&arguments.dir)?;
+    reject_memory_file_system(&arguments.dir)?;
     let duration = Duration::from_secs(arguments.seconds);
     let group_bytes = block_align(arguments.group_bytes);
     let figures = measure(&StdFileSystem, &arguments.dir, FILE_BYTES, group_bytes, duration)?;
@@ -80,15 +81,15 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(writeln!(io::stdout(), "{text}")?)
 }
 
-fn refuse_memory(dir: &Path) -> anyhow::Result<()> {
+fn reject_memory_file_system(dir: &Path) -> anyhow::Result<()> {
     let shown = dir.display();
     let found = rustix::fs::statfs(dir).with_context(|| format!("cannot measure {shown}"))?;
-    let is_memory = MEMORY.contains(&(found.f_type as u32));
+    let is_memory = MEMORY_FILE_SYSTEMS.contains(&(found.f_type as u32));
     ensure!(!is_memory, "{shown} is memory, where a sync costs nothing: name a disk with --dir");
     Ok(())
 }
 
-/// Writes and syncs groups for that long, and at least one.
+/// Writes and syncs groups for `duration`, and at least one group.
 fn measure(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -108,10 +109,10 @@ fn measure(
     );
     let failed = |error| anyhow!("{}", DiskError::of("cannot write", &path, error));
     let mut ring = Ring::create(fs, &path, file_bytes).map_err(failed)?;
-    // In huge pages, as the log has it: `disk_buffers` says why.
-    let mut buffer = DiskBuffer::alone((group_bytes as usize).next_multiple_of(HUGE_PAGE_BYTES));
+    // Use huge pages, as the WAL does; `buffer_pool` explains why.
+    let mut buffer = DiskBuffer::unpooled((group_bytes as usize).next_multiple_of(HUGE_PAGE_BYTES));
     let group = &mut buffer.bytes_mut()[..group_bytes as usize];
-    // Nothing on the way to the disk may make it smaller.
+    // Use random bytes, so that no storage layer can compress them.
     getrandom::fill(group).map_err(|error| anyhow!("no random bytes: {error}"))?;
     let mut times = Histogram::<u64>::new_with_bounds(1, GROUP_NS_MAX, 3).expect("lawful bounds");
     let started = Instant::now();
@@ -134,12 +135,12 @@ fn measure(
     })
 }
 
-/// A directory of its own for each run, which goes with it. A run that was killed leaves it to the
-/// next one.
+/// A run's scratch directory, removed on drop. If a run is killed, the next run reuses the
+/// directory.
 struct Scratch<'a> {
     fs: &'a dyn FileSystem,
     path: PathBuf,
-    /// Two runs at once would measure each other.
+    /// Excludes concurrent runs, which would distort each other's results.
     _lock: Box<dyn Send + Sync>,
 }
 
@@ -168,31 +169,31 @@ impl<'a> Scratch<'a> {
 
 impl Drop for Scratch<'_> {
     fn drop(&mut self) {
-        // What cannot be removed now is used up by the next run.
+        // The next run cleans up anything that can't be removed now.
         let _ = self.fs.remove_file(&self.file());
         let _ = self.fs.remove_dir(&self.path);
     }
 }
 
-/// A file as the log has them, except that it begins again at its end.
+/// A file written like a WAL file, except that writes wrap around at its end.
 struct Ring {
     file: Arc<dyn File>,
-    /// The same for writes past the page cache, where the file system takes them.
+    /// A second handle for direct I/O, if the file system supports it.
     direct: Option<Arc<dyn File>>,
     bytes: u64,
     position: u64,
 }
 
 impl Ring {
-    /// Zeros all over it, on the disk.
+    /// Creates the file, fills it with zeros and syncs it.
     fn create(fs: &dyn FileSystem, path: &Path, bytes: u64) -> io::Result<Ring> {
-        let file = fs.open(path, Open::CreateNew, Caching::Buffered)?;
-        let direct = match fs.open(path, Open::Write, Caching::Direct) {
+        let file = fs.open(path, OpenMode::CreateNew, Caching::Buffered)?;
+        let direct = match fs.open(path, OpenMode::Write, Caching::Direct) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => None,
             opened => Some(opened?),
         };
         let mut ring = Ring { file, direct, bytes, position: 0 };
-        let mut zeros = DiskBuffer::alone(ZEROS_BYTES.min(bytes) as usize);
+        let mut zeros = DiskBuffer::unpooled(ZEROS_BYTES.min(bytes) as usize);
         zeros.bytes_mut().fill(0);
         while ring.position < bytes {
             let left = (bytes - ring.position).min(ZEROS_BYTES) as usize;
@@ -202,7 +203,7 @@ impl Ring {
         Ok(ring)
     }
 
-    /// Writes a group behind the last one, or at the start if there is no room for it.
+    /// Writes a group after the previous one, or at the start of the file if it doesn't fit.
     fn write(&mut self, group: &[u8]) -> io::Result<()> {
         let bytes = group.len() as u64;
         if self.position + bytes > self.bytes {
@@ -210,7 +211,7 @@ impl Ring {
         }
         let file = self.direct.as_ref().unwrap_or(&self.file);
         match write_all_at(&**file, &mut [IoSlice::new(group)], self.position) {
-            // Some file systems let a file be opened for direct writes and then refuse them.
+            // Some file systems allow opening a file for direct I/O and then reject the writes.
             Err(error) if self.direct.is_some() && error.kind() == io::ErrorKind::InvalidInput => {
                 self.direct = None;
                 return self.write(group);
@@ -238,7 +239,7 @@ impl fmt::Display for Figures {
 mod tests {
     use rustix::io::Errno;
     use tidelog_journal::env::{
-        fault::{Call, Effect, Fault, FaultFileSystem},
+        fault_injection::{Call, Fault, FaultEffect, FaultFileSystem},
         mem::MemFileSystem,
     };
 
@@ -253,11 +254,11 @@ mod tests {
     }
 
     #[test]
-    fn groups_lie_one_behind_the_other_and_begin_again_where_the_file_ends() {
+    fn groups_are_written_sequentially_and_wrap_at_the_end_of_the_file() {
         let fs = MemFileSystem::new();
         let mut ring = Ring::create(&fs, Path::new("/groups"), 5 * BLOCK as u64).unwrap();
         assert_eq!(fs.disk_contents("/groups").unwrap(), [0; 5 * BLOCK]);
-        let mut group = DiskBuffer::alone(2 * BLOCK);
+        let mut group = DiskBuffer::unpooled(2 * BLOCK);
         for number in 1..=3 {
             group.bytes_mut().fill(number);
             ring.write(group.as_ref()).unwrap();
@@ -267,11 +268,11 @@ mod tests {
     }
 
     #[test]
-    fn a_run_leaves_nothing_behind_and_uses_up_what_a_killed_one_left() {
+    fn a_run_removes_its_own_files_and_those_of_a_killed_run() {
         let fs = MemFileSystem::new();
         let left = Path::new(DIR).join("tidelog-disk.tmp");
         fs.create_dir_all(&left).unwrap();
-        fs.open(&left.join("groups"), Open::CreateNew, Caching::Buffered).unwrap();
+        fs.open(&left.join("groups"), OpenMode::CreateNew, Caching::Buffered).unwrap();
         let figures = measured(&fs).unwrap();
         assert_eq!((figures.groups, figures.is_direct), (1, true));
         assert_eq!(fs.list(Path::new(DIR)).unwrap(), Vec::<PathBuf>::new());
@@ -287,14 +288,14 @@ mod tests {
     fn a_file_system_without_direct_writes_is_measured_through_the_page_cache() {
         for call in [Call::Open, Call::Write] {
             let faults = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
-            let refused = Effect::Error(Errno::INVAL.raw_os_error());
+            let refused = FaultEffect::Error(Errno::INVAL.raw_os_error());
             faults.inject(Fault::every(call, refused).times(1));
             assert!(!measured(&faults).unwrap().is_direct, "{call:?}");
         }
     }
 
     #[test]
-    fn what_cannot_be_measured_is_refused_with_what_to_do() {
+    fn an_unsuitable_directory_or_group_size_is_rejected_with_advice() {
         let full = MemFileSystem::new();
         full.set_capacity(3 << 20);
         let expected = "/disk has 3 MiB free, and this needs 16: name another disk with --dir";
@@ -305,7 +306,7 @@ mod tests {
         let expected = "/disk is being measured already: wait for the other run";
         assert_eq!(measured(&busy).unwrap_err(), expected);
 
-        let memory = refuse_memory(Path::new("/dev/shm")).unwrap_err().to_string();
+        let memory = reject_memory_file_system(Path::new("/dev/shm")).unwrap_err().to_string();
         assert!(memory.starts_with("/dev/shm is memory"), "{memory}");
         for bytes in ["0", "67108865"] {
             let parsed = Arguments::try_parse_from(["disk", "--group-bytes", bytes]);

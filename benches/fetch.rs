@@ -1,4 +1,4 @@
-//! What a Fetch response costs: its frame around records that are not copied.
+//! Benchmarks encoding a Fetch response, whose records are not copied.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! What one group of batches costs on its way to the disk, the sync included.
+//! Benchmarks one WAL group commit, including its sync.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ fn group_commit(criterion: &mut Criterion) {
                     log.enqueue(batches as usize);
                     log.commit();
                     spent += started.elapsed();
-                    log.rest();
+                    log.spill_if_due();
                 }
                 spent
             });

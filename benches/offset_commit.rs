@@ -1,4 +1,4 @@
-//! What an offset commit costs its shard: planning it, writing it down and replaying it.
+//! Benchmarks an offset commit in a group shard: planning, record encoding and replay.
 
 use std::{hint::black_box, time::Duration};
 
@@ -10,10 +10,10 @@ use tidelog_coordinator::{
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId};
 
 const NOW: Now = Now { elapsed: Duration::from_secs(1), wall_ms: 1_700_000_000_000, expiry_ms: 0 };
-/// Groups of the shard, one of which commits.
+/// The number of groups in the shard. Only one of them commits during the benchmark.
 const GROUPS: usize = 1000;
 
-/// As a client without a group's generation sends it.
+/// Builds an offset commit from a client that has no group generation.
 fn commit(group: usize, partitions: i32) -> GroupRequest {
     let offset = |partition| OffsetToCommit {
         topic: "orders".to_owned(),
@@ -34,8 +34,8 @@ fn commit(group: usize, partitions: i32) -> GroupRequest {
     })
 }
 
-/// As the coordinator's loop does it, but for the log.
-fn happen(shard: &mut GroupShard, request: &GroupRequest) -> Vec<(RequestId, GroupResponse)> {
+/// Plans and replays a request as the coordinator's loop does, without writing to the log.
+fn process(shard: &mut GroupShard, request: &GroupRequest) -> Vec<(RequestId, GroupResponse)> {
     let planned = shard.plan(RequestId(0), request, NOW);
     for event in &planned.events {
         if let Event::Record(record) = event {
@@ -50,13 +50,13 @@ fn offset_commit(criterion: &mut Criterion) {
     let mut benches = criterion.benchmark_group("offset_commit");
     for partitions in [1, 10, 100] {
         let mut shard = GroupShard::new(GroupSettings::default());
-        (0..GROUPS).for_each(|group| drop(happen(&mut shard, &commit(group, partitions))));
+        (0..GROUPS).for_each(|group| drop(process(&mut shard, &commit(group, partitions))));
         let request = commit(GROUPS / 2, partitions);
         let accepted = GroupResponse::CommitOffsets(vec![ErrorCode::None; partitions as usize]);
-        assert_eq!(happen(&mut shard, &request), [(RequestId(0), accepted)]);
+        assert_eq!(process(&mut shard, &request), [(RequestId(0), accepted)]);
         benches.throughput(Throughput::Elements(partitions as u64));
         benches.bench_function(format!("{partitions} partitions"), |bencher| {
-            bencher.iter(|| happen(&mut shard, black_box(&request)));
+            bencher.iter(|| process(&mut shard, black_box(&request)));
         });
     }
 }

@@ -1,4 +1,4 @@
-//! What a Produce request costs before and after the log: decoding it and encoding its answer.
+//! Benchmarks decoding a Produce request and encoding its response.
 
 use std::hint::black_box;
 

@@ -12,22 +12,22 @@ use criterion::{Criterion, criterion_group, criterion_main};
 use crossbeam::channel::{Receiver, bounded};
 use prometheus::Registry;
 use tempfile::TempDir;
-use tidelog_journal::env::{Caching, FileSystem as _, Open, std::StdFileSystem};
+use tidelog_journal::env::{Caching, FileSystem as _, OpenMode, std::StdFileSystem};
 use tidelog_raft::{
-    Event, NoTransport, RaftConfig, RaftMetrics, Role, Step, SteppedNode, eraftpb::Entry,
+    NoTransport, RaftConfig, RaftEvent, RaftMetrics, Role, StepOutcome, SteppedNode, eraftpb::Entry,
 };
 
 /// Entries of the log; the last 10,000 of them are in memory.
 const ENTRIES: u64 = 60_000;
 const DATA_BYTES: usize = 200;
-/// What raft-rs allows one message.
+/// The maximum size of one raft-rs message.
 const MESSAGE_BYTES: u64 = 256 << 10;
-/// Cold reads that the percentiles are over.
+/// The number of cold reads over which percentiles are computed.
 const COLD_READS: u64 = 1000;
 
 struct Store {
     node: SteppedNode,
-    events: Receiver<Event>,
+    events: Receiver<RaftEvent>,
     directory: TempDir,
 }
 
@@ -62,10 +62,10 @@ impl Store {
 
     fn step(&mut self) {
         while self.node.step_raft(Instant::now()) {}
-        while self.node.step_log().expect("a disk that works") == Step::Worked {}
+        while self.node.step_log().expect("a disk that works") == StepOutcome::Worked {}
         while self.node.step_cold().expect("a disk that works") {}
         for event in self.events.try_iter() {
-            if let Event::Committed { index, .. } = event {
+            if let RaftEvent::Committed { index, .. } = event {
                 self.node.handle().applied(index);
             }
         }
@@ -75,7 +75,7 @@ impl Store {
         self.node.handle().status().applied_index
     }
 
-    /// Reads as Raft does: at once, or after the cold worker had its turn.
+    /// Reads entries as Raft does: immediately, or after the cold reader has loaded them from disk.
     fn read(&mut self, low: u64, count: u64) -> Vec<Entry> {
         loop {
             match self.node.entries(low, low + count, MESSAGE_BYTES) {
@@ -89,11 +89,12 @@ impl Store {
         }
     }
 
-    /// Makes the next reads go to the disk.
-    fn forget_pages(&self) {
+    /// Drops the Raft log's files from the page cache, so that the next reads go to the disk.
+    fn drop_page_cache(&self) {
         let log = self.directory.path().join("group-0/log");
         for path in StdFileSystem.list(&log).expect("the log's files") {
-            let file = StdFileSystem.open(&path, Open::Read, Caching::Buffered).expect("a file");
+            let file =
+                StdFileSystem.open(&path, OpenMode::Read, Caching::Buffered).expect("a file");
             file.drop_cache().expect("pages that may go");
         }
     }
@@ -123,13 +124,13 @@ fn raft_storage(criterion: &mut Criterion) {
 /// Criterion has no percentiles, so the cold reads are timed by hand.
 fn cold_reads() {
     let mut store = Store::fill(0);
-    for (name, is_forgotten) in [("page cache", false), ("disk", true)] {
+    for (name, is_uncached) in [("page cache", false), ("disk", true)] {
         let mut times: Vec<Duration> = Vec::new();
         for read in 0..COLD_READS {
-            // Far from the last one, so that no block is there twice in a row.
+            // Read far from the previous index, so that no block is read twice in a row.
             let low = 1 + read * 7919 % (ENTRIES - 20_000);
-            if is_forgotten {
-                store.forget_pages();
+            if is_uncached {
+                store.drop_page_cache();
             }
             let begun = Instant::now();
             let mut entries = 0;

@@ -1,4 +1,4 @@
-//! What judging a producer's batch costs, most of it its checksum.
+//! Benchmarks validating a producer's batch, which is mostly computing its checksum.
 
 use std::hint::black_box;
 

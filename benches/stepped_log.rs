@@ -1,4 +1,4 @@
-//! Partitions' logs on a real disk, which are written when the caller says so.
+//! Partition logs on a real disk, whose WAL the benchmark steps explicitly.
 
 use std::sync::{
     Arc,
@@ -14,21 +14,22 @@ use tidelog_wal::{Log, LogObserver, LogSettings, Snapshot, SteppedWal, WalConfig
 
 const PARTITIONS: i32 = 4;
 const EPOCH: LeaderEpoch = LeaderEpoch(1);
-/// Bytes after which the log's other threads get their turn, well before producers would wait.
-const REST_BYTES: u64 = 16 << 20;
+/// The number of bytes after which the WAL's background work runs, well before producers would be
+/// throttled.
+const SPILL_AFTER_BYTES: u64 = 16 << 20;
 
 pub struct SteppedLog {
     stepped: SteppedWal,
     logs: Vec<Log>,
     batch: Entry,
-    bytes_since_rest: u64,
+    bytes_since_spill: u64,
     _directory: TempDir,
 }
 
-/// A partition without replicas: what is durable is committed.
-struct Sole(AtomicI64);
+/// The observer of an unreplicated partition, whose high watermark is its durable end offset.
+struct SoleReplica(AtomicI64);
 
-impl LogObserver for Sole {
+impl LogObserver for SoleReplica {
     fn on_durable(&self, durable_end: Offset) {
         self.0.store(durable_end.0, Ordering::Release);
     }
@@ -51,38 +52,38 @@ impl SteppedLog {
             SteppedWal::open(config, Arc::new(StdFileSystem), metrics).expect("a new log");
         let open = |partition| {
             let id = TopicIdPartition { topic_id: Uuid([1; 16]), partition };
-            let sole = Arc::new(Sole(AtomicI64::new(0)));
+            let sole = Arc::new(SoleReplica(AtomicI64::new(0)));
             stepped.wal().open_log(id, LogSettings::default(), sole).expect("a new partition")
         };
         let logs = (0..PARTITIONS).map(open).collect();
         let mut builder = BatchBuilder::new(0);
         (0..100).for_each(|_| builder.push(0, None, Some(&[7; 100])));
         let batch = builder.entry();
-        SteppedLog { stepped, logs, batch, bytes_since_rest: 0, _directory: directory }
+        SteppedLog { stepped, logs, batch, bytes_since_spill: 0, _directory: directory }
     }
 
     /// Queues batches of 100 records of 100 bytes, on one partition after the other.
     pub fn enqueue(&mut self, batches: usize) {
         for log in self.logs.iter().cycle().take(batches) {
             let mut batch = self.batch.clone();
-            batch.place(log.log_end_offset(), EPOCH);
+            batch.assign_offset_and_epoch(log.log_end_offset(), EPOCH);
             let reserved = self.stepped.wal().try_reserve(batch.memory_bytes());
             let mut reserved = reserved.expect("a disk with room").expect("a log that has rested");
-            self.bytes_since_rest += batch.memory_bytes();
+            self.bytes_since_spill += batch.memory_bytes();
             log.append(EPOCH, [batch], &mut reserved).expect("an open log");
         }
     }
 
-    /// Writes and syncs all that is queued, and tells the partitions.
+    /// Writes and syncs all queued batches, and notifies the partitions.
     pub fn commit(&mut self) {
         self.stepped.write().expect("a disk that works");
     }
 
-    /// Moves batches to segments, when enough have gathered.
-    pub fn rest(&mut self) {
-        if self.bytes_since_rest > REST_BYTES {
-            self.stepped.rest().expect("a disk that works");
-            self.bytes_since_rest = 0;
+    /// Spills batches to segments once enough have accumulated.
+    pub fn spill_if_due(&mut self) {
+        if self.bytes_since_spill > SPILL_AFTER_BYTES {
+            self.stepped.run_until_idle().expect("a disk that works");
+            self.bytes_since_spill = 0;
         }
     }
 }

@@ -1,1 +1,1 @@
-//! Nothing but a home for the benchmarks beside it.
+//! An empty library: this crate only hosts the benchmarks.

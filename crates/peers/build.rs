@@ -15,7 +15,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     strip_inner_attributes(&Path::new(&out_dir).join("peers.rs"))
 }
 
-/// A file that is included cannot have attributes of its own; the module that includes it has.
+/// Removes inner attributes from the generated file: `include!` does not allow them, so the
+/// including module declares them.
 fn strip_inner_attributes(file: &Path) -> Result<(), Box<dyn Error>> {
     let generated = fs::read_to_string(file)?;
     let is_inner = |line: &&str| line.starts_with("#![") || line.starts_with("//!");

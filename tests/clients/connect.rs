@@ -1,4 +1,5 @@
-//! Kafka Connect, distributed: a file's lines go into a topic, and from there into another file.
+//! Tests distributed Kafka Connect by copying a file's lines into a topic and from there into
+//! another file.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -11,45 +12,45 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tidelog_tests::{
+    external_programs::{java, wait_until},
     http,
     node::{Node, Options},
     ports,
-    programs::{java, wait_until},
 };
 
-/// Longer than two workers take to start on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout for each wait, longer than two workers take to start on a slow machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
 fn connect_copies_every_line_while_its_workers_and_its_broker_come_and_go() {
     let mut node = Node::start(Options::default().set("group.initial.rebalance.delay.ms", "100"));
-    let mut lines = Lines::beside(node.dir());
+    let mut lines = Lines::next_to(node.dir());
     let first = Worker::start("first", &node);
     let second = Worker::start("second", &node);
     lines.write();
     first.create("source", &lines.source);
     second.create("sink", &lines.sink);
-    lines.arrive();
-    wait_until("each worker has a task", PATIENCE, || {
+    lines.wait_until_copied();
+    wait_until("each worker has a task", TIMEOUT, || {
         let tasks = [second.worker_of("source"), first.worker_of("sink")];
         [&first, &second].iter().all(|worker| tasks.contains(&worker.address()))
     });
 
     first.stop();
     lines.write();
-    lines.arrive();
+    lines.wait_until_copied();
 
     second.stop();
     lines.write();
     let third = Worker::start("third", &node);
-    lines.arrive();
+    lines.wait_until_copied();
 
     node.kill();
     lines.may_repeat = true;
     lines.write();
     node.restart();
     lines.write();
-    lines.arrive();
+    lines.wait_until_copied();
     third.stop();
 }
 
@@ -58,13 +59,14 @@ struct Lines {
     source: PathBuf,
     sink: PathBuf,
     written: usize,
-    /// A worker that cannot reach its group for three seconds gives up its tasks, and cannot say
-    /// how far they were: Connect promises every line at least once.
+    /// Whether duplicate lines are allowed. A worker that can't reach its group for three seconds
+    /// drops its tasks without committing offsets, and Connect guarantees only at-least-once
+    /// delivery.
     may_repeat: bool,
 }
 
 impl Lines {
-    fn beside(data: &Path) -> Lines {
+    fn next_to(data: &Path) -> Lines {
         let (source, sink) = (data.with_file_name("source.txt"), data.with_file_name("sink.txt"));
         Lines { source, sink, written: 0, may_repeat: false }
     }
@@ -78,9 +80,9 @@ impl Lines {
         self.written = end;
     }
 
-    /// Waits until the copy has all that was written, in order.
-    fn arrive(&self) {
-        wait_until("the sink has every line", PATIENCE, || {
+    /// Waits until the sink file has all written lines, in order.
+    fn wait_until_copied(&self) {
+        wait_until("the sink has every line", TIMEOUT, || {
             let copied = fs::read_to_string(&self.sink).unwrap_or_default();
             let mut next = 0;
             // The last line may be half written.
@@ -114,8 +116,8 @@ impl Worker {
         Worker { process: command.spawn().expect("java runs"), port, log }
     }
 
-    /// Creates a connector with one task. Until the workers have found each other, and whenever
-    /// they share their work anew, a worker refuses that.
+    /// Creates a connector with one task. Retries, because a worker rejects the request before its
+    /// group has formed and during rebalances.
     fn create(&self, name: &str, file: &Path) {
         let (class, topic) = if name == "source" {
             ("FileStreamSourceConnector", "topic")
@@ -129,10 +131,10 @@ impl Worker {
             "producer.override.enable.idempotence": "true"}}"#,
             file.display()
         );
-        wait_until("the workers take a connector", PATIENCE, || {
-            let answer = http::put(self.port, &format!("/connectors/{name}/config"), &config);
-            // 200 where an earlier answer came too late.
-            answer.is_ok_and(|(status, _)| status == 201 || status == 200)
+        wait_until("the workers take a connector", TIMEOUT, || {
+            let response = http::put(self.port, &format!("/connectors/{name}/config"), &config);
+            // The status is 200 if an earlier, timed-out request created the connector.
+            response.is_ok_and(|(status, _)| status == 201 || status == 200)
         });
     }
 
@@ -149,10 +151,10 @@ impl Worker {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Asks it to end, and waits until it has handed over its work.
+    /// Sends `SIGTERM` to the worker, and waits until it has handed over its tasks and exited.
     fn stop(mut self) {
         kill_process(Pid::from_child(&self.process), Signal::TERM).expect("a child of ours");
-        wait_until("the worker ends", PATIENCE, || {
+        wait_until("the worker ends", TIMEOUT, || {
             self.process.try_wait().expect("a child of ours").is_some()
         });
     }
@@ -160,7 +162,7 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The worker may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
         if thread::panicking() {
@@ -170,8 +172,8 @@ impl Drop for Worker {
     }
 }
 
-/// What a worker is started with: it takes over at once, where it waits for minutes by default, and
-/// is given time to say how far it came.
+/// Returns a worker's properties. Tasks are reassigned immediately instead of after minutes, and
+/// get time to commit offsets on shutdown.
 fn settings(bootstrap: &str, port: u16) -> String {
     format!(
         "bootstrap.servers={bootstrap}

@@ -1,47 +1,48 @@
-//! The clients of Go: franz-go, kafka-go and sarama.
+//! Tests the Go clients: franz-go, kafka-go and sarama.
 
 use std::process::Command;
 
 use tidelog_tests::{
+    external_programs::{run, tool},
     node::{Node, Options},
-    programs::{run, tool},
 };
 
-use crate::{grouping_node, judge, spilling_node};
+use crate::{assert_passes, grouping_node, spilling_node};
 
 #[test]
-fn franz_go_finds_what_it_knows() {
-    judge(Command::new(tool("go/franz")), &spilling_node());
+fn franz_go_passes_the_basic_checks() {
+    assert_passes(Command::new(tool("go/franz")), &spilling_node());
 }
 
 #[test]
-fn kafka_go_finds_what_it_knows() {
-    judge(Command::new(tool("go/segmentio")), &spilling_node());
+fn kafka_go_passes_the_basic_checks() {
+    assert_passes(Command::new(tool("go/segmentio")), &spilling_node());
 }
 
 #[test]
-fn sarama_finds_what_it_knows() {
-    judge(Command::new(tool("go/sarama")), &spilling_node());
+fn sarama_passes_the_basic_checks() {
+    assert_passes(Command::new(tool("go/sarama")), &spilling_node());
 }
 
 #[test]
-fn franz_go_shares_its_work() {
-    judge(Command::new(tool("go/franz-groups")), &grouping_node());
+fn franz_go_consumes_in_a_group() {
+    assert_passes(Command::new(tool("go/franz-groups")), &grouping_node());
 }
 
 #[test]
-fn kafka_go_shares_its_work() {
-    judge(Command::new(tool("go/segmentio-groups")), &grouping_node());
+fn kafka_go_consumes_in_a_group() {
+    assert_passes(Command::new(tool("go/segmentio-groups")), &grouping_node());
 }
 
 #[test]
-fn sarama_shares_its_work() {
-    judge(Command::new(tool("go/sarama-groups")), &grouping_node());
+fn sarama_consumes_in_a_group() {
+    assert_passes(Command::new(tool("go/sarama-groups")), &grouping_node());
 }
 
-/// KMinion and Redpanda Console show this. Kafka 3.7 offers the consumer protocol of KIP-848 too.
+/// KMinion and Redpanda Console display this guessed version. It stays below 3.7, which also offers
+/// the consumer protocol of KIP-848.
 #[test]
-fn franz_go_takes_the_broker_for_the_newest_kafka_that_has_no_more_than_it() {
+fn franz_go_guesses_the_newest_kafka_version_with_no_additional_apis() {
     let node = Node::start(Options::default());
     let mut program = Command::new(tool("go/franz-version"));
     program.arg(node.bootstrap());

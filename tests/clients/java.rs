@@ -9,47 +9,47 @@ use std::{
 
 use tidelog_tests::{
     batch::Batch,
+    external_programs::{files_below, java, kafka_tools, wait_until},
     groups::{await_coordinator, commit},
     node::{Node, Options},
-    programs::{files_below, java, kafka_tools, wait_until},
 };
 
-use crate::{grouping_node, judge, spilling_node};
+use crate::{assert_passes, grouping_node, spilling_node};
 
 #[test]
-fn kafkas_java_client_of_before_4_0_finds_what_it_knows() {
-    judge(java("java-3", "clients.Stock"), &spilling_node());
+fn java_client_3_passes_the_basic_checks() {
+    assert_passes(java("java-3", "clients.Stock"), &spilling_node());
 }
 
 #[test]
-fn kafkas_java_client_finds_what_it_knows() {
-    judge(java("java", "clients.Stock"), &spilling_node());
+fn java_client_passes_the_basic_checks() {
+    assert_passes(java("java", "clients.Stock"), &spilling_node());
 }
 
 #[test]
-fn kafkas_newest_java_client_finds_what_it_knows() {
-    judge(java("java-newest", "clients.Stock"), &spilling_node());
+fn newest_java_client_passes_the_basic_checks() {
+    assert_passes(java("java-newest", "clients.Stock"), &spilling_node());
 }
 
 #[test]
-fn kafkas_java_client_of_before_4_0_shares_its_work() {
-    judge(java("java-3", "clients.Groups"), &grouping_node());
+fn java_client_3_consumes_in_a_group() {
+    assert_passes(java("java-3", "clients.Groups"), &grouping_node());
 }
 
 #[test]
-fn kafkas_java_client_shares_its_work() {
-    judge(java("java", "clients.Groups"), &grouping_node());
+fn java_client_consumes_in_a_group() {
+    assert_passes(java("java", "clients.Groups"), &grouping_node());
 }
 
 #[test]
-fn kafkas_newest_java_client_shares_its_work() {
-    judge(java("java-newest", "clients.Groups"), &grouping_node());
+fn newest_java_client_consumes_in_a_group() {
+    assert_passes(java("java-newest", "clients.Groups"), &grouping_node());
 }
 
 #[test]
-fn what_consoles_ask_works_or_fails_as_on_apache_kafka_without_security() {
+fn admin_calls_of_consoles_behave_as_on_apache_kafka_without_security() {
     for client in ["java-3", "java", "java-newest"] {
-        judge(java(client, "clients.AdminCalls"), &Node::start(Options::default()));
+        assert_passes(java(client, "clients.AdminCalls"), &Node::start(Options::default()));
     }
 }
 
@@ -60,7 +60,7 @@ fn kafkas_own_tools_list_describe_reset_and_delete_groups() {
     let groups = |rest: &str| format!("kafka-consumer-groups\t{at}\t{rest}");
     let offsets = "--from-beginning\t--topic\t\
                    __consumer_offsets\t--timeout-ms\t6000\t--formatter\t";
-    // A command, its status, and what it says.
+    // Each step: a command, its expected exit status, and strings that its output must contain.
     let steps: [(String, i32, &[&str]); 15] = [
         (format!("kafka-topics\t{at}\t--create\t--topic\tt\t--partitions\t2"), 0, &[]),
         (format!("kafka-console-producer\t{at}\t--topic\tt\t<one\\ntwo\\nthree\\n"), 0, &[]),
@@ -126,9 +126,9 @@ fn kafkas_own_tools_list_describe_reset_and_delete_groups() {
     ];
     let commands: Vec<_> =
         steps.iter().map(|(command, status, _)| (command.clone(), *status)).collect();
-    for ((command, _, expected), said) in steps.iter().zip(run_tools(&commands)) {
+    for ((command, _, expected), output) in steps.iter().zip(run_tools(&commands)) {
         for text in *expected {
-            assert!(said.contains(text), "{command}: expected {text}, saw {said}");
+            assert!(output.contains(text), "{command}: expected {text}, saw {output}");
         }
     }
 }
@@ -142,7 +142,7 @@ fn kafkas_own_tools_create_produce_measure_consume_and_delete() {
         let from = format!("--topic\ttools\t--partition\t{partition}\t{rest}");
         format!("kafka-console-consumer\t{at}\t{from}\t--timeout-ms\t20000")
     };
-    let says = run_tools(&[
+    let outputs = run_tools(&[
         (topics("--create\t--topic\ttools\t--partitions\t1"), 0),
         (topics("--list"), 0),
         (topics("--create\t--topic\ttools\t--partitions\t1"), 1),
@@ -163,17 +163,17 @@ fn kafkas_own_tools_create_produce_measure_consume_and_delete() {
         (topics("--delete\t--topic\ttools"), 0),
         (topics("--describe\t--topic\ttools"), 1),
     ]);
-    assert!(says[0].contains("Created topic tools."), "{}", says[0]);
-    assert_eq!(says[1].trim(), "tools");
-    assert!(says[2].contains("already exists"), "{}", says[2]);
-    assert!(says[4].starts_with("one\ntwo\nthree\n"), "{}", says[4]);
-    assert!(says[5].starts_with("two\n"), "{}", says[5]);
-    assert!(says[6].contains("50000 records sent"), "{}", says[6]);
-    assert_eq!(says[7].trim(), "tools:0:50003");
-    assert_eq!(says[8].trim(), "tools:0:0");
-    assert!(says[9].contains("Produce(0): "), "{}", says[9]);
-    assert!(says[10].contains("PartitionCount: 1"), "{}", says[10]);
-    assert!(says[12].contains("does not exist"), "{}", says[12]);
+    assert!(outputs[0].contains("Created topic tools."), "{}", outputs[0]);
+    assert_eq!(outputs[1].trim(), "tools");
+    assert!(outputs[2].contains("already exists"), "{}", outputs[2]);
+    assert!(outputs[4].starts_with("one\ntwo\nthree\n"), "{}", outputs[4]);
+    assert!(outputs[5].starts_with("two\n"), "{}", outputs[5]);
+    assert!(outputs[6].contains("50000 records sent"), "{}", outputs[6]);
+    assert_eq!(outputs[7].trim(), "tools:0:50003");
+    assert_eq!(outputs[8].trim(), "tools:0:0");
+    assert!(outputs[9].contains("Produce(0): "), "{}", outputs[9]);
+    assert!(outputs[10].contains("PartitionCount: 1"), "{}", outputs[10]);
+    assert!(outputs[12].contains("does not exist"), "{}", outputs[12]);
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn kafkas_admin_tools_change_a_topic_and_describe_the_cluster() {
     let json = r#"{"version": 1, "partitions": [{"topic": "t", "partition": 0, "offset": 2}]}"#;
     fs::write(&before, json).expect("a file beside the data");
     let delete = format!("kafka-delete-records\t{at}\t--offset-json-file\t{}", before.display());
-    // A command, its status, and what it says.
+    // Each step: a command, its expected exit status, and strings that its output must contain.
     let steps: [(String, i32, &[&str]); 16] = [
         (topics("--create\t--partitions\t1\t--config\tsegment.bytes=1048576"), 0, &[]),
         (format!("kafka-console-producer\t{at}\t--topic\tt\t<one\\ntwo\\nthree\\n"), 0, &[]),
@@ -222,9 +222,9 @@ fn kafkas_admin_tools_change_a_topic_and_describe_the_cluster() {
     ];
     let commands: Vec<_> =
         steps.iter().map(|(command, status, _)| (command.clone(), *status)).collect();
-    for ((command, _, expected), said) in steps.iter().zip(run_tools(&commands)) {
+    for ((command, _, expected), output) in steps.iter().zip(run_tools(&commands)) {
         for text in *expected {
-            assert!(said.contains(text), "{command}: expected {text}, saw {said}");
+            assert!(output.contains(text), "{command}: expected {text}, saw {output}");
         }
     }
 }
@@ -252,10 +252,10 @@ fn kafka_dump_log_finds_every_batch_of_our_segments_valid() {
     assert!(segments.len() >= 10, "only {} segments", segments.len());
     let files = segments.iter().map(|path| path.display().to_string()).collect::<Vec<_>>();
     let dump = format!("kafka-dump-log\t--deep-iteration\t--files\t{}", files.join(","));
-    let says = run_tools(&[(dump, 0)]).remove(0);
+    let outputs = run_tools(&[(dump, 0)]).remove(0);
     let mut next_offset = 0;
     let mut seen = BTreeMap::new();
-    for line in says.lines().filter(|line| line.starts_with("baseOffset: ")) {
+    for line in outputs.lines().filter(|line| line.starts_with("baseOffset: ")) {
         let field = |name: &str| {
             let rest = line.split(&format!("{name}: ")).nth(1).expect("the tool's own format");
             rest.split(' ').next().expect("a value").to_owned()
@@ -298,8 +298,8 @@ fn kafka_dump_log_reads_compacted_segments_and_the_offsets_in_them() {
     }
     let logs =
         ["compacted", "__consumer_offsets"].map(|topic| node.dir().join(node.topic_folder(topic)));
-    // So many records of 100 bytes and more were written to each. Half of a log takes less than
-    // half of that only if it was compacted; the rest may still be in the WAL.
+    // The number of records, each of 100 bytes or more, written to each log. Half of a log takes
+    // less than half of those bytes only if it was compacted; the rest may still be in the WAL.
     let records = [ROUNDS as usize * RECORDS, ROUNDS as usize];
     wait_until("both logs to be compacted", Duration::from_secs(60), || {
         logs.iter().zip(records).all(|(log, records)| {
@@ -315,30 +315,30 @@ fn kafka_dump_log_reads_compacted_segments_and_the_offsets_in_them() {
         let files = files.collect::<Vec<_>>().join(",");
         (format!("kafka-dump-log\t--offsets-decoder\t--deep-iteration\t--files\t{files}"), 0)
     });
-    let says = run_tools(&dumps);
-    for said in &says {
-        let batches = said.lines().filter(|line| line.starts_with("baseOffset: "));
+    let outputs = run_tools(&dumps);
+    for output in &outputs {
+        let batches = output.lines().filter(|line| line.starts_with("baseOffset: "));
         let count = batches.inspect(|line| assert!(line.contains("isvalid: true"), "{line}"));
-        assert!(count.count() > 0, "{said}");
+        assert!(count.count() > 0, "{output}");
     }
-    let kept = says[0].lines().filter(|line| line.starts_with("| offset: ")).count();
+    let kept = outputs[0].lines().filter(|line| line.starts_with("| offset: ")).count();
     assert!((170..records[0]).contains(&kept), "{kept} records");
     let key = r#"key: {"type":"1","data":{"group":"dumped","topic":"compacted","partition":0}}"#;
-    let commits: Vec<&str> = says[1].lines().filter(|line| line.contains(key)).collect();
+    let commits: Vec<&str> = outputs[1].lines().filter(|line| line.contains(key)).collect();
     assert!((1..records[1]).contains(&commits.len()), "{} commits", commits.len());
     let last = commits.last().expect("the newest stays");
     assert!(last.contains(&format!(r#""offset":{},"#, ROUNDS - 1)), "{last}");
 }
 
-/// Runs commands of Kafka's tools; each must end in its status. What each said.
+/// Runs Kafka's command line tools, asserts each expected exit status, and returns their outputs.
 fn run_tools(commands: &[(String, i32)]) -> Vec<String> {
-    let asked: Vec<String> = commands.iter().map(|(command, _)| command.clone()).collect();
-    let answers = kafka_tools(&asked).into_iter().zip(commands);
-    let says = answers.map(|((status, said), (command, expected))| {
-        assert_eq!(status, *expected, "{command}:\n{said}");
-        said
+    let lines: Vec<String> = commands.iter().map(|(command, _)| command.clone()).collect();
+    let results = kafka_tools(&lines).into_iter().zip(commands);
+    let outputs = results.map(|((status, output), (command, expected))| {
+        assert_eq!(status, *expected, "{command}:\n{output}");
+        output
     });
-    says.collect()
+    outputs.collect()
 }
 
 /// The segment files of the one partition that has been spilled, in order of their offsets.
@@ -346,7 +346,7 @@ fn segments(node: &Node) -> Vec<PathBuf> {
     log_files(&node.dir().join("topics"))
 }
 
-/// None where compaction has just replaced the file.
+/// Returns a file's size, or 0 if compaction has just replaced the file.
 fn bytes_of(path: &Path) -> u64 {
     fs::metadata(path).map_or(0, |metadata| metadata.len())
 }

@@ -1,10 +1,10 @@
-//! kcat, as people type it.
+//! Tests common kcat commands against the broker.
 
 use std::process::Command;
 
 use tidelog_tests::{
+    external_programs::{on_path, run},
     node::{Node, Options},
-    programs::{on_path, run},
 };
 
 #[test]

@@ -1,11 +1,12 @@
-//! Two networks and one node: each client is told the address that works where it is.
+//! Tests a node with two listeners: each client gets the advertised address of the listener that it
+//! used.
 
 use std::{net::TcpStream, process::Command};
 
 use tidelog_tests::{
+    external_programs::{finish, on_path, run},
     node::{Node, Options},
     ports,
-    programs::{finish, on_path, run},
 };
 
 #[test]
@@ -14,7 +15,8 @@ fn a_client_reaches_the_leader_by_its_own_listener_and_not_by_the_others_address
     let local = |name: &str, port: u16| format!("{name}://127.0.0.1:{port}");
     let listeners =
         [local("INSIDE", inside), local("OUTSIDE", outside), local("CONTROLLER", controllers)];
-    // Nobody listens there, as nobody outside of a container finds the container's name.
+    // Nothing listens on this port. It stands for a container name that doesn't resolve outside the
+    // container.
     let advertised = [local("INSIDE", elsewhere), local("OUTSIDE", outside)];
     let protocols = "INSIDE:PLAINTEXT,OUTSIDE:PLAINTEXT,CONTROLLER:PLAINTEXT";
     let options = Options::default()
@@ -23,28 +25,28 @@ fn a_client_reaches_the_leader_by_its_own_listener_and_not_by_the_others_address
         .set("listener.security.protocol.map", protocols)
         .set("controller.listener.names", "CONTROLLER");
     let node = Node::start(options);
-    let said = |name: &str, told: u16, port: u16| {
-        format!(" 127.0.0.1:{told} ({name}, listening on 127.0.0.1:{port})")
+    let text = |name: &str, advertised_port: u16, port: u16| {
+        format!(" 127.0.0.1:{advertised_port} ({name}, listening on 127.0.0.1:{port})")
     };
-    node.wait_for_log(&said("INSIDE", elsewhere, inside));
-    node.wait_for_log(&said("OUTSIDE", outside, outside));
+    node.wait_for_log(&text("INSIDE", elsewhere, inside));
+    node.wait_for_log(&text("OUTSIDE", outside, outside));
     assert!(TcpStream::connect(("127.0.0.1", controllers)).is_err(), "it is not opened");
 
     run(kcat(outside, &["-P", "-t", "chat"]), "one\ntwo\n");
     let consume = ["-C", "-t", "chat", "-o", "beginning", "-e", "-q"];
     assert_eq!(run(kcat(outside, &consume), ""), "one\ntwo\n");
 
-    for (port, told) in [(inside, elsewhere), (outside, outside)] {
+    for (port, advertised_port) in [(inside, elsewhere), (outside, outside)] {
         let listed = run(kcat(port, &["-L", "-J"]), "");
-        let address = format!("\"name\":\"127.0.0.1:{told}\"");
+        let address = format!("\"name\":\"127.0.0.1:{advertised_port}\"");
         assert!(listed.contains(&address), "{listed}");
     }
     let stranded = kcat(inside, &["-P", "-t", "chat", "-X", "message.timeout.ms=1000"]);
     let stranded = finish(stranded, "three\n");
-    let said = String::from_utf8_lossy(&stranded.stderr);
+    let text = String::from_utf8_lossy(&stranded.stderr);
     assert!(
-        !stranded.status.success() && said.contains(&format!("127.0.0.1:{elsewhere}")),
-        "{said}"
+        !stranded.status.success() && text.contains(&format!("127.0.0.1:{elsewhere}")),
+        "{text}"
     );
     assert_eq!(run(kcat(outside, &consume), ""), "one\ntwo\n");
 }

@@ -1,5 +1,5 @@
-//! The load tool beside others that it is to agree with: librdkafka in the place of its own client,
-//! and the tools that come with Kafka and with librdkafka.
+//! Checks that `tidelog bench` measures the same as reference tools: itself with librdkafka as its
+//! client, and the performance tools of Kafka and librdkafka.
 
 use std::{
     cell::Cell,
@@ -10,25 +10,25 @@ use std::{
 
 use tempfile::NamedTempFile;
 use tidelog_tests::{
+    external_programs::{java, run, tidelog, tool},
     node::{Node, Options},
-    programs::{java, run, tidelog, tool},
 };
 
-/// Rounds of each tool, in turn.
+/// The minimum number of rounds for which the two tools alternate.
 const ROUNDS_MIN: usize = 3;
-/// So many only while they do not agree.
+/// The maximum number of rounds, reached only while the tools disagree.
 const ROUNDS_MAX: usize = 10;
-/// How far apart rates may be.
+/// The maximum ratio between the two tools' rates.
 const RATES_APART: f64 = 1.1;
-/// How far apart medians may be, by a factor and besides, in milliseconds.
+/// The allowed difference between median latencies: a factor, plus a margin in milliseconds.
 const MEDIANS_APART: (f64, f64) = (2.0, 1.0);
 
-/// A record a request, as nobody waits for more of them.
+/// Flags that send one record per request, like a producer with `linger.ms=0`.
 const ONE_BY_ONE: &str = "--batch-records 1 --message-size 100 --duration 2s --rate";
 
-/// What a tool says of its load.
+/// The throughput and median latency that a load tool reports.
 #[derive(Debug, Clone, Copy)]
-struct Told {
+struct Measurement {
     records_per_second: f64,
     median_ms: f64,
 }
@@ -43,7 +43,7 @@ fn the_load_tool_and_librdkafka_agree_on_a_rate_and_its_latency() {
 
 #[test]
 fn the_load_tool_and_kafkas_own_agree_on_a_rate_and_its_latency() {
-    // Java compiles while the first records wait.
+    // The first records wait for Java's JIT compiler, so use a warm-up.
     const THEIRS: &str =
         "--throughput\t500\t--record-size\t100\t--num-records\t2000\t--warmup-records\t1000";
     let node = node_with_topic();
@@ -51,17 +51,18 @@ fn the_load_tool_and_kafkas_own_agree_on_a_rate_and_its_latency() {
         let at = format!("--bootstrap-server\t{}\t--topic\tbench", node.bootstrap());
         let alone = "--producer-props\tacks=all\tlinger.ms=0";
         let command = format!("kafka-producer-perf-test\t{at}\t{THEIRS}\t{alone}\n");
-        let said = run(java("java", "clients.Tools"), &command);
-        let mut summaries = said.lines().filter(|line| line.contains(" ms 50th"));
+        let output = run(java("java", "clients.Tools"), &command);
+        let mut summaries = output.lines().filter(|line| line.contains(" ms 50th"));
         let of_all = summaries.next().expect("a summary");
-        // What has gathered during the warm-up is made up for after it: only latency is told then.
+        // The tool catches up on its warm-up backlog afterwards, so take only the latency from the
+        // second summary.
         let of_warm = summaries.next().expect("a summary of what came after the warm-up");
-        Told {
+        Measurement {
             records_per_second: number_before(" records/sec", of_all),
             median_ms: number_before(" ms 50th", of_warm),
         }
     };
-    // It has whole milliseconds, rounded down.
+    // Kafka's tool reports whole milliseconds, rounded down.
     assert_agreement(1.0, || bench(&node, &format!("{ONE_BY_ONE} 500")), theirs);
 }
 
@@ -69,7 +70,8 @@ fn the_load_tool_and_kafkas_own_agree_on_a_rate_and_its_latency() {
 fn the_load_tool_and_librdkafkas_own_agree_on_a_rate_and_its_latency() {
     const THEIRS: &str = "-P -q -t bench -r 100 -s 100 -c 200 -a all -X linger.ms=0 -l -A";
     let node = node_with_topic();
-    // It pauses after each record and never makes up for a delay: ours follows its rate.
+    // `rdkafka_performance` sleeps after each record and never catches up, so run our tool at the
+    // rate that it achieved.
     let rate = Cell::new(0.0);
     let theirs = || {
         let latencies = NamedTempFile::new().expect("a file");
@@ -81,7 +83,7 @@ fn the_load_tool_and_librdkafkas_own_agree_on_a_rate_and_its_latency() {
         let latencies = fs::read_to_string(latencies.path()).expect("what it wrote");
         let mut latencies: Vec<f64> = latencies.lines().map(number).collect();
         latencies.sort_by(f64::total_cmp);
-        Told { records_per_second, median_ms: latencies[latencies.len() / 2] / 1000.0 }
+        Measurement { records_per_second, median_ms: latencies[latencies.len() / 2] / 1000.0 }
     };
     assert_agreement(0.0, theirs, || bench(&node, &format!("{ONE_BY_ONE} {}", rate.get())));
 }
@@ -93,10 +95,14 @@ fn node_with_topic() -> Node {
     node
 }
 
-/// Has two tools do the same in turn. Whatever else the machine does only ever adds to a latency
-/// and takes from a rate, so the best of each counts.
-fn assert_agreement(rounded_ms: f64, one: impl Fn() -> Told, other: impl Fn() -> Told) {
-    // These tests would disturb each other most.
+/// Runs two tools alternately and asserts that their results agree. Other load on the machine only
+/// adds latency and lowers rates, so each tool's best round counts.
+fn assert_agreement(
+    rounded_ms: f64,
+    one: impl Fn() -> Measurement,
+    other: impl Fn() -> Measurement,
+) {
+    // Run these tests one at a time, because they would disturb each other's measurements.
     static MEASURING: Mutex<()> = Mutex::new(());
     let _alone = MEASURING.lock().unwrap_or_else(PoisonError::into_inner);
     let (mut ones, mut others) = (Vec::new(), Vec::new());
@@ -104,7 +110,7 @@ fn assert_agreement(rounded_ms: f64, one: impl Fn() -> Told, other: impl Fn() ->
         ones.push(one());
         others.push(other());
         let [one, other] = [&ones, &others].map(|rounds| {
-            let best = |best: Told, round: &Told| Told {
+            let best = |best: Measurement, round: &Measurement| Measurement {
                 records_per_second: best.records_per_second.max(round.records_per_second),
                 median_ms: best.median_ms.min(round.median_ms),
             };
@@ -122,19 +128,19 @@ fn assert_agreement(rounded_ms: f64, one: impl Fn() -> Told, other: impl Fn() ->
     }
 }
 
-fn bench(node: &Node, flags: &str) -> Told {
+fn bench(node: &Node, flags: &str) -> Measurement {
     let mut bench = Command::new(tidelog());
     bench.args(["bench", "--quiet", "--bootstrap-servers", &node.bootstrap()]);
     bench.args(flags.split(' '));
-    let said = run(bench, "");
+    let output = run(bench, "");
     let row = |name: &str| {
-        let row = said.lines().find_map(|line| line.strip_prefix(&format!("| {name} ")));
-        number(row.unwrap_or_else(|| panic!("no {name} in {said}")).trim_end_matches(" |"))
+        let row = output.lines().find_map(|line| line.strip_prefix(&format!("| {name} ")));
+        number(row.unwrap_or_else(|| panic!("no {name} in {output}")).trim_end_matches(" |"))
     };
-    Told { records_per_second: row("records/s"), median_ms: row("p50 ms") }
+    Measurement { records_per_second: row("records/s"), median_ms: row("p50 ms") }
 }
 
-/// The number that comes before a unit, where a text first names it.
+/// Returns the number before the first occurrence of `unit` in `text`.
 fn number_before(unit: &str, text: &str) -> f64 {
     number(text.split(unit).next().expect("a first part"))
 }

@@ -1,19 +1,19 @@
-//! Stock clients as the judge: programs as their users write them, and the tools people have.
+//! Compatibility tests that run stock Kafka clients and tools against the broker.
 //!
-//! `scripts/setup` installs the clients; a missing one fails its test. The programs pass against
-//! Apache Kafka too, given segments of at least the 1 MiB that it asks for.
+//! `scripts/setup` installs the clients; a missing one fails its test. The programs also pass
+//! against Apache Kafka, given segments of at least its minimum of 1 MiB.
 //!
-//! Programs that are about groups keep a tally of who owns and consumes what, and fail as soon as a
-//! partition has two owners or a record is consumed twice.
+//! The consumer group programs track which member owns and consumes each partition. They fail as
+//! soon as a partition has two owners or a record is consumed twice.
 
+mod client_edge_cases;
 mod connect;
 mod go;
 mod java;
+mod kafkajs;
 mod kcat;
 mod listeners;
 mod load_tool;
-mod lookups;
-mod node;
 mod python;
 mod quickstart;
 mod recompression;
@@ -22,29 +22,31 @@ mod rust;
 use std::process::Command;
 
 use tidelog_tests::{
+    external_programs::run,
     node::{Node, Options},
-    programs::run,
 };
 
-/// A broker that keeps so little in memory that reading what a program wrote reads segment files.
+/// Starts a broker with a tail cache so small that reads are served from segment files.
 fn spilling_node() -> Node {
     Node::start(quick_groups().small_bounds().set("wal.tail.max.bytes", "1048576"))
 }
 
-/// A broker for programs that are about groups.
+/// Starts a broker for the consumer group tests.
 fn grouping_node() -> Node {
     Node::start(quick_groups())
 }
 
-/// Groups that do not wait for more members than there are, and may soon miss one that died.
+/// Returns options with no initial rebalance delay and a low minimum session timeout, so that dead
+/// members are detected quickly.
 fn quick_groups() -> Options {
     let options = Options::default().set("group.initial.rebalance.delay.ms", "0");
     options.set("group.min.session.timeout.ms", "1000")
 }
 
-/// Runs a program that takes the broker's address last, and ends badly unless all was as expected.
-fn judge(mut program: Command, node: &Node) {
+/// Runs a client program with the broker's address as its last argument, and asserts that it
+/// reports success.
+fn assert_passes(mut program: Command, node: &Node) {
     program.arg(node.bootstrap());
-    let said = run(program, "");
-    assert!(said.ends_with("all good\n"), "{said}");
+    let output = run(program, "");
+    assert!(output.ends_with("all good\n"), "{output}");
 }

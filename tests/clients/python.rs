@@ -2,11 +2,11 @@
 //! aiokafka.
 
 use tidelog_tests::{
+    external_programs::{python, root, run, tool},
     node::{Node, Options},
-    programs::{python, root, run, tool},
 };
 
-use crate::{grouping_node, judge, spilling_node};
+use crate::{assert_passes, grouping_node, spilling_node};
 
 #[test]
 fn every_codec_acks_and_idempotence_round_trips() {
@@ -46,17 +46,17 @@ fn members_share_leave_die_and_come_back() {
 }
 
 #[test]
-fn kafka_python_finds_what_it_knows() {
-    judge(python("tests/clients/python/kafka_python_program.py"), &spilling_node());
+fn kafka_python_passes_the_basic_checks() {
+    assert_passes(python("tests/clients/python/kafka_python_program.py"), &spilling_node());
 }
 
 #[test]
-fn kafka_python_shares_its_work() {
-    judge(python("tests/clients/python/kafka_python_groups.py"), &grouping_node());
+fn kafka_python_consumes_in_a_group() {
+    assert_passes(python("tests/clients/python/kafka_python_groups.py"), &grouping_node());
 }
 
 #[test]
-fn kafka_python_takes_the_broker_for_kafka_4_2() {
+fn kafka_python_detects_the_broker_as_kafka_4_2() {
     let node = Node::start(Options::default());
     let mut program = python("tests/clients/python/kafka_python_version.py");
     program.arg(node.bootstrap());
@@ -64,13 +64,13 @@ fn kafka_python_takes_the_broker_for_kafka_4_2() {
 }
 
 #[test]
-fn aiokafka_finds_what_it_knows() {
-    judge(python("tests/clients/python/aiokafka_program.py"), &spilling_node());
+fn aiokafka_passes_the_basic_checks() {
+    assert_passes(python("tests/clients/python/aiokafka_program.py"), &spilling_node());
 }
 
 #[test]
-fn aiokafka_shares_its_work() {
-    judge(python("tests/clients/python/aiokafka_groups.py"), &grouping_node());
+fn aiokafka_consumes_in_a_group() {
+    assert_passes(python("tests/clients/python/aiokafka_groups.py"), &grouping_node());
 }
 
 #[test]
@@ -108,6 +108,6 @@ fn unittest(module: &str) {
 fn confluent(node: &Node, script: &str, arguments: &[&str]) {
     let mut command = python(&format!("tests/clients/python/{script}"));
     command.arg(node.bootstrap()).args(arguments);
-    let said = run(command, "");
-    assert!(said.ends_with("all good\n"), "{script}: {said}");
+    let output = run(command, "");
+    assert!(output.ends_with("all good\n"), "{script}: {output}");
 }

@@ -1,17 +1,17 @@
-//! What the broker compressed again, because the topic's `compression.type` says so, every client
-//! can open: each has a decoder of its own, and codecs have more than one way of framing.
+//! Tests that every client can decompress batches that the broker recompressed for a topic's
+//! `compression.type`. Each client has its own decoder, and codecs have several framings.
 
 use std::process::Command;
 
 use tidelog_tests::{
+    external_programs::{java, python, tool},
     node::{Node, Options},
-    programs::{java, python, tool},
 };
 
-use crate::judge;
+use crate::assert_passes;
 
 #[test]
-fn batches_that_the_broker_opened_are_read() {
+fn batches_that_the_broker_decompressed_are_read() {
     recompressed("uncompressed", vec![go("franz"), java("java", "clients.Stock")]);
 }
 
@@ -35,11 +35,12 @@ fn batches_in_the_brokers_zstd_are_read() {
     recompressed("zstd", vec![go("segmentio"), go("sarama"), aiokafka()]);
 }
 
-/// Each program brings every codec that it has, and the broker stores them all in this one.
+/// Runs each program against a broker that stores all batches in `codec`. The programs produce with
+/// every codec that they support.
 fn recompressed(codec: &str, programs: Vec<Command>) {
     for program in programs {
         let options = Options::default().small_bounds().set("compression.type", codec);
-        judge(program, &Node::start(options));
+        assert_passes(program, &Node::start(options));
     }
 }
 

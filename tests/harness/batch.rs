@@ -1,13 +1,13 @@
-//! Record batches built byte by byte, so that a test can lie in any field.
+//! Builds and parses record batches byte by byte, so that a test can falsify any field.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-/// Bytes before the first record.
+/// The size of the batch header.
 pub const HEADER_BYTES: usize = 61;
 
-/// A batch of Kafka's format 2, with the fields that tests choose.
+/// A record batch in Kafka's format v2, with the fields that tests set.
 #[derive(Debug, Clone)]
 pub struct Batch {
     /// `-1` for a producer that is not idempotent.
@@ -16,23 +16,23 @@ pub struct Batch {
     pub producer_epoch: i16,
     /// `-1` for a producer that is not idempotent.
     pub base_sequence: i32,
-    /// Milliseconds since 1970, of every record.
+    /// The timestamp of every record, in milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
-    /// One record each, without headers.
+    /// The record values. Records have no headers.
     pub values: Vec<Vec<u8>>,
-    /// Their keys, in the same order; what has none here has none there.
+    /// The record keys, in the same order. Records beyond the end of this list have a null key.
     pub keys: Vec<Vec<u8>>,
     /// Whether the records are tombstones: each value is sent as null.
     pub are_tombstones: bool,
 }
 
-/// A record of a batch that is not compressed: offset, key and value.
+/// A record of an uncompressed batch: offset, key and value.
 pub type Record = (i64, Option<Vec<u8>>, Option<Vec<u8>>);
 
 impl Batch {
-    /// Records of a producer that is not idempotent.
+    /// Creates a batch from a non-idempotent producer.
     pub fn new(values: Vec<Vec<u8>>) -> Batch {
-        // Of now: what is older than a week is deleted.
+        // Use the current time, since retention deletes records older than a week.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock that was set");
         let timestamp_ms = i64::try_from(now.as_millis()).expect("this age");
         let keys = Vec::new();
@@ -47,12 +47,12 @@ impl Batch {
         }
     }
 
-    /// An honest batch.
+    /// Encodes a valid batch.
     pub fn encode(&self) -> BytesMut {
         self.encode_with(&vec![self.timestamp_ms; self.values.len()])
     }
 
-    /// An honest batch whose records have timestamps of their own.
+    /// Encodes a valid batch with a separate timestamp for each record.
     pub fn encode_with(&self, timestamps_ms: &[i64]) -> BytesMut {
         let first_timestamp_ms = timestamps_ms.first().copied().unwrap_or(self.timestamp_ms);
         let max_timestamp_ms = timestamps_ms.iter().copied().max().unwrap_or(self.timestamp_ms);
@@ -79,19 +79,19 @@ impl Batch {
         batch.put_i32(self.base_sequence);
         batch.put_i32(count);
         batch.extend_from_slice(&records);
-        seal(&mut batch);
+        update_crc(&mut batch);
         batch
     }
 }
 
-/// Makes the CRC true of whatever the batch says now.
-pub fn seal(batch: &mut [u8]) {
+/// Recomputes the CRC after a batch was modified.
+pub fn update_crc(batch: &mut [u8]) {
     let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &batch[21..]);
     let crc = u32::try_from(crc).expect("32 bits");
     batch[17..21].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// Splits what a Fetch returned into whole batches: base offset and bytes.
+/// Splits the records of a Fetch response into complete batches, each with its base offset.
 pub fn split(mut records: Bytes) -> Vec<(i64, Bytes)> {
     let mut batches = Vec::new();
     while records.len() >= HEADER_BYTES {
@@ -113,7 +113,7 @@ pub fn next_offset(batch: &[u8]) -> i64 {
     base_offset + i64::from(last_delta) + 1
 }
 
-/// The records of a batch that is not compressed.
+/// Decodes the records of an uncompressed batch.
 pub fn records(batch: &[u8]) -> Vec<Record> {
     let base_offset = i64::from_be_bytes(batch[..8].try_into().expect("8 bytes"));
     let count = i32::from_be_bytes(batch[57..61].try_into().expect("4 bytes"));

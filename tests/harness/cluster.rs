@@ -1,6 +1,6 @@
-//! Several nodes as one cluster, each a process of its own: formed, watched, and broken one by one.
+//! A test cluster of broker processes, which a test can start, monitor and fail one by one.
 //!
-//! Nodes are counted from 1, as their `node.id`s are.
+//! Nodes are numbered from 1, like their `node.id`s.
 
 use std::{
     ops::{Index, IndexMut, RangeInclusive},
@@ -13,17 +13,17 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::{
-    links::Links,
+    external_programs::wait_until,
+    network_faults::Links,
     node::{Node, Options},
     ports,
-    programs::wait_until,
 };
 
-/// How long a cluster may take to form, or to be whole again.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for a cluster to form or to recover.
+pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What nodes say of another one that is gone, cut off or slow.
-const OF_THE_ABSENT: [&str; 9] = [
+/// The warnings that nodes log when a peer is down, partitioned or slow.
+const NODE_DOWN_WARNINGS: [&str; 9] = [
     "not connected to another node; trying again",
     "a broker counts as dead: others lead what it led",
     "the cluster had not heard of this broker for too long",
@@ -37,35 +37,35 @@ const OF_THE_ABSENT: [&str; 9] = [
 ];
 
 impl Options {
-    /// Another node will be away: whoever misses it may say so.
+    /// Allows the warnings that nodes log while a peer is unavailable.
     #[must_use]
-    pub fn expect_absences(self) -> Options {
-        OF_THE_ABSENT.iter().fold(self, |options, said| options.expect_log(said))
+    pub fn expect_node_failures(self) -> Options {
+        NODE_DOWN_WARNINGS.iter().fold(self, |options, warning| options.expect_log(warning))
     }
 }
 
-/// Lets a node say in which terms it leads the metadata.
+/// The log filter under which a node logs each term in which it is the active controller.
 const LOG_LEVEL: &str = "info,tidelog_broker::metadata::metadata_loop=debug";
 const LEADS: &str = "DEBUG leads the metadata term=";
 
-/// Some nodes, and where they find each other.
+/// A set of broker processes that form one cluster.
 ///
-/// At its end no term may have had two metadata leaders.
+/// Dropping it asserts that no Raft term had two leaders.
 pub struct Cluster {
     nodes: Vec<Node>,
-    /// How many of the first nodes have left for good.
+    /// The number of nodes, counted from the first, that were permanently removed.
     removed: usize,
-    /// Where each node listens for the others.
+    /// The port of each node's controller listener.
     controller_ports: Vec<u16>,
     links: Option<Links>,
-    /// Whether a test took votes away from nodes.
-    has_forgotten: bool,
-    /// Holds all data directories.
+    /// Whether the test erased nodes' Raft votes, so that a term may have two leaders.
+    votes_erased: bool,
+    /// The parent of all data directories.
     dir: TempDir,
 }
 
 impl Cluster {
-    /// Starts new nodes on new directories and waits until they are one cluster.
+    /// Starts new nodes on new directories and waits until they form a cluster.
     #[must_use]
     pub fn start(nodes: usize, options: Options) -> Cluster {
         let mut cluster = Cluster::new(nodes, options);
@@ -73,7 +73,7 @@ impl Cluster {
         cluster
     }
 
-    /// As [`Cluster::start`], over links that a test can break.
+    /// Like [`Cluster::start`], with network links that a test can break.
     #[must_use]
     pub fn start_linked(nodes: usize, options: Options) -> Cluster {
         let mut cluster = Cluster::new_linked(nodes, options);
@@ -81,13 +81,13 @@ impl Cluster {
         cluster
     }
 
-    /// Nodes that are not started yet.
+    /// Creates the nodes without starting them.
     #[must_use]
     pub fn new(nodes: usize, options: Options) -> Cluster {
         Cluster::with(nodes, options, None)
     }
 
-    /// As [`Cluster::new`], over links that a test can break. One more node may join.
+    /// Like [`Cluster::new`], with network links that a test can break. One more node may join.
     #[must_use]
     pub fn new_linked(nodes: usize, options: Options) -> Cluster {
         let options = options.expect_log("no sign of life for");
@@ -103,50 +103,50 @@ impl Cluster {
             removed: 0,
             controller_ports: (0..nodes).map(|_| ports::free()).collect(),
             links,
-            has_forgotten: false,
+            votes_erased: false,
             dir,
         };
-        (1..=nodes).for_each(|number| cluster.introduce(number));
+        (1..=nodes).for_each(|number| cluster.configure_node(number));
         cluster
     }
 
-    /// Another node joins. Returns its number once it serves clients.
+    /// Adds a node to the cluster. Returns its number once it serves clients.
     ///
     /// # Panics
-    /// If the nodes have links, and one has joined before: links are made for a fixed number.
+    /// If the cluster has links and a node has already joined: the number of links is fixed.
     pub fn join(&mut self, options: Options) -> usize {
         let number = self.nodes.len() + 1;
         self.nodes.push(Node::at(data_dir(&self.dir, number), options));
         self.controller_ports.push(ports::free());
-        self.introduce(number);
+        self.configure_node(number);
         self[number].restart();
         number
     }
 
-    /// The first node has stopped and was unregistered. It is never started again, and is no seed
-    /// of the others from their next start on. Waits until the metadata does without its vote.
+    /// Removes the first node, which must be stopped and unregistered, from the harness and from
+    /// the other nodes' seeds at their next start. Waits until it has left the metadata quorum.
     pub fn remove_first(&mut self) {
         assert!(!self.nodes[self.removed].has_process(), "the node has stopped");
         self.removed += 1;
-        self.numbers().for_each(|number| self.introduce(number));
+        self.numbers().for_each(|number| self.configure_node(number));
         let members = |node: &Node| {
             let count = |kind| node.metric(&format!("tidelog_raft_{kind}")).ok();
             Some((count("voters")? + count("learners")?) as usize)
         };
-        wait_until("the metadata's group has lost a member", PATIENCE, || {
+        wait_until("the metadata's group has lost a member", CLUSTER_TIMEOUT, || {
             self.members().iter().all(|node| members(node) == Some(self.members().len()))
         });
-        self.wait_until_whole();
+        self.wait_for_full_quorum();
     }
 
-    /// Tells a node who it is and where the others are, from its next start on.
-    pub fn introduce(&mut self, number: usize) {
+    /// Sets a node's id, listeners and seeds for its next start.
+    pub fn configure_node(&mut self, number: usize) {
         let seeds: Vec<String> = self.numbers().map(|node| self.address(node)).collect();
         let listens = format!("CONTROLLER://127.0.0.1:{}", self.controller_ports[number - 1]);
         let (clients, others) = (self[number].bootstrap(), self.address(number));
         let advertised = format!("PLAINTEXT://{clients},CONTROLLER://{others}");
         if let Some(links) = &self.links {
-            links.lead_to(number, self.controller_ports[number - 1]);
+            links.set_target(number, self.controller_ports[number - 1]);
         }
         self[number].change(|options| {
             let options = options.set("node.id", &number.to_string()).listen(&listens);
@@ -155,33 +155,35 @@ impl Cluster {
         });
     }
 
-    /// Where other nodes find this one.
+    /// Returns the address at which other nodes reach this node.
     #[must_use]
     pub fn address(&self, number: usize) -> String {
         let port = self.links.as_ref().map(|links| links.port(number));
         format!("127.0.0.1:{}", port.unwrap_or(self.controller_ports[number - 1]))
     }
 
-    /// Gives a node that is down another port for each of its listeners. Nobody is told.
+    /// Gives a stopped node a new port for each listener, without reconfiguring any seeds.
     pub fn change_ports(&mut self, number: usize) {
         self[number].change_ports();
         self.controller_ports[number - 1] = ports::free();
     }
 
-    /// Makes nodes that are not started yet listen for each other on these ports, once all are
-    /// free.
+    /// Waits until these ports are free, then assigns them as the controller ports of nodes that
+    /// have not started yet.
     pub fn use_controller_ports(&mut self, wanted: &[u16]) {
-        wait_until("the ports are free", PATIENCE, || wanted.iter().copied().all(ports::can_bind));
+        wait_until("the ports are free", CLUSTER_TIMEOUT, || {
+            wanted.iter().copied().all(ports::can_bind)
+        });
         self.controller_ports = wanted.to_vec();
-        self.numbers().for_each(|number| self.introduce(number));
+        self.numbers().for_each(|number| self.configure_node(number));
     }
 
-    /// Starts every node that is down, and waits until all are ready and the metadata has all the
-    /// voters that it can have.
+    /// Starts every node that is down, and waits until all are ready and the quorum has its full
+    /// number of voters.
     pub fn restart(&mut self) {
         self.spawn();
         self.wait_until_ready();
-        self.wait_until_whole();
+        self.wait_for_full_quorum();
     }
 
     /// Starts every node that is down.
@@ -195,38 +197,38 @@ impl Cluster {
         self.nodes[self.removed..].iter_mut().for_each(Node::wait_until_ready);
     }
 
-    /// Waits until every node follows the same leader, and as many vote as can.
-    pub fn wait_until_whole(&self) {
-        // Three at most, and never an even number.
+    /// Waits until all nodes agree on the Raft leader and the quorum has its full number of voters.
+    pub fn wait_for_full_quorum(&self) {
+        // The quorum has at most three voters, and never an even number.
         let voters = if self.members().len() < 3 { 1.0 } else { 3.0 };
         let leader = |node: &Node| {
             let has_voters = node.metric("tidelog_raft_voters").ok()? == voters;
             node.metric("tidelog_raft_leader_id").ok().filter(|leader| has_voters && *leader != 0.0)
         };
-        wait_until("the cluster is whole", PATIENCE, || {
+        wait_until("the cluster is whole", CLUSTER_TIMEOUT, || {
             let first = leader(&self.members()[0]);
             first.is_some() && self.members().iter().all(|node| leader(node) == first)
         });
     }
 
-    /// The node that leads the metadata, once there is one.
+    /// Waits for an active controller and returns its node number.
     #[must_use]
     pub fn leader(&self) -> usize {
         let mut found = None;
-        wait_until("a metadata leader", PATIENCE, || {
+        wait_until("a metadata leader", CLUSTER_TIMEOUT, || {
             found = self.leader_now();
             found.is_some()
         });
         found.expect("it was waited for")
     }
 
-    /// One that does not lead the metadata.
+    /// Returns a node that is not the active controller.
     #[must_use]
     pub fn follower(&self) -> usize {
         (self.leader() % self.nodes.len()).max(self.removed) + 1
     }
 
-    /// The node that leads the metadata, as far as nodes that run know.
+    /// Returns the active controller according to the running nodes, without waiting.
     #[must_use]
     pub fn leader_now(&self) -> Option<usize> {
         let term = |number: usize| {
@@ -235,22 +237,23 @@ impl Cluster {
             let term = if leads { node.metric("tidelog_raft_term").ok()? } else { return None };
             Some((term as u64, number))
         };
-        // One that has been replaced may not have heard of it.
+        // A deposed controller may not know it yet, so take the highest term.
         self.numbers().filter_map(term).max().map(|(_, number)| number)
     }
 
-    /// Power loss, where nodes hold writes back; else `kill -9`. All at the same moment.
+    /// Kills all nodes at the same instant. With the `held` file system this simulates a power
+    /// loss.
     pub fn kill(&mut self) {
         self.freeze();
         self.nodes.iter_mut().for_each(Node::kill);
     }
 
-    /// SIGTERM to all, and waits until each has stopped cleanly.
+    /// Sends SIGTERM to all nodes and waits until each has stopped cleanly.
     pub fn terminate(&mut self) {
         let running = || self.nodes.iter().filter(|node| node.is_running());
         running().for_each(|node| node.signal(Signal::TERM));
         for node in self.nodes.iter_mut().filter(|node| node.is_running()) {
-            let status = node.wait_for_exit(PATIENCE);
+            let status = node.wait_for_exit(CLUSTER_TIMEOUT);
             assert!(status.success(), "{status}:\n{}", node.log_text());
         }
     }
@@ -259,21 +262,21 @@ impl Cluster {
         self.nodes.iter_mut().filter(|node| node.is_running()).for_each(Node::pause);
     }
 
-    /// Nodes are about to forget how they voted: terms may have a second leader.
+    /// Declares that the test erases Raft votes, which disables the check for one leader per term.
     pub fn forget_votes(&mut self) {
-        self.has_forgotten = true;
+        self.votes_erased = true;
     }
 
-    /// The links between the nodes.
+    /// Returns the network links between the nodes.
     ///
     /// # Panics
-    /// If the cluster was started without.
+    /// If the cluster was started without links.
     #[must_use]
     pub fn links(&self) -> &Links {
         self.links.as_ref().expect("started with links")
     }
 
-    /// Every node's number.
+    /// Returns the numbers of all current nodes.
     pub fn numbers(&self) -> RangeInclusive<usize> {
         self.removed + 1..=self.nodes.len()
     }
@@ -282,15 +285,15 @@ impl Cluster {
         &self.nodes[self.removed..]
     }
 
-    /// Where clients find the cluster: every node.
+    /// Returns a `bootstrap.servers` value that lists every node.
     #[must_use]
     pub fn bootstrap(&self) -> String {
         self.members().iter().map(Node::bootstrap).collect::<Vec<_>>().join(",")
     }
 
-    /// A place beside the data directories.
+    /// Returns a path next to the data directories, for a test's own files.
     #[must_use]
-    pub fn beside(&self, name: &str) -> PathBuf {
+    pub fn scratch_path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 }
@@ -314,7 +317,7 @@ impl Drop for Cluster {
         if thread::panicking() {
             return;
         }
-        // At the same moment, so that nobody complains of the others' end.
+        // Pause all nodes first, so that none logs a warning when another is killed.
         self.freeze();
         let log = self.nodes.iter().flat_map(Node::log);
         let terms = log.filter_map(|line| Some(line.split_once(LEADS)?.1.to_owned()));
@@ -322,10 +325,7 @@ impl Drop for Cluster {
         assert!(!terms.is_empty(), "somebody led the metadata");
         terms.sort_unstable();
         let shared = terms.windows(2).find(|pair| pair[0] == pair[1]);
-        assert!(
-            shared.is_none() || self.has_forgotten,
-            "a term has one metadata leader: {terms:?}"
-        );
+        assert!(shared.is_none() || self.votes_erased, "a term has one metadata leader: {terms:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Groups by hand: what a client without a library sends to their coordinator.
+//! Raw consumer group requests: finding the coordinator, committing and fetching offsets.
 
 use std::{io, time::Duration};
 
@@ -9,22 +9,23 @@ use kafka_protocol::messages::{
 };
 
 use crate::{
-    programs::wait_until,
+    external_programs::wait_until,
     wire::{Wire, text, topic_name},
 };
 
-/// How long a coordinator may take to be there.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Loads, not available, not here (yet).
+/// The timeout for a group coordinator to become available.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(30);
+/// COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE and NOT_COORDINATOR.
 const RETRIABLE: [i16; 3] = [14, 15, 16];
 
-/// A group's name, as requests have it.
+/// Converts a group's name to the protocol's type.
 #[must_use]
 pub fn group_id(name: &str) -> GroupId {
     GroupId(text(name))
 }
 
-/// A commit, by nobody's member, of one offset in each of a topic's first partitions.
+/// Builds an OffsetCommit request from a non-member, with the same offset for a topic's first
+/// `partitions` partitions.
 #[must_use]
 pub fn commit_request(
     group: &str,
@@ -46,19 +47,20 @@ pub fn commit_request(
         .with_topics(vec![topic])
 }
 
-/// Commits an offset in partition 0, or says why not.
+/// Commits an offset for partition 0 and returns the error code.
 ///
 /// # Errors
 /// As [`Wire::call`].
 pub fn commit(wire: &mut Wire, group: &str, topic: &str, offset: i64) -> io::Result<i16> {
-    let answer = wire.call(&commit_request(group, topic, 1, offset), 8)?;
-    Ok(answer.topics[0].partitions[0].error_code)
+    let response = wire.call(&commit_request(group, topic, 1, offset), 8)?;
+    Ok(response.topics[0].partitions[0].error_code)
 }
 
-/// A group's offset in partition 0; `None` from a node that doesn't look after the group.
+/// Fetches a group's committed offset for partition 0. Returns `None` on an error, as from a node
+/// that is not the coordinator.
 ///
 /// # Panics
-/// If there is no answer.
+/// If the request fails.
 pub fn committed(wire: &mut Wire, group: &str, topic: &str) -> Option<i64> {
     let topic = OffsetFetchRequestTopics::default()
         .with_name(topic_name(topic))
@@ -67,42 +69,43 @@ pub fn committed(wire: &mut Wire, group: &str, topic: &str) -> Option<i64> {
         .with_group_id(group_id(group))
         .with_topics(Some(vec![topic]));
     let request = OffsetFetchRequest::default().with_groups(vec![group]);
-    let answer = wire.call(&request, 8).expect("an answer").groups.remove(0);
-    let is_here = answer.error_code == 0;
-    is_here.then(|| answer.topics[0].partitions[0].committed_offset)
+    let response = wire.call(&request, 8).expect("an answer").groups.remove(0);
+    let is_here = response.error_code == 0;
+    is_here.then(|| response.topics[0].partitions[0].committed_offset)
 }
 
-/// Has the offsets topic made and waits until groups are looked after; commits for that in `topic`.
+/// Triggers creation of the offsets topic and waits until the coordinator accepts a probe commit
+/// for `topic`.
 pub fn await_coordinator(wire: &mut Wire, topic: &str) {
     let keys = vec![group_id("nobody").0];
     let find = FindCoordinatorRequest::default().with_coordinator_keys(keys);
-    wait_until("a coordinator", PATIENCE, || {
+    wait_until("a coordinator", COORDINATOR_TIMEOUT, || {
         let found = wire.call(&find, 4).expect("an answer");
         let is_there = found.coordinators[0].error_code == 0;
         is_there && !RETRIABLE.contains(&commit(wire, "nobody", topic, 0).expect("an answer"))
     });
 }
 
-/// The node that looks after a group, as another one says; `None` if it names nobody.
+/// Returns a group's coordinator according to FindCoordinator; `None` if there is none.
 ///
 /// # Panics
-/// If there is no answer.
+/// If the request fails.
 pub fn coordinator(wire: &mut Wire, group: &str) -> Option<usize> {
     let request = FindCoordinatorRequest::default().with_coordinator_keys(vec![group_id(group).0]);
     let found = wire.call(&request, 4).expect("an answer").coordinators.remove(0);
     (found.error_code == 0).then_some(found.node_id.0 as usize)
 }
 
-/// The name of a group that this node looks after.
+/// Returns the name of a group that `node` coordinates.
 ///
 /// # Panics
-/// If nobody looks after groups in time.
+/// If no such group is found within the timeout.
 #[must_use]
-pub fn group_at(wire: &mut Wire, node: usize) -> String {
+pub fn group_coordinated_by(wire: &mut Wire, node: usize) -> String {
     let keys = (0..50).map(|number| group_id(&format!("group-{number}")).0).collect();
     let request = FindCoordinatorRequest::default().with_coordinator_keys(keys);
     let mut group = None;
-    wait_until("groups are looked after", PATIENCE, || {
+    wait_until("groups are looked after", COORDINATOR_TIMEOUT, || {
         let found = wire.call(&request, 4).expect("an answer").coordinators;
         let its = found.iter().find(|it| it.error_code == 0 && it.node_id.0 == node as i32);
         group = its.map(|it| it.key.to_string());

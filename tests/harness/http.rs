@@ -1,4 +1,4 @@
-//! One HTTP request, for admin pages and for tools that are driven by HTTP.
+//! A minimal HTTP client, for the admin endpoints and for tools with a REST API.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -6,35 +6,35 @@ use std::{
     time::Duration,
 };
 
-/// Status and body of `path` at a port of this machine.
+/// Sends a GET request to a local port. Returns the status and body.
 ///
 /// # Errors
-/// If nothing listens, or what answers does not speak HTTP.
+/// If the connection fails or the response is not HTTP.
 pub fn get(port: u16, path: &str) -> io::Result<(u16, String)> {
-    ask(port, &format!("GET {path}"), "")
+    request(port, &format!("GET {path}"), "")
 }
 
-/// Puts JSON at `path`; status and body of the answer.
+/// Sends a PUT request with a JSON body. Returns the status and body.
 ///
 /// # Errors
 /// As [`get`].
 pub fn put(port: u16, path: &str, json: &str) -> io::Result<(u16, String)> {
-    ask(port, &format!("PUT {path}"), json)
+    request(port, &format!("PUT {path}"), json)
 }
 
-fn ask(port: u16, what: &str, json: &str) -> io::Result<(u16, String)> {
+fn request(port: u16, method_and_path: &str, json: &str) -> io::Result<(u16, String)> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-    write!(stream, "{what} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n")?;
+    write!(stream, "{method_and_path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n")?;
     write!(
         stream,
         "Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{json}",
         json.len()
     )?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("not HTTP: {answer:?}"));
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(bad)?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("not HTTP: {response:?}"));
+    let (head, body) = response.split_once("\r\n\r\n").ok_or_else(bad)?;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).ok_or_else(bad)?;
     Ok((status, body.to_owned()))
 }

@@ -1,27 +1,27 @@
-//! What the tests of whole processes share: a broker started, watched and ended by pid.
+//! The harness for end-to-end tests: starts, monitors and stops real broker processes.
 //!
-//! Architecture invariant: judges from outside. Nothing here uses a crate of ours; what the broker
-//! says on its sockets, in its log and by its exit status is all that counts. Only processes that a
-//! test started are ended, by pid, and traffic goes to the loopback address only.
+//! Architecture invariant: black box. Nothing here uses a Tidelog crate; tests observe only the
+//! broker's sockets, log and exit status. Only processes that a test started are killed, by pid,
+//! and traffic goes only to the loopback address.
 
-pub mod any_node;
+pub mod alter_configs;
 pub mod batch;
 pub mod cluster;
-pub mod dialogue;
-pub mod disks;
+pub mod external_programs;
+pub mod failover_client;
 pub mod full_run;
 pub mod groups;
+pub mod hanging_disks;
 pub mod http;
-pub mod links;
-pub mod load;
+pub mod interactive_process;
+pub mod java_service;
+pub mod keyed_writer;
+pub mod network_faults;
 pub mod node;
 pub mod ports;
-pub mod programs;
-pub mod replicas;
-pub mod seed;
-pub mod service;
-pub mod settings;
+pub mod producer_load;
+pub mod replica_comparison;
+pub mod seeded_random;
 pub mod small_disk;
 pub mod topics;
-pub mod updates;
 pub mod wire;

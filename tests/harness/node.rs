@@ -1,4 +1,4 @@
-//! A broker as a process of its own: started, watched, ended by pid, started again.
+//! Runs one broker as a child process that a test can start, monitor, kill and restart.
 
 use std::{
     fs,
@@ -14,49 +14,49 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getuid, kill_process, prlimit};
 use tempfile::TempDir;
 
-use crate::{http, ports, programs, programs::wait_until, wire::Wire};
+use crate::{external_programs, external_programs::wait_until, http, ports, wire::Wire};
 
-/// How long a broker may take to serve, or to stop when asked to.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for a broker to become ready or to stop.
+pub const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a broker is started with.
+/// The settings, environment and expected log lines with which a broker is started.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     settings: Vec<(String, String)>,
     env: Vec<(String, String)>,
     expected: Vec<String>,
     required: Vec<String>,
-    /// Beside that of clients.
+    /// A listener in addition to the client listener.
     listener: Option<String>,
-    /// What a shell does before it becomes the broker.
+    /// Shell commands to run before the shell execs the broker.
     before: Vec<String>,
-    /// Whether what it mounts is there for the broker alone.
+    /// Whether the broker runs in its own mount namespace.
     has_own_mounts: bool,
-    /// What the broker is told instead of its directory and ports.
+    /// Command-line arguments that replace the default ones for the directory and ports.
     arguments: Option<Vec<String>>,
 }
 
 impl Options {
-    /// One setting, by Kafka's name or ours. The last value counts.
+    /// Sets a broker setting, by Kafka's name or Tidelog's. The last value wins.
     pub fn set(mut self, key: &str, value: &str) -> Options {
         self.settings.retain(|(known, _)| known != key);
         self.settings.push((key.to_owned(), value.to_owned()));
         self
     }
 
-    /// A second listener beside that of clients, such as `CONTROLLER://127.0.0.1:9093`.
+    /// Adds a second listener, such as `CONTROLLER://127.0.0.1:9093`.
     pub fn listen(mut self, listener: &str) -> Options {
         self.listener = Some(listener.to_owned());
         self
     }
 
-    /// One variable of its environment.
+    /// Sets an environment variable for the broker.
     pub fn env(mut self, key: &str, value: &str) -> Options {
         self.env.push((key.to_owned(), value.to_owned()));
         self
     }
 
-    /// Bounds so small that a few megabytes roll, spill and recycle everything.
+    /// Sets size limits so small that a few megabytes cause rolls, spills and file recycling.
     pub fn small_bounds(self) -> Options {
         self.set("wal.tail.max.bytes", "4194304")
             .set("wal.queue.max.bytes", "4194304")
@@ -66,50 +66,52 @@ impl Options {
             .set("log.segment.bytes", "1048576")
     }
 
-    /// Writes stay in the process until synced, so that killing it is a power loss.
+    /// Holds writes in the process until they are synced, so that killing it simulates a power
+    /// loss.
     pub fn held(self) -> Options {
         const SAID: &str = "the file system holds writes back until they are synced";
         let mut options = self.env("TIDELOG_TEST_FILE_SYSTEM", "held").expect_log(SAID);
-        // Else the test would be of something else, and nobody would know.
+        // Require the log line: on a build without `held`, the test would silently not simulate a
+        // power loss.
         options.required.push(SAID.to_owned());
         options
     }
 
-    /// Tells the broker these words only: its directory and ports come from a file or its
-    /// environment.
+    /// Starts the broker with only these arguments. Its directory and ports must come from a file
+    /// or the environment.
     pub fn arguments(mut self, arguments: &[&str]) -> Options {
         self.arguments = Some(arguments.iter().map(|&word| word.to_owned()).collect());
         self
     }
 
-    /// A WARN or ERROR line that holds this text is no failure of the test.
+    /// Allows WARN or ERROR lines that contain this text, which would otherwise fail the test.
     pub fn expect_log(mut self, text: &str) -> Options {
         self.expected.push(text.to_owned());
         self
     }
 
-    /// A kill may leave a group half written, and recovery says what it cuts off behind the last
-    /// sync. It must say nothing of damage: what was synced is whole.
+    /// Allows the warnings of a recovery that truncates a torn tail after a kill. Reports of damage
+    /// still fail the test: synced data must be intact.
     pub fn expect_torn_tails(self) -> Options {
         self.expect_log("cut off behind the last sync that is known")
             .expect_log("the WAL ended in an unfinished or damaged group; it was cut there")
             .expect_log("cut a torn record off the end of the Raft log")
     }
 
-    /// As `ulimit -n` says.
+    /// Limits the broker's open files with `ulimit -n`.
     pub fn open_files_max(mut self, open_files: u32) -> Options {
         self.before.push(format!("ulimit -n {open_files}"));
         self
     }
 
-    /// Looks names up in this file and nowhere else, whatever the machine does. Takes root or user
+    /// Makes the broker resolve host names only from this hosts file. Requires root or user
     /// namespaces.
-    pub fn names_from(mut self, hosts: &Path) -> Options {
+    pub fn hosts_file(mut self, hosts: &Path) -> Options {
         let rules = hosts.with_extension("rules");
         fs::write(&rules, "hosts: files\n").expect("a place of the test's own");
         self.has_own_mounts = true;
-        for (file, place) in [(hosts, "/etc/hosts"), (&rules, "/etc/nsswitch.conf")] {
-            self.before.push(format!("mount --bind '{}' {place} || exit 1", file.display()));
+        for (file, target) in [(hosts, "/etc/hosts"), (&rules, "/etc/nsswitch.conf")] {
+            self.before.push(format!("mount --bind '{}' {target} || exit 1", file.display()));
         }
         self
     }
@@ -125,7 +127,7 @@ impl Options {
 pub struct Node {
     options: Options,
     dir: PathBuf,
-    /// Removes the directory at the end.
+    /// The temporary directory, which is removed on drop.
     _temporary: Option<TempDir>,
     port: u16,
     admin_port: u16,
@@ -140,7 +142,7 @@ struct Process {
 }
 
 impl Node {
-    /// Starts on a new directory and waits until it serves.
+    /// Starts a broker on a new directory and waits until it is ready.
     pub fn start(options: Options) -> Node {
         let temporary = tempfile::Builder::new().prefix("tidelog-test-").tempdir();
         let temporary = temporary.expect("a temporary directory");
@@ -150,7 +152,7 @@ impl Node {
         node
     }
 
-    /// A broker for a directory of the test's own, not yet started.
+    /// Creates a broker for the given directory, without starting it.
     pub fn at(dir: PathBuf, options: Options) -> Node {
         Node {
             options,
@@ -164,12 +166,12 @@ impl Node {
         }
     }
 
-    /// Changes what the next start is told.
+    /// Changes the options for the next start.
     pub fn change(&mut self, change: impl FnOnce(Options) -> Options) {
         self.options = change(self.options.clone());
     }
 
-    /// Takes other ports from the next start on.
+    /// Picks new ports for the next start.
     pub fn change_ports(&mut self) {
         assert!(self.process.is_none(), "the broker runs on its ports");
         (self.port, self.admin_port) = (ports::free(), ports::free());
@@ -181,13 +183,13 @@ impl Node {
         fs::remove_dir_all(&self.dir).expect("a directory of ours");
     }
 
-    /// Starts, on the directory and ports it has, and waits until it serves.
+    /// Starts the broker on its existing directory and ports, and waits until it is ready.
     pub fn restart(&mut self) {
         self.spawn();
         self.wait_until_ready();
     }
 
-    /// Starts and does not wait.
+    /// Starts the broker without waiting for it.
     pub fn spawn(&mut self) {
         assert!(self.process.is_none(), "the broker runs already");
         self.is_paused = false;
@@ -199,7 +201,7 @@ impl Node {
     }
 
     fn command(&self) -> Command {
-        let binary = programs::tidelog();
+        let binary = external_programs::tidelog();
         let mut command = if self.options.before.is_empty() {
             Command::new(binary)
         } else {
@@ -251,15 +253,15 @@ impl Node {
     /// Waits until clients are served.
     ///
     /// # Panics
-    /// If the broker ends, or takes longer than [`PATIENCE`].
+    /// If the broker exits, or takes longer than [`NODE_TIMEOUT`].
     pub fn wait_until_ready(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + NODE_TIMEOUT;
         while !self.is_ready() {
             if let Some(status) = self.exit_status() {
                 panic!("the broker ended with {status}:\n{}", self.log_text());
             }
             assert!(Instant::now() < deadline, "not ready in time:\n{}", self.log_text());
-            // The condition is looked at again; nothing relies on how long this takes.
+            // This is only a poll interval; no test depends on its length.
             thread::sleep(Duration::from_millis(5));
         }
         for required in &self.options.required {
@@ -267,24 +269,24 @@ impl Node {
         }
     }
 
-    /// Whether clients are served.
+    /// Returns whether `/readyz` reports the broker as ready.
     pub fn is_ready(&self) -> bool {
         http::get(self.admin_port, "/readyz").is_ok_and(|(status, _)| status == 200)
     }
 
-    /// Whether something accepts connections at the broker's address.
+    /// Returns whether the broker's client port accepts connections.
     pub fn port_is_open(&self) -> bool {
         Wire::connect(self.port).is_ok()
     }
 
-    /// The exit status, if the process has ended by itself.
+    /// Returns the exit status, if the process has exited.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.process.as_mut()?.child.try_wait().expect("a child of ours")
     }
 
-    /// Waits for the process to end by itself.
-    pub fn wait_for_exit(&mut self, patience: Duration) -> ExitStatus {
-        let deadline = Instant::now() + patience;
+    /// Waits for the process to exit on its own.
+    pub fn wait_for_exit(&mut self, timeout: Duration) -> ExitStatus {
+        let deadline = Instant::now() + timeout;
         loop {
             if let Some(status) = self.exit_status() {
                 self.reap();
@@ -295,7 +297,7 @@ impl Node {
         }
     }
 
-    /// `kill -9`.
+    /// Kills the broker with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(process) = &mut self.process {
             process.child.kill().expect("a child of ours");
@@ -303,10 +305,10 @@ impl Node {
         self.reap();
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits for the broker to exit.
     pub fn terminate(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.wait_for_exit(PATIENCE)
+        self.wait_for_exit(NODE_TIMEOUT)
     }
 
     /// Sends a signal and does not wait.
@@ -314,13 +316,13 @@ impl Node {
         kill_process(self.pid(), signal).expect("a child of ours");
     }
 
-    /// Keeps the process from running, without a word to anybody, until [`Node::resume`].
+    /// Freezes the process with SIGSTOP until [`Node::resume`].
     pub fn pause(&mut self) {
         self.signal(Signal::STOP);
         self.is_paused = true;
-        // Threads that run at that moment go on a little.
+        // Running threads don't stop instantly, so wait until all have stopped.
         let process = self.process.as_ref().expect("the broker runs").child.id();
-        wait_until("all threads stand still", PATIENCE, || {
+        wait_until("all threads stand still", NODE_TIMEOUT, || {
             let threads = fs::read_dir(format!("/proc/{process}/task")).expect("a child of ours");
             threads.flatten().all(|thread| {
                 let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
@@ -329,23 +331,23 @@ impl Node {
         });
     }
 
-    /// Lets it go on.
+    /// Resumes a paused broker with SIGCONT.
     pub fn resume(&mut self) {
         self.signal(Signal::CONT);
         self.is_paused = false;
     }
 
-    /// Whether there is a process, running or paused.
+    /// Returns whether the broker has a process, running or paused.
     pub fn has_process(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Whether there is a process, and it may run.
+    /// Returns whether the broker has a process that is not paused.
     pub fn is_running(&self) -> bool {
         self.process.is_some() && !self.is_paused
     }
 
-    /// From now on the kernel refuses whatever the broker writes to files.
+    /// Makes all further file writes of the broker fail, by setting its file size limit to 0.
     pub fn refuse_writes(&self) {
         let nothing = Rlimit { current: Some(0), maximum: Some(0) };
         prlimit(Some(self.pid()), Resource::Fsize, nothing).expect("a child of ours");
@@ -364,30 +366,30 @@ impl Node {
         }
     }
 
-    /// `host:port` for clients.
+    /// Returns the `host:port` for clients.
     pub fn bootstrap(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Where clients connect.
+    /// Returns the port of the client listener.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Where metrics and health are.
+    /// Returns the port for metrics and health checks.
     pub fn admin_port(&self) -> u16 {
         self.admin_port
     }
 
-    /// A connection for requests by hand.
+    /// Opens a connection for raw Kafka requests.
     pub fn wire(&self) -> Wire {
         Wire::connect(self.port).expect("the broker accepts connections")
     }
 
-    /// What the metrics page says of one time series, named as there, with its labels.
+    /// Returns the value of one time series, named with its labels as on `/metrics`.
     ///
     /// # Errors
-    /// If the broker does not answer, or has no such series.
+    /// If the broker does not respond, or has no such series.
     pub fn metric(&self, series: &str) -> io::Result<f64> {
         let (_, page) = http::get(self.admin_port, "/metrics")?;
         let value = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
@@ -400,13 +402,13 @@ impl Node {
         &self.dir
     }
 
-    /// Where each node's data directory has a topic's partitions, in folders with their numbers.
+    /// Returns the folder with a topic's partitions, relative to any node's data directory.
     pub fn topic_folder(&self, topic: &str) -> PathBuf {
         let id = self.wire().topic_id(topic).expect("an answer");
         Path::new("topics").join(URL_SAFE_NO_PAD.encode(id.as_bytes()))
     }
 
-    /// Bytes of memory that the process holds now.
+    /// Returns the process's current resident memory in bytes.
     pub fn resident_bytes(&self) -> u64 {
         self.status_kib("VmRSS:") * 1024
     }
@@ -430,38 +432,38 @@ impl Node {
         words.into_iter().next().and_then(|kib| kib.parse().ok()).expect("a number")
     }
 
-    /// How many descriptors it has open.
+    /// Returns the number of file descriptors that the broker has open.
     pub fn open_files(&self) -> usize {
         fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("the broker runs").count()
     }
 
-    /// Everything logged so far, over all its lives.
+    /// Returns all lines logged so far, across restarts.
     pub fn log(&self) -> Vec<String> {
         self.log.lock().expect("no reader panics").clone()
     }
 
-    /// As one text, for a failure to show.
+    /// Returns the log as one string, for failure messages.
     pub fn log_text(&self) -> String {
         self.log().join("\n")
     }
 
-    /// Waits until a line holds `text`.
+    /// Waits until a log line contains `text`.
     pub fn wait_for_log(&self, text: &str) {
-        wait_until(text, PATIENCE, || self.log().iter().any(|line| line.contains(text)));
+        wait_until(text, NODE_TIMEOUT, || self.log().iter().any(|line| line.contains(text)));
     }
 
-    /// Warnings and errors that nobody expected.
-    pub fn complaints(&self) -> Vec<String> {
+    /// Returns the warnings and errors that the test did not allow.
+    pub fn unexpected_warnings(&self) -> Vec<String> {
         let log = self.log();
-        let complaints = log.into_iter().filter(|line| is_complaint(line));
+        let complaints = log.into_iter().filter(|line| is_warning_or_error(line));
         let unlisted = complaints
             .filter(|line| !self.options.expected.iter().any(|expected| line.contains(expected)));
         unlisted.collect()
     }
 }
 
-/// WARN and ERROR lines, and what the language itself says when something breaks.
-pub fn is_complaint(line: &str) -> bool {
+/// Returns whether a line is a WARN or ERROR line, a panic, or an allocation failure.
+pub fn is_warning_or_error(line: &str) -> bool {
     let words = ["WARN", "ERROR", "panicked at", "stack backtrace", "memory allocation of"];
     words.iter().any(|word| line.contains(word))
 }
@@ -469,7 +471,7 @@ pub fn is_complaint(line: &str) -> bool {
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
-        let complaints = self.complaints();
+        let complaints = self.unexpected_warnings();
         if thread::panicking() {
             eprintln!("the broker's log:\n{}", self.log_text());
         } else {

@@ -8,18 +8,18 @@ use std::{
 
 use tokio::net::TcpSocket;
 
-/// Below the range from which the kernel takes the near end of outgoing connections, so that no
-/// client of a broker that is down can take its port.
+/// The start of the port range. It lies below the kernel's ephemeral ports, so that no client can
+/// take the port of a broker that is down.
 const FIRST: u32 = 12_000;
 const COUNT: u32 = 20_000;
 
-/// A port that nobody listens on now, and that this process hands out once.
+/// Returns a port that is free now and that this process has not returned before.
 ///
 /// # Panics
 /// If every port of the range is taken.
 pub fn free() -> u16 {
     static TRIED: AtomicU32 = AtomicU32::new(0);
-    // Test processes that run side by side start in different places.
+    // Concurrent test processes start at different points of the range.
     let start = process::id().wrapping_mul(7_919);
     for _ in 0..COUNT {
         let tried = TRIED.fetch_add(1, Ordering::Relaxed);
@@ -32,10 +32,10 @@ pub fn free() -> u16 {
     panic!("no free port from {FIRST} to {}", FIRST + COUNT);
 }
 
-/// Whether a port is free.
+/// Returns whether a port is free.
 ///
-/// Does not listen: a process that another test starts just now has this socket too until it has
-/// begun, and one that listens would keep the port from the broker.
+/// Binds without listening: a child that another test forks at this instant inherits the socket
+/// until it execs, and a listening socket would keep the port from the broker.
 pub(crate) fn can_bind(port: u16) -> bool {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_reuseaddr(true).expect("an option of every socket");

@@ -1,4 +1,4 @@
-//! A file system of its own, small enough to fill and not missed when it breaks.
+//! A small private file system that tests can fill up or break.
 
 use std::{
     fs::{self, File},
@@ -12,28 +12,28 @@ use tempfile::TempDir;
 
 use crate::node::Node;
 
-/// A mounted file system, unmounted at the end.
+/// A mounted test file system, which is unmounted on drop.
 pub struct SmallDisk {
     dir: TempDir,
     medium: Medium,
 }
 
-/// What holds the files.
+/// The storage that backs a [`SmallDisk`].
 enum Medium {
-    /// ext4 on a loop device, whose bytes are in this file. Takes root and loop devices.
+    /// ext4 on a loop device backed by this image file. Requires root and loop devices.
     Ext4(PathBuf),
-    /// Memory. Takes root.
+    /// A tmpfs. Requires root.
     Tmpfs,
-    /// Memory that is mounted only where this process lives, for users who may not mount anything
-    /// elsewhere. Others reach the files through the kernel's link to the root of that process.
+    /// A tmpfs in this child process's mount namespace, for users who may not mount elsewhere.
+    /// Other processes reach the files through `/proc/PID/root`.
     Namespace(Child),
 }
 
 impl SmallDisk {
-    /// The most real disk that may be mounted here.
+    /// Mounts the most realistic file system that this machine permits.
     ///
     /// # Panics
-    /// Where nothing may be mounted: a test that was not made must not count as passed.
+    /// If nothing can be mounted: a test that didn't run must not count as passed.
     #[must_use]
     pub fn mount(bytes: u64) -> SmallDisk {
         SmallDisk::ext4(bytes)
@@ -50,7 +50,7 @@ impl SmallDisk {
         let image = dir.path().join("image");
         let made = File::create(&image).and_then(|file| file.set_len(bytes));
         made.expect("a sparse file in a temporary directory");
-        // Nothing is kept back for root, or filling it would depend on who runs the test.
+        // Reserve no blocks for root, or the usable size would depend on who runs the test.
         let is_made = succeeds(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image));
         let is_mounted = is_made && mount_image(&image, &mount_point(&dir));
         is_mounted.then_some(SmallDisk { dir, medium: Medium::Ext4(image) })
@@ -64,7 +64,7 @@ impl SmallDisk {
     }
 
     fn in_namespace(bytes: u64) -> Option<SmallDisk> {
-        // It ends, and the file system with it, when its input does.
+        // The process exits when its stdin closes, which also removes the file system.
         const KEEP_MOUNTED: &str = "mount -t tmpfs -o size=\"$1\" tmpfs \"$0\" && echo && exec cat";
         let dir = directory();
         let mut command = Command::new("unshare");
@@ -72,14 +72,14 @@ impl SmallDisk {
         command.arg(mount_point(&dir)).arg(bytes.to_string());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut keeper = command.spawn().ok()?;
-        let mut said = String::new();
+        let mut ready_line = String::new();
         let output = keeper.stdout.take().expect("a piped output");
-        BufReader::new(output).read_line(&mut said).expect("text or nothing");
+        BufReader::new(output).read_line(&mut ready_line).expect("text or nothing");
         let disk = SmallDisk { dir, medium: Medium::Namespace(keeper) };
-        (said == "\n").then_some(disk)
+        (ready_line == "\n").then_some(disk)
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         let mounted = mount_point(&self.dir);
@@ -92,13 +92,13 @@ impl SmallDisk {
         }
     }
 
-    /// Whether it is ext4 with a journal, and not memory.
+    /// Returns whether the file system is journaled ext4 rather than tmpfs.
     #[must_use]
     pub fn is_ext4(&self) -> bool {
         matches!(self.medium, Medium::Ext4(_))
     }
 
-    /// Mounts ext4 again with these options, when no process uses it. Memory stays as it is.
+    /// Remounts ext4 with these options; no process may be using it. Does nothing for tmpfs.
     pub fn mount_with(&self, options: &str) {
         let Medium::Ext4(image) = &self.medium else { return };
         assert!(succeeds(Command::new("umount").arg(self.path())), "no process uses it");
@@ -107,29 +107,30 @@ impl SmallDisk {
         assert!(succeeds(&mut mount), "ext4 takes the options {options}");
     }
 
-    /// Bytes that may still be written.
+    /// Returns the number of bytes that can still be written.
     #[must_use]
     pub fn free_bytes(&self) -> u64 {
         let stat = statvfs(self.path()).expect("a mounted file system");
         stat.f_bavail * stat.f_frsize
     }
 
-    /// Fills it with a file until so many bytes are left; removing the file makes room again.
+    /// Writes a ballast file until only `left_bytes` are free. Removing the returned file frees the
+    /// space again.
     #[must_use]
     pub fn fill(&self, left_bytes: u64) -> PathBuf {
         let ballast = self.path().join("ballast");
         let mut file = File::create(&ballast).expect("a file");
         let bytes = self.free_bytes().saturating_sub(left_bytes);
         match io::copy(&mut io::Read::take(io::repeat(1), bytes), &mut file) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {} // others write as well
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {} // the broker writes too
             written => assert_eq!(written.expect("a disk that works"), bytes),
         }
         file.sync_all().expect("a disk that works");
         ballast
     }
 
-    /// Makes the file of [`SmallDisk::fill`] longer until no block is left. ext4 refuses large
-    /// writes a little earlier.
+    /// Extends the file from [`SmallDisk::fill`] until no block is free. ext4 rejects large writes
+    /// slightly before it is full.
     pub fn fill_last_blocks(&self, ballast: &Path) {
         let mut file = File::options().append(true).open(ballast).expect("the ballast");
         loop {
@@ -141,8 +142,8 @@ impl SmallDisk {
         }
     }
 
-    /// From now on every write of this broker fails. ext4 shuts itself down as after an error of
-    /// the device; memory has no such errors, so there the kernel refuses the process's writes.
+    /// Makes every further write of this broker fail. ext4 is aborted as after a device error.
+    /// tmpfs has no such errors, so there the kernel rejects the process's writes.
     pub fn fail_under(&self, node: &Node) {
         if let Medium::Ext4(_) = self.medium {
             let mut remount = Command::new("mount");
@@ -153,8 +154,8 @@ impl SmallDisk {
         }
     }
 
-    /// Repairs it and mounts it again, when nobody uses it.
-    pub fn mend(&self) {
+    /// Runs `e2fsck` on the file system and remounts it. No process may be using it.
+    pub fn repair(&self) {
         let Medium::Ext4(image) = &self.medium else { return };
         assert!(succeeds(Command::new("umount").arg(self.path())), "nobody uses it");
         let checked = Command::new("e2fsck").args(["-fy"]).arg(image).output();
@@ -167,7 +168,7 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         match &mut self.medium {
-            // A broker that a failed test leaves behind ends a moment later.
+            // Unmount lazily: a broker left behind by a failed test exits slightly later.
             Medium::Ext4(_) | Medium::Tmpfs => {
                 let _ = succeeds(Command::new("umount").arg("-l").arg(mount_point(&self.dir)));
             }

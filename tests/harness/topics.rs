@@ -1,4 +1,4 @@
-//! Topics with replicas: made by hand, and watched through what nodes say of their partitions.
+//! Test helpers that create replicated topics and read their partition state from nodes' metadata.
 
 use std::{io, thread};
 
@@ -11,30 +11,30 @@ use kafka_protocol::messages::{
 };
 
 use crate::{
-    any_node::RETRY_BACKOFF,
-    cluster::{Cluster, PATIENCE},
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
+    failover_client::RETRY_BACKOFF,
     node::Node,
-    programs::wait_until,
     wire::{Wire, text, topic_name},
 };
 
-/// What a change of metadata is told that may be asked for again.
+/// A retriable error code for a metadata change that timed out.
 pub const REQUEST_TIMED_OUT: i16 = 7;
-/// As [`REQUEST_TIMED_OUT`].
+/// A retriable error code for a metadata change sent to a node that isn't the controller.
 pub const NOT_CONTROLLER: i16 = 41;
-/// What is told of a topic that an earlier attempt has made.
+/// The error code that a retry gets if an earlier attempt created the topic.
 pub const TOPIC_ALREADY_EXISTS: i16 = 36;
 
 /// A partition, as one node knows it. Brokers are named by their `node.id`s.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Partition {
-    /// Who leads it, if anybody does.
+    /// The partition's leader, if it has one.
     pub leader: Option<usize>,
-    /// Raised with each leader.
+    /// The leader epoch, which increases with each new leader.
     pub leader_epoch: i32,
-    /// All who should have its records, the preferred leader first.
+    /// The assigned replicas, the preferred leader first.
     pub replicas: Vec<usize>,
-    /// Who has all of them.
+    /// The in-sync replicas.
     pub isr: Vec<usize>,
 }
 
@@ -43,7 +43,8 @@ pub struct Partition {
 pub struct NewTopic(CreatableTopic);
 
 impl NewTopic {
-    /// With so many replicas of each partition, on brokers that the cluster chooses.
+    /// Describes a topic with this replication factor, placed on brokers that the controller
+    /// chooses.
     pub fn new(name: &str, partitions: usize, replicas: usize) -> NewTopic {
         let topic = CreatableTopic::default()
             .with_name(topic_name(name))
@@ -52,7 +53,8 @@ impl NewTopic {
         NewTopic(topic)
     }
 
-    /// With a partition on each of these lists of brokers. The first broker is to lead it.
+    /// Describes a topic with an explicit replica list for each partition. The first broker of a
+    /// list is the preferred leader.
     pub fn on(name: &str, partitions: &[&[usize]]) -> NewTopic {
         let assignment = |(index, brokers): (i32, &&[usize])| {
             let brokers = brokers.iter().map(|broker| broker_id(*broker)).collect();
@@ -68,21 +70,21 @@ impl NewTopic {
         NewTopic(topic)
     }
 
-    /// With one more setting.
+    /// Adds a topic setting.
     pub fn set(mut self, key: &str, value: &str) -> NewTopic {
         let config = CreatableTopicConfig::default().with_name(text(key));
         self.0.configs.push(config.with_value(Some(text(value))));
         self
     }
 
-    /// Creates it through this node, even while the metadata leader changes.
+    /// Creates the topic through this node, retrying while the controller changes.
     ///
     /// # Panics
-    /// If the cluster refuses it.
+    /// If the cluster rejects the topic.
     pub fn create(self, node: &Node) {
         let name = &*self.0.name;
         let (mut wire, mut is_retry) = (node.wire(), false);
-        wait_until(&format!("{name} is created"), PATIENCE, || {
+        wait_until(&format!("{name} is created"), CLUSTER_TIMEOUT, || {
             let created = self.try_to_create(&mut wire).expect("an answer");
             match created.error_code {
                 0 => true,
@@ -97,7 +99,7 @@ impl NewTopic {
         });
     }
 
-    /// Asks for it once.
+    /// Sends one CreateTopics request, without retries.
     ///
     /// # Errors
     /// As [`Wire::call`].
@@ -112,15 +114,15 @@ fn broker_id(node: usize) -> BrokerId {
     BrokerId(i32::try_from(node).expect("few nodes"))
 }
 
-/// What a node says of a topic's partitions, in order.
+/// Returns a topic's partitions, in order, from this node's metadata.
 ///
 /// # Errors
-/// If the node does not answer, or does not know the topic.
+/// If the node does not respond, or does not know the topic.
 pub fn partitions(node: &Node, name: &str) -> io::Result<Vec<Partition>> {
     partitions_by(&mut Wire::connect(node.port())?, name)
 }
 
-/// As [`partitions`], through a connection that there is.
+/// Like [`partitions`], but uses an existing connection.
 ///
 /// # Errors
 /// As [`partitions`].
@@ -133,10 +135,10 @@ pub fn partitions_by(wire: &mut Wire, name: &str) -> io::Result<Vec<Partition>> 
     }
     let mut partitions = topic.partitions;
     partitions.sort_by_key(|partition| partition.partition_index);
-    Ok(partitions.into_iter().map(known).collect())
+    Ok(partitions.into_iter().map(to_partition).collect())
 }
 
-fn known(partition: MetadataResponsePartition) -> Partition {
+fn to_partition(partition: MetadataResponsePartition) -> Partition {
     let nodes = |brokers: Vec<BrokerId>| {
         let nodes = brokers.iter().filter_map(|broker| usize::try_from(broker.0).ok());
         nodes.collect()
@@ -149,10 +151,10 @@ fn known(partition: MetadataResponsePartition) -> Partition {
     }
 }
 
-/// Waits until every node that runs says this of all partitions of a topic.
+/// Waits until `holds` is true of all partitions of a topic in every running node's metadata.
 ///
 /// # Panics
-/// If it takes longer than [`PATIENCE`]: then with what was said last.
+/// On timeout, with the last metadata that a node returned.
 pub fn wait_until_all(
     cluster: &Cluster,
     name: &str,
@@ -160,12 +162,12 @@ pub fn wait_until_all(
     holds: impl Fn(&Partition) -> bool,
 ) {
     let mut last = String::new();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + CLUSTER_TIMEOUT;
     let running = || cluster.numbers().filter(|node| cluster[*node].is_running());
     while !running().all(|node| {
-        let said = partitions(&cluster[node], name);
-        last = format!("node {node}: {said:?}");
-        said.is_ok_and(|partitions| partitions.iter().all(&holds))
+        let reported = partitions(&cluster[node], name);
+        last = format!("node {node}: {reported:?}");
+        reported.is_ok_and(|partitions| partitions.iter().all(&holds))
     }) {
         assert!(std::time::Instant::now() < deadline, "{name}: not {what} in time: {last}");
         thread::sleep(RETRY_BACKOFF);
@@ -179,12 +181,12 @@ pub fn wait_until_in_sync(cluster: &Cluster, name: &str, replicas: usize) {
     });
 }
 
-/// The node that leads a partition, once there is one. Another node is asked.
+/// Waits until `node`'s metadata shows a leader for the partition, and returns the leader's id.
 #[must_use]
-pub fn leader_of(asked: &Node, name: &str, partition: usize) -> usize {
+pub fn leader_of(node: &Node, name: &str, partition: usize) -> usize {
     let mut leader = None;
-    wait_until(&format!("{name}-{partition} has a leader"), PATIENCE, || {
-        leader = partitions(asked, name).ok().and_then(|known| known[partition].leader);
+    wait_until(&format!("{name}-{partition} has a leader"), CLUSTER_TIMEOUT, || {
+        leader = partitions(node, name).ok().and_then(|known| known[partition].leader);
         leader.is_some()
     });
     leader.expect("it was waited for")

@@ -1,4 +1,4 @@
-//! Kafka's wire protocol by hand, for what no stock client would send.
+//! A minimal Kafka protocol client, for requests that no stock client would send.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -26,28 +26,28 @@ use kafka_protocol::{
 };
 use uuid::Uuid;
 
-/// How long an answer may take before a test calls the broker stuck.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a test waits for a response before it considers the broker stuck.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One connection, one request at a time unless a test writes frames itself.
 pub struct Wire {
     address: SocketAddr,
     stream: TcpStream,
-    /// How many requests went out that want an answer, and how many got one.
-    asked: i32,
-    answered: i32,
+    /// The number of requests sent that expect a response.
+    requests_sent: i32,
+    responses_received: i32,
 }
 
-/// What a Fetch said about one partition.
+/// One partition's part of a Fetch response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetched {
     /// Kafka's error code.
     pub error_code: i16,
-    /// As told.
+    /// The high watermark in the response.
     pub high_watermark: i64,
-    /// As told.
+    /// The log start offset in the response.
     pub log_start_offset: i64,
-    /// Batches, one after the other.
+    /// The record batches, concatenated.
     pub records: Bytes,
 }
 
@@ -65,11 +65,11 @@ impl Wire {
     /// # Errors
     /// If nothing listens there.
     pub fn connect_to(address: SocketAddr) -> io::Result<Wire> {
-        let stream = TcpStream::connect_timeout(&address, PATIENCE)?;
+        let stream = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
-        Ok(Wire { address, stream, asked: 0, answered: 0 })
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+        Ok(Wire { address, stream, requests_sent: 0, responses_received: 0 })
     }
 
     /// Connects again, to the same broker.
@@ -81,7 +81,7 @@ impl Wire {
         Ok(())
     }
 
-    /// The socket itself, for a test that misbehaves.
+    /// Returns the raw socket, for tests that violate the protocol.
     pub fn stream(&mut self) -> &mut TcpStream {
         &mut self.stream
     }
@@ -108,43 +108,43 @@ impl Wire {
         Ok(Bytes::from(frame))
     }
 
-    /// Asks and waits for the answer.
+    /// Sends a request and waits for its response.
     ///
     /// # Errors
-    /// If the connection ends, or the answer is not one.
+    /// If the connection closes, or the response can't be decoded.
     pub fn call<R: Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
         self.send(request, version)?;
         self.receive::<R>(version)
     }
 
-    /// Asks; the answer is for [`Wire::receive`].
+    /// Sends a request. Read its response with [`Wire::receive`].
     ///
     /// # Errors
     /// If the broker has closed the connection.
     pub fn send<R: Request>(&mut self, request: &R, version: i16) -> io::Result<()> {
-        self.asked += 1;
-        self.send_frame(&encode(request, version, self.asked))
+        self.requests_sent += 1;
+        self.send_frame(&encode(request, version, self.requests_sent))
     }
 
-    /// Sends what gets no answer.
+    /// Sends a request that gets no response, such as a produce with `acks=0`.
     ///
     /// # Errors
     /// If the broker has closed the connection.
-    pub fn send_unasked<R: Request>(&mut self, request: &R, version: i16) -> io::Result<()> {
+    pub fn send_one_way<R: Request>(&mut self, request: &R, version: i16) -> io::Result<()> {
         self.send_frame(&encode(request, version, 0))
     }
 
-    /// The answer to the oldest request that was sent and not answered.
+    /// Receives the response to the oldest outstanding request.
     ///
     /// # Errors
-    /// If the connection ends, or the answer is not one.
+    /// If the connection closes, or the response can't be decoded.
     pub fn receive<R: Request>(&mut self, version: i16) -> io::Result<R::Response> {
         let mut frame = self.receive_frame()?;
-        self.answered += 1;
+        self.responses_received += 1;
         let header_version = R::Response::header_version(version);
         let header =
             ResponseHeader::decode(&mut frame, header_version).map_err(io::Error::other)?;
-        assert_eq!(header.correlation_id, self.answered, "answers come in order");
+        assert_eq!(header.correlation_id, self.responses_received, "answers come in order");
         let response = R::Response::decode(&mut frame, version).map_err(io::Error::other)?;
         assert_eq!(frame.remaining(), 0, "nothing follows the answer");
         Ok(response)
@@ -161,7 +161,7 @@ impl Wire {
         Ok(ranges.map(|api| (api.api_key, api.min_version, api.max_version)).collect())
     }
 
-    /// Creates a topic with one partition, or says why not.
+    /// Creates a topic with one partition, and returns the error code.
     ///
     /// # Errors
     /// As [`Wire::call`].
@@ -179,7 +179,7 @@ impl Wire {
         Ok(self.call(&request, 5)?.topics[0].error_code)
     }
 
-    /// Deletes a topic, or says why not.
+    /// Deletes a topic, and returns the error code.
     ///
     /// # Errors
     /// As [`Wire::call`].
@@ -256,7 +256,7 @@ impl Wire {
         Ok((partition.error_code, partition.offset))
     }
 
-    /// Everything that lasts about a cluster: its id, and each topic's name and id.
+    /// Returns the cluster's persistent identifiers: its id, and each topic's name and id.
     ///
     /// # Errors
     /// As [`Wire::call`].
@@ -278,7 +278,7 @@ impl Wire {
             .with_transaction_timeout_ms(60_000);
         // A broker that has just started may still be fetching its ids.
         const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
             let response = self.call(&request, 2)?;
             if response.error_code != COORDINATOR_LOAD_IN_PROGRESS || Instant::now() > deadline {
@@ -289,7 +289,7 @@ impl Wire {
     }
 }
 
-/// A request with its header, as it goes into a frame.
+/// Encodes a request with its header, without the frame's length prefix.
 pub fn encode<R: Request + Encodable>(request: &R, version: i16, correlation_id: i32) -> Vec<u8> {
     let header = RequestHeader::default()
         .with_request_api_key(R::KEY)
@@ -302,7 +302,7 @@ pub fn encode<R: Request + Encodable>(request: &R, version: i16, correlation_id:
     frame.to_vec()
 }
 
-/// One batch for partition 0.
+/// Builds a Produce request with one batch for partition 0.
 pub fn produce_request(topic: &str, records: Bytes, acks: i16) -> ProduceRequest {
     let partition = PartitionProduceData::default().with_index(0).with_records(Some(records));
     let topic = TopicProduceData::default()
@@ -311,7 +311,7 @@ pub fn produce_request(topic: &str, records: Bytes, acks: i16) -> ProduceRequest
     ProduceRequest::default().with_acks(acks).with_timeout_ms(30_000).with_topic_data(vec![topic])
 }
 
-/// Partition 0 from `offset`, answered at once.
+/// Builds a Fetch request for partition 0 from `offset` that doesn't wait for records.
 pub fn fetch_request(topic: &str, offset: i64, bytes_max: i32) -> FetchRequest {
     let partition = FetchPartition::default()
         .with_fetch_offset(offset)
@@ -327,12 +327,12 @@ pub fn fetch_request(topic: &str, offset: i64, bytes_max: i32) -> FetchRequest {
         .with_topics(vec![topic])
 }
 
-/// A topic's name as the codec wants it.
+/// Converts a topic name to the codec's type.
 pub fn topic_name(name: &str) -> TopicName {
     TopicName(text(name))
 }
 
-/// A text as the codec wants it.
+/// Converts a string to the codec's type.
 pub fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }

@@ -1,17 +1,19 @@
-//! Who may depend on whom, read from every dependency table of every manifest.
+//! Checks which crates may depend on which, across every dependency table of every manifest.
 
 use std::path::Path;
 
 use cargo_metadata::{DependencyKind, MetadataCommand, Package};
 
-/// A crate, the crates of ours it may use, and the crates with effects it may use.
+/// A crate, the workspace crates that it may use, and the external crates from `EFFECTS` that it
+/// may use.
 struct Layer {
     name: &'static str,
     ours: &'static [&'static str],
     effects: &'static [&'static str],
 }
 
-/// Think about the layering of the whole project before changing this table.
+/// The allowed dependencies of each crate. Consider the whole project's layering before changing
+/// this table.
 const LAYERS: &[Layer] = &[
     Layer { name: "types", ours: &[], effects: &[] },
     Layer { name: "protocol", ours: &["types"], effects: &[] },
@@ -72,11 +74,11 @@ const LAYERS: &[Layer] = &[
     },
 ];
 
-/// Packages that judge the others from outside, and so may use any of them.
-const JUDGES: &[&str] = &["tidelog-tests", "tidelog-benches"];
+/// Test and benchmark packages, which may depend on any crate.
+const EXEMPT_PACKAGES: &[&str] = &["tidelog-tests", "tidelog-benches"];
 
-/// Crates that bring a runtime, threads, sockets, files or a command line. A name stands for its
-/// family too: `crossbeam` for `crossbeam-channel`.
+/// External crates that provide a runtime, threads, sockets, files or a command line. Each name
+/// also matches its family: `crossbeam` covers `crossbeam-channel`.
 const EFFECTS: &[&str] = &[
     "async-std",
     "axum",
@@ -96,7 +98,7 @@ const EFFECTS: &[&str] = &[
     "tokio",
 ];
 
-/// The packages of the workspace at `root`, without resolving what they depend on.
+/// Returns the packages of the workspace at `root`, without resolving their dependencies.
 pub fn read(root: &Path) -> Vec<Package> {
     MetadataCommand::new()
         .manifest_path(root.join("Cargo.toml"))
@@ -110,10 +112,11 @@ pub fn read(root: &Path) -> Vec<Package> {
         .collect()
 }
 
-/// One sentence for each arrow that the table does not have.
+/// Returns one message for each dependency that `LAYERS` doesn't allow.
 pub fn check(packages: &[Package]) -> Vec<String> {
-    let judged = packages.iter().filter(|package| !JUDGES.contains(&package.name.as_str()));
-    judged.flat_map(check_package).collect()
+    let checked =
+        packages.iter().filter(|package| !EXEMPT_PACKAGES.contains(&package.name.as_str()));
+    checked.flat_map(check_package).collect()
 }
 
 fn check_package(package: &Package) -> Vec<String> {
@@ -136,7 +139,7 @@ fn check_package(package: &Package) -> Vec<String> {
 impl Layer {
     fn allows(&self, dependency: &str, kind: DependencyKind) -> bool {
         if let Some(ours) = dependency.strip_prefix("tidelog-") {
-            // A crate may switch on its own test features for its own tests.
+            // A crate may depend on itself to enable test features in its own tests.
             let itself = ours == self.name && kind == DependencyKind::Development;
             return itself || self.ours.contains(&ours);
         }

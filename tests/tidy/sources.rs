@@ -1,4 +1,5 @@
-//! What every file owes its reader.
+//! Checks source file conventions: module comments, size limits, banned calls and assertion
+//! density.
 
 use std::{
     collections::BTreeMap,
@@ -6,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Kafka has a word for each of these.
+/// Banned names, each with the Kafka term to use instead.
 const SYNONYMS: &[(&str, &str)] = &[
     ("high_water_mark", "high_watermark"),
     ("last_offset_plus_one", "log_end_offset"),
@@ -15,7 +16,7 @@ const SYNONYMS: &[(&str, &str)] = &[
     ("start_offset_of_log", "log_start_offset"),
 ];
 
-/// Banned in what is not a test, and why.
+/// Calls that are banned outside tests, each with the reason.
 const BANNED: &[(&str, &str)] = &[
     (".unwrap()", "unwrap() outside tests: give an error, or `expect` with the reason"),
     ("unbounded_channel(", "unbounded: everything that waits is bounded"),
@@ -25,29 +26,29 @@ const BANNED: &[(&str, &str)] = &[
     ("thread::sleep(", "thread::sleep: wait for a condition or a deadline"),
 ];
 
-/// Where a banned word is what it should be, and why.
+/// Exceptions to `BANNED`: a path prefix and the call that is allowed there.
 const ALLOWED: &[(&str, &str)] = &[
-    // Bounded at once, without taking memory for the bound.
+    // The cache gets its bound right after creation, which avoids preallocating for it.
     ("crates/wal/src/files/file_cache.rs", "LruCache::unbounded()"),
-    // A load tool keeps a pace.
+    // The load tool sleeps to pace its requests.
     ("crates/bench/", "thread::sleep("),
     // The watchdog needs real time, and every deadline in the simulator reads the simulated clock.
-    ("crates/sim/src/bounds.rs", "thread::sleep("),
+    ("crates/sim/src/resource_limits.rs", "thread::sleep("),
 ];
 
-/// Crates without clocks, threads, files or sockets, whose order must be the same everywhere.
+/// Crates without clocks, threads, files or sockets, whose iteration order must be deterministic.
 const PURE: &[&str] = &["types", "protocol", "metadata", "replica", "coordinator"];
 
-/// Crates where a wrong state that goes on costs records.
+/// Crates that must assert their invariants, because running on with bad state can lose records.
 const ASSERTING: &[&str] = &["metadata", "replica", "coordinator", "journal", "wal", "raft"];
 
 const ASSERTIONS_PER_THOUSAND_LINES: usize = 5;
-/// A crate that is only begun has nothing to assert yet.
+/// Crates with fewer lines than this are exempt from the assertion rule.
 const ASSERTING_LINES_MIN: usize = 100;
 const LINES_BEFORE_TESTS_MAX: usize = 800;
 const COLUMNS_MAX: usize = 100;
 
-/// Below these lie the folders of one user on somebody's machine.
+/// Prefixes of home directories. A path below them is specific to one machine.
 const MACHINE_PATHS: &[&str] = &["/home/", "/root/", "/Users/"];
 
 /// A file of the project: its path below the root, and its text.
@@ -56,7 +57,7 @@ pub struct Source {
     pub text: String,
 }
 
-/// Whether the walk goes into a folder.
+/// Whether the directory walk enters a folder.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Visit {
     Enter,
@@ -72,7 +73,7 @@ impl Source {
         self.path.extension().is_some_and(|extension| extension == "rs")
     }
 
-    /// The crate's short name, for `crates/<name>/..`.
+    /// Returns the crate's short name for a file in `crates/<name>/`.
     fn crate_name(&self) -> Option<&str> {
         self.path.strip_prefix("crates").ok()?.iter().next()?.to_str()
     }
@@ -86,7 +87,8 @@ impl Source {
             || stem.ends_with("_test")
     }
 
-    /// The lines that are part of the product: none in a test, all before `mod tests` elsewhere.
+    /// Returns the non-test lines: none for a test file, otherwise all lines before the inline test
+    /// module.
     fn product_lines(&self) -> Vec<&str> {
         let lines: Vec<&str> = self.text.lines().collect();
         if self.is_test() {
@@ -101,7 +103,7 @@ impl Source {
     }
 }
 
-/// Every text file below `root` that a person wrote.
+/// Reads every text file below `root`, except in generated folders.
 pub fn read(root: &Path) -> Vec<Source> {
     let mut files = Vec::new();
     walk(root, root, &mut files);
@@ -117,7 +119,7 @@ fn walk(root: &Path, dir: &Path, files: &mut Vec<Source>) {
                 walk(root, &path, files);
             }
         } else if name == ".git" {
-            // In a linked work tree this is a file that says where the repository lies.
+            // In a linked Git worktree, `.git` is a file that holds the repository's path.
         } else if let Ok(text) = fs::read_to_string(&path) {
             let path = path.strip_prefix(root).expect("a file below the root").to_owned();
             files.push(Source { path, text });
@@ -125,7 +127,7 @@ fn walk(root: &Path, dir: &Path, files: &mut Vec<Source>) {
     }
 }
 
-/// Folders that tools make, not people, are skipped.
+/// Decides whether to enter a folder. Folders that tools generate are skipped.
 pub fn visit(folder: &str) -> Visit {
     match folder {
         "target" | ".git" | ".work" | "tidelog-data" | "__pycache__" => Visit::Skip,
@@ -133,7 +135,7 @@ pub fn visit(folder: &str) -> Visit {
     }
 }
 
-/// One sentence for each broken rule.
+/// Returns one message for each rule violation.
 pub fn check(files: &[Source]) -> Vec<String> {
     let mut problems = Vec::new();
     for file in files {
@@ -146,41 +148,46 @@ pub fn check(files: &[Source]) -> Vec<String> {
 }
 
 fn check_text(file: &Source, problems: &mut Vec<String>) {
-    // This file names the paths it forbids.
+    // Skip the checker and its tests, which contain the forbidden paths.
     if file.path.ends_with("tidy/sources.rs") || file.path.ends_with("tests/tidy.rs") {
         return;
     }
     for (number, line) in numbered(&file.text) {
-        // A link has a path too, and a container's own paths are not somebody's machine.
+        // Ignore lines with a URL, whose path may look like a home directory.
         let named = MACHINE_PATHS.iter().find(|path| line.contains(*path));
         if let Some(path) = named.filter(|_| !line.contains("://")) {
-            let at = file.path.display();
-            problems.push(format!("{at}:{number}: {path} is a path of one machine"));
+            let file_path = file.path.display();
+            problems.push(format!("{file_path}:{number}: {path} is a path of one machine"));
         }
     }
 }
 
 fn check_rust(file: &Source, problems: &mut Vec<String>) {
-    let at = file.path.display();
+    let file_path = file.path.display();
     if !file.text.starts_with("//! ") {
-        problems.push(format!("{at}: no module sentence"));
+        problems.push(format!("{file_path}: no module sentence"));
     }
     let lines = file.product_lines();
     if lines.len() > LINES_BEFORE_TESTS_MAX {
-        problems.push(format!("{at}: {} lines, over {LINES_BEFORE_TESTS_MAX} lines", lines.len()));
+        problems.push(format!(
+            "{file_path}: {} lines, over {LINES_BEFORE_TESTS_MAX} lines",
+            lines.len()
+        ));
     }
     for (number, line) in numbered(&file.text) {
-        check_line(line, &mut |problem| problems.push(format!("{at}:{number}: {problem}")));
+        check_line(line, &mut |problem| problems.push(format!("{file_path}:{number}: {problem}")));
     }
     let pure = file.crate_name().is_some_and(|name| PURE.contains(&name));
     for (number, line) in (1..).zip(lines).filter(|(_, line)| !is_comment(line)) {
         let allowed =
             ALLOWED.iter().any(|(below, word)| file.path.starts_with(below) && line.contains(word));
         for (_, why) in BANNED.iter().filter(|(banned, _)| !allowed && line.contains(banned)) {
-            problems.push(format!("{at}:{number}: {why}"));
+            problems.push(format!("{file_path}:{number}: {why}"));
         }
         if pure && (line.contains("HashMap") || line.contains("HashSet")) {
-            problems.push(format!("{at}:{number}: HashMap in a pure crate: its order is random"));
+            problems.push(format!(
+                "{file_path}:{number}: HashMap in a pure crate: its order is random"
+            ));
         }
     }
 }
@@ -190,7 +197,7 @@ fn check_line(line: &str, problem: &mut dyn FnMut(String)) {
         problem(format!("over {COLUMNS_MAX} columns"));
     }
     for (synonym, word) in SYNONYMS.iter().filter(|(synonym, _)| line.contains(synonym)) {
-        // The list of synonyms is the one place that names them.
+        // Skip the entries of `SYNONYMS` itself, which must spell out the banned names.
         if !line.trim_start().starts_with("(\"") {
             problem(format!("{synonym} is {word} here"));
         }
@@ -201,7 +208,7 @@ fn check_line(line: &str, problem: &mut dyn FnMut(String)) {
     }
 }
 
-/// Crates of `ASSERTING` with too few assertions outside tests.
+/// Returns one message for each crate in `ASSERTING` with too few assertions outside tests.
 pub fn check_assertions(files: &[Source]) -> Vec<String> {
     let mut counted: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     for file in files.iter().filter(|file| file.is_rust()) {

@@ -1,4 +1,5 @@
-//! A broker that keeps nothing, to measure sockets alone: `mock_broker PORT [SYNC_MICROSECONDS]`.
+//! A mock broker that stores no records, for measuring network cost alone: `mock_broker PORT
+//! [SYNC_MICROSECONDS]`.
 
 #[path = "../tests/bench/mock/mod.rs"]
 #[allow(dead_code, reason = "shared with the tests")]

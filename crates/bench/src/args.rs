@@ -1,4 +1,4 @@
-//! What can be asked on the command line.
+//! The command-line arguments of `tidelog bench`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -8,25 +8,25 @@ use serde::{Serialize, Serializer};
 use tidelog_types::Compression;
 
 use crate::{
-    report::{compare::CompareArgs, show::ReportArgs},
+    concurrency_sweep::SweepArgs,
+    report::{compare_command::CompareArgs, report_command::ReportArgs},
     run::RunArgs,
-    sweep::SweepArgs,
     verify::VerifyArgs,
 };
 
-/// What to do to a broker.
+/// Benchmarks or verifies a broker.
 #[derive(Debug, Clone, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct BenchArgs {
-    /// Something other than one load.
+    /// The subcommand, if any.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// One load, where no command is given.
+    /// The arguments of a single benchmark run, used if no subcommand is given.
     #[command(flatten)]
     pub run: RunArgs,
 }
 
-/// What is not one load.
+/// The subcommands of `tidelog bench`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Command {
     /// Repeat a load with a rising number of client loops, each time on a new topic.
@@ -39,10 +39,10 @@ pub enum Command {
     Compare(CompareArgs),
 }
 
-/// Partitions of a topic that is created, unless said.
+/// The partition count of a newly created topic, unless `--partitions` is given.
 pub(crate) const PARTITIONS: i32 = 4;
 
-/// A load, but for how many client loops it has.
+/// The workload options, except for the number of client loops.
 #[derive(Debug, Clone, Args, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct LoadArgs {
@@ -62,7 +62,7 @@ pub struct LoadArgs {
     /// What the client loops do.
     #[arg(long, value_enum, default_value_t = Mode::Produce)]
     pub mode: Mode,
-    /// Whose client loads the broker.
+    /// The client implementation that generates the load.
     #[cfg(feature = "rdkafka")]
     #[arg(long, value_enum, default_value_t = ClientArg::Own)]
     #[serde(skip_serializing_if = "ClientArg::is_own")]
@@ -136,7 +136,7 @@ pub struct LoadArgs {
     pub threads: usize,
 }
 
-/// The broker's side of a load.
+/// Options for monitoring the broker during a run.
 #[derive(Debug, Clone, Default, Args)]
 pub struct BrokerArgs {
     /// The broker's process on this machine, whose CPU time, memory and writes are reported.
@@ -148,7 +148,7 @@ pub struct BrokerArgs {
     pub metrics: Option<String>,
 }
 
-/// What is shown and written.
+/// Options for progress output and report files.
 #[derive(Debug, Clone, Default, Args)]
 pub struct OutputArgs {
     /// Write the report to this file as JSON.
@@ -169,13 +169,13 @@ pub struct OutputArgs {
 }
 
 impl OutputArgs {
-    /// Where to write, if anywhere.
+    /// Returns the optional paths of the JSON, HTML and SVG output files.
     pub(crate) fn files(&self) -> [&Option<PathBuf>; 3] {
         [&self.report, &self.html, &self.svg]
     }
 }
 
-/// What the client loops do.
+/// The kind of workload that the client loops run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
@@ -185,30 +185,30 @@ pub enum Mode {
     Consume,
     /// Send record batches while consumers read them.
     ProduceConsume,
-    /// The same; also measure when a consumer has each batch.
+    /// Send and read record batches; also measure when a consumer receives each batch.
     RoundTrip,
     /// Ask for the topic's leaders.
     Metadata,
 }
 
 impl Mode {
-    /// Whether records are written.
+    /// Returns whether this mode produces records.
     pub(crate) fn writes(self) -> bool {
         matches!(self, Mode::Produce | Mode::ProduceConsume | Mode::RoundTrip)
     }
 
-    /// Whether consumers read what producers write meanwhile.
-    pub(crate) fn reads_along(self) -> bool {
+    /// Returns whether consumers tail the topic while producers write to it.
+    pub(crate) fn consumes_concurrently(self) -> bool {
         matches!(self, Mode::ProduceConsume | Mode::RoundTrip)
     }
 }
 
-/// Whose client loads the broker.
+/// The client implementation that generates the load.
 #[cfg(feature = "rdkafka")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientArg {
-    /// The load tool's own.
+    /// The load tool's built-in client.
     Own,
     /// librdkafka, as a cross-check; it only produces.
     Rdkafka,
@@ -225,13 +225,13 @@ pub enum AcksArg {
     #[value(name = "1")]
     #[serde(rename = "1")]
     Leader,
-    /// Nobody: a request counts once the kernel has it.
+    /// No acknowledgement: a request counts once it is written to the socket.
     #[value(name = "0")]
     #[serde(rename = "0")]
     None,
 }
 
-/// How keys are drawn.
+/// The distribution of record keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum KeyDistribution {
@@ -256,20 +256,21 @@ pub enum CompressionArg {
 }
 
 impl LoadArgs {
-    /// What is not measured. A topic that is read once may be at its end by then.
+    /// Returns the warm-up time. It is zero if the topic is read only once, because the warm-up
+    /// could consume the whole topic.
     pub(crate) fn warmup(&self) -> Duration {
         if self.reads_once() { Duration::ZERO } else { self.warmup }
     }
 
-    /// Whether the load ends with the topic.
+    /// Returns whether the run ends when consumers reach the end of the topic.
     pub(crate) fn reads_once(&self) -> bool {
         self.mode == Mode::Consume && !self.repeat
     }
 
-    /// Refuses what no load can be.
+    /// Rejects invalid or conflicting options.
     ///
     /// # Errors
-    /// Names the flag, and says what would do.
+    /// The error names the flag and the values that it accepts.
     pub(crate) fn check(&self, concurrency: usize) -> Result<()> {
         let positive = [
             ("--concurrency", concurrency),
@@ -288,8 +289,8 @@ impl LoadArgs {
             self.connections(concurrency),
         );
         if let Some(rate) = self.rate {
-            let lawful = rate.is_finite() && rate > 0.0;
-            ensure!(lawful, "--rate {rate}: expected requests a second, more than 0");
+            let is_valid = rate.is_finite() && rate > 0.0;
+            ensure!(is_valid, "--rate {rate}: expected requests a second, more than 0");
         }
         ensure!(self.key_range > 0, "--key-range 0: at least 1 is needed");
         ensure!(
@@ -315,14 +316,14 @@ impl LoadArgs {
 
 #[cfg(feature = "rdkafka")]
 impl ClientArg {
-    /// Reports that say nothing of the client are of this one.
+    /// Returns whether this is the built-in client, which is implied if a report names no client.
     pub(crate) fn is_own(&self) -> bool {
         *self == ClientArg::Own
     }
 }
 
 impl AcksArg {
-    /// As the wire carries it.
+    /// Returns the value of the `acks` field in a Produce request.
     #[must_use]
     pub fn wire(self) -> i16 {
         match self {
@@ -334,7 +335,7 @@ impl AcksArg {
 }
 
 impl CompressionArg {
-    /// As a batch's attributes carry it.
+    /// Returns the codec to set in a batch's attributes.
     #[must_use]
     pub fn codec(self) -> Compression {
         match self {

@@ -9,18 +9,18 @@
 //! `client`.
 
 mod args;
+mod concurrency_sweep;
+mod durability_probe;
 mod load;
 mod measure;
-mod output;
-mod progress;
+mod progress_display;
 pub mod report;
+mod report_output;
 mod run;
-mod storage;
-mod sweep;
 pub mod verify;
 
-use tidelog_client::{requests, stop};
+use tidelog_client::{requests, shutdown_signal};
 
 pub use args::{BenchArgs, BrokerArgs, Command, LoadArgs, OutputArgs};
+pub use concurrency_sweep::{SweepArgs, measure as measure_sweep};
 pub use run::{RunArgs, measure, run};
-pub use sweep::{SweepArgs, measure as measure_sweep};

@@ -1,11 +1,11 @@
-//! The load driver as a program of its own.
+//! The entry point of the standalone load generator binary.
 
 use std::process::ExitCode;
 
 use clap::Parser;
 use tidelog_bench::{BenchArgs, run};
 
-/// Loads a Kafka-compatible broker and says what it held.
+/// Benchmarks a Kafka-compatible broker and reports its throughput and latency.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Cli {

@@ -1,4 +1,4 @@
-//! Runs loads, one concurrency after the other, and reports what they came to.
+//! Dispatches the `bench` subcommands, runs a workload at each concurrency, and builds the report.
 
 use std::{
     collections::BTreeMap,
@@ -15,54 +15,56 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::{
     args::{BenchArgs, BrokerArgs, Command, LoadArgs, OutputArgs, PARTITIONS},
-    load,
-    measure::machine,
-    output,
-    progress::Progress,
-    report::{Report, Run, SCHEMA, compare, show},
-    stop, sweep, verify,
+    concurrency_sweep, load,
+    measure::machine_info,
+    progress_display::Progress,
+    report::{Report, Run, SCHEMA, compare_command, report_command},
+    report_output, shutdown_signal, verify,
 };
 
-/// What the topic had is told under its name, whatever was asked for.
+/// The report setting that holds the topic's actual partition count, regardless of the flag's
+/// value.
 const PARTITIONS_FLAG: &str = "partitions";
 
-/// One load.
+/// The arguments of a single benchmark run.
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
-    /// Independent client loops. Each goes through the partitions by itself.
+    /// Independent client loops. Each cycles through the partitions on its own.
     #[arg(long, default_value_t = 1, value_parser = parse_concurrency)]
     pub concurrency: usize,
-    /// What they do.
+    /// The workload options.
     #[command(flatten)]
     pub load: LoadArgs,
-    /// The broker's side.
+    /// Options for monitoring the broker.
     #[command(flatten)]
     pub broker: BrokerArgs,
-    /// What is shown and written.
+    /// Options for progress output and report files.
     #[command(flatten)]
     pub output: OutputArgs,
 }
 
-/// Does what the command line asks. The exit code is 0 only if every request was answered without
-/// an error and everything adds up.
+/// Runs the command given on the command line. The exit code is 0 only if every request succeeded
+/// and no inconsistency was found.
 ///
 /// # Errors
-/// When the load could not be run at all.
+/// When the workload could not be run at all.
 pub fn run(args: BenchArgs) -> Result<ExitCode> {
     if !matches!(args.command, Some(Command::Report(_) | Command::Compare(_))) {
-        // Nobody may be reading any more.
-        stop::listen(|| drop(writeln!(io::stderr(), "stopping; once more ends it at once")))?;
+        // Ignore write errors: standard error may already be closed.
+        shutdown_signal::listen(|| {
+            drop(writeln!(io::stderr(), "stopping; once more ends it at once"))
+        })?;
     }
     match args.command {
-        Some(Command::Sweep(sweep)) => sweep::run(&sweep),
+        Some(Command::Sweep(sweep)) => concurrency_sweep::run(&sweep),
         Some(Command::Verify(args)) => verify::run(*args),
-        Some(Command::Report(args)) => show::run(&args),
-        Some(Command::Compare(args)) => compare::run(&args),
-        None => output::finish(&measure(&args.run)?, &args.run.output),
+        Some(Command::Report(args)) => report_command::run(&args),
+        Some(Command::Compare(args)) => compare_command::run(&args),
+        None => report_output::finish(&measure(&args.run)?, &args.run.output),
     }
 }
 
-/// Runs one load and says what came of it.
+/// Runs one workload and returns its report.
 ///
 /// # Errors
 /// When the load could not be run at all.
@@ -71,11 +73,11 @@ pub fn measure(args: &RunArgs) -> Result<Report> {
     measure_steps(&args.load, &args.broker, &args.output, &[args.concurrency], topic)
 }
 
-/// Runs a load at one concurrency after the other, each on its topic.
+/// Runs a workload at each concurrency in turn, on the topic that `topic` names for that step.
 ///
 /// # Errors
-/// When the first could not be run at all. Where a later one could not, that is a problem of its
-/// run, and the last.
+/// When the first step could not be run. If a later step cannot be run, the failure is recorded as
+/// a problem of that run, and no further steps run.
 pub(crate) fn measure_steps(
     load: &LoadArgs,
     broker: &BrokerArgs,
@@ -85,24 +87,24 @@ pub(crate) fn measure_steps(
 ) -> Result<Report> {
     raise_open_files();
     steps.iter().try_for_each(|concurrency| load.check(*concurrency))?;
-    output::check(&output.files())?;
+    report_output::check(&output.files())?;
     let features = runtime()?.block_on(load::topic::features(&load.bootstrap_servers))?;
     let started_ms = now_ms();
     let (mut runs, mut storage) = (Vec::new(), None);
     for &concurrency in steps {
         let progress = Progress::new(output, load, concurrency);
         match load::measure(load, concurrency, &topic(concurrency), broker, progress) {
-            Ok((run, kept)) => {
+            Ok((run, run_storage)) => {
                 runs.push(run);
-                storage.get_or_insert(kept);
+                storage.get_or_insert(run_storage);
             }
             Err(error) if runs.is_empty() => return Err(error),
             Err(error) => {
-                runs.push(never_run(concurrency, &error));
+                runs.push(failed_run(concurrency, &error));
                 break;
             }
         }
-        if stop::is_asked() {
+        if shutdown_signal::is_requested() {
             break;
         }
     }
@@ -117,14 +119,15 @@ pub(crate) fn measure_steps(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         started_ms,
         settings,
-        machine: machine::this(),
+        machine: machine_info::describe(),
         features,
         runs,
     })
 }
 
-/// What the steps before it came to is worth more than the error alone.
-fn never_run(concurrency: usize, error: &anyhow::Error) -> Run {
+/// Builds a placeholder for a step that could not be run, so that the earlier steps' results are
+/// still reported.
+fn failed_run(concurrency: usize, error: &anyhow::Error) -> Run {
     Run {
         concurrency: u32::try_from(concurrency).unwrap_or(u32::MAX),
         problems: vec![format!("the sweep ended here: {error:#}")],
@@ -132,7 +135,7 @@ fn never_run(concurrency: usize, error: &anyhow::Error) -> Run {
     }
 }
 
-/// Refuses several numbers with a word about who takes them.
+/// Parses a single concurrency. Rejects a list, with a hint to use `sweep`.
 fn parse_concurrency(text: &str) -> Result<usize, String> {
     if text.contains(',') {
         return Err(format!("one load has one; `sweep --concurrency {text}` tries each"));
@@ -140,19 +143,19 @@ fn parse_concurrency(text: &str) -> Result<usize, String> {
     text.parse().map_err(|_| "expected a whole number".to_owned())
 }
 
-/// What a load's settings are where the command line says nothing.
-pub(crate) fn usual_settings() -> BTreeMap<String, String> {
+/// Returns the default workload settings.
+pub(crate) fn default_settings() -> BTreeMap<String, String> {
     #[derive(Parser)]
-    struct Nothing {
+    struct Defaults {
         #[command(flatten)]
         load: LoadArgs,
     }
-    let mut settings = settings(&Nothing::parse_from(["bench"]).load);
+    let mut settings = settings(&Defaults::parse_from(["bench"]).load);
     settings.insert(PARTITIONS_FLAG.to_owned(), PARTITIONS.to_string());
     settings
 }
 
-/// The load's flags with their values, as the command line would give them.
+/// Returns the workload's flags and their values, in command-line form.
 fn settings(load: &LoadArgs) -> BTreeMap<String, String> {
     let text = |value: &Value| match value {
         Value::Null => None,

@@ -41,8 +41,8 @@ pub use api::{
 };
 pub use common::{clock::SystemClock, random_uuid};
 pub use config::NodeSettings;
-pub use lifecycle::{Joining, startup_signal::MetadataLoopError};
-pub use metadata::metadata_loop::OnSettings;
+pub use lifecycle::{ClusterParts, startup_signal::MetadataLoopError};
+pub use metadata::metadata_loop::ReconfigureCallback;
 pub use metrics::BrokerMetrics;
 pub use partition::damaged_partitions::{DamagedPartitions, PartitionNames};
 pub use startup::{BrokerParts, StartError, metadata_events, stepped::SteppedBroker};

@@ -1,4 +1,4 @@
-//! What the broker counts. Every child is resolved once, never per request.
+//! The broker's metrics. Labelled metrics are resolved once, never per request.
 
 pub(crate) mod coordinator;
 pub(crate) mod groups;
@@ -19,13 +19,13 @@ use tidelog_types::ErrorCode;
 
 use self::groups::GroupMetrics;
 
-/// Upper bounds of request durations, in seconds.
+/// Histogram buckets for request durations, in seconds.
 const SECONDS: &[f64] = &[
     0.000_01, 0.000_03, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.025, 0.05,
     0.1, 0.25, 0.5, 1.0, 2.5, 10.0,
 ];
 
-/// How long `tidelog status` reports an election with loss.
+/// How long `tidelog status` reports an election that may have lost records.
 const UNCLEAN_ELECTION_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
 
 /// The broker's metrics.
@@ -33,24 +33,24 @@ const UNCLEAN_ELECTION_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
 pub struct BrokerMetrics {
     apis: Vec<ApiMetrics>,
     last_unclean_election: Mutex<Option<Instant>>,
-    /// What producers send.
+    /// The metrics of Produce requests.
     pub produce: ProduceMetrics,
-    /// What consumers fetch.
+    /// The metrics of Fetch requests.
     pub fetch: FetchMetrics,
-    /// What this broker hosts.
+    /// The metrics of topics, partitions and logs.
     pub logs: LogMetrics,
-    /// What brokers copy from each other.
+    /// The metrics of replication between brokers.
     pub replication: ReplicationMetrics,
-    /// Whether this broker is the metadata leader.
+    /// Whether this broker is the active controller.
     pub is_controller: IntGauge,
-    /// How far this node's clock is ahead of the time that it trusts.
+    /// The number of seconds by which this node's clock is ahead of the trusted time.
     pub clock_skew_seconds: IntGauge,
-    /// The group coordinator's.
+    /// The metrics of the group coordinator.
     pub coordinator: Arc<GroupMetrics>,
 }
 
 metrics_table! {
-    /// What producers send.
+    /// The metrics of Produce requests.
     pub struct ProduceMetrics {
         /// Bytes of record batches that producers wrote.
         pub bytes: IntCounter = counter("tidelog_produce_bytes_total");
@@ -64,12 +64,12 @@ metrics_table! {
 }
 
 metrics_table! {
-    /// What consumers fetch.
+    /// The metrics of Fetch requests.
     pub struct FetchMetrics {
         /// Bytes of record batches sent to consumers.
         pub bytes: IntCounter = counter("tidelog_fetch_bytes_total");
         /// Partitions that fetch requests checked. Fetch sessions save most of this work.
-        pub looks: IntCounter = counter("tidelog_fetch_partition_looks_total");
+        pub partition_reads: IntCounter = counter("tidelog_fetch_partition_looks_total");
         /// Open fetch sessions.
         pub sessions: IntGauge = gauge("tidelog_fetch_sessions");
         /// Partitions in all fetch sessions together.
@@ -80,7 +80,7 @@ metrics_table! {
 }
 
 metrics_table! {
-    /// Topics, partitions and their logs.
+    /// The metrics of topics, partitions and logs.
     pub struct LogMetrics {
         /// Partitions that this node leads.
         pub partitions: IntGauge = gauge("tidelog_partitions");
@@ -103,7 +103,7 @@ metrics_table! {
 }
 
 metrics_table! {
-    /// Records on their way between brokers.
+    /// The metrics of replication between brokers.
     pub struct ReplicationMetrics {
         /// Bytes of records that this node copied from the leaders of its replicas.
         pub bytes_in: IntCounter = counter("tidelog_replication_bytes_in_total");
@@ -130,7 +130,7 @@ pub struct ApiMetrics {
     request_bytes: IntCounter,
     response_bytes: IntCounter,
     duration: Histogram,
-    /// A histogram for each phase, once there is something to count.
+    /// One histogram per request phase, created on first use.
     phases: OnceLock<[Histogram; Phase::ALL.len()]>,
     all_phases: HistogramVec,
     errors: Vec<OnceLock<IntCounter>>,
@@ -166,7 +166,7 @@ impl BrokerMetrics {
         *lock(&self.last_unclean_election) = Some(Instant::now());
     }
 
-    /// Whether this broker has held such an election in the last hour.
+    /// Returns whether this broker has held an unclean election in the last hour.
     pub(crate) fn has_recent_unclean_election(&self) -> bool {
         let last = *lock(&self.last_unclean_election);
         last.is_some_and(|at| at.elapsed() < UNCLEAN_ELECTION_REPORTED_FOR)
@@ -180,13 +180,13 @@ impl BrokerMetrics {
 }
 
 impl ApiMetrics {
-    /// Counts a request of so many bytes.
+    /// Counts the bytes of a request.
     pub fn received(&self, bytes: usize) {
         self.request_bytes.inc_by(bytes as u64);
     }
 
-    /// Counts an answer of so many bytes that took so long.
-    pub fn answered(&self, bytes: usize, duration: Duration) {
+    /// Counts a completed request, with its response size and duration.
+    pub fn responded(&self, bytes: usize, duration: Duration) {
         self.requests.inc();
         self.response_bytes.inc_by(bytes as u64);
         self.duration.observe(duration.as_secs_f64());
@@ -199,13 +199,13 @@ impl ApiMetrics {
         phases[phase as usize].observe(time.as_secs_f64());
     }
 
-    /// Counts an error in an answer; one answer may hold several.
+    /// Counts an error code in a response. One response may contain several.
     pub fn error(&self, code: ErrorCode) {
         if code == ErrorCode::None {
             return;
         }
-        let place = ErrorCode::ALL.iter().position(|known| *known == code).expect("a known code");
-        let counter = self.errors[place]
+        let index = ErrorCode::ALL.iter().position(|known| *known == code).expect("a known code");
+        let counter = self.errors[index]
             .get_or_init(|| self.errors_by_code.with_label_values(&[code.name().as_str()]));
         counter.inc();
     }
@@ -217,7 +217,8 @@ fn register_apis(registry: &Registry) -> Result<Vec<ApiMetrics>, prometheus::Err
     let errors = Opts::new("tidelog_request_errors_total", help);
     let mut apis = Vec::with_capacity(TABLE.len());
     for api in TABLE {
-        // One vector an API, told apart by a constant label: its children are found by code alone.
+        // Each API has its own vector with a constant `api` label, so a counter is looked up by
+        // error code alone.
         let errors = errors.clone().const_label("api", api.name);
         apis.push(ApiMetrics {
             name: api.name,
@@ -228,14 +229,14 @@ fn register_apis(registry: &Registry) -> Result<Vec<ApiMetrics>, prometheus::Err
             phases: OnceLock::new(),
             all_phases: all.phases.clone(),
             errors: ErrorCode::ALL.iter().map(|_| OnceLock::new()).collect(),
-            errors_by_code: keep(registry, IntCounterVec::new(errors, &["error"])?)?,
+            errors_by_code: register_metric(registry, IntCounterVec::new(errors, &["error"])?)?,
         });
     }
     Ok(apis)
 }
 
 metrics_table! {
-    /// What is told apart by API.
+    /// The metric vectors that are labelled by API.
     struct AllApis {
         /// Requests answered.
         requests: IntCounterVec = counters("tidelog_requests_total", &["api"]);
@@ -252,11 +253,11 @@ metrics_table! {
 }
 
 fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
-    keep(registry, IntCounter::new(name, help)?)
+    register_metric(registry, IntCounter::new(name, help)?)
 }
 
 fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
-    keep(registry, IntGauge::new(name, help)?)
+    register_metric(registry, IntGauge::new(name, help)?)
 }
 
 fn counters(
@@ -265,7 +266,7 @@ fn counters(
     help: &str,
     labels: &[&str],
 ) -> Result<IntCounterVec, prometheus::Error> {
-    keep(registry, IntCounterVec::new(Opts::new(name, help), labels)?)
+    register_metric(registry, IntCounterVec::new(Opts::new(name, help), labels)?)
 }
 
 fn gauges(
@@ -274,7 +275,7 @@ fn gauges(
     help: &str,
     labels: &[&str],
 ) -> Result<IntGaugeVec, prometheus::Error> {
-    keep(registry, IntGaugeVec::new(Opts::new(name, help), labels)?)
+    register_metric(registry, IntGaugeVec::new(Opts::new(name, help), labels)?)
 }
 
 fn durations(
@@ -284,10 +285,10 @@ fn durations(
     labels: &[&str],
 ) -> Result<HistogramVec, prometheus::Error> {
     let opts = HistogramOpts::new(name, help).buckets(SECONDS.to_vec());
-    keep(registry, HistogramVec::new(opts, labels)?)
+    register_metric(registry, HistogramVec::new(opts, labels)?)
 }
 
-fn keep<M>(registry: &Registry, metric: M) -> Result<M, prometheus::Error>
+fn register_metric<M>(registry: &Registry, metric: M) -> Result<M, prometheus::Error>
 where
     M: prometheus::core::Collector + Clone + 'static,
 {

@@ -16,7 +16,7 @@ use tidelog_metadata::{
     BrokerSetting, ControllerConfig, MetadataImage, RegisterBrokerRequest,
     control::features::supported_features,
 };
-use tidelog_raft::{Event, RaftHandle};
+use tidelog_raft::{RaftEvent, RaftHandle};
 use tidelog_types::{BrokerId, Clock, TopicIdPartition, property::Property};
 use tidelog_wal::{RecoveredPartition, Wal};
 
@@ -27,21 +27,21 @@ use crate::{
         peer_service::ClusterService,
         recompressor::Recompressor,
         record_walker::RecordWalker,
-        unsupported_features::Absent,
+        unsupported_features::UnsupportedFeatureLog,
     },
     common::clock::ClusterClock,
     config::{BrokerSettings, NodeSettings, listeners::Listeners, topic_config::topic_defaults},
     coordinator::group::GroupCoordinator,
     lifecycle::{
-        self, BrokerRequest, Cluster, Joining, Registering,
-        startup_signal::{MetadataLoopError, Starter},
+        self, BrokerRequest, Cluster, ClusterParts, LifecycleManager,
+        startup_signal::{MetadataLoopError, StartupSignal},
     },
     metadata::{
         controller_handle::{COMMANDS_MAX, ControllerHandle},
         coordinator_mailbox::CoordinatorMailbox,
         metadata_loop::{
-            Hosted, Members, MembersConfig, MetadataLoop, OnSettings, Publisher, Publishing,
-            run_metadata_loop,
+            Members, MembersConfig, MetadataLoop, PublishMode, Publisher, PublisherParts,
+            ReconfigureCallback, run_metadata_loop,
         },
     },
     metrics::BrokerMetrics,
@@ -50,75 +50,76 @@ use crate::{
         replica_manager::ReplicaManager,
         retention::{Retention, RetentionTimer},
     },
-    replication::Surroundings,
+    replication::ReplicationContext,
 };
 
-/// Metadata events that may wait to be applied.
+/// Capacity of the queue of metadata events that wait to be applied.
 const METADATA_EVENTS_MAX: usize = 1024;
 
-/// What a broker is made of.
+/// The components and settings that a broker is started with.
 pub struct BrokerParts {
-    /// What the operator set.
+    /// The node's static configuration.
     pub settings: NodeSettings,
-    /// Who it is.
+    /// The broker's ids and endpoints.
     pub identity: BrokerIdentity,
-    /// The log of its data directory.
+    /// The WAL of the data directory.
     pub wal: Wal,
-    /// What that log holds.
+    /// The partitions that WAL recovery found.
     pub recovered: Vec<RecoveredPartition>,
-    /// The metadata log.
+    /// The handle to the Raft metadata log.
     pub raft: RaftHandle,
-    /// What the metadata log says.
-    pub raft_events: Receiver<Event>,
-    /// The cluster; `None` where there are no other nodes and will be none.
-    pub joining: Option<Joining>,
-    /// Time.
+    /// The events that the Raft node emits.
+    pub raft_events: Receiver<RaftEvent>,
+    /// The parts needed to join a cluster. `None` on a standalone node.
+    pub cluster: Option<ClusterParts>,
+    /// The machine's clock.
     pub clock: Arc<dyn Clock>,
-    /// Metrics.
+    /// The broker's metrics.
     pub metrics: BrokerMetrics,
-    /// Whoever else heeds settings that were changed.
-    pub on_settings: OnSettings,
+    /// The callback for dynamic configuration changes.
+    pub on_reconfigure: ReconfigureCallback,
 }
 
-/// Why a broker did not start.
+/// The reason why a broker failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Its metadata cannot be followed.
+    /// The metadata loop failed.
     #[error(transparent)]
     Metadata(#[from] MetadataLoopError),
-    /// The system gave no thread.
+    /// A thread could not be spawned.
     #[error("the system gives no thread")]
     Thread(#[source] io::Error),
 }
 
 impl Broker {
-    /// Starts the metadata thread and waits until this broker is registered and leads its
-    /// partitions in leader epochs of its own: only then may it be served. In a cluster that takes
-    /// as long as it takes to find a metadata leader.
+    /// Starts the metadata thread, and waits until this broker is registered and leads its
+    /// partitions in new leader epochs. Only then may it serve requests. In a cluster, this blocks
+    /// until an active controller is found.
     ///
     /// # Errors
-    /// As [`StartError`] says.
+    /// See [`StartError`].
     pub fn start(parts: BrokerParts) -> Result<Arc<Broker>, StartError> {
         let walker = RecordWalker::start().map_err(StartError::Thread)?;
         let recompressor = Recompressor::start().map_err(StartError::Thread)?;
         let BrokerParts { settings, identity, wal, raft, .. } = &parts;
         let (settings, identity) = (settings.clone(), identity.clone());
         let (wal, raft) = (wal.clone(), raft.clone());
-        let (followed, service, thread) = follow(parts)?;
-        let Followed { image, replicas, metrics, news, controller, clock, cluster } = followed;
+        let (shared, service, thread) = start_metadata_thread(parts)?;
+        let SharedState { image, replicas, metrics, groups_mailbox, controller, clock, cluster } =
+            shared;
         let background = Background::start(
             &settings.broker,
             &wal,
             &replicas,
             &clock,
             &metrics,
-            news,
+            groups_mailbox,
             cluster.clone(),
         );
         let Background { groups, retention, compaction } =
             background.map_err(StartError::Thread)?;
-        let (told, counts) = (Arc::clone(&clock), Arc::clone(&metrics));
-        let fetch_sessions = FetchSessions::new(&settings.broker, told, counts);
+        let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
+        let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
         let broker = Arc::new(Broker {
             settings,
             identity,
@@ -130,7 +131,7 @@ impl Broker {
             replication: service.as_ref().and_then(ClusterService::replication).cloned(),
             clock,
             metrics,
-            absent: Absent::default(),
+            unsupported: UnsupportedFeatureLog::default(),
             walker,
             raft,
             fetch_sessions,
@@ -148,13 +149,14 @@ impl Broker {
     }
 }
 
-/// The queue from a Raft node to [`BrokerParts::raft_events`]. When it is full the node waits.
+/// Creates the queue from the Raft node to [`BrokerParts::raft_events`]. The Raft node blocks while
+/// it is full.
 #[must_use]
-pub fn metadata_events() -> (Sender<Event>, Receiver<Event>) {
+pub fn metadata_events() -> (Sender<RaftEvent>, Receiver<RaftEvent>) {
     bounded(METADATA_EVENTS_MAX)
 }
 
-/// What goes on beside the requests.
+/// The broker's background threads.
 struct Background {
     groups: GroupCoordinator,
     retention: RetentionTimer,
@@ -168,13 +170,19 @@ impl Background {
         replicas: &Arc<ReplicaManager>,
         clock: &Arc<dyn Clock>,
         metrics: &Arc<BrokerMetrics>,
-        news: Arc<CoordinatorMailbox>,
+        groups_mailbox: Arc<CoordinatorMailbox>,
         cluster: Option<Arc<Cluster>>,
     ) -> io::Result<Background> {
         let (replicas, clock) = (Arc::clone(replicas), Arc::clone(clock));
         let hosted = (Arc::clone(&replicas), wal.clone(), Arc::clone(&clock));
         let groups = GroupCoordinator::start(
-            settings, news, hosted.0, hosted.1, hosted.2, metrics, cluster,
+            settings,
+            groups_mailbox,
+            hosted.0,
+            hosted.1,
+            hosted.2,
+            metrics,
+            cluster,
         )?;
         let compaction = compaction::start(wal, Arc::clone(&clock), settings)?;
         let (wal, metrics) = (wal.clone(), Arc::clone(metrics));
@@ -184,66 +192,70 @@ impl Background {
     }
 }
 
-/// What the metadata thread shares with others.
-pub(crate) struct Followed {
+/// The state that the metadata thread shares with the rest of the broker.
+pub(crate) struct SharedState {
     pub image: Arc<ArcSwap<MetadataImage>>,
     pub replicas: Arc<ReplicaManager>,
     pub metrics: Arc<BrokerMetrics>,
-    pub news: Arc<CoordinatorMailbox>,
+    pub groups_mailbox: Arc<CoordinatorMailbox>,
     pub controller: ControllerHandle,
     pub clock: Arc<dyn Clock>,
     cluster: Option<Arc<Cluster>>,
 }
 
-/// What follows the metadata, before any of it runs.
-pub(crate) struct Assembled {
-    pub followed: Followed,
+/// The metadata components of a broker, constructed but not yet running.
+pub(crate) struct MetadataComponents {
+    pub shared: SharedState,
     pub metadata_loop: MetadataLoop,
     pub publisher: Publisher,
-    /// What a broker of a cluster needs: first to register, then to copy records.
-    pub joining: Option<(Registering, Surroundings)>,
-    /// Told once this broker leads its partitions.
+    /// In a cluster, the parts for registering the broker and then for replicating records.
+    pub joining: Option<(LifecycleManager, ReplicationContext)>,
+    /// Receives the startup result once this broker leads its partitions.
     pub registered: Receiver<Result<(), MetadataLoopError>>,
 }
 
-/// Follows the metadata on a thread of its own. Returns once this broker leads its partitions.
-fn follow(
+/// Starts the metadata thread. Returns once this broker leads its partitions.
+fn start_metadata_thread(
     parts: BrokerParts,
-) -> Result<(Followed, Option<ClusterService>, JoinHandle<()>), StartError> {
-    let Assembled { followed, metadata_loop, publisher, joining, registered } = assemble(parts);
-    let publishing = match &followed.cluster {
-        None => Publishing::here(publisher),
-        Some(_) => Publishing::beside(publisher).map_err(StartError::Thread)?,
+) -> Result<(SharedState, Option<ClusterService>, JoinHandle<()>), StartError> {
+    let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
+        assemble(parts);
+    let publishing = match &shared.cluster {
+        None => PublishMode::inline(publisher),
+        Some(_) => PublishMode::threaded(publisher).map_err(StartError::Thread)?,
     };
     let builder = thread::Builder::new().name("metadata".to_owned());
     let thread = builder.spawn(move || run_metadata_loop(metadata_loop, publishing));
     let thread = thread.map_err(StartError::Thread)?;
-    let joined = joining
-        .map(|(registering, around)| (ClusterService::join(&around.cluster, registering), around));
+    let joined = joining.map(|(registering, context)| {
+        (ClusterService::join(&context.cluster, registering), context)
+    });
     registered.recv().unwrap_or(Err(MetadataLoopError::Stopped))?;
-    let service = joined.map(|(service, around)| {
-        service.replicate(around);
+    let service = joined.map(|(service, context)| {
+        service.replicate(context);
         service
     });
-    Ok((followed, service, thread))
+    Ok((shared, service, thread))
 }
 
-pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
+pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
     let BrokerParts { settings, identity, wal, raft, clock, .. } = parts;
     let (image, metrics) = (Arc::new(ArcSwap::default()), Arc::new(parts.metrics));
     let skew = metrics.clock_skew_seconds.clone();
-    let cluster_clock = Arc::new(ClusterClock::new(clock, parts.joining.is_none(), skew));
+    let cluster_clock = Arc::new(ClusterClock::new(clock, parts.cluster.is_none(), skew));
     let clock = Arc::clone(&cluster_clock) as Arc<dyn Clock>;
-    let told = Arc::clone(&clock);
-    let replicas = ReplicaManager::new(identity.node_id, wal.clone(), told, Arc::clone(&metrics));
-    let (replicas, news) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
+    let replica_clock = Arc::clone(&clock);
+    let replicas =
+        ReplicaManager::new(identity.node_id, wal.clone(), replica_clock, Arc::clone(&metrics));
+    let (replicas, groups_mailbox) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
     let (commands, command_queue) = bounded(COMMANDS_MAX);
-    let (starter, registered) = Starter::new();
-    let (starter, settings) = (Arc::new(starter), Arc::new(settings));
-    let suspects = parts.recovered.iter().filter(|found| found.suspect).map(|found| found.id);
+    let (startup, registered) = StartupSignal::new();
+    let (startup, settings) = (Arc::new(startup), Arc::new(settings));
+    let suspects =
+        parts.recovered.iter().filter(|partition| partition.suspect).map(|partition| partition.id);
     let suspects = suspects.collect();
     let registration = registration(&settings, &identity, raft.status().raft_id, suspects);
-    let joined = parts.joining.map(|joining| {
+    let joined = parts.cluster.map(|joining| {
         let (requests, queue) = bounded(lifecycle::REQUESTS_MAX);
         let cluster = Arc::new(Cluster::new(joining, raft.clone(), cluster_clock, requests));
         let members = members(&settings, Arc::clone(&cluster), raft.clone(), queue);
@@ -251,7 +263,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
     });
     let (cluster, members) = joined.unzip();
     let recovered: BTreeMap<_, _> =
-        parts.recovered.into_iter().map(|found| (found.id, found)).collect();
+        parts.recovered.into_iter().map(|partition| (partition.id, partition)).collect();
     let metadata_loop = MetadataLoop {
         raft,
         events: parts.raft_events,
@@ -261,24 +273,24 @@ pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
         controller: controller_config(&settings),
         settings: Arc::clone(&settings),
         logs_found: recovered.len(),
-        starter: Arc::clone(&starter),
+        startup: Arc::clone(&startup),
         members,
     };
-    let hosted = Hosted {
+    let hosted = PublisherParts {
         wal: wal.clone(),
         replicas: Arc::clone(&replicas),
         published: Arc::clone(&image),
         settings: Arc::clone(&settings),
         recovered,
-        coordinators: vec![Arc::clone(&news)],
-        on_settings: parts.on_settings,
-        starter: Arc::clone(&starter),
+        coordinators: vec![Arc::clone(&groups_mailbox)],
+        on_reconfigure: parts.on_reconfigure,
+        startup: Arc::clone(&startup),
         cluster: cluster.clone(),
     };
     let publisher = Publisher::new(hosted, &registration);
     let joining = cluster.as_ref().map(|cluster| {
         let lag_max = settings.broker.replica_lag_time_max_ms;
-        let around = Surroundings {
+        let context = ReplicationContext {
             me: identity.node_id,
             cluster: Arc::clone(cluster),
             replicas: Arc::clone(&replicas),
@@ -289,11 +301,12 @@ pub(crate) fn assemble(parts: BrokerParts) -> Assembled {
             queue_bytes_max: settings.broker.wal_queue_max_bytes.try_into().unwrap_or(usize::MAX),
             lag_max: Duration::from_millis(lag_max.try_into().expect("a positive setting")),
         };
-        (registering(&settings, cluster, registration, starter, wal), around)
+        (lifecycle_manager(&settings, cluster, registration, startup, wal), context)
     });
     let controller = ControllerHandle::new(commands);
-    let followed = Followed { image, replicas, metrics, news, controller, clock, cluster };
-    Assembled { followed, metadata_loop, publisher, joining, registered }
+    let shared =
+        SharedState { image, replicas, metrics, groups_mailbox, controller, clock, cluster };
+    MetadataComponents { shared, metadata_loop, publisher, joining, registered }
 }
 
 fn members(
@@ -308,24 +321,24 @@ fn members(
         requests,
         raft,
         me: BrokerId(settings.broker.node_id),
-        listener: listeners.for_nodes(&settings.broker).name,
+        listener: listeners.controller_listener(&settings.broker).name,
         session: milliseconds(settings.broker.broker_session_timeout_ms),
         silence: milliseconds(settings.broker.broker_silence_timeout_ms),
         tick: Duration::from_millis(settings.raft.tick_ms),
     })
 }
 
-fn registering(
+fn lifecycle_manager(
     settings: &NodeSettings,
     cluster: &Arc<Cluster>,
     registration: RegisterBrokerRequest,
-    starter: Arc<Starter>,
+    startup: Arc<StartupSignal>,
     wal: Wal,
-) -> Registering {
-    Registering {
+) -> LifecycleManager {
+    LifecycleManager {
         cluster: Arc::clone(cluster),
         registration,
-        starter,
+        startup,
         wal,
         heartbeat_interval: milliseconds(settings.broker.broker_heartbeat_interval_ms),
         session: milliseconds(settings.broker.broker_session_timeout_ms),

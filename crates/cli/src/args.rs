@@ -1,35 +1,35 @@
-//! What every command takes: which brokers to ask, and how to print.
+//! Arguments shared by all commands: the bootstrap servers and the output format.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::{
-    consume::ConsumeArgs, group::GroupCommand, later::Later, produce::ProduceArgs,
+    consume::ConsumeArgs, group::GroupCommand, lazy_args::LazyArgs, produce::ProduceArgs,
     status::StatusArgs, topic::TopicCommand, upgrade::ClusterCommand,
 };
 
-/// What a client of a broker can do.
+/// The subcommands that act as a Kafka client.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
     /// Lists, creates, describes and deletes topics.
     #[command(subcommand)]
-    Topic(Later<TopicCommand>),
+    Topic(LazyArgs<TopicCommand>),
     /// Writes lines to a topic, from a file or standard input.
-    Produce(Later<ProduceArgs>),
+    Produce(LazyArgs<ProduceArgs>),
     /// Prints a topic's records, one per line.
-    Consume(Later<ConsumeArgs>),
+    Consume(LazyArgs<ConsumeArgs>),
     /// Lists, describes, resets and deletes consumer groups.
     #[command(subcommand)]
-    Group(Later<GroupCommand>),
+    Group(LazyArgs<GroupCommand>),
     /// Checks a broker: problems, free disk space, and groups that lag.
-    Status(Later<StatusArgs>),
+    Status(LazyArgs<StatusArgs>),
     /// Finalizes the upgrade of a cluster.
     #[command(subcommand)]
-    Cluster(Later<ClusterCommand>),
+    Cluster(LazyArgs<ClusterCommand>),
 }
 
-/// Which brokers to ask.
+/// Connection arguments: the bootstrap servers and the request timeout.
 #[derive(Debug, Clone, Args)]
 pub struct BrokerArgs {
     /// Brokers to connect to first, separated by commas; they know the others
@@ -49,7 +49,7 @@ pub struct BrokerArgs {
     pub timeout: Duration,
 }
 
-/// How to print.
+/// The output format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum Output {
     /// For people.
@@ -59,14 +59,14 @@ pub enum Output {
     Json,
 }
 
-/// Brokers take it as milliseconds in 32 bits.
+/// Parses a timeout of 1 ms to 24 h. The protocol carries it as 32-bit milliseconds.
 fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    let lawful = Duration::from_millis(1)..=Duration::from_hours(24);
-    lawful.contains(&timeout).then_some(timeout).ok_or("expected 1ms to 24h".to_owned())
+    let allowed = Duration::from_millis(1)..=Duration::from_hours(24);
+    allowed.contains(&timeout).then_some(timeout).ok_or("expected 1ms to 24h".to_owned())
 }
 
-/// `KEY=VALUE`; a value may hold more of these signs.
+/// Parses `KEY=VALUE`. The value may contain further `=` signs.
 pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     let key = key.trim();
@@ -77,13 +77,13 @@ pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// What stands between a key and its value.
+/// Parses the separator between a key and its value.
 pub(crate) fn parse_separator(text: &str) -> Result<String, String> {
     let text = unescape(text).ok_or("expected text with \\t, \\n, \\0 or \\\\")?;
     if text.is_empty() { Err("expected at least one character".to_owned()) } else { Ok(text) }
 }
 
-/// Reads `\t`, `\n`, `\r`, `\0` and `\\`, which shells leave as they are.
+/// Expands `\t`, `\n`, `\r`, `\0` and `\\`, which shells pass through unchanged.
 pub(crate) fn unescape(text: &str) -> Option<String> {
     let mut letters = text.chars();
     let mut unescaped = String::with_capacity(text.len());

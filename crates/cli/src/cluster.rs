@@ -7,18 +7,18 @@ use tidelog_client::{ClientConfig, ClientError, Cluster, ClusterError, ConnectEr
 use crate::{
     args::BrokerArgs,
     failure::{Exit, Failure},
-    names,
-    output::some_of,
+    name_suggestions,
+    output::abbreviated_list,
 };
 
-/// Before what is on its way is looked for again, such as the leader of a new topic.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long a broker may fail to read its disk before that is told. Where it was only busy, this
-/// passes; damage stays.
-pub(crate) const DISK_PATIENCE: Duration = Duration::from_secs(2);
-/// For a server that accepts a connection and then says nothing.
-const SILENCE_TIP: &str = "a node answers no client while it starts or waits for its cluster. A \
-                           new cluster forms once all nodes in cluster.seeds run: start the \
+/// Backoff between retries, such as while a new topic has no leader yet.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// How long a broker's storage error is retried before it is reported. A busy disk recovers within
+/// this time; corruption does not.
+pub(crate) const STORAGE_ERROR_TIMEOUT: Duration = Duration::from_secs(2);
+/// The tip for a server that accepts a connection but never responds.
+const NO_RESPONSE_TIP: &str = "a node answers no client while it starts or waits for its cluster. \
+                           A new cluster forms once all nodes in cluster.seeds run: start the \
                            others. The node's log says what it waits for, and so does `tidelog \
                            status --admin HOST:PORT` (port 9644 unless it was set)";
 
@@ -30,7 +30,8 @@ pub(crate) async fn connect(args: &BrokerArgs) -> Result<Cluster, Failure> {
         request_timeout: args.timeout,
         ..ClientConfig::default()
     };
-    let retry = RetryPolicy { timeout: args.timeout, backoff: RETRY_PAUSE, is_interruptible: true };
+    let retry =
+        RetryPolicy { timeout: args.timeout, backoff: RETRY_BACKOFF, is_interruptible: true };
     Ok(Cluster::connect(args.bootstrap_servers.clone(), config, retry).await?)
 }
 
@@ -43,75 +44,75 @@ impl From<ClusterError> for Failure {
             ClusterError::BootstrapRequest {
                 server,
                 source: source @ ClientError::Disconnected(_),
-            } => Failure::from(&source).at(&server).tip(
+            } => Failure::from(&source).context(&server).tip(
                 "it may have lost touch with its cluster: ask another broker. Or it wants its \
                      clients to log in (SASL), which these commands cannot",
             ),
             ClusterError::BootstrapRequest { server, source }
-            | ClusterError::Request { server, source } => Failure::from(&source).at(&server),
+            | ClusterError::Request { server, source } => Failure::from(&source).context(&server),
             ClusterError::Unreachable { id, server, bootstrap, is_only_broker, source } => {
                 misled(id.0, &server, &bootstrap, is_only_broker, &reason(&source))
             }
-            ClusterError::Unavailable(why) => Failure::new(Exit::NoAnswer, why),
+            ClusterError::Unavailable(why) => Failure::new(Exit::Unavailable, why),
             ClusterError::UnknownTopic { name, existing } => {
-                names::unknown("topic", &name, existing.iter().map(String::as_str))
+                name_suggestions::unknown("topic", &name, existing.iter().map(String::as_str))
             }
             ClusterError::NoLeader { topic, partitions } => no_leader(&topic, &partitions),
             ClusterError::Code { code, context, message } => {
-                Failure::of_code(code, context, message.as_deref())
+                Failure::from_code(code, context, message.as_deref())
             }
         }
     }
 }
 
 impl Failure {
-    /// Says of whom it is told.
-    pub fn at(self, server: &str) -> Failure {
+    /// Prefixes the message with the server, or other context, that the error concerns.
+    pub fn context(self, server: &str) -> Failure {
         match self {
-            Failure::Told { exit, what, tip } => {
-                Failure::Told { exit, what: format!("{server}: {what}"), tip }
+            Failure::Message { exit, message, tip } => {
+                Failure::Message { exit, message: format!("{server}: {message}"), tip }
             }
             other => other,
         }
     }
 }
 
-/// Says nothing of whom was asked, and for what: [`Failure::at`] does.
+/// The message names neither the server nor the request; [`Failure::context`] adds them.
 impl From<&ClientError> for Failure {
     fn from(error: &ClientError) -> Failure {
         let (exit, what) = match error {
-            ClientError::Disconnected(cause) => (Exit::NoAnswer, in_words(cause)),
-            ClientError::TimedOut(_) => (Exit::NoAnswer, error.to_string()),
+            ClientError::Disconnected(cause) => (Exit::Unavailable, describe_io_error(cause)),
+            ClientError::TimedOut(_) => (Exit::Unavailable, error.to_string()),
             _ => (Exit::Failed, error.to_string()),
         };
         Failure::new(exit, what)
     }
 }
 
-/// Partitions that nobody can use until a leader is back.
+/// Builds the error for partitions that have no leader.
 pub(crate) fn no_leader(topic: &str, partitions: &[i32]) -> Failure {
     let what = match partitions {
         [partition] => format!("partition {partition} of topic {topic} has no leader"),
-        _ => format!("partitions {} of topic {topic} have no leader", some_of(partitions)),
+        _ => format!("partitions {} of topic {topic} have no leader", abbreviated_list(partitions)),
     };
-    Failure::new(Exit::NoAnswer, what).tip("`tidelog status` names the brokers that are missing")
+    Failure::new(Exit::Unavailable, what).tip("`tidelog status` names the brokers that are missing")
 }
 
-/// A broker is not where it tells its clients to connect.
+/// Builds the error for a broker that is unreachable at its advertised address.
 fn misled(id: i32, told: &str, bootstrap: &str, is_only_broker: bool, reason: &str) -> Failure {
     if told == bootstrap {
-        return Failure::new(Exit::NoAnswer, format!("{told}: {reason}"));
+        return Failure::new(Exit::Unavailable, format!("{told}: {reason}"));
     }
     if !is_only_broker {
         return Failure::new(
-            Exit::NoAnswer,
+            Exit::Unavailable,
             format!("broker {id} should be at {told}, but {reason}"),
         )
         .tip("if it runs, its advertised.listeners needs an address that works from here");
     }
     let what =
         format!("the broker at {bootstrap} tells its clients to connect to {told}, but {reason}");
-    Failure::new(Exit::NoAnswer, what).tip(format!(
+    Failure::new(Exit::Unavailable, what).tip(format!(
         "start it with an address that works from here: tidelog --advertise {bootstrap} (in Apache \
          Kafka advertised.listeners)"
     ))
@@ -124,12 +125,14 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
             return Failure::new(Exit::Usage, format!("{server:?}: {}", reason(error)));
         }
         ConnectError::Unresolved { server, .. } | ConnectError::Unreachable { server, .. } => {
-            return Failure::new(Exit::NoAnswer, format!("{server}: {}", reason(error))).tip(
+            return Failure::new(Exit::Unavailable, format!("{server}: {}", reason(error))).tip(
                 "if a node ran there, start it again with its own settings; for a first try, \
                  `tidelog` starts a new one. -b HOST:PORT names another",
             );
         }
-        ConnectError::Handshake { server, source } => (Failure::from(source).at(server), source),
+        ConnectError::Handshake { server, source } => {
+            (Failure::from(source).context(server), source)
+        }
     };
     match source {
         ClientError::Disconnected(cause) if cause.kind() == io::ErrorKind::InvalidData => {
@@ -140,18 +143,18 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
              speak. Or all connections are in use: `tidelog status --admin HOST:PORT` tells, \
              and so do tidelog_connections and tidelog_connections_limit in /metrics",
         ),
-        ClientError::TimedOut(_) => failure.tip(SILENCE_TIP),
+        ClientError::TimedOut(_) => failure.tip(NO_RESPONSE_TIP),
         _ => failure,
     }
 }
 
-/// Why there is no connection, after the name of the server.
+/// Describes a connection error, as text to follow the server's address.
 fn reason(error: &ConnectError) -> String {
     match error {
         ConnectError::Malformed { .. } => "expected HOST:PORT, such as localhost:9092".to_owned(),
         ConnectError::Unresolved { .. } => "that name has no address here".to_owned(),
         ConnectError::Unreachable { source: ClientError::Disconnected(cause), .. } => {
-            in_words(cause)
+            describe_io_error(cause)
         }
         ConnectError::Unreachable { source, .. } | ConnectError::Handshake { source, .. } => {
             source.to_string()
@@ -159,7 +162,7 @@ fn reason(error: &ConnectError) -> String {
     }
 }
 
-fn in_words(cause: &io::Error) -> String {
+fn describe_io_error(cause: &io::Error) -> String {
     match cause.kind() {
         io::ErrorKind::ConnectionRefused => "nothing listens there".to_owned(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
@@ -170,20 +173,23 @@ fn in_words(cause: &io::Error) -> String {
     }
 }
 
-/// None of the brokers that the command line names has answered.
+/// Combines the errors of all bootstrap servers when none of them responded.
 fn nobody(mut failures: Vec<Failure>) -> Failure {
     if failures.len() == 1 {
         return failures.remove(0);
     }
-    let told = failures.iter().filter_map(|failure| match failure {
-        Failure::Told { what, .. } => Some(what.as_str()),
+    let messages = failures.iter().filter_map(|failure| match failure {
+        Failure::Message { message, .. } => Some(message.as_str()),
         _ => None,
     });
-    let told: Vec<&str> = told.collect();
-    let failure = Failure::new(Exit::NoAnswer, format!("no broker answers: {}", told.join("; ")));
-    let is_silent =
-        |one: &Failure| matches!(one, Failure::Told { tip: Some(tip), .. } if tip == SILENCE_TIP);
-    if failures.iter().any(is_silent) { failure.tip(SILENCE_TIP) } else { failure }
+    let messages: Vec<&str> = messages.collect();
+    let failure =
+        Failure::new(Exit::Unavailable, format!("no broker answers: {}", messages.join("; ")));
+    let is_silent = |failure: &Failure| match failure {
+        Failure::Message { tip: Some(tip), .. } => tip == NO_RESPONSE_TIP,
+        _ => false,
+    };
+    if failures.iter().any(is_silent) { failure.tip(NO_RESPONSE_TIP) } else { failure }
 }
 
 #[cfg(test)]

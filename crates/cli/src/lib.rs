@@ -1,21 +1,21 @@
-//! Commands for people: topics, records and groups of any Kafka-compatible broker.
+//! Command-line client for the topics, records and groups of any Kafka-compatible broker.
 //!
-//! Architecture invariant: it speaks only Kafka's protocol, so that every command works against
-//! Apache Kafka too. Only `status` also asks Tidelog's admin port, and does without it. Only
-//! `cluster finalize-upgrade` names a feature of Tidelog.
+//! Architecture invariant: the crate speaks only Kafka's protocol, so every command also works
+//! against Apache Kafka. Only `status` also queries Tidelog's admin port, and it works without one.
+//! Only `cluster finalize-upgrade` names a Tidelog feature.
 //!
-//! Architecture invariant: what programs read goes to standard output, what people are told beside
-//! it to standard error. Nothing is printed in colour.
+//! Architecture invariant: results go to standard output; notes and errors for the user go to
+//! standard error. Nothing is printed in colour.
 //!
-//! Never in it: anything that a broker needs, a data directory, a thread per connection.
+//! Never in this crate: code that a broker needs, a data directory, a thread per connection.
 
 mod args;
 mod cluster;
 mod consume;
 mod failure;
 mod group;
-mod later;
-mod names;
+mod lazy_args;
+mod name_suggestions;
 mod offsets;
 mod output;
 mod position;
@@ -23,7 +23,7 @@ mod produce;
 mod prompt;
 mod quorum;
 #[cfg(test)]
-mod scripted;
+mod scripted_broker;
 mod status;
 mod topic;
 mod upgrade;
@@ -38,41 +38,41 @@ use tokio::{runtime::Builder, select, signal::ctrl_c};
 pub use args::{BrokerArgs, ClientCommand, Output};
 pub use consume::write_batch_json;
 use failure::{Exit, Failure};
-pub use later::Later;
+pub use lazy_args::LazyArgs;
 pub use position::local_time;
 
-/// Does what the command line asks, and says what went wrong.
+/// Runs a client command, prints any error, and returns the exit code.
 pub fn run(command: ClientCommand) -> ExitCode {
-    end(run_command(command))
+    run_to_exit_code(run_command(command))
 }
 
-/// Shows who keeps the metadata of a running cluster, and says what went wrong.
+/// Prints the metadata quorum of a running cluster, or an error, and returns the exit code.
 pub fn show_quorum(brokers: &BrokerArgs, output: Output) -> ExitCode {
-    end(interruptible(quorum::run(brokers, output)))
+    run_to_exit_code(interruptible(quorum::run(brokers, output)))
 }
 
-fn end(command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
+fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
     let runtime = Builder::new_current_thread().enable_all().build();
-    let done = match runtime {
+    let result = match runtime {
         Ok(runtime) => runtime.block_on(command),
         Err(error) => Err(error.into()),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // Whoever does not read standard error still gets the exit code.
+            // If standard error is closed, the exit code still reports the failure.
             let _ = write!(io::stderr(), "{failure}");
             failure.exit_code()
         }
     }
 }
 
-/// Asks a person before something is changed that cannot be taken back. Where the answer is no, or
-/// nobody is there to answer, says what that means for `unchanged` and gives the exit code.
+/// Asks the user to confirm an irreversible change. If the user declines or there is no terminal,
+/// prints `unchanged` as the error message.
 ///
 /// # Errors
-/// The exit code.
-pub fn ask(question: &str, unchanged: &str) -> Result<(), ExitCode> {
+/// Returns the exit code if the change was not confirmed.
+pub fn confirm(question: &str, unchanged: &str) -> Result<(), ExitCode> {
     prompt::confirm(question, unchanged).map_err(|failure| {
         let _ = write!(io::stderr(), "{failure}");
         failure.exit_code()
@@ -90,7 +90,8 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
     }
 }
 
-/// Ends at Ctrl-C. A question to a person is told of it as an error, so that it can tidy up.
+/// Runs a command until it finishes or Ctrl-C is pressed. An open confirmation prompt receives
+/// Ctrl-C as an error, so that it can restore the terminal.
 async fn interruptible(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     select! {
         biased;

@@ -1,68 +1,68 @@
-//! How far partitions reach, and where a place that somebody named lies in each of them.
+//! ListOffsets lookups: the offset ranges of partitions, and the offset of a `Position` in each.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, ListOffsetsResponse};
 use tidelog_client::{
     Cluster, is_passing,
-    requests::{Place, list_offsets, topic_name},
+    requests::{OffsetSpec, list_offsets, topic_name},
 };
 use tidelog_types::ErrorCode;
 
 use crate::{
-    cluster::{DISK_PATIENCE, no_leader},
-    failure::{DISK_FAILS, Failure},
+    cluster::{STORAGE_ERROR_TIMEOUT, no_leader},
+    failure::{Failure, STORAGE_ERROR_TEXT},
     position::Position,
 };
 
-/// The first that can leave open transactions out.
+/// The first ListOffsets version with an isolation level.
 const LIST_OFFSETS_VERSION: i16 = 2;
 
 /// A topic's name and a partition's number.
 pub(crate) type Partition = (String, i32);
 
-/// An offset in each of some partitions.
+/// One offset per partition.
 pub(crate) type Offsets = BTreeMap<Partition, i64>;
 
-/// What counts as a partition's end.
+/// The isolation level, which determines a partition's end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i8)]
 pub(crate) enum Isolation {
-    /// Everything that is replicated.
+    /// Read up to the high watermark.
     ReadUncommitted = 0,
-    /// Nothing behind the first transaction that is open.
+    /// Read up to the last stable offset, where the first open transaction begins.
     ReadCommitted = 1,
 }
 
-/// The first and the last offset of a partition, the last exclusive.
+/// A partition's start offset (inclusive) and end offset (exclusive).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reach {
+pub(crate) struct OffsetRange {
     pub start: i64,
     pub end: i64,
 }
 
-/// How far each of these partitions reaches.
+/// Fetches the offset range of each partition.
 ///
 /// # Errors
-/// When a leader is not there in time.
-pub(crate) async fn reaches(
+/// Fails if a leader is not available in time.
+pub(crate) async fn offset_ranges(
     cluster: &mut Cluster,
     partitions: &[Partition],
     isolation: Isolation,
-) -> Result<BTreeMap<Partition, Reach>, Failure> {
-    let starts = all(cluster, partitions, Place::Start, isolation).await?;
-    let ends = all(cluster, partitions, Place::End, isolation).await?;
-    let reach = |(partition, start): (Partition, i64)| {
-        // The start may have moved on between the two questions.
+) -> Result<BTreeMap<Partition, OffsetRange>, Failure> {
+    let starts = list_with_retries(cluster, partitions, OffsetSpec::Start, isolation).await?;
+    let ends = list_with_retries(cluster, partitions, OffsetSpec::End, isolation).await?;
+    let range = |(partition, start): (Partition, i64)| {
+        // The start offset may have advanced between the two requests.
         let end = ends.get(&partition).map_or(start, |end| start.max(*end));
-        (partition, Reach { start, end })
+        (partition, OffsetRange { start, end })
     };
-    Ok(starts.into_iter().map(reach).collect())
+    Ok(starts.into_iter().map(range).collect())
 }
 
-/// All partitions of some topics, with the first and the last offset of each that tells them now.
-/// One without a leader is not waited for.
-pub(crate) async fn reaches_now(
+/// Returns all partitions of the given topics, with the start and end offsets that are available
+/// now. Doesn't wait for leaderless partitions.
+pub(crate) async fn available_ranges(
     cluster: &mut Cluster,
     topics: &[String],
 ) -> (Vec<Partition>, Offsets, Offsets) {
@@ -72,42 +72,42 @@ pub(crate) async fn reaches_now(
     };
     let partitions: Vec<Partition> = topics.iter().flat_map(all).collect();
     let isolation = Isolation::ReadUncommitted;
-    let starts = some(cluster, &partitions, Place::Start, isolation).await.offsets;
-    let ends = some(cluster, &partitions, Place::End, isolation).await.offsets;
+    let starts = list_once(cluster, &partitions, OffsetSpec::Start, isolation).await.offsets;
+    let ends = list_once(cluster, &partitions, OffsetSpec::End, isolation).await.offsets;
     (partitions, starts, ends)
 }
 
-/// Where a place lies in each of these partitions.
+/// Resolves a position to an offset in each partition.
 ///
 /// # Errors
-/// As [`reaches`].
-pub(crate) async fn find(
+/// As [`offset_ranges`].
+pub(crate) async fn resolve(
     cluster: &mut Cluster,
-    reaches: &BTreeMap<Partition, Reach>,
+    ranges: &BTreeMap<Partition, OffsetRange>,
     position: Position,
 ) -> Result<Offsets, Failure> {
     let by_time = match position {
         Position::Time(time) => {
-            let partitions: Vec<Partition> = reaches.keys().cloned().collect();
-            let place = Place::Time(time.timestamp_millis().max(0));
-            all(cluster, &partitions, place, Isolation::ReadUncommitted).await?
+            let partitions: Vec<Partition> = ranges.keys().cloned().collect();
+            let place = OffsetSpec::Time(time.timestamp_millis().max(0));
+            list_with_retries(cluster, &partitions, place, Isolation::ReadUncommitted).await?
         }
         _ => Offsets::new(),
     };
-    let place = |(partition, reach): (&Partition, &Reach)| {
-        (partition.clone(), reach.place(position, by_time.get(partition).copied()))
+    let place = |(partition, range): (&Partition, &OffsetRange)| {
+        (partition.clone(), range.resolve(position, by_time.get(partition).copied()))
     };
-    Ok(reaches.iter().map(place).collect())
+    Ok(ranges.iter().map(place).collect())
 }
 
-impl Reach {
+impl OffsetRange {
     pub fn has_records(self) -> bool {
         self.start < self.end
     }
 
-    /// The offset of a place, which is never outside of what is there. No record is that late where
-    /// a time has none.
-    fn place(self, position: Position, by_time: Option<i64>) -> i64 {
+    /// Resolves a position to an offset, clamped to this range. A time later than the last record
+    /// resolves to the end.
+    fn resolve(self, position: Position, by_time: Option<i64>) -> i64 {
         let offset = match position {
             Position::Start => self.start,
             Position::End => self.end,
@@ -119,75 +119,77 @@ impl Reach {
     }
 }
 
-/// One offset for each partition; waits for leaders that are on their way.
-async fn all(
+/// Lists one offset for every partition, retrying while leaders are unavailable.
+async fn list_with_retries(
     cluster: &mut Cluster,
     partitions: &[Partition],
-    place: Place,
+    spec: OffsetSpec,
     isolation: Isolation,
 ) -> Result<Offsets, Failure> {
     let retries = cluster.retry.start();
     loop {
-        let found = some(cluster, partitions, place, isolation).await;
-        let Some(Miss { failure, passes_within }) = found.miss else { return Ok(found.offsets) };
-        retries.within(passes_within).backoff(failure).await?;
+        let lookup = list_once(cluster, partitions, spec, isolation).await;
+        let Some(LookupError { failure, retry_timeout }) = lookup.error else {
+            return Ok(lookup.offsets);
+        };
+        retries.within(retry_timeout).backoff(failure).await?;
         let mut topics: Vec<String> = partitions.iter().map(|(topic, _)| topic.clone()).collect();
         topics.dedup();
         cluster.refresh(Some(&topics)).await?;
     }
 }
 
-/// What one attempt has found.
+/// The result of one round of ListOffsets requests.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct OffsetLookup {
     pub offsets: Offsets,
-    /// Why a partition is not among them: the last reason of several.
-    miss: Option<Miss>,
+    /// The error of a partition that is missing from `offsets`; the last one if there are several.
+    error: Option<LookupError>,
 }
 
 #[derive(Debug)]
-struct Miss {
+struct LookupError {
     failure: Failure,
-    /// How long other attempts are worth it.
-    passes_within: Duration,
+    /// How long this error is worth retrying.
+    retry_timeout: Duration,
 }
 
-impl Found {
-    fn miss(&mut self, failure: Failure, passes_within: Duration) {
-        self.miss = Some(Miss { failure, passes_within });
+impl OffsetLookup {
+    fn set_error(&mut self, failure: Failure, retry_timeout: Duration) {
+        self.error = Some(LookupError { failure, retry_timeout });
     }
 
-    fn take(&mut self, answer: &ListOffsetsResponse) {
-        for topic in &answer.topics {
-            for found in &topic.partitions {
+    fn add_response(&mut self, response: &ListOffsetsResponse) {
+        for topic in &response.topics {
+            for partition in &topic.partitions {
                 let (name, index, code) =
-                    (topic.name.as_str(), found.partition_index, found.error_code);
+                    (topic.name.as_str(), partition.partition_index, partition.error_code);
                 if code == 0 {
-                    self.offsets.insert((name.to_owned(), index), found.offset);
+                    self.offsets.insert((name.to_owned(), index), partition.offset);
                 } else {
                     let what = format!("no offsets of partition {index} of topic {name}");
-                    let (words, passes_within) = match is_passing(code) {
+                    let (error_message, retry_timeout) = match is_passing(code) {
                         true if code == ErrorCode::KafkaStorageError.code() => {
-                            (Some(DISK_FAILS), DISK_PATIENCE)
+                            (Some(STORAGE_ERROR_TEXT), STORAGE_ERROR_TIMEOUT)
                         }
                         true => (None, Duration::MAX),
                         false => (None, Duration::ZERO),
                     };
-                    self.miss(Failure::of_code(code, what, words), passes_within);
+                    self.set_error(Failure::from_code(code, what, error_message), retry_timeout);
                 }
             }
         }
     }
 }
 
-/// The offsets that are to be had at the first attempt.
-pub(crate) async fn some(
+/// Lists offsets in a single attempt, and returns those that were available.
+pub(crate) async fn list_once(
     cluster: &mut Cluster,
     partitions: &[Partition],
-    place: Place,
+    spec: OffsetSpec,
     isolation: Isolation,
-) -> Found {
-    let mut found = Found::default();
+) -> OffsetLookup {
+    let mut lookup = OffsetLookup::default();
     let mut by_leader: BTreeMap<BrokerId, BTreeMap<&str, Vec<i32>>> = BTreeMap::new();
     let mut leaderless: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
     for (topic, partition) in partitions {
@@ -198,11 +200,11 @@ pub(crate) async fn some(
         topics.entry(topic).or_default().push(*partition);
     }
     for (topic, partitions) in leaderless {
-        found.miss(no_leader(topic, &partitions), Duration::MAX);
+        lookup.set_error(no_leader(topic, &partitions), Duration::MAX);
     }
     for (leader, topics) in by_leader {
         let topics = topics.into_iter().flat_map(|(topic, partitions)| {
-            list_offsets(topic_name(topic), partitions, place).topics
+            list_offsets(topic_name(topic), partitions, spec).topics
         });
         let request = ListOffsetsRequest::default()
             .with_replica_id(BrokerId(-1))
@@ -210,16 +212,16 @@ pub(crate) async fn some(
             .with_topics(topics.collect());
         match cluster.broker(leader).await {
             Ok(client) => match client.call(&request, LIST_OFFSETS_VERSION).await {
-                Ok(answer) => found.take(&answer),
+                Ok(response) => lookup.add_response(&response),
                 Err(error) => {
-                    cluster.hang_up(leader);
-                    found.miss(cluster.unanswered(leader, &error).into(), Duration::MAX);
+                    cluster.disconnect(leader);
+                    lookup.set_error(cluster.request_failure(leader, &error).into(), Duration::MAX);
                 }
             },
-            Err(unreachable) => found.miss(unreachable.into(), cluster.death_patience()),
+            Err(unreachable) => lookup.set_error(unreachable.into(), cluster.failover_timeout()),
         }
     }
-    found
+    lookup
 }
 
 #[cfg(test)]
@@ -229,8 +231,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_never_outside_of_what_is_there() {
-        let reach = Reach { start: 10, end: 20 };
+    fn a_position_is_clamped_to_the_offset_range() {
+        let range = OffsetRange { start: 10, end: 20 };
         let time = Position::Time(Utc::now().fixed_offset());
         for (position, by_time, expected) in [
             (Position::Start, None, 10),
@@ -244,7 +246,7 @@ mod tests {
             (time, Some(-1), 20),
             (time, None, 20),
         ] {
-            assert_eq!(reach.place(position, by_time), expected, "{position:?}");
+            assert_eq!(range.resolve(position, by_time), expected, "{position:?}");
         }
     }
 }

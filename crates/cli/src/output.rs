@@ -1,4 +1,4 @@
-//! Tables for people and JSON for programs, on standard output.
+//! Writes tables and JSON to standard output.
 
 use std::io::{self, Write as _};
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// A column's name, and on which side its cells begin.
+/// A column's header and alignment.
 pub(crate) type Column = (&'static str, Align);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,10 +17,10 @@ pub(crate) enum Align {
     Right,
 }
 
-/// What stands where there is nothing to tell.
+/// The placeholder for a cell without a value.
 pub(crate) const NONE: &str = "-";
 
-/// Prints rows below capital names, without borders, so that other programs can cut them up too.
+/// Prints rows under upper-case headers, without borders, so that scripts can also parse them.
 pub(crate) fn table(
     columns: &[Column],
     rows: impl IntoIterator<Item = Vec<String>>,
@@ -39,7 +39,8 @@ pub(crate) fn text(text: &str) -> Result<(), Failure> {
     Ok(out.flush()?)
 }
 
-/// Tells people something beside the output. Whoever does not read it misses nothing else.
+/// Prints a note for the user to standard error. Write errors are ignored: the output is complete
+/// without the note.
 pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
@@ -62,15 +63,15 @@ pub(crate) fn format_table(
     table.lines().map(|line| format!("{}\n", line.trim_end())).collect()
 }
 
-/// The first of many, such as partitions.
-pub(crate) fn some_of(all: &[impl ToString]) -> String {
+/// Joins the first ten items with commas, and adds `...` if there are more.
+pub(crate) fn abbreviated_list(all: &[impl ToString]) -> String {
     const SHOWN_MAX: usize = 10;
     let shown: Vec<String> = all.iter().take(SHOWN_MAX).map(ToString::to_string).collect();
     let more = if all.len() > SHOWN_MAX { ", ..." } else { "" };
     shown.join(", ") + more
 }
 
-/// `1 record`, `2 records`.
+/// Formats a count with its noun: `1 record`, `2 records`.
 pub(crate) fn count(number: impl Into<i128>, thing: &str) -> String {
     let number = number.into();
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
@@ -81,9 +82,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_has_aligned_columns_and_nothing_behind_them() {
+    fn a_table_has_aligned_columns_and_no_trailing_spaces() {
         let rows = [["orders", "12"], ["a", "3"]].map(|row| row.map(str::to_owned).to_vec());
-        let said = format_table(&[("topic", Align::Left), ("lag", Align::Right)], rows);
-        assert_eq!(said, "TOPIC   LAG\norders   12\na         3\n");
+        let text = format_table(&[("topic", Align::Left), ("lag", Align::Right)], rows);
+        assert_eq!(text, "TOPIC   LAG\norders   12\na         3\n");
     }
 }

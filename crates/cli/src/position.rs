@@ -1,4 +1,4 @@
-//! A place in a topic as people name it: `start`, `end`, an offset, `-10`, `yesterday 12:00`.
+//! Parses a position in a topic: `start`, `end`, an offset, `-10`, `yesterday 12:00`.
 
 use std::time::Duration;
 
@@ -7,34 +7,34 @@ use chrono::{
     TimeDelta, TimeZone,
 };
 
-/// For `--help`, and for whoever wrote something else.
+/// The accepted forms of a position, for `--help` and for parse errors.
 pub(crate) const FORMS: &str = "start, end, an offset, -N for N records before the end, or a time: \
                                 -1h, yesterday, \"yesterday noon\", 2026-12-22T12:00, \
                                 2026-12-22T12:00+01:00";
-/// Numbers behind an `@` count milliseconds from here on, and seconds below.
+/// A Unix time after `@` is in milliseconds from this value up, and in seconds below it.
 const UNIX_MS_MIN: i64 = 100_000_000_000;
 
-/// A place in each partition of a topic.
+/// A position that resolves to an offset in each partition of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Position {
-    /// The first record that is still there.
+    /// The log start offset.
     Start,
-    /// Behind the last record.
+    /// The offset after the last record.
     End,
     /// A record's offset.
     Offset(i64),
-    /// So many records before the end.
+    /// This many records before the end.
     BeforeEnd(i64),
-    /// The first record at or after a time, which is kept in the zone in which it was named.
+    /// The first record at or after a time. The time keeps the zone in which it was given.
     Time(DateTime<FixedOffset>),
 }
 
-/// Reads a place for the command line. Times are local unless they name their zone.
+/// Parses a position from the command line. Times without a zone are local.
 pub(crate) fn parse(text: &str) -> Result<Position, String> {
     read(text, &Local::now())
 }
 
-/// How times are shown, always with their zone.
+/// Formats a time, always with its zone.
 pub(crate) fn show_time<Z: TimeZone<Offset: std::fmt::Display>>(time: &DateTime<Z>) -> String {
     let format = match time.timestamp_subsec_millis() {
         0 => "%Y-%m-%d %H:%M:%S %:z",
@@ -43,7 +43,7 @@ pub(crate) fn show_time<Z: TimeZone<Offset: std::fmt::Display>>(time: &DateTime<
     time.format(format).to_string()
 }
 
-/// A record's time as people here read it.
+/// Formats a record's timestamp in the local time zone.
 #[must_use]
 pub fn local_time(timestamp_ms: i64) -> String {
     let time = DateTime::from_timestamp_millis(timestamp_ms);
@@ -67,7 +67,7 @@ fn read<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Position, String> 
     }
 }
 
-/// A time from lower-case text; `None` where it is none.
+/// Parses a time from lower-case text. Returns `None` if the text is not a time.
 fn read_time<Z: TimeZone>(
     text: &str,
     now: &DateTime<Z>,
@@ -80,25 +80,25 @@ fn read_time<Z: TimeZone>(
     if let Some(ago) = ago.and_then(|ago| humantime::parse_duration(ago).ok()) {
         return Ok(before(now, ago).map(|time| time.fixed_offset()));
     }
-    // The standard wants capital letters, and people a space.
-    let standard = text.replacen(' ', "t", 1).replace(' ', "").to_uppercase();
+    // ISO 8601 requires upper case and a `T`, but users type a space.
+    let iso = text.replacen(' ', "t", 1).replace(' ', "").to_uppercase();
     for format in ["%Y-%m-%dT%H:%M%#z", "%Y-%m-%dT%H:%M:%S%.f%#z"] {
-        if let Ok(time) = DateTime::parse_from_str(&standard.replace('Z', "+00:00"), format) {
+        if let Ok(time) = DateTime::parse_from_str(&iso.replace('Z', "+00:00"), format) {
             return Ok(Some(time));
         }
     }
-    let Some(local) = read_local(text, &standard, now) else { return Ok(None) };
-    on_the_clock(local, now.timezone().from_local_datetime(&local)).map(Some)
+    let Some(local) = read_local(text, &iso, now) else { return Ok(None) };
+    resolve_local_time(local, now.timezone().from_local_datetime(&local)).map(Some)
 }
 
 fn before<Z: TimeZone>(now: &DateTime<Z>, ago: Duration) -> Option<DateTime<Z>> {
     now.clone().checked_sub_signed(TimeDelta::from_std(ago).ok()?)
 }
 
-/// A day, a time of day or both, in nobody's zone yet.
-fn read_local<Z: TimeZone>(text: &str, standard: &str, now: &DateTime<Z>) -> Option<NaiveDateTime> {
+/// Parses a date, a time of day or both, without a time zone.
+fn read_local<Z: TimeZone>(text: &str, iso: &str, now: &DateTime<Z>) -> Option<NaiveDateTime> {
     for format in ["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S%.f"] {
-        if let Ok(time) = NaiveDateTime::parse_from_str(standard, format) {
+        if let Ok(time) = NaiveDateTime::parse_from_str(iso, format) {
             return Some(time);
         }
     }
@@ -128,14 +128,14 @@ fn read_time_of_day(text: &str) -> Option<NaiveTime> {
     }
 }
 
-/// The moment at which clocks show a time. When they are set back it comes twice: the first is
-/// taken, so that no record is left out.
-fn on_the_clock<Z: TimeZone>(
+/// Resolves a local time to an instant. When clocks are set back, a time occurs twice; the earlier
+/// instant is used, so that no record is skipped.
+fn resolve_local_time<Z: TimeZone>(
     local: NaiveDateTime,
-    found: MappedLocalTime<DateTime<Z>>,
+    mapped: MappedLocalTime<DateTime<Z>>,
 ) -> Result<DateTime<FixedOffset>, String> {
-    let found = found.earliest().map(|time| time.fixed_offset());
-    found.ok_or_else(|| format!("clocks here never showed {local}: they were set forward then"))
+    let mapped = mapped.earliest().map(|time| time.fixed_offset());
+    mapped.ok_or_else(|| format!("clocks here never showed {local}: they were set forward then"))
 }
 
 #[cfg(test)]
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_read_as_people_write_them() {
+    fn all_position_forms_are_parsed() {
         let time = |text| Position::Time(DateTime::parse_from_rfc3339(text).expect("a time"));
         for (text, expected) in [
             ("start", Position::Start),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_place_is_answered_with_the_forms_that_are() {
+    fn an_invalid_position_lists_the_valid_forms() {
         for text in ["", "-", "--yes", "tomorrow", "1.5", "2026-13-01", "25:00", "yesterday 25:00"]
         {
             assert_eq!(read(text, &now()), Err(format!("expected {FORMS}")), "{text}");
@@ -188,11 +188,11 @@ mod tests {
     }
 
     #[test]
-    fn clocks_that_are_set_leave_a_gap_and_an_hour_twice() {
+    fn daylight_saving_gaps_fail_and_repeated_hours_take_the_first() {
         let local = now().naive_local();
         let twice = MappedLocalTime::Ambiguous(now(), now() + TimeDelta::hours(1));
-        assert_eq!(on_the_clock(local, twice), Ok(now()));
-        let never = on_the_clock(local, MappedLocalTime::<DateTime<FixedOffset>>::None);
+        assert_eq!(resolve_local_time(local, twice), Ok(now()));
+        let never = resolve_local_time(local, MappedLocalTime::<DateTime<FixedOffset>>::None);
         assert!(never.is_err_and(|why| why.contains("2026-12-23 15:30:20")));
     }
 

@@ -1,4 +1,4 @@
-//! Asks before something is changed that cannot be taken back.
+//! The confirmation prompt shown before an irreversible change.
 
 use std::io::{self, IsTerminal as _};
 
@@ -9,10 +9,10 @@ use crate::{
     output::note,
 };
 
-/// Asks a person. Programs say `--yes` beforehand.
+/// Asks the user for confirmation. Scripts pass `--yes` instead.
 ///
 /// # Errors
-/// When the answer is no, or nobody is there to answer; `unchanged` says what that means.
+/// Fails if the user declines or there is no terminal. `unchanged` becomes the error message.
 pub(crate) fn confirm(question: &str, unchanged: &str) -> Result<(), Failure> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(Failure::new(
@@ -21,12 +21,12 @@ pub(crate) fn confirm(question: &str, unchanged: &str) -> Result<(), Failure> {
         )
         .tip("--yes skips the question"));
     }
-    let answer = Confirm::new().with_prompt(question).default(false).interact_opt();
-    match answer {
+    let confirmed = Confirm::new().with_prompt(question).default(false).interact_opt();
+    match confirmed {
         Ok(Some(true)) => Ok(()),
         Ok(_) => Err(Failure::new(Exit::Failed, unchanged)),
         Err(Error::IO(error)) if error.kind() == io::ErrorKind::Interrupted => {
-            // The prompt has hidden it, and the line is not at its end.
+            // The prompt hid the cursor and left the line unfinished.
             let _ = Term::stderr().show_cursor();
             note("");
             Err(Failure::Silent(Exit::Interrupted))

@@ -1,4 +1,4 @@
-//! `tidelog raft status` of a running cluster: who keeps its metadata, and how far each has come.
+//! `tidelog raft status` for a running cluster: the metadata quorum's members and their lag.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::{
 /// Kafka's name of the metadata log, which has one partition.
 const METADATA_TOPIC: &str = "__cluster_metadata";
 
-/// The metadata group, as its leader tells of it.
+/// The state of the metadata quorum, as its leader reports it.
 #[derive(Debug, PartialEq, Eq)]
 struct Quorum {
     leader: i32,
@@ -34,22 +34,23 @@ struct Quorum {
 struct Member {
     node: i32,
     is_voter: bool,
-    /// `None` where the leader hasn't heard of it yet.
+    /// The member's log end offset, or `None` if the leader has had no contact with it yet.
     log_end: Option<i64>,
     lag: Option<i64>,
-    /// When the leader last heard of it; `None` where the broker doesn't tell.
-    heard_ms_ago: Option<i64>,
+    /// The time since the leader's last contact with the member, or `None` if the broker doesn't
+    /// report it.
+    last_fetch_ms_ago: Option<i64>,
 }
 
 pub(crate) async fn run(brokers: &BrokerArgs, output: Output) -> Result<(), Failure> {
-    let quorum = ask(brokers).await?;
+    let quorum = describe_quorum(brokers).await?;
     match output {
         Output::Json => output::json(&quorum.to_json()),
         Output::Table => output::text(&quorum.to_text()),
     }
 }
 
-async fn ask(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
+async fn describe_quorum(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
     let cluster = connect(brokers).await?;
     let version = cluster.version::<DescribeQuorumRequest>(0..=2).ok_or_else(|| {
         let what = format!("{} does not tell who keeps its metadata", cluster.server);
@@ -59,78 +60,79 @@ async fn ask(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
         .with_topic_name(topic_name(METADATA_TOPIC))
         .with_partitions(vec![AskedPartition::default()]);
     let request = DescribeQuorumRequest::default().with_topics(vec![topic]);
-    let patience = cluster.retry.start();
+    let deadline = cluster.retry.start();
     loop {
-        let answer = cluster.ask(&request, version).await?;
-        let (code, words) = refusal(&answer);
+        let response = cluster.send(&request, version).await?;
+        let (code, error_message) = first_error(&response);
         if code == 0 {
-            return Quorum::read(&answer).ok_or_else(|| no_leader(None).at(&cluster.server));
+            return Quorum::read(&response).ok_or_else(|| no_leader(None).context(&cluster.server));
         }
-        let words = words.as_deref();
+        let error_message = error_message.as_deref();
         if ErrorCode::from_wire(code) == Some(ErrorCode::NotLeaderOrFollower) {
-            // It has waited for an election already.
-            return Err(no_leader(words).at(&cluster.server));
+            // Don't retry: the broker has already waited for an election.
+            return Err(no_leader(error_message).context(&cluster.server));
         }
-        let failure = Failure::of_code(code, "cannot tell who keeps the metadata", words);
-        let failure = failure.at(&cluster.server);
+        let failure = Failure::from_code(code, "cannot tell who keeps the metadata", error_message);
+        let failure = failure.context(&cluster.server);
         if !is_passing(code) {
             return Err(failure);
         }
-        patience.backoff(failure).await?;
+        deadline.backoff(failure).await?;
     }
 }
 
-/// Only the leader knows how far the others are. The broker says what it knows itself.
-fn no_leader(words: Option<&str>) -> Failure {
-    let what = words.unwrap_or("this broker finds no metadata leader");
-    Failure::new(Exit::NoAnswer, what).tip(
+/// Builds the error for a quorum without a leader. Only the leader knows the members' progress, so
+/// the broker's own message is shown instead.
+fn no_leader(error_message: Option<&str>) -> Failure {
+    let what = error_message.unwrap_or("this broker finds no metadata leader");
+    Failure::new(Exit::Unavailable, what).tip(
         "a majority of the voters must run and reach each other; /readyz and the log of each node \
          say what is in the way",
     )
 }
 
-fn partition(answer: &DescribeQuorumResponse) -> Option<&PartitionData> {
-    answer.topics.first()?.partitions.first()
+fn partition(response: &DescribeQuorumResponse) -> Option<&PartitionData> {
+    response.topics.first()?.partitions.first()
 }
 
-/// The first error code, with the broker's own words.
-fn refusal(answer: &DescribeQuorumResponse) -> (i16, Option<String>) {
-    let words = |text: &Option<kafka_protocol::protocol::StrBytes>| {
+/// Returns the first error code in the response, with the broker's error message.
+fn first_error(response: &DescribeQuorumResponse) -> (i16, Option<String>) {
+    let error_message = |text: &Option<kafka_protocol::protocol::StrBytes>| {
         text.as_ref().map(|text| text.as_str().to_owned())
     };
-    match partition(answer) {
-        Some(partition) if answer.error_code == 0 => {
-            (partition.error_code, words(&partition.error_message))
+    match partition(response) {
+        Some(partition) if response.error_code == 0 => {
+            (partition.error_code, error_message(&partition.error_message))
         }
-        _ => (answer.error_code, words(&answer.error_message)),
+        _ => (response.error_code, error_message(&response.error_message)),
     }
 }
 
 impl Quorum {
-    fn read(answer: &DescribeQuorumResponse) -> Option<Quorum> {
-        let found = partition(answer)?;
+    fn read(response: &DescribeQuorumResponse) -> Option<Quorum> {
+        let quorum = partition(response)?;
         let leader =
-            found.current_voters.iter().find(|voter| voter.replica_id == found.leader_id)?;
+            quorum.current_voters.iter().find(|voter| voter.replica_id == quorum.leader_id)?;
         let member = |replica: &ReplicaState, is_voter| {
-            // By the leader's own clock.
-            let (now, heard) = (leader.last_fetch_timestamp, replica.last_fetch_timestamp);
+            // Both timestamps come from the leader's clock.
+            let (now, last_fetch) = (leader.last_fetch_timestamp, replica.last_fetch_timestamp);
             let log_end = Some(replica.log_end_offset).filter(|end| *end >= 0);
             Member {
                 node: replica.replica_id.0,
                 is_voter,
                 log_end,
                 lag: log_end.map(|end| (leader.log_end_offset - end).max(0)),
-                heard_ms_ago: (now >= 0 && heard >= 0).then(|| (now - heard).max(0)),
+                last_fetch_ms_ago: (now >= 0 && last_fetch >= 0).then(|| (now - last_fetch).max(0)),
             }
         };
-        let voters = found.current_voters.iter().map(|voter| member(voter, true));
-        let observers = found.observers.iter().map(|observer| member(observer, false));
+        let voters = quorum.current_voters.iter().map(|voter| member(voter, true));
+        let observers = quorum.observers.iter().map(|observer| member(observer, false));
         let mut members: Vec<Member> = voters.chain(observers).collect();
         members.sort_by_key(|member| (!member.is_voter, member.node));
         Some(Quorum {
-            leader: found.leader_id.0,
-            term: found.leader_epoch,
-            high_watermark: found.high_watermark,
+            leader: quorum.leader_id.0,
+            term: quorum.leader_epoch,
+            high_watermark: quorum.high_watermark,
             members,
         })
     }
@@ -150,7 +152,7 @@ impl Quorum {
                 "role": self.role(member),
                 "log_end": member.log_end,
                 "lag": member.lag,
-                "heard_ms_ago": member.heard_ms_ago,
+                "heard_ms_ago": member.last_fetch_ms_ago,
             })
         };
         json!({
@@ -170,17 +172,17 @@ impl Quorum {
             ("last heard", Align::Left),
         ];
         let row = |member: &Member| {
-            let heard = member.heard_ms_ago.and_then(|ms| u64::try_from(ms).ok());
-            let heard = heard
+            let last_fetch = member.last_fetch_ms_ago.and_then(|ms| u64::try_from(ms).ok());
+            let last_fetch = last_fetch
                 .map(|ms| format!("{} ago", humantime::format_duration(Duration::from_millis(ms))));
-            let heard = heard.filter(|_| member.node != self.leader);
+            let last_fetch = last_fetch.filter(|_| member.node != self.leader);
             let shown = |number: Option<i64>| number.map_or(NONE.to_owned(), |n| n.to_string());
             vec![
                 member.node.to_string(),
                 self.role(member).to_owned(),
                 shown(member.log_end),
                 shown(member.lag),
-                heard.unwrap_or_else(|| NONE.to_owned()),
+                last_fetch.unwrap_or_else(|| NONE.to_owned()),
             ]
         };
         let Quorum { leader, term, high_watermark, members } = self;
@@ -204,7 +206,7 @@ mod tests {
     use kafka_protocol::messages::{ApiKey, BrokerId, describe_quorum_response::TopicData};
 
     use super::*;
-    use crate::scripted::{Scripted, bind, encoded};
+    use crate::scripted_broker::{ScriptedBroker, bind, encoded};
 
     fn replica(node: i32, log_end: i64, heard_at: i64) -> ReplicaState {
         ReplicaState::default()
@@ -213,7 +215,10 @@ mod tests {
             .with_last_fetch_timestamp(heard_at)
     }
 
-    fn answer(voters: Vec<ReplicaState>, observers: Vec<ReplicaState>) -> DescribeQuorumResponse {
+    fn quorum_response(
+        voters: Vec<ReplicaState>,
+        observers: Vec<ReplicaState>,
+    ) -> DescribeQuorumResponse {
         let partition = PartitionData::default()
             .with_leader_id(BrokerId(2))
             .with_leader_epoch(7)
@@ -225,9 +230,10 @@ mod tests {
     }
 
     #[test]
-    fn each_member_is_shown_with_its_lag_and_when_it_was_heard() {
+    fn each_member_is_shown_with_its_lag_and_last_fetch_time() {
         let voters = vec![replica(3, 100, 8_950), replica(1, 120, 9_990), replica(2, 120, 10_000)];
-        let found = Quorum::read(&answer(voters, vec![replica(4, -1, -1)])).expect("a leader");
+        let found =
+            Quorum::read(&quorum_response(voters, vec![replica(4, -1, -1)])).expect("a leader");
         let expected = "leader          2\nterm            7\nhigh watermark  120\n\n\
                         NODE  ROLE      LOG END  LAG  LAST HEARD\n\
                         \x20  1  voter         120    0  10ms ago\n\
@@ -243,31 +249,31 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_its_leader_is_none() {
-        assert_eq!(Quorum::read(&answer(vec![replica(1, 5, -1)], Vec::new())), None);
-        assert_eq!(refusal(&DescribeQuorumResponse::default().with_error_code(6)).0, 6);
+    fn a_response_without_the_leader_yields_no_quorum() {
+        assert_eq!(Quorum::read(&quorum_response(vec![replica(1, 5, -1)], Vec::new())), None);
+        assert_eq!(first_error(&DescribeQuorumResponse::default().with_error_code(6)).0, 6);
     }
 
     #[tokio::test]
-    async fn a_broker_that_finds_no_leader_is_asked_once_and_says_what_it_knows() {
-        let knows = "the metadata has no leader in term 7";
-        let refused = DescribeQuorumResponse::default()
+    async fn a_no_leader_error_is_not_retried_and_shows_the_brokers_message() {
+        let message = "the metadata has no leader in term 7";
+        let response = DescribeQuorumResponse::default()
             .with_error_code(ErrorCode::NotLeaderOrFollower.code())
-            .with_error_message(Some(knows.into()));
-        let mut told = BytesMut::from(&[0][..]); // the header has no tagged fields
-        told.extend(encoded(&refused, 2).expect("encoded"));
+            .with_error_message(Some(message.into()));
+        let mut bytes = BytesMut::from(&[0][..]); // the header has no tagged fields
+        bytes.extend(encoded(&response, 2).expect("encoded"));
         let (listener, port) = bind().await;
-        let asked = Arc::new(AtomicUsize::new(0));
-        let asks = Arc::clone(&asked);
+        let requests = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&requests);
         let script = move |key| {
-            asks.fetch_add(1, Ordering::Relaxed);
-            Some(told.clone()).filter(|_| key == ApiKey::DescribeQuorum)
+            counter.fetch_add(1, Ordering::Relaxed);
+            Some(bytes.clone()).filter(|_| key == ApiKey::DescribeQuorum)
         };
-        let _broker = Scripted::start(listener, Arc::new(script));
+        let _broker = ScriptedBroker::start(listener, Arc::new(script));
         let bootstrap_servers = vec![format!("127.0.0.1:{port}")];
         let args = BrokerArgs { bootstrap_servers, timeout: Duration::from_secs(60) };
-        let failure = ask(&args).await.expect_err("there is no leader");
-        assert!(failure.to_string().contains(knows), "{failure}");
-        assert_eq!(asked.load(Ordering::Relaxed), 1);
+        let failure = describe_quorum(&args).await.expect_err("there is no leader");
+        assert!(failure.to_string().contains(message), "{failure}");
+        assert_eq!(requests.load(Ordering::Relaxed), 1);
     }
 }

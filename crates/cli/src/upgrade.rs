@@ -18,19 +18,19 @@ use crate::{
     output, prompt,
 };
 
-/// The feature that says which formats Tidelog's nodes may store.
+/// The feature whose level determines which formats Tidelog's nodes may store.
 const METADATA_FEATURE: &str = "tidelog.metadata.version";
 /// The first version of ApiVersions that has features.
 const API_VERSIONS_VERSION: i16 = 3;
 
-/// What to do with a cluster.
+/// The subcommands of `tidelog cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Enables the new formats after all nodes were upgraded. No node can be downgraded afterwards.
     FinalizeUpgrade(FinalizeArgs),
 }
 
-/// Which cluster to finalize.
+/// Arguments of `tidelog cluster finalize-upgrade`.
 #[derive(Debug, Args)]
 pub struct FinalizeArgs {
     /// Does not ask for confirmation
@@ -86,19 +86,20 @@ async fn update(cluster: &Cluster, level: i16, validate_only: bool) -> Result<()
         .with_feature_updates(vec![update])
         .with_validate_only(validate_only)
         .with_timeout_ms(cluster.config.timeout_ms());
-    let response = cluster.ask(&request, 2).await?;
+    let response = cluster.send(&request, 2).await?;
     match response.error_code {
         0 => Ok(()),
         code => {
             let message = response.error_message.as_deref();
-            Err(Failure::of_code(code, "cannot finalize the upgrade", message)
+            Err(Failure::from_code(code, "cannot finalize the upgrade", message)
                 .tip("every registered node must run the new release"))
         }
     }
 }
 
 impl Level {
-    /// Asks each broker, because they differ during an upgrade. `None` for other products.
+    /// Queries every broker, because their levels differ during an upgrade. Returns `None` if the
+    /// cluster is not Tidelog.
     pub(crate) async fn of(cluster: &mut Cluster, brokers: Vec<BrokerId>) -> Option<Level> {
         let version = cluster.version::<ApiVersionsRequest>(API_VERSIONS_VERSION..=4)?;
         let request = ApiVersionsRequest::default()

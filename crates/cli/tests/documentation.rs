@@ -1,4 +1,4 @@
-//! Keeps `docs/command-line.md` in step with what the commands answer to `--help`.
+//! Checks that `docs/command-line.md` matches the commands' `--help` output.
 
 use std::{env, fmt::Write as _, fs, path::Path};
 
@@ -8,7 +8,7 @@ use tidelog_cli::ClientCommand;
 const BEGIN: &str = "<!-- generated: begin -->\n";
 const END: &str = "<!-- generated: end -->\n";
 const REGENERATE: &str = "TIDELOG_REGENERATE=1 cargo test -p tidelog-cli --test documentation";
-/// What every command takes is told once, in the text.
+/// Flags that every command has. The document describes them once, in prose.
 const SHARED: [&str; 3] = ["bootstrap_servers", "timeout", "help"];
 
 #[test]
@@ -29,7 +29,7 @@ fn the_documentation_lists_every_command_and_flag() {
     assert!(tables == expected, "docs/command-line.md is stale; run\n    {REGENERATE}");
 }
 
-/// A heading, a sentence and a table for each command that does something.
+/// Appends a heading, a description and a table of flags for each leaf command.
 fn describe(command: &Command, text: &mut String) {
     if command.has_subcommands() {
         let own = command.get_subcommands().filter(|command| command.get_name() != "help");
@@ -37,10 +37,10 @@ fn describe(command: &Command, text: &mut String) {
         return;
     }
     let name = command.get_bin_name().expect("it was built");
-    let places: String =
-        command.get_positionals().map(|place| format!(" {}", value(place))).collect();
+    let positionals: String =
+        command.get_positionals().map(|positional| format!(" {}", value(positional))).collect();
     let about = command.get_about().expect("every command says what it does");
-    writeln!(text, "### `{name}{places}`\n\n{}.\n", about.to_string().trim_end_matches('.'))
+    writeln!(text, "### `{name}{positionals}`\n\n{}.\n", about.to_string().trim_end_matches('.'))
         .expect("memory");
     writeln!(text, "| | |\n|---|---|").expect("memory");
     for argument in command.get_arguments().filter(|of| !SHARED.contains(&of.get_id().as_str())) {
@@ -72,7 +72,7 @@ fn value(argument: &Arg) -> String {
     }
 }
 
-/// The sentence, then the values that there are and the one that holds unless said.
+/// Returns an argument's help text, followed by its possible values and its default.
 fn meaning(argument: &Arg) -> String {
     let help = argument.get_long_help().or(argument.get_help());
     let mut text = help.expect("every argument says what it is for").to_string();

@@ -6,33 +6,33 @@ use tokio::{net::lookup_host, task::JoinSet, time::timeout};
 
 use crate::{Client, ClientConfig, ClientError, ServedVersions};
 
-/// A server that says nothing for so long is not waited for alone: the next one is tried too.
-const GREETING_PATIENCE: Duration = Duration::from_secs(1);
+/// How long to wait for a bootstrap server before also trying the next one in parallel.
+const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
 
-/// Why there is no connection to a broker that somebody named.
+/// A failure to connect to a broker given as `host:port`.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// It is no `host:port`.
+    /// The address is not of the form `host:port`.
     #[error("{server:?} is no address of a broker: expected HOST:PORT, such as localhost:9092")]
     Malformed {
-        /// As it was named.
+        /// The address as the caller gave it.
         server: String,
     },
-    /// The name has no address here.
+    /// The host name does not resolve.
     #[error("{server}: the name does not resolve here")]
     Unresolved {
-        /// As it was named.
+        /// The address as the caller gave it.
         server: String,
-        /// What the resolver said.
+        /// The resolver's error.
         #[source]
         source: io::Error,
     },
-    /// Nobody answers there.
+    /// None of the resolved addresses accepted the connection.
     #[error("no broker answers at {server}")]
     Unreachable {
-        /// As it was named.
+        /// The address as the caller gave it.
         server: String,
-        /// Of the last address that was tried.
+        /// The error for the last address tried.
         #[source]
         source: ClientError,
     },
@@ -49,13 +49,13 @@ pub enum ConnectError {
 /// A server, the connection to it, and the versions that it serves.
 type Handshake = (String, Client, ServedVersions);
 
-/// Connects to the first of these brokers that answers.
+/// Connects to the first reachable broker in `servers`.
 ///
 /// # Errors
-/// Says it of the last that was tried.
+/// Returns the error for the last broker tried.
 ///
 /// # Panics
-/// Without a name.
+/// If `servers` is empty.
 pub async fn connect_any(
     servers: &[String],
     config: &ClientConfig,
@@ -93,32 +93,33 @@ pub async fn connect(server: &str, config: &ClientConfig) -> Result<Client, Conn
     Err(ConnectError::Unreachable { server: owned(), source })
 }
 
-/// Finds the first of some servers that answers. The failures are those of all, of one at least.
-pub(crate) async fn greet_any(
+/// Connects to the first server that responds. On failure, returns the errors of all servers; there
+/// is at least one.
+pub(crate) async fn handshake_any(
     servers: &[String],
     config: &ClientConfig,
 ) -> Result<Handshake, Vec<ConnectError>> {
-    let (mut greeting, mut failures) = (JoinSet::new(), Vec::new());
+    let (mut handshakes, mut failures) = (JoinSet::new(), Vec::new());
     let mut servers = servers.iter();
     loop {
         if let Some(server) = servers.next() {
-            greeting.spawn(greet(server.clone(), config.clone()));
+            handshakes.spawn(greet(server.clone(), config.clone()));
         }
         let is_last = servers.as_slice().is_empty();
-        let answered = match is_last {
-            true => greeting.join_next().await,
-            false => timeout(GREETING_PATIENCE, greeting.join_next()).await.unwrap_or_default(),
+        let joined = match is_last {
+            true => handshakes.join_next().await,
+            false => timeout(NEXT_SERVER_DELAY, handshakes.join_next()).await.unwrap_or_default(),
         };
-        match answered.map(|answered| answered.expect("greeting does not panic")) {
-            Some(Ok(found)) => return Ok(found),
+        match joined.map(|joined| joined.expect("greeting does not panic")) {
+            Some(Ok(connected)) => return Ok(connected),
             Some(Err(failure)) => failures.push(failure),
             None if is_last => return Err(failures),
-            None => {} // silence
+            None => {} // no response yet: try the next server too
         }
     }
 }
 
-/// Connects and asks which versions are served: whoever answers that is a broker.
+/// Connects and sends ApiVersions. A server that responds to it is a broker.
 async fn greet(server: String, config: ClientConfig) -> Result<Handshake, ConnectError> {
     let client = connect(&server, &config).await?;
     match client.served_versions().await {

@@ -1,6 +1,6 @@
-//! A client of the protocol: typed calls, pipelined over one connection, or raw frames.
+//! A Kafka protocol client that pipelines typed requests or raw frames over one connection.
 //!
-//! Never in it: retries, metadata, a pool. Its user knows which broker it wants.
+//! Never in it: retries, metadata, a connection pool. The caller chooses the broker.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,19 +28,19 @@ use tokio::{
 
 use crate::Wire;
 
-/// Calls that may wait to be sent.
+/// The maximum number of requests queued for sending.
 const CALLS_MAX: usize = 1024;
 
-/// How a client introduces itself and how long it waits.
+/// The client's id, timeouts and response size limit.
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
     /// Sent with every request.
     pub client_id: String,
-    /// For the connection to be made.
+    /// The timeout for establishing the connection.
     pub connect_timeout: Duration,
-    /// For each response.
+    /// The timeout for each response.
     pub request_timeout: Duration,
-    /// A longer response ends the connection.
+    /// The maximum response size. A larger response closes the connection.
     pub response_bytes_max: usize,
 }
 
@@ -65,33 +65,33 @@ impl ClientConfig {
 /// Why a call failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
-    /// The connection could not be made or has ended. What was in flight may have been done.
+    /// The connection failed or was closed. The broker may have executed in-flight requests.
     #[error("no connection to the broker")]
     Disconnected(#[source] Arc<io::Error>),
-    /// No answer in time. It may still be done.
+    /// No response arrived in time. The broker may still execute the request.
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
     /// The request cannot be written in this version.
     #[error("the request does not fit version {version} of API {api_key}: {reason}")]
     Unencodable {
-        /// The API.
+        /// The request's API key.
         api_key: i16,
-        /// The version.
+        /// The request's API version.
         version: i16,
-        /// What the codec said.
+        /// The encoder's error message.
         reason: String,
     },
-    /// The response makes no sense.
+    /// The response cannot be decoded.
     #[error("the answer of API {api_key} version {version} cannot be read: {reason}")]
     Undecodable {
-        /// The API.
+        /// The request's API key.
         api_key: i16,
-        /// The version.
+        /// The request's API version.
         version: i16,
-        /// What the codec said.
+        /// The decoder's error message.
         reason: String,
     },
-    /// The broker refuses to say what it serves.
+    /// The broker responded to ApiVersions with this error code.
     #[error("the broker answered ApiVersions with error code {0}")]
     Refused(i16),
 }
@@ -106,7 +106,7 @@ pub struct Client {
     is_local: bool,
 }
 
-/// What a broker serves, by API key.
+/// The API versions that a broker supports, by API key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServedVersions(BTreeMap<i16, RangeInclusive<i16>>);
 
@@ -114,13 +114,13 @@ pub struct ServedVersions(BTreeMap<i16, RangeInclusive<i16>>);
 struct Call {
     frame: Bytes,
     correlation_id: i32,
-    answer: Answer,
+    response_sender: ResponseSender,
 }
 
-type Answer = oneshot::Sender<Result<Bytes, Arc<io::Error>>>;
+type ResponseSender = oneshot::Sender<Result<Bytes, Arc<io::Error>>>;
 
 impl Client {
-    /// Connects.
+    /// Connects to the broker at `address`.
     ///
     /// # Errors
     /// [`ClientError::Disconnected`] or [`ClientError::TimedOut`].
@@ -138,13 +138,13 @@ impl Client {
         Ok(Client { config: Arc::new(config), calls, correlation_ids, is_local })
     }
 
-    /// Whether the connection has ended, such as after a long rest.
+    /// Returns whether the connection has closed, for example after an idle timeout.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.calls.is_closed()
     }
 
-    /// Whether the broker is on this machine, or at least answers at one of its addresses.
+    /// Returns whether the broker's IP address is the local address of this connection.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.is_local
@@ -153,7 +153,7 @@ impl Client {
     /// Sends a request and waits for its response.
     ///
     /// # Errors
-    /// Any [`ClientError`]; error codes inside the response are the caller's to look at.
+    /// Any [`ClientError`]. The caller must check the error codes inside the response.
     pub async fn call<R: Request>(
         &self,
         request: &R,
@@ -161,48 +161,50 @@ impl Client {
     ) -> Result<R::Response, ClientError> {
         let correlation_id = self.correlation_ids.fetch_add(1, Ordering::Relaxed);
         let frame = encode_request(request, version, correlation_id, &self.config.client_id)?;
-        let answer = self.exchange(frame, correlation_id).await?;
-        decode_response::<R>(answer, version)
+        let response = self.exchange(frame, correlation_id).await?;
+        decode_response::<R>(response, version)
     }
 
-    /// Sends a frame as it is, length included, whose header carries `correlation_id`, and returns
-    /// the response frame without its length.
+    /// Sends a raw, length-prefixed frame whose header carries `correlation_id`. Returns the
+    /// response frame without its length prefix.
     ///
     /// # Errors
     /// [`ClientError::Disconnected`] or [`ClientError::TimedOut`].
     pub async fn exchange(&self, frame: Bytes, correlation_id: i32) -> Result<Bytes, ClientError> {
-        let (answer, answered) = oneshot::channel();
-        let call = Call { frame, correlation_id, answer };
+        let (sender, receiver) = oneshot::channel();
+        let call = Call { frame, correlation_id, response_sender: sender };
         let exchange = async {
-            self.calls.send(call).await.map_err(|_| gone())?;
-            answered.await.map_err(|_| gone())?.map_err(ClientError::Disconnected)
+            self.calls.send(call).await.map_err(|_| disconnected())?;
+            receiver.await.map_err(|_| disconnected())?.map_err(ClientError::Disconnected)
         };
-        let patience = self.config.request_timeout;
-        timeout(patience, exchange).await.unwrap_or(Err(ClientError::TimedOut(patience)))
+        let request_timeout = self.config.request_timeout;
+        timeout(request_timeout, exchange)
+            .await
+            .unwrap_or(Err(ClientError::TimedOut(request_timeout)))
     }
 
-    /// Asks which versions the broker serves, by the oldest form of the question.
+    /// Queries the broker's supported API versions with ApiVersions v0.
     ///
     /// # Errors
     /// As [`Client::call`], and [`ClientError::Refused`].
     pub async fn served_versions(&self) -> Result<ServedVersions, ClientError> {
-        let answer: ApiVersionsResponse = self.call(&ApiVersionsRequest::default(), 0).await?;
-        if answer.error_code != 0 {
-            return Err(ClientError::Refused(answer.error_code));
+        let response: ApiVersionsResponse = self.call(&ApiVersionsRequest::default(), 0).await?;
+        if response.error_code != 0 {
+            return Err(ClientError::Refused(response.error_code));
         }
         let ranges =
-            answer.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version));
+            response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version));
         Ok(ServedVersions(ranges.collect()))
     }
 
-    /// Whether the broker knows a request at all.
+    /// Returns whether the broker supports any version of the request `R`.
     pub async fn serves<R: Request>(&self) -> Result<bool, ClientError> {
         Ok(self.served_versions().await?.0.contains_key(&R::KEY))
     }
 }
 
 impl ServedVersions {
-    /// The newest version of an API that both sides know, `None` where there is none.
+    /// Returns the newest version of an API that both sides support, if any.
     #[must_use]
     pub fn newest(&self, api_key: i16, ours: RangeInclusive<i16>) -> Option<i16> {
         let served = self.0.get(&api_key)?;
@@ -211,7 +213,7 @@ impl ServedVersions {
     }
 }
 
-/// A request as a frame, its length in front.
+/// Encodes a request as a length-prefixed frame.
 ///
 /// # Errors
 /// [`ClientError::Unencodable`].
@@ -227,7 +229,7 @@ pub fn encode_request<R: Request>(
         .with_correlation_id(correlation_id)
         .with_client_id(Some(StrBytes::from_string(client_id.to_owned())));
     let mut frame = BytesMut::new();
-    frame.put_i32(0); // the length, once it is known
+    frame.put_i32(0); // placeholder for the length
     let encoded = header
         .encode(&mut frame, <R as HeaderVersion>::header_version(version))
         .and_then(|()| request.encode(&mut frame, version));
@@ -239,7 +241,7 @@ pub fn encode_request<R: Request>(
     Ok(frame.freeze())
 }
 
-/// A response from its frame, length not included.
+/// Decodes a response from a frame without its length prefix.
 ///
 /// # Errors
 /// [`ClientError::Undecodable`].
@@ -256,22 +258,23 @@ pub fn decode_response<R: Request>(
         })
 }
 
-/// The loop that owns the connection: sends calls, hands out answers in order.
+/// Runs the task that owns the connection: sends requests and delivers responses in order.
 async fn run_client(mut wire: Wire, mut calls: mpsc::Receiver<Call>) {
-    let mut in_flight: VecDeque<(i32, Answer)> = VecDeque::new();
+    let mut in_flight: VecDeque<(i32, ResponseSender)> = VecDeque::new();
     let ended = poll_fn(|cx| poll_client(&mut wire, &mut calls, &mut in_flight, cx)).await;
     let error = Arc::new(ended.err().unwrap_or_else(|| io::ErrorKind::NotConnected.into()));
-    // Whoever gave up waiting needs no answer.
+    // A send fails only if the caller has stopped waiting.
     for (_, answer) in in_flight {
         let _ = answer.send(Err(Arc::clone(&error)));
     }
 }
 
-/// Ready once the connection has failed, or nobody holds the client any more.
+/// Drives the connection. Ready once it fails, or all clients are dropped and no request is
+/// pending.
 fn poll_client(
     wire: &mut Wire,
     calls: &mut mpsc::Receiver<Call>,
-    in_flight: &mut VecDeque<(i32, Answer)>,
+    in_flight: &mut VecDeque<(i32, ResponseSender)>,
     cx: &mut Context<'_>,
 ) -> Poll<io::Result<()>> {
     let abandoned = take_calls(wire, calls, in_flight, cx);
@@ -281,7 +284,7 @@ fn poll_client(
     }
     let mut mismatch = None;
     let polled = wire.poll_frames(cx, |frame| {
-        if let Err(error) = answer_next(in_flight, frame) {
+        if let Err(error) = complete_next_call(in_flight, frame) {
             mismatch = Some(error);
         }
     })?;
@@ -294,18 +297,18 @@ fn poll_client(
     Poll::Pending
 }
 
-/// Moves calls that wait to the connection. True once nobody can make any more.
+/// Moves queued requests to the connection. Returns true once all clients have been dropped.
 fn take_calls(
     wire: &mut Wire,
     calls: &mut mpsc::Receiver<Call>,
-    in_flight: &mut VecDeque<(i32, Answer)>,
+    in_flight: &mut VecDeque<(i32, ResponseSender)>,
     cx: &mut Context<'_>,
 ) -> bool {
     while wire.unsent() < CALLS_MAX && in_flight.len() < CALLS_MAX {
         match calls.poll_recv(cx) {
             Poll::Ready(Some(call)) => {
                 wire.push(call.frame);
-                in_flight.push_back((call.correlation_id, call.answer));
+                in_flight.push_back((call.correlation_id, call.response_sender));
             }
             Poll::Ready(None) => return true,
             Poll::Pending => return false,
@@ -314,7 +317,10 @@ fn take_calls(
     false
 }
 
-fn answer_next(in_flight: &mut VecDeque<(i32, Answer)>, frame: &[u8]) -> io::Result<()> {
+fn complete_next_call(
+    in_flight: &mut VecDeque<(i32, ResponseSender)>,
+    frame: &[u8],
+) -> io::Result<()> {
     let correlation_id = (frame.len() >= 4).then(|| (&frame[..4]).get_i32());
     let front = in_flight.pop_front_if(|(expected, _)| Some(*expected) == correlation_id);
     let Some((_, answer)) = front else {
@@ -326,6 +332,6 @@ fn answer_next(in_flight: &mut VecDeque<(i32, Answer)>, frame: &[u8]) -> io::Res
     Ok(())
 }
 
-fn gone() -> ClientError {
+fn disconnected() -> ClientError {
     ClientError::Disconnected(Arc::new(io::ErrorKind::NotConnected.into()))
 }

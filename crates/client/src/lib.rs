@@ -1,33 +1,34 @@
 //! A Kafka client for the `tidelog` commands and the load tool.
 //!
 //! [`Cluster`] caches metadata and connections, and reports a lost connection to its caller.
-//! [`Brokers`] caches neither, and retries on the next bootstrap server, so it outlasts restarts.
+//! [`RetryingClient`] caches neither, and retries on the next bootstrap server, so it outlasts
+//! restarts.
 //! Both take a [`RetryPolicy`].
 //!
 //! Architecture invariant: every connection to a broker is opened by [`Wire::connect`].
 //!
 //! Never in it: anything that a broker needs, group membership, record batching.
 
-mod brokers;
-mod cluster;
 mod connect;
 mod connection;
+mod framed_socket;
 mod lookup;
 mod partitioner;
 pub mod requests;
 mod retry;
-pub mod stop;
-mod wire;
+mod retrying_client;
+pub mod shutdown_signal;
+mod topic_admin;
 
-pub use brokers::{Brokers, OperationError};
-pub use cluster::{Cluster, ClusterError};
 pub use connect::{ConnectError, connect_any};
 pub use connection::{
     Client, ClientConfig, ClientError, ServedVersions, decode_response, encode_request,
 };
+pub use framed_socket::Wire;
 pub use lookup::{
     AttemptError, Leader, check_code, find_leader, find_leaders, list_offsets, resolve,
 };
 pub use partitioner::partition_of_key;
 pub use retry::{Retries, RetryPolicy, is_passing};
-pub use wire::Wire;
+pub use retrying_client::{OperationError, RetryingClient};
+pub use topic_admin::{Cluster, ClusterError};

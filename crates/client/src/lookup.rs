@@ -10,7 +10,7 @@ use tidelog_types::ErrorCode;
 
 use crate::{
     Client, ClientConfig, ClientError, is_passing,
-    requests::{self, LIST_OFFSETS_VERSION, METADATA_VERSION, Place, server_of, topic_name},
+    requests::{self, LIST_OFFSETS_VERSION, METADATA_VERSION, OffsetSpec, server_of, topic_name},
 };
 
 /// Why one attempt failed.
@@ -48,7 +48,7 @@ impl AttemptError {
     }
 }
 
-/// An error for an error code, whether it passes or not.
+/// Converts a nonzero error code to an error, whether or not it is retriable.
 pub fn check_code(code: i16) -> Result<()> {
     if code == 0 { Ok(()) } else { Err(AttemptError::Code(code)) }
 }
@@ -101,7 +101,7 @@ pub async fn find_leader(client: &Client, topic: &str, partition: i32) -> Result
 pub async fn list_offsets(
     leaders: &[Leader],
     topic: &str,
-    place: Place,
+    place: OffsetSpec,
     config: &ClientConfig,
 ) -> Result<BTreeMap<i32, i64>> {
     let mut offsets = BTreeMap::new();

@@ -1,9 +1,9 @@
-//! Where Kafka's clients put a record: those of a key always go to the same partition.
+//! Kafka's default partitioner: records with the same key go to the same partition.
 
-/// The partition of a key, as Java's clients choose it.
+/// Returns the partition that the Java client chooses for a key.
 ///
 /// # Panics
-/// Without a partition.
+/// If `partitions` is 0.
 #[must_use]
 pub fn partition_of_key(key: &[u8], partitions: usize) -> usize {
     let hash = murmur2::murmur2(key, murmur2::KAFKA_SEED);
@@ -16,7 +16,7 @@ mod tests {
 
     #[test]
     fn keys_go_where_kafkas_clients_put_them() {
-        // As org.apache.kafka.common.utils.Utils.toPositive(murmur2(key)) says.
+        // Expected values are from org.apache.kafka.common.utils.Utils.toPositive(murmur2(key)).
         for (key, hash) in
             [("21", 0x7fff_ffff & -973_932_308_i32), ("foobar", 0x7fff_ffff & -790_332_482)]
         {

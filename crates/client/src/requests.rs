@@ -1,5 +1,5 @@
-//! The requests that the load tool and the commands for people send, each in a version that every
-//! broker since 2.1 serves.
+//! Request builders for the load tool and the CLI, in versions that every broker since Kafka 2.1
+//! supports.
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -23,117 +23,117 @@ use kafka_protocol::{
 
 use tidelog_types::{ProducerEpoch, ProducerId};
 
-/// Creates topics; -1 leaves partitions and replicas to the broker.
+/// The CreateTopics version. It accepts -1 for the broker's default partition and replica counts.
 pub const CREATE_TOPICS_VERSION: i16 = 4;
-/// Deletes topics by name.
+/// The DeleteTopics version. It identifies topics by name.
 pub const DELETE_TOPICS_VERSION: i16 = 3;
-/// Finds offsets by place.
+/// The ListOffsets version that the tools send.
 pub const LIST_OFFSETS_VERSION: i16 = 1;
-/// Gives producer ids.
+/// The InitProducerId version that the tools send.
 pub const INIT_PRODUCER_ID_VERSION: i16 = 1;
-/// The last version of each of these before lengths became compact (KIP-482).
+/// The last Produce version before flexible encoding (KIP-482).
 pub const PRODUCE_VERSION: i16 = 8;
-/// As [`PRODUCE_VERSION`].
+/// The last Fetch version before flexible encoding (KIP-482).
 pub const FETCH_VERSION: i16 = 11;
-/// Says who leads what.
+/// The Metadata version that the tools send.
 pub const METADATA_VERSION: i16 = 4;
-/// Finds the coordinators of groups and transactional ids.
+/// The FindCoordinator version. It supports both groups and transactional ids.
 pub const FIND_COORDINATOR_VERSION: i16 = 1;
-/// As [`PRODUCE_VERSION`].
+/// An OffsetCommit version from before flexible encoding (KIP-482).
 pub const OFFSET_COMMIT_VERSION: i16 = 6;
-/// As [`PRODUCE_VERSION`].
+/// The last OffsetFetch version before flexible encoding (KIP-482).
 pub const OFFSET_FETCH_VERSION: i16 = 5;
-/// Makes partitions part of a transaction.
+/// The AddPartitionsToTxn version that the tools send.
 pub const ADD_PARTITIONS_TO_TXN_VERSION: i16 = 1;
-/// Ends a transaction.
+/// The EndTxn version that the tools send.
 pub const END_TXN_VERSION: i16 = 1;
 /// Reads the settings of topics and brokers.
 pub const DESCRIBE_CONFIGS_VERSION: i16 = 1;
-/// What DescribeConfigs calls a topic.
+/// The resource type of a topic in DescribeConfigs.
 pub const TOPIC_RESOURCE: i8 = 2;
-/// What DescribeConfigs calls a broker.
+/// The resource type of a broker in DescribeConfigs.
 pub const BROKER_RESOURCE: i8 = 4;
-/// How long the broker may keep a fetch that it has nothing for.
+/// The time for which the broker may delay a fetch that finds no records.
 const MAX_WAIT_MS: i32 = 100;
 
-/// Whose batches they are, for the broker to know a retry when it sees one.
+/// The producer id and epoch, by which the broker detects retried batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Identity {
-    /// The producer.
+pub struct ProducerIdAndEpoch {
+    /// The id that InitProducerId assigned.
     pub producer_id: ProducerId,
-    /// Which life of it.
+    /// The producer's current epoch.
     pub epoch: ProducerEpoch,
 }
 
-impl Identity {
-    /// A producer whose retries the broker cannot know.
-    pub const NONE: Identity =
-        Identity { producer_id: ProducerId::NONE, epoch: ProducerEpoch::NONE };
+impl ProducerIdAndEpoch {
+    /// A non-idempotent producer, whose retries the broker cannot detect.
+    pub const NONE: ProducerIdAndEpoch =
+        ProducerIdAndEpoch { producer_id: ProducerId::NONE, epoch: ProducerEpoch::NONE };
 }
 
-/// A topic that is to be made.
+/// A topic to create.
 #[derive(Debug, Clone, Copy)]
 pub struct NewTopic<'a> {
-    /// Its name.
+    /// The topic name.
     pub name: &'a str,
-    /// -1 leaves it to the broker.
+    /// The partition count, or -1 for the broker's default.
     pub partitions: i32,
-    /// -1 leaves it to the broker.
+    /// The replication factor, or -1 for the broker's default.
     pub replication_factor: i16,
-    /// Its settings, by Kafka's names.
+    /// The topic configs as key-value pairs.
     pub configs: &'a [(&'a str, &'a str)],
 }
 
-/// The place in a log that ListOffsets is asked for.
+/// The offset that a ListOffsets request looks up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum OffsetSpec {
     /// The high watermark.
     End,
-    /// The first record that is still there.
+    /// The log start offset.
     Start,
     /// The first record at or after a time, in milliseconds since 1970.
     Time(i64),
 }
 
-impl Place {
-    /// As the wire has it.
+impl OffsetSpec {
+    /// Returns the value for the request's `timestamp` field.
     fn timestamp(self) -> i64 {
         match self {
-            Place::End => -1,
-            Place::Start => -2,
-            Place::Time(timestamp_ms) => timestamp_ms,
+            OffsetSpec::End => -1,
+            OffsetSpec::Start => -2,
+            OffsetSpec::Time(timestamp_ms) => timestamp_ms,
         }
     }
 }
 
-/// A topic's name, as requests have it.
+/// Converts a topic name to its protocol type.
 #[must_use]
 pub fn topic_name(topic: &str) -> TopicName {
     text(topic).into()
 }
 
-/// A broker's `host:port`, as it wants its clients to connect to it.
+/// Returns a broker's advertised `host:port`.
 #[must_use]
 pub fn server_of(metadata: &MetadataResponse, broker: BrokerId) -> Option<String> {
     let broker = metadata.brokers.iter().find(|known| known.node_id == broker)?;
     Some(format!("{}:{}", broker.host, broker.port))
 }
 
-/// Asks for a topic to be made.
+/// Builds a CreateTopics request for one topic.
 #[must_use]
 pub fn create_topic(topic: &NewTopic<'_>, timeout_ms: i32) -> CreateTopicsRequest {
     let config = |(name, value): &(&str, &str)| {
         CreatableTopicConfig::default().with_name(text(name)).with_value(Some(text(value)))
     };
-    let asked = CreatableTopic::default()
+    let creatable = CreatableTopic::default()
         .with_name(topic_name(topic.name))
         .with_num_partitions(topic.partitions)
         .with_replication_factor(topic.replication_factor)
         .with_configs(topic.configs.iter().map(config).collect());
-    CreateTopicsRequest::default().with_topics(vec![asked]).with_timeout_ms(timeout_ms)
+    CreateTopicsRequest::default().with_topics(vec![creatable]).with_timeout_ms(timeout_ms)
 }
 
-/// Asks for a topic to be deleted.
+/// Builds a DeleteTopics request for one topic.
 #[must_use]
 pub fn delete_topic(topic: &str, timeout_ms: i32) -> DeleteTopicsRequest {
     let names = vec![topic_name(topic)];
@@ -148,7 +148,7 @@ pub fn metadata_of(topics: Option<&[String]>) -> MetadataRequest {
     MetadataRequest::default().with_topics(topics).with_allow_auto_topic_creation(false)
 }
 
-/// Asks for one topic, and has none created.
+/// Builds a Metadata request for one topic, with auto-creation disabled.
 #[must_use]
 pub fn metadata(topic: &str) -> MetadataRequest {
     metadata_of(Some(&[topic.to_owned()]))
@@ -163,23 +163,23 @@ pub fn config_resource(kind: i8, name: &str, keys: Option<&[&str]>) -> DescribeC
         .with_configuration_keys(keys.map(|keys| keys.iter().copied().map(text).collect()))
 }
 
-/// Asks where one place lies in each of these partitions.
+/// Builds a ListOffsets request that looks up the same `spec` in each partition.
 pub fn list_offsets(
     topic: TopicName,
     partitions: impl IntoIterator<Item = i32>,
-    place: Place,
+    spec: OffsetSpec,
 ) -> ListOffsetsRequest {
-    let asked = |partition| {
+    let requested = |partition| {
         ListOffsetsPartition::default()
             .with_partition_index(partition)
-            .with_timestamp(place.timestamp())
+            .with_timestamp(spec.timestamp())
     };
-    let partitions = partitions.into_iter().map(asked).collect();
-    let asked = ListOffsetsTopic::default().with_name(topic).with_partitions(partitions);
-    ListOffsetsRequest::default().with_replica_id(BrokerId(-1)).with_topics(vec![asked])
+    let partitions = partitions.into_iter().map(requested).collect();
+    let requested = ListOffsetsTopic::default().with_name(topic).with_partitions(partitions);
+    ListOffsetsRequest::default().with_replica_id(BrokerId(-1)).with_topics(vec![requested])
 }
 
-/// A request with one batch for one partition; `acks` as the wire has it.
+/// Builds a Produce request with one batch for one partition. `acks` is the protocol value.
 #[must_use]
 pub fn produce(
     topic: TopicName,
@@ -196,13 +196,13 @@ pub fn produce(
         .with_topic_data(vec![topic])
 }
 
-/// Asks for what follows these positions, by partition.
+/// Builds a Fetch request from `(partition, fetch offset)` pairs.
 pub fn fetch(
     topic: TopicName,
     positions: impl IntoIterator<Item = (i32, i64)>,
     bytes_max: i32,
 ) -> FetchRequest {
-    let asked = |(partition, position)| {
+    let fetch_partition = |(partition, position)| {
         FetchPartition::default()
             .with_partition(partition)
             .with_current_leader_epoch(-1)
@@ -210,7 +210,7 @@ pub fn fetch(
             .with_log_start_offset(-1)
             .with_partition_max_bytes(bytes_max)
     };
-    let partitions = positions.into_iter().map(asked).collect();
+    let partitions = positions.into_iter().map(fetch_partition).collect();
     FetchRequest::default()
         .with_replica_id(BrokerId(-1))
         .with_max_wait_ms(MAX_WAIT_MS)
@@ -221,24 +221,23 @@ pub fn fetch(
         .with_topics(vec![FetchTopic::default().with_topic(topic).with_partitions(partitions)])
 }
 
-/// Whom a coordinator looks after.
+/// The key type of a FindCoordinator request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i8)]
-pub enum Coordinated {
+pub enum CoordinatorType {
     /// A consumer group.
     Group = 0,
     /// A producer with a transactional id.
     TransactionalId = 1,
 }
 
-/// Asks who looks after a group or a transactional id.
+/// Builds a FindCoordinator request for a group or a transactional id.
 #[must_use]
-pub fn find_coordinator(kind: Coordinated, name: &str) -> FindCoordinatorRequest {
+pub fn find_coordinator(kind: CoordinatorType, name: &str) -> FindCoordinatorRequest {
     FindCoordinatorRequest::default().with_key(text(name)).with_key_type(kind as i8)
 }
 
-/// Commits a group's offsets in partitions of a topic, as a consumer does that is no member of the
-/// group.
+/// Builds an OffsetCommit request for one topic, as sent by a consumer that is not a group member.
 pub fn offset_commit(
     group: &str,
     topic: TopicName,
@@ -258,7 +257,7 @@ pub fn offset_commit(
         .with_topics(vec![topic])
 }
 
-/// Asks for the offset that a group has committed in one partition.
+/// Builds an OffsetFetch request for one partition.
 #[must_use]
 pub fn offset_fetch(group: &str, topic: TopicName, partition: i32) -> OffsetFetchRequest {
     let topic =
@@ -266,8 +265,8 @@ pub fn offset_fetch(group: &str, topic: TopicName, partition: i32) -> OffsetFetc
     OffsetFetchRequest::default().with_group_id(group_id(group)).with_topics(Some(vec![topic]))
 }
 
-/// Asks for a producer id, or for the next epoch of the one that a transactional id has: whatever
-/// transaction it has open is aborted then.
+/// Builds an InitProducerId request. For a known transactional id, the request bumps the epoch and
+/// aborts any open transaction.
 #[must_use]
 pub fn init_producer_id(id: Option<&str>, timeout_ms: i32) -> InitProducerIdRequest {
     InitProducerIdRequest::default()
@@ -275,10 +274,10 @@ pub fn init_producer_id(id: Option<&str>, timeout_ms: i32) -> InitProducerIdRequ
         .with_transaction_timeout_ms(timeout_ms)
 }
 
-/// Makes all partitions of a topic part of the open transaction, or of the next one.
+/// Builds a request that adds all partitions of a topic to the open or next transaction.
 #[must_use]
 pub fn add_partitions_to_txn(
-    (id, identity): (&str, Identity),
+    (id, identity): (&str, ProducerIdAndEpoch),
     topic: TopicName,
     partitions: i32,
 ) -> AddPartitionsToTxnRequest {
@@ -292,9 +291,9 @@ pub fn add_partitions_to_txn(
         .with_v3_and_below_topics(vec![topic])
 }
 
-/// Commits or aborts.
+/// Builds an EndTxn request that commits or aborts the transaction.
 #[must_use]
-pub fn end_txn((id, identity): (&str, Identity), commits: bool) -> EndTxnRequest {
+pub fn end_txn((id, identity): (&str, ProducerIdAndEpoch), commits: bool) -> EndTxnRequest {
     EndTxnRequest::default()
         .with_transactional_id(transactional_id(id))
         .with_producer_id(identity.producer_id.0.into())
@@ -302,13 +301,13 @@ pub fn end_txn((id, identity): (&str, Identity), commits: bool) -> EndTxnRequest
         .with_committed(commits)
 }
 
-/// A transactional id, as requests have it.
+/// Converts a transactional id to its protocol type.
 #[must_use]
 pub fn transactional_id(id: &str) -> TransactionalId {
     text(id).into()
 }
 
-/// A group's name, as requests have it.
+/// Converts a group id to its protocol type.
 #[must_use]
 pub fn group_id(group: &str) -> GroupId {
     text(group).into()

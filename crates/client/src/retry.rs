@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tidelog_types::ErrorCode;
 use tokio::{select, time::sleep};
 
-use crate::stop;
+use crate::shutdown_signal;
 
 /// How a caller wants failed attempts to be retried.
 #[derive(Debug, Clone, Copy)]
@@ -65,12 +65,12 @@ impl Retries {
         }
         select! {
             () = sleep(self.policy.backoff) => Ok(()),
-            () = stop::asked(), if self.policy.is_interruptible => Err(error),
+            () = shutdown_signal::requested(), if self.policy.is_interruptible => Err(error),
         }
     }
 }
 
-/// Whether the same request may work a little later.
+/// Returns whether a request that failed with this code may succeed when retried.
 pub fn is_passing(code: i16) -> bool {
     ErrorCode::from_wire(code).is_some_and(ErrorCode::is_retriable)
 }

@@ -1,4 +1,4 @@
-//! The client against a listener: pipelining, order, and what it says when things go wrong.
+//! Tests the client against a listener: pipelining, ordering and error reporting.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ async fn calls_of_all_clones_are_pipelined_and_answered_in_order() {
 }
 
 #[tokio::test]
-async fn a_broker_that_hangs_up_fails_what_is_in_flight() {
+async fn a_disconnect_fails_in_flight_requests() {
     let (client, mut broker) = connect(ClientConfig::default()).await;
     let close = async move {
         assert_eq!([receive(&mut broker).await, receive(&mut broker).await], [1, 2]);
@@ -65,7 +65,7 @@ async fn a_broker_that_hangs_up_fails_what_is_in_flight() {
 }
 
 #[tokio::test]
-async fn an_answer_to_another_request_ends_the_connection() {
+async fn a_mismatched_correlation_id_closes_the_connection() {
     let (client, mut broker) = connect(ClientConfig::default()).await;
     let respond = async {
         receive(&mut broker).await;
@@ -77,13 +77,13 @@ async fn an_answer_to_another_request_ends_the_connection() {
 }
 
 #[tokio::test]
-async fn a_call_waits_only_so_long() {
+async fn a_call_times_out() {
     let request_timeout = Duration::from_millis(30);
     let (client, mut broker) =
         connect(ClientConfig { request_timeout, ..Default::default() }).await;
     let silent = client.exchange(frame(1, 0), 1).await;
     assert!(matches!(silent, Err(ClientError::TimedOut(_))), "{silent:?}");
-    // The late answer finds nobody and harms no one.
+    // The late response is discarded and does not affect the next call.
     tokio::spawn(async move {
         let (mut requests, mut responses) = broker.split();
         tokio::io::copy(&mut requests, &mut responses).await

@@ -1,39 +1,40 @@
-//! What a plan says has happened.
+//! The events that a plan produces: durable records and in-memory changes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::group::change::Change;
+use crate::group::volatile_change::GroupChange;
 use crate::record::GroupRecord;
 
-/// One thing that has happened to a shard. Replaying it is the only way to change the shard.
+/// A state change of a group shard. Replaying events is the only way to change a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Goes to the log, in this order among the records of the plan.
+    /// A record to append to the log, in plan order.
     Record(GroupRecord),
-    /// Of this process only: who waits, who was heard of. Forgotten when the shard moves.
+    /// An in-memory change, such as a pending request or a renewed session. It is lost when the
+    /// shard moves to another broker.
     Volatile(Volatile),
 }
 
-/// A change that no log tells of. Only the shard knows what it means.
+/// An in-memory change that is not written to the log. It is opaque outside the shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volatile(pub(crate) ShardChange);
 
 /// A volatile change, of one group or of the shard as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShardChange {
-    /// One group, which comes to be with its first change.
+    /// A change to one group. The first change creates the group.
     Group {
-        /// The group.
+        /// The group id.
         group_id: Arc<str>,
-        /// What happened to it.
-        change: Change,
+        /// The change to apply to the group.
+        change: GroupChange,
     },
-    /// Old offsets were looked for, so far.
+    /// Progress of the scan for expired offsets.
     Swept {
-        /// The last group looked at; `None` after the last of all.
+        /// The last group scanned, or `None` once the scan is complete.
         up_to: Option<Arc<str>>,
-        /// When to go on.
+        /// The time at which scanning resumes.
         next: Duration,
     },
 }

@@ -1,13 +1,14 @@
-//! Groups and their offsets as replayable state machines.
+//! The group coordinator's core: consumer groups and their committed offsets as replayable state
+//! machines.
 //!
 //! Architecture invariant: pure. No clock, disk, socket, thread or task; time and random ids are
-//! arguments. Nothing here waits, knows an API version or looks at a partition's log: a request
-//! that cannot be answered yet is remembered by its [`RequestId`] and answered by a later plan.
-//! - A plan changes nothing. State changes only by replaying what a plan says has happened, and
-//!   what is durable of it is exactly what the records say: a shard that is loaded from them has
-//!   their generations and offsets, and each member has a session's time to be heard of.
-//! - A plan is played on a copy of the one group that it is about. The copy shares the members, so
-//!   that no request costs what its group is large; a heartbeat needs none.
+//! arguments. Nothing here blocks, knows an API version or reads a partition's log. A request that
+//! cannot complete yet is stored by its [`RequestId`] and gets its response from a later plan.
+//! - Planning changes nothing. State changes only when a plan's events are replayed, and only the
+//!   records among them are durable. A shard loaded from the records has their generations and
+//!   offsets, and gives each member a full session timeout to heartbeat.
+//! - A plan is computed on a copy of the one group that it concerns. The copy shares the members,
+//!   so the cost of a request does not grow with the group's size. A heartbeat needs no copy.
 //! - Every request gets exactly one response, in some plan.
 
 pub mod event;
@@ -18,12 +19,12 @@ pub mod settings;
 pub mod shard;
 
 mod group;
-mod memory;
+mod memory_estimate;
 #[cfg(test)]
 mod tests;
 
 pub use event::Event;
-pub use memory::Growth;
+pub use memory_estimate::MemoryGrowth;
 pub use partitioner::partition_for;
 pub use record::{GroupRecord, RecordError};
 pub use request::{GroupRequest, GroupResponse, Now, RequestId};

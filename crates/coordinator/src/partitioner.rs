@@ -1,14 +1,15 @@
-//! Which partition of the offsets topic looks after a group.
+//! Maps a group id to its partition of the offsets topic.
 
-/// The partition, from 0, of the offsets topic with so many `partitions`: as Kafka computes it,
-/// with Java's hash of the UTF-16 code units, so that tools which look there find the group.
+/// Returns a group's partition in an offsets topic with `partitions` partitions. Like Kafka, uses
+/// Java's `String.hashCode` over UTF-16 code units, so that tools find the group where they expect
+/// it.
 #[must_use]
 pub fn partition_for(group_id: &str, partitions: i32) -> i32 {
     assert!(partitions > 0, "a topic has partitions");
     let hash = group_id
         .encode_utf16()
         .fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
-    // Kafka's `abs`: the one number without a positive twin counts as zero.
+    // Like Kafka's `Utils.abs`, maps `i32::MIN` to zero.
     let partition = hash.checked_abs().unwrap_or(0) % partitions;
     assert!((0..partitions).contains(&partition), "a group is in one of the partitions");
     partition
@@ -19,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_where_kafka_looks_for_it() {
+    fn groups_map_to_the_same_partition_as_in_kafka() {
         // Hashes as Java's `String.hashCode` gives them.
         for (group_id, hash) in [
             ("", 0),

@@ -1,26 +1,27 @@
-//! What a group shard is asked and what it answers, free of API versions.
+//! The requests and responses of a group shard, independent of API versions.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, Uuid};
 
-/// One request that a shard took; the shell that asked knows whom the response is for.
+/// Identifies a request to a shard. The caller uses it to route the response to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// The moment of a plan.
+/// The clock readings at which a plan is made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// For deadlines: never goes back. Since some fixed moment of this process.
+    /// The monotonic time since a fixed instant in this process, used for deadlines.
     pub elapsed: Duration,
-    /// For what is written down: milliseconds since 1970. May jump.
+    /// The wall-clock time for records, in milliseconds since the epoch. It may jump.
     pub wall_ms: i64,
-    /// For what expires: milliseconds since 1970, never after `wall_ms`.
+    /// The time used to expire offsets, in milliseconds since the epoch. Never later than
+    /// `wall_ms`.
     pub expiry_ms: i64,
 }
 
-/// A request of one group, or of all groups of the shard.
+/// A request for one group, or for all groups of the shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupRequest {
     /// JoinGroup.
@@ -39,309 +40,311 @@ pub enum GroupRequest {
     DeleteOffsets(DeleteOffsets),
     /// ListGroups: the groups of this shard.
     List(ListGroups),
-    /// DescribeGroups: one of its groups.
+    /// DescribeGroups for one group.
     Describe {
-        /// The group.
+        /// The group id.
         group_id: String,
     },
-    /// DeleteGroups: one of its groups.
+    /// DeleteGroups for one group.
     Delete {
-        /// The group.
+        /// The group id.
         group_id: String,
     },
 }
 
-/// The answer to a [`GroupRequest`], variant for variant.
+/// The response to a [`GroupRequest`], with one variant per request type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupResponse {
-    /// To [`GroupRequest::Join`].
-    Join(Joined),
-    /// To [`GroupRequest::Sync`].
-    Sync(Synced),
-    /// To [`GroupRequest::Heartbeat`].
+    /// The JoinGroup response.
+    Join(JoinGroupResult),
+    /// The SyncGroup response.
+    Sync(SyncGroupResult),
+    /// The Heartbeat response's error code.
     Heartbeat(ErrorCode),
-    /// To [`GroupRequest::Leave`].
-    Leave(Left),
-    /// To [`GroupRequest::CommitOffsets`]: in the order of the request.
+    /// The LeaveGroup response.
+    Leave(LeaveGroupResult),
+    /// The OffsetCommit response: an error code per offset, in request order.
     CommitOffsets(Vec<ErrorCode>),
-    /// To [`GroupRequest::FetchOffsets`].
+    /// The OffsetFetch response.
     FetchOffsets(Result<Vec<FetchedOffset>, ErrorCode>),
-    /// To [`GroupRequest::DeleteOffsets`]: in the order of the request.
+    /// The OffsetDelete response: an error code per partition, in request order.
     DeleteOffsets(Result<Vec<ErrorCode>, ErrorCode>),
-    /// To [`GroupRequest::List`].
+    /// The ListGroups response for this shard.
     List(Vec<ListedGroup>),
-    /// To [`GroupRequest::Describe`]. `Err` is GROUP_ID_NOT_FOUND, which old versions of the API
-    /// tell as a dead group.
+    /// The DescribeGroups response. `Err` is GROUP_ID_NOT_FOUND, which old API versions report as a
+    /// group in state `Dead`.
     Describe(Result<DescribedGroup, ErrorCode>),
-    /// To [`GroupRequest::Delete`].
+    /// The DeleteGroups response's error code.
     Delete(ErrorCode),
 }
 
-/// A client asks to become, or to stay, a member.
+/// A JoinGroup request: a client asks to become or remain a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinGroup {
-    /// The group.
+    /// The group id.
     pub group_id: String,
-    /// Empty for whoever has no member id yet.
+    /// The member id, or empty if the client has none yet.
     pub member_id: String,
-    /// Of a static member (KIP-345).
+    /// The instance id, if the member is static (KIP-345).
     pub group_instance_id: Option<String>,
-    /// As the client calls itself; member ids start with it.
+    /// The `client.id`, which is the prefix of a dynamic member's id.
     pub client_id: String,
-    /// Its address, as Kafka writes it: `/127.0.0.1`.
+    /// The client's address in Kafka's format: `/127.0.0.1`.
     pub client_host: String,
-    /// Random: the rest of the member id, should one be given.
+    /// A random UUID, used as the suffix if a new member id is generated.
     pub new_member: Uuid,
-    /// Silence after which the member is removed.
+    /// The time without a heartbeat after which the member is removed.
     pub session_timeout: Duration,
     /// How long a rebalance waits for this member.
     pub rebalance_timeout: Duration,
-    /// `consumer`, `connect`, `sr`: what its protocols are about.
+    /// The protocol type, such as `consumer`, `connect` or `sr`.
     pub protocol_type: String,
-    /// The assignors it can do, the best first, and what it tells each.
+    /// The supported protocols (assignors) and their metadata, in order of preference.
     pub protocols: Vec<(String, Bytes)>,
-    /// Whether a new member is first told its id, and joins with it (KIP-394; v4 and later).
+    /// Whether a new member must first obtain a member id and then rejoin with it (KIP-394; v4 and
+    /// later).
     pub requires_known_member_id: bool,
-    /// Whether a leader understands that there is nothing to assign (v9 and later).
+    /// Whether the client understands `skip_assignment` in the response (v9 and later).
     pub supports_skipping_assignment: bool,
-    /// Why, in the client's words. Told of the rebalance that it brings about.
+    /// The client's reason for joining, reported with the rebalance that it triggers.
     pub reason: Option<String>,
 }
 
-/// A member's place in a generation, or why it has none.
+/// The result of a JoinGroup request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Joined {
-    /// NONE, or why not.
+pub struct JoinGroupResult {
+    /// The error code, or NONE on success.
     pub error_code: ErrorCode,
-    /// -1 on an error.
+    /// The generation id, or -1 on an error.
     pub generation_id: i32,
-    /// What the group's protocols are about; `None` on an error.
+    /// The group's protocol type; `None` on an error.
     pub protocol_type: Option<String>,
-    /// The assignor that all can do; `None` on an error.
+    /// The selected protocol, which all members support; `None` on an error.
     pub protocol_name: Option<String>,
     /// The leader's member id; empty on an error.
     pub leader: String,
-    /// Whether the leader is to leave the assignment as it is.
+    /// Whether the leader must skip computing an assignment.
     pub skip_assignment: bool,
-    /// The member's id: a new one, or the one it asked with.
+    /// The member id: newly generated, or the one from the request.
     pub member_id: String,
     /// All members, for the leader only.
     pub members: Vec<JoinedMember>,
 }
 
-/// A member as the leader is told of it.
+/// A member's entry in the leader's JoinGroup response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinedMember {
-    /// The member.
+    /// The member id.
     pub member_id: String,
-    /// Of a static member.
+    /// The instance id, if the member is static.
     pub group_instance_id: Option<String>,
-    /// What it told the chosen assignor.
+    /// The member's metadata for the selected protocol.
     pub metadata: Bytes,
 }
 
-/// A member asks for its assignment; the leader brings everybody's.
+/// A SyncGroup request: a member fetches its assignment, and the leader submits all assignments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncGroup {
-    /// The group.
+    /// The group id.
     pub group_id: String,
-    /// As the join said.
+    /// The generation id from the JoinGroup response.
     pub generation_id: i32,
-    /// The member.
+    /// The member id.
     pub member_id: String,
-    /// Of a static member.
+    /// The instance id, if the member is static.
     pub group_instance_id: Option<String>,
-    /// What the client believes the group to have chosen; `None` before v5.
+    /// The protocol type that the client expects; `None` before v5.
     pub protocol_type: Option<String>,
-    /// What the client believes the group to have chosen; `None` before v5.
+    /// The protocol name that the client expects; `None` before v5.
     pub protocol_name: Option<String>,
     /// From the leader: an assignment for each member.
     pub assignments: Vec<(String, Bytes)>,
 }
 
-/// A member's assignment, or why it has none.
+/// The result of a SyncGroup request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Synced {
-    /// NONE, or why not.
+pub struct SyncGroupResult {
+    /// The error code, or NONE on success.
     pub error_code: ErrorCode,
-    /// `None` on an error.
+    /// The group's protocol type; `None` on an error.
     pub protocol_type: Option<String>,
-    /// `None` on an error.
+    /// The selected protocol; `None` on an error.
     pub protocol_name: Option<String>,
-    /// Empty on an error.
+    /// The member's assignment; empty on an error.
     pub assignment: Bytes,
 }
 
-/// A member says that it lives.
+/// A Heartbeat request, which keeps a member's session alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// The group.
+    /// The group id.
     pub group_id: String,
-    /// As the join said.
+    /// The generation id from the JoinGroup response.
     pub generation_id: i32,
-    /// The member.
+    /// The member id.
     pub member_id: String,
-    /// Of a static member.
+    /// The instance id, if the member is static.
     pub group_instance_id: Option<String>,
 }
 
 /// Members leave, or are removed by an administrator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaveGroup {
-    /// The group.
+    /// The group id.
     pub group_id: String,
-    /// Who leaves.
+    /// The members to remove from the group.
     pub members: Vec<LeavingMember>,
 }
 
 /// One member that leaves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeavingMember {
-    /// May be empty where the instance id says who.
+    /// The member id. May be empty if the instance id identifies the member.
     pub member_id: String,
-    /// Of a static member.
+    /// The instance id, if the member is static.
     pub group_instance_id: Option<String>,
-    /// Why, in the client's words. Told of the rebalance that it brings about.
+    /// The client's reason for leaving, reported with the rebalance that it triggers.
     pub reason: Option<String>,
 }
 
-/// Who left.
+/// The result of a LeaveGroup request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Left {
-    /// Of the whole request: the group's, not a member's.
+pub struct LeaveGroupResult {
+    /// The top-level error code, which applies to the whole request.
     pub error_code: ErrorCode,
-    /// In the order of the request; empty where the whole request failed.
+    /// An error code per member, in request order. Empty if the whole request failed.
     pub members: Vec<ErrorCode>,
 }
 
-/// Offsets to keep for a group. The shell has checked that the partitions exist.
+/// An OffsetCommit request. The caller has checked that the partitions exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommitOffsets {
-    /// The group.
+    /// The group id.
     pub group_id: String,
-    /// Negative for a client that is no member (a simple consumer or an administrator).
+    /// The generation id. Negative for a non-member (a simple consumer or an admin client).
     pub generation_id: i32,
-    /// Empty for a client that is no member.
+    /// The member id, or empty for a non-member.
     pub member_id: String,
-    /// Of a static member.
+    /// The instance id, if the member is static.
     pub group_instance_id: Option<String>,
-    /// How long to keep them instead of the broker's setting (versions 2 to 4).
+    /// A retention time that overrides the broker's setting (versions 2 to 4).
     pub retention: Option<Duration>,
-    /// What an unknown group is told that a client claims to be a member of: GROUP_ID_NOT_FOUND
-    /// from v9, ILLEGAL_GENERATION before.
+    /// The error code for a member's commit to an unknown group: GROUP_ID_NOT_FOUND from v9,
+    /// ILLEGAL_GENERATION before.
     pub unknown_group: ErrorCode,
-    /// The offsets.
+    /// The offsets to commit.
     pub offsets: Vec<OffsetToCommit>,
 }
 
-/// One partition's offset to keep.
+/// The offset to commit for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsetToCommit {
-    /// The topic.
+    /// The topic name.
     pub topic: String,
-    /// The topic of that name that the client means: one created later is another.
+    /// The topic's id, which distinguishes it from a later topic with the same name.
     pub topic_id: TopicId,
-    /// The partition.
+    /// The partition index.
     pub partition: i32,
-    /// The next record to consume.
+    /// The offset of the next record to consume.
     pub offset: Offset,
-    /// Of the last record consumed; [`LeaderEpoch::NONE`] if the client did not say.
+    /// The leader epoch of the last consumed record, or [`LeaderEpoch::NONE`] if the client sent
+    /// none.
     pub leader_epoch: LeaderEpoch,
-    /// The client's own words.
+    /// The client-supplied metadata string.
     pub metadata: String,
 }
 
-/// Asks for a group's offsets.
+/// An OffsetFetch request for one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchOffsets {
-    /// The group.
+    /// The group id.
     pub group_id: String,
-    /// Of a member that proves itself (v9 and later).
+    /// The member id, if the client sends one for validation (v9 and later).
     pub member_id: Option<String>,
-    /// Its epoch; -1 if it does not prove itself.
+    /// The member epoch, or -1 if the client sends none.
     pub member_epoch: i32,
-    /// Which partitions, by topic; `None` is all that have an offset.
+    /// The topic partitions to fetch, or `None` for all that have an offset.
     pub partitions: Option<Vec<(String, i32)>>,
-    /// Whether offsets of open transactions are to be waited for.
+    /// Whether the client must wait for pending transactional offsets to complete.
     pub require_stable: bool,
 }
 
 /// One partition's offset. In the order of the request, if that named partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchedOffset {
-    /// The topic.
+    /// The topic name.
     pub topic: String,
     /// The id of the topic when the offset was committed; zero if there is none.
     pub topic_id: TopicId,
-    /// The partition.
+    /// The partition index.
     pub partition: i32,
-    /// The next record to consume; `None` is "nothing committed".
+    /// The committed offset, or `None` if there is none.
     pub offset: Option<Offset>,
-    /// Of the last record consumed.
+    /// The leader epoch of the last consumed record.
     pub leader_epoch: LeaderEpoch,
-    /// The client's own words.
+    /// The client-supplied metadata string.
     pub metadata: String,
-    /// UNSTABLE_OFFSET_COMMIT while a transaction is open, if that matters to the client.
+    /// UNSTABLE_OFFSET_COMMIT if a transaction is open and the client requires stable offsets.
     pub error_code: ErrorCode,
 }
 
-/// Offsets of a group to forget.
+/// An OffsetDelete request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteOffsets {
-    /// The group.
+    /// The group id.
     pub group_id: String,
-    /// Which.
+    /// The topic partitions whose offsets are deleted.
     pub partitions: Vec<(String, i32)>,
 }
 
-/// Asks which groups there are.
+/// A ListGroups request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListGroups {
-    /// Only those in these states, whatever their case; empty is all.
+    /// A case-insensitive filter on the group state. Empty matches all.
     pub states: Vec<String>,
-    /// Only those of these types (`classic`, `consumer`), whatever their case; empty is all.
+    /// A case-insensitive filter on the group type (`classic`, `consumer`). Empty matches all.
     pub types: Vec<String>,
 }
 
-/// A group, in a list.
+/// A group's entry in a ListGroups response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedGroup {
-    /// The group.
+    /// The group id.
     pub group_id: String,
-    /// Empty for a group that only keeps offsets.
+    /// The protocol type. Empty for a group that only stores offsets.
     pub protocol_type: String,
     /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Stable` or `Dead`.
     pub state: &'static str,
-    /// `classic`, as Kafka writes it in a list.
+    /// The group type, which is always `classic`.
     pub group_type: &'static str,
 }
 
-/// A group, looked at closely.
+/// A group's entry in a DescribeGroups response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DescribedGroup {
     /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Stable` or `Dead`.
     pub state: &'static str,
-    /// Empty for a group that only keeps offsets.
+    /// The protocol type. Empty for a group that only stores offsets.
     pub protocol_type: String,
     /// The chosen assignor; empty unless the group is stable.
     pub protocol_name: String,
-    /// Its members.
+    /// The group's members.
     pub members: Vec<DescribedMember>,
 }
 
-/// A member, looked at closely.
+/// A member's entry in a DescribeGroups response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DescribedMember {
-    /// The member.
+    /// The member id.
     pub member_id: String,
-    /// Of a static member.
+    /// The instance id, if the member is static.
     pub group_instance_id: Option<String>,
-    /// As the client called itself when it joined.
+    /// The `client.id` with which the member joined.
     pub client_id: String,
-    /// Its address.
+    /// The client's address.
     pub client_host: String,
-    /// What it told the chosen assignor; empty unless the group is stable.
+    /// The member's metadata for the selected protocol; empty unless the group is stable.
     pub metadata: Bytes,
-    /// Its assignment; empty unless the group is stable.
+    /// The member's last assignment; empty while a new one is being computed or if it has none.
     pub assignment: Bytes,
 }

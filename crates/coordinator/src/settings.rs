@@ -1,4 +1,4 @@
-//! What an operator decides about groups.
+//! The group coordinator's settings.
 
 use std::time::Duration;
 
@@ -11,20 +11,22 @@ pub struct GroupSettings {
     pub session_timeout_max: Duration,
     /// How long a group that was empty waits for more members. `group.initial.rebalance.delay.ms`
     pub initial_rebalance_delay: Duration,
-    /// Members of a group. `group.max.size`
+    /// The maximum number of members in a group. `group.max.size`
     pub group_size_max: usize,
-    /// Characters that a client may add to an offset. `offset.metadata.max.bytes`
+    /// The maximum length of an offset's metadata, in UTF-16 code units.
+    /// `offset.metadata.max.bytes`
     pub offset_metadata_chars_max: usize,
-    /// How long offsets are kept that nobody needs. `offsets.retention.minutes`
+    /// The retention period for unused offsets. `offsets.retention.minutes`
     pub offsets_retention: Duration,
-    /// How often they are looked for. `offsets.retention.check.interval.ms`
+    /// The interval between scans for expired offsets. `offsets.retention.check.interval.ms`
     pub offsets_retention_check_interval: Duration,
-    /// Bytes of a group's record: all members' metadata and assignments have to fit into it.
+    /// The maximum size of a group metadata record, which holds all members' metadata and
+    /// assignments.
     pub group_record_bytes_max: usize,
 }
 
 impl Default for GroupSettings {
-    /// Kafka's, but for `group.max.size`, which is without bound there.
+    /// Returns Kafka's defaults, except for `group.max.size`, which Kafka leaves unlimited.
     fn default() -> GroupSettings {
         const MINUTE: Duration = Duration::from_secs(60);
         GroupSettings {

@@ -9,93 +9,96 @@ use tidelog_types::{ErrorCode, Offset, TopicId};
 
 use crate::event::{Event, ShardChange, Volatile};
 use crate::group::admin::{self, CLASSIC};
-use crate::group::change::Change;
-use crate::group::classic::{check_group_id, check_join, heartbeat, left_nothing, refused_join};
-use crate::group::draft::{Draft, volatile};
+use crate::group::classic::{
+    check_group_id, check_join, heartbeat, join_error, leave_unknown_group,
+};
 use crate::group::offsets::{self, Offsets};
-use crate::group::{Group, retention};
-use crate::memory::{GROUP_BYTES, Growth};
+use crate::group::plan_builder::{PlanBuilder, volatile};
+use crate::group::volatile_change::GroupChange;
+use crate::group::{Group, offset_expiration};
+use crate::memory_estimate::{GROUP_BYTES, MemoryGrowth};
 use crate::record::GroupRecord;
 use crate::request::{
-    CommitOffsets, DeleteOffsets, GroupRequest, GroupResponse, JoinGroup, LeaveGroup, Left, Now,
-    RequestId, SyncGroup,
+    CommitOffsets, DeleteOffsets, GroupRequest, GroupResponse, JoinGroup, LeaveGroup,
+    LeaveGroupResult, Now, RequestId, SyncGroup,
 };
 use crate::settings::GroupSettings;
 
-/// Groups whose timers one call of [`GroupShard::plan_due`] looks at.
+/// The maximum number of groups whose timers one call of [`GroupShard::plan_due`] processes.
 const DUE_GROUPS_MAX: usize = 100;
-/// Timers of one group that one call plays.
+/// The maximum number of timers that one call fires per group.
 const DUE_TIMERS_MAX: usize = 1_000;
-/// Offsets that one call looks at, for what has expired; a group is looked at as a whole.
+/// The number of offsets after which an expiration scan step stops. A group is never split.
 const SWEPT_OFFSETS_MAX: usize = 10_000;
-/// Groups that one call looks at, for what has expired.
+/// The maximum number of groups in one expiration scan step.
 const SWEPT_GROUPS_MAX: usize = 1_000;
-/// Bytes of a client's reason that are told; Kafka's own clients send no more.
+/// The maximum reported size of a client's rebalance reason. Kafka's own clients send no more.
 const REASON_BYTES_MAX: usize = 255;
 
 /// One partition of the offsets topic: its groups and their offsets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupShard {
     settings: GroupSettings,
-    groups: BTreeMap<Arc<str>, Held>,
-    /// When something falls due, for each group where something does.
+    groups: BTreeMap<Arc<str>, GroupEntry>,
+    /// The earliest deadline of each group that has a timer.
     due: BTreeSet<(Duration, Arc<str>)>,
-    /// When to look for expired offsets, and after which group; not before loading is over.
+    /// The time of the next scan for expired offsets, and the group to resume after. `None` until
+    /// loading finishes.
     sweep: Option<(Duration, Option<Arc<str>>)>,
     memory_bytes: usize,
 }
 
-/// A group and its offsets. There is one of each, or neither.
+/// A group and its offsets, which are created and removed together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Held {
+struct GroupEntry {
     group: Group,
     offsets: Offsets,
 }
 
-/// What a request, or the passing of time, leads to.
+/// The events and responses that result from a request or from expired timers.
 ///
-/// The records go to the log in their order. They may be cut into several batches: each of their
-/// beginnings is a state that a shard can be in. The replies are due once all of them, and all that
-/// the plan could have seen, is committed.
+/// The records are appended to the log in order. They may be split into several batches, because
+/// every prefix of them is a valid shard state. The responses may be sent once these records, and
+/// all earlier ones that the plan could have seen, are committed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Planned {
-    /// What has happened: to be replayed, in this order, before anything else is planned.
+    /// The events to replay, in order, before anything else is planned.
     pub events: Vec<Event>,
-    /// Answers to this request and to such as waited for it.
+    /// The responses to this request and to the pending requests that it completes.
     pub replies: Vec<(RequestId, GroupResponse)>,
     /// The rebalances that begin, for metrics and logs.
     pub rebalances: Vec<Rebalance>,
-    /// What a request adds to memory. Of what time leads to nothing is said: it is not refused.
-    pub growth: Growth,
+    /// The memory that a request adds. Not set for timer plans, which are never rejected.
+    pub growth: MemoryGrowth,
 }
 
-/// A rebalance that begins.
+/// A newly started rebalance, reported for metrics and logs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rebalance {
-    /// Of this group.
+    /// The id of the rebalancing group.
     pub group_id: Arc<str>,
     /// The generation that ends; 0 for a group that had none.
     pub generation_id: i32,
-    /// Why.
+    /// The event that triggered the rebalance.
     pub cause: RebalanceCause,
-    /// Why, in the words of the client whose request it was; cut where it has too many.
+    /// The reason given by the client that triggered the rebalance, truncated if too long.
     pub reason: Option<String>,
 }
 
-/// Why the members of a group have to agree anew.
+/// The event that triggered a rebalance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RebalanceCause {
     /// A client became a member.
     MemberJoined,
-    /// A member has something new to say, or the leader something new to assign.
+    /// A member rejoined with changed metadata, or the leader rejoined to reassign.
     MemberRejoined,
-    /// A static member came back while others agreed, or with other protocols.
+    /// A static member restarted during a rebalance, or with different protocols.
     StaticMemberReplaced,
     /// A member left or was removed by an administrator.
     MemberLeft,
-    /// A member was not heard of for too long.
+    /// A member's session timed out.
     SessionExpired,
-    /// A member did not ask for its assignment.
+    /// A member did not send SyncGroup in time.
     SyncExpired,
     /// The leader's assignment does not fit into a record.
     AssignmentTooLarge,
@@ -104,7 +107,7 @@ pub enum RebalanceCause {
 }
 
 impl RebalanceCause {
-    /// Every cause, for whoever counts them.
+    /// All causes, for registering metrics.
     pub const ALL: [RebalanceCause; 8] = [
         RebalanceCause::MemberJoined,
         RebalanceCause::MemberRejoined,
@@ -116,7 +119,7 @@ impl RebalanceCause {
         RebalanceCause::OverCapacity,
     ];
 
-    /// In the form of a metric's label.
+    /// Returns the cause as a metric label value.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -132,27 +135,27 @@ impl RebalanceCause {
     }
 }
 
-/// What metrics tell of a group.
+/// A read-only view of a group, for metrics.
 #[derive(Debug, Clone, Copy)]
 pub struct GroupSummary<'a> {
-    /// The group.
+    /// The group id.
     pub group_id: &'a str,
-    /// As in [`crate::request::ListedGroup`].
+    /// The state name, as in [`crate::request::ListedGroup`].
     pub state: &'static str,
-    /// As in [`crate::request::ListedGroup`].
+    /// The group type, as in [`crate::request::ListedGroup`].
     pub group_type: &'static str,
-    /// How many members it has.
+    /// The number of members.
     pub members: usize,
     offsets: &'a Offsets,
 }
 
 impl<'a> GroupSummary<'a> {
-    /// How far it has come: topic, partition, next record to consume.
+    /// Returns the committed offsets as `(topic, partition, offset)`.
     pub fn offsets(&self) -> impl Iterator<Item = (&'a str, i32, Offset)> + use<'a> {
         self.offsets.iter().map(|(topic, partition, value)| (&**topic, partition, value.offset))
     }
 
-    /// In how many partitions it has an offset.
+    /// Returns the number of partitions with a committed offset.
     #[must_use]
     pub fn offsets_len(&self) -> usize {
         self.offsets.len()
@@ -160,19 +163,19 @@ impl<'a> GroupSummary<'a> {
 }
 
 impl GroupShard {
-    /// A shard that knows no group yet.
+    /// Creates an empty shard.
     #[must_use]
     pub fn new(settings: GroupSettings) -> GroupShard {
         let (groups, due) = (BTreeMap::new(), BTreeSet::new());
         GroupShard { settings, groups, due, sweep: None, memory_bytes: 0 }
     }
 
-    /// The log takes larger or smaller records now; groups that there are stay as they are.
+    /// Updates the size limit for group metadata records. Existing groups are not affected.
     pub fn set_group_record_bytes_max(&mut self, bytes: usize) {
         self.settings.group_record_bytes_max = bytes;
     }
 
-    /// What a request leads to. Nothing changes by it.
+    /// Plans a request without changing the shard.
     #[must_use]
     pub fn plan(&self, id: RequestId, request: &GroupRequest, now: Now) -> Planned {
         match request {
@@ -181,36 +184,36 @@ impl GroupShard {
             GroupRequest::Heartbeat(request) => {
                 let group = self.group(&request.group_id);
                 let (code, change) = heartbeat(group, request, now);
-                let planned = self.only(id, GroupResponse::Heartbeat(code));
+                let planned = self.respond(id, GroupResponse::Heartbeat(code));
                 self.with_change(planned, &request.group_id, change)
             }
             GroupRequest::Leave(request) => self.plan_leave(id, request, now),
             GroupRequest::CommitOffsets(request) => self.plan_commit(id, request, now),
             GroupRequest::FetchOffsets(request) => {
-                let held = self.groups.get(request.group_id.as_str());
-                let fetched = offsets::fetch(held.map(|held| &held.offsets), request);
-                self.only(id, GroupResponse::FetchOffsets(Ok(fetched)))
+                let entry = self.groups.get(request.group_id.as_str());
+                let fetched = offsets::fetch(entry.map(|entry| &entry.offsets), request);
+                self.respond(id, GroupResponse::FetchOffsets(Ok(fetched)))
             }
             GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request),
             GroupRequest::List(request) => {
                 let groups = self.groups.iter();
-                let listed = groups.filter_map(|(id, held)| held.group.listed(id, request));
-                self.only(id, GroupResponse::List(listed.collect()))
+                let listed = groups.filter_map(|(id, entry)| entry.group.listed(id, request));
+                self.respond(id, GroupResponse::List(listed.collect()))
             }
             GroupRequest::Describe { group_id } => {
                 let group = self.group(group_id).ok_or(ErrorCode::GroupIdNotFound);
-                self.only(id, GroupResponse::Describe(group.map(Group::described)))
+                self.respond(id, GroupResponse::Describe(group.map(Group::described)))
             }
             GroupRequest::Delete { group_id } => self.plan_delete(id, group_id),
         }
     }
 
-    /// Applies what a plan says has happened.
+    /// Applies one event of a plan.
     pub fn replay(&mut self, event: &Event) {
         match event {
             Event::Record(record) => self.load(record),
             Event::Volatile(Volatile(ShardChange::Group { group_id, change })) => {
-                self.with_group(group_id, |held| held.group.apply(change));
+                self.with_group(group_id, |entry| entry.group.apply(change));
             }
             Event::Volatile(Volatile(ShardChange::Swept { up_to, next })) => {
                 self.sweep = Some((*next, up_to.clone()));
@@ -218,31 +221,31 @@ impl GroupShard {
         }
     }
 
-    /// Applies a record of the log: at start-up, and as part of what a plan says.
+    /// Applies a log record, either during loading or as part of a plan.
     pub fn load(&mut self, record: &GroupRecord) {
         match record {
             GroupRecord::OffsetCommit { group_id, topic, partition, value } => {
-                self.with_group(group_id, |held| {
-                    held.offsets.replay(topic, *partition, value.as_ref());
+                self.with_group(group_id, |entry| {
+                    entry.offsets.replay(topic, *partition, value.as_ref());
                 });
             }
             GroupRecord::GroupMetadata { group_id, value } => {
-                self.with_group(group_id, |held| held.group.replay(value.as_ref()));
+                self.with_group(group_id, |entry| entry.group.replay(value.as_ref()));
             }
             GroupRecord::Unknown { .. } => {}
         }
     }
 
-    /// Loading is over: every member has a session's time to be heard of.
+    /// Plans the end of loading: starts every member's session and schedules offset expiration.
     #[must_use]
     pub fn plan_loaded(&self, now: Now) -> Planned {
         let mut planned = Planned::default();
-        for (group_id, held) in
-            self.groups.iter().filter(|(_, held)| !held.group.members.is_empty())
+        for (group_id, entry) in
+            self.groups.iter().filter(|(_, entry)| !entry.group.members.is_empty())
         {
-            let mut draft = self.draft(group_id, Some(held), now);
-            draft.start_sessions();
-            planned.append(draft.into_planned());
+            let mut builder = self.plan_builder(group_id, Some(entry), now);
+            builder.start_sessions();
+            planned.append(builder.into_planned());
         }
         let next = now.elapsed + self.settings.offsets_retention_check_interval;
         planned.events.push(swept(None, next));
@@ -257,7 +260,7 @@ impl GroupShard {
     #[must_use]
     pub fn plan_reconcile(&self, topic_id_of: impl Fn(&str) -> Option<TopicId>) -> Planned {
         let groups = self.groups.iter();
-        let records = groups.flat_map(|(id, held)| held.offsets.reconcile(id, &topic_id_of));
+        let records = groups.flat_map(|(id, entry)| entry.offsets.reconcile(id, &topic_id_of));
         Planned::default().with_records(records.collect())
     }
 
@@ -269,16 +272,16 @@ impl GroupShard {
         due.into_iter().chain(sweep).min()
     }
 
-    /// What is due: members that fell silent, waits that are over, offsets that have expired. A
-    /// bounded part of it; the rest is still due then.
+    /// Plans the work that is due: expired sessions, rebalance timeouts and expired offsets. One
+    /// call does a bounded amount, and the rest stays due.
     #[must_use]
     pub fn plan_due(&self, now: Now) -> Planned {
         let mut planned = Planned::default();
         let due = self.due.iter().take_while(|(deadline, _)| *deadline <= now.elapsed);
         for (_, group_id) in due.take(DUE_GROUPS_MAX) {
-            let mut draft = self.draft(group_id, self.groups.get(group_id), now);
-            draft.catch_up(DUE_TIMERS_MAX);
-            planned.append(draft.into_planned());
+            let mut builder = self.plan_builder(group_id, self.groups.get(group_id), now);
+            builder.fire_expired_timers(DUE_TIMERS_MAX);
+            planned.append(builder.into_planned());
         }
         match &self.sweep {
             Some((next, after)) if planned.events.is_empty() && *next <= now.elapsed => {
@@ -288,13 +291,13 @@ impl GroupShard {
         }
     }
 
-    /// The requests that have no answer yet. When the shard goes, nobody else will answer them.
+    /// Returns the pending requests. The caller must fail them when it unloads the shard.
     pub fn waiting(&self) -> impl Iterator<Item = RequestId> {
-        let members = self.groups.values().flat_map(|held| held.group.members.values());
+        let members = self.groups.values().flat_map(|entry| entry.group.members.values());
         members.flat_map(|member| member.join.into_iter().chain(member.sync))
     }
 
-    /// What all groups take in memory, near enough.
+    /// Returns the estimated memory used by all groups.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes
@@ -302,62 +305,64 @@ impl GroupShard {
 
     /// All groups, for metrics.
     pub fn groups(&self) -> impl Iterator<Item = GroupSummary<'_>> {
-        self.groups.iter().map(|(group_id, held)| GroupSummary {
+        self.groups.iter().map(|(group_id, entry)| GroupSummary {
             group_id,
-            state: held.group.state.name(),
+            state: entry.group.state.name(),
             group_type: CLASSIC,
-            members: held.group.members.len(),
-            offsets: &held.offsets,
+            members: entry.group.members.len(),
+            offsets: &entry.offsets,
         })
     }
 
     fn plan_join(&self, id: RequestId, request: &JoinGroup, now: Now) -> Planned {
-        let held = self.groups.get(request.group_id.as_str());
+        let entry = self.groups.get(request.group_id.as_str());
         let checked = check_join(&self.settings, request).and_then(|()| {
-            let can_begin = held.is_some() || request.member_id.is_empty();
+            let can_begin = entry.is_some() || request.member_id.is_empty();
             if can_begin { Ok(()) } else { Err(ErrorCode::UnknownMemberId) }
         });
         if let Err(error) = checked {
-            return self.only(id, GroupResponse::Join(refused_join(error, &request.member_id)));
+            return self.respond(id, GroupResponse::Join(join_error(error, &request.member_id)));
         }
-        let mut draft = self.draft(&self.shared(&request.group_id), held, now);
-        draft.join(id, request);
-        let planned = draft.into_planned().because(request.reason.as_deref());
+        let mut builder = self.plan_builder(&self.intern_group_id(&request.group_id), entry, now);
+        builder.join(id, request);
+        let planned = builder.into_planned().with_reason(request.reason.as_deref());
         self.with_new_group(planned, &request.group_id)
     }
 
     fn plan_sync(&self, id: RequestId, request: &SyncGroup, now: Now) -> Planned {
-        let held = self.groups.get(request.group_id.as_str());
-        let mut draft = self.draft(&self.shared(&request.group_id), held, now);
-        draft.sync(id, request);
-        draft.into_planned()
+        let entry = self.groups.get(request.group_id.as_str());
+        let mut builder = self.plan_builder(&self.intern_group_id(&request.group_id), entry, now);
+        builder.sync(id, request);
+        builder.into_planned()
     }
 
     fn plan_leave(&self, id: RequestId, request: &LeaveGroup, now: Now) -> Planned {
         if let Err(error_code) = check_group_id(&request.group_id) {
-            let left = Left { error_code, members: Vec::new() };
-            return self.only(id, GroupResponse::Leave(left));
+            let left = LeaveGroupResult { error_code, members: Vec::new() };
+            return self.respond(id, GroupResponse::Leave(left));
         }
-        let Some(held) = self.groups.get(request.group_id.as_str()) else {
-            return self.only(id, GroupResponse::Leave(left_nothing(request)));
+        let Some(entry) = self.groups.get(request.group_id.as_str()) else {
+            return self.respond(id, GroupResponse::Leave(leave_unknown_group(request)));
         };
-        let mut draft = self.draft(&self.shared(&request.group_id), Some(held), now);
-        draft.leave(id, request);
+        let mut builder =
+            self.plan_builder(&self.intern_group_id(&request.group_id), Some(entry), now);
+        builder.leave(id, request);
         let mut reasons = request.members.iter().filter_map(|member| member.reason.as_deref());
-        draft.into_planned().because(reasons.next())
+        builder.into_planned().with_reason(reasons.next())
     }
 
     fn plan_commit(&self, id: RequestId, request: &CommitOffsets, now: Now) -> Planned {
         let group = self.group(&request.group_id);
         if let Err(error) = offsets::check_commit(group, request) {
             let codes = vec![error; request.offsets.len()];
-            return self.only(id, GroupResponse::CommitOffsets(codes));
+            return self.respond(id, GroupResponse::CommitOffsets(codes));
         }
-        let group_id = self.shared(&request.group_id);
+        let group_id = self.intern_group_id(&request.group_id);
         let (records, codes) = offsets::commit(&self.settings, &group_id, request, now);
-        let held = self.groups.get(&group_id);
-        let bytes = offsets::growth_of(held.map(|held| &held.offsets), &records);
-        let mut planned = self.only(id, GroupResponse::CommitOffsets(codes)).with_records(records);
+        let entry = self.groups.get(&group_id);
+        let bytes = offsets::growth_of(entry.map(|entry| &entry.offsets), &records);
+        let mut planned =
+            self.respond(id, GroupResponse::CommitOffsets(codes)).with_records(records);
         planned.growth.bytes = bytes;
         let renewal = group.and_then(|group| group.renewal(&request.member_id, now));
         let planned = self.with_change(planned, &request.group_id, renewal);
@@ -367,26 +372,26 @@ impl GroupShard {
     fn plan_delete_offsets(&self, id: RequestId, request: &DeleteOffsets) -> Planned {
         let found = self.groups.get_key_value(request.group_id.as_str());
         let checked = check_group_id(&request.group_id)
-            .and_then(|()| offsets::check_delete(found.map(|(_, held)| &held.group)));
+            .and_then(|()| offsets::check_delete(found.map(|(_, entry)| &entry.group)));
         match (checked, found) {
-            (Ok(group), Some((group_id, held))) => {
-                let (records, codes) = offsets::delete(group_id, group, &held.offsets, request);
-                self.only(id, GroupResponse::DeleteOffsets(Ok(codes))).with_records(records)
+            (Ok(group), Some((group_id, entry))) => {
+                let (records, codes) = offsets::delete(group_id, group, &entry.offsets, request);
+                self.respond(id, GroupResponse::DeleteOffsets(Ok(codes))).with_records(records)
             }
-            (Err(error), _) => self.only(id, GroupResponse::DeleteOffsets(Err(error))),
+            (Err(error), _) => self.respond(id, GroupResponse::DeleteOffsets(Err(error))),
             (Ok(_), None) => unreachable!("a group that was checked is there"),
         }
     }
 
     fn plan_delete(&self, id: RequestId, group_id: &str) -> Planned {
         let found = self.groups.get_key_value(group_id).ok_or(ErrorCode::GroupIdNotFound);
-        let deleted =
-            found.and_then(|(group_id, held)| admin::delete(group_id, &held.group, &held.offsets));
+        let deleted = found
+            .and_then(|(group_id, entry)| admin::delete(group_id, &entry.group, &entry.offsets));
         match deleted {
             Ok(records) => {
-                self.only(id, GroupResponse::Delete(ErrorCode::None)).with_records(records)
+                self.respond(id, GroupResponse::Delete(ErrorCode::None)).with_records(records)
             }
-            Err(error) => self.only(id, GroupResponse::Delete(error)),
+            Err(error) => self.respond(id, GroupResponse::Delete(error)),
         }
     }
 
@@ -394,15 +399,15 @@ impl GroupShard {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.clone()));
         let (mut records, mut offsets_seen, mut last) = (Vec::new(), 0, None);
         let mut rest = self.groups.range((from, Bound::Unbounded));
-        for (group_id, held) in rest.by_ref().take(SWEPT_GROUPS_MAX) {
-            records.extend(retention::expire(
+        for (group_id, entry) in rest.by_ref().take(SWEPT_GROUPS_MAX) {
+            records.extend(offset_expiration::expire(
                 &self.settings,
                 group_id,
-                &held.group,
-                &held.offsets,
+                &entry.group,
+                &entry.offsets,
                 now,
             ));
-            offsets_seen += held.offsets.len();
+            offsets_seen += entry.offsets.len();
             last = Some(group_id.clone());
             if offsets_seen >= SWEPT_OFFSETS_MAX {
                 break;
@@ -419,52 +424,65 @@ impl GroupShard {
     }
 
     fn group(&self, group_id: &str) -> Option<&Group> {
-        self.groups.get(group_id).map(|held| &held.group)
+        self.groups.get(group_id).map(|entry| &entry.group)
     }
 
-    /// The group's id, shared with the group if there is one.
-    fn shared(&self, group_id: &str) -> Arc<str> {
+    /// Returns the group id as an `Arc`, reusing the existing group's allocation if there is one.
+    fn intern_group_id(&self, group_id: &str) -> Arc<str> {
         let known = self.groups.get_key_value(group_id);
         known.map_or_else(|| group_id.into(), |(group_id, _)| group_id.clone())
     }
 
-    fn draft(&self, group_id: &Arc<str>, held: Option<&Held>, now: Now) -> Draft<'_> {
-        let group = held.map(|held| held.group.clone()).unwrap_or_default();
-        Draft::new(&self.settings, now, group_id.clone(), group)
+    fn plan_builder(
+        &self,
+        group_id: &Arc<str>,
+        entry: Option<&GroupEntry>,
+        now: Now,
+    ) -> PlanBuilder<'_> {
+        let group = entry.map(|entry| entry.group.clone()).unwrap_or_default();
+        PlanBuilder::new(&self.settings, now, group_id.clone(), group)
     }
 
-    fn only(&self, id: RequestId, response: GroupResponse) -> Planned {
+    fn respond(&self, id: RequestId, response: GroupResponse) -> Planned {
         Planned { replies: vec![(id, response)], ..Planned::default() }
     }
 
-    fn with_change(&self, mut planned: Planned, group_id: &str, change: Option<Change>) -> Planned {
-        planned.events.extend(change.map(|change| volatile(&self.shared(group_id), change)));
+    fn with_change(
+        &self,
+        mut planned: Planned,
+        group_id: &str,
+        change: Option<GroupChange>,
+    ) -> Planned {
+        planned
+            .events
+            .extend(change.map(|change| volatile(&self.intern_group_id(group_id), change)));
         planned
     }
 
-    /// A group that comes to be takes something itself.
+    /// Adds a new group's fixed overhead to the plan's memory growth, if the plan creates the
+    /// group.
     fn with_new_group(&self, mut planned: Planned, group_id: &str) -> Planned {
         if !planned.events.is_empty() && !self.groups.contains_key(group_id) {
             planned.growth.bytes += GROUP_BYTES + group_id.len();
-            planned.growth.is_for_newcomer = true;
+            planned.growth.adds_group_or_member = true;
         }
         planned
     }
 
-    /// Changes a group, which comes to be by it or vanishes by it, and keeps its place among those
-    /// where something falls due.
-    fn with_group(&mut self, group_id: &Arc<str>, change: impl FnOnce(&mut Held)) {
+    /// Applies `change` to a group, creating the group if needed and removing it if it ends up
+    /// unused. Keeps the deadline index and the memory estimate up to date.
+    fn with_group(&mut self, group_id: &Arc<str>, change: impl FnOnce(&mut GroupEntry)) {
         if !self.groups.contains_key(group_id) {
-            self.groups.insert(group_id.clone(), Held::default());
+            self.groups.insert(group_id.clone(), GroupEntry::default());
             self.memory_bytes += GROUP_BYTES + group_id.len();
         }
-        let held = self.groups.get_mut(group_id).expect("a group that is there");
-        let before = held.group.next_due().map(|(deadline, _)| *deadline);
-        self.memory_bytes -= held.memory_bytes();
-        change(held);
-        self.memory_bytes += held.memory_bytes();
-        let after = held.group.next_due().map(|(deadline, _)| *deadline);
-        if held.group.is_nothing() && held.offsets.is_empty() {
+        let entry = self.groups.get_mut(group_id).expect("a group that is there");
+        let before = entry.group.next_due().map(|(deadline, _)| *deadline);
+        self.memory_bytes -= entry.memory_bytes();
+        change(entry);
+        self.memory_bytes += entry.memory_bytes();
+        let after = entry.group.next_due().map(|(deadline, _)| *deadline);
+        if entry.group.is_unused() && entry.offsets.is_empty() {
             assert_eq!(after, None, "a group that is nothing waits for nothing");
             self.groups.remove(group_id);
             self.memory_bytes -= GROUP_BYTES + group_id.len();
@@ -476,7 +494,7 @@ impl GroupShard {
     }
 }
 
-impl Held {
+impl GroupEntry {
     fn memory_bytes(&self) -> usize {
         self.group.memory_bytes() + self.offsets.memory_bytes()
     }
@@ -488,7 +506,7 @@ impl Planned {
         self
     }
 
-    fn because(mut self, reason: Option<&str>) -> Planned {
+    fn with_reason(mut self, reason: Option<&str>) -> Planned {
         let reason = reason.map(|reason| &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)]);
         self.rebalances.iter_mut().for_each(|begun| begun.reason = reason.map(str::to_owned));
         self

@@ -1,4 +1,4 @@
-//! Many members and many groups: what they cost in time and in memory.
+//! Scale tests: the time and memory that many members and many groups cost.
 
 #![allow(clippy::disallowed_types, reason = "a test of speed looks at the clock")]
 
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tidelog_coordinator::request::{
-    CommitOffsets, Heartbeat, JoinGroup, Joined, OffsetToCommit, SyncGroup,
+    CommitOffsets, Heartbeat, JoinGroup, JoinGroupResult, OffsetToCommit, SyncGroup,
 };
 use tidelog_coordinator::{
     Event, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned, RequestId,
@@ -16,28 +16,28 @@ use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, Uuid};
 const MEMBERS: usize = 1_000;
 const GROUPS: usize = 10_000;
 
-struct Shard {
+struct ShardTest {
     shard: GroupShard,
     now: Now,
-    asked: u64,
+    request_count: u64,
     replies: Vec<(RequestId, GroupResponse)>,
 }
 
-impl Shard {
-    fn new(initial_rebalance_delay: Duration) -> Shard {
+impl ShardTest {
+    fn new(initial_rebalance_delay: Duration) -> ShardTest {
         let now = Now { elapsed: Duration::ZERO, wall_ms: 1_700_000_000_000, expiry_ms: 0 };
         let settings = GroupSettings { initial_rebalance_delay, ..GroupSettings::default() };
         let shard = GroupShard::new(settings);
-        Shard { shard, now, asked: 0, replies: Vec::new() }
+        ShardTest { shard, now, request_count: 0, replies: Vec::new() }
     }
 
     fn send(&mut self, request: &GroupRequest) {
-        self.asked += 1;
-        let planned = self.shard.plan(RequestId(self.asked), request, self.now);
-        self.happen(planned);
+        self.request_count += 1;
+        let planned = self.shard.plan(RequestId(self.request_count), request, self.now);
+        self.apply_plan(planned);
     }
 
-    fn happen(&mut self, planned: Planned) {
+    fn apply_plan(&mut self, planned: Planned) {
         for event in &planned.events {
             if let Event::Record(record) = event {
                 std::hint::black_box(record.encode());
@@ -50,11 +50,11 @@ impl Shard {
     fn advance(&mut self, duration: Duration) {
         self.now.elapsed += duration;
         while self.shard.next_deadline().is_some_and(|next| next <= self.now.elapsed) {
-            self.happen(self.shard.plan_due(self.now));
+            self.apply_plan(self.shard.plan_due(self.now));
         }
     }
 
-    fn joined(&mut self) -> Vec<Joined> {
+    fn joined(&mut self) -> Vec<JoinGroupResult> {
         let replies = std::mem::take(&mut self.replies);
         let joined = replies.into_iter().map(|(_, response)| match response {
             GroupResponse::Join(joined) => joined,
@@ -85,7 +85,7 @@ fn join(group_id: &str, member_id: &str, number: usize) -> GroupRequest {
     })
 }
 
-fn sync(group_id: &str, joined: &Joined) -> GroupRequest {
+fn sync(group_id: &str, joined: &JoinGroupResult) -> GroupRequest {
     let assignment = |id: &String| (id.clone(), Bytes::from(vec![3; 100]));
     GroupRequest::Sync(SyncGroup {
         group_id: group_id.into(),
@@ -98,35 +98,35 @@ fn sync(group_id: &str, joined: &Joined) -> GroupRequest {
     })
 }
 
-/// Nothing that a member does may cost what the group is large: a thousand of them have to settle
-/// in seconds, on a busy machine and without optimisation.
+/// The cost of a member's request must not grow with the group's size. A thousand members must
+/// rebalance in seconds, even in a debug build on a busy machine.
 #[test]
-fn a_thousand_members_settle_in_seconds() {
-    let mut test = Shard::new(Duration::from_secs(3));
+fn a_thousand_members_rebalance_in_seconds() {
+    let mut test = ShardTest::new(Duration::from_secs(3));
     let began = Instant::now();
     for number in 0..MEMBERS {
         test.send(&join("group", "", number));
     }
-    let told = test.joined();
-    assert!(told.iter().all(|told| told.error_code == ErrorCode::MemberIdRequired));
-    let mut member_ids: Vec<String> = told.into_iter().map(|told| told.member_id).collect();
+    let issued = test.joined();
+    assert!(issued.iter().all(|issued| issued.error_code == ErrorCode::MemberIdRequired));
+    let mut member_ids: Vec<String> = issued.into_iter().map(|issued| issued.member_id).collect();
     for generation_id in 1..=3 {
         for (number, member_id) in member_ids.iter().enumerate() {
             test.send(&join("group", member_id, number));
         }
-        // The first time, until nobody new has come for the initial delay.
+        // The first generation begins once no member has joined for a whole initial delay.
         test.advance(Duration::from_secs(3));
         test.advance(Duration::from_secs(3));
         let joined = test.joined();
         assert_eq!(joined.len(), MEMBERS);
         assert!(joined.iter().all(|one| one.generation_id == generation_id));
-        // The leader's assignment comes last: everybody waits for it.
+        // The leader syncs last, so all followers wait for its assignment.
         let (leaders, followers): (Vec<_>, Vec<_>) =
             joined.iter().partition(|one| one.leader == one.member_id);
         followers.iter().chain(&leaders).for_each(|one| test.send(&sync("group", one)));
         assert_eq!(test.replies.len(), MEMBERS);
         test.replies.clear();
-        // The leader joins first the next time, which sends all the others back.
+        // The leader rejoins first in the next round, which triggers a rebalance.
         member_ids.sort_by_key(|member_id| *member_id != leaders[0].member_id);
         for member_id in &member_ids {
             test.send(&GroupRequest::Heartbeat(Heartbeat {
@@ -146,11 +146,11 @@ fn a_thousand_members_settle_in_seconds() {
     }
 }
 
-/// Each group has a member that consumes, and offsets in ten partitions.
+/// Each group has one consumer and committed offsets for ten partitions.
 #[test]
 fn ten_thousand_idle_groups_fit_into_a_hundred_megabytes() {
     let before = resident_bytes();
-    let mut test = Shard::new(Duration::ZERO);
+    let mut test = ShardTest::new(Duration::ZERO);
     for number in 0..GROUPS {
         let group_id = format!("group-of-consumers-{number}");
         test.send(&join(&group_id, "", number));
@@ -169,12 +169,12 @@ fn ten_thousand_idle_groups_fit_into_a_hundred_megabytes() {
     let took = resident_bytes().saturating_sub(before);
     eprintln!("{GROUPS} groups took {took} bytes");
     assert!(took < 100 << 20, "{took} bytes");
-    // What a bound on memory believes is not far from what is so.
+    // The shard's memory estimate is within a factor of two of the measured usage.
     let believed = test.shard.memory_bytes() as u64;
     assert!((took / 2..took * 2).contains(&believed), "{believed} is not {took}");
 }
 
-fn commit(group_id: &str, joined: &Joined) -> GroupRequest {
+fn commit(group_id: &str, joined: &JoinGroupResult) -> GroupRequest {
     let offset = |partition| OffsetToCommit {
         topic: "topic-of-orders".into(),
         topic_id: TopicId::ZERO,
@@ -194,7 +194,7 @@ fn commit(group_id: &str, joined: &Joined) -> GroupRequest {
     })
 }
 
-/// What the process has in memory: the second number of `/proc/self/statm`, in pages.
+/// Returns the process's resident memory, from the page count in `/proc/self/statm`.
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").expect("on Linux");
     let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());

@@ -1,8 +1,8 @@
-//! CRC-32C, the one checksum of everything on disk.
+//! CRC-32C, the checksum used for everything on disk.
 
 use crc_fast::{CrcAlgorithm, Digest};
 
-/// CRC-32C of the parts, as if they lay behind each other.
+/// Returns the CRC-32C of the concatenation of `parts`.
 #[must_use]
 pub fn crc32c(parts: &[&[u8]]) -> u32 {
     if let [whole] = parts {

@@ -1,49 +1,54 @@
-//! Gathers bytes where the disk can take them from, and writes them past the page cache.
+//! Collects bytes in an aligned buffer and writes them with direct I/O, bypassing the page cache.
 
 use std::io::{self, IoSlice};
 
 use smallvec::SmallVec;
 
 use crate::{
-    disk_buffers::DiskBuffer,
+    buffer_pool::DiskBuffer,
     env::{DIRECT_ALIGN, File, write_all_at},
 };
 
-/// Bytes on their way to a file that was opened for direct I/O.
+/// A sequential write in progress to a file that was opened for direct I/O.
 pub struct DirectWrite<'a> {
     file: &'a dyn File,
     buffer: &'a mut DiskBuffer,
-    /// Bytes of one write, at most.
-    at_once: usize,
+    /// The maximum number of buffered bytes per write call.
+    write_bytes_max: usize,
     filled: usize,
     position: u64,
-    /// Whole sectors that are written from where they are, each with its place in the buffer.
+    /// Whole sectors that are written without copying, each with the buffer position at which it is
+    /// inserted.
     in_place: Vec<(usize, &'a [u8])>,
 }
 
 impl<'a> DirectWrite<'a> {
-    /// Begins at `position`, which is the start of a sector; writes `at_once` bytes at a time.
+    /// Starts a write at `position`, which must be sector-aligned. Writes `write_bytes_max` bytes
+    /// at a time.
     pub fn new(
         file: &'a dyn File,
         buffer: &'a mut DiskBuffer,
-        at_once: usize,
+        write_bytes_max: usize,
         position: u64,
     ) -> DirectWrite<'a> {
         assert!(position.is_multiple_of(DIRECT_ALIGN as u64), "it begins with a whole sector");
-        assert!(at_once.is_multiple_of(DIRECT_ALIGN), "it goes on with one");
-        assert!(at_once <= buffer.as_ref().len(), "the buffer holds what is written at once");
-        DirectWrite { file, buffer, at_once, filled: 0, position, in_place: Vec::new() }
+        assert!(write_bytes_max.is_multiple_of(DIRECT_ALIGN), "it goes on with one");
+        assert!(
+            write_bytes_max <= buffer.as_ref().len(),
+            "the buffer holds what is written at once"
+        );
+        DirectWrite { file, buffer, write_bytes_max, filled: 0, position, in_place: Vec::new() }
     }
 
-    /// Puts bytes behind the others; writes whenever the buffer is full.
+    /// Appends bytes to the buffer, and writes the buffer whenever it is full.
     pub fn add(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let room = &mut self.buffer.bytes_mut()[self.filled..self.at_once];
-            let some = bytes.len().min(room.len());
-            room[..some].copy_from_slice(&bytes[..some]);
-            self.filled += some;
-            bytes = &bytes[some..];
-            if self.filled == self.at_once {
+            let free = &mut self.buffer.bytes_mut()[self.filled..self.write_bytes_max];
+            let len = bytes.len().min(free.len());
+            free[..len].copy_from_slice(&bytes[..len]);
+            self.filled += len;
+            bytes = &bytes[len..];
+            if self.filled == self.write_bytes_max {
                 self.write(self.filled)?;
                 self.filled = 0;
             }
@@ -51,7 +56,7 @@ impl<'a> DirectWrite<'a> {
         Ok(())
     }
 
-    /// Puts bytes behind the others, and copies no whole sector that is aligned in memory already.
+    /// Appends bytes, without copying whole sectors that are already aligned in memory.
     pub fn add_in_place(&mut self, bytes: &'a [u8]) -> io::Result<()> {
         let missing = self.filled.next_multiple_of(DIRECT_ALIGN) - self.filled;
         let (front, rest) = bytes.split_at(missing.min(bytes.len()));
@@ -64,22 +69,23 @@ impl<'a> DirectWrite<'a> {
         self.add(end)
     }
 
-    /// Writes the whole sectors; returns what is left and where it belongs.
+    /// Writes all whole sectors, and returns the file position and the bytes of the remainder.
     pub fn finish(mut self) -> io::Result<(u64, Vec<u8>)> {
         let whole = self.filled - self.filled % DIRECT_ALIGN;
         self.write(whole)?;
         Ok((self.position, self.buffer.as_ref()[whole..self.filled].to_vec()))
     }
 
-    /// A short write of a direct file ends at a sector border, or the next call refuses.
+    /// Writes the first `bytes` of the buffer. A short direct write must end on a sector boundary,
+    /// or the next call fails.
     fn write(&mut self, bytes: usize) -> io::Result<()> {
         assert!(bytes.is_multiple_of(DIRECT_ALIGN), "only whole sectors go past the page cache");
         let whole = &self.buffer.as_ref()[..bytes];
         let mut slices: SmallVec<[IoSlice<'_>; 1]> = SmallVec::new();
         let mut taken = 0;
-        for (place, sectors) in self.in_place.drain(..) {
-            slices.extend([IoSlice::new(&whole[taken..place]), IoSlice::new(sectors)]);
-            taken = place;
+        for (position, sectors) in self.in_place.drain(..) {
+            slices.extend([IoSlice::new(&whole[taken..position]), IoSlice::new(sectors)]);
+            taken = position;
         }
         slices.push(IoSlice::new(&whole[taken..]));
         slices.retain(|slice| !slice.is_empty());
@@ -95,16 +101,17 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::env::{Caching, FileSystem, Open, mem::MemFileSystem};
+    use crate::env::{Caching, FileSystem, OpenMode, mem::MemFileSystem};
 
-    /// The file refuses whatever is not aligned.
+    /// The file rejects unaligned writes, so this also checks alignment.
     #[test]
-    fn sectors_that_lie_aligned_are_written_from_where_they_are() {
+    fn aligned_sectors_are_written_without_copying() {
         const SECTOR: usize = DIRECT_ALIGN;
-        let mut source = DiskBuffer::alone(16 * SECTOR);
+        let mut source = DiskBuffer::unpooled(16 * SECTOR);
         (0..).zip(source.bytes_mut()).for_each(|(at, byte): (usize, _)| *byte = (at % 251) as u8);
         let source = source.as_ref();
-        // Where the parts lie in memory, and how many of their sectors are not copied.
+        // Each case has the memory ranges of the parts, and the number of sectors that are not
+        // copied.
         for (parts, in_place) in [
             (vec![0..SECTOR, SECTOR..3 * SECTOR], 3),
             (vec![0..100, 100..3 * SECTOR + 7, 3 * SECTOR + 7..6 * SECTOR], 4),
@@ -112,8 +119,8 @@ mod tests {
             (vec![1..2 * SECTOR - 9, SECTOR - 10..4 * SECTOR + 5, 0..SECTOR - 5], 3),
         ] {
             let fs = MemFileSystem::new();
-            let file = fs.open(Path::new("file"), Open::CreateNew, Caching::Direct).unwrap();
-            let mut buffer = DiskBuffer::alone(2 * SECTOR);
+            let file = fs.open(Path::new("file"), OpenMode::CreateNew, Caching::Direct).unwrap();
+            let mut buffer = DiskBuffer::unpooled(2 * SECTOR);
             let mut write = DirectWrite::new(&*file, &mut buffer, 2 * SECTOR, 0);
             let (mut expected, mut not_copied) = (Vec::new(), Vec::new());
             for part in parts.iter().map(|part| &source[part.clone()]) {

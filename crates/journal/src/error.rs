@@ -1,4 +1,4 @@
-//! What can go wrong with files, one variant for each thing that a caller can do about it.
+//! File errors, with one variant for each way in which a caller can react.
 
 use std::{
     io,
@@ -7,24 +7,25 @@ use std::{
 
 use crate::env::FileSystem;
 
-/// Exit code of a process whose disk failed it.
+/// The exit code after a fatal disk error.
 pub const EXIT_CODE: i32 = 70;
 
-/// What a failed call to the file system means (other people's fault, never damage by itself).
+/// The class of a failed file system call. None of them implies corruption by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FsErrorClass {
-    /// ENOSPC or EDQUOT: a state of the disk that ends by itself.
+    /// ENOSPC or EDQUOT: the disk is full, which may be temporary.
     DiskFull,
-    /// EMFILE or ENFILE: load, try again later.
+    /// EMFILE or ENFILE: descriptors are exhausted under load. Retry later.
     TooManyOpenFiles,
     /// Anything else.
     Other,
 }
 
-/// Sorts an error of a create, a write or a read. A failed *sync* is never sorted: it is fatal,
-/// ENOSPC included, because the kernel may have dropped what it could not write.
+/// Classifies the error of a create, write or read. Never use it for a failed *sync*, which is
+/// always fatal, even with ENOSPC, because the kernel may have dropped the pages that it could not
+/// write.
 #[must_use]
-pub fn class(error: &io::Error) -> FsErrorClass {
+pub fn classify(error: &io::Error) -> FsErrorClass {
     match error.raw_os_error() {
         Some(libc::ENOSPC | libc::EDQUOT) => FsErrorClass::DiskFull,
         Some(libc::EMFILE | libc::ENFILE) => FsErrorClass::TooManyOpenFiles,
@@ -35,37 +36,37 @@ pub fn class(error: &io::Error) -> FsErrorClass {
     }
 }
 
-/// Whether bytes cannot be read though the file is there: the medium lost them, the file system's
-/// checksums do not match, or the file ends before them. That is damage of what they held.
+/// Returns whether an error means that an existing file's bytes are unreadable: a media error, a
+/// file system checksum mismatch, or a premature end of file. The data there counts as damaged.
 #[must_use]
 pub fn is_unreadable(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::UnexpectedEof
         || matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG))
 }
 
-/// The disk failed in a way that nothing in this process can make good.
+/// A disk failure from which this process cannot recover.
 #[derive(Debug, thiserror::Error)]
 #[error("{what} {}: {source}", path.display())]
 pub struct Fatal {
-    /// What was tried, as in "cannot sync".
+    /// The failed operation, such as "cannot sync".
     pub what: &'static str,
     /// The file or directory.
     pub path: PathBuf,
-    /// What the operating system said.
+    /// The operating system's error.
     #[source]
     pub source: io::Error,
 }
 
 impl Fatal {
-    /// Names what was tried on which file.
+    /// Creates the error for a failed operation on a path.
     #[must_use]
     pub fn new(what: &'static str, path: &Path, source: io::Error) -> Fatal {
         Fatal { what, path: path.to_owned(), source }
     }
 }
 
-/// Ends the process. Every thread loop calls this when its `step()` fails: what the kernel
-/// dropped cannot be retried, and whoever starts the process again recovers from the disk.
+/// Logs a fatal error and exits the process. Every thread loop calls this when its `step()` fails:
+/// writes that the kernel dropped cannot be retried, so the next start must recover from the disk.
 pub fn die(fatal: &Fatal) -> ! {
     tracing::error!(path = %fatal.path.display(), error = %fatal.source, "{}; exiting", fatal.what);
     std::process::exit(EXIT_CODE)
@@ -74,30 +75,30 @@ pub fn die(fatal: &Fatal) -> ! {
 /// Why files could not be opened, created, read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// Another process has the directory.
+    /// Another process holds the directory's lock.
     #[error("{} is in use by another process: stop the node first", path.display())]
     Locked {
         /// The directory.
         path: PathBuf,
     },
-    /// A file without which nothing can be believed is unreadable; an operator must decide.
+    /// A file that recovery depends on is unreadable. An operator must intervene.
     #[error("{}: {what}", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the corruption.
         what: &'static str,
     },
-    /// No space to start with.
+    /// The disk has no space left.
     #[error("disk full: {}", path.display())]
     DiskFull {
-        /// What was to be written.
+        /// The file that could not be written.
         path: PathBuf,
     },
-    /// Descriptors are short; try again later.
+    /// File descriptors are exhausted. Retry later.
     #[error("too many open files: {}", path.display())]
     TooManyOpenFiles {
-        /// What was to be opened.
+        /// The file that could not be opened.
         path: PathBuf,
     },
     /// The disk failed.
@@ -106,11 +107,11 @@ pub enum DiskError {
 }
 
 impl DiskError {
-    /// Sorts an error of a create, read or write of `path`.
+    /// Classifies the error of a create, read or write of `path`.
     #[must_use]
     pub fn of(what: &'static str, path: &Path, source: io::Error) -> DiskError {
         let path = path.to_owned();
-        match class(&source) {
+        match classify(&source) {
             FsErrorClass::DiskFull => DiskError::DiskFull { path },
             FsErrorClass::TooManyOpenFiles => DiskError::TooManyOpenFiles { path },
             FsErrorClass::Other => DiskError::Fatal(Fatal { what, path, source }),
@@ -121,10 +122,10 @@ impl DiskError {
 /// Makes the names in a directory durable.
 ///
 /// # Errors
-/// [`DiskError::TooManyOpenFiles`] when the directory could not even be opened: nothing was
-/// dropped, so it may be tried again. Anything else is fatal.
+/// [`DiskError::TooManyOpenFiles`] if the directory could not be opened. No data was dropped then,
+/// so a retry is safe. Any other error is fatal.
 pub fn sync_dir(fs: &dyn FileSystem, path: &Path) -> Result<(), DiskError> {
-    fs.sync_dir(path).map_err(|source| match class(&source) {
+    fs.sync_dir(path).map_err(|source| match classify(&source) {
         FsErrorClass::TooManyOpenFiles => DiskError::TooManyOpenFiles { path: path.to_owned() },
         FsErrorClass::DiskFull | FsErrorClass::Other => {
             DiskError::Fatal(Fatal::new("cannot sync", path, source))

@@ -1,23 +1,24 @@
-//! What both logs on disk are made of: the records' log (`wal`) and the Raft log (`raft`).
+//! The on-disk building blocks shared by the WAL (`wal`) and the Raft log (`raft`).
 //!
-//! Start at [`recovery`]: it decides where a log ends, and whether a frame that does not read is a
-//! torn tail or damage. [`chain`] has the files; [`chain::ChainWriter`] writes and syncs groups.
-//! [`env`](mod@env) is the file system as both see it, with doubles that tests break.
+//! Start at [`recovery`]: it decides where a log ends, and whether an unreadable frame is a torn
+//! tail or corruption. [`chain`] manages the files, and [`chain::ChainWriter`] writes and syncs
+//! groups of frames. [`env`](mod@env) is the file system abstraction, with test doubles that inject
+//! faults.
 //!
-//! What goes into a group is each log's own business. The records' log takes whatever frames many
-//! partitions have queued, already numbered, and a thread makes its next file. The Raft log numbers
-//! its records as it writes them, begins every file with its state, and makes its files itself. One
-//! writer for both would ask at every step which of the two it is.
+//! Each log decides for itself what goes into a group. The WAL takes the already numbered frames
+//! that many partitions have queued, and a background thread prepares its next file. The Raft log
+//! numbers its records as it writes them, begins every file with its state, and creates its own
+//! files. A common writer would have to distinguish the two at every step.
 //!
 //! Architecture invariants:
-//! * No partition, no Raft entry, no thread, no clock that decides when to sync.
-//! * No file is touched but through [`env::FileSystem`].
-//! * A failed sync, and any failed write but a full disk, ends the process.
+//! * No partitions, Raft entries or threads, and no timer that decides when to sync.
+//! * All file access goes through [`env::FileSystem`].
+//! * A failed sync ends the process, and so does any write error other than a full disk.
 
+pub mod buffer_pool;
 pub mod chain;
 pub mod checksum;
 pub mod direct_write;
-pub mod disk_buffers;
 pub mod env;
 pub mod error;
 mod lock;

@@ -1,9 +1,9 @@
-//! Locks of which nobody asks whether they are poisoned.
+//! A helper that locks a mutex and ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A thread that panicked under a lock left nothing half done: assertions come first, and in the
-/// release build a panic ends the process.
+/// Locks a mutex and ignores poisoning. A panic under a lock leaves no partial update, because
+/// assertions come before changes, and in release builds a panic ends the process.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

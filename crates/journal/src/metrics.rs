@@ -1,7 +1,8 @@
-//! How a crate above this one declares its metrics.
+//! The macro with which dependent crates declare their metrics.
 
-/// Defines a struct of metrics and its `register`. A line says field, type, how it is made, name
-/// and whatever else that takes; the comment above it is the help text.
+/// Defines a struct of metrics and its `register` function. Each line gives the field, its type,
+/// its constructor, the metric name and any further arguments. The line's doc comment becomes the
+/// help text.
 #[macro_export]
 macro_rules! metrics_table {
     (

@@ -1,8 +1,8 @@
-//! Memory that the disk can take bytes from without another copy, while readers share them.
+//! Memory that direct I/O can write from without another copy, while readers share the same bytes.
 //!
-//! A direct write needs each byte at the same place in its block of memory as in its block of the
-//! file. A [`Stager`] puts bytes there, one run behind the other. The area is made of pieces, and a
-//! piece is used again when nobody has any of its bytes.
+//! A direct write needs each byte at the same offset within its memory block as within its file
+//! block. A [`Stager`] appends runs of bytes with that alignment. The area is divided into pieces,
+//! and a piece is reused once none of its bytes is referenced.
 
 use std::{
     collections::BTreeSet,
@@ -13,20 +13,21 @@ use std::{
 
 use memmap2::{Advice, MmapMut, MmapRaw, UncheckedAdvice};
 
-use crate::{disk_buffers::HUGE_PAGE_BYTES, env::DIRECT_ALIGN, lock};
+use crate::{buffer_pool::HUGE_PAGE_BYTES, env::DIRECT_ALIGN, lock};
 
-/// Bytes of a piece, at most. Each stager has one, which is half empty on average.
+/// The maximum size of a piece. Each stager holds one, which is half empty on average.
 const PIECE_BYTES_MAX: usize = 256 << 10;
-/// A small area has smaller pieces, so that it has this many.
+/// The minimum number of pieces. A small area uses smaller pieces to reach it.
 const PIECES_MIN: usize = 8;
-/// A run may take this share of a piece: at most so much stays empty at a piece's end.
+/// A run may use at most a piece's size divided by this, which bounds the waste at the end of a
+/// piece.
 const RUNS_IN_PIECE_MIN: usize = 4;
 
-/// A fixed amount of address space. Only what was used takes memory.
+/// A fixed range of address space for staged bytes. Only the pages that were touched use memory.
 #[derive(Debug)]
 pub struct StagingArea {
     memory: MmapRaw,
-    /// Where the first piece begins: at a huge page.
+    /// The offset of the first piece in the mapping, aligned to a huge page.
     start: usize,
     piece_bytes: usize,
     pieces: Mutex<Pieces>,
@@ -34,28 +35,29 @@ pub struct StagingArea {
 
 #[derive(Debug)]
 struct Pieces {
-    /// The lowest is taken first.
+    /// The numbers of the free pieces. The lowest is allocated first.
     free: BTreeSet<usize>,
-    /// The huge pages that take memory.
+    /// The huge pages that are currently backed by memory.
     touched_pages: BTreeSet<usize>,
 }
 
-/// Goes back to its area when it is dropped.
+/// One allocated piece of a staging area, which is freed when dropped.
 #[derive(Debug)]
 struct Piece {
     area: Arc<StagingArea>,
     number: usize,
 }
 
-/// The only one who writes to its piece, and only behind what it has handed out.
+/// Appends bytes to a staging area. It is the only writer of its piece, and writes only after the
+/// ranges that it has returned.
 #[derive(Debug, Default)]
 pub struct Stager {
-    /// Only what lies in it keeps it: a stager that rests takes no memory.
+    /// The current piece. The reference is weak, so an idle stager holds no memory.
     piece: Weak<Piece>,
     filled: usize,
 }
 
-/// Bytes in a staging area. They never change.
+/// An immutable range of bytes in a staging area.
 #[derive(Debug, Clone)]
 pub struct Staged {
     piece: Arc<Piece>,
@@ -63,10 +65,10 @@ pub struct Staged {
 }
 
 impl StagingArea {
-    /// An area that takes at most `bytes` of memory.
+    /// Creates an area that uses at most `bytes` of memory.
     ///
     /// # Errors
-    /// The process may not have so much address space.
+    /// If the process cannot map that much address space.
     pub fn new(bytes: usize) -> io::Result<Arc<StagingArea>> {
         let share = (bytes / PIECES_MIN).clamp(DIRECT_ALIGN, PIECE_BYTES_MAX);
         let piece_bytes = 1 << share.ilog2();
@@ -76,19 +78,19 @@ impl StagingArea {
         )?);
         let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
         assert!(start <= HUGE_PAGE_BYTES, "a huge page begins within the length of one");
-        // Small pages do as well.
+        // Ignore failure, because small pages work too.
         let _ = memory.advise_range(Advice::HugePage, start, bytes - bytes % HUGE_PAGE_BYTES);
         let pieces = Pieces { free: (0..count).collect(), touched_pages: BTreeSet::new() };
         Ok(Arc::new(StagingArea { memory, start, piece_bytes, pieces: Mutex::new(pieces) }))
     }
 
-    /// Bytes of memory that it takes, at most.
+    /// Returns an upper bound on the memory that the area currently uses, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         lock(&self.pieces).touched_pages.len() * HUGE_PAGE_BYTES
     }
 
-    /// Gives back to the system the huge pages that nobody uses, except `spare_bytes` of them.
+    /// Releases unused huge pages to the operating system, but keeps `spare_bytes` of them.
     #[allow(unsafe_code, reason = "the bytes of memory that is given back become zeros")]
     pub fn shrink(&self, spare_bytes: usize) {
         let mut pieces = lock(&self.pieces);
@@ -100,10 +102,10 @@ impl StagingArea {
         for page in unused.skip(spare_bytes / HUGE_PAGE_BYTES).collect::<Vec<usize>>() {
             let from = self.start + page * HUGE_PAGE_BYTES;
             // SAFETY: nothing points into free pieces, and the lock keeps them free.
-            let given = unsafe {
+            let released = unsafe {
                 self.memory.unchecked_advise_range(UncheckedAdvice::DontNeed, from, HUGE_PAGE_BYTES)
             };
-            if given.is_ok() {
+            if released.is_ok() {
                 touched_pages.remove(&page);
             }
         }
@@ -118,7 +120,7 @@ impl StagingArea {
 }
 
 impl Piece {
-    /// Where a range of it begins in memory.
+    /// Returns the memory address at which a range of this piece begins.
     fn address(&self, range: &Range<usize>) -> *mut u8 {
         let StagingArea { memory, start, piece_bytes, .. } = &*self.area;
         assert!(range.start <= range.end && range.end <= *piece_bytes, "it lies in the piece");
@@ -133,8 +135,8 @@ impl Drop for Piece {
 }
 
 impl Stager {
-    /// Copies bytes behind the last ones, aligned like their `position` in a file if they have one.
-    /// `None` where they are too many, or the area is full.
+    /// Copies bytes after the previous ones, aligned like their file `position` if one is given.
+    /// Returns `None` if the run is too large or the area is full.
     #[allow(unsafe_code, reason = "others read the front of a piece while its rest is written")]
     pub fn stage(
         &mut self,
@@ -147,10 +149,10 @@ impl Stager {
             return None;
         }
         let within = position.map_or(self.filled, |position| position as usize) % DIRECT_ALIGN;
-        let behind = self.filled + within.wrapping_sub(self.filled) % DIRECT_ALIGN;
+        let next_start = self.filled + within.wrapping_sub(self.filled) % DIRECT_ALIGN;
         let fits = |start: usize| start + bytes <= area.piece_bytes;
         let (piece, start) = match self.piece.upgrade() {
-            Some(piece) if fits(behind) => (piece, behind),
+            Some(piece) if fits(next_start) => (piece, next_start),
             _ if fits(within) => (area.take()?, within),
             _ => return None,
         };
@@ -158,8 +160,8 @@ impl Stager {
         self.filled = start;
         for part in parts {
             let to = piece.address(&(self.filled..self.filled + part.len()));
-            // SAFETY: it lies in the piece, which only this stager writes to, and behind every
-            // range that was handed out, so no reference covers it.
+            // SAFETY: the target is within the piece, which only this stager writes to. It is after
+            // every range that was returned, so no reference covers it.
             unsafe { to.copy_from_nonoverlapping(part.as_ptr(), part.len()) };
             self.filled += part.len();
         }
@@ -168,7 +170,7 @@ impl Stager {
 }
 
 impl Staged {
-    /// Grows by bytes that follow it in memory; false where they don't.
+    /// Extends this range by `next` if that directly follows it in memory. Returns whether it did.
     pub fn join(&mut self, next: &Staged) -> bool {
         let follows = Arc::ptr_eq(&self.piece, &next.piece) && self.range.end == next.range.start;
         if follows {
@@ -181,8 +183,8 @@ impl Staged {
 impl AsRef<[u8]> for Staged {
     #[allow(unsafe_code, reason = "the stager writes the rest of the piece meanwhile")]
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: the range was written before it was handed out. Nobody writes to it again or
-        // unmaps it while we have the piece.
+        // SAFETY: the range was written before it was returned, and is neither written again nor
+        // unmapped while `self` holds the piece.
         unsafe { std::slice::from_raw_parts(self.piece.address(&self.range), self.range.len()) }
     }
 }
@@ -198,13 +200,13 @@ mod tests {
     }
 
     #[test]
-    fn bytes_lie_in_their_block_as_in_the_file_and_never_change() {
+    fn staged_bytes_are_aligned_as_in_the_file_and_never_change() {
         let area = StagingArea::new(PIECES_MIN * PIECE).unwrap();
         let mut stagers = [(Stager::default(), 0), (Stager::default(), 4000)];
         let mut kept = std::collections::VecDeque::new();
         for tag in 0..2000 {
             let (stager, position) = &mut stagers[tag % 2];
-            // Now and then some bytes go to the file by another way.
+            // Sometimes skip ahead, as if bytes had been written to the file without staging.
             *position += if tag % 11 == 0 { 5001 } else { 0 };
             let bytes = run(tag, tag * 37 % (PIECE / RUNS_IN_PIECE_MIN + 1));
             let (front, rest) = bytes.split_at(bytes.len() / 3);
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_follows_in_memory_is_joined() {
+    fn only_adjacent_ranges_are_joined() {
         let area = StagingArea::new(PIECES_MIN * PIECE).unwrap();
         let (mut stager, mut other) = (Stager::default(), Stager::default());
         let mut first = stager.stage(&area, Some(0), &[b"ab"]).unwrap();
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_nobody_uses_go_back_except_some() {
+    fn shrink_releases_unused_pages_except_the_spare_ones() {
         let area = StagingArea::new(8 * HUGE_PAGE_BYTES).unwrap();
         let stage = |_| Stager::default().stage(&area, Some(0), &[b"kept"]).unwrap();
         let in_page = HUGE_PAGE_BYTES / PIECE_BYTES_MAX;

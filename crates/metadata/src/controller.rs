@@ -1,4 +1,5 @@
-//! Who decides about the cluster's metadata: requests to records, and records to state.
+//! The `Controller` state machine, which turns requests into metadata records and replays records
+//! into its image.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -9,12 +10,12 @@ use crate::{
     reachability::Reachability, record::MetadataRecord,
 };
 
-/// The active controller's speculative state: the image that holds once everything planned so
-/// far is committed.
+/// The active controller's speculative state: the image as it will be once all planned records are
+/// committed.
 ///
 /// A plan takes `&self` and changes nothing. Its records are proposed as one Raft entry and
-/// replayed at once, so that the next plan sees them. If a proposal is lost, or the leadership,
-/// this controller is thrown away and a new one made of the last committed image.
+/// replayed immediately, so that the next plan sees them. If a proposal or the Raft leadership is
+/// lost, this controller is discarded and a new one is built from the last committed image.
 #[derive(Debug, Clone)]
 pub struct Controller {
     pub(crate) image: MetadataImage,
@@ -22,16 +23,16 @@ pub struct Controller {
     pub(crate) reachability: Reachability,
 }
 
-/// What the operator set for the controller.
+/// The node settings that the controller uses.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ControllerConfig {
-    /// Partitions of a topic that does not say. `num.partitions`
+    /// The default number of partitions of a new topic. `num.partitions`
     pub num_partitions: i32,
-    /// Replicas of a partition that does not say. `default.replication.factor`
+    /// The default replication factor of a new topic. `default.replication.factor`
     pub replication_factor: i16,
-    /// What holds for a topic that was given no settings.
+    /// The topic settings that apply unless a topic overrides them.
     pub topic_defaults: TopicSettings,
-    /// Every setting of a broker.
+    /// The definitions and static values of all broker settings.
     pub broker_settings: Vec<BrokerSetting>,
     /// The keys of the broker settings that the operator set.
     pub explicit: BTreeSet<&'static str>,
@@ -55,13 +56,14 @@ impl Default for ControllerConfig {
     }
 }
 
-/// A plan: what to write, and what to answer once that is committed.
+/// A plan: the records to commit, and the response to send once they are committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct ControllerResult<T> {
-    /// One Raft entry. Empty: there is nothing to wait for but what was planned before.
+    /// The records of one Raft entry. If empty, the response waits only for earlier plans.
     pub records: Vec<MetadataRecord>,
-    /// True once the records, and all that the plan could have seen, are committed.
+    /// The response. It is valid only once these records and those of all earlier plans are
+    /// committed.
     pub response: T,
 }
 
@@ -73,13 +75,13 @@ impl<T> ControllerResult<T> {
 }
 
 impl Controller {
-    /// A controller that plans on what is committed, with default settings.
+    /// Creates a controller from a committed image, with the default configuration.
     #[must_use]
     pub fn new(image: Arc<MetadataImage>) -> Controller {
         Controller::with_config(image, ControllerConfig::default())
     }
 
-    /// A controller that plans on what is committed.
+    /// Creates a controller from a committed image.
     #[must_use]
     pub fn with_config(image: Arc<MetadataImage>, config: ControllerConfig) -> Controller {
         assert!(config.num_partitions > 0, "num.partitions was checked before");
@@ -91,23 +93,23 @@ impl Controller {
         }
     }
 
-    /// What holds from now on for a topic that was given no settings.
+    /// Replaces the topic settings that apply unless a topic overrides them.
     pub fn set_topic_defaults(&mut self, defaults: TopicSettings) {
         self.config.topic_defaults = defaults;
     }
 
-    /// Which brokers reach which.
+    /// Returns the controller's view of the connectivity between brokers.
     #[must_use]
     pub fn reachability(&self) -> &Reachability {
         &self.reachability
     }
 
-    /// The same, for the reports in heartbeats.
+    /// Returns the connectivity view, so that the caller can update it from heartbeats.
     pub fn reachability_mut(&mut self) -> &mut Reachability {
         &mut self.reachability
     }
 
-    /// Applies a fact. Runs at start-up too, so it cannot fail, wait or ask why.
+    /// Applies one record to the image. This also runs at startup, so it must not fail or block.
     pub fn replay(&mut self, record: &MetadataRecord) {
         self.image.replay(record, &mut MetadataDelta::default());
     }
@@ -120,7 +122,8 @@ impl Controller {
         }
     }
 
-    /// What the next plan will see. Its index is that of the image the controller was made of.
+    /// Returns the speculative image that the next plan will see. Its index stays that of the image
+    /// that the controller was created from.
     #[must_use]
     pub fn image(&self) -> &MetadataImage {
         &self.image
@@ -137,11 +140,11 @@ mod tests {
     use super::*;
     use crate::{
         AlterConfigs, Alteration, ConfigOperation, TopicReference,
-        controller_test::{ControllerTest, directory, topic},
         record::ConfigResource,
+        test_controller::{ControllerTest, directory, topic},
     };
 
-    /// Something that happens to a cluster.
+    /// A random operation on the cluster.
     #[derive(Debug, Clone)]
     enum Step {
         Create { names: Vec<String>, partitions: i32, replicas: i16, config: Option<String> },
@@ -187,7 +190,8 @@ mod tests {
         ]
     }
 
-    /// Plays one step; [`ControllerTest::play`] checks that all ways lead to the same state.
+    /// Executes one step. [`ControllerTest::play`] checks that live replay, decoded records and
+    /// snapshots all give the same state.
     fn play(test: &mut ControllerTest, step: Step) {
         match step {
             Step::Create { names, partitions, replicas, config } => {
@@ -217,9 +221,9 @@ mod tests {
                     (Some(value), true) => Alteration::ReplaceAll(vec![(key, value)]),
                     (None, true) => Alteration::ReplaceAll(Vec::new()),
                     (Some(value), false) => {
-                        Alteration::Each(vec![(key, ConfigOperation::Set(value))])
+                        Alteration::Incremental(vec![(key, ConfigOperation::Set(value))])
                     }
-                    (None, false) => Alteration::Each(vec![(key, ConfigOperation::Delete)]),
+                    (None, false) => Alteration::Incremental(vec![(key, ConfigOperation::Delete)]),
                 };
                 let wanted = AlterConfigs { resource: ConfigResource::Topic(name), alteration };
                 let planned = test.controller.alter_configs(&[wanted], false);
@@ -229,10 +233,11 @@ mod tests {
                 test.register(broker, incarnation).expect("a lawful registration");
             }
             Step::Join { broker, incarnation, disk } => {
-                let _ = test.join(broker, incarnation, disk); // refused while another has the id
+                // rejected while another broker has the id
+                let _ = test.join(broker, incarnation, disk);
             }
             Step::Fence { broker, fenced } => {
-                // The metadata leader hears itself.
+                // The active controller never fences its own broker.
                 if test.own.broker_id != BrokerId(broker) {
                     let _ = test.set_fenced(broker, fenced);
                 }
@@ -249,8 +254,8 @@ mod tests {
                 let _ = test.play(planned);
             }
             Step::ProducerIds { broker } => {
-                let known = test.image.cluster().broker(BrokerId(broker));
-                let epoch = known.map_or(BrokerEpoch(0), |broker| broker.broker_epoch);
+                let existing = test.image.cluster().broker(BrokerId(broker));
+                let epoch = existing.map_or(BrokerEpoch(0), |broker| broker.broker_epoch);
                 let planned = test.controller.allocate_producer_ids(BrokerId(broker), epoch);
                 let _ = test.play(planned);
             }
@@ -258,7 +263,7 @@ mod tests {
         }
     }
 
-    fn assert_never_back(before: &MetadataImage, after: &MetadataImage) {
+    fn assert_counters_never_decrease(before: &MetadataImage, after: &MetadataImage) {
         assert!(after.producer_ids().next() >= before.producer_ids().next());
         assert!(after.cluster().next_broker_epoch() >= before.cluster().next_broker_epoch());
         assert!(after.features().epoch() >= before.features().epoch());
@@ -271,11 +276,13 @@ mod tests {
         }
     }
 
-    /// The directories that had each partition from its beginning; nobody copies any here.
+    /// The directories in each partition's initial ISR. This test has no replication, so no other
+    /// directory is ever complete.
     type Complete = BTreeMap<(TopicId, i32), BTreeSet<Uuid>>;
 
-    /// Whoever can lead a partition without a loss does, and nobody else.
-    fn assert_led(image: &MetadataImage, complete: &mut Complete) {
+    /// Asserts that the ISR has only complete replicas, and that a partition has a leader exactly
+    /// if an unfenced replica can lead without loss.
+    fn assert_leaders_valid(image: &MetadataImage, complete: &mut Complete) {
         let broker = |id: BrokerId| image.cluster().broker(id).expect("a registered broker");
         let partitions = image.topics().iter().flat_map(|topic| {
             topic.partitions().map(|(number, state)| ((topic.topic_id(), number), state))
@@ -289,7 +296,7 @@ mod tests {
             match &state.leader {
                 Some(leader) => assert!(can_lead(leader), "a fenced broker leads"),
                 None => assert!(
-                    !state.complete().any(|id| can_lead(&id)),
+                    !state.isr_and_elr().any(|id| can_lead(&id)),
                     "nobody leads, but one could"
                 ),
             }
@@ -299,14 +306,16 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(128))]
         #[test]
-        fn replaying_is_living_through_it(steps in prop::collection::vec(step(), 1..60)) {
+        fn replayed_state_matches_live_state_for_random_operations(
+            steps in prop::collection::vec(step(), 1..60)
+        ) {
             let mut test = ControllerTest::with_brokers(2);
             let mut complete = Complete::new();
             for step in steps {
                 let before = Arc::clone(&test.image);
                 play(&mut test, step);
-                assert_never_back(&before, &test.image);
-                assert_led(&test.image, &mut complete);
+                assert_counters_never_decrease(&before, &test.image);
+                assert_leaders_valid(&test.image, &mut complete);
             }
         }
     }

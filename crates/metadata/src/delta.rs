@@ -1,4 +1,5 @@
-//! What some records changed, so that publishers need not compare images.
+//! `MetadataDelta`, the summary of what some records changed, so that publishers need not compare
+//! images.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,33 +13,33 @@ use crate::{
     record::ConfigResource,
 };
 
-/// What changed between two images. It may name what changed and changed back.
+/// The changes between two images. It may include items that changed and then changed back.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MetadataDelta {
-    /// Topics that came, changed or went.
+    /// Topics that were created, changed or deleted.
     pub topics: BTreeMap<TopicId, TopicDelta>,
-    /// Brokers that registered, changed or went.
+    /// Brokers that registered, changed or were unregistered.
     pub brokers: BTreeSet<BrokerId>,
     /// Resources whose settings changed.
     pub configs: BTreeSet<ConfigResource>,
     /// Whether a feature level changed.
     pub features: bool,
-    /// Whether the cluster got its id.
+    /// Whether the cluster id was set.
     pub cluster_id: bool,
-    /// Whether producer ids were given out.
+    /// Whether a producer id block was allocated.
     pub producer_ids: bool,
-    /// Whether Raft's ticks got another length.
+    /// Whether the Raft tick length changed.
     pub tick_length: bool,
 }
 
-/// What became of one topic.
+/// The change to one topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TopicDelta {
-    /// It is new: all of its partitions are.
+    /// The topic was created, so all of its partitions are new.
     Created,
     /// These partitions are new or changed.
     Changed(BTreeSet<i32>),
-    /// It is gone; this is how it was.
+    /// The topic was deleted. Holds its last state.
     Removed(Arc<TopicImage>),
 }
 
@@ -49,7 +50,7 @@ impl MetadataDelta {
         *self == MetadataDelta::default()
     }
 
-    /// What differs between two images: for one that came as a snapshot.
+    /// Computes the delta by comparing two images. Used when the new image comes from a snapshot.
     #[must_use]
     pub fn between(old: &MetadataImage, new: &MetadataImage) -> MetadataDelta {
         let mut delta = MetadataDelta {
@@ -84,7 +85,7 @@ impl MetadataDelta {
     pub(crate) fn removed(&mut self, topic: Arc<TopicImage>) {
         let topic_id = topic.topic_id();
         if let Some(TopicDelta::Created) = self.topics.remove(&topic_id) {
-            return; // nobody ever saw it
+            return; // created and deleted within this delta
         }
         self.topics.insert(topic_id, TopicDelta::Removed(topic));
     }

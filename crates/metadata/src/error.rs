@@ -1,65 +1,65 @@
-//! What the controller refuses, and the bytes that no release of ours wrote.
+//! The errors for rejected controller requests and for metadata that can't be decoded.
 
 use tidelog_types::{BrokerId, ErrorCode, TopicId};
 
-/// Why a request plans nothing. Its text is what the client is shown.
+/// The reason why the controller rejects a request. The message is sent to the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ControllerError {
-    /// The request contradicts itself.
+    /// The request is invalid or inconsistent.
     #[error("{0}")]
     InvalidRequest(String),
-    /// The topic's name is not one, or too like another's.
+    /// The topic name is invalid, or collides with an existing one.
     #[error("{0}")]
     InvalidTopicName(String),
-    /// The name is taken.
+    /// A topic with this name already exists.
     #[error("Topic '{name}' already exists.")]
     TopicAlreadyExists {
-        /// The name.
+        /// The topic name.
         name: String,
     },
-    /// The number of partitions is not one that a topic can have.
+    /// The number of partitions is invalid.
     #[error("{0}")]
     InvalidPartitions(String),
     /// The replication factor cannot be met.
     #[error("{0}")]
     InvalidReplicationFactor(String),
-    /// The replicas that the request names cannot be.
+    /// The manual replica assignment is invalid.
     #[error("{0}")]
     InvalidReplicaAssignment(String),
-    /// A setting is unknown, does not fit, or is not honoured yet.
+    /// A config is unknown, has an invalid value, or is not supported yet.
     #[error("{0}")]
     InvalidConfig(String),
-    /// The request asks for more than one request may.
+    /// The request exceeds a per-request limit.
     #[error("{0}")]
     PolicyViolation(String),
     /// No topic has this name.
     #[error("This server does not host this topic-partition.")]
     UnknownTopic {
-        /// The name.
+        /// The topic name.
         name: String,
     },
     /// No topic has this id.
     #[error("This server does not host this topic ID.")]
     UnknownTopicId {
-        /// The id.
+        /// The topic id.
         topic_id: TopicId,
     },
     /// The broker belongs to another cluster.
     #[error("{0}")]
     InconsistentClusterId(String),
-    /// The broker's id is another's, who is alive.
+    /// A live broker already has this broker id.
     #[error("{0}")]
     DuplicateRegistration(String),
-    /// The broker's address is another's, who is alive.
+    /// A live broker already advertises this address.
     #[error("{0}")]
     AddressTaken(String),
-    /// The broker has another directory than the request says.
+    /// The directory id in the request is not one of the broker's.
     #[error("{0}")]
     VoterNotFound(String),
-    /// The broker cannot work with a finalized feature level.
+    /// The broker doesn't support a finalized feature level.
     #[error("{0}")]
     UnsupportedFeature(String),
-    /// A feature cannot have this level.
+    /// The requested feature level is not allowed.
     #[error("{0}")]
     InvalidUpdateVersion(String),
     /// The broker is not registered.
@@ -68,7 +68,7 @@ pub enum ControllerError {
         /// The broker.
         broker_id: BrokerId,
     },
-    /// The broker has registered again since.
+    /// The request's broker epoch is stale, because the broker has registered again.
     #[error("The registration of broker {broker_id} is an older one.")]
     StaleBrokerEpoch {
         /// The broker.
@@ -77,25 +77,25 @@ pub enum ControllerError {
     /// The cluster has no id yet: its first node has not written the first records.
     #[error("The cluster is not set up yet.")]
     NotBootstrapped,
-    /// The partition has a leader.
+    /// No election is needed, because the partition already has a suitable leader.
     #[error("The partition has a leader.")]
     ElectionNotNeeded,
     /// The partition's first replica is not in sync.
     #[error("The preferred replica of the partition is not in sync.")]
     PreferredLeaderNotAvailable,
-    /// The partition is not being moved.
+    /// The partition has no reassignment in progress.
     #[error("No partition reassignment is in progress.")]
     NoReassignment,
     /// Every broker that the partition is assigned to is fenced.
     #[error("No replica of the partition is alive.")]
     NoReplicaAlive,
-    /// All producer ids were given out.
+    /// The producer id space is exhausted.
     #[error("All producer ids were given out.")]
     ProducerIdsExhausted,
 }
 
 impl ControllerError {
-    /// What the client is told in a number.
+    /// Returns the Kafka error code to send to the client.
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         match self {
@@ -127,15 +127,16 @@ impl ControllerError {
     }
 }
 
-/// Why bytes cannot be read as metadata. Nothing may be skipped, so the node must not go on.
+/// The reason why metadata bytes can't be decoded. Records must never be skipped, so the node has
+/// to stop.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// A later release wrote them.
+    /// The records were written by a later release.
     #[error("metadata records have version {found}; this release reads versions up to {newest}")]
     UnknownVersion {
-        /// As written.
+        /// The version in the encoded data.
         found: u32,
-        /// What this release reads.
+        /// The newest version that this release can read.
         newest: u32,
     },
     /// A later release wrote a field, or a kind of record, that this one does not know.
@@ -146,28 +147,28 @@ pub enum DecodeError {
         /// The field's number.
         field: u32,
     },
-    /// A field holds what it cannot.
+    /// A field has an invalid value.
     #[error("{message}.{field} is {found}")]
     InvalidField {
         /// The protobuf message.
         message: &'static str,
         /// The field.
         field: &'static str,
-        /// What it holds.
+        /// The invalid value.
         found: String,
     },
-    /// The bytes are no protobuf message of this kind.
+    /// The bytes are not a valid protobuf message of the expected type.
     #[error("malformed metadata: {0}")]
     Malformed(String),
-    /// The bytes are no snapshot.
+    /// The bytes are not a metadata snapshot.
     #[error("not a metadata snapshot: {0}")]
     NotASnapshot(&'static str),
-    /// The snapshot was damaged.
+    /// The snapshot is corrupt: its CRC does not match.
     #[error("the snapshot's CRC is {found:#010x}, its bytes have {computed:#010x}")]
     WrongChecksum {
-        /// As written.
+        /// The CRC stored in the snapshot.
         found: u32,
-        /// Of the bytes read.
+        /// The CRC computed from the bytes read.
         computed: u32,
     },
 }

@@ -1,15 +1,17 @@
-//! The controller: requests to records to an immutable image.
+//! The controller, which turns requests into metadata records, and the immutable image built from
+//! those records.
 //!
-//! Architecture invariant: pure. No clock, disk, socket, thread or task; nothing is random: ids
-//! are handed in. No log of the records either: whoever owns the Raft group keeps them.
-//! - A plan changes nothing. Only replaying a record does, the same way on every node, after
-//!   every restart and from every snapshot.
-//! - Leader epochs never go back for one topic id. Broker epochs and producer ids are never given
-//!   out twice.
-//! - What a plan returns is one Raft entry: all of its records or none. Only what is too large for
-//!   one is cut, where each piece is true by itself.
-//! - Images share what did not change, so an old one is cheap to keep and reading takes no lock.
+//! Architecture invariant: pure. No clock, disk, socket, thread, task or randomness; random ids are
+//! arguments. The record log is not here either: the owner of the Raft group stores it.
+//! - Planning changes no state. Only replaying a record does, with the same result on every node,
+//!   after every restart and from every snapshot.
+//! - Leader epochs never decrease for one topic id. Broker epochs and producer ids are never
+//!   assigned twice.
+//! - A plan's records form one atomic Raft entry. A plan that is too large for one entry is split
+//!   so that each part leaves the metadata valid.
+//! - Images share unchanged data, so an old image is cheap to keep and reading takes no lock.
 
+pub mod broker_sessions;
 pub mod control;
 pub mod controller;
 pub mod delta;
@@ -18,14 +20,14 @@ pub mod image;
 pub mod placement;
 pub mod reachability;
 pub mod record;
-pub mod sessions;
 pub mod snapshot;
 
 #[cfg(test)]
-mod controller_test;
+mod test_controller;
 
+pub use broker_sessions::{BrokerSessions, Death};
 pub use control::{
-    cluster::RegisterBrokerRequest,
+    broker_registration::RegisterBrokerRequest,
     configs::{AlterConfigs, Alteration, BrokerSetting, ConfigOperation},
     features::{FeatureUpdate, UpgradeType},
     producer_ids::ProducerIdBlock,
@@ -42,7 +44,6 @@ pub use error::{ControllerError, DecodeError};
 pub use image::{MetadataImage, QuorumMember};
 pub use reachability::Reachability;
 pub use record::{
-    MetadataRecord, cut_records, decode_records, decode_registration, encode_records,
-    encode_registration,
+    MetadataRecord, decode_records, decode_registration, encode_records, encode_registration,
+    split_records,
 };
-pub use sessions::{BrokerSessions, Death};

@@ -1,51 +1,51 @@
-//! Which brokers hold a new topic's partitions. A pure function: the same facts give the same
-//! answer on every node.
+//! Rack-aware replica placement for new partitions. It is a pure function, so every node computes
+//! the same result.
 
 use std::collections::BTreeSet;
 
 use tidelog_types::BrokerId;
 
-/// What placement knows of one broker.
+/// The information about one broker that replica placement uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     /// The broker.
     pub broker_id: BrokerId,
-    /// Where it stands; brokers without a rack stand together.
+    /// The broker's rack. Brokers without a rack count as one rack.
     pub rack: Option<String>,
-    /// Whether it may lead now. One that may not is a follower, and only where there are too few
-    /// others.
+    /// Whether the broker may lead now. An inactive broker is used only as a follower, and only if
+    /// there are too few active ones.
     pub active: bool,
 }
 
 /// Why replicas cannot be placed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
-    /// A broker holds a partition once.
+    /// The replication factor exceeds the number of registered brokers.
     #[error(
         "The target replication factor of {replication_factor} cannot be reached because only \
          {brokers} broker(s) are registered."
     )]
     TooFewBrokers {
-        /// As asked.
+        /// The requested replication factor.
         replication_factor: usize,
-        /// As registered.
+        /// The number of registered brokers.
         brokers: usize,
     },
-    /// Nobody could lead.
+    /// No broker is active, so none could lead.
     #[error("All brokers are currently fenced.")]
     NoneActive,
 }
 
-/// The replicas of `partitions` new partitions, the preferred leader first.
+/// Returns the replicas for `partitions` new partitions, each with the preferred leader first.
 ///
-/// Leaders go round the active brokers, beginning with the `first`-th, racks in turn; `first`
-/// moves on with each partition in the cluster, so that small topics spread too. Followers prefer
-/// racks that the partition is not in yet, and which brokers follow one leader differs from round
-/// to round, so that a broken broker's load falls on many.
+/// Leaders are assigned round-robin over the active brokers, alternating racks, starting at index
+/// `first`. `first` advances with each partition in the cluster, so that small topics are spread
+/// too. Followers prefer racks that the partition doesn't use yet. A leader's followers differ from
+/// round to round, so that a failed broker's load is spread over many brokers.
 ///
 /// # Errors
-/// When there are too few brokers.
-pub fn place(
+/// If there are too few brokers.
+pub fn place_replicas(
     candidates: &[Candidate],
     partitions: usize,
     replication_factor: usize,
@@ -56,35 +56,35 @@ pub fn place(
     if replication_factor > brokers {
         return Err(PlacementError::TooFewBrokers { replication_factor, brokers });
     }
-    let active = by_racks_in_turn(candidates.iter().filter(|c| c.active).collect());
+    let active = interleave_racks(candidates.iter().filter(|c| c.active).collect());
     if active.is_empty() {
         return Err(PlacementError::NoneActive);
     }
-    let spare = by_racks_in_turn(candidates.iter().filter(|c| !c.active).collect());
-    let replicas_of = |turn| replicas(&active, &spare, replication_factor, turn);
+    let inactive = interleave_racks(candidates.iter().filter(|c| !c.active).collect());
+    let replicas_of = |turn| replicas(&active, &inactive, replication_factor, turn);
     Ok((first..first + partitions).map(replicas_of).collect())
 }
 
-/// Orders brokers so that neighbours stand in different racks where possible.
-fn by_racks_in_turn(mut brokers: Vec<&Candidate>) -> Vec<&Candidate> {
+/// Orders brokers so that adjacent ones are in different racks where possible.
+fn interleave_racks(mut brokers: Vec<&Candidate>) -> Vec<&Candidate> {
     brokers.sort_by_key(|broker| (&broker.rack, broker.broker_id));
     let mut racks: Vec<&[&Candidate]> = brokers.chunk_by(|a, b| a.rack == b.rack).collect();
-    let mut in_turn = Vec::with_capacity(brokers.len());
-    while in_turn.len() < brokers.len() {
+    let mut interleaved = Vec::with_capacity(brokers.len());
+    while interleaved.len() < brokers.len() {
         for rack in &mut racks {
             if let Some((next, rest)) = rack.split_first() {
-                in_turn.push(*next);
+                interleaved.push(*next);
                 *rack = rest;
             }
         }
     }
-    in_turn
+    interleaved
 }
 
-/// One partition's replicas.
+/// Chooses the replicas of one partition.
 fn replicas(
     active: &[&Candidate],
-    spare: &[&Candidate],
+    inactive: &[&Candidate],
     replication_factor: usize,
     turn: usize,
 ) -> Vec<BrokerId> {
@@ -92,13 +92,13 @@ fn replicas(
     let shift = (turn / active.len()) % active.len().saturating_sub(1).max(1);
     let others = active.len() - 1;
     let followers = (0..others).map(|n| active[(leader + 1 + (shift + n) % others) % active.len()]);
-    let mut waiting: Vec<&Candidate> = followers.chain(spare.iter().copied()).collect();
+    let mut remaining: Vec<&Candidate> = followers.chain(inactive.iter().copied()).collect();
 
     let mut racks = BTreeSet::from([&active[leader].rack]);
     let mut chosen = vec![active[leader].broker_id];
     while chosen.len() < replication_factor {
-        let new_rack = waiting.iter().position(|c| c.active && !racks.contains(&c.rack));
-        let next = waiting.remove(new_rack.unwrap_or(0));
+        let new_rack = remaining.iter().position(|c| c.active && !racks.contains(&c.rack));
+        let next = remaining.remove(new_rack.unwrap_or(0));
         racks.insert(&next.rack);
         chosen.push(next.broker_id);
     }
@@ -115,8 +115,8 @@ mod tests {
 
     use super::*;
 
-    /// One case a line: brokers as `id@rack` (`!` in front: not active), partitions, replicas,
-    /// where to begin, and the replicas expected.
+    /// The test cases, one per line: brokers as `id@rack` (with `!` if inactive), partitions,
+    /// replication factor, start index, and the expected replicas.
     const CASES: &str = include_str!("../tests/data/placement.txt");
 
     #[test]
@@ -129,7 +129,7 @@ mod tests {
             let candidates: Vec<_> = brokers.split(' ').map(candidate).collect();
             let [partitions, factor, first] =
                 [partitions, factor, first].map(|field| field.parse().unwrap());
-            let placed = match place(&candidates, partitions, factor, first) {
+            let placed = match place_replicas(&candidates, partitions, factor, first) {
                 Ok(placed) => placed.iter().map(|ids| join(ids)).collect::<Vec<_>>().join(" "),
                 Err(error) => error.to_string(),
             };
@@ -166,7 +166,7 @@ mod tests {
             first in 0_usize..1000,
         ) {
             let active: Vec<_> = candidates.iter().filter(|c| c.active).collect();
-            let placed = match place(&candidates, partitions, factor, first) {
+            let placed = match place_replicas(&candidates, partitions, factor, first) {
                 Ok(placed) => placed,
                 Err(_) => {
                     prop_assert!(factor > candidates.len() || active.is_empty());

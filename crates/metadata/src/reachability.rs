@@ -1,7 +1,7 @@
-//! Which brokers can connect to which, as their heartbeats report it.
+//! The connectivity between brokers, as reported in their heartbeats.
 //!
-//! Only the active controller has this view, and no record stores it. It orders the candidates of
-//! an election and never makes a replica eligible, so a wrong view can't lose a record.
+//! Only the active controller has this view, and no record stores it. It ranks the candidates of an
+//! election but never makes a replica eligible, so a wrong view can't lose a record.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -22,11 +22,12 @@ impl Reachability {
     }
 
     /// Discards the report of a broker that may never send another.
-    pub fn forget(&mut self, broker_id: BrokerId) {
+    pub fn remove_report(&mut self, broker_id: BrokerId) {
         self.reports.remove(&broker_id);
     }
 
-    /// Whether every unfenced broker except the controller's own has sent it a heartbeat.
+    /// Returns whether every unfenced broker except the controller's own has sent a heartbeat to
+    /// this controller.
     #[must_use]
     pub fn is_complete(&self, controller: BrokerId, cluster: &ClusterImage) -> bool {
         let mut unfenced = cluster.alive().map(|broker| broker.broker_id);
@@ -40,7 +41,8 @@ impl Reachability {
             && !self.links(to).is_some_and(|links| links.inbound.contains(&from))
     }
 
-    /// How many active replicas of a partition could fetch from `leader`, itself included.
+    /// Returns the number of a partition's active replicas that could fetch from `leader`,
+    /// including the leader itself.
     #[must_use]
     pub fn reached_by(
         &self,
@@ -53,7 +55,7 @@ impl Reachability {
         state.replicas.iter().filter(|id| follows(**id)).count()
     }
 
-    /// The first of the candidates that the most replicas can reach.
+    /// Returns the candidate that the most replicas can reach. The first one wins a tie.
     #[must_use]
     pub fn best_leader(
         &self,
@@ -104,34 +106,36 @@ mod tests {
     use super::*;
     use crate::{
         ControllerError, ControllerResult, CreateTopic, DamagedReplicas, Election, MetadataRecord,
-        ReplicaAssignment, controller_test::ControllerTest, record::PartitionChange,
+        ReplicaAssignment, record::PartitionChange, test_controller::ControllerTest,
     };
 
-    /// The first broker of each pair can't connect to the second.
-    type Cuts = [(i32, i32)];
+    /// A list of one-way link failures: the first broker of each pair can't connect to the second.
+    type LinkFailures = [(i32, i32)];
 
-    /// Brokers 1 to `brokers`; each reports its side of the cuts.
-    fn view(brokers: i32, cuts: &Cuts) -> Reachability {
+    /// Builds the view in which each of brokers 1 to `brokers` reports its side of the link
+    /// failures.
+    fn view(brokers: i32, failures: &LinkFailures) -> Reachability {
         let mut view = Reachability::default();
         for id in 1..=brokers {
-            let outbound = cuts.iter().filter(|cut| cut.0 == id).map(|cut| BrokerId(cut.1));
-            let inbound = cuts.iter().filter(|cut| cut.1 == id).map(|cut| BrokerId(cut.0));
+            let outbound = failures.iter().filter(|link| link.0 == id).map(|link| BrokerId(link.1));
+            let inbound = failures.iter().filter(|link| link.1 == id).map(|link| BrokerId(link.0));
             let links = BrokenLinks { outbound: outbound.collect(), inbound: inbound.collect() };
             view.report(BrokerId(id), Some(links));
         }
         view
     }
 
-    /// Every set of one-way cuts among three brokers.
-    fn shapes([a, b, c]: [i32; 3]) -> impl Iterator<Item = Vec<(i32, i32)>> {
+    /// Returns every combination of one-way link failures among three brokers.
+    fn failure_combinations([a, b, c]: [i32; 3]) -> impl Iterator<Item = Vec<(i32, i32)>> {
         let links = [(a, b), (b, a), (a, c), (c, a), (b, c), (c, b)];
         (0..64).map(move |bits| (0..6).filter(|n| bits >> n & 1 == 1).map(|n| links[n]).collect())
     }
 
-    /// A cluster of five with one partition on these replicas, under these cuts.
-    fn partition_on(replicas: &[i32], cuts: &Cuts) -> ControllerTest {
+    /// Builds a cluster of five brokers with the given link failures, and one partition on
+    /// `replicas`.
+    fn partition_on(replicas: &[i32], failures: &LinkFailures) -> ControllerTest {
         let mut test = ControllerTest::with_brokers(5);
-        *test.controller.reachability_mut() = view(5, cuts);
+        *test.controller.reachability_mut() = view(5, failures);
         let broker_ids = replicas.iter().copied().map(BrokerId).collect();
         let assignments = vec![ReplicaAssignment { partition: 0, broker_ids }];
         test.create(&[CreateTopic { assignments, ..CreateTopic::with_defaults("topic") }]);
@@ -146,20 +150,20 @@ mod tests {
     fn one_side_of_a_link_is_enough_to_report_it() {
         for forgotten in [1, 2] {
             let mut view = view(2, &[(1, 2)]);
-            view.forget(BrokerId(forgotten));
+            view.remove_report(BrokerId(forgotten));
             let (one, two) = (BrokerId(1), BrokerId(2));
             assert_eq!([view.reaches(one, two), view.reaches(two, one)], [false, true]);
         }
     }
 
     #[test]
-    fn under_any_one_way_cuts_the_first_replica_that_most_followers_reach_is_elected() {
-        for cuts in shapes([2, 3, 4]) {
-            let blocked = |id: &i32| cuts.iter().filter(|cut| cut.1 == *id).count();
+    fn the_replica_that_most_followers_reach_is_elected_under_any_link_failures() {
+        for failures in failure_combinations([2, 3, 4]) {
+            let blocked = |id: &i32| failures.iter().filter(|link| link.1 == *id).count();
             let expected = [2, 3, 4].into_iter().min_by_key(blocked);
-            let mut test = partition_on(&[5, 2, 3, 4], &cuts);
+            let mut test = partition_on(&[5, 2, 3, 4], &failures);
             test.fence(5).expect("its present registration");
-            assert_eq!(Some(leader(&test)), expected, "{cuts:?}");
+            assert_eq!(Some(leader(&test)), expected, "{failures:?}");
         }
     }
 
@@ -173,8 +177,8 @@ mod tests {
         let records = vec![MetadataRecord::PartitionChange(change)];
         test.play(ControllerResult { records, response: () });
         let (wanted, damaged) = ([("topic".to_owned(), 0)], DamagedReplicas::default());
-        let refused = test.controller.elect_leaders(&wanted, Election::Preferred).response;
-        assert_eq!(refused, [Err(ControllerError::PreferredLeaderNotAvailable)]);
+        let rejected = test.controller.elect_leaders(&wanted, Election::Preferred).response;
+        assert_eq!(rejected, [Err(ControllerError::PreferredLeaderNotAvailable)]);
         assert_eq!(test.controller.balance_leaders(0, 9, &damaged).records, []);
         *test.controller.reachability_mut() = view(5, &[]);
         let planned = test.controller.balance_leaders(0, 9, &damaged);
@@ -182,17 +186,18 @@ mod tests {
     }
 
     #[test]
-    fn under_any_one_way_cuts_the_controller_hands_over_once_and_only_to_reach_more_brokers() {
+    fn the_controller_hands_over_once_and_only_to_reach_more_brokers() {
         let test = ControllerTest::with_brokers(3);
         let (cluster, voters) = (test.image.cluster(), [1, 2, 3].map(BrokerId));
-        for cuts in shapes([1, 2, 3]) {
-            let view = view(3, &cuts);
-            let is_cut_off = |id| cuts.iter().any(|cut| cut.0 == id || cut.1 == id);
-            let expected = [2, 3].into_iter().find(|id| is_cut_off(1) && !is_cut_off(*id));
+        for failures in failure_combinations([1, 2, 3]) {
+            let view = view(3, &failures);
+            let has_broken_link = |id| failures.iter().any(|link| link.0 == id || link.1 == id);
+            let expected =
+                [2, 3].into_iter().find(|id| has_broken_link(1) && !has_broken_link(*id));
             let successor = view.better_controller(BrokerId(1), &voters, cluster);
-            assert_eq!(successor, expected.map(BrokerId), "{cuts:?}");
+            assert_eq!(successor, expected.map(BrokerId), "{failures:?}");
             let next = successor.and_then(|id| view.better_controller(id, &voters, cluster));
-            assert_eq!(next, None, "{cuts:?}");
+            assert_eq!(next, None, "{failures:?}");
         }
     }
 

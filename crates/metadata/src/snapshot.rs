@@ -1,4 +1,4 @@
-//! An image as bytes: what a Raft snapshot holds.
+//! Encoding and decoding of a metadata image as a Raft snapshot.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -15,7 +15,7 @@ const VERSION: u16 = 1;
 /// Magic, version, CRC and length.
 const HEADER_LEN: usize = 18;
 
-/// The bytes of an image.
+/// Encodes an image as a snapshot.
 ///
 /// Big-endian: magic `TLms` (4), version (2), CRC-32C of the body (4), length of the body (8),
 /// then the body: the protobuf message `Snapshot` of `proto/metadata.proto`.
@@ -36,17 +36,17 @@ pub fn encode(image: &MetadataImage) -> Bytes {
     bytes.freeze()
 }
 
-/// Reads back what [`encode`] wrote.
+/// Decodes the output of [`encode`].
 ///
 /// # Errors
-/// For bytes that were damaged, cut short, or written by a later release.
+/// If the bytes are corrupt, truncated, or written by a later release.
 pub fn decode(bytes: &Bytes) -> Result<MetadataImage, DecodeError> {
     let body = decode_snapshot_body(&check_frame(bytes)?)?;
     let SnapshotBody { index, features_epoch, next_broker_epoch, records } = body;
     Ok(MetadataImage::restore(&records, index, features_epoch, next_broker_epoch))
 }
 
-/// The body, once the frame around it is known to be whole.
+/// Validates the snapshot's header and checksum, and returns its body.
 fn check_frame(bytes: &Bytes) -> Result<Bytes, DecodeError> {
     let Some((header, _)) = bytes.split_first_chunk::<HEADER_LEN>() else {
         return Err(DecodeError::NotASnapshot("shorter than its header"));
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
     use crate::{
         TopicReference,
-        controller_test::{ControllerTest, topic},
+        test_controller::{ControllerTest, topic},
     };
 
     #[test]
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_remembers_what_was_deleted_last() {
+    fn a_snapshot_keeps_the_recently_deleted_topics() {
         let mut test = ControllerTest::with_brokers(1);
         test.create(&[topic("gone", 1, 1), topic("again", 1, 1)]);
         let (gone, again) = (test.topic_id("gone"), test.topic_id("again"));
@@ -113,10 +113,10 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_of_a_later_release_is_refused() {
+    fn a_snapshot_of_a_later_release_is_rejected() {
         let mut bytes = encode(&MetadataImage::default()).to_vec();
         bytes[5] = 2;
-        let refused = DecodeError::UnknownVersion { found: 2, newest: 1 };
-        assert_eq!(decode(&Bytes::from(bytes)), Err(refused));
+        let rejected = DecodeError::UnknownVersion { found: 2, newest: 1 };
+        assert_eq!(decode(&Bytes::from(bytes)), Err(rejected));
     }
 }

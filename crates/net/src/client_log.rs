@@ -1,5 +1,5 @@
-//! Lets the log speak of each client once, and of few clients in a minute: one that is set up
-//! wrongly comes back many times a second.
+//! Deduplicates and rate-limits log lines about clients, because a misconfigured client reconnects
+//! many times a second.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -8,16 +8,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What is remembered; the oldest is forgotten, and may then be told again.
+/// The maximum number of remembered entries. The oldest is evicted and may then be logged again.
 const REMEMBERED_MAX: usize = 1000;
-/// Lines within [`WINDOW`].
+/// The maximum number of log lines per [`WINDOW`].
 const LINES_MAX: u64 = 10;
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// Remembers of which client what was said. `What` is the thing that is said once.
+/// Tracks which events have been logged for which client. Each `What` is logged once per client.
 #[derive(Debug)]
 pub struct ClientLog<What> {
-    told: Mutex<LoggedClients<What>>,
+    logged: Mutex<LoggedClients<What>>,
 }
 
 #[derive(Debug)]
@@ -26,49 +26,49 @@ struct LoggedClients<What> {
     by_age: VecDeque<(IpAddr, What)>,
     window_began: Option<Instant>,
     lines: u64,
-    /// Clients that could not be told of because others were.
+    /// The number of lines suppressed by the rate limit since the last logged line.
     suppressed: u64,
 }
 
 impl<What: Copy + Ord> Default for ClientLog<What> {
     fn default() -> Self {
         let (known, by_age) = (BTreeSet::new(), VecDeque::new());
-        let told = LoggedClients { known, by_age, window_began: None, lines: 0, suppressed: 0 };
-        ClientLog { told: Mutex::new(told) }
+        let logged = LoggedClients { known, by_age, window_began: None, lines: 0, suppressed: 0 };
+        ClientLog { logged: Mutex::new(logged) }
     }
 }
 
 impl<What: Copy + Ord> ClientLog<What> {
-    /// Whether this may be said of this client now: then how many times something could not be said
-    /// since the last line.
-    pub fn may_tell(&self, client: IpAddr, what: What, now: Instant) -> Option<u64> {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.known.contains(&(client, what)) {
+    /// Decides whether to log `what` for this client now. If so, returns the number of lines
+    /// suppressed since the last one.
+    pub fn should_log(&self, client: IpAddr, what: What, now: Instant) -> Option<u64> {
+        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged.known.contains(&(client, what)) {
             return None;
         }
         let is_over = |began| now.saturating_duration_since(began) >= WINDOW;
-        if told.window_began.is_none_or(is_over) {
-            (told.window_began, told.lines) = (Some(now), 0);
+        if logged.window_began.is_none_or(is_over) {
+            (logged.window_began, logged.lines) = (Some(now), 0);
         }
-        if told.lines == LINES_MAX {
-            told.suppressed += 1;
+        if logged.lines == LINES_MAX {
+            logged.suppressed += 1;
             return None;
         }
-        told.lines += 1;
-        told.remember((client, what));
-        Some(std::mem::take(&mut told.suppressed))
+        logged.lines += 1;
+        logged.remember((client, what));
+        Some(std::mem::take(&mut logged.suppressed))
     }
 }
 
 impl<What: Copy + Ord> LoggedClients<What> {
-    fn remember(&mut self, said: (IpAddr, What)) {
+    fn remember(&mut self, entry: (IpAddr, What)) {
         if self.by_age.len() == REMEMBERED_MAX
             && let Some(oldest) = self.by_age.pop_front()
         {
             self.known.remove(&oldest);
         }
-        self.known.insert(said);
-        self.by_age.push_back(said);
+        self.known.insert(entry);
+        self.by_age.push_back(entry);
     }
 }
 
@@ -81,35 +81,35 @@ mod tests {
     }
 
     #[test]
-    fn each_client_is_told_of_once_for_each_thing() {
+    fn each_event_is_logged_once_per_client() {
         let (log, now) = (ClientLog::default(), Instant::now());
         let asked = [(1, 'a'), (1, 'a'), (1, 'b'), (2, 'a'), (2, 'a'), (1, 'b')];
-        let told = asked.map(|(number, what)| log.may_tell(client(number), what, now).is_some());
+        let told = asked.map(|(number, what)| log.should_log(client(number), what, now).is_some());
         assert_eq!(told, [true, false, true, true, false, false]);
     }
 
     #[test]
-    fn what_is_too_much_for_a_minute_is_told_later() {
+    fn events_over_the_rate_limit_are_logged_later() {
         let (log, start) = (ClientLog::default(), Instant::now());
         let lines = LINES_MAX as u32;
         let told = |now| {
             let clients = (0..lines + 3).map(client);
-            clients.filter(|client| log.may_tell(*client, (), now).is_some()).count()
+            clients.filter(|client| log.should_log(*client, (), now).is_some()).count()
         };
         assert_eq!(told(start), LINES_MAX as usize);
-        assert_eq!(log.may_tell(client(lines), (), start + WINDOW / 2), None);
-        assert_eq!(log.may_tell(client(lines), (), start + WINDOW), Some(4));
+        assert_eq!(log.should_log(client(lines), (), start + WINDOW / 2), None);
+        assert_eq!(log.should_log(client(lines), (), start + WINDOW), Some(4));
         assert_eq!(told(start + WINDOW), 2);
     }
 
     #[test]
-    fn however_many_clients_come_few_are_remembered() {
+    fn remembered_clients_are_bounded() {
         let (log, mut now) = (ClientLog::default(), Instant::now());
         for number in 0..2 * REMEMBERED_MAX as u32 {
             now += WINDOW;
-            assert_eq!(log.may_tell(client(number), (), now), Some(0));
+            assert_eq!(log.should_log(client(number), (), now), Some(0));
         }
-        let told = log.told.lock().expect("no panic");
+        let told = log.logged.lock().expect("no panic");
         assert_eq!((told.known.len(), told.by_age.len()), (REMEMBERED_MAX, REMEMBERED_MAX));
     }
 }

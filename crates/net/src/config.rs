@@ -1,4 +1,4 @@
-//! What listeners allow their connections, as settings with Kafka's names.
+//! Network settings and connection limits, under Kafka's config names.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr, time::Duration};
 
@@ -7,9 +7,9 @@ use tidelog_types::{
     settings,
 };
 
-/// What `queued.max.request.bytes = -1` stands for.
+/// The limit used for `queued.max.request.bytes = -1`.
 const QUEUED_BYTES_DEFAULT: u64 = 256 << 20;
-/// What `queued.max.response.bytes = -1` stands for, and the least that is of use.
+/// The limit used for `queued.max.response.bytes = -1`, followed by the smallest usable limit.
 const REPLY_BYTES_DEFAULT: u64 = 256 << 20;
 const REPLY_BYTES_LEAST: u64 = 4 << 20;
 
@@ -91,16 +91,16 @@ settings! {
     }
 }
 
-/// What one listener allows its own connections, apart from what all share.
+/// The per-listener connection limits, which apply in addition to the node-wide ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ListenerBounds {
     pub connections_max: usize,
-    /// Connections accepted in a second.
+    /// The maximum number of connections accepted per second.
     pub creation_rate_max: u32,
 }
 
 impl NetConfig {
-    /// What the listener of this name allows.
+    /// Returns the limits of the named listener.
     pub(crate) fn listener_bounds(&self, name: &str) -> ListenerBounds {
         let (connections, creation_rate_max) = match name {
             "PLAINTEXT" => (self.plaintext_connections_max, self.plaintext_creation_rate_max),
@@ -110,36 +110,36 @@ impl NetConfig {
         ListenerBounds { connections_max, creation_rate_max }
     }
 
-    /// The bound on connections from one address.
+    /// Returns the connection limit for an IP address.
     pub(crate) fn connections_from(&self, ip: IpAddr) -> usize {
         let PerIpOverrides(overrides) = &self.connections_per_ip_overrides;
         let bound = overrides.get(&ip).copied().unwrap_or(self.connections_per_ip_max);
         usize::try_from(bound).unwrap_or(usize::MAX)
     }
 
-    /// The bound on request bytes.
+    /// Returns the memory limit for requests, in bytes.
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
         let bound = u64::try_from(self.queued_bytes_max).unwrap_or(QUEUED_BYTES_DEFAULT);
         bound.max(1) // so that a request can begin
     }
 
-    /// The bound on reply bytes.
+    /// Returns the memory limit for responses, in bytes.
     #[must_use]
     pub fn reply_bytes(&self) -> u64 {
         let bound = u64::try_from(self.reply_bytes_max).unwrap_or(REPLY_BYTES_DEFAULT);
         bound.max(REPLY_BYTES_LEAST)
     }
 
-    /// The bound on connections; none where it is left to the open files.
+    /// Returns the connection limit, or `usize::MAX` if only the open file limit applies.
     #[must_use]
     pub fn connections(&self) -> usize {
         usize::try_from(self.connections_max).unwrap_or(usize::MAX)
     }
 }
 
-/// Bounds for single addresses. Names of hosts are refused, which Kafka resolves when it starts:
-/// what a name means may change, and whom a bound is for should not.
+/// Connection limits for individual IP addresses. Kafka also accepts host names and resolves them
+/// at startup. They are rejected here, because a name may later resolve to a different client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PerIpOverrides(BTreeMap<IpAddr, u32>);
 
@@ -159,15 +159,15 @@ impl PropertyValue for PerIpOverrides {
 
 impl fmt::Display for PerIpOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, (ip, bound)) in self.0.iter().enumerate() {
-            let comma = if place == 0 { "" } else { "," };
+        for (index, (ip, bound)) in self.0.iter().enumerate() {
+            let comma = if index == 0 { "" } else { "," };
             write!(f, "{comma}{ip}:{bound}")?;
         }
         Ok(())
     }
 }
 
-/// Milliseconds as a duration, `None` where they are negative: no deadline.
+/// Converts milliseconds to a duration. A negative value means no timeout and returns `None`.
 #[must_use]
 pub fn milliseconds(value: i64) -> Option<Duration> {
     u64::try_from(value).ok().map(Duration::from_millis)
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn minus_one_stands_for_a_bound_of_its_own() {
+    fn minus_one_selects_the_default_limit() {
         let mut config = NetConfig::default();
         assert_eq!((config.queued_bytes(), config.connections()), (256 << 20, usize::MAX));
         config.queued_bytes_max = 10;
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn overrides_are_addresses_and_bounds_or_refused() {
+    fn per_ip_overrides_are_parsed_or_rejected() {
         const KEY: &str = "max.connections.per.ip.overrides";
         let mut config = NetConfig { connections_per_ip_max: 5, ..NetConfig::default() };
         assert_eq!(config.set(KEY, "127.0.0.1:200, ::ffff:10.0.0.1:7,::1:50"), Ok(()));
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listeners_own_bounds_are_its_own() {
+    fn listener_limits_apply_only_to_that_listener() {
         let config = NetConfig { plaintext_connections_max: 3, ..NetConfig::default() };
         let bounds = ["PLAINTEXT", "OTHER"].map(|name| config.listener_bounds(name));
         assert_eq!(bounds.map(|bounds| bounds.connections_max), [3, u32::MAX as usize]);

@@ -1,8 +1,8 @@
-//! One socket: reads requests while there is room, and writes their replies in order.
+//! A client connection: reads requests while within its limits, and writes responses in order.
 //!
-//! Each wake-up answers what has become known, writes it in one call, reads once and hands over
-//! every whole request in what was read. A connection that waits holds no read buffer: a thread
-//! has one, and what is left of it is copied out, exactly.
+//! Each wake-up collects completed responses, writes them in one call, reads once and dispatches
+//! every complete request. An idle connection holds no read buffer. Reads go to a thread-local
+//! buffer, and leftover bytes are copied to an allocation of exactly their size.
 
 use std::{
     cell::RefCell,
@@ -16,82 +16,82 @@ use std::{
 
 use bytes::{BufMut, Bytes};
 use tidelog_protocol::{
+    foreign_protocol::ForeignProtocol,
     frame::{FrameDecoder, FrameError, SpareFrame},
-    stranger::Stranger,
 };
 
 use crate::{
     config::NetConfig,
-    deadlines::{Alarm, Deadlines, Doing, PROGRESS_BYTES},
-    limits::{Account, Limits},
+    connection_registry::{ConnectionCommand, ConnectionHandle},
+    deadlines::{Activity, Alarm, Deadlines, PROGRESS_BYTES},
+    foreign_protocols,
+    limits::{Limits, MemoryAccount},
     listener::ListenerState,
-    registry::{Handle, Order},
-    replies::{Front, Replies, Spent, Taken, Timed},
-    reply_budget::ReplyRoom,
+    reply_budget::ReplyReservation,
+    response_queue::{FrontState, InFlightRequest, PhaseTimer, RecordPhase, ResponseQueue},
     service::{CloseReason, ConnectionInfo, Handled, Phase, Reply, Service},
     socket::Socket,
-    strangers,
 };
 
-/// Bytes that one read takes at most, unless they belong to one request.
+/// The maximum size of one read, except for direct reads into a request's buffer.
 const SCRATCH_BYTES: usize = 256 * 1024;
-/// A request of which so many bytes are missing is read straight into its own memory.
+/// A request that still lacks this many bytes is read directly into its own buffer.
 const DIRECT_BYTES_MIN: usize = 64 * 1024;
-/// A request that costs less, in bytes, need not wait for room.
+/// A request whose handling allocates fewer bytes than this does not wait for memory.
 const COSTLY_BYTES: u64 = 64 * 1024;
-/// How often a connection that reads nothing looks whether its client is still there.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// Rounds before others on this thread get their turn.
+/// The interval at which a connection that is not reading checks for a client disconnect.
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of read/write rounds before the task yields.
 const ROUNDS_MAX: usize = 8;
-/// What a request asks for that is none of Kafka's.
+/// The API key recorded for a non-Kafka request.
 const NO_API: i16 = -1;
 
 thread_local! {
-    /// What was just read. Empty again before anything else runs on this thread.
+    /// The read buffer. Its contents are consumed before any other task runs on this thread.
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH_BYTES]);
-    /// The last request's memory, if its handler kept nothing of it.
+    /// The last request's buffer, kept for reuse if the handler retained no reference to it.
     static SPARE: RefCell<SpareFrame> = RefCell::default();
 }
 
-type Waiting = Pin<Box<dyn Future<Output = Handled> + Send>>;
+type BlockingRequest = Pin<Box<dyn Future<Output = Handled> + Send>>;
 
-/// The task of one connection. Ends when the connection has.
+/// The future that serves one connection until it closes.
 pub(crate) struct Connection<S: Service> {
     socket: Socket,
     info: Arc<ConnectionInfo>,
     service: Arc<S>,
-    notes: Arc<S::Notes>,
+    state: Arc<S::ConnectionState>,
     listener: Arc<ListenerState>,
-    handle: Arc<Handle>,
-    account: Account,
+    handle: Arc<ConnectionHandle>,
+    account: MemoryAccount,
     decoder: FrameDecoder,
-    /// When what is not handled yet was read.
+    /// The time at which the unhandled input was read.
     arrived: Instant,
-    /// Read, charged and not handled, because a bound was reached.
-    carried: Bytes,
-    /// Memory that `carried` keeps as long as any of it is left.
-    carried_bytes: u64,
-    /// A request that nothing may overtake.
-    waiting: Option<(Waiting, Taken)>,
-    /// A request for whose cost there is no room yet, and that cost.
+    /// Input that was read and charged to the account, but not handled because a limit was reached.
+    leftover: Bytes,
+    /// The size of the allocation behind `leftover`, which stays alive until all of it is consumed.
+    leftover_bytes: u64,
+    /// A request that blocks the handling of all later requests until it resolves.
+    waiting: Option<(BlockingRequest, InFlightRequest)>,
+    /// A request that waits for the memory needed to handle it, and that amount in bytes.
     costly: Option<(Bytes, u64)>,
-    replies: Replies,
-    /// What the replies hold that are complete and could not be written yet.
-    reply_room: ReplyRoom,
-    /// Nothing more is read or handled.
+    replies: ResponseQueue,
+    /// The memory reserved for completed responses that are not written yet.
+    reply_room: ReplyReservation,
+    /// Whether the connection has stopped reading and handling requests.
     input_ended: bool,
     closing: Option<CloseReason>,
     waker: Option<Waker>,
     deadlines: Deadlines,
     alarm: Alarm,
-    /// When the client was last seen to be there, as long as nothing is read.
-    looked: Instant,
-    counted: Counted,
+    /// The time of the last check for a client disconnect while reads are paused.
+    last_liveness_check: Instant,
+    local_metrics: LocalMetrics,
 }
 
-/// What the metrics have been told.
+/// Per-connection counters that are published to the listener's metrics in batches.
 #[derive(Default)]
-struct Counted {
+struct LocalMetrics {
     requests: u64,
     received: u64,
     in_flight: usize,
@@ -103,50 +103,50 @@ impl<S: Service> Connection<S> {
         info: ConnectionInfo,
         service: Arc<S>,
         listener: Arc<ListenerState>,
-        handle: Arc<Handle>,
+        handle: Arc<ConnectionHandle>,
     ) -> Connection<S> {
         let limits = &listener.limits;
         let request_bytes_max = usize::try_from(limits.config.request_bytes_max);
         let decoder = FrameDecoder::new(request_bytes_max.unwrap_or(usize::MAX));
-        let account = Account::new(Arc::clone(limits), Arc::clone(&handle));
-        let reply_room = ReplyRoom::new(&limits.replies, handle.id);
+        let account = MemoryAccount::new(Arc::clone(limits), Arc::clone(&handle));
+        let reply_room = ReplyReservation::new(&limits.replies, handle.id);
         let now = Instant::now();
         listener.opened();
         Connection {
             socket,
             info: Arc::new(info),
             service,
-            notes: Arc::default(),
+            state: Arc::default(),
             listener,
             handle,
             account,
             decoder,
             arrived: now,
-            carried: Bytes::new(),
-            carried_bytes: 0,
+            leftover: Bytes::new(),
+            leftover_bytes: 0,
             waiting: None,
             costly: None,
-            replies: Replies::default(),
+            replies: ResponseQueue::default(),
             reply_room,
             input_ended: false,
             closing: None,
             waker: None,
             deadlines: Deadlines::new(now),
             alarm: Alarm::new(now),
-            looked: now,
-            counted: Counted::default(),
+            last_liveness_check: now,
+            local_metrics: LocalMetrics::default(),
         }
     }
 
-    /// Does all that can be done now.
+    /// Makes as much progress as possible without blocking.
     fn advance(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<(), CloseReason> {
-        self.obey(cx)?;
+        self.apply_command(cx)?;
         self.replies.woken();
         for _ in 0..ROUNDS_MAX {
-            self.answer(cx, now)?;
-            let went_on = self.take_input(cx, now)?;
-            self.settle();
-            if !went_on {
+            self.send_responses(cx, now)?;
+            let progressed = self.process_input(cx, now)?;
+            self.update_accounting();
+            if !progressed {
                 return self.check_deadlines(cx, now);
             }
         }
@@ -154,36 +154,37 @@ impl<S: Service> Connection<S> {
         Ok(())
     }
 
-    /// Makes this task known to those who give orders, and follows theirs.
-    fn obey(&mut self, cx: &Context<'_>) -> Result<(), CloseReason> {
+    /// Registers the task's waker with its handle, and applies any pending evict, drain or abort
+    /// command.
+    fn apply_command(&mut self, cx: &Context<'_>) -> Result<(), CloseReason> {
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             self.handle.set_waker(cx.waker());
             self.waker = Some(cx.waker().clone());
         }
-        match self.handle.ordered() {
-            Order::None => {}
-            Order::Evict if self.unfinished_bytes() > 0 => {
+        match self.handle.pending_command() {
+            ConnectionCommand::None => {}
+            ConnectionCommand::Evict if self.unfinished_bytes() > 0 => {
                 self.close(CloseReason::Evicted);
-                self.settle();
+                self.update_accounting();
                 self.account.evicted();
             }
-            Order::Evict => {
-                self.handle.pardon();
+            ConnectionCommand::Evict => {
+                self.handle.cancel_eviction();
                 self.account.evicted();
             }
-            Order::Drain => {
+            ConnectionCommand::Drain => {
                 self.end_input();
-                self.replies.hurry();
+                self.replies.on_shutdown();
             }
-            Order::Abort => return Err(CloseReason::Shutdown),
+            ConnectionCommand::Abort => return Err(CloseReason::Shutdown),
         }
         Ok(())
     }
 
-    /// Writes every reply that is complete and in turn, and charges those that have to wait.
-    fn answer(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<(), CloseReason> {
+    /// Writes completed responses in order, and charges the unwritten ones to the response budget.
+    fn send_responses(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<(), CloseReason> {
         let blocked = self.write_replies(cx, now)?;
-        self.reply_room.settle(self.replies.output_bytes() as u64);
+        self.reply_room.resize(self.replies.output_bytes() as u64);
         let drained = self.input_ended && self.replies.is_empty() && self.waiting.is_none();
         match self.closing {
             _ if blocked => Ok(()),
@@ -193,14 +194,16 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Writes until there is nothing more to write, or the client takes no more: then true.
+    /// Writes responses until none is ready. Returns true if the socket's send buffer filled up
+    /// first.
     fn write_replies(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<bool, CloseReason> {
         loop {
             self.complete_replies(cx, now);
             if !self.replies.writable() {
                 return Ok(false);
             }
-            let spent: Spent<'_> = &|key, phase, time| self.service.spent(key, phase, time);
+            let spent: RecordPhase<'_> =
+                &|key, phase, time| self.service.record_phase(key, phase, time);
             let written = self.replies.flush(&mut self.socket, cx, spent);
             let written = written.map_err(|_| CloseReason::Disconnected)?;
             self.listener.metrics.sent_bytes.inc_by(written.bytes as u64);
@@ -216,23 +219,24 @@ impl<S: Service> Connection<S> {
             return;
         }
         let bytes_max = self.output_bytes_max();
-        let spent: Spent<'_> = &|key, phase, time| self.service.spent(key, phase, time);
-        if let Front::Closing(reason) = self.replies.complete(cx, now, bytes_max, spent) {
+        let spent: RecordPhase<'_> =
+            &|key, phase, time| self.service.record_phase(key, phase, time);
+        if let FrontState::Closing(reason) = self.replies.complete(cx, now, bytes_max, spent) {
             self.end_input();
             self.closing = Some(reason);
         }
     }
 
-    /// Hands over requests, from what was carried over or from one read. Says whether anything
-    /// changed, so that another round may find more to do.
-    fn take_input(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<bool, CloseReason> {
+    /// Dispatches requests from leftover input or from one read. Returns whether it made progress,
+    /// in which case another round may find more work.
+    fn process_input(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<bool, CloseReason> {
         if let Some((waiting, request)) = &mut self.waiting {
             let Poll::Ready(handled) = waiting.as_mut().poll(cx) else { return Ok(false) };
             let mut request = *request;
             self.waiting = None;
             if let Handled::Reply(Reply::Ready(_)) | Handled::NoReply = handled {
                 let service = &self.service;
-                request.timed.end(Phase::Wait, now, &|k, p, time| service.spent(k, p, time));
+                request.timer.end(Phase::Wait, now, &|k, p, time| service.record_phase(k, p, time));
             }
             self.accept(handled, request);
             return Ok(true);
@@ -244,16 +248,16 @@ impl<S: Service> Connection<S> {
         if !self.may_handle() {
             return Ok(false);
         }
-        if self.carried.is_empty() {
+        if self.leftover.is_empty() {
             return self.read(cx, now);
         }
-        let carried = std::mem::take(&mut self.carried);
-        let mut rest = carried.as_ref();
+        let leftover = std::mem::take(&mut self.leftover);
+        let mut rest = leftover.as_ref();
         self.handle_requests(&mut rest);
         if self.input_ended {
             rest = &[];
         }
-        self.carried = carried.slice(carried.len() - rest.len()..);
+        self.leftover = leftover.slice(leftover.len() - rest.len()..);
         Ok(true)
     }
 
@@ -266,25 +270,27 @@ impl<S: Service> Connection<S> {
     }
 
     fn read(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<bool, CloseReason> {
-        // Whoever has sent nothing more waits for nobody's room, and may have to give way: a spent
-        // bound is asked only for bytes that are there.
+        // Wait for memory only if there are bytes to read. A connection whose client has stopped
+        // sending leaves the wait queue, so that it can be evicted.
         match self.socket.poll_read_ready(cx) {
             Poll::Pending => {
-                self.account.wait_no_more();
+                self.account.stop_waiting();
                 return Ok(false);
             }
             Poll::Ready(ready) => ready.map_err(|_| CloseReason::Disconnected)?,
         }
         let Connection { socket, decoder, account, listener, .. } = self;
         let config = &listener.limits.config;
-        let trickles = || decoder.held_bytes() > 0 && trickles(socket, decoder.wanted(), config);
+        let trickles =
+            || decoder.allocated_bytes() > 0 && trickles(socket, decoder.missing_bytes(), config);
         if !account.may_read(trickles) {
-            // What was sent last never comes to its end, so room would be waited for in vain.
+            // If the client left in mid-request, the request never completes, so do not wait for
+            // memory.
             let is_over = trickles() && socket.has_left();
             return if is_over { Err(CloseReason::Disconnected) } else { Ok(false) };
         }
         self.arrived = now;
-        let direct = self.decoder.wanted() >= DIRECT_BYTES_MIN;
+        let direct = self.decoder.missing_bytes() >= DIRECT_BYTES_MIN;
         let read = if direct { self.read_direct() } else { self.read_scratch() };
         let count = match read {
             Ok(0) => return Err(CloseReason::Disconnected),
@@ -293,7 +299,7 @@ impl<S: Service> Connection<S> {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(true),
             Err(_) => return Err(CloseReason::Disconnected),
         };
-        self.counted.received += count as u64;
+        self.local_metrics.received += count as u64;
         self.deadlines.on_received(now, count as u64);
         if self.unfinished_bytes() == 0 {
             self.handle.set_stalled_since(0);
@@ -304,9 +310,9 @@ impl<S: Service> Connection<S> {
     }
 
     fn read_direct(&mut self) -> io::Result<usize> {
-        let mut room = self.decoder.body_mut().expect("a request that misses bytes has begun");
-        let asked = room.remaining_mut();
-        let count = self.socket.read_spare(room.get_mut(), asked)?;
+        let mut buffer = self.decoder.body_mut().expect("a request that misses bytes has begun");
+        let requested = buffer.remaining_mut();
+        let count = self.socket.read_spare(buffer.get_mut(), requested)?;
         if let Some(frame) = self.decoder.take_frame() {
             let cost = self.service.cost(&frame);
             self.handle_request(frame, cost);
@@ -320,39 +326,41 @@ impl<S: Service> Connection<S> {
             let mut rest = &scratch[..count];
             self.handle_requests(&mut rest);
             if !rest.is_empty() && !self.input_ended {
-                self.carried = Bytes::copy_from_slice(rest);
-                self.carried_bytes = rest.len() as u64;
+                self.leftover = Bytes::copy_from_slice(rest);
+                self.leftover_bytes = rest.len() as u64;
             }
             Ok(count)
         })
     }
 
-    /// Handles whole requests until a bound is reached or bytes are missing.
+    /// Handles complete requests until a limit is reached or the input runs out.
     fn handle_requests(&mut self, rest: &mut &[u8]) {
         while !rest.is_empty() && self.may_handle() {
             match SPARE.with_borrow_mut(|spare| self.decoder.decode_reusing(rest, spare)) {
                 Ok(Some(frame)) => {
                     let cost = self.service.cost(&frame);
-                    let kept = SpareFrame::is_worth(&frame).then(|| frame.clone());
+                    let kept = SpareFrame::is_worth_reusing(&frame).then(|| frame.clone());
                     self.handle_request(frame, cost);
                     if let Some(frame) = kept {
                         SPARE.with_borrow_mut(|spare| spare.offer(frame));
                     }
                 }
                 Ok(None) => assert!(rest.is_empty(), "a decoder that asks for more took all"),
-                Err(error) => self.refuse(&error, rest),
+                Err(error) => self.reject_frame(&error, rest),
             }
         }
     }
 
-    /// Ends a connection that goes on with what no frame starts with.
-    fn refuse(&mut self, error: &FrameError, rest: &[u8]) {
+    /// Closes the connection after an invalid frame header. An HTTP client first gets an error
+    /// page.
+    fn reject_frame(&mut self, error: &FrameError, rest: &[u8]) {
         let now = Instant::now();
-        self.listener.refusal_log.tell(&self.info, error, rest, now);
-        if *error == FrameError::Foreign(Stranger::Http) {
-            let answer = strangers::http_refusal(self.service.http_address());
-            let request = Taken { timed: Timed { api_key: NO_API, since: now }, bytes: 0 };
-            self.replies.push(Reply::Ready(answer), request);
+        self.listener.rejection_log.log_rejected(&self.info, error, rest, now);
+        if *error == FrameError::Foreign(ForeignProtocol::Http) {
+            let response = foreign_protocols::http_error_response(self.service.http_address());
+            let request =
+                InFlightRequest { timer: PhaseTimer { api_key: NO_API, since: now }, bytes: 0 };
+            self.replies.push(Reply::Ready(response), request);
         }
         self.close(reason_of(error));
     }
@@ -365,18 +373,19 @@ impl<S: Service> Connection<S> {
         }
         let bytes = frame.len() as u64 + cost;
         let api_key = api_key_of(&frame);
-        self.counted.requests += 1;
-        let spent: Spent<'_> = &|key, phase, time| self.service.spent(key, phase, time);
-        let mut timed = Timed { api_key, since: self.arrived };
+        self.local_metrics.requests += 1;
+        let spent: RecordPhase<'_> =
+            &|key, phase, time| self.service.record_phase(key, phase, time);
+        let mut timer = PhaseTimer { api_key, since: self.arrived };
         let now = Instant::now();
-        timed.end(Phase::Queue, now, spent);
-        let handled = self.service.handle(&self.info, &self.notes, frame, now);
-        timed.end(Phase::Handle, Instant::now(), spent);
+        timer.end(Phase::Queue, now, spent);
+        let handled = self.service.handle(&self.info, &self.state, frame, now);
+        timer.end(Phase::Handle, Instant::now(), spent);
         self.account.decoded();
-        self.accept(handled, Taken { timed, bytes });
+        self.accept(handled, InFlightRequest { timer, bytes });
     }
 
-    fn accept(&mut self, handled: Handled, request: Taken) {
+    fn accept(&mut self, handled: Handled, request: InFlightRequest) {
         match handled {
             Handled::Reply(reply) => self.replies.push(reply, request),
             Handled::NoReply => {}
@@ -385,7 +394,7 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Ends the connection behind the replies to what was handled before.
+    /// Closes the connection once the responses to earlier requests are written.
     fn close(&mut self, reason: CloseReason) {
         self.end_input();
         self.replies.push_close(reason);
@@ -394,7 +403,7 @@ impl<S: Service> Connection<S> {
     fn end_input(&mut self) {
         if !self.input_ended {
             self.input_ended = true;
-            self.carried.clear();
+            self.leftover.clear();
             self.costly = None;
             let request_bytes_max = self.limits().config.request_bytes_max;
             self.decoder = FrameDecoder::new(request_bytes_max as usize);
@@ -402,59 +411,61 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Brings bounds and metrics up to date.
-    fn settle(&mut self) {
+    /// Updates the connection's memory account and the listener's metrics.
+    fn update_accounting(&mut self) {
         let unfinished = self.unfinished_bytes();
         let waiting = self.waiting.as_ref().map_or(0, |(_, request)| request.bytes);
-        let carried = if self.carried.is_empty() { 0 } else { self.carried_bytes };
+        let leftover = if self.leftover.is_empty() { 0 } else { self.leftover_bytes };
         let costly = self.costly.as_ref().map_or(0, |(frame, _)| frame.len() as u64);
-        let finished = self.replies.request_bytes() + waiting + costly + carried;
-        self.account.settle(finished + unfinished, unfinished);
+        let finished = self.replies.request_bytes() + waiting + costly + leftover;
+        self.account.set_usage(finished + unfinished, unfinished);
         let metrics = &self.listener.metrics;
-        if self.counted.received > 0 {
-            metrics.received_bytes.inc_by(std::mem::take(&mut self.counted.received));
+        if self.local_metrics.received > 0 {
+            metrics.received_bytes.inc_by(std::mem::take(&mut self.local_metrics.received));
         }
-        if self.counted.requests > 0 {
-            metrics.requests.inc_by(std::mem::take(&mut self.counted.requests));
+        if self.local_metrics.requests > 0 {
+            metrics.requests.inc_by(std::mem::take(&mut self.local_metrics.requests));
         }
-        self.counted.in_flight(&self.listener, self.replies.len());
+        self.local_metrics.in_flight(&self.listener, self.replies.len());
     }
 
-    /// Memory of the request that has begun and is not whole.
+    /// Returns the memory held by the partially received request.
     fn unfinished_bytes(&self) -> u64 {
-        self.decoder.held_bytes() as u64
+        self.decoder.allocated_bytes() as u64
     }
 
-    /// Closes a connection whose time is up; else makes sure to be woken when it may be.
+    /// Closes the connection if a timeout has expired. Otherwise arms the timer for the next
+    /// deadline.
     fn check_deadlines(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<(), CloseReason> {
-        let look = self.look(now)?;
-        let doing = Doing {
+        let next_check = self.check_liveness(now)?;
+        let activity = Activity {
             is_quiet: self.replies.is_empty() && self.waiting.is_none() && self.costly.is_none(),
-            half_sent: self.decoder.is_mid_frame().then(|| self.deadlines.request()),
-            is_read: self.may_handle() && !self.account.waits(),
-            replies_spent: self.limits().replies.is_spent(),
+            partial_request: self.decoder.is_mid_frame().then(|| self.deadlines.request()),
+            is_reading: self.may_handle() && !self.account.waits(),
+            reply_budget_exhausted: self.limits().replies.is_exhausted(),
         };
-        let closing = self.deadlines.check(doing, &self.listener.limits.timeouts, now)?;
-        let next = [self.replies.deadline(now), self.account.retry(now), look, closing];
+        let closing = self.deadlines.check(activity, &self.listener.limits.timeouts, now)?;
+        let next = [self.replies.deadline(now), self.account.retry(now), next_check, closing];
         self.alarm.arm(next.into_iter().flatten().min(), cx, now);
         Ok(())
     }
 
-    /// Reading tells that a client has left. Where the replies leave no room to read, the socket is
-    /// asked now and then, and so is, whenever the client takes nothing, whether it still may.
-    fn look(&mut self, now: Instant) -> Result<Option<Instant>, CloseReason> {
-        let is_deaf = !self.may_handle() && self.waiting.is_none() && self.costly.is_none();
-        if !is_deaf && !self.deadlines.is_write_stalled() {
-            self.looked = now;
+    /// Checks for a disconnect while reads are paused, since only a read would otherwise detect it.
+    /// Returns the time of the next check, which is also scheduled while writes are stalled so that
+    /// the write timeout is re-evaluated.
+    fn check_liveness(&mut self, now: Instant) -> Result<Option<Instant>, CloseReason> {
+        let reads_paused = !self.may_handle() && self.waiting.is_none() && self.costly.is_none();
+        if !reads_paused && !self.deadlines.is_write_stalled() {
+            self.last_liveness_check = now;
             return Ok(None);
         }
-        if now >= self.looked + LOOK_PAUSE {
-            self.looked = now;
-            if is_deaf && self.socket.has_left() {
+        if now >= self.last_liveness_check + LIVENESS_CHECK_INTERVAL {
+            self.last_liveness_check = now;
+            if reads_paused && self.socket.has_left() {
                 return Err(CloseReason::Disconnected);
             }
         }
-        Ok(Some(self.looked + LOOK_PAUSE))
+        Ok(Some(self.last_liveness_check + LIVENESS_CHECK_INTERVAL))
     }
 
     fn limits(&self) -> &Limits {
@@ -483,15 +494,15 @@ impl<S: Service> Future for Connection<S> {
 
 impl<S: Service> Drop for Connection<S> {
     fn drop(&mut self) {
-        // A task that is dropped before its end is dropped with its runtime.
+        // The task is dropped without a close reason only when the runtime shuts down.
         let reason = self.closing.unwrap_or(CloseReason::Shutdown);
-        self.counted.in_flight(&self.listener, 0);
+        self.local_metrics.in_flight(&self.listener, 0);
         self.account.release();
         self.listener.closed(self.info.peer, reason);
     }
 }
 
-impl Counted {
+impl LocalMetrics {
     fn in_flight(&mut self, listener: &ListenerState, in_flight: usize) {
         if in_flight != self.in_flight {
             listener.metrics.in_flight.add(in_flight as i64 - self.in_flight as i64);
@@ -500,18 +511,19 @@ impl Counted {
     }
 }
 
-/// The API that a request names, the first that stands in its frame.
+/// Returns the API key, which is the first field of a request frame.
 fn api_key_of(frame: &Bytes) -> i16 {
     let key = frame.first_chunk().expect("a frame that was cut out holds a request's header");
     i16::from_be_bytes(*key)
 }
 
-/// Whether less has arrived of a half-sent request than an honest client would have sent.
+/// Returns whether the socket holds too few bytes of a partial request to count as progress.
 fn trickles(socket: &Socket, wanted: usize, config: &NetConfig) -> bool {
     let arrived = socket.unread_bytes();
-    // More than the kernel takes nobody can send. Half of it is for the kernel's own account.
-    let taken = u64::try_from(config.receive_buffer_bytes).map_or(u64::MAX, |bytes| bytes / 2);
-    arrived < PROGRESS_BYTES.min(wanted as u64).min(taken)
+    // A client cannot send more than the receive buffer holds, and the kernel uses half of that
+    // buffer for bookkeeping.
+    let capacity = u64::try_from(config.receive_buffer_bytes).map_or(u64::MAX, |bytes| bytes / 2);
+    arrived < PROGRESS_BYTES.min(wanted as u64).min(capacity)
 }
 
 fn reason_of(error: &FrameError) -> CloseReason {

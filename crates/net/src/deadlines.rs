@@ -1,6 +1,7 @@
-//! When a connection is closed for what its client does not do: send, finish or take something.
+//! Connection timeouts for clients that are idle, send too slowly or read too slowly.
 //!
-//! Trickling counts as doing nothing: a request and a reply have to move by so many bytes.
+//! A trickle of bytes does not count as progress: requests and responses must advance by a minimum
+//! number of bytes.
 
 use std::{
     future::Future as _,
@@ -13,20 +14,20 @@ use tokio::time::{Sleep, sleep_until};
 
 use crate::{config::NetConfig, config::milliseconds, service::CloseReason};
 
-/// What a client has to send or to take, in bytes, for it to count as progress.
+/// The number of bytes that a client must send or read to count as progress.
 pub(crate) const PROGRESS_BYTES: u64 = 16 * 1024;
-/// Bytes of a request for which it gets a second more to arrive.
+/// A request's timeout grows by one second for each this many bytes received.
 const REQUEST_BYTES_PER_SECOND: u64 = 64 * 1024;
 
-/// Deadlines of all connections, `None` where there is none.
+/// The timeouts shared by all connections. `None` disables a timeout.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeouts {
     idle: Option<Duration>,
     first_request: Option<Duration>,
     request: Option<Duration>,
     write_stall: Option<Duration>,
-    /// Instead of that, once replies have to wait for room.
-    write_stall_spent: Duration,
+    /// Replaces `write_stall` while the response memory budget is exhausted.
+    write_stall_exhausted: Duration,
 }
 
 impl Timeouts {
@@ -37,56 +38,56 @@ impl Timeouts {
             first_request: milliseconds(config.first_request_ms),
             request: milliseconds(config.request_ms),
             write_stall,
-            write_stall_spent: Duration::from_millis(u64::from(config.request_stall_ms))
+            write_stall_exhausted: Duration::from_millis(u64::from(config.request_stall_ms))
                 .min(write_stall.unwrap_or(Duration::MAX)),
         }
     }
 }
 
-/// What a connection is doing, as far as its deadlines depend on it.
+/// The parts of a connection's state that determine which timeouts apply.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Doing {
-    /// Nothing of it is being handled or answered.
+pub(crate) struct Activity {
+    /// Whether the connection has no request in progress and no response pending.
     pub is_quiet: bool,
-    /// The request that is half-sent, by number; `None` between requests.
-    pub half_sent: Option<u64>,
-    /// What the client sends is read: it need not wait for us.
-    pub is_read: bool,
-    /// Replies of other connections wait for room.
-    pub replies_spent: bool,
+    /// The sequence number of the partially received request, or `None` between requests.
+    pub partial_request: Option<u64>,
+    /// Whether the broker is reading from the socket, so that any delay is the client's.
+    pub is_reading: bool,
+    /// Whether the response memory budget shared by all connections is exhausted.
+    pub reply_budget_exhausted: bool,
 }
 
-/// What decides when one connection is closed.
+/// The timeout state of one connection.
 #[derive(Debug)]
 pub(crate) struct Deadlines {
     opened: Instant,
-    /// When bytes last went either way.
+    /// The time of the last read or write.
     active: Instant,
-    /// Bytes received, and requests that were whole.
+    /// The total bytes and complete requests received.
     received: u64,
     requests: u64,
-    half_sent: Option<HalfSent>,
-    /// The client does not take what waits for it.
-    write_stalled: Option<Stall>,
-    /// What had come when the half-sent request last made progress: its number, and bytes.
+    partial_request: Option<PartialRequest>,
+    /// Set while the client is not reading its pending responses.
+    write_stalled: Option<WriteStall>,
+    /// The request number and total bytes received when the partial request last made progress.
     progressed: (u64, u64),
 }
 
-/// A request of which bytes are missing.
+/// A partially received request.
 #[derive(Debug)]
-struct HalfSent {
+struct PartialRequest {
     request: u64,
-    /// When it began, or was read again after we had not read.
+    /// The time at which the request began, or at which the broker resumed reading it.
     since: Instant,
     received_before: u64,
-    is_read: bool,
+    is_reading: bool,
 }
 
-/// Since when a client takes too little, and how little.
+/// The start of a write stall, and the bytes that the client has read since.
 #[derive(Debug)]
-struct Stall {
+struct WriteStall {
     since: Instant,
-    taken: u64,
+    written: u64,
 }
 
 impl Deadlines {
@@ -96,29 +97,30 @@ impl Deadlines {
             active: now,
             received: 0,
             requests: 0,
-            half_sent: None,
+            partial_request: None,
             write_stalled: None,
             progressed: (u64::MAX, 0),
         }
     }
 
-    /// The number of the request that comes next, or is half-sent.
+    /// Returns the sequence number of the next or partially received request.
     pub fn request(&self) -> u64 {
         self.requests
     }
 
-    /// A request was whole.
+    /// Records a complete request.
     pub fn on_request(&mut self) {
         self.requests += 1;
     }
 
-    /// Bytes were read.
+    /// Records bytes read from the socket.
     pub fn on_received(&mut self, now: Instant, bytes: u64) {
         self.active = now;
         self.received += bytes;
     }
 
-    /// Whether the half-sent request has grown by enough to count since this last was true.
+    /// Returns whether a new request began or `PROGRESS_BYTES` arrived since the last `true`
+    /// result.
     pub fn has_progressed(&mut self) -> bool {
         let (request, received) = self.progressed;
         let progressed = request != self.requests || self.received - received >= PROGRESS_BYTES;
@@ -128,18 +130,18 @@ impl Deadlines {
         progressed
     }
 
-    /// Bytes were written; `blocked` where the client takes no more now.
+    /// Records bytes written to the socket. `blocked` means that the send buffer is full.
     pub fn on_written(&mut self, now: Instant, bytes: u64, blocked: bool) {
         if bytes > 0 {
             self.active = now;
         }
         let Some(stall) = self.write_stalled.as_mut().filter(|_| blocked) else {
-            self.write_stalled = blocked.then_some(Stall { since: now, taken: 0 });
+            self.write_stalled = blocked.then_some(WriteStall { since: now, written: 0 });
             return;
         };
-        stall.taken += bytes;
-        if stall.taken >= PROGRESS_BYTES {
-            *stall = Stall { since: now, taken: 0 };
+        stall.written += bytes;
+        if stall.written >= PROGRESS_BYTES {
+            *stall = WriteStall { since: now, written: 0 };
         }
     }
 
@@ -147,21 +149,21 @@ impl Deadlines {
         self.write_stalled.is_some()
     }
 
-    /// When to look again, or why to close the connection now.
+    /// Returns the next deadline, or the close reason if a timeout has expired.
     pub fn check(
         &mut self,
-        doing: Doing,
+        activity: Activity,
         timeouts: &Timeouts,
         now: Instant,
     ) -> Result<Option<Instant>, CloseReason> {
-        self.watch_half_sent(doing, now);
+        self.track_partial_request(activity, now);
         let after = |since: Instant, timeout: Option<_>| timeout.and_then(|t| since.checked_add(t));
-        let write_stall = match doing.replies_spent {
-            true => Some(timeouts.write_stall_spent),
+        let write_stall = match activity.reply_budget_exhausted {
+            true => Some(timeouts.write_stall_exhausted),
             false => timeouts.write_stall,
         };
         let first_request = timeouts.first_request.filter(|_| self.requests == 0);
-        let idle = timeouts.idle.filter(|_| doing.is_quiet);
+        let idle = timeouts.idle.filter(|_| activity.is_quiet);
         let stalled = self.write_stalled.as_ref();
         let closing = [
             (after(self.opened, first_request), CloseReason::NoRequest),
@@ -180,25 +182,28 @@ impl Deadlines {
         Ok(next)
     }
 
-    /// The time in which we do not read is not the client's.
-    fn watch_half_sent(&mut self, doing: Doing, now: Instant) {
-        let known = self.half_sent.take();
-        self.half_sent = doing.half_sent.map(|request| match known {
-            Some(known) if known.request == request && known.is_read && doing.is_read => known,
-            _ => HalfSent {
+    /// Tracks the partial request. Its timeout restarts if the broker paused reading.
+    fn track_partial_request(&mut self, activity: Activity, now: Instant) {
+        let known = self.partial_request.take();
+        self.partial_request = activity.partial_request.map(|request| match known {
+            Some(known) if known.request == request && known.is_reading && activity.is_reading => {
+                known
+            }
+            _ => PartialRequest {
                 request,
                 since: now,
                 received_before: self.received,
-                is_read: doing.is_read,
+                is_reading: activity.is_reading,
             },
         });
     }
 
     fn request_due(&self, timeout: Option<Duration>) -> Option<Instant> {
-        let half_sent = self.half_sent.as_ref().filter(|half_sent| half_sent.is_read)?;
-        let received = self.received - half_sent.received_before;
+        let partial_request =
+            self.partial_request.as_ref().filter(|partial_request| partial_request.is_reading)?;
+        let received = self.received - partial_request.received_before;
         let more = Duration::from_secs(received / REQUEST_BYTES_PER_SECOND);
-        half_sent.since.checked_add(timeout?)?.checked_add(more)
+        partial_request.since.checked_add(timeout?)?.checked_add(more)
     }
 }
 
@@ -206,7 +211,7 @@ impl Deadlines {
 #[derive(Debug)]
 pub(crate) struct Alarm {
     timer: Pin<Box<Sleep>>,
-    /// The timer wakes the task then. It may be earlier than need be, never later.
+    /// The instant at which the timer fires. It may be earlier than the next deadline, never later.
     armed: Option<Instant>,
 }
 
@@ -215,8 +220,8 @@ impl Alarm {
         Alarm { timer: Box::pin(sleep_until(now.into())), armed: None }
     }
 
-    /// The timer is only ever moved forward in time, or set anew once it has fired: a busy
-    /// connection touches it a few times a minute.
+    /// Arms the timer for `next`. The timer is reset only to an earlier time or after it has fired,
+    /// so a busy connection touches it only a few times a minute.
     pub fn arm(&mut self, next: Option<Instant>, cx: &mut Context<'_>, now: Instant) {
         self.armed = self.armed.filter(|armed| *armed > now);
         let Some(next) = next else { return };
@@ -235,9 +240,13 @@ impl Alarm {
 mod tests {
     use super::*;
 
-    const READING: Doing =
-        Doing { is_quiet: true, half_sent: None, is_read: true, replies_spent: false };
-    const HALF_SENT: Doing = Doing { half_sent: Some(0), ..READING };
+    const READING: Activity = Activity {
+        is_quiet: true,
+        partial_request: None,
+        is_reading: true,
+        reply_budget_exhausted: false,
+    };
+    const PARTIAL: Activity = Activity { partial_request: Some(0), ..READING };
 
     struct DeadlinesTest {
         start: Instant,
@@ -257,47 +266,47 @@ mod tests {
             self.start + Duration::from_secs(seconds)
         }
 
-        /// The second at which to look again.
-        fn check(&mut self, seconds: u64, doing: Doing) -> Result<Option<u64>, CloseReason> {
-            let next = self.deadlines.check(doing, &self.timeouts, self.at(seconds))?;
+        /// Returns the next deadline, in seconds since the start.
+        fn check(&mut self, seconds: u64, activity: Activity) -> Result<Option<u64>, CloseReason> {
+            let next = self.deadlines.check(activity, &self.timeouts, self.at(seconds))?;
             Ok(next.map(|next| next.duration_since(self.start).as_secs()))
         }
     }
 
     #[test]
-    fn a_request_that_trickles_is_due_whatever_trickles() {
+    fn a_trickling_request_still_times_out() {
         let mut test = DeadlinesTest::new(NetConfig { request_ms: 30_000, ..NetConfig::default() });
         for second in 0..30 {
             test.deadlines.on_received(test.at(second), 1);
-            assert_eq!(test.check(second, HALF_SENT), Ok(Some(30)));
+            assert_eq!(test.check(second, PARTIAL), Ok(Some(30)));
         }
-        assert_eq!(test.check(30, HALF_SENT), Err(CloseReason::SlowSender));
+        assert_eq!(test.check(30, PARTIAL), Err(CloseReason::SlowSender));
     }
 
     #[test]
     fn a_large_request_gets_a_second_more_for_each_64_kib() {
         let mut test = DeadlinesTest::new(NetConfig { request_ms: 30_000, ..NetConfig::default() });
-        assert_eq!(test.check(0, HALF_SENT), Ok(Some(30)));
+        assert_eq!(test.check(0, PARTIAL), Ok(Some(30)));
         test.deadlines.on_received(test.at(29), 10 << 20);
-        assert_eq!(test.check(30, HALF_SENT), Ok(Some(190)));
+        assert_eq!(test.check(30, PARTIAL), Ok(Some(190)));
         test.deadlines.on_request();
         assert_eq!(test.check(190, READING), Ok(None));
-        let next = Doing { half_sent: Some(1), ..READING };
+        let next = Activity { partial_request: Some(1), ..READING };
         assert_eq!(test.check(191, next), Ok(Some(221)));
     }
 
     #[test]
-    fn the_time_in_which_we_do_not_read_is_not_the_clients() {
+    fn paused_reads_do_not_count_against_the_request_timeout() {
         let mut test = DeadlinesTest::new(NetConfig { request_ms: 30_000, ..NetConfig::default() });
-        assert_eq!(test.check(0, HALF_SENT), Ok(Some(30)));
-        let paused = Doing { is_read: false, ..HALF_SENT };
+        assert_eq!(test.check(0, PARTIAL), Ok(Some(30)));
+        let paused = Activity { is_reading: false, ..PARTIAL };
         assert_eq!(test.check(20, paused), Ok(None));
-        assert_eq!(test.check(500, HALF_SENT), Ok(Some(530)));
-        assert_eq!(test.check(530, HALF_SENT), Err(CloseReason::SlowSender));
+        assert_eq!(test.check(500, PARTIAL), Ok(Some(530)));
+        assert_eq!(test.check(530, PARTIAL), Err(CloseReason::SlowSender));
     }
 
     #[test]
-    fn a_reply_that_is_taken_byte_by_byte_is_not_taken() {
+    fn a_response_read_byte_by_byte_still_times_out() {
         let config = NetConfig { write_stall_ms: 30_000, ..NetConfig::default() };
         let mut test = DeadlinesTest::new(config);
         test.deadlines.on_written(test.start, 1 << 20, true);
@@ -313,12 +322,12 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_nothing_has_less_time_once_others_need_the_room() {
+    fn the_write_timeout_shrinks_when_response_memory_is_exhausted() {
         let config =
             NetConfig { write_stall_ms: 30_000, request_stall_ms: 2000, ..NetConfig::default() };
         let mut test = DeadlinesTest::new(config);
         test.deadlines.on_written(test.start, 1, true);
-        let spent = Doing { replies_spent: true, ..READING };
+        let spent = Activity { reply_budget_exhausted: true, ..READING };
         assert_eq!(test.check(1, spent), Ok(Some(2)));
         assert_eq!(test.check(2, READING), Ok(Some(30)));
         assert_eq!(test.check(2, spent), Err(CloseReason::SlowReader));

@@ -1,4 +1,4 @@
-//! The bounds that all listeners of a process share, and who gives way when one is reached.
+//! Connection and request memory limits shared by all listeners, and eviction of stalled requests.
 
 use std::{
     collections::BTreeMap,
@@ -15,35 +15,37 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
     config::NetConfig,
-    creation_rate::CreationRate,
+    connection_rate::CreationRate,
+    connection_registry::{
+        AdmissionLimits, ConnectionCommand, ConnectionHandle, Connections, lock,
+    },
     deadlines::Timeouts,
     metrics::NetMetrics,
-    registry::{Bounds, Connections, Handle, Order, lock},
     reply_budget::ReplyBudget,
 };
 
-/// One connection is woken for so many bytes of room: what the first read of most takes.
+/// One waiting connection is woken per this many free bytes, the typical size of a first read.
 const WOKEN_BYTES: u64 = 64 * 1024;
-/// Connections from this very machine that the settings leave room for: else a limit that is too
-/// low could not be corrected.
+/// The number of extra local connections allowed, so that an operator can fix a limit that is too
+/// low.
 const LOCAL_MIN: usize = 5;
-/// How long nobody is looked for who could give way, where nobody was found.
-const LOOK_PAUSE_MS: u64 = 20;
+/// The backoff after a search for a connection to evict has found none.
+const EVICTION_BACKOFF_MS: u64 = 20;
 
-/// What this process's open files leave for connections.
+/// The share of the process's open file limit that connections may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Places {
-    /// Connections of the whole process.
+pub struct DescriptorLimits {
+    /// The maximum number of connections in the process.
     pub connections_max: usize,
-    /// No connection keeps a descriptor with this number or a higher one. The system always gives
-    /// the lowest that is free, so the numbers above stay for files, however many there are.
+    /// Connections may only use descriptors below this number. The kernel always allocates the
+    /// lowest free descriptor, so the higher ones stay available for files, however many are open.
     pub descriptors_end: u64,
 }
 
-impl Default for Places {
-    /// No bound.
-    fn default() -> Places {
-        Places { connections_max: usize::MAX, descriptors_end: u64::MAX }
+impl Default for DescriptorLimits {
+    /// Returns no limits.
+    fn default() -> DescriptorLimits {
+        DescriptorLimits { connections_max: usize::MAX, descriptors_end: u64::MAX }
     }
 }
 
@@ -55,34 +57,34 @@ pub struct Limits {
     pub(crate) metrics: NetMetrics,
     pub(crate) connections: Connections,
     admission: Mutex<Admission>,
-    places: Places,
-    /// Places that connections to other nodes take from clients.
-    reserved_places: AtomicUsize,
-    /// Bytes that requests may hold. Checked before a read, charged after it, so that the bytes
-    /// held exceed it by one read for each thread and one request at most.
+    descriptor_limits: DescriptorLimits,
+    /// Connection slots reserved for other nodes, and so unavailable to clients.
+    reserved_slots: AtomicUsize,
+    /// The memory limit for requests, in bytes. It is checked before a read and charged afterwards,
+    /// so usage can exceed it by at most one read per thread plus one request.
     bound: u64,
     used: AtomicU64,
-    /// The part of `used` that requests hold of which bytes are still missing.
+    /// The part of `used` that belongs to partially received requests.
     unfinished: AtomicU64,
-    /// Connections that wait for room, by id.
-    waiting: Mutex<BTreeMap<u64, Arc<Handle>>>,
-    anyone_waits: AtomicBool,
-    /// The connection that was told to give up its unfinished request and has not yet; 0 if none.
+    /// The connections waiting for request memory, by id.
+    waiting: Mutex<BTreeMap<u64, Arc<ConnectionHandle>>>,
+    has_waiters: AtomicBool,
+    /// The id of the connection with a pending eviction, or 0 if none.
     evicting: AtomicU64,
-    /// When to look for such a connection again, on [`Limits::clock`].
-    next_look: AtomicU64,
-    /// The connection that may finish its request beyond the bound, because all that is held
-    /// belongs to requests that wait for room like it; 0 if none. What it holds is not in `used`:
-    /// however slowly it comes to its end, the bound is there for others.
+    /// The earliest time to search again for a connection to evict, on [`Limits::clock`].
+    next_eviction_scan: AtomicU64,
+    /// The id of the connection allowed to finish its request over the limit, or 0 if none. This
+    /// breaks the deadlock in which partial requests hold all memory. Its bytes are not counted in
+    /// `used`, so a slow client cannot block the others.
     granted: AtomicU64,
-    /// The connection whose request may cost more than there is room for; 0 if none.
+    /// The id of the one connection whose decoding may exceed the memory limit, or 0 if none.
     decoding: AtomicU64,
     pub(crate) replies: Arc<ReplyBudget>,
     listeners: AtomicU64,
     start: Instant,
 }
 
-/// Who is let in, which may be changed while connections come.
+/// The connection admission settings, which can change at runtime.
 #[derive(Debug)]
 struct Admission {
     config: NetConfig,
@@ -90,9 +92,13 @@ struct Admission {
 }
 
 impl Limits {
-    /// The bounds that a configuration gives, within what open files leave.
+    /// Creates the limits from the configuration, capped by the available file descriptors.
     #[must_use]
-    pub fn new(config: NetConfig, metrics: NetMetrics, places: Places) -> Arc<Limits> {
+    pub fn new(
+        config: NetConfig,
+        metrics: NetMetrics,
+        descriptor_limits: DescriptorLimits,
+    ) -> Arc<Limits> {
         let bound = config.queued_bytes();
         metrics.in_flight_bytes_max.set(i64::try_from(bound).unwrap_or(i64::MAX));
         let (reply_bound, reply_bytes) = (config.reply_bytes(), metrics.reply_bytes.clone());
@@ -102,90 +108,98 @@ impl Limits {
             timeouts: Timeouts::new(&config),
             connections: Connections::default(),
             admission: Mutex::new(Admission { config: config.clone(), creation_rate }),
-            places,
-            reserved_places: AtomicUsize::new(0),
+            descriptor_limits,
+            reserved_slots: AtomicUsize::new(0),
             config,
             metrics,
             bound,
             used: AtomicU64::new(0),
             unfinished: AtomicU64::new(0),
             waiting: Mutex::default(),
-            anyone_waits: AtomicBool::new(false),
+            has_waiters: AtomicBool::new(false),
             evicting: AtomicU64::new(0),
-            next_look: AtomicU64::new(0),
+            next_eviction_scan: AtomicU64::new(0),
             granted: AtomicU64::new(0),
             decoding: AtomicU64::new(0),
             replies: ReplyBudget::new(reply_bound, reply_bytes),
             listeners: AtomicU64::new(0),
             start: Instant::now(),
         };
-        limits.show_connections_max(&limits.config);
+        limits.update_connections_max_metric(&limits.config);
         Arc::new(limits)
     }
 
-    /// Takes over what became of the settings on who is let in. Whoever is in stays.
-    pub fn follow(&self, config: &NetConfig) {
+    /// Applies changed admission settings. Existing connections stay open.
+    pub fn reconfigure(&self, config: &NetConfig) {
         let mut admission = lock(&self.admission);
         if admission.config == *config {
             return;
         }
         admission.creation_rate.set(config.creation_rate_max);
         admission.config.clone_from(config);
-        self.show_connections_max(config);
+        self.update_connections_max_metric(config);
     }
 
-    /// Keeps so many of the places from clients. Open connections stay.
-    pub fn reserve_places(&self, places: usize) {
-        self.reserved_places.store(places, Ordering::Relaxed);
-        self.show_connections_max(&lock(&self.admission).config);
+    /// Reserves connection slots that clients cannot use. Existing connections stay open.
+    pub fn reserve_slots(&self, slots: usize) {
+        self.reserved_slots.store(slots, Ordering::Relaxed);
+        self.update_connections_max_metric(&lock(&self.admission).config);
     }
 
-    /// Ends every connection now, whatever it waits for: clients are to look for another process.
-    pub fn send_everybody_away(&self) {
-        self.connections.order_everybody(Order::Abort);
+    /// Closes all connections immediately, so that clients fail over to another broker.
+    pub fn abort_all_connections(&self) {
+        self.connections.send_to_all(ConnectionCommand::Abort);
     }
 
-    fn client_places(&self) -> usize {
-        self.places.connections_max.saturating_sub(self.reserved_places.load(Ordering::Relaxed))
+    fn client_slots(&self) -> usize {
+        self.descriptor_limits
+            .connections_max
+            .saturating_sub(self.reserved_slots.load(Ordering::Relaxed))
     }
 
-    fn show_connections_max(&self, config: &NetConfig) {
-        let connections_max = config.connections().min(self.client_places());
+    fn update_connections_max_metric(&self, config: &NetConfig) {
+        let connections_max = config.connections().min(self.client_slots());
         self.metrics.connections_max.set(i64::try_from(connections_max).unwrap_or(i64::MAX));
     }
 
-    /// What a connection from `ip` to the listener of this name must leave room for.
-    pub(crate) fn admission_bounds(&self, listener: &str, ip: IpAddr, is_own: bool) -> Bounds {
+    /// Returns the limits that apply to a new connection from `ip` to the named listener.
+    pub(crate) fn admission_bounds(
+        &self,
+        listener: &str,
+        ip: IpAddr,
+        is_local: bool,
+    ) -> AdmissionLimits {
         let Admission { config, .. } = &*lock(&self.admission);
-        Bounds {
-            places: self.client_places(),
+        AdmissionLimits {
+            slots: self.client_slots(),
             total: config.connections(),
             listener: config.listener_bounds(listener).connections_max,
             per_ip: config.connections_from(ip),
-            extra: if is_own { LOCAL_MIN } else { 0 },
+            extra: if is_local { LOCAL_MIN } else { 0 },
         }
     }
 
     /// Whether a connection may keep the descriptor with this number.
     pub(crate) fn may_keep(&self, descriptor: RawFd) -> bool {
-        u64::try_from(descriptor).is_ok_and(|number| number < self.places.descriptors_end)
+        u64::try_from(descriptor)
+            .is_ok_and(|number| number < self.descriptor_limits.descriptors_end)
     }
 
-    /// How long the listener of this name, which has let in so many, waits before the next one.
-    pub(crate) fn admission_pause(
+    /// Returns how long the named listener must wait before it accepts the next connection.
+    pub(crate) fn accept_delay(
         &self,
         listener: &str,
-        let_in: &mut CreationRate,
+        listener_rate: &mut CreationRate,
         now: Instant,
     ) -> Duration {
         let admission = lock(&self.admission);
-        let_in.set(admission.config.listener_bounds(listener).creation_rate_max);
-        let_in.pause(now).max(admission.creation_rate.pause(now))
+        listener_rate.set(admission.config.listener_bounds(listener).creation_rate_max);
+        listener_rate.delay(now).max(admission.creation_rate.delay(now))
     }
 
-    /// A connection has come, whether it is let in or not.
+    /// Counts a new connection against the node-wide rate limit, whether or not it is admitted.
     pub(crate) fn on_connection(&self, now: Instant) {
-        lock(&self.admission).creation_rate.take(now);
+        lock(&self.admission).creation_rate.record(now);
     }
 
     /// Bytes that requests hold now.
@@ -198,55 +212,55 @@ impl Limits {
         self.listeners.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Milliseconds since these limits were made; never 0.
+    /// Returns the milliseconds since these limits were created. Never returns 0.
     pub(crate) fn clock(&self, now: Instant) -> u64 {
         let elapsed = now.saturating_duration_since(self.start).as_millis();
         u64::try_from(elapsed).unwrap_or(u64::MAX).max(1)
     }
 
-    fn has_room(&self, id: u64) -> bool {
+    fn has_capacity(&self, id: u64) -> bool {
         self.used.load(Ordering::SeqCst) < self.bound || self.granted.load(Ordering::SeqCst) == id
     }
 
-    /// Wakes who waits once an eighth is free. Until then finished requests come back without
-    /// help; unfinished ones need some: those that clients have left half-sent are given up, and
-    /// where all wait for room, one is let through.
-    fn relieve(&self) {
+    /// Wakes waiting connections once an eighth of the request memory is free. Complete requests
+    /// release their memory by themselves, but partial ones may not. So a stalled partial request
+    /// is evicted, or, if all are waiting for memory, one may exceed the limit.
+    fn relieve_pressure(&self) {
         let now = self.clock(Instant::now());
         let unfinished = self.unfinished.load(Ordering::SeqCst);
         let used = self.used.load(Ordering::SeqCst);
         if used < self.bound - self.bound / 8 {
             self.wake_some((self.bound - used) / WOKEN_BYTES + 1, now);
         } else if unfinished > self.bound / 4 {
-            let gives_way = self.evicting.load(Ordering::SeqCst) != 0 || self.evict(now);
+            let is_evicting = self.evicting.load(Ordering::SeqCst) != 0 || self.evict(now);
             let may_grant = self.granted.load(Ordering::SeqCst) == 0;
-            if !gives_way && may_grant && unfinished >= used {
+            if !is_evicting && may_grant && unfinished >= used {
                 self.grant(now);
             }
         }
     }
 
-    /// Wakes the oldest that wait, no more than there is room for: the others come to their turn
-    /// with what these give back, or look again by themselves.
+    /// Wakes up to `count` waiting connections, oldest first. The rest are woken when these release
+    /// memory, or retry on their own timers.
     fn wake_some(&self, count: u64, now: u64) {
         let mut waiting = lock(&self.waiting);
         for _ in 0..count {
             let Some((_, handle)) = waiting.pop_first() else { break };
             handle.resume(now);
         }
-        self.anyone_waits.store(!waiting.is_empty(), Ordering::SeqCst);
+        self.has_waiters.store(!waiting.is_empty(), Ordering::SeqCst);
     }
 
-    /// Tells the half-sent request longest without progress to give way, unless one was told
-    /// already. Requests that wait for room are spared: their clients do what they can. Where there
-    /// was none a moment ago none is looked for: thousands may ask at once.
+    /// Evicts the partial request that has stalled longest, unless an eviction is pending.
+    /// Connections waiting for memory are exempt, because their clients are not at fault. A failed
+    /// search backs off, because thousands of connections may call this at once.
     fn evict(&self, now: u64) -> bool {
-        if now < self.next_look.load(Ordering::SeqCst) {
+        if now < self.next_eviction_scan.load(Ordering::SeqCst) {
             return false;
         }
         let waiting = lock(&self.waiting);
         let stalled_for = u64::from(self.config.request_stall_ms);
-        let half_sent = |handle: &Handle| {
+        let half_sent = |handle: &ConnectionHandle| {
             let since = handle.stalled_since()?;
             (since + stalled_for <= now && !waiting.contains_key(&handle.id)).then_some(since)
         };
@@ -254,20 +268,20 @@ impl Limits {
         self.connections.on_min(half_sent, |victim| {
             found = true;
             if exchange(&self.evicting, 0, victim.id) {
-                victim.order(Order::Evict);
+                victim.send_command(ConnectionCommand::Evict);
             }
         });
         if !found {
-            self.next_look.store(now + LOOK_PAUSE_MS, Ordering::SeqCst);
+            self.next_eviction_scan.store(now + EVICTION_BACKOFF_MS, Ordering::SeqCst);
         }
         found
     }
 
-    /// Lets a connection that waits go beyond the bound, unless another does: the oldest of those
-    /// that hold part of a request, because only they can give back what is held.
+    /// Lets one waiting connection exceed the limit, unless another already does. Prefers the
+    /// oldest with a partial request, because only those can release the held memory.
     fn grant(&self, now: u64) {
         let mut waiting = lock(&self.waiting);
-        let has_begun = |handle: &&Arc<Handle>| handle.stalled_since().is_some();
+        let has_begun = |handle: &&Arc<ConnectionHandle>| handle.stalled_since().is_some();
         let chosen = waiting.values().find(has_begun).or(waiting.values().next()).cloned();
         let Some(handle) = chosen else { return };
         if exchange(&self.granted, 0, handle.id) {
@@ -281,51 +295,52 @@ fn exchange(value: &AtomicU64, from: u64, to: u64) -> bool {
     value.compare_exchange(from, to, Ordering::SeqCst, Ordering::SeqCst).is_ok()
 }
 
-/// A connection's place among all connections and what it holds of the bound on request bytes.
-/// Gives everything back when dropped.
+/// A connection's registration and its share of the request memory. Both are released on drop.
 #[derive(Debug)]
-pub(crate) struct Account {
+pub(crate) struct MemoryAccount {
     limits: Arc<Limits>,
-    handle: Arc<Handle>,
+    handle: Arc<ConnectionHandle>,
     held: u64,
-    /// The part of `held`, and of the unfinished request, that counts against the bound.
+    /// The parts of `held` and of the partial request that count against the limit.
     counted: u64,
     unfinished: u64,
     waits: bool,
 }
 
-impl Account {
-    pub fn new(limits: Arc<Limits>, handle: Arc<Handle>) -> Account {
-        Account { limits, handle, held: 0, counted: 0, unfinished: 0, waits: false }
+impl MemoryAccount {
+    pub fn new(limits: Arc<Limits>, handle: Arc<ConnectionHandle>) -> MemoryAccount {
+        MemoryAccount { limits, handle, held: 0, counted: 0, unfinished: 0, waits: false }
     }
 
-    /// Whether bytes may be read. Where not, the connection's task is woken when they may; where
-    /// its client only trickles, it has to look again by itself, and may have to give way.
+    /// Returns whether the connection may read. If not, its task is woken when memory is free. A
+    /// connection whose client only trickles is not queued: it must retry itself and may be
+    /// evicted.
     pub fn may_read(&mut self, trickles: impl FnOnce() -> bool) -> bool {
-        if self.limits.has_room(self.handle.id) {
-            self.wait_no_more();
+        if self.limits.has_capacity(self.handle.id) {
+            self.stop_waiting();
         } else if trickles() {
-            self.wait_no_more();
+            self.stop_waiting();
             self.waits = true;
         } else {
             self.wait();
-            // There may be room since. Who is in line is spared, so nobody stays there who reads.
-            if self.limits.has_room(self.handle.id) {
-                self.wait_no_more();
+            // Memory may have been freed meanwhile. Queued connections are exempt from eviction, so
+            // a connection must leave the queue before it reads.
+            if self.limits.has_capacity(self.handle.id) {
+                self.stop_waiting();
             }
         }
         !self.waits
     }
 
-    /// Leaves the line of those that wait for room.
-    pub fn wait_no_more(&mut self) {
+    /// Leaves the queue of connections waiting for memory.
+    pub fn stop_waiting(&mut self) {
         if std::mem::take(&mut self.waits) {
             lock(&self.limits.waiting).remove(&self.handle.id);
         }
     }
 
-    /// Whether a request of this cost may be handled, which is charged then: if it fits into the
-    /// bound, or if no other goes beyond it now. Where not, as for [`Account::may_read`].
+    /// Charges `cost` and returns true if it fits the limit or no other request is exceeding the
+    /// limit. Otherwise queues the connection, like `may_read`.
     pub fn may_decode(&mut self, cost: u64) -> bool {
         let used = self.limits.used.load(Ordering::SeqCst);
         let fits = used.saturating_add(cost) <= self.limits.bound;
@@ -333,19 +348,19 @@ impl Account {
             self.wait();
             return false;
         }
-        self.wait_no_more();
-        self.settle(self.held + cost, 0);
+        self.stop_waiting();
+        self.set_usage(self.held + cost, 0);
         true
     }
 
-    /// Says that the request was handled: another may go beyond the bound.
+    /// Records that the request was handled, so that another request may exceed the limit.
     pub fn decoded(&self) {
         if self.limits.decoding.load(Ordering::Relaxed) == self.handle.id {
             exchange(&self.limits.decoding, self.handle.id, 0);
         }
     }
 
-    /// Whether it waits for room.
+    /// Returns whether the connection is waiting for memory.
     pub fn waits(&self) -> bool {
         self.waits
     }
@@ -353,18 +368,19 @@ impl Account {
     fn wait(&mut self) {
         self.waits = true;
         lock(&self.limits.waiting).insert(self.handle.id, Arc::clone(&self.handle));
-        self.limits.anyone_waits.store(true, Ordering::SeqCst);
-        self.limits.relieve();
+        self.limits.has_waiters.store(true, Ordering::SeqCst);
+        self.limits.relieve_pressure();
     }
 
-    /// When to look for room again, although nobody has called: a client may have stalled since.
+    /// Returns when to retry without a wake-up, since another client may have become evictable by
+    /// then.
     pub fn retry(&self, now: Instant) -> Option<Instant> {
-        let pause = Duration::from_millis(u64::from(self.limits.config.request_stall_ms) / 2 + 1);
-        self.waits.then(|| now + pause)
+        let backoff = Duration::from_millis(u64::from(self.limits.config.request_stall_ms) / 2 + 1);
+        self.waits.then(|| now + backoff)
     }
 
-    /// Charges what the connection holds now: in all, and for its unfinished request.
-    pub fn settle(&mut self, held: u64, unfinished: u64) {
+    /// Sets the connection's memory usage: the total, and the part for its partial request.
+    pub fn set_usage(&mut self, held: u64, unfinished: u64) {
         assert!(unfinished <= held, "the unfinished request is part of what is held");
         let goes_beyond = self.limits.granted.load(Ordering::SeqCst) == self.handle.id;
         if goes_beyond && unfinished == 0 {
@@ -381,34 +397,35 @@ impl Account {
         }
         self.held = held;
         move_to(&self.limits.used, &mut self.counted, counted);
-        if released && self.limits.anyone_waits.load(Ordering::SeqCst) {
-            self.limits.relieve();
+        if released && self.limits.has_waiters.load(Ordering::SeqCst) {
+            self.limits.relieve_pressure();
         }
     }
 
-    /// Gives back all bytes, before anybody hears that the connection has ended.
+    /// Releases all memory. Called before the close of the connection is reported.
     pub fn release(&mut self) {
-        self.handle.set_stalled_since(0); // nobody is to be evicted who holds nothing
-        self.settle(0, 0);
+        self.handle.set_stalled_since(0); // a connection without memory must not be evicted
+        self.set_usage(0, 0);
     }
 
-    /// Says that the order to give way was obeyed, or no longer applies.
+    /// Records that the eviction was carried out or no longer applies.
     pub fn evicted(&self) {
         let ours = exchange(&self.limits.evicting, self.handle.id, 0);
-        if ours && self.limits.anyone_waits.load(Ordering::SeqCst) {
-            self.limits.relieve();
+        if ours && self.limits.has_waiters.load(Ordering::SeqCst) {
+            self.limits.relieve_pressure();
         }
     }
 }
 
-impl Drop for Account {
+impl Drop for MemoryAccount {
     fn drop(&mut self) {
         lock(&self.limits.waiting).remove(&self.handle.id);
         exchange(&self.limits.granted, self.handle.id, 0);
         self.decoded();
-        // No longer to be found when its bytes come back, so that nobody is told to evict it then.
+        // Unregister before releasing the memory, so that the release cannot pick this connection
+        // for eviction.
         self.limits.connections.remove(&self.handle);
-        self.settle(0, 0);
+        self.set_usage(0, 0);
         self.evicted();
     }
 }
@@ -423,13 +440,13 @@ fn move_to(counter: &AtomicU64, from: &mut u64, to: u64) {
     *from = to;
 }
 
-/// Raises the number of files this process may open as far as the system lets it.
+/// Raises the process's open file limit to the hard limit.
 ///
-/// Returns the number in force afterwards.
+/// Returns the resulting limit.
 pub fn raise_open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    // Where the system refuses, the old limit stays and is what is reported.
+    // If this fails, the old limit stays and is returned.
     let _ = setrlimit(Resource::Nofile, raised);
     open_files_max()
 }
@@ -443,7 +460,7 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
-    use crate::registry::Bounds;
+    use crate::connection_registry::AdmissionLimits;
 
     struct LimitsTest {
         limits: Arc<Limits>,
@@ -458,121 +475,128 @@ mod tests {
                 request_stall_ms: 0,
                 ..NetConfig::default()
             };
-            LimitsTest { limits: Limits::new(config, metrics, Places::default()) }
+            LimitsTest { limits: Limits::new(config, metrics, DescriptorLimits::default()) }
         }
 
-        fn account(&self) -> Account {
+        fn account(&self) -> MemoryAccount {
             let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
             let all = usize::MAX;
-            let bounds = Bounds { places: all, total: all, listener: all, per_ip: all, extra: 0 };
+            let bounds =
+                AdmissionLimits { slots: all, total: all, listener: all, per_ip: all, extra: 0 };
             let handle = self.limits.connections.admit(1, ip, bounds).expect("room");
-            Account::new(Arc::clone(&self.limits), handle)
+            MemoryAccount::new(Arc::clone(&self.limits), handle)
         }
     }
 
     #[test]
-    fn only_this_very_machine_has_places_beyond_the_limits() {
+    fn only_local_clients_get_extra_slots() {
         let test = LimitsTest::new(1000);
         let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let extra = |is_own| test.limits.admission_bounds("PLAINTEXT", ip, is_own).extra;
+        let extra = |is_local| test.limits.admission_bounds("PLAINTEXT", ip, is_local).extra;
         assert_eq!([extra(true), extra(false)], [LOCAL_MIN, 0]);
     }
 
     #[test]
-    fn the_last_descriptors_are_kept_by_no_connection() {
+    fn connections_cannot_use_the_highest_descriptors() {
         let metrics = NetMetrics::register(&prometheus::Registry::new()).expect("new names");
-        let places = Places { connections_max: 50, descriptors_end: 100 };
+        let places = DescriptorLimits { connections_max: 50, descriptors_end: 100 };
         let limits = Limits::new(NetConfig::default(), metrics.clone(), places);
         assert_eq!([99, 100, -1].map(|number| limits.may_keep(number)), [true, false, false]);
         assert_eq!(metrics.connections_max.get(), 50);
-        limits.follow(&NetConfig { connections_max: 70, ..NetConfig::default() });
+        limits.reconfigure(&NetConfig { connections_max: 70, ..NetConfig::default() });
         assert_eq!(metrics.connections_max.get(), 50, "more than there are places");
-        limits.follow(&NetConfig { connections_max: 7, ..NetConfig::default() });
+        limits.reconfigure(&NetConfig { connections_max: 7, ..NetConfig::default() });
         assert_eq!(metrics.connections_max.get(), 7);
     }
 
     #[test]
-    fn clients_do_not_get_reserved_places() {
+    fn clients_do_not_get_reserved_slots() {
         let metrics = NetMetrics::register(&prometheus::Registry::new()).expect("new names");
-        let places = Places { connections_max: 50, descriptors_end: 100 };
+        let places = DescriptorLimits { connections_max: 50, descriptors_end: 100 };
         let limits = Limits::new(NetConfig::default(), metrics.clone(), places);
-        limits.reserve_places(20);
+        limits.reserve_slots(20);
         let bounds = limits.admission_bounds("CLIENTS", IpAddr::from([127, 0, 0, 1]), false);
-        assert_eq!((bounds.places, metrics.connections_max.get()), (30, 30));
+        assert_eq!((bounds.slots, metrics.connections_max.get()), (30, 30));
     }
 
     #[test]
-    fn the_half_sent_request_longest_without_progress_gives_way() {
+    fn the_longest_stalled_partial_request_is_evicted() {
         let test = LimitsTest::new(1000);
         let [mut young, mut old, mut reader] = [test.account(), test.account(), test.account()];
         for (account, since) in [(&mut old, 1), (&mut young, 2)] {
-            account.settle(500, 500);
+            account.set_usage(500, 500);
             account.handle.set_stalled_since(since);
         }
         assert!(!reader.may_read(|| false));
-        let ordered = [&old, &young, &reader].map(|account| account.handle.ordered());
-        assert_eq!(ordered, [Order::Evict, Order::None, Order::None]);
+        let ordered = [&old, &young, &reader].map(|account| account.handle.pending_command());
+        assert_eq!(
+            ordered,
+            [ConnectionCommand::Evict, ConnectionCommand::None, ConnectionCommand::None]
+        );
         drop(old);
         assert!(reader.may_read(|| false));
-        assert_eq!(young.handle.ordered(), Order::None);
+        assert_eq!(young.handle.pending_command(), ConnectionCommand::None);
     }
 
     #[test]
-    fn who_trickles_does_not_wait_but_gives_way() {
+    fn a_trickling_client_is_evicted_instead_of_queued() {
         let test = LimitsTest::new(1000);
         let [mut trickling, mut reader] = [test.account(), test.account()];
-        trickling.settle(1000, 1000);
+        trickling.set_usage(1000, 1000);
         trickling.handle.set_stalled_since(1);
         assert!(!trickling.may_read(|| true) && trickling.waits());
         assert!(trickling.retry(Instant::now()).is_some(), "it looks again by itself");
         assert!(!reader.may_read(|| false));
-        assert_eq!(trickling.handle.ordered(), Order::Evict);
+        assert_eq!(trickling.handle.pending_command(), ConnectionCommand::Evict);
     }
 
     #[test]
-    fn who_waited_for_room_and_reads_again_is_spared_no_longer() {
+    fn a_connection_that_reads_again_loses_its_eviction_exemption() {
         let test = LimitsTest::new(1000);
         let [mut busy, mut slow, mut reader] = [test.account(), test.account(), test.account()];
-        slow.settle(500, 500);
+        slow.set_usage(500, 500);
         slow.handle.set_stalled_since(1);
-        busy.settle(500, 0);
+        busy.set_usage(500, 0);
         assert!(!slow.may_read(|| false), "it waits in line");
-        busy.settle(400, 0);
+        busy.set_usage(400, 0);
         assert!(slow.may_read(|| false), "nobody was called, but it looked again by itself");
-        busy.settle(500, 0);
-        test.limits.next_look.store(0, Ordering::SeqCst);
+        busy.set_usage(500, 0);
+        test.limits.next_eviction_scan.store(0, Ordering::SeqCst);
         assert!(!reader.may_read(|| false));
-        assert_eq!(slow.handle.ordered(), Order::Evict);
+        assert_eq!(slow.handle.pending_command(), ConnectionCommand::Evict);
         assert!(lock(&test.limits.waiting).keys().eq([&reader.handle.id]));
     }
 
     #[test]
-    fn where_all_wait_for_room_one_is_let_through() {
+    fn one_connection_may_exceed_the_limit_when_all_wait() {
         let test = LimitsTest::new(1000);
         let [mut first, mut second] = [test.account(), test.account()];
-        first.settle(500, 500);
-        second.settle(500, 500);
+        first.set_usage(500, 500);
+        second.set_usage(500, 500);
         assert_eq!([second.may_read(|| false), first.may_read(|| false)], [true, false]);
-        second.settle(800, 0);
+        second.set_usage(800, 0);
         assert_eq!([second.may_read(|| false), first.may_read(|| false)], [false, false]);
-        second.settle(0, 0);
+        second.set_usage(0, 0);
         assert_eq!([second.may_read(|| false), first.may_read(|| false)], [true, true]);
-        assert_eq!([first, second].map(|a| a.handle.ordered()), [Order::None, Order::None]);
+        assert_eq!(
+            [first, second].map(|a| a.handle.pending_command()),
+            [ConnectionCommand::None, ConnectionCommand::None]
+        );
     }
 
     #[test]
-    fn what_goes_beyond_the_bound_takes_nothing_of_it() {
+    fn a_request_granted_over_the_limit_is_not_counted() {
         let test = LimitsTest::new(1000);
         let [mut small, mut large] = [test.account(), test.account()];
-        large.settle(1000, 1000);
+        large.set_usage(1000, 1000);
         large.handle.set_stalled_since(1);
         assert!(large.may_read(|| false));
-        large.settle(5000, 5000);
+        large.set_usage(5000, 5000);
         assert_eq!(test.limits.request_bytes(), 0);
         assert!(small.may_read(|| false));
-        large.settle(9000, 0);
+        large.set_usage(9000, 0);
         assert_eq!((test.limits.request_bytes(), small.may_read(|| false)), (9000, false));
-        large.settle(0, 0);
+        large.set_usage(0, 0);
         assert!(small.may_read(|| false));
     }
 
@@ -580,36 +604,36 @@ mod tests {
     fn finished_requests_are_waited_for() {
         let test = LimitsTest::new(1000);
         let [mut busy, mut slow, mut reader] = [test.account(), test.account(), test.account()];
-        busy.settle(800, 0);
-        slow.settle(200, 200);
+        busy.set_usage(800, 0);
+        slow.set_usage(200, 200);
         slow.handle.set_stalled_since(1);
         assert!(!reader.may_read(|| false));
-        assert_eq!(slow.handle.ordered(), Order::None);
-        busy.settle(0, 0);
+        assert_eq!(slow.handle.pending_command(), ConnectionCommand::None);
+        busy.set_usage(0, 0);
         assert!(lock(&test.limits.waiting).is_empty());
         assert!(reader.may_read(|| false));
     }
 
     #[test]
-    fn one_request_at_a_time_costs_more_than_there_is_room_for() {
+    fn only_one_request_at_a_time_decodes_over_the_limit() {
         let test = LimitsTest::new(1000);
         let [mut first, mut second, mut third] = [test.account(), test.account(), test.account()];
         assert_eq!((first.may_decode(900), test.limits.request_bytes()), (true, 900));
         assert!(second.may_decode(5000), "one goes beyond the bound");
         assert_eq!((third.may_decode(200), test.limits.request_bytes()), (false, 5900));
         second.decoded();
-        second.settle(0, 0);
+        second.set_usage(0, 0);
         assert!(third.may_decode(200) && !second.may_decode(200));
         drop(third);
         assert!(second.may_decode(200));
     }
 
     #[test]
-    fn an_account_gives_back_everything() {
+    fn a_dropped_account_releases_all_memory() {
         let test = LimitsTest::new(1000);
         let mut account = test.account();
-        account.settle(900, 300);
-        account.settle(500, 0);
+        account.set_usage(900, 300);
+        account.set_usage(500, 0);
         assert_eq!(test.limits.request_bytes(), 500);
         drop(account);
         assert_eq!(test.limits.request_bytes(), 0);

@@ -25,38 +25,38 @@ use tracing::{info, warn};
 use crate::{
     config::{NetConfig, milliseconds},
     connection::Connection,
-    creation_rate::CreationRate,
+    connection_rate::CreationRate,
+    connection_registry::{ConnectionCommand, ConnectionHandle, Refusal},
     limits::Limits,
     metrics::ListenerMetrics,
-    refusal_log::{Pacer, RefusalLog},
-    registry::{Handle, Order, Refusal},
+    rejection_log::{LogThrottle, RejectionLog},
     service::{CloseReason, ConnectionInfo, Service},
     socket::Socket,
 };
 
-/// How long the accept loop rests when the process has no descriptor left, not even a spare one.
-const ACCEPT_REST: Duration = Duration::from_millis(50);
-/// How long connections that were told to end at once are waited for. One whose task does not come
-/// to its turn dies with its runtime.
-const ABORT_PATIENCE: Duration = Duration::from_secs(1);
+/// The accept loop's backoff when the process has no file descriptor left, not even the spare.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+/// The time to wait for aborted connections to close. A task that is not scheduled by then is
+/// dropped with the runtime.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An address could not be listened on.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address}")]
 pub struct BindError {
-    /// The address.
+    /// The address that could not be bound.
     pub address: SocketAddr,
-    /// What the system said.
+    /// The operating system's error.
     #[source]
     pub source: io::Error,
 }
 
-/// How a listener ended.
+/// The outcome of draining a listener at shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drained {
-    /// Connections that were open when it was told to stop.
+    /// The number of connections open when shutdown began.
     pub connections: usize,
-    /// Those of them that had not finished in time and were cut.
+    /// The number of connections that did not drain in time and were aborted.
     pub aborted: usize,
 }
 
@@ -68,14 +68,14 @@ pub struct Listener {
     state: Arc<ListenerState>,
 }
 
-/// What the connections of a listener share.
+/// The state shared by all connections of a listener.
 #[derive(Debug)]
 pub(crate) struct ListenerState {
     id: u64,
     name: Arc<str>,
     pub limits: Arc<Limits>,
     pub metrics: ListenerMetrics,
-    pub refusal_log: RefusalLog,
+    pub rejection_log: RejectionLog,
     open: AtomicUsize,
     all_closed: Notify,
 }
@@ -84,7 +84,7 @@ impl Listener {
     /// Listens on an address. All listeners of a process share `limits`.
     ///
     /// # Errors
-    /// When the system refuses the address.
+    /// If the address cannot be bound.
     pub fn bind(
         name: &str,
         address: SocketAddr,
@@ -96,7 +96,7 @@ impl Listener {
     /// Listens on an address of IPv6 and leaves IPv4 on the same port to another listener.
     ///
     /// # Errors
-    /// When the system refuses the address.
+    /// If the address cannot be bound.
     pub fn bind_ipv6_only(
         name: &str,
         address: SocketAddr,
@@ -121,20 +121,20 @@ impl Listener {
             name: name.into(),
             metrics: limits.metrics.listener(name),
             limits: Arc::clone(limits),
-            refusal_log: RefusalLog::default(),
+            rejection_log: RejectionLog::default(),
             open: AtomicUsize::new(0),
             all_closed: Notify::new(),
         });
         Ok(Listener { socket, address: bound, state })
     }
 
-    /// Its name, as clients' settings and metrics have it.
+    /// Returns the listener name, as used in settings and metrics.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.state.name
     }
 
-    /// The address in force, with the port that the system chose where 0 was asked for.
+    /// Returns the bound address. If port 0 was requested, it has the port that the kernel chose.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
@@ -181,7 +181,7 @@ impl ListenerState {
     }
 
     pub fn closed(&self, peer: SocketAddr, reason: CloseReason) {
-        self.refusal_log.tell_closed(peer, reason, Instant::now());
+        self.rejection_log.log_closed(peer, reason, Instant::now());
         self.metrics.closed(reason);
         self.metrics.connections.dec();
         if self.open.fetch_sub(1, Ordering::SeqCst) == 1 {
@@ -191,14 +191,14 @@ impl ListenerState {
 
     async fn drain(&self) -> Drained {
         let connections = self.open.load(Ordering::SeqCst);
-        self.limits.connections.order_all(self.id, Order::Drain);
-        let patience = milliseconds(self.limits.config.drain_ms).unwrap_or(Duration::ZERO);
-        let in_time = timeout(patience, self.none_open()).await.is_ok();
+        self.limits.connections.send_to_listener(self.id, ConnectionCommand::Drain);
+        let drain_timeout = milliseconds(self.limits.config.drain_ms).unwrap_or(Duration::ZERO);
+        let in_time = timeout(drain_timeout, self.none_open()).await.is_ok();
         let aborted = if in_time { 0 } else { self.open.load(Ordering::SeqCst) };
         if aborted > 0 {
             warn!(listener = %self.name, aborted, "connections were cut: replies took too long");
-            self.limits.connections.order_all(self.id, Order::Abort);
-            let _ = timeout(ABORT_PATIENCE, self.none_open()).await;
+            self.limits.connections.send_to_listener(self.id, ConnectionCommand::Abort);
+            let _ = timeout(ABORT_TIMEOUT, self.none_open()).await;
         }
         info!(listener = %self.name, connections, aborted, "listener has stopped");
         Drained { connections, aborted }
@@ -219,12 +219,12 @@ impl ListenerState {
 /// The accept loop's state.
 struct Acceptor<'a> {
     state: &'a Arc<ListenerState>,
-    /// Given up to accept and close a connection when no other descriptor is left. Otherwise it
-    /// would stay in the backlog, and the loop would spin on it.
+    /// A descriptor that is released to accept and close a connection when no other is left.
+    /// Otherwise the connection would stay in the backlog, and the accept loop would spin.
     spare: Option<File>,
     creation_rate: CreationRate,
-    refusals: Pacer,
-    throttles: Pacer,
+    refusals: LogThrottle,
+    throttles: LogThrottle,
 }
 
 impl<'a> Acceptor<'a> {
@@ -232,25 +232,25 @@ impl<'a> Acceptor<'a> {
         Acceptor {
             state,
             spare: spare_descriptor(),
-            creation_rate: CreationRate::new(u32::MAX), // until it is asked
-            refusals: Pacer::default(),
-            throttles: Pacer::default(),
+            creation_rate: CreationRate::new(u32::MAX), // `accept` sets the real rate
+            refusals: LogThrottle::default(),
+            throttles: LogThrottle::default(),
         }
     }
 
-    /// The next connection, once it may come. Until then it waits in the backlog, where it costs
-    /// nothing, as with Kafka.
+    /// Accepts the next connection once the rate limit allows. As in Kafka, throttled connections
+    /// wait in the backlog, where they cost nothing.
     async fn accept(&mut self, listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
         let now = Instant::now();
         let (limits, name) = (&self.state.limits, &self.state.name);
-        let pause = limits.admission_pause(name, &mut self.creation_rate, now);
-        if !pause.is_zero() {
-            self.state.metrics.accept_throttled.inc_by(pause.as_secs_f64());
-            if let Some(suppressed) = self.throttles.may_tell(now) {
+        let delay = limits.accept_delay(name, &mut self.creation_rate, now);
+        if !delay.is_zero() {
+            self.state.metrics.accept_throttled.inc_by(delay.as_secs_f64());
+            if let Some(suppressed) = self.throttles.should_log(now) {
                 let (listener, limit) = (&self.state.name, "max.connection.creation.rate");
                 warn!(%listener, limit, suppressed, "new connections wait: their rate is limited");
             }
-            sleep(pause).await;
+            sleep(delay).await;
         }
         accept(listener).await
     }
@@ -261,11 +261,11 @@ impl<'a> Acceptor<'a> {
             self.spare = spare_descriptor();
         }
         let now = Instant::now();
-        self.creation_rate.take(now);
+        self.creation_rate.record(now);
         state.limits.on_connection(now);
         let ip = peer.ip();
         let local = socket.local_addr().ok().map(|local| local.ip());
-        let bounds = state.limits.admission_bounds(&state.name, ip, is_own(ip, local));
+        let bounds = state.limits.admission_bounds(&state.name, ip, is_local_peer(ip, local));
         let admitted = match state.limits.may_keep(socket.as_raw_fd()) {
             true => state.limits.connections.admit(state.id, ip, bounds),
             false => Err(Refusal::OpenFiles),
@@ -280,7 +280,7 @@ impl<'a> Acceptor<'a> {
     }
 
     fn log_refusal(&mut self, peer: SocketAddr, limit: &str) {
-        if let Some(suppressed) = self.refusals.may_tell(Instant::now()) {
+        if let Some(suppressed) = self.refusals.should_log(Instant::now()) {
             let listener = &self.state.name;
             warn!(%listener, %peer, limit, suppressed, "connections are being refused");
         }
@@ -290,7 +290,7 @@ impl<'a> Acceptor<'a> {
         &self,
         socket: TcpStream,
         peer: SocketAddr,
-        handle: Arc<Handle>,
+        handle: Arc<ConnectionHandle>,
         service: &Arc<S>,
     ) {
         let Ok(local) = socket.local_addr() else {
@@ -306,8 +306,8 @@ impl<'a> Acceptor<'a> {
         tokio::spawn(Connection::new(Socket::new(socket), info, service, state, handle));
     }
 
-    /// Deals with a failed accept so that the next one has a chance. Out of descriptors, it takes
-    /// a connection with the spare one, and gives it only where another is free by then.
+    /// Recovers from a failed accept. If descriptors are exhausted, accepts one connection with the
+    /// spare descriptor, and returns it only if a new spare can be opened.
     async fn recover(
         &mut self,
         listener: &TcpListener,
@@ -315,14 +315,14 @@ impl<'a> Acceptor<'a> {
     ) -> Option<(TcpStream, SocketAddr)> {
         self.state.metrics.accept_errors.inc();
         if !out_of_descriptors(error) {
-            // The connection died in the backlog; the next one may be well.
+            // The connection failed in the backlog. The next accept may succeed.
             tokio::task::yield_now().await;
             return None;
         }
         let mut accepted = None;
         if self.spare.take().is_some() {
-            // Does not wait long where the client has left meanwhile.
-            accepted = timeout(ACCEPT_REST, accept(listener)).await.ok().and_then(Result::ok);
+            // The timeout covers a client that has disconnected meanwhile.
+            accepted = timeout(ACCEPT_BACKOFF, accept(listener)).await.ok().and_then(Result::ok);
         }
         self.spare = spare_descriptor();
         if self.spare.is_none()
@@ -334,13 +334,13 @@ impl<'a> Acceptor<'a> {
             self.log_refusal(peer, Refusal::OpenFiles.limit());
         }
         if self.spare.is_none() {
-            sleep(ACCEPT_REST).await;
+            sleep(ACCEPT_BACKOFF).await;
         }
         accepted
     }
 }
 
-/// A client of IPv4 is known by that address, whatever socket it came to.
+/// Accepts a connection, converting an IPv4-mapped IPv6 peer address to IPv4.
 async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
     let (socket, peer) = listener.accept().await?;
     Ok((socket, SocketAddr::new(peer.ip().to_canonical(), peer.port())))
@@ -357,13 +357,13 @@ fn out_of_descriptors(error: &io::Error) -> bool {
         .any(|errno| code == Some(errno.raw_os_error()))
 }
 
-/// Connections that wait to be accepted where nobody has set how many.
+/// The listen backlog for sockets that have no setting for it.
 const BACKLOG: i32 = 128;
 
-/// Listens, for whoever does not speak Kafka's protocol: the admin pages.
+/// Binds a plain TCP listener for non-Kafka traffic, such as the admin pages.
 ///
 /// # Errors
-/// As the system says.
+/// If the address cannot be bound.
 pub fn bind(address: SocketAddr) -> io::Result<StdListener> {
     let socket = open(address, false)?;
     socket.bind(&address.into())?;
@@ -376,14 +376,14 @@ fn open(address: SocketAddr, ipv6_only: bool) -> io::Result<socket2::Socket> {
         socket2::Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() && address.ip().is_unspecified() {
-        // Whatever the machine's own default is: every address is IPv4's too, unless another
-        // listener has that.
+        // Override the system default: the IPv6 wildcard also accepts IPv4, unless another listener
+        // serves IPv4 on this port.
         socket.set_only_v6(ipv6_only)?;
     }
     Ok(socket)
 }
 
-/// What is set here, accepted sockets inherit.
+/// Creates the listening socket. Accepted sockets inherit its options.
 fn listen(address: SocketAddr, ipv6_only: bool, config: &NetConfig) -> io::Result<StdListener> {
     let socket = open(address, ipv6_only)?;
     socket.set_tcp_nodelay(true)?;
@@ -399,8 +399,8 @@ fn listen(address: SocketAddr, ipv6_only: bool, config: &NetConfig) -> io::Resul
     socket.listen(config.backlog)?;
     Ok(socket.into())
 }
-/// Whether a peer is this very machine: over loopback, or from the address that it connected to.
-fn is_own(peer: IpAddr, local: Option<IpAddr>) -> bool {
+/// Returns whether the peer is on this machine: its address is loopback or the one it connected to.
+fn is_local_peer(peer: IpAddr, local: Option<IpAddr>) -> bool {
     let (peer, local) = (peer.to_canonical(), local.map(|local| local.to_canonical()));
     peer.is_loopback() || local == Some(peer)
 }
@@ -410,15 +410,15 @@ mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
 
     use super::*;
-    use crate::{limits::Places, metrics::NetMetrics};
+    use crate::{limits::DescriptorLimits, metrics::NetMetrics};
 
     #[test]
     fn two_listeners_share_a_port_where_one_leaves_ipv4_to_the_other() {
         if StdListener::bind((Ipv6Addr::LOCALHOST, 0)).is_err() {
-            return; // a machine without IPv6 has nothing to share
+            return; // this machine has no IPv6
         }
         let metrics = NetMetrics::register(&prometheus::Registry::new()).expect("new names");
-        let limits = Limits::new(NetConfig::default(), metrics, Places::default());
+        let limits = Limits::new(NetConfig::default(), metrics, DescriptorLimits::default());
         let first = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let first = Listener::bind("FIRST", first, &limits).expect("a free port");
         let second = SocketAddr::from((Ipv6Addr::UNSPECIFIED, first.local_addr().port()));
@@ -435,8 +435,8 @@ mod tests {
             ("10.0.0.1", "::ffff:10.0.0.1", true),
             ("10.0.0.2", "10.0.0.1", false),
         ] {
-            assert_eq!(is_own(ip(peer), Some(ip(local))), expected, "{peer} {local}");
+            assert_eq!(is_local_peer(ip(peer), Some(ip(local))), expected, "{peer} {local}");
         }
-        assert!(!is_own(ip("10.0.0.1"), None));
+        assert!(!is_local_peer(ip("10.0.0.1"), None));
     }
 }

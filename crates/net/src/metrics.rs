@@ -1,10 +1,10 @@
-//! What sockets count, one set of children for each listener.
+//! Network metrics, labelled by listener.
 
 use prometheus::{
     Counter, CounterVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-use crate::{registry::Refusal, service::CloseReason};
+use crate::{connection_registry::Refusal, service::CloseReason};
 
 /// All listeners' metrics.
 #[derive(Debug, Clone)]
@@ -36,7 +36,7 @@ pub(crate) struct ListenerMetrics {
     pub refused_ip_limit: IntCounter,
     pub refused_open_files: IntCounter,
     pub accept_errors: IntCounter,
-    /// Seconds.
+    /// The time for which accepts were throttled, in seconds.
     pub accept_throttled: Counter,
     pub requests: IntCounter,
     pub received_bytes: IntCounter,

@@ -1,9 +1,9 @@
-//! The bound on bytes of replies, shared by all connections of a process.
+//! The memory budget for responses, shared by all connections of a process.
 //!
-//! A reply that needs much memory asks for room before it takes any, and holds on to nothing while
-//! it waits, so that one can always go on. What is complete and not yet taken by its client is
-//! charged too. The fuller it gets the less one reply is given, so a few clients that do not read
-//! leave something for all others.
+//! A large response reserves memory before it allocates, and holds none while it waits, so one
+//! response can always make progress. Completed responses that the client has not read are charged
+//! too. Reservations shrink as the budget fills, so a few clients that do not read cannot starve
+//! the others.
 
 use std::{
     collections::BTreeMap,
@@ -16,26 +16,27 @@ use std::{
 
 use prometheus::IntGauge;
 
-use crate::registry::lock;
+use crate::connection_registry::lock;
 
-/// With less than this free, in bytes, replies wait.
+/// Responses wait while fewer than this many bytes are free.
 pub(crate) const REPLY_BYTES_MIN: u64 = 1 << 20;
-/// One reply is given at most this part of what is free.
+/// One response may reserve at most `1 / SHARE` of the free memory.
 const SHARE: u64 = 4;
 
-/// The bound, and what is held of it.
+/// The memory limit for responses and its current usage.
 #[derive(Debug)]
 pub struct ReplyBudget {
     bound: u64,
     used: AtomicU64,
     gauge: IntGauge,
-    /// Replies that wait for room, by connection: each has one at most, its next.
+    /// The wakers of responses waiting for memory, by connection. Only a connection's next response
+    /// waits.
     waiting: Mutex<BTreeMap<u64, Waker>>,
-    anyone_waits: AtomicBool,
+    has_waiters: AtomicBool,
 }
 
 impl ReplyBudget {
-    /// A bound of so many bytes (`queued.max.response.bytes`). `gauge` shows what is held.
+    /// Creates a budget of `bound` bytes (`queued.max.response.bytes`). `gauge` reports the usage.
     pub(crate) fn new(bound: u64, gauge: IntGauge) -> Arc<ReplyBudget> {
         assert!(bound >= SHARE * REPLY_BYTES_MIN, "a reply fits into its share of the bound");
         Arc::new(ReplyBudget {
@@ -43,11 +44,11 @@ impl ReplyBudget {
             used: AtomicU64::new(0),
             gauge,
             waiting: Mutex::default(),
-            anyone_waits: AtomicBool::new(false),
+            has_waiters: AtomicBool::new(false),
         })
     }
 
-    /// A bound for whoever has no listener.
+    /// Creates a standalone budget, for callers without a listener.
     #[must_use]
     pub fn unshared(bound: u64) -> Arc<ReplyBudget> {
         let gauge = IntGauge::new("unshared", "Shown nowhere.").expect("a lawful name");
@@ -60,9 +61,9 @@ impl ReplyBudget {
         self.used.load(Ordering::SeqCst)
     }
 
-    /// Whether replies have to wait.
+    /// Returns whether the budget is exhausted, so that responses must wait.
     #[must_use]
-    pub fn is_spent(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.free_of(self.used()) < REPLY_BYTES_MIN
     }
 
@@ -70,42 +71,42 @@ impl ReplyBudget {
         self.bound.saturating_sub(used)
     }
 
-    /// Wakes who waits once an eighth is free, so that few releases wake many.
-    fn relieve(&self) {
+    /// Wakes all waiters once an eighth of the budget is free. The threshold batches the wake-ups.
+    fn wake_waiters(&self) {
         if self.free_of(self.used()) >= self.bound / 8 {
-            self.anyone_waits.store(false, Ordering::SeqCst);
+            self.has_waiters.store(false, Ordering::SeqCst);
             let woken = std::mem::take(&mut *lock(&self.waiting));
             woken.into_values().for_each(Waker::wake);
         }
     }
 }
 
-/// What one reply, or one connection's complete replies, hold of a [`ReplyBudget`]. Given back when
-/// dropped.
+/// The share of a [`ReplyBudget`] held by one response, or by one connection's completed responses.
+/// Released on drop.
 #[derive(Debug)]
-pub struct ReplyRoom {
+pub struct ReplyReservation {
     budget: Arc<ReplyBudget>,
     connection: u64,
     held: u64,
     waits: bool,
 }
 
-impl ReplyRoom {
-    /// Holds nothing yet. `connection` is the id of the connection that is answered.
+impl ReplyReservation {
+    /// Creates an empty reservation for the connection with this id.
     #[must_use]
-    pub fn new(budget: &Arc<ReplyBudget>, connection: u64) -> ReplyRoom {
-        ReplyRoom { budget: Arc::clone(budget), connection, held: 0, waits: false }
+    pub fn new(budget: &Arc<ReplyBudget>, connection: u64) -> ReplyReservation {
+        ReplyReservation { budget: Arc::clone(budget), connection, held: 0, waits: false }
     }
 
-    /// Bytes held.
+    /// Returns the number of bytes reserved.
     #[must_use]
     pub fn held(&self) -> u64 {
         self.held
     }
 
-    /// Takes room for up to `bytes` more and says how much that is; `None` where so little is free
-    /// that the reply has to wait, or do without.
-    pub fn take(&mut self, bytes: u64) -> Option<u64> {
+    /// Reserves up to `bytes` more and returns the amount granted. Returns `None` if too little is
+    /// free, in which case the response must wait or do without.
+    pub fn reserve(&mut self, bytes: u64) -> Option<u64> {
         let mut taken = None;
         let budget = &self.budget;
         let take = |used| {
@@ -121,18 +122,18 @@ impl ReplyRoom {
         Some(taken)
     }
 
-    /// Has the next reply of this connection woken when it is worth asking again. False where it
-    /// is so already.
+    /// Registers `waker` to be woken when memory becomes free. Returns false if memory is already
+    /// free.
     pub fn wait(&mut self, waker: &Waker) -> bool {
         lock(&self.budget.waiting).insert(self.connection, waker.clone());
         self.waits = true;
-        self.budget.anyone_waits.store(true, Ordering::SeqCst);
-        self.budget.is_spent()
+        self.budget.has_waiters.store(true, Ordering::SeqCst);
+        self.budget.is_exhausted()
     }
 
-    /// Says how many bytes are really held: as much as was taken, less, or more where a reply that
-    /// is sent whole turned out larger than its room.
-    pub fn settle(&mut self, held: u64) {
+    /// Sets the reservation to the actual usage. That can exceed the reserved amount if a response
+    /// that must be sent whole is larger than expected.
+    pub fn resize(&mut self, held: u64) {
         if held == self.held {
             return;
         }
@@ -145,18 +146,18 @@ impl ReplyRoom {
         }
         budget.gauge.add(held.cast_signed() - self.held.cast_signed());
         self.held = held;
-        if budget.anyone_waits.load(Ordering::SeqCst) {
-            budget.relieve();
+        if budget.has_waiters.load(Ordering::SeqCst) {
+            budget.wake_waiters();
         }
     }
 }
 
-impl Drop for ReplyRoom {
+impl Drop for ReplyReservation {
     fn drop(&mut self) {
         if self.waits {
             lock(&self.budget.waiting).remove(&self.connection);
         }
-        self.settle(0);
+        self.resize(0);
     }
 }
 
@@ -177,38 +178,38 @@ mod tests {
     }
 
     #[test]
-    fn the_fuller_it_is_the_less_one_reply_gets_until_none_gets_any() {
+    fn reservations_shrink_as_the_budget_fills() {
         let budget = ReplyBudget::unshared(16 * MIB);
-        let mut rooms: Vec<_> = (0..20).map(|id| ReplyRoom::new(&budget, id)).collect();
-        let taken: Vec<_> = rooms.iter_mut().map_while(|room| room.take(55 * MIB)).collect();
+        let mut rooms: Vec<_> = (0..20).map(|id| ReplyReservation::new(&budget, id)).collect();
+        let taken: Vec<_> = rooms.iter_mut().map_while(|room| room.reserve(55 * MIB)).collect();
         assert!(taken.is_sorted_by(|a, b| a >= b), "{taken:?}");
         assert_eq!((taken[0], taken.last()), (4 * MIB, Some(&MIB)));
-        assert!(taken.len() >= 8 && budget.is_spent(), "{taken:?}");
+        assert!(taken.len() >= 8 && budget.is_exhausted(), "{taken:?}");
         assert_eq!(budget.used(), taken.iter().sum::<u64>());
         drop(rooms);
         assert_eq!(budget.used(), 0);
     }
 
     #[test]
-    fn a_reply_that_waits_holds_nothing_and_is_woken_by_those_that_do() {
+    fn a_waiting_response_holds_nothing_and_is_woken_by_a_release() {
         let budget = ReplyBudget::unshared(16 * MIB);
-        let mut full = ReplyRoom::new(&budget, 1);
-        full.settle(17 * MIB);
+        let mut full = ReplyReservation::new(&budget, 1);
+        full.resize(17 * MIB);
         let counting = Arc::new(Counting::default());
-        let mut waiting = ReplyRoom::new(&budget, 2);
-        assert_eq!((waiting.take(1), waiting.held()), (None, 0));
+        let mut waiting = ReplyReservation::new(&budget, 2);
+        assert_eq!((waiting.reserve(1), waiting.held()), (None, 0));
         assert!(waiting.wait(&Waker::from(Arc::clone(&counting))), "there is nothing yet");
-        full.settle(15 * MIB);
+        full.resize(15 * MIB);
         assert_eq!(counting.0.load(Ordering::SeqCst), 0, "an eighth is not free yet");
         drop(full);
         assert_eq!(counting.0.load(Ordering::SeqCst), 1);
-        assert_eq!(waiting.take(MIB), Some(MIB));
+        assert_eq!(waiting.reserve(MIB), Some(MIB));
     }
 
     #[test]
-    fn who_leaves_is_forgotten() {
+    fn a_dropped_reservation_leaves_the_wait_queue() {
         let budget = ReplyBudget::unshared(16 * MIB);
-        let mut waiting = ReplyRoom::new(&budget, 2);
+        let mut waiting = ReplyReservation::new(&budget, 2);
         let _ = waiting.wait(Waker::noop());
         drop(waiting);
         assert!(lock(&budget.waiting).is_empty());

@@ -1,4 +1,4 @@
-//! What a connection asks of whoever answers requests.
+//! The `Service` trait through which connections dispatch requests, and its response types.
 
 use std::{
     fmt,
@@ -15,52 +15,54 @@ use tidelog_protocol::outgoing::Outgoing;
 
 use crate::reply_budget::ReplyBudget;
 
-/// Answers the requests of all connections of a listener.
+/// Handles the requests of all connections of a listener.
 pub trait Service: Send + Sync + 'static {
-    /// What it notes of one connection. Replies that are not complete may keep it too.
-    type Notes: Default + Send + Sync + 'static;
+    /// The service's per-connection state. Pending responses may also hold a reference to it.
+    type ConnectionState: Default + Send + Sync + 'static;
 
-    /// Takes one request, header included, length prefix not. Called in the order of arrival, on
-    /// the connection's own task: it must not block and should not compute for long.
+    /// Handles one request frame, which has the header but no length prefix. Called in arrival
+    /// order on the connection's task, so it must not block and should not compute for long.
     ///
-    /// `frame` shares its memory with no other, so that keeping a slice of it keeps nothing else.
-    /// `now` is when it was taken.
+    /// `frame` has its own allocation, so keeping a slice of it retains no other request. `now` is
+    /// the time of dispatch.
     fn handle(
         &self,
         connection: &Arc<ConnectionInfo>,
-        notes: &Arc<Self::Notes>,
+        state: &Arc<Self::ConnectionState>,
         frame: Bytes,
         now: Instant,
     ) -> Handled;
 
-    /// Bytes that handling this request will allocate and its reply may keep, the frame not
-    /// counted. What costs much is handled only once there is room for it.
+    /// Returns the bytes that handling this request allocates and its response may retain,
+    /// excluding the frame. An expensive request is handled only once that memory is available.
     fn cost(&self, frame: &Bytes) -> u64 {
         let _ = frame;
         0
     }
 
-    /// Called when a request ends a phase that took so long. `api_key` is as its frame says.
-    fn spent(&self, api_key: i16, phase: Phase, time: Duration) {
+    /// Records the time that a request spent in a phase. `api_key` is the raw value from the frame.
+    fn record_phase(&self, api_key: i16, phase: Phase, time: Duration) {
         let _ = (api_key, phase, time);
     }
 
-    /// Where this process serves HTTP, as host:port: told to whoever looks for that here.
+    /// Returns the `host:port` of this process's HTTP server, to which misdirected HTTP clients are
+    /// pointed.
     fn http_address(&self) -> Option<&str> {
         None
     }
 }
 
-/// What a request that has arrived spends its time on, in this order.
+/// The phases of a received request, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// Those before it are handled, or it waits for room.
+    /// The request waits for earlier requests to be handled, or for memory.
     Queue,
-    /// It is handled.
+    /// The service is handling the request.
     Handle,
-    /// What its answer needs is waited for. A request that waits for nothing has no such phase.
+    /// The response is pending. Requests that complete immediately skip this phase.
     Wait,
-    /// Its answer is known and not all of it written: answers before it, or a slow client.
+    /// The response is complete but not fully written, because of earlier responses or a slow
+    /// client.
     Write,
 }
 
@@ -91,51 +93,51 @@ pub struct ConnectionInfo {
     pub peer: SocketAddr,
     /// Our address, as the client reached it.
     pub local: SocketAddr,
-    /// Where a reply that needs much memory finds room before it takes any.
+    /// The budget from which a large response reserves memory before it allocates.
     pub replies: Arc<ReplyBudget>,
     /// The client library and its version, once the client has named them.
     pub software: OnceLock<Box<str>>,
 }
 
-/// What became of one request.
+/// The outcome of handling one request.
 pub enum Handled {
-    /// It is answered, now or later, after the replies to the requests before it.
+    /// The request gets a response, now or later, after the responses to earlier requests.
     Reply(Reply),
-    /// It gets no answer at all (a produce request with `acks=0`).
+    /// The request gets no response (a produce request with `acks=0`).
     NoReply,
-    /// The connection ends after the replies to the requests before it.
+    /// The connection closes after the responses to earlier requests.
     Close(CloseReason),
     /// The connection handles and reads nothing more until this resolves. Replies to requests
     /// before it still go out.
     Wait(Pin<Box<dyn Future<Output = Handled> + Send>>),
 }
 
-/// An answer.
+/// A response that is either complete or pending.
 pub enum Reply {
-    /// Complete.
+    /// The encoded response, ready to be written.
     Ready(Outgoing),
-    /// Not known yet. Polled only when it is the connection's next reply.
+    /// A delayed response. It is polled only when it is next in the connection's queue.
     Pending(Box<dyn PendingReply>),
 }
 
-/// An answer that waits for something: an offset, a deadline, another broker.
+/// A delayed response that waits for an offset, a deadline or another broker.
 ///
 /// Dropped without a further call when its connection ends first.
 pub trait PendingReply: Send {
-    /// The answer, once it is known. Register the waker before looking, so that no event between
-    /// the two is missed. Called only for the connection's next reply.
+    /// Polls for the response. Implementations must register the waker before they check their
+    /// condition, so that no event is missed. Called only for the connection's next response.
     fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>>;
 
-    /// When the wait ends by itself. May change between polls; `None` is never.
+    /// Returns the time at which the wait expires, or `None` for never. May change between polls.
     fn deadline(&self) -> Option<Instant>;
 
     /// Called instead of [`PendingReply::poll_reply`] once the deadline has passed and polling
     /// gave nothing. `Pending` keeps waiting for the waker registered by the last poll.
     fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>>;
 
-    /// The process stops. A reply that waits for nothing but what may never come brings its
-    /// deadline forward. May be called again.
-    fn hurry(&mut self) {}
+    /// Notifies the response that the process is shutting down. A response that waits only for an
+    /// event that may never occur should move its deadline earlier. May be called repeatedly.
+    fn on_shutdown(&mut self) {}
 }
 
 /// Why a connection ended.
@@ -143,29 +145,29 @@ pub trait PendingReply: Send {
 pub enum CloseReason {
     /// The client closed it, or the network did.
     Disconnected,
-    /// Bytes that are no request: bad length, undecodable header or body.
+    /// The input is not a valid request: bad length, or undecodable header or body.
     Malformed,
     /// A request longer than `socket.request.max.bytes`.
     Oversized,
     /// An API key or version that is not served.
     Unsupported,
-    /// A produce request with `acks=0` failed: there is no other way to tell.
+    /// A produce request with `acks=0` failed. Closing is the only way to notify the client.
     ProduceFailed,
-    /// The client may not do this, or did not say who it is.
+    /// The client is not authorized or has not authenticated.
     Unauthorized,
-    /// Answering failed for a reason of our own, which was logged.
+    /// The request failed with an internal error, which was logged.
     Internal,
     /// No traffic within `connections.max.idle.ms`.
     Idle,
     /// No whole request within `connection.first.request.timeout.ms`.
     NoRequest,
-    /// The client took too little of its replies within `connection.write.stall.timeout.ms`.
+    /// The client read too little of its responses within `connection.write.stall.timeout.ms`.
     SlowReader,
     /// A request took longer to arrive than `connection.request.timeout.ms` allows.
     SlowSender,
-    /// `queued.max.request.bytes` was spent and this was the request longest without progress.
+    /// `queued.max.request.bytes` was exhausted, and this connection's request had stalled longest.
     Evicted,
-    /// The process stops, or clients are to look for another one.
+    /// The process is shutting down, or clients must fail over to another broker.
     Shutdown,
 }
 

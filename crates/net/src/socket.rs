@@ -50,10 +50,10 @@ impl Socket {
         rustix::io::ioctl_fionread(&self.stream).unwrap_or(0)
     }
 
-    /// Whether the client has closed its end, or reset the connection, behind what is not read yet.
+    /// Returns whether the client has closed or reset the connection, even if unread data remains.
     pub fn has_left(&self) -> bool {
         let mut asked = [PollFd::new(&self.stream, PollFlags::RDHUP)];
-        // A reset is told without being asked for.
+        // `poll` reports a reset regardless of the requested flags.
         poll(&mut asked, Some(&Timespec::default())).is_ok() && !asked[0].revents().is_empty()
     }
 
@@ -62,7 +62,8 @@ impl Socket {
         self.stream.try_write_vectored(slices)
     }
 
-    /// Writes what more follows: no packet of its own for the few bytes in front of many.
+    /// Writes with `MSG_MORE`, so that a small header does not get its own packet ahead of a large
+    /// body.
     pub fn write_more(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut control = SendAncillaryBuffer::default();
         self.stream.try_io(Interest::WRITABLE, || {
@@ -84,23 +85,23 @@ impl Socket {
     }
 }
 
-/// Reads once. A read that got less than it asked for has emptied the socket: saying so to the
-/// runtime spares the call that would find nothing.
+/// Reads once. A short read has drained the socket, so it clears tokio's readiness to save a
+/// syscall.
 fn try_read(
     socket: &TcpStream,
-    asked: usize,
+    requested: usize,
     read: impl FnOnce() -> io::Result<usize>,
 ) -> io::Result<usize> {
     let mut outcome = Err(io::ErrorKind::WouldBlock.into());
-    let told = socket.try_io(Interest::READABLE, || {
+    let result = socket.try_io(Interest::READABLE, || {
         outcome = read();
         match outcome {
-            Ok(count) if count == 0 || count == asked => Ok(()),
+            Ok(count) if count == 0 || count == requested => Ok(()),
             Ok(_) => Err(io::ErrorKind::WouldBlock.into()),
             Err(ref error) => Err(error.kind().into()),
         }
     });
-    match told {
+    match result {
         Ok(()) | Err(_) => outcome,
     }
 }

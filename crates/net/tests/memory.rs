@@ -1,10 +1,11 @@
-//! What connections cost in memory. Alone in its program: it measures the whole process.
+//! Measures the memory cost of connections. Needs its own test binary, because it measures the
+//! whole process.
 
 mod common;
 
 use std::{io::Write, net::TcpStream};
 
-use common::{Ask, NetTest, request};
+use common::{Action, NetTest, request};
 use tidelog_net::{NetConfig, limits::raise_open_files};
 
 /// Connections of each kind.
@@ -15,13 +16,13 @@ async fn idle_and_half_sent_connections_cost_little() {
     let allowed = raise_open_files() as usize;
     let connections = CONNECTIONS.min((allowed - 100) / 4);
     let test = NetTest::start(NetConfig { connections_max: 10_000, ..NetConfig::default() });
-    // What the first connections allocate for all is not theirs.
-    let warm = fill(&test, 10, &request(0, Ask::Answer(100)));
+    // Warm up, so that shared one-time allocations don't count toward the per-connection cost.
+    let warm = fill(&test, 10, &request(0, Action::Respond(100)));
     let open = |test: &NetTest| test.metric("tidelog_connections", "") as usize;
     test.until("the first are served", |test| test.service.seen().len() == 10).await;
 
     let before = resident_bytes();
-    let idle = fill(&test, connections, &request(0, Ask::Answer(100)));
+    let idle = fill(&test, connections, &request(0, Action::Respond(100)));
     test.until("all served", |test| test.service.seen().len() == 10 + connections).await;
     let each = (resident_bytes() - before) / connections;
     eprintln!("{each} bytes for an idle connection");

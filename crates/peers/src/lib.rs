@@ -1,37 +1,40 @@
-//! How the nodes of a cluster find each other and talk. Start at [`Peers::start`].
+//! Node-to-node networking: discovery, cluster formation, Raft transport and RPC. Start at
+//! [`Peers::start`].
 //!
 //! Architecture invariants:
-//! * No file, and no idea what metadata or a client's request says: a [`PeerService`] answers.
-//! * One thread, on which nothing blocks or waits behind clients. Only records travel on the
-//!   runtime that serves these.
-//! * What another node sent is bounded before it is stored, and scanned before it is parsed.
-//! * Nothing is asked twice that may have been done, and nothing is waited for without a limit.
-//! * Whoever opens a connection speaks on it, and hears acknowledgements and answers.
+//! * No file I/O, and no knowledge of what metadata or a client request contains: a [`PeerService`]
+//!   handles requests.
+//! * One dedicated thread, on which nothing blocks or queues behind client traffic. Only replica
+//!   fetch traffic runs on the runtime that serves clients.
+//! * Input from a peer is size-checked before it is buffered, and scanned before it is parsed.
+//! * A request that may have been executed is never retried, and every wait has a timeout.
+//! * The node that opens a connection sends on it, and receives only acknowledgements and
+//!   responses.
 
 mod discovery;
+#[cfg(any(test, feature = "test-frames"))]
+pub mod fuzz_decoder;
 mod metrics;
 mod network;
 mod peers;
 mod raft;
 mod requests;
-mod shared;
-#[cfg(any(test, feature = "test-frames"))]
-pub mod test_frames;
+mod shared_state;
 mod wire;
 
-pub use discovery::behind::{Behind, incarnation, start_number};
-pub use discovery::forming::ClusterAt;
-pub use discovery::introduction::{Introduction, KnownPeer};
-pub use discovery::survey::{Provenance, StoredState, Survey};
+pub use discovery::cluster_formation::SeedCluster;
+pub use discovery::node_info::{KnownPeer, NodeInfo};
+pub use discovery::restore_survey::{Provenance, StoredState, Survey};
+pub use discovery::stale_directory::{StaleDirectory, incarnation, start_number};
 pub use metrics::PeerMetrics;
-pub use network::courier::Courier;
+pub use network::simulated_network::SimulatedNetwork;
 pub use peers::{FormError, Formed, Peers};
 pub use requests::request::{
-    Answer, AskError, Heartbeat, LogOffsets, OffsetsQuery, PeerService, Request,
+    Heartbeat, LogOffsets, OffsetsQuery, PeerService, Request, Response, RpcError,
 };
 pub use wire::{FETCH_BYTES_MAX, PROTOCOL_VERSION};
 
-// Fuzz bodies name the crate from outside.
+// The shared fuzz target bodies refer to this crate by its external name.
 #[cfg(test)]
 extern crate self as tidelog_peers;
 

@@ -1,4 +1,4 @@
-//! How much: what the connections between nodes count. `peer` is the other node's `node.id`.
+//! Metrics of the connections between nodes. The `peer` label is the other node's `node.id`.
 
 use prometheus::{
     Gauge, GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,

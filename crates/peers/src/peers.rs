@@ -1,4 +1,4 @@
-//! The handle that the rest of a node has of the other nodes.
+//! [`Peers`], the handle through which the rest of a node communicates with other nodes.
 
 use std::{
     collections::BTreeMap,
@@ -9,69 +9,69 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_journal::env::sched;
+use tidelog_journal::env::thread_priority;
 use tidelog_raft::{RaftHandle, Transport};
 use tidelog_types::{BrokerId, Uuid, replication::BrokenLinks};
 use tokio::runtime::{Builder, Handle};
 
 use crate::{
     discovery::{
-        behind::Behind,
-        forming::{ClusterAt, Decision},
-        introduction::{Introduction, KnownPeer},
-        names::NAMES_AT_ONCE,
-        seeds,
-        survey::{Provenance, StoredState, Survey},
+        cluster_formation::{FormationDecision, SeedCluster},
+        dns::CONCURRENT_LOOKUPS_MAX,
+        node_info::{KnownPeer, NodeInfo},
+        restore_survey::{Provenance, StoredState, Survey},
+        seed_discovery,
+        stale_directory::StaleDirectory,
     },
     metrics::PeerMetrics,
-    network::incoming,
-    raft::transport::PeerTransport,
+    network::incoming_connections,
+    raft::raft_transport::PeerTransport,
     requests::{
-        leader,
-        request::{Answer, AskError, PeerService, Request},
+        request::{PeerService, Request, Response, RpcError},
+        request_routing,
     },
-    shared::{Attached, Group, PeersInner, Surroundings, lock},
-    wire::can_be_said,
+    shared_state::{Attached, PeersInner, PeersOptions, RaftGroup, lock},
+    wire::fits_in_hello,
 };
 
-/// How long a stop waits for a name server that hangs.
-const STOP_PATIENCE: Duration = Duration::from_millis(100);
+/// How long shutdown waits for a hanging DNS lookup.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How a new node came to its cluster.
+/// Whether a new node founded its cluster or joined it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Formed {
-    /// It founded the cluster and is its first voter.
+    /// The node founded the cluster and is its first voter.
     Founded {
-        /// The new cluster.
+        /// The id of the new cluster.
         cluster_id: Uuid,
     },
-    /// It belongs to a cluster that others founded.
+    /// The node joined a cluster that another node founded.
     Joined {
-        /// That cluster.
+        /// The id of the joined cluster.
         cluster_id: Uuid,
     },
 }
 
-/// Why a new node can't come to a cluster.
+/// The reason why a new node can neither found nor join a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormError {
-    /// It would join one of them by chance.
+    /// The seeds belong to two clusters, so the choice of cluster would be arbitrary.
     #[error(
         "cluster.seeds names two clusters: {} belongs to {}, {} to {}. Name seeds of one of them",
         seeds[0], cluster_ids[0], seeds[1], cluster_ids[1]
     )]
     TwoClusters {
-        /// A seed of each.
+        /// One seed of each cluster.
         seeds: [String; 2],
-        /// Their ids.
+        /// The ids of the two clusters, in the order of `seeds`.
         cluster_ids: [Uuid; 2],
     },
-    /// The node was told to stop while it waited.
+    /// The node was stopped while it waited for its seeds.
     #[error("stopped before the cluster had formed")]
     Stopped,
 }
 
-/// The other nodes. Clones reach the same thread.
+/// A handle for communicating with the other nodes. Clones share the same network thread.
 #[derive(Clone)]
 pub struct Peers {
     shared: Arc<PeersInner>,
@@ -79,16 +79,12 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Starts the thread, which listens and connects.
+    /// Starts the network thread, which accepts and opens peer connections.
     ///
     /// # Errors
-    /// As the system says, and where `me` is too long to be said.
-    pub fn start(
-        me: Introduction,
-        listener: TcpListener,
-        metrics: PeerMetrics,
-    ) -> io::Result<Peers> {
-        Peers::start_in(Surroundings::default(), me, listener, metrics)
+    /// If the operating system reports an error, or if `me` is too large for a hello frame.
+    pub fn start(me: NodeInfo, listener: TcpListener, metrics: PeerMetrics) -> io::Result<Peers> {
+        Peers::start_with_options(PeersOptions::default(), me, listener, metrics)
     }
 
     /// As [`Peers::start`], for a node that has metadata on disk. `incarnations` are those that
@@ -97,29 +93,30 @@ impl Peers {
     /// # Errors
     /// As [`Peers::start`].
     pub fn start_with_state(
-        me: Introduction,
+        me: NodeInfo,
         (stored, incarnations): (StoredState, BTreeMap<u64, Uuid>),
         listener: TcpListener,
         metrics: PeerMetrics,
     ) -> io::Result<Peers> {
-        let around = Surroundings { stored: Some(stored), incarnations, ..Surroundings::default() };
-        Peers::start_in(around, me, listener, metrics)
+        let options =
+            PeersOptions { stored: Some(stored), incarnations, ..PeersOptions::default() };
+        Peers::start_with_options(options, me, listener, metrics)
     }
 
-    pub(crate) fn start_in(
-        around: Surroundings,
-        me: Introduction,
+    pub(crate) fn start_with_options(
+        options: PeersOptions,
+        me: NodeInfo,
         listener: TcpListener,
         metrics: PeerMetrics,
     ) -> io::Result<Peers> {
-        if !can_be_said(&me) {
+        if !fits_in_hello(&me) {
             let why = "cluster.seeds or the address of the controller listener is too long";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
-        // The blocking threads look up names.
+        // The blocking threads run the DNS lookups.
         let runtime = Builder::new_current_thread()
             .enable_all()
-            .max_blocking_threads(NAMES_AT_ONCE)
+            .max_blocking_threads(CONCURRENT_LOOKUPS_MAX)
             .build()?;
         listener.set_nonblocking(true)?;
         let listener = {
@@ -127,19 +124,20 @@ impl Peers {
             tokio::net::TcpListener::from_std(listener)?
         };
         let has_cluster = me.cluster_id.is_some();
-        let shared = Arc::new(PeersInner::new(me, metrics, runtime.handle().clone(), around));
-        let listening = incoming::listen(Arc::clone(&shared), listener);
+        let shared = Arc::new(PeersInner::new(me, metrics, runtime.handle().clone(), options));
+        let listening = incoming_connections::listen(Arc::clone(&shared), listener);
         let stopping = shared.stopping.clone();
         let thread = thread::Builder::new().name("peers".to_owned()).spawn(move || {
-            // Where that is not permitted, elections wait longer for a sign of life.
-            let _ = sched::go_first();
+            // If a higher thread priority is not permitted, longer election timeouts are used
+            // instead.
+            let _ = thread_priority::raise_priority();
             runtime.block_on(async {
                 tokio::select! {
                     () = stopping.cancelled() => {}
                     () = listening => {}
                 }
             });
-            runtime.shutdown_timeout(STOP_PATIENCE);
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         })?;
         let peers = Peers::new(shared, Some(thread));
         if has_cluster {
@@ -156,22 +154,22 @@ impl Peers {
         &self.shared
     }
 
-    /// Only for a new directory: asks all seeds until it is clear whether this node founds a
-    /// cluster or joins one, and blocks until then. The log says whom it waits for.
+    /// Greets all seeds until it is clear whether this node founds or joins a cluster, and blocks
+    /// until then. Only for a new data directory. Logs which nodes it is waiting for.
     ///
-    /// A founder tells nobody of its cluster before [`Peers::attach`], when the cluster id is on
-    /// disk: others would join a cluster that a crash could undo.
+    /// A founder does not advertise its cluster before [`Peers::attach`], when the cluster id is on
+    /// disk. Otherwise, peers could join a cluster that a crash would undo.
     ///
     /// # Errors
     /// See [`FormError`].
     pub fn form(&self, random: &mut dyn FnMut() -> Uuid) -> Result<Formed, FormError> {
         let (shared, runtime) = (Arc::clone(&self.shared), &self.shared.runtime);
-        // A stop ends the task, and with it the wait.
-        let asking = runtime.spawn(async move { seeds::form(&shared).await });
-        let decision = runtime.block_on(asking).map_err(|_| FormError::Stopped)?;
+        // Stopping the node cancels the task, which ends this wait.
+        let task = runtime.spawn(async move { seed_discovery::form(&shared).await });
+        let decision = runtime.block_on(task).map_err(|_| FormError::Stopped)?;
         let (decision, generation) = decision.map_err(two_clusters)?;
         let formed = match decision {
-            Decision::Join(cluster_id) => Formed::Joined { cluster_id },
+            FormationDecision::Join(cluster_id) => Formed::Joined { cluster_id },
             _ => Formed::Founded { cluster_id: random() },
         };
         let (Formed::Founded { cluster_id } | Formed::Joined { cluster_id }) = formed;
@@ -179,18 +177,23 @@ impl Peers {
         Ok(formed)
     }
 
-    /// The generation of this node's cluster, also of one that it has just come to.
+    /// Returns the generation of this node's cluster, even if the node has only just founded or
+    /// joined it.
     #[must_use]
     pub fn generation(&self) -> u32 {
         let formed = lock(&self.shared.formed).map(|(_, generation)| generation);
         formed.unwrap_or_else(|| self.shared.me().generation)
     }
 
-    /// Asks the seeds and all known nodes what they have on disk, and gives each `limit` to
-    /// respond. `None` once this node stops.
+    /// Queries the seeds and all known nodes for their stored state, and gives each `limit` to
+    /// respond. Returns `None` once this node stops.
     pub async fn survey(&self, limit: Duration) -> Option<Survey> {
         let shared = Arc::clone(&self.shared);
-        self.shared.runtime.spawn(async move { seeds::survey(&shared, limit).await }).await.ok()
+        self.shared
+            .runtime
+            .spawn(async move { seed_discovery::survey(&shared, limit).await })
+            .await
+            .ok()
     }
 
     /// Whether this node reports a stored state: it has seen no controller since its start.
@@ -207,20 +210,20 @@ impl Peers {
     /// For a restored directory whose metadata was replaced: it takes part in this generation, and
     /// no longer reports what it had on disk.
     pub fn end_restore(&self, generation: u32) {
-        self.shared.change_me(|me| me.generation = generation);
-        self.shared.behind.send_replace(None);
+        self.shared.update_me(|me| me.generation = generation);
+        self.shared.stale_directory.send_replace(None);
         lock(&self.shared.stored).take();
     }
 
-    /// What other nodes have said so far about this node's directory being behind.
+    /// Returns the reason why this node's data directory is stale, if a peer has reported one.
     #[must_use]
-    pub fn known_behind(&self) -> Option<Behind> {
-        self.shared.behind.borrow().clone()
+    pub fn stale_directory(&self) -> Option<StaleDirectory> {
+        self.shared.stale_directory.borrow().clone()
     }
 
-    /// Waits until another node says that this one's directory is behind.
-    pub async fn behind(&self) -> Behind {
-        let mut behind = self.shared.behind.subscribe();
+    /// Waits until a peer reports that this node's data directory is stale.
+    pub async fn stale(&self) -> StaleDirectory {
+        let mut behind = self.shared.stale_directory.subscribe();
         loop {
             if let Some(behind) = behind.borrow_and_update().clone() {
                 return behind;
@@ -229,37 +232,39 @@ impl Peers {
         }
     }
 
-    /// A seed that belongs to another cluster, if this node is the only member of its own: what was
-    /// to be one cluster is several. In a cluster with other members such a seed is merely wrong.
+    /// Returns a seed that belongs to another cluster, if this node is the only member of its own:
+    /// the intended cluster has then split into several. If the cluster has other members, such a
+    /// seed is only a misconfiguration.
     #[must_use]
-    pub fn stranger(&self) -> Option<ClusterAt> {
+    pub fn foreign_seed(&self) -> Option<SeedCluster> {
         if self.shared.book().has_members() {
             return None;
         }
-        let strangers = self.shared.strangers.borrow();
-        let (seed, cluster_id) = strangers.first_key_value()?;
-        Some(ClusterAt { cluster_id: *cluster_id, seed: seed.clone() })
+        let foreign_seeds = self.shared.foreign_seeds.borrow();
+        let (seed, cluster_id) = foreign_seeds.first_key_value()?;
+        Some(SeedCluster { cluster_id: *cluster_id, seed: seed.clone() })
     }
 
-    /// Waits until there is a [`Peers::stranger`].
-    pub async fn meet_stranger(&self) -> ClusterAt {
-        let mut strangers = self.shared.strangers.subscribe();
+    /// Waits until [`Peers::foreign_seed`] returns a seed.
+    pub async fn wait_for_foreign_seed(&self) -> SeedCluster {
+        let mut foreign_seeds = self.shared.foreign_seeds.subscribe();
         loop {
-            if let Some(stranger) = self.stranger() {
-                return stranger;
+            if let Some(seed) = self.foreign_seed() {
+                return seed;
             }
-            strangers.changed().await.expect("the sender is in the same hands");
+            foreign_seeds.changed().await.expect("the sender is in the same hands");
         }
     }
 
-    /// For a directory that is behind, before [`Peers::attach`]: goes on under a Raft id that has
-    /// promised nothing, in the newest generation that others have told of.
-    pub fn begin_anew(&self, raft_id: u64) {
+    /// Switches a node with a stale data directory to a Raft id that has never voted or
+    /// acknowledged, in the newest generation that peers have reported. Call it before
+    /// [`Peers::attach`].
+    pub fn reset_identity(&self, raft_id: u64) {
         let is_new_id = self.shared.me().raft_id != raft_id;
-        let behind = self.shared.behind.send_replace(None);
-        self.shared.change_me(|me| {
+        let stale = self.shared.stale_directory.send_replace(None);
+        self.shared.update_me(|me| {
             me.raft_id = raft_id;
-            if let Some(Behind::LeftOut { generation, .. }) = behind {
+            if let Some(StaleDirectory::Excluded { generation, .. }) = stale {
                 me.generation = me.generation.max(generation);
             }
         });
@@ -269,44 +274,46 @@ impl Peers {
         }
     }
 
-    /// What carries Raft's messages.
+    /// Returns the transport for Raft messages.
     #[must_use]
     pub fn transport(&self) -> Box<dyn Transport> {
         Box::new(PeerTransport { shared: Arc::clone(&self.shared) })
     }
 
-    /// From now on messages reach `raft`, and requests `service`. Called once. Records travel on
-    /// `runtime`, which is that of the clients, so that no heartbeat waits behind them.
+    /// Starts delivering Raft messages to `raft` and requests to `service`. Call it once.
+    /// Replication runs on `runtime`, the one that serves clients, so that Raft heartbeats never
+    /// queue behind records.
     pub fn attach(&self, raft: RaftHandle, service: Arc<dyn PeerService>, runtime: Handle) {
         self.attach_group(Box::new(raft), service, runtime);
     }
 
     pub(crate) fn attach_group(
         &self,
-        group: Box<dyn Group>,
+        group: Box<dyn RaftGroup>,
         service: Arc<dyn PeerService>,
         runtime: Handle,
     ) {
         self.shared.attach(Attached { group, service, runtime });
         if let Some((cluster_id, generation)) = lock(&self.shared.formed).take() {
-            self.shared.change_me(|me| {
+            self.shared.update_me(|me| {
                 (me.cluster_id, me.is_new, me.generation) = (Some(cluster_id), false, generation);
             });
             self.greet_seeds();
         }
     }
 
-    /// What metadata says of where the others are. Beside it count seeds, and whoever said hello.
-    pub fn know(&self, members: Vec<KnownPeer>) {
-        self.shared.record(members);
+    /// Sets the members and their addresses from the metadata. Seeds and peers that sent a hello
+    /// are used in addition.
+    pub fn set_members(&self, members: Vec<KnownPeer>) {
+        self.shared.set_members(members);
     }
 
-    /// With which start of its directory each member last registered, by its Raft id. Members that
-    /// were not told to [`Peers::know`] don't count.
-    pub fn remember(&self, starts: impl IntoIterator<Item = (u64, Uuid)>) {
+    /// Sets the incarnation id with which each member last registered, by Raft id. Ignores members
+    /// that were not passed to [`Peers::set_members`].
+    pub fn set_incarnations(&self, starts: impl IntoIterator<Item = (u64, Uuid)>) {
         let mut book = self.shared.book();
-        starts.into_iter().for_each(|(raft_id, start)| book.remember(raft_id, start));
-        self.shared.accepted.end_forgetful(&book);
+        starts.into_iter().for_each(|(raft_id, start)| book.set_incarnation(raft_id, start));
+        self.shared.inbound.close_rolled_back(&book);
     }
 
     /// The `node.id` of another member of the metadata group, if its address is known.
@@ -315,51 +322,54 @@ impl Peers {
         self.shared.book().node_id(raft_id)
     }
 
-    /// Asks one node. What runs this must be a tokio runtime, any one. Once nobody waits for an
-    /// answer to [`Request::Fetch`], the other node is told.
+    /// Sends a request to one node. Must run on a tokio runtime, but any will do. Dropping the
+    /// future of a [`Request::Fetch`] cancels the fetch on the peer.
     ///
     /// # Errors
-    /// See [`AskError`].
-    pub async fn ask(
+    /// See [`RpcError`].
+    pub async fn send(
         &self,
         node: BrokerId,
         request: Request,
         deadline: Instant,
-    ) -> Result<Answer, AskError> {
-        leader::ask_node(&self.shared, node, request, deadline).await
+    ) -> Result<Response, RpcError> {
+        request_routing::send_to_node(&self.shared, node, request, deadline).await
     }
 
-    /// Asks whoever leads the metadata, waiting for a leader and asking the next one until
-    /// `deadline`. It asks again only where nothing can have been done: not connected, or the node
-    /// said that it doesn't lead. If this node leads, its own service answers.
+    /// Sends a request to the active controller, waiting for an election and retrying until
+    /// `deadline`. It retries only if the request cannot have been executed: there was no
+    /// connection, or the node responded that it is not the controller. If this node is the
+    /// controller, its own service handles the request.
     ///
     /// # Errors
-    /// See [`AskError`].
-    pub async fn ask_leader(
+    /// See [`RpcError`].
+    pub async fn send_to_controller(
         &self,
         request: Request,
         deadline: Instant,
-    ) -> Result<Answer, AskError> {
-        leader::ask_leader(&self.shared, request, deadline).await
+    ) -> Result<Response, RpcError> {
+        request_routing::send_to_controller(&self.shared, request, deadline).await
     }
 
-    /// Nodes whose process has ended, as far as this one can see: they hold no connection here any
-    /// more, and nobody listens where they were.
+    /// Returns the nodes whose process appears to have ended: they have no connection to this node,
+    /// and their address refuses connections.
     #[must_use]
     pub fn dead(&self) -> Vec<BrokerId> {
         self.shared.book().dead()
     }
 
-    /// Waits until some node has died, or is found to be dead still. For one task.
-    pub async fn death(&self) {
-        self.shared.death_bell.notified().await;
+    /// Waits until a node is detected as dead, or is confirmed to be still dead. Only one task may
+    /// wait.
+    pub async fn wait_for_death(&self) {
+        self.shared.peer_died.notified().await;
     }
 
-    /// When a node last gave any sign of life. It gives many a second to the metadata leader.
+    /// Returns when anything was last received from a node. The controller receives many messages
+    /// per second from each node.
     #[must_use]
-    pub fn heard_at(&self, node: BrokerId) -> Option<Instant> {
+    pub fn last_received_at(&self, node: BrokerId) -> Option<Instant> {
         let raft_id = self.shared.book().raft_id(node)?;
-        self.shared.heard_at(raft_id)
+        self.shared.last_received_at(raft_id)
     }
 
     /// When the connections to and from a node last both worked. Raft needs both: each node sends
@@ -378,7 +388,7 @@ impl Peers {
             let down = members.iter().filter(|(raft_id, _)| !is_up(&self.shared, *raft_id));
             down.map(|(_, node_id)| *node_id).collect()
         };
-        BrokenLinks { outbound: down(PeersInner::is_up), inbound: down(PeersInner::is_reached_by) }
+        BrokenLinks { outbound: down(PeersInner::is_up), inbound: down(PeersInner::is_inbound_up) }
     }
 
     /// How long a node takes to acknowledge a message: the median of the last 100. `None`
@@ -388,14 +398,15 @@ impl Peers {
         self.shared.round_trip(raft_id)
     }
 
-    /// For tasks that must not wait behind clients. They must not block.
+    /// Returns the runtime of the network thread, for tasks that must not queue behind client
+    /// traffic. The tasks must not block.
     #[must_use]
     pub fn runtime(&self) -> Handle {
         self.shared.runtime.clone()
     }
 
-    /// Closes all connections and ends the thread with whatever runs on it. To be called from
-    /// another one.
+    /// Closes all connections and stops the network thread, with all of its tasks. Must be called
+    /// from another thread.
     pub fn stop(&self) {
         self.shared.stopping.cancel();
         if let Some(thread) = lock(&self.thread).take() {
@@ -407,7 +418,9 @@ impl Peers {
     fn greet_seeds(&self) {
         let me = self.shared.me();
         for seed in me.seeds.into_iter().filter(|seed| *seed != me.address) {
-            self.shared.runtime.spawn(seeds::keep_greeting(Arc::clone(&self.shared), seed));
+            self.shared
+                .runtime
+                .spawn(seed_discovery::keep_greeting(Arc::clone(&self.shared), seed));
         }
     }
 }
@@ -418,7 +431,7 @@ impl fmt::Debug for Peers {
     }
 }
 
-fn two_clusters([one, other]: [ClusterAt; 2]) -> FormError {
+fn two_clusters([one, other]: [SeedCluster; 2]) -> FormError {
     FormError::TwoClusters {
         seeds: [one.seed, other.seed],
         cluster_ids: [one.cluster_id, other.cluster_id],

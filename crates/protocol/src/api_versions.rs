@@ -1,4 +1,4 @@
-//! The one table of APIs and versions, and the ApiVersions reply that is made from it.
+//! The table of supported APIs and versions, and the ApiVersions response built from it.
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
@@ -13,22 +13,23 @@ use crate::{
     response::EncodeError,
 };
 
-/// What the table says of one API.
+/// One row of the API table: an API's supported versions and size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Api {
-    /// Which one.
+    /// The API key.
     pub key: ApiKey,
-    /// Kafka's name.
+    /// The API's name in Kafka.
     pub name: &'static str,
-    /// Lowest version that clients are told of.
+    /// The lowest version advertised in ApiVersions responses.
     pub advertised_min: i16,
-    /// Lowest version that is served; below it the connection is closed.
+    /// The lowest version served. A request with a lower version closes the connection.
     pub served_min: i16,
-    /// Highest version that is told of and served.
+    /// The highest version advertised and served.
     pub max: i16,
     /// First version with compact lengths and tagged fields (KIP-482); `i16::MAX` is none.
     pub flexible_from: i16,
-    /// Largest frame that is read for it, in bytes; `usize::MAX` leaves that to the listener.
+    /// The maximum request frame size in bytes. With `usize::MAX`, only the listener's limit
+    /// applies.
     pub frame_bytes_max: usize,
     /// Which node handles it.
     pub route: Route,
@@ -54,26 +55,27 @@ macro_rules! apis {
         #[allow(missing_docs, reason = "the names are Kafka's own")]
         pub enum ApiKey { $($name = $key,)* }
 
-        /// Every API that is served, by key. Dispatcher, ApiVersions and documentation read it.
+        /// All served APIs, ordered by key. Request dispatch, ApiVersions and the docs use this
+        /// table.
         pub const TABLE: &[Api] = &[$(Api {
             key: ApiKey::$name, name: stringify!($name), advertised_min: $least, served_min: $min,
             max: $max, flexible_from: $flexible, frame_bytes_max: $frame, route: Route::$route,
         },)*];
 
         impl ApiKey {
-            /// Reads the wire's number; `None` for an API that is not served.
+            /// Converts a numeric API key. Returns `None` for an API that is not served.
             #[must_use]
             pub fn from_wire(key: i16) -> Option<ApiKey> {
                 match key { $($key => Some(ApiKey::$name),)* _ => None }
             }
 
-            /// What the table says of it.
+            /// Returns this API's row of the API table.
             #[must_use]
             pub fn api(self) -> &'static Api {
                 &TABLE[self.row()]
             }
 
-            /// Where the table says it.
+            /// Returns this API's index in the API table.
             #[must_use]
             pub fn row(self) -> usize {
                 enum Row { $($name,)* }
@@ -154,95 +156,104 @@ apis! {
 }
 
 impl ApiKey {
-    /// The number on the wire.
+    /// Returns the numeric API key used on the wire.
     #[must_use]
     pub fn code(self) -> i16 {
         self as i16
     }
 
-    /// Kafka's name.
+    /// Returns the API's name in Kafka.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.api().name
     }
 
-    /// Whether a request of this version is answered.
+    /// Returns whether the broker serves this version of the API.
     #[must_use]
     pub fn serves(self, version: i16) -> bool {
         (self.api().served_min..=self.api().max).contains(&version)
     }
 
-    /// Whether this version has compact lengths and tagged fields (KIP-482).
+    /// Returns whether this version has compact lengths and tagged fields (KIP-482).
     #[must_use]
     pub fn is_flexible(self, version: i16) -> bool {
         version >= self.api().flexible_from
     }
 }
 
-/// A feature as ApiVersions tells of it (KIP-584).
+/// A feature as reported in an ApiVersions response (KIP-584).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Feature<'a> {
     /// Kafka's name, such as `metadata.version`.
     pub name: &'a str,
-    /// Lowest level that this broker works at.
+    /// The lowest feature level that this broker supports.
     pub min: i16,
-    /// Highest level that this broker works at.
+    /// The highest feature level that this broker supports.
     pub max: i16,
-    /// The level the cluster agreed on, `None` while it is off.
+    /// The cluster's finalized level, or `None` if the feature is disabled.
     pub finalized: Option<i16>,
 }
 
-/// What comes of an ApiVersions request.
+/// The result of handling an ApiVersions request.
 #[derive(Debug)]
-pub struct Answer {
-    /// The response; an error is a mistake of ours.
+pub struct ApiVersionsOutcome {
+    /// The encoded response. An error indicates a bug in the broker.
     pub outgoing: Result<Outgoing, EncodeError>,
-    /// The client library and its version, where the client names them lawfully (KIP-511).
+    /// The client's software name and version, if the request has valid ones (KIP-511).
     pub software: Option<String>,
 }
 
-/// Answers an ApiVersions request of any version, unknown ones included.
+/// Builds the response to an ApiVersions request of any version, including unknown versions.
 ///
-/// `finalized_epoch` is the metadata offset at which the features were agreed on, -1 for unknown.
+/// `finalized_epoch` is the metadata offset at which the features were finalized, or -1 if unknown.
 ///
 /// # Errors
-/// The connection is to be closed.
+/// If the request is malformed. The caller must close the connection.
 pub fn respond(
     header: &RequestHeader,
     body: Bytes,
     features: &[Feature<'_>],
     finalized_epoch: i64,
-) -> Result<Answer, RequestError> {
+) -> Result<ApiVersionsOutcome, RequestError> {
     if !ApiKey::ApiVersions.serves(header.api_version) {
-        let version = 0; // the only one that a client of any age can read
-        let refusal = ApiVersionsResponse::default()
+        let version = 0; // the only version that every client can parse
+        let rejection = ApiVersionsResponse::default()
             .with_error_code(ErrorCode::UnsupportedVersion.code())
             .with_api_keys(vec![advertised(ApiKey::ApiVersions.api())]);
-        let outgoing = response::encode_as(header, version, &refusal);
-        return Ok(Answer { outgoing, software: None });
+        let outgoing = response::encode_as(header, version, &rejection);
+        return Ok(ApiVersionsOutcome { outgoing, software: None });
     }
     let request: ApiVersionsRequest = request::decode(header.api_version, body)?;
-    if !has_lawful_software(header.api_version, &request) {
+    if !has_valid_software(header.api_version, &request) {
         let code = ErrorCode::InvalidRequest.code();
-        let refusal = ApiVersionsResponse::default().with_error_code(code);
-        return Ok(Answer { outgoing: response::encode(header, &refusal), software: None });
+        let rejection = ApiVersionsResponse::default().with_error_code(code);
+        return Ok(ApiVersionsOutcome {
+            outgoing: response::encode(header, &rejection),
+            software: None,
+        });
     }
-    let told = served(header.api_version, features, finalized_epoch);
+    let supported = build_response(header.api_version, features, finalized_epoch);
     let (name, version) = (request.client_software_name, request.client_software_version);
     let software = (!name.is_empty()).then(|| format!("{} {}", name.as_str(), version.as_str()));
-    Ok(Answer { outgoing: response::encode(header, &told), software })
+    Ok(ApiVersionsOutcome { outgoing: response::encode(header, &supported), software })
 }
 
-/// Everything the table advertises.
-fn served(version: i16, features: &[Feature<'_>], finalized_epoch: i64) -> ApiVersionsResponse {
-    let told = ApiVersionsResponse::default().with_api_keys(TABLE.iter().map(advertised).collect());
+/// Builds the successful response, which lists all advertised APIs and features.
+fn build_response(
+    version: i16,
+    features: &[Feature<'_>],
+    finalized_epoch: i64,
+) -> ApiVersionsResponse {
+    let response =
+        ApiVersionsResponse::default().with_api_keys(TABLE.iter().map(advertised).collect());
     if version < 3 {
-        return told;
+        return response;
     }
-    // Clients before version 4 choke on a lowest level of 0 (KAFKA-17011).
+    // Clients before version 4 fail on a minimum feature level of 0 (KAFKA-17011).
     let supported = features.iter().filter(|feature| version >= 4 || feature.min > 0);
     let finalized = features.iter().filter_map(|feature| Some((feature.name, feature.finalized?)));
-    told.with_supported_features(supported.map(supported_key).collect())
+    response
+        .with_supported_features(supported.map(supported_key).collect())
         .with_finalized_features_epoch(finalized_epoch)
         .with_finalized_features(finalized.map(finalized_key).collect())
 }
@@ -268,17 +279,18 @@ fn finalized_key((name, level): (&str, i16)) -> FinalizedFeatureKey {
         .with_max_version_level(level)
 }
 
-/// From version 3 on a client names itself, with letters, digits, dots and dashes (KIP-511).
-fn has_lawful_software(version: i16, request: &ApiVersionsRequest) -> bool {
+/// Validates the client software name and version, sent since version 3. They may contain letters,
+/// digits, dots and dashes (KIP-511).
+fn has_valid_software(version: i16, request: &ApiVersionsRequest) -> bool {
     let names = [&request.client_software_name, &request.client_software_version];
-    version < 3 || names.into_iter().all(|name| is_lawful_name(name))
+    version < 3 || names.into_iter().all(|name| is_valid_name(name))
 }
 
-fn is_lawful_name(name: &str) -> bool {
-    let ends_lawfully = |end: Option<u8>| end.is_some_and(|letter| letter.is_ascii_alphanumeric());
+fn is_valid_name(name: &str) -> bool {
+    let is_valid_end = |end: Option<u8>| end.is_some_and(|letter| letter.is_ascii_alphanumeric());
     let bytes = name.as_bytes();
-    ends_lawfully(bytes.first().copied())
-        && ends_lawfully(bytes.last().copied())
+    is_valid_end(bytes.first().copied())
+        && is_valid_end(bytes.last().copied())
         && bytes.iter().all(|letter| letter.is_ascii_alphanumeric() || b"-.".contains(letter))
 }
 
@@ -315,8 +327,8 @@ mod tests {
         body.into()
     }
 
-    /// Answers and reads the answer back; its header never has tagged fields.
-    fn answer(version: i16, body: Bytes, response_version: i16) -> ApiVersionsResponse {
+    /// Handles a request and decodes the response, whose header never has tagged fields.
+    fn round_trip(version: i16, body: Bytes, response_version: i16) -> ApiVersionsResponse {
         let answer = respond(&header(version), body, FEATURES, 3).unwrap();
         let mut frame = answer.outgoing.unwrap().to_bytes();
         assert_eq!(frame.get_i32() as usize, frame.len());
@@ -327,29 +339,29 @@ mod tests {
     }
 
     #[test]
-    fn every_served_version_is_told_the_table() {
+    fn every_served_version_gets_the_api_table() {
         for version in 0..=4 {
-            let response = answer(version, request(version, "librdkafka", "2.16.0"), version);
+            let response = round_trip(version, request(version, "librdkafka", "2.16.0"), version);
             assert_eq!(response.error_code, 0);
-            let told = response.api_keys.iter().map(|api| (api.api_key, api.min_version));
+            let listed = response.api_keys.iter().map(|api| (api.api_key, api.min_version));
             let table = TABLE.iter().map(|api| (api.key.code(), api.advertised_min));
-            assert!(told.eq(table), "version {version}");
+            assert!(listed.eq(table), "version {version}");
         }
     }
 
     #[test]
-    fn an_unknown_version_is_answered_as_version_0_with_our_range() {
+    fn an_unknown_version_gets_a_version_0_response_with_the_supported_range() {
         for version in [5, 99, i16::MAX, -1] {
-            let response = answer(version, Bytes::from_static(b"who knows"), 0);
+            let response = round_trip(version, Bytes::from_static(b"who knows"), 0);
             assert_eq!(response.error_code, ErrorCode::UnsupportedVersion.code());
             assert_eq!(response.api_keys, vec![advertised(ApiKey::ApiVersions.api())]);
         }
     }
 
     #[test]
-    fn features_are_told_from_version_3_on_and_a_lowest_level_of_0_from_4_on() {
+    fn features_are_sent_from_version_3_and_a_min_level_of_0_from_version_4() {
         for (version, supported) in [(2, 0), (3, 1), (4, 2)] {
-            let response = answer(version, request(version, "kcat", "1.7"), version);
+            let response = round_trip(version, request(version, "kcat", "1.7"), version);
             assert_eq!(response.supported_features.len(), supported, "version {version}");
             assert_eq!(response.finalized_features.len(), usize::from(version >= 3));
             let epoch = if version >= 3 { 3 } else { -1 };
@@ -358,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_names_itself_lawfully_or_is_refused() {
+    fn an_invalid_client_software_name_or_version_is_rejected() {
         let cases = [
             ("apache-kafka-java", "4.2.0", true),
             ("a", "1", true),
@@ -370,13 +382,13 @@ mod tests {
             ("kafka_client", "1", false),
             ("käfka", "1", false),
         ];
-        for (name, software_version, lawful) in cases {
-            let response = answer(4, request(4, name, software_version), 4);
-            let code = if lawful { ErrorCode::None } else { ErrorCode::InvalidRequest };
+        for (name, software_version, is_valid) in cases {
+            let response = round_trip(4, request(4, name, software_version), 4);
+            let code = if is_valid { ErrorCode::None } else { ErrorCode::InvalidRequest };
             assert_eq!(response.error_code, code.code(), "{name:?} {software_version:?}");
-            let answer = respond(&header(4), request(4, name, software_version), FEATURES, 3);
-            let expected = lawful.then(|| format!("{name} {software_version}"));
-            assert_eq!(answer.unwrap().software, expected);
+            let outcome = respond(&header(4), request(4, name, software_version), FEATURES, 3);
+            let expected = is_valid.then(|| format!("{name} {software_version}"));
+            assert_eq!(outcome.unwrap().software, expected);
         }
         assert_eq!(respond(&header(2), request(2, "", ""), FEATURES, 3).unwrap().software, None);
     }
@@ -391,8 +403,9 @@ mod tests {
         }
     }
 
-    /// Versions that the codec decodes and its first flexible one. Of three APIs it does not know
-    /// the last version, which `codec_version` and `topic_ids` make up for.
+    /// Returns the kafka-protocol crate's minimum, maximum and first flexible version of a request.
+    /// The crate lacks the latest version of three APIs; `codec_version` and `offset_requests_v10`
+    /// handle those versions.
     fn codec_range<R: Message + HeaderVersion>() -> (i16, i16, i16) {
         let versions = R::VERSIONS.min..=R::VERSIONS.max;
         let flexible = versions.clone().find(|version| R::header_version(*version) == 2);
@@ -492,7 +505,7 @@ mod tests {
                 codec_range::<codec::DeleteShareGroupOffsetsRequest>(),
             ),
         ];
-        // The codec does not know StreamsGroupDescribe.
+        // The kafka-protocol crate doesn't support StreamsGroupDescribe.
         assert_eq!(codec.len() + 1, TABLE.len());
         for (key, (min, max, flexible_from)) in codec {
             let api = key.api();

@@ -1,4 +1,4 @@
-//! Writes record batches, for whoever produces: internal topics, the load tool and tests.
+//! Builds record batches for internal topics, the load generator and tests.
 
 use bytes::Bytes;
 use tidelog_types::{
@@ -18,7 +18,7 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// An empty batch whose timestamps count from `base_timestamp_ms`.
+    /// Creates an empty batch whose timestamp deltas are relative to `base_timestamp_ms`.
     #[must_use]
     pub fn new(base_timestamp_ms: i64) -> BatchBuilder {
         let header = BatchHeader {
@@ -46,7 +46,7 @@ impl BatchBuilder {
         self
     }
 
-    /// Signs the batch as an idempotent producer's.
+    /// Sets the producer id, epoch and base sequence of an idempotent producer.
     #[must_use]
     pub fn producer(
         mut self,
@@ -80,7 +80,7 @@ impl BatchBuilder {
     ) {
         let header = &mut self.header;
         let mut record = Vec::with_capacity(32 + value.map_or(0, <[u8]>::len));
-        record.push(0); // attributes: none exist
+        record.push(0); // record attributes: unused
         record.put_varlong(timestamp_ms - header.base_timestamp);
         record.put_varlong(i64::from(header.records_count));
         put_bytes(&mut record, key);
@@ -104,28 +104,28 @@ impl BatchBuilder {
         self
     }
 
-    /// Bytes of the batch as it is now, before compression.
+    /// Returns the batch's current size in bytes, before compression.
     #[must_use]
     pub fn bytes(&self) -> usize {
         BATCH_HEADER_LEN + self.records.len()
     }
 
-    /// An upper bound of the bytes that a record of this key and value adds.
+    /// Returns an upper bound on the encoded size of a record with this key and value.
     #[must_use]
     pub fn record_bytes_max(key: Option<&[u8]>, value: Option<&[u8]>) -> usize {
-        // Length, attributes, time, offset, two lengths and the number of headers.
+        // Length, attributes, timestamp delta, offset delta, key and value lengths, header count.
         const FRAME_BYTES_MAX: usize = 5 + 1 + 10 + 5 + 5 + 5 + 1;
         FRAME_BYTES_MAX + key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len)
     }
 
-    /// The batch as a producer sends it.
+    /// Encodes the batch as a producer would send it.
     #[must_use]
     pub fn build(self) -> Bytes {
         let Entry { header, records } = self.entry();
         Bytes::from([&header[..], &records].concat())
     }
 
-    /// The batch as it goes to a log.
+    /// Encodes the batch as an entry that can be appended to a log.
     #[must_use]
     pub fn entry(mut self) -> Entry {
         assert!(self.header.records_count > 0, "a batch has a record");

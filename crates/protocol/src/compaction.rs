@@ -1,8 +1,9 @@
-//! Opens batches for compaction and writes them anew with fewer records, as Kafka's cleaner does.
+//! Decompresses batches for log compaction and rewrites them with fewer records, like Kafka's log
+//! cleaner.
 //!
-//! A batch keeps its offsets, its producer's fields and its codec, whatever records it loses. The
-//! time until which its tombstones are to be kept stands where its base timestamp stood, and a bit
-//! of its attributes says so (KIP-534): records' timestamps count from there then.
+//! A rewritten batch keeps its offsets, producer fields and compression codec. The delete horizon
+//! (the time until which tombstones are retained) replaces the base timestamp, and an attribute bit
+//! marks this (KIP-534). The records' timestamp deltas are then relative to the delete horizon.
 
 use std::ops::Range;
 
@@ -20,78 +21,79 @@ use crate::{
     wire::{Reader, Writer},
 };
 
-/// The bits of a batch's attributes that name its codec.
+/// The bits of a batch's attributes that hold the compression codec.
 const CODEC_BITS: i16 = 0b111;
 
-/// One record of an opened batch, by where it lies.
+/// One record's metadata and its byte ranges within a decompressed batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecordPlace {
-    /// Its offset less the batch's base offset.
+pub struct RecordSpan {
+    /// The record's offset relative to the batch's base offset.
     pub offset_delta: i32,
-    /// In milliseconds since 1970.
+    /// The record's timestamp, in milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
-    /// All of its bytes, its length in front included.
+    /// The byte range of the whole record, including its length prefix.
     pub bytes: Range<usize>,
-    /// Its key, if it has one.
+    /// The byte range of the key, or `None` for a null key.
     pub key: Option<Range<usize>>,
-    /// Whether its value is not null; a record without is a tombstone.
+    /// Whether the value is non-null. A record with a null value is a tombstone.
     pub has_value: bool,
 }
 
-/// Opens a batch: calls `visit` for each record in order, and returns the bytes that the places
-/// are of.
+/// Decompresses a batch and calls `visit` for each record in order. Returns the decompressed bytes
+/// that the spans refer to.
 ///
 /// # Errors
-/// When the records take more than `bytes_max` once open, or are not what the header says.
-pub fn open(
+/// If the decompressed records exceed `bytes_max` or don't match the batch header.
+pub fn scan_records(
     entry: &Entry,
     bytes_max: usize,
-    mut visit: impl FnMut(RecordPlace),
+    mut visit: impl FnMut(RecordSpan),
 ) -> Result<Bytes, RecordsError> {
-    let header = entry.facts();
+    let header = entry.batch_header();
     let codec = header.compression().ok_or(RecordsError::UnknownCompression)?;
-    let opened = decompress(codec, &entry.records, bytes_max)?;
-    let mut reader = Reader::new(&opened);
-    let mut least = 0;
+    let decompressed = decompress(codec, &entry.records, bytes_max)?;
+    let mut reader = Reader::new(&decompressed);
+    let mut min_delta = 0;
     for _ in 0..header.records_count {
-        let place = read_place(&header, &mut reader)?;
-        // Sorted, and within the batch: what is kept of it must be too.
-        if !(least..=header.last_offset_delta).contains(&place.offset_delta) {
+        let span = read_span(&header, &mut reader)?;
+        // Offsets must ascend and lie within the batch, or the rewritten batch would be invalid.
+        if !(min_delta..=header.last_offset_delta).contains(&span.offset_delta) {
             return Err(reader.malformed("an offset is not in its place").into());
         }
-        least = place.offset_delta.saturating_add(1);
-        visit(place);
+        min_delta = span.offset_delta.saturating_add(1);
+        visit(span);
     }
     match reader.remaining() {
-        0 => Ok(opened),
+        0 => Ok(decompressed),
         _ => Err(reader.malformed("bytes follow the last record").into()),
     }
 }
 
-/// The batch with only these records of what [`open`] returned. With `delete_horizon_ms`, the time
-/// until which its tombstones are kept is set; one that is set already stays.
+/// Rewrites a batch with only the `kept` records, taken from the bytes that [`scan_records`]
+/// returned. Sets the delete horizon if `delete_horizon_ms` is given; otherwise an existing horizon
+/// is preserved.
 #[must_use]
 pub fn rewrite(
     entry: &Entry,
-    opened: &[u8],
-    kept: impl IntoIterator<Item = RecordPlace>,
+    decompressed: &[u8],
+    kept: impl IntoIterator<Item = RecordSpan>,
     delete_horizon_ms: Option<i64>,
 ) -> Entry {
-    let before = entry.facts();
+    let before = entry.batch_header();
     let mut header = before;
     if let Some(horizon_ms) = delete_horizon_ms {
         assert!(before.delete_horizon_ms().is_none(), "a delete horizon is set once");
         header.set_delete_horizon(horizon_ms);
     }
-    let mut records = Vec::with_capacity(opened.len());
+    let mut records = Vec::with_capacity(decompressed.len());
     let mut max_timestamp = i64::MIN;
     header.records_count = 0;
-    for place in kept {
+    for span in kept {
         match header.base_timestamp == before.base_timestamp {
-            true => records.raw(&opened[place.bytes.clone()]),
-            false => put_shifted(&mut records, opened, &place, header.base_timestamp),
+            true => records.raw(&decompressed[span.bytes.clone()]),
+            false => put_rebased(&mut records, decompressed, &span, header.base_timestamp),
         }
-        max_timestamp = max_timestamp.max(place.timestamp_ms);
+        max_timestamp = max_timestamp.max(span.timestamp_ms);
         header.records_count += 1;
     }
     if header.records_count == 0 {
@@ -104,7 +106,7 @@ pub fn rewrite(
     finish(header, Bytes::from(compress(codec, &records)))
 }
 
-/// The batch without any record: what is left says which offsets and sequences it had.
+/// Returns the batch without records. The header still shows the batch's offset and sequence range.
 #[must_use]
 pub fn emptied(before: &BatchHeader) -> Entry {
     let mut header = BatchHeader {
@@ -126,8 +128,8 @@ fn finish(mut header: BatchHeader, records: Bytes) -> Entry {
     Entry { header: bytes, records }
 }
 
-/// Attributes, timestamp delta, offset delta, key, value, headers.
-fn read_place(header: &BatchHeader, reader: &mut Reader<'_>) -> Result<RecordPlace, Malformed> {
+/// Parses one record: attributes, timestamp delta, offset delta, key, value and headers.
+fn read_span(header: &BatchHeader, reader: &mut Reader<'_>) -> Result<RecordSpan, Malformed> {
     let start = reader.position();
     let length = reader.varint()?;
     let length = usize::try_from(length).map_err(|_| reader.malformed("a length is negative"))?;
@@ -145,12 +147,12 @@ fn read_place(header: &BatchHeader, reader: &mut Reader<'_>) -> Result<RecordPla
         true => header.max_timestamp,
         false => header.base_timestamp.saturating_add(timestamp_delta),
     };
-    Ok(RecordPlace { offset_delta, timestamp_ms, bytes: start..end, key, has_value })
+    Ok(RecordSpan { offset_delta, timestamp_ms, bytes: start..end, key, has_value })
 }
 
-/// The same record, its timestamp counted from elsewhere.
-fn put_shifted(out: &mut Vec<u8>, opened: &[u8], place: &RecordPlace, base_timestamp: i64) {
-    let mut reader = Reader::new(&opened[place.bytes.clone()]);
+/// Appends a copy of a record with its timestamp delta rebased to `base_timestamp`.
+fn put_rebased(out: &mut Vec<u8>, decompressed: &[u8], span: &RecordSpan, base_timestamp: i64) {
+    let mut reader = Reader::new(&decompressed[span.bytes.clone()]);
     let intact = "it was read before";
     reader.varint().expect(intact);
     let attributes = reader.int8().expect(intact);
@@ -159,7 +161,7 @@ fn put_shifted(out: &mut Vec<u8>, opened: &[u8], place: &RecordPlace, base_times
     let rest = reader.take(rest).expect(intact);
     let mut moved = Vec::with_capacity(rest.len() + 11);
     moved.push(attributes as u8);
-    moved.put_varlong(place.timestamp_ms.wrapping_sub(base_timestamp));
+    moved.put_varlong(span.timestamp_ms.wrapping_sub(base_timestamp));
     moved.raw(rest);
     out.put_varlong(moved.len() as i64);
     out.raw(&moved);
@@ -187,29 +189,34 @@ mod tests {
             .build();
         let header = *batch.first_chunk().unwrap();
         let mut entry = Entry { header, records: batch.slice(BATCH_HEADER_LEN..) };
-        entry.place(Offset(100), LeaderEpoch(7));
+        entry.assign_offset_and_epoch(Offset(100), LeaderEpoch(7));
         entry
     }
 
-    fn places(entry: &Entry) -> (Bytes, Vec<RecordPlace>) {
+    fn spans(entry: &Entry) -> (Bytes, Vec<RecordSpan>) {
         let mut places = Vec::new();
-        let opened = open(entry, BYTES_MAX, |place| places.push(place)).unwrap();
-        (opened, places)
+        let decompressed = scan_records(entry, BYTES_MAX, |span| places.push(span)).unwrap();
+        (decompressed, places)
     }
 
-    fn with(entry: &Entry, keep: &[usize], horizon: Option<i64>) -> Entry {
-        let (opened, places) = places(entry);
-        rewrite(entry, &opened, keep.iter().map(|at| places[*at].clone()), horizon)
+    fn rewrite_keeping(entry: &Entry, keep: &[usize], horizon: Option<i64>) -> Entry {
+        let (decompressed, record_spans) = spans(entry);
+        rewrite(
+            entry,
+            &decompressed,
+            keep.iter().map(|index| record_spans[*index].clone()),
+            horizon,
+        )
     }
 
-    /// Offset, timestamp and key of each record, as any reader of the format finds them.
+    /// Returns each record's offset, timestamp and key, as a consumer would decode them.
     fn read(entry: &Entry) -> Vec<(i64, i64, Option<Vec<u8>>)> {
-        let facts = Records::open(entry, BYTES_MAX).unwrap();
-        let facts: Vec<_> = facts.map(|record| record.unwrap()).collect();
-        let (opened, places) = places(entry);
-        let key = |place: &RecordPlace| place.key.clone().map(|key| opened[key].to_vec());
-        let records = facts.iter().zip(&places);
-        records.map(|(facts, p)| (facts.offset.0, facts.timestamp_ms, key(p))).collect()
+        let infos = Records::open(entry, BYTES_MAX).unwrap();
+        let infos: Vec<_> = infos.map(|record| record.unwrap()).collect();
+        let (decompressed, record_spans) = spans(entry);
+        let key = |span: &RecordSpan| span.key.clone().map(|key| decompressed[key].to_vec());
+        let records = infos.iter().zip(&record_spans);
+        records.map(|(infos, p)| (infos.offset.0, infos.timestamp_ms, key(p))).collect()
     }
 
     const CODECS: [Compression; 5] = [
@@ -221,27 +228,27 @@ mod tests {
     ];
 
     #[test]
-    fn what_is_kept_reads_as_before_in_every_codec() {
+    fn retained_records_are_unchanged_in_every_codec() {
         for codec in CODECS {
             let whole = entry(codec);
             let all = read(&whole);
             for keep in [&[0, 1, 2, 3][..], &[1], &[0, 3], &[3]] {
                 for horizon in [None, Some(HORIZON_MS), Some(0)] {
-                    let left = with(&whole, keep, horizon);
-                    let expected: Vec<_> = keep.iter().map(|at| all[*at].clone()).collect();
+                    let left = rewrite_keeping(&whole, keep, horizon);
+                    let expected: Vec<_> = keep.iter().map(|index| all[*index].clone()).collect();
                     assert_eq!(read(&left), expected, "{codec:?} {keep:?} {horizon:?}");
-                    let facts = left.facts();
+                    let header = left.batch_header();
                     let max_timestamp = expected.iter().map(|record| record.1).max().unwrap();
-                    assert_eq!(facts.max_timestamp, max_timestamp);
-                    assert_eq!(facts.delete_horizon_ms(), horizon);
-                    assert_eq!(facts.crc, crc(&left.header, &left.records));
-                    assert_eq!(facts.compression(), Some(codec));
-                    assert_eq!(facts.batch_bytes() as usize, left.len());
-                    let before = whole.facts();
+                    assert_eq!(header.max_timestamp, max_timestamp);
+                    assert_eq!(header.delete_horizon_ms(), horizon);
+                    assert_eq!(header.crc, crc(&left.header, &left.records));
+                    assert_eq!(header.compression(), Some(codec));
+                    assert_eq!(header.batch_bytes() as usize, left.len());
+                    let before = whole.batch_header();
                     let same = |h: &BatchHeader| {
                         (h.base_offset, h.last_offset_delta, h.leader_epoch, h.last_sequence())
                     };
-                    assert_eq!(same(&facts), same(&before));
+                    assert_eq!(same(&header), same(&before));
                 }
             }
         }
@@ -249,68 +256,68 @@ mod tests {
 
     #[test]
     fn a_horizon_that_is_set_stays_through_later_rewrites() {
-        let once = with(&entry(Compression::Lz4), &[0, 1, 3], Some(HORIZON_MS));
-        let twice = with(&once, &[1, 2], None);
-        assert_eq!(twice.facts().delete_horizon_ms(), Some(HORIZON_MS));
+        let once = rewrite_keeping(&entry(Compression::Lz4), &[0, 1, 3], Some(HORIZON_MS));
+        let twice = rewrite_keeping(&once, &[1, 2], None);
+        assert_eq!(twice.batch_header().delete_horizon_ms(), Some(HORIZON_MS));
         assert_eq!(read(&twice), read(&once)[1..]);
     }
 
     #[test]
-    fn an_emptied_batch_keeps_its_place_and_its_producer() {
+    fn an_emptied_batch_keeps_its_offsets_and_its_producer() {
         for codec in CODECS {
             let whole = entry(codec);
-            let left = with(&whole, &[], Some(HORIZON_MS));
-            let (before, facts) = (whole.facts(), left.facts());
-            assert_eq!((left.len(), facts.records_count), (BATCH_HEADER_LEN, 0));
-            assert_eq!((facts.next_offset(), facts.last_sequence()), (Offset(104), 43));
-            assert_eq!(facts.producer_id, before.producer_id);
-            assert_eq!(facts.max_timestamp, before.max_timestamp);
+            let left = rewrite_keeping(&whole, &[], Some(HORIZON_MS));
+            let (before, header) = (whole.batch_header(), left.batch_header());
+            assert_eq!((left.len(), header.records_count), (BATCH_HEADER_LEN, 0));
+            assert_eq!((header.next_offset(), header.last_sequence()), (Offset(104), 43));
+            assert_eq!(header.producer_id, before.producer_id);
+            assert_eq!(header.max_timestamp, before.max_timestamp);
             assert_eq!(
-                (facts.compression(), facts.delete_horizon_ms()),
+                (header.compression(), header.delete_horizon_ms()),
                 (Some(Compression::None), None)
             );
-            assert_eq!(facts.crc, crc(&left.header, &left.records));
+            assert_eq!(header.crc, crc(&left.header, &left.records));
             assert_eq!(read(&left), []);
         }
     }
 
     #[test]
-    fn on_a_log_append_time_topic_the_brokers_stamp_stays() {
+    fn a_rewrite_keeps_the_log_append_time() {
         let mut stamped = entry(Compression::None);
-        let mut facts = stamped.facts();
-        facts.attributes |= 0b1000;
-        facts.max_timestamp = 1_700_000_009_000;
-        stamped = finish(facts, stamped.records);
-        let left = with(&stamped, &[1], Some(HORIZON_MS));
+        let mut header = stamped.batch_header();
+        header.attributes |= 0b1000;
+        header.max_timestamp = 1_700_000_009_000;
+        stamped = finish(header, stamped.records);
+        let left = rewrite_keeping(&stamped, &[1], Some(HORIZON_MS));
         assert_eq!(read(&left), [(101, 1_700_000_009_000, Some(Vec::new()))]);
     }
 
     #[test]
-    fn records_out_of_their_place_are_refused() {
+    fn records_with_invalid_offset_deltas_are_rejected() {
         let good = entry(Compression::None);
         let mut records = good.records.to_vec();
         let second = 1 + records[0] as usize / 2;
         assert_eq!(records[second + 3], 2, "the second record's offset delta, 1");
         for wrong in [0, 8, 1] {
             records[second + 3] = wrong;
-            let entry = finish(good.facts(), Bytes::from(records.clone()));
-            assert!(open(&entry, BYTES_MAX, |_| ()).is_err(), "{wrong}");
+            let entry = finish(good.batch_header(), Bytes::from(records.clone()));
+            assert!(scan_records(&entry, BYTES_MAX, |_| ()).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn a_batch_that_opens_too_large_is_refused() {
-        let opened = places(&entry(Compression::Zstd)).0.len();
-        assert!(open(&entry(Compression::Zstd), opened, |_| ()).is_ok());
-        assert!(open(&entry(Compression::Zstd), opened - 1, |_| ()).is_err());
+    fn a_batch_over_the_decompression_limit_is_rejected() {
+        let decompressed = spans(&entry(Compression::Zstd)).0.len();
+        assert!(scan_records(&entry(Compression::Zstd), decompressed, |_| ()).is_ok());
+        assert!(scan_records(&entry(Compression::Zstd), decompressed - 1, |_| ()).is_err());
     }
 
     proptest! {
         #[test]
         fn no_records_panic(noise: Vec<u8>, count: i32) {
-            let mut facts = entry(Compression::None).facts();
-            facts.records_count = count;
-            let _ = open(&finish(facts, noise.into()), BYTES_MAX, |_| ());
+            let mut header = entry(Compression::None).batch_header();
+            header.records_count = count;
+            let _ = scan_records(&finish(header, noise.into()), BYTES_MAX, |_| ());
         }
     }
 }

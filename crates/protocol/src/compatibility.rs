@@ -1,8 +1,8 @@
-//! The generated part of `docs/compatibility.md`, and the names of what is not served.
+//! Generates the API tables of `docs/compatibility.md`, and lists the unsupported APIs.
 
 use crate::api_versions::{Api, TABLE};
 
-/// APIs that a broker of Kafka 4.2 serves to clients and this one does not: key, name, versions.
+/// Client APIs that Kafka 4.2 serves and Tidelog doesn't: key, name and versions.
 const NOT_SERVED: &[(i16, &str, &str)] = &[
     (27, "WriteTxnMarkers", "1–2"),
     (68, "ConsumerGroupHeartbeat", "0–1"),
@@ -15,13 +15,13 @@ const NOT_SERVED: &[(i16, &str, &str)] = &[
     (91, "AlterShareGroupOffsets", "0"),
 ];
 
-/// Kafka's name of an API that Kafka serves and this broker does not.
+/// Returns the name of an API that Kafka serves and this broker doesn't.
 #[must_use]
 pub fn not_served_name(api_key: i16) -> Option<&'static str> {
     NOT_SERVED.iter().find(|(key, ..)| *key == api_key).map(|(_, name, _)| *name)
 }
 
-/// The tables of served and unserved APIs as Markdown.
+/// Renders the tables of served and unserved APIs as Markdown.
 #[must_use]
 pub fn tables() -> String {
     let served: String = TABLE.iter().map(served_row).collect();
@@ -72,7 +72,8 @@ mod tests {
     #[test]
     fn names_are_kafkas() {
         for (key, name, _) in NOT_SERVED {
-            // The codec is a release behind and does not know the streams groups.
+            // The kafka-protocol crate is one Kafka release behind and lacks the streams group
+            // APIs.
             if let Ok(codec) = CodecKey::try_from(*key) {
                 assert_eq!(format!("{codec:?}"), *name);
             }

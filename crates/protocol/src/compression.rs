@@ -1,4 +1,4 @@
-//! Opens compressed records, up to a limit (36 KB of zstd can become 1 GB), and compresses them.
+//! Compresses records, and decompresses them up to a size limit (36 KB of zstd can expand to 1 GB).
 
 use std::io::{Read, Write as _};
 
@@ -6,61 +6,62 @@ use bytes::Bytes;
 use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 use tidelog_types::Compression;
 
-/// How snappy-java begins its own framing: a magic and two version numbers.
+/// The magic bytes of snappy-java's (xerial) framing. Two version numbers follow them.
 const XERIAL_MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 const XERIAL_HEADER_LEN: usize = 16;
 /// The largest window, as a power of two, that zstd's own tools use by default.
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
-/// Memory for the output grows from here.
+/// The initial size of the decompression output buffer.
 const FIRST_OUTPUT_BYTES: usize = 4096;
 
-/// What gzip begins with, and its only method.
+/// The gzip magic bytes, followed by the only compression method, deflate.
 const GZIP_START: [u8; 3] = [0x1f, 0x8b, 8];
-/// The bit of an lz4 frame that says that a block can be opened without those before it.
+/// The LZ4 frame flag that says each block can be decompressed independently.
 const LZ4_INDEPENDENT_BIT: u8 = 0b10_0000;
 
-/// Why Kafka's clients could not even begin to open records.
+/// The reason why Kafka clients would reject the first bytes of compressed records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    /// Another codec, none, or a form of it that they do not know.
+    /// The data is in another codec, uncompressed, or in a variant that Kafka clients don't
+    /// support.
     #[error("the records do not begin as Kafka's clients expect of {codec:?}")]
     Unknown {
-        /// The codec that the batch names.
+        /// The codec in the batch header.
         codec: Compression,
     },
-    /// Lawful lz4, but not for them.
+    /// The LZ4 frame is valid but has dependent blocks, which Kafka clients don't support.
     #[error("the blocks of the lz4 frame depend on each other, which Kafka's clients do not read")]
     DependentBlocks,
 }
 
-/// Why records could not be opened.
+/// An error from decompressing records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecompressError {
-    /// They would grow over the limit.
+    /// The decompressed records would exceed the size limit.
     #[error("the records take more than {bytes_max} bytes")]
     TooLarge {
-        /// The limit.
+        /// The limit in bytes.
         bytes_max: usize,
     },
-    /// They are not what their codec writes.
+    /// The data is not valid for its compression codec.
     #[error("the records are not valid {codec:?}")]
     Malformed {
-        /// The codec.
+        /// The codec in the batch header.
         codec: Compression,
     },
 }
 
-/// Looks at the first bytes of what follows a batch's header, as Kafka does.
+/// Validates the first bytes of a batch's compressed records, as Kafka does.
 ///
 /// # Errors
-/// When Kafka's clients, and its broker, would refuse the records for these bytes.
+/// If Kafka's clients and broker would reject records that start with these bytes.
 pub fn check_start(codec: Compression, input: &[u8]) -> Result<(), StartError> {
     let is_known = match (codec, input) {
-        // Plain snappy begins with a length, which may be any.
+        // Raw snappy has no magic bytes: it starts with an arbitrary length.
         (Compression::None | Compression::Snappy, _) => true,
         (Compression::Gzip, _) => input.starts_with(&GZIP_START),
         (Compression::Zstd, [0x28, 0xb5, 0x2f, 0xfd, ..]) => true,
-        (Compression::Zstd, [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]) => true, // a frame to be skipped
+        (Compression::Zstd, [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]) => true, // a skippable frame
         (Compression::Lz4, [0x04, 0x22, 0x4d, 0x18, flags, blocks, _, ..]) => {
             if flags & LZ4_INDEPENDENT_BIT == 0 {
                 return Err(StartError::DependentBlocks);
@@ -107,15 +108,15 @@ pub fn decompress(
 /// Compresses records as producers do, snappy without snappy-java's framing.
 #[must_use]
 pub fn compress(codec: Compression, records: &[u8]) -> Vec<u8> {
-    compress_at(codec, None, records)
+    compress_with_level(codec, None, records)
 }
 
-/// Compresses records with a codec that tries as hard as `level` says, where it has levels.
+/// Compresses records at the given compression level, if the codec has levels.
 ///
 /// # Panics
-/// For a level of gzip outside 0 to 9.
+/// If a gzip level is outside 0 to 9.
 #[must_use]
-pub fn compress_at(codec: Compression, level: Option<i32>, records: &[u8]) -> Vec<u8> {
+pub fn compress_with_level(codec: Compression, level: Option<i32>, records: &[u8]) -> Vec<u8> {
     let into_memory = "compressing into memory cannot fail";
     match codec {
         Compression::None => records.to_vec(),
@@ -128,7 +129,8 @@ pub fn compress_at(codec: Compression, level: Option<i32>, records: &[u8]) -> Ve
         }
         Compression::Snappy => snap::raw::Encoder::new().compress_vec(records).expect(into_memory),
         Compression::Lz4 => {
-            // As Kafka's clients do: a consumer's buffer is as large as a block.
+            // Use 64 KiB blocks like Kafka's clients: a consumer allocates a buffer of the block
+            // size.
             let blocks = FrameInfo::new().block_size(BlockSize::Max64KB);
             let mut encoder = FrameEncoder::with_frame_info(blocks, Vec::new());
             encoder.write_all(records).expect(into_memory);
@@ -136,8 +138,8 @@ pub fn compress_at(codec: Compression, level: Option<i32>, records: &[u8]) -> Ve
         }
         Compression::Zstd => {
             let level = level.unwrap_or(zstd::DEFAULT_COMPRESSION_LEVEL);
-            // In one call: it makes its tables, and the window that consumers have to have room
-            // for, for what there is, not for the most that the level allows.
+            // One-shot compression sizes zstd's tables and window for the actual input, not for the
+            // level's maximum. Consumers must allocate that window.
             zstd::bulk::compress(records, level).expect(into_memory)
         }
     }
@@ -151,12 +153,12 @@ fn read_all(
     let mut output = Vec::new();
     loop {
         let filled = output.len();
-        let room = filled.max(FIRST_OUTPUT_BYTES).min(bytes_max - filled);
-        if room == 0 {
+        let chunk_len = filled.max(FIRST_OUTPUT_BYTES).min(bytes_max - filled);
+        if chunk_len == 0 {
             break;
         }
-        output.reserve_exact(room);
-        output.resize(filled + room, 0);
+        output.reserve_exact(chunk_len);
+        output.resize(filled + chunk_len, 0);
         let count = decoder.read(&mut output[filled..]).map_err(|_| malformed)?;
         output.truncate(filled + count);
         if count == 0 {
@@ -170,7 +172,7 @@ fn read_all(
     }
 }
 
-/// Plain snappy, or blocks of it behind the header that snappy-java writes.
+/// Decompresses raw snappy, or snappy blocks in snappy-java's (xerial) framing.
 fn snappy(input: &[u8], bytes_max: usize) -> Result<Bytes, DecompressError> {
     let mut output = Vec::new();
     if !input.starts_with(&XERIAL_MAGIC) {
@@ -231,20 +233,20 @@ mod tests {
         framed.into()
     }
 
-    /// The highest levels would else want a window of 128 MiB for any batch, and consumers with
-    /// them.
+    /// Without the content size in the frame, the highest levels would need a 128 MiB window for
+    /// every batch, in the broker and in consumers.
     #[test]
     fn zstd_takes_the_memory_that_the_records_need_at_any_level() {
         for level in [1, 3, 19, 22] {
-            let packed = compress_at(Compression::Zstd, Some(level), b"records");
+            let packed = compress_with_level(Compression::Zstd, Some(level), b"records");
             let size = zstd::zstd_safe::get_frame_content_size(&packed).expect("a frame");
             assert_eq!(size, Some(7), "level {level}: who knows the size knows the window");
         }
     }
 
-    /// What Apache Kafka 4.3.1 answered to batches that begin so.
+    /// The expected results are how Apache Kafka 4.3.1 responded to batches with these first bytes.
     #[test]
-    fn records_are_refused_that_kafka_cannot_begin_to_open() {
+    fn records_with_a_codec_header_that_kafka_rejects_are_rejected() {
         let (lz4, zstd) = ([0x04, 0x22, 0x4d, 0x18], [0x28, 0xb5, 0x2f, 0xfd]);
         let frame = |flags, blocks| [&lz4[..], &[flags, blocks, 0x82, 0, 0, 0, 0]].concat();
         let unknown = |codec| Err(StartError::Unknown { codec });
@@ -287,38 +289,38 @@ mod tests {
     fn six_bytes_of_snappy_do_not_become_4_gb() {
         let bomb = Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 0x0f, 0]);
         let bytes_max = 1 << 20;
-        let refused = decompress(Compression::Snappy, &bomb, bytes_max);
-        assert_eq!(refused, Err(DecompressError::TooLarge { bytes_max }));
+        let rejected = decompress(Compression::Snappy, &bomb, bytes_max);
+        assert_eq!(rejected, Err(DecompressError::TooLarge { bytes_max }));
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn what_is_compressed_comes_back_up_to_the_limit(
+        fn compressed_records_round_trip_up_to_the_limit(
             unit: Vec<u8>,
             repeats in 1_usize..400,
         ) {
             let records = unit.repeat(repeats);
             for codec in CODECS {
                 let packed = Bytes::from(compress(codec, &records));
-                let opened = decompress(codec, &packed, records.len());
-                prop_assert_eq!(opened.as_deref(), Ok(&records[..]));
+                let decompressed = decompress(codec, &packed, records.len());
+                prop_assert_eq!(decompressed.as_deref(), Ok(&records[..]));
                 if let Some(bytes_max) = records.len().checked_sub(1) {
-                    let refused = decompress(codec, &packed, bytes_max);
-                    prop_assert_eq!(refused, Err(DecompressError::TooLarge { bytes_max }));
+                    let rejected = decompress(codec, &packed, bytes_max);
+                    prop_assert_eq!(rejected, Err(DecompressError::TooLarge { bytes_max }));
                 }
             }
         }
 
         #[test]
-        fn no_bytes_panic(noise: Vec<u8>, cut: usize, place: usize) {
+        fn no_bytes_panic(noise: Vec<u8>, cut: usize, position: usize) {
             for codec in CODECS {
                 let _ = decompress(codec, &Bytes::from(noise.clone()), 1 << 16);
                 let mut packed = compress(codec, &noise.repeat(3));
                 if !packed.is_empty() {
-                    let place = place % packed.len();
-                    packed[place] ^= 0x55;
+                    let position = position % packed.len();
+                    packed[position] ^= 0x55;
                     packed.truncate(packed.len() - cut % packed.len());
                 }
                 let _ = decompress(codec, &packed.into(), 1 << 16);

@@ -1,47 +1,47 @@
-//! Why a request is not served.
+//! Errors from decoding a request.
 
-/// A request that gets no answer.
+/// An error for which the broker sends no response.
 ///
-/// Whatever the variant, a broker does what Kafka does: it closes the connection. The variants are
-/// there for whoever reads the log.
+/// For every variant the broker closes the connection, as Kafka does. The variants only differ in
+/// the log message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// The table has no such API, or not in this version.
+    /// The API, or this version of it, is not supported.
     #[error("API {api_key} version {api_version} is not served")]
     NotServed {
-        /// As the client wrote it.
+        /// The API key in the request.
         api_key: i16,
-        /// As the client wrote it.
+        /// The API version in the request.
         api_version: i16,
     },
-    /// More bytes than this API ever needs.
+    /// The request exceeds this API's size limit.
     #[error("{bytes} bytes for {api}, at most {bytes_max} are read")]
     TooLarge {
         /// Kafka's name of the API.
         api: &'static str,
-        /// Bytes of the body.
+        /// The size of the request body.
         bytes: usize,
-        /// The limit.
+        /// The limit in bytes.
         bytes_max: usize,
     },
-    /// Decoded, the request would take more memory than its size gives it a right to.
+    /// The decoded request would use more memory than is allowed for its size on the wire.
     #[error("{bytes} bytes of {api} would take {memory_bytes} bytes of memory")]
     TooCostly {
         /// Kafka's name of the API.
         api: &'static str,
-        /// Bytes of the body.
+        /// The size of the request body.
         bytes: usize,
-        /// What decoding would allocate, as far as it was counted.
+        /// The bytes that decoding would allocate, as counted so far.
         memory_bytes: usize,
     },
-    /// The request names more things than one request may: each would cost an answer.
+    /// The request lists too many items. Each item would need an entry in the response.
     #[error("{api} for {items} things at once, at most {items_max} are answered")]
     TooMany {
         /// Kafka's name of the API.
         api: &'static str,
-        /// Topics, partitions or whatever the API is about.
+        /// The number of topics, partitions or other items in the request.
         items: usize,
-        /// The limit.
+        /// The maximum number of items.
         items_max: usize,
     },
     /// The bytes do not follow the schema.
@@ -53,8 +53,8 @@ pub enum RequestError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{reason} at byte {position}")]
 pub struct Malformed {
-    /// What is wrong.
+    /// A description of the problem.
     pub reason: &'static str,
-    /// Where, in bytes from the start of what was read.
+    /// The byte position of the problem, from the start of the parsed input.
     pub position: usize,
 }

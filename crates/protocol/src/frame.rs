@@ -1,74 +1,76 @@
-//! Cuts a byte stream into request frames, within limits.
+//! Splits a byte stream into request frames and enforces size limits.
 
 use bytes::{BufMut, Bytes, buf::Limit};
 
-use crate::{api_versions::ApiKey, stranger::Stranger};
+use crate::{api_versions::ApiKey, foreign_protocol::ForeignProtocol};
 
-/// Bytes of a frame's length, and of that with the API key and its version behind it.
+/// The size of a frame's length prefix, alone and together with the API key and version.
 const LENGTH_LEN: usize = 4;
 const START_LEN: usize = 8;
-/// The smallest frame that says what it wants: key, version and correlation id.
+/// The minimum frame size: API key, version and correlation id.
 const FRAME_BYTES_MIN: usize = 8;
-/// Up to here a frame gets all its memory at once; a larger one grows as its bytes arrive, so that
-/// an announcement costs nothing.
+/// Frames up to this size are allocated at once. Larger frames grow as their bytes arrive, so a
+/// large length prefix alone reserves little memory.
 const EAGER_BYTES: usize = 64 * 1024;
-/// The allocator has smaller frames at hand.
+/// The smallest buffer worth reusing. The allocator is fast enough for smaller frames.
 const SPARE_BYTES_MIN: usize = 1024;
-/// Memory that is used again is larger than its frame by at most this share: no bound counts that.
+/// A reused buffer may exceed its frame's size by at most 1/16, because no memory limit counts the
+/// excess.
 const SPARE_DIVISOR: usize = 16;
 
-/// Bytes that no frame starts with. The connection is to be closed.
+/// An invalid start of a frame. The caller must close the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length is negative, or too small for a request.
     #[error("a frame of {length} bytes cannot hold a request")]
     TooSmall {
-        /// As announced.
+        /// The value of the length prefix.
         length: i32,
     },
     /// The length is over the listener's limit.
     #[error("a frame of {length} bytes is announced, at most {bytes_max} are read")]
     TooLarge {
-        /// As announced.
+        /// The value of the length prefix.
         length: i32,
-        /// The limit.
+        /// The listener's limit in bytes.
         bytes_max: usize,
     },
-    /// The length is over what this API ever needs.
+    /// The length exceeds this API's size limit.
     #[error(
         "a frame of {length} bytes is announced for API {api_key}, at most {bytes_max} are read"
     )]
     TooLargeForApi {
-        /// As announced.
+        /// The value of the length prefix.
         length: usize,
-        /// As the client wrote it.
+        /// The API key in the request.
         api_key: i16,
-        /// The limit.
+        /// The API's limit in bytes.
         bytes_max: usize,
     },
-    /// The table has no such API, or not in this version. Nothing is ever read for it.
+    /// The API, or this version of it, is not supported. The frame's body is not read.
     #[error("API {api_key} version {api_version} is not served")]
     NotServed {
-        /// As the client wrote it.
+        /// The API key in the request.
         api_key: i16,
-        /// As the client wrote it.
+        /// The API version in the request.
         api_version: i16,
     },
-    /// The connection begins in another protocol.
+    /// The connection's first bytes belong to another protocol, such as HTTP or TLS.
     #[error("the client speaks {0}")]
-    Foreign(Stranger),
+    Foreign(ForeignProtocol),
 }
 
-/// Sans-io: told what arrived, it says which frames are complete. Between them it holds no memory.
+/// A sans-io decoder that turns received bytes into complete frames. It holds no buffer between
+/// frames.
 #[derive(Debug)]
 pub struct FrameDecoder {
     bytes_max: usize,
-    /// Length, API key and version, as far as they have arrived.
+    /// The received part of the length prefix, API key and version.
     start: [u8; START_LEN],
     start_filled: usize,
-    /// No frame was complete yet.
+    /// Whether this is the connection's first frame.
     is_first: bool,
-    /// The frame so far, once its start has been checked.
+    /// The partial frame, once its length and API have been validated.
     body: Option<Body>,
 }
 
@@ -78,19 +80,19 @@ struct Body {
     length: usize,
 }
 
-/// The memory of a frame that nobody needs any more. Most clients send frames of about one size,
-/// and the allocator is slow to find room for large ones.
+/// The buffer of a finished frame, kept for reuse. Most clients send frames of similar size, and
+/// large allocations are slow.
 #[derive(Debug, Default)]
 pub struct SpareFrame(Vec<u8>);
 
 impl SpareFrame {
-    /// Whether a frame's memory is worth keeping.
+    /// Returns whether a frame's buffer has a size that is worth reusing.
     #[must_use]
-    pub fn is_worth(frame: &Bytes) -> bool {
+    pub fn is_worth_reusing(frame: &Bytes) -> bool {
         (SPARE_BYTES_MIN..=EAGER_BYTES).contains(&frame.len())
     }
 
-    /// Keeps the memory of a frame, unless somebody else still has a part of it.
+    /// Keeps a frame's buffer for reuse, unless a slice of it is still referenced.
     pub fn offer(&mut self, frame: Bytes) {
         if let Ok(mut memory) = frame.try_into_mut() {
             memory.clear();
@@ -100,54 +102,55 @@ impl SpareFrame {
 
     fn take(&mut self, length: usize) -> Option<Vec<u8>> {
         let fits = (length..=length + length / SPARE_DIVISOR).contains(&self.0.capacity());
-        // A larger frame is read straight into its memory, which must end where the frame does.
+        // A larger frame is read directly into its buffer, whose capacity must not exceed the
+        // frame's length.
         (fits && length <= EAGER_BYTES).then(|| std::mem::take(&mut self.0))
     }
 }
 
 impl FrameDecoder {
-    /// Reads frames of at most `bytes_max` (`socket.request.max.bytes`).
+    /// Creates a decoder for frames of at most `bytes_max` (`socket.request.max.bytes`).
     #[must_use]
     pub fn new(bytes_max: usize) -> FrameDecoder {
         let start = [0; START_LEN];
         FrameDecoder { bytes_max, start, start_filled: 0, is_first: true, body: None }
     }
 
-    /// Takes bytes from the front of `input`, as many as belong to the next frame, and returns it
-    /// once it is complete. `None` asks for more input.
+    /// Consumes the next frame's bytes from the front of `input` and returns the frame once it is
+    /// complete. Returns `None` if more input is needed.
     ///
     /// # Errors
-    /// The connection is to be closed; nothing more can be read from it.
+    /// If the frame is invalid. The caller must stop reading and close the connection.
     pub fn decode(&mut self, input: &mut &[u8]) -> Result<Option<Bytes>, FrameError> {
         self.decode_reusing(input, &mut SpareFrame::default())
     }
 
-    /// Decodes as [`FrameDecoder::decode`] does, into the memory of an earlier frame if that fits.
+    /// Like [`FrameDecoder::decode`], but reuses an earlier frame's buffer if its size fits.
     ///
     /// # Errors
-    /// The connection is to be closed; nothing more can be read from it.
+    /// If the frame is invalid. The caller must stop reading and close the connection.
     pub fn decode_reusing(
         &mut self,
         input: &mut &[u8],
         spare: &mut SpareFrame,
     ) -> Result<Option<Bytes>, FrameError> {
         if self.body.is_none()
-            && !self.begin(input, spare).map_err(|error| self.recognise(error))?
+            && !self.begin(input, spare).map_err(|error| self.detect_foreign_protocol(error))?
         {
             return Ok(None);
         }
         while !input.is_empty() {
-            let Some(mut room) = self.body_mut() else { break };
-            let (taken, rest) = input.split_at(room.remaining_mut().min(input.len()));
-            room.put_slice(taken);
+            let Some(mut buffer) = self.body_mut() else { break };
+            let (taken, rest) = input.split_at(buffer.remaining_mut().min(input.len()));
+            buffer.put_slice(taken);
             *input = rest;
         }
         Ok(self.take_frame())
     }
 
-    /// Where to read the rest of a begun frame without another copy: as much as belongs to it and
-    /// is worth allocating now. `None` between frames and for a complete one, which
-    /// [`FrameDecoder::take_frame`] hands out.
+    /// Returns a buffer to read the rest of a partial frame into, which avoids a copy. The buffer
+    /// ends with the frame or with the memory allocated so far. Returns `None` between frames, and
+    /// for a complete frame, which [`FrameDecoder::take_frame`] returns.
     pub fn body_mut(&mut self) -> Option<Limit<&mut Vec<u8>>> {
         let Body { bytes, length } = self.body.as_mut()?;
         if bytes.len() == *length {
@@ -157,12 +160,12 @@ impl FrameDecoder {
             let capacity = bytes.capacity().saturating_mul(2).clamp(EAGER_BYTES, *length);
             bytes.reserve_exact(capacity - bytes.len());
         }
-        let room = bytes.capacity().min(*length) - bytes.len();
-        assert!(room > 0, "a frame that misses bytes has room for some");
-        Some(bytes.limit(room))
+        let free = bytes.capacity().min(*length) - bytes.len();
+        assert!(free > 0, "a frame that misses bytes has room for some");
+        Some(bytes.limit(free))
     }
 
-    /// The frame, if its last byte has been read into [`FrameDecoder::body_mut`].
+    /// Returns the frame if its last byte has been read into [`FrameDecoder::body_mut`].
     pub fn take_frame(&mut self) -> Option<Bytes> {
         let complete = self.body.take_if(|body| body.bytes.len() == body.length)?;
         self.start_filled = 0;
@@ -170,9 +173,9 @@ impl FrameDecoder {
         Some(Bytes::from(complete.bytes))
     }
 
-    /// Bytes that the frame under way still misses, as far as is known.
+    /// Returns how many bytes the current frame still needs, as far as its length is known.
     #[must_use]
-    pub fn wanted(&self) -> usize {
+    pub fn missing_bytes(&self) -> usize {
         match &self.body {
             Some(body) => body.length - body.bytes.len(),
             None => START_LEN - self.start_filled,
@@ -185,20 +188,20 @@ impl FrameDecoder {
         self.start_filled > 0
     }
 
-    /// Memory taken by the frame under way, in bytes.
+    /// Returns the bytes allocated for the current partial frame.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
+    pub fn allocated_bytes(&self) -> usize {
         self.body.as_ref().map_or(0, |body| body.bytes.capacity())
     }
 
-    /// What no frame starts with may be the start of something else.
-    fn recognise(&self, error: FrameError) -> FrameError {
+    /// Turns the error into `Foreign` if the connection's first bytes belong to another protocol.
+    fn detect_foreign_protocol(&self, error: FrameError) -> FrameError {
         let start = &self.start[..self.start_filled];
-        let stranger = self.is_first.then(|| Stranger::at_kafka_port(start)).flatten();
-        stranger.map_or(error, FrameError::Foreign)
+        let protocol = self.is_first.then(|| ForeignProtocol::at_kafka_port(start)).flatten();
+        protocol.map_or(error, FrameError::Foreign)
     }
 
-    /// Reads length, API key and version. True once all are there and lawful.
+    /// Reads the length, API key and version. Returns true once all three are present and valid.
     fn begin(&mut self, input: &mut &[u8], spare: &mut SpareFrame) -> Result<bool, FrameError> {
         let count = (START_LEN - self.start_filled).min(input.len());
         let (taken, rest) = input.split_at(count);
@@ -232,10 +235,11 @@ impl FrameDecoder {
     }
 }
 
-/// Checks what a frame of this length says it is.
+/// Checks that the API and version are served and that the frame is within the API's size limit.
 fn check_api([a, b, c, d]: [u8; 4], length: usize) -> Result<(), FrameError> {
     let (api_key, api_version) = (i16::from_be_bytes([a, b]), i16::from_be_bytes([c, d]));
-    // ApiVersions is answered in any version: that is how clients learn what there is.
+    // ApiVersions is accepted in any version, because clients use it to discover the supported
+    // versions.
     let is_served = |key: &ApiKey| key.serves(api_version) || *key == ApiKey::ApiVersions;
     let Some(key) = ApiKey::from_wire(api_key).filter(is_served) else {
         return Err(FrameError::NotServed { api_key, api_version });
@@ -265,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_gets_the_memory_of_the_last_one_if_that_is_free_and_hardly_larger() {
+    fn a_frame_reuses_the_previous_buffer_if_it_is_unshared_and_of_similar_size() {
         let decode = |length: usize, tag: u8, spare: &mut SpareFrame| {
             let body = [&[0, 0, 0, 9][..], &vec![tag; length - 4]].concat();
             let frame = FrameDecoder::new(BYTES_MAX).decode_reusing(&mut &framed(&body)[..], spare);
@@ -290,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unlawful_start_is_refused() {
+    fn an_invalid_frame_start_is_rejected() {
         let bytes_max = BYTES_MAX;
         let over = BYTES_MAX as i32 + 1;
         let too_large =
@@ -308,7 +312,7 @@ mod tests {
             (announced(9, 7, 0), not_served(7, 0)),
             (announced(9, 1, 3), not_served(1, 3)),
             (announced(9 << 20, 0, 2), not_served(0, 2)),
-            (b"GET / HTTP".to_vec(), FrameError::Foreign(Stranger::Http)),
+            (b"GET / HTTP".to_vec(), FrameError::Foreign(ForeignProtocol::Http)),
         ];
         for (bytes, error) in cases {
             let decoded = FrameDecoder::new(BYTES_MAX).decode(&mut &bytes[..]);
@@ -320,11 +324,12 @@ mod tests {
     fn another_protocol_is_recognised_at_the_start_of_a_connection_whatever_the_limit() {
         let hello = [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
         for bytes_max in [1000, BYTES_MAX, i32::MAX as usize] {
-            for (bytes, stranger) in
-                [(&b"GET /metrics HTTP/1.1\r\n"[..], Stranger::Http), (&hello, Stranger::Tls)]
-            {
+            for (bytes, protocol) in [
+                (&b"GET /metrics HTTP/1.1\r\n"[..], ForeignProtocol::Http),
+                (&hello, ForeignProtocol::Tls),
+            ] {
                 let decoded = FrameDecoder::new(bytes_max).decode(&mut &bytes[..]);
-                assert_eq!(decoded, Err(FrameError::Foreign(stranger)), "{bytes_max}");
+                assert_eq!(decoded, Err(FrameError::Foreign(protocol)), "{bytes_max}");
                 let mut decoder = FrameDecoder::new(bytes_max);
                 let mut request = &framed(&[0, 18, 0, 3, 0, 0, 0, 1])[..];
                 assert!(decoder.decode(&mut request).unwrap().is_some());
@@ -335,41 +340,41 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_of_100_mb_holds_little_memory() {
+    fn a_length_prefix_of_100_mb_allocates_little_memory() {
         let mut decoder = FrameDecoder::new(BYTES_MAX);
         let mut input = &announced(BYTES_MAX as i32, 0, 9)[..];
         assert_eq!(decoder.decode(&mut input), Ok(None));
-        assert!(decoder.held_bytes() <= EAGER_BYTES, "{}", decoder.held_bytes());
+        assert!(decoder.allocated_bytes() <= EAGER_BYTES, "{}", decoder.allocated_bytes());
         for arrived in [1000, 100_000, 1_000_000] {
             let mut input = &vec![0; arrived][..];
             assert_eq!(decoder.decode(&mut input), Ok(None));
-            let here = BYTES_MAX - decoder.wanted();
-            assert!(decoder.held_bytes() <= EAGER_BYTES.max(2 * here), "{here} arrived");
+            let here = BYTES_MAX - decoder.missing_bytes();
+            assert!(decoder.allocated_bytes() <= EAGER_BYTES.max(2 * here), "{here} arrived");
         }
     }
 
     #[test]
-    fn nothing_is_held_between_frames() {
+    fn no_memory_is_allocated_between_frames() {
         let mut decoder = FrameDecoder::new(BYTES_MAX);
         assert!(decoder.body_mut().is_none());
         let frame = framed(&[&[0, 0, 0, 9][..], &[0; 100_000]].concat());
         assert!(decoder.decode(&mut &frame[..]).unwrap().is_some());
-        assert_eq!((decoder.held_bytes(), decoder.is_mid_frame()), (0, false));
-        assert_eq!(decoder.wanted(), START_LEN);
+        assert_eq!((decoder.allocated_bytes(), decoder.is_mid_frame()), (0, false));
+        assert_eq!(decoder.missing_bytes(), START_LEN);
     }
 
     #[test]
     fn a_frame_can_be_read_into_its_own_memory() {
-        let body: Vec<u8> = (0..200_000_u32).map(|place| (place / 7) as u8).collect();
+        let body: Vec<u8> = (0..200_000_u32).map(|position| (position / 7) as u8).collect();
         let body = [&[0, 0, 0, 9][..], &body].concat();
         let frame = framed(&body);
         let mut decoder = FrameDecoder::new(BYTES_MAX);
         let mut input = &frame[..START_LEN];
         assert_eq!(decoder.decode(&mut input), Ok(None));
         let mut rest = &frame[START_LEN..];
-        while let Some(mut room) = decoder.body_mut() {
-            let (now, later) = rest.split_at(room.remaining_mut().min(rest.len()).min(30_000));
-            room.put_slice(now);
+        while let Some(mut buffer) = decoder.body_mut() {
+            let (now, later) = rest.split_at(buffer.remaining_mut().min(rest.len()).min(30_000));
+            buffer.put_slice(now);
             rest = later;
         }
         assert_eq!(decoder.take_frame().as_deref(), Some(&body[..]));
@@ -377,7 +382,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_out_as_they_went_in(
+        fn frames_survive_arbitrary_splits_of_the_stream(
             bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 6..300), 0..8),
             cuts in prop::collection::vec(1_usize..100, 1..20),
         ) {

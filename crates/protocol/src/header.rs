@@ -1,4 +1,4 @@
-//! What stands in front of every request and every response.
+//! Decodes request headers and encodes response headers.
 
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::protocol::StrBytes;
@@ -12,23 +12,23 @@ use crate::{
 /// A request's header (version 1, or 2 for flexible requests).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestHeader {
-    /// What is asked for.
+    /// The API key.
     pub api_key: ApiKey,
-    /// In which version: one that the table serves, or any at all for ApiVersions.
+    /// The API version: a served version, or any version for ApiVersions.
     pub api_version: i16,
-    /// Chosen by the client, given back with the answer.
+    /// The id that the client chose and the response echoes.
     pub correlation_id: i32,
-    /// What the client calls itself.
+    /// The client's `client.id`.
     pub client_id: Option<StrBytes>,
 }
 
 /// Splits a frame into header and body.
 ///
-/// Of an ApiVersions request in a version that is not served only the correlation id is read, and
-/// the body is empty: nobody knows what a later version will look like.
+/// For an ApiVersions request with an unsupported version, only the correlation id is read and the
+/// returned body is empty, because the layout of future versions is unknown.
 ///
 /// # Errors
-/// The connection is to be closed.
+/// If the header is malformed or the API is not served. The caller must close the connection.
 pub fn decode_request_header(frame: Bytes) -> Result<(RequestHeader, Bytes), RequestError> {
     let mut reader = Reader::new(&frame);
     let (key, api_version) = (reader.int16()?, reader.int16()?);
@@ -42,7 +42,7 @@ pub fn decode_request_header(frame: Bytes) -> Result<(RequestHeader, Bytes), Req
             _ => Err(not_served),
         };
     }
-    // Its length stays two bytes in flexible versions too.
+    // The client id has a two-byte length even in flexible versions.
     let client_id = reader.string(false)?;
     if api_key.is_flexible(api_version) {
         reader.skip_tagged_fields()?;
@@ -54,8 +54,8 @@ pub fn decode_request_header(frame: Bytes) -> Result<(RequestHeader, Bytes), Req
     Ok((header, body))
 }
 
-/// What a client calls itself, in a request of which only the start was read: `rest` is what
-/// follows the API and its version. Every version of a header has it there.
+/// Extracts the client id from a partly read request. `rest` holds the bytes after the API key and
+/// version. The client id has the same position in every header version.
 #[must_use]
 pub fn client_id_of(rest: &[u8]) -> Option<&str> {
     let mut reader = Reader::new(rest);
@@ -64,10 +64,10 @@ pub fn client_id_of(rest: &[u8]) -> Option<&str> {
     std::str::from_utf8(&rest[range]).ok()
 }
 
-/// Appends a response's header (version 0, or 1 for flexible responses).
+/// Appends a response header (version 0, or 1 for flexible responses).
 ///
-/// ApiVersions answers with version 0 always, so that a client can read it before it knows what the
-/// broker speaks (KIP-511).
+/// ApiVersions responses always use header version 0, so that a client can parse them before it
+/// knows the broker's versions (KIP-511).
 pub fn encode_response_header(
     api_key: ApiKey,
     version: i16,
@@ -78,10 +78,10 @@ pub fn encode_response_header(
     out.put_no_tagged_fields(api_key != ApiKey::ApiVersions && api_key.is_flexible(version));
 }
 
-/// Bytes that were checked to be UTF-8.
+/// Converts bytes to a string, checking that they are UTF-8.
 pub(crate) fn text(bytes: Bytes) -> Result<StrBytes, Malformed> {
-    let refused = Malformed { reason: "a string is not UTF-8", position: 0 };
-    StrBytes::from_utf8(bytes).map_err(|_| refused)
+    let error = Malformed { reason: "a string is not UTF-8", position: 0 };
+    StrBytes::from_utf8(bytes).map_err(|_| error)
 }
 
 #[cfg(test)]
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
     use crate::api_versions::TABLE;
 
-    fn refused(api_key: i16, api_version: i16) -> Result<(RequestHeader, Bytes), RequestError> {
+    fn not_served(api_key: i16, api_version: i16) -> Result<(RequestHeader, Bytes), RequestError> {
         Err(RequestError::NotServed { api_key, api_version })
     }
 
@@ -102,17 +102,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_served_is_refused() {
+    fn unsupported_apis_and_versions_are_rejected() {
         for (api_key, api_version) in
             [(0, 2), (0, 14), (0, -1), (1, 3), (1, 19), (3, 14), (4, 0), (27, 1), (-1, 0), (999, 0)]
         {
             let decoded = decode_request_header(frame(api_key, api_version, &[0xff, 0xff]));
-            assert_eq!(decoded, refused(api_key, api_version));
+            assert_eq!(decoded, not_served(api_key, api_version));
         }
     }
 
     #[test]
-    fn an_unknown_version_of_api_versions_is_told_its_correlation_id() {
+    fn the_correlation_id_of_an_unknown_api_versions_version_is_decoded() {
         let api_key = ApiKey::ApiVersions;
         for api_version in [5, 99, i16::MAX, -1] {
             for rest in [&[][..], &[0xff, 0xff, 0], &[0x7f; 40]] {
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_known_by_the_start_of_its_header() {
+    fn the_client_id_is_read_from_a_partial_header() {
         let whole = [0, 0, 0, 9, 0, 3, b'k', b'c', b'a', 0, 0];
         assert_eq!(client_id_of(&whole), Some("kca"));
         assert_eq!(client_id_of(&[0, 0, 0, 9, 0xff, 0xff]), None);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_too_short_for_a_header_is_refused() {
+    fn a_frame_too_short_for_a_header_is_rejected() {
         let whole = frame(3, 12, &[0, 3, b'k', b'c', b'a', 0]);
         for length in 0..whole.len() {
             let decoded = decode_request_header(whole.slice(..length));
@@ -175,8 +175,8 @@ mod tests {
         #[test]
         fn no_frame_panics(frame: Vec<u8>, api in 0..TABLE.len(), version in -1_i16..20) {
             let key = TABLE[api].key.code();
-            let lawful = [&key.to_be_bytes()[..], &version.to_be_bytes(), &frame].concat();
-            let _ = decode_request_header(lawful.into());
+            let with_valid_api = [&key.to_be_bytes()[..], &version.to_be_bytes(), &frame].concat();
+            let _ = decode_request_header(with_valid_api.into());
             let _ = decode_request_header(frame.into());
         }
     }

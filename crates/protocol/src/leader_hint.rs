@@ -1,27 +1,27 @@
-//! Where to go instead: what Produce and Fetch say of a partition that another broker leads
+//! The current-leader hints in Produce and Fetch responses for partitions that another broker leads
 //! (KIP-951).
 
 use tidelog_types::{BrokerId, LeaderEpoch};
 
 use crate::wire::Writer;
 
-/// Who leads a partition now.
+/// A partition's current leader and leader epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CurrentLeader {
-    /// The leader.
+    /// The leader's broker id.
     pub leader_id: BrokerId,
-    /// Its epoch.
+    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
 }
 
-/// How to reach a leader that is named in the same response.
+/// The endpoint of a leader that is named in the same response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEndpoint {
-    /// The broker.
+    /// The broker id.
     pub node_id: BrokerId,
-    /// As advertised on the listener that the client uses.
+    /// The advertised host of the listener that the client uses.
     pub host: String,
-    /// As advertised on the listener that the client uses.
+    /// The advertised port of the listener that the client uses.
     pub port: i32,
     /// The broker's rack.
     pub rack: Option<String>,
@@ -38,7 +38,7 @@ pub(crate) fn put_tagged_fields(out: &mut Vec<u8>, fields: &[(u32, &[u8])]) {
     }
 }
 
-/// As a tagged field: leader, epoch, no tagged field.
+/// Encodes the value of the tagged field: leader id, leader epoch and an empty tag section.
 pub(crate) fn leader_bytes(leader: CurrentLeader) -> [u8; 9] {
     let mut bytes = [0; 9];
     bytes[..4].copy_from_slice(&leader.leader_id.0.to_be_bytes());
@@ -46,7 +46,7 @@ pub(crate) fn leader_bytes(leader: CurrentLeader) -> [u8; 9] {
     bytes
 }
 
-/// As a tagged field: a compact array.
+/// Encodes the endpoints as a compact array, the value of a tagged field.
 pub(crate) fn endpoints_bytes(endpoints: &[NodeEndpoint]) -> Vec<u8> {
     let mut bytes = Vec::new();
     bytes.put_count(true, Some(endpoints.len()));
@@ -60,7 +60,8 @@ pub(crate) fn endpoints_bytes(endpoints: &[NodeEndpoint]) -> Vec<u8> {
     bytes
 }
 
-/// The end of a response's body: the endpoints where there are any, in versions that have them.
+/// Writes a response's top-level tagged fields: the node endpoints, if there are any and the
+/// version has them.
 pub(crate) fn put_endpoints(
     out: &mut Vec<u8>,
     flexible: bool,

@@ -1,11 +1,14 @@
-//! Kafka's wire protocol: bytes to requests and back, without trusting a byte.
+//! Kafka's wire protocol: decodes untrusted requests and encodes responses.
 //!
-//! Architecture invariants. Pure: no clock, disk, socket, thread or task; no log line. No byte from
-//! the wire makes anything here panic, and none makes it allocate beyond a bound that is known
-//! before it is decoded: twice the frame and 64 KiB for Produce and Fetch, whose decoders are our
-//! own; [`shape::MEMORY_FACTOR`] times the frame for requests of the kafka-protocol codec, which
-//! never sees a body that [`shape::check`] has not walked. Record bytes are never copied on their
-//! way out. What is served and what is advertised come from one table, [`api_versions::TABLE`].
+//! Architecture invariants:
+//! - Pure: no clock, disk, socket, thread, task or logging.
+//! - No input causes a panic, or an allocation beyond a bound that is known before decoding. For
+//!   Produce and Fetch, which have their own decoders, the bound is twice the frame size plus 64
+//!   KiB. For requests that the kafka-protocol crate ("the codec") decodes, it is
+//!   [`shape::MEMORY_FACTOR`] times the frame size. The codec only sees bodies that passed
+//!   [`shape::check`].
+//! - Record bytes are never copied into a response.
+//! - Served and advertised versions come from one table, [`api_versions::TABLE`].
 
 pub mod api_versions;
 pub mod batch_builder;
@@ -14,10 +17,12 @@ pub mod compatibility;
 pub mod compression;
 pub mod error;
 pub mod fetch;
+pub mod foreign_protocol;
 pub mod frame;
 pub mod header;
 pub mod leader_hint;
 pub mod loss_report;
+mod offset_requests_v10;
 pub mod outgoing;
 pub mod produce;
 pub mod recompression;
@@ -26,10 +31,8 @@ pub mod records;
 pub mod request;
 pub mod response;
 pub mod shape;
-pub mod stranger;
 pub mod streams_groups;
-mod topic_ids;
-mod topics;
+mod topic_arrays;
 mod wire;
 
 pub use api_versions::ApiKey;
@@ -37,4 +40,4 @@ pub use error::{Malformed, RequestError};
 pub use header::RequestHeader;
 pub use kafka_protocol;
 pub use outgoing::{Chunk, Outgoing, RecordChunks};
-pub use topics::TopicRef;
+pub use topic_arrays::TopicRef;

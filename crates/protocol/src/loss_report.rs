@@ -1,26 +1,27 @@
-//! What a broker knows about lost records, as a tagged field of its DescribeLogDirs response.
+//! A broker's report of lost records, sent as a tagged field of its DescribeLogDirs response.
 //!
 //! `tidelog status` reaches other machines only through Kafka's protocol, which has no field for
-//! this. Other clients skip a tag that they do not know.
+//! this report. Other clients skip unknown tags.
 
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes};
 
-/// Far above the tags that Kafka assigns.
+/// The report's tag, chosen far above the tags that Kafka assigns.
 const TAG: i32 = 10_000;
 
 /// Evidence that acknowledged records were lost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LossReport {
-    /// Files of records that this broker truncated after elections with loss.
+    /// The number of files of records that this broker truncated after elections that lost data.
     pub truncated_files: u32,
-    /// Whether this broker, as the controller, held an election with loss in the last hour.
+    /// Whether this broker, as the controller, ran an election that lost data in the last hour.
     pub has_recent_election: bool,
 }
 
 impl LossReport {
-    /// The tagged fields of a response; none if there is nothing to report.
+    /// Encodes the report as a response's tagged fields, which are empty if there is nothing to
+    /// report.
     #[must_use]
     pub fn to_tagged_fields(self) -> BTreeMap<i32, Bytes> {
         if self == LossReport::default() {
@@ -32,7 +33,8 @@ impl LossReport {
         BTreeMap::from([(TAG, bytes.into())])
     }
 
-    /// Reads a response's tagged fields. A tag of another length belongs to another product.
+    /// Decodes the report from a response's tagged fields. A field of the wrong length comes from
+    /// another product and is ignored.
     #[must_use]
     pub fn from_tagged_fields(fields: &BTreeMap<i32, Bytes>) -> LossReport {
         let field = fields.get(&TAG).filter(|bytes| bytes.len() == 5).cloned();

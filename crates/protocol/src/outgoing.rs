@@ -1,4 +1,5 @@
-//! A response on its way out: chunks for vectored writes, record bytes never copied.
+//! An encoded response, split into chunks for vectored writes so that record bytes are never
+//! copied.
 
 use std::{collections::VecDeque, io::IoSlice};
 
@@ -7,7 +8,7 @@ use tidelog_types::{BATCH_HEADER_LEN, Entry, FileBytes};
 
 use crate::{ApiKey, header::encode_response_header, wire::Writer};
 
-/// Bytes of a frame's length, which counts what follows it.
+/// The size of a frame's length prefix. The length doesn't include the prefix itself.
 const LENGTH_PREFIX_LEN: usize = 4;
 /// Length prefix, correlation id and the header's empty tagged fields.
 const PREFIX_BYTES_MAX: usize = LENGTH_PREFIX_LEN + 5;
@@ -19,7 +20,7 @@ pub enum Chunk {
     Bytes(Bytes),
     /// The header of a batch, which was patched after it was read.
     Header([u8; BATCH_HEADER_LEN]),
-    /// Bytes that lie in a file, from which the kernel sends them.
+    /// A range of a file, which the kernel sends with `sendfile`.
     File(FileBytes),
 }
 
@@ -32,7 +33,7 @@ impl Chunk {
         }
     }
 
-    /// The bytes themselves, if they are in memory.
+    /// Returns the chunk's bytes, or `None` if they are in a file.
     fn in_memory(&self) -> Option<&[u8]> {
         match self {
             Chunk::Bytes(bytes) => Some(bytes),
@@ -42,22 +43,23 @@ impl Chunk {
     }
 }
 
-/// What [`Outgoing::fill_io_slices`] did.
+/// The result of [`Outgoing::fill_io_slices`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Filled {
-    /// Slices that were filled.
+pub struct FilledSlices {
+    /// The number of slices filled.
     pub slices: usize,
-    /// They are all that is still to be written.
+    /// Whether the slices cover all remaining bytes of the response.
     pub is_all: bool,
 }
 
-/// A whole response frame: length prefix, header and body. Written bytes leave its front.
+/// A complete response frame: length prefix, header and body. Written bytes are consumed from the
+/// front.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing {
-    /// The first chunk stands alone, so that a small reply needs no queue.
+    /// The first chunk, stored inline so that a small response needs no queue.
     front: Chunk,
     rest: VecDeque<Chunk>,
-    /// Bytes of the first chunk that are written.
+    /// The number of bytes of the first chunk already written.
     position: usize,
     remaining: usize,
 }
@@ -75,10 +77,10 @@ impl Outgoing {
         self.remaining == 0
     }
 
-    /// Points `slices` at what is to be written next, up to what lies in a file.
-    pub fn fill_io_slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> Filled {
+    /// Fills `slices` with the next chunks to write, stopping at the first chunk that is in a file.
+    pub fn fill_io_slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> FilledSlices {
         if self.is_done() {
-            return Filled { slices: 0, is_all: true };
+            return FilledSlices { slices: 0, is_all: true };
         }
         let front = self.front.in_memory().map(|front| &front[self.position..]);
         let chunks = std::iter::once(front).chain(self.rest.iter().map(Chunk::in_memory));
@@ -88,10 +90,10 @@ impl Outgoing {
             *slice = IoSlice::new(chunk);
             filled += 1;
         }
-        Filled { slices: filled, is_all: filled == 1 + self.rest.len() }
+        FilledSlices { slices: filled, is_all: filled == 1 + self.rest.len() }
     }
 
-    /// What is to be written next, if it lies in a file.
+    /// Returns the next range to write if it is in a file.
     #[must_use]
     pub fn next_file(&self) -> Option<FileBytes> {
         match &self.front {
@@ -112,8 +114,8 @@ impl Outgoing {
         }
     }
 
-    /// All bytes still to be written, in one piece. For tests and small replies, which leave
-    /// nothing in files.
+    /// Copies all remaining bytes into one buffer. Only for tests and small responses, which have
+    /// no file chunks.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         const IN_MEMORY: &str = "all of it is in memory";
@@ -126,34 +128,36 @@ impl Outgoing {
         Bytes::from(bytes)
     }
 
-    /// Bytes that are no frame, for whoever does not speak Kafka's protocol.
+    /// Wraps raw bytes without framing, for a client that doesn't speak Kafka's protocol.
     #[must_use]
     pub fn foreign(bytes: Vec<u8>) -> Outgoing {
         let (remaining, rest) = (bytes.len(), VecDeque::new());
         Outgoing { front: Chunk::Bytes(bytes.into()), rest, position: 0, remaining }
     }
 
-    /// A response as another node made it, without its length.
+    /// Frames a forwarded response, which another node encoded without a length prefix.
     #[must_use]
-    pub fn from_other_node(response: &[u8]) -> Outgoing {
+    pub fn from_forwarded(response: &[u8]) -> Outgoing {
         let mut frame = Vec::with_capacity(LENGTH_PREFIX_LEN + response.len());
         frame.extend_from_slice(&[0; LENGTH_PREFIX_LEN]);
         frame.extend_from_slice(response);
         Outgoing::from_frame(frame)
     }
 
-    /// A small response that nothing was written of, for another node to send on.
+    /// Returns a small, still unwritten response without its length prefix, for the forwarding node
+    /// to relay.
     #[must_use]
-    pub fn for_other_node(&self) -> Bytes {
+    pub fn to_forwarded(&self) -> Bytes {
         self.to_bytes().slice(LENGTH_PREFIX_LEN..)
     }
 
-    /// A frame that is begun with [`begin_frame`] and complete.
+    /// Wraps a complete frame that was started with [`begin_frame`].
     pub(crate) fn from_frame(frame: Vec<u8>) -> Outgoing {
         Outgoing::from_parts(frame, Vec::new())
     }
 
-    /// A frame that is begun with [`begin_frame`], with records to be put in at some of its bytes.
+    /// Wraps a frame that was started with [`begin_frame`], and splices in records at the given
+    /// positions.
     pub(crate) fn from_parts(mut plain: Vec<u8>, inserts: Vec<Insert>) -> Outgoing {
         assert!(plain.len() > LENGTH_PREFIX_LEN, "a frame has a header");
         let inserted: usize = inserts.iter().map(|insert| insert.records.len()).sum();
@@ -172,13 +176,13 @@ impl Outgoing {
     }
 }
 
-/// Record bytes and their place among a frame's other bytes.
+/// Record bytes and the position in the frame at which to splice them in.
 pub(crate) struct Insert {
     pub(crate) position: usize,
     pub(crate) records: RecordChunks,
 }
 
-/// Batches to be sent, as storage handed them out.
+/// Batches to send, in the form in which storage returned them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum RecordChunks {
     /// No records: sent as zero bytes, never as null.
@@ -188,7 +192,7 @@ pub enum RecordChunks {
     Entries(Vec<Entry>),
     /// Whole batches, back to back, from segments.
     Bytes(Vec<Bytes>),
-    /// The same, and behind them more that lie in a segment still.
+    /// Whole batches in memory, followed by more batches that are still in a segment file.
     File(Vec<Bytes>, FileBytes),
 }
 
@@ -234,7 +238,8 @@ impl RecordChunks {
     }
 }
 
-/// Starts a response frame of about `body_bytes`: room for the length, then the header.
+/// Starts a response frame with a length placeholder and the header. `body_bytes` is a capacity
+/// hint.
 pub(crate) fn begin_frame(
     api_key: ApiKey,
     version: i16,
@@ -242,12 +247,12 @@ pub(crate) fn begin_frame(
     body_bytes: usize,
 ) -> Vec<u8> {
     let mut frame = Vec::with_capacity(PREFIX_BYTES_MAX + body_bytes);
-    frame.put_int32(0); // the length, once it is known
+    frame.put_int32(0); // length placeholder
     encode_response_header(api_key, version, correlation_id, &mut frame);
     frame
 }
 
-/// Everything behind the first insert's place.
+/// Returns the chunks from the first insert's position on, alternating records and frame bytes.
 fn interleave(plain: &Bytes, inserts: Vec<Insert>) -> VecDeque<Chunk> {
     let mut chunks = VecDeque::new();
     let mut inserts = inserts.into_iter().peekable();
@@ -260,7 +265,8 @@ fn interleave(plain: &Bytes, inserts: Vec<Insert>) -> VecDeque<Chunk> {
     chunks
 }
 
-/// An empty slice would make a vectored write believe that the peer is gone.
+/// Appends a chunk unless it is empty: a vectored write of zero bytes looks like a closed
+/// connection.
 fn push_bytes(bytes: Bytes, chunks: &mut VecDeque<Chunk>) {
     if !bytes.is_empty() {
         chunks.push_back(Chunk::Bytes(bytes));
@@ -299,7 +305,7 @@ mod tests {
         let records = RecordChunks::Bytes(vec![piece.clone(), Bytes::new()]);
         let outgoing = frame(vec![Insert { position: 20, records }]);
         let mut slices = [IoSlice::new(&[]); 8];
-        assert_eq!(outgoing.fill_io_slices(&mut slices), Filled { slices: 3, is_all: true });
+        assert_eq!(outgoing.fill_io_slices(&mut slices), FilledSlices { slices: 3, is_all: true });
         assert_eq!(slices[1].as_ptr(), piece.as_ptr());
     }
 

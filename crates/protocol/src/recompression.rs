@@ -1,8 +1,8 @@
-//! Stores a producer's batch in the codec that its topic asks for, and checks what is compressed.
+//! Recompresses produced batches with the topic's codec, and validates compressed records.
 //!
-//! The records are opened, so every rule that needs them is applied to each (the sizes, deltas and
-//! timestamps that a closed batch's header is believed about). They are not written anew: what was
-//! compressed is compressed again, byte for byte.
+//! Decompressing allows the per-record checks of sizes, offset deltas and timestamps, for which the
+//! batch header is otherwise trusted. Records are not re-encoded: the decompressed bytes are
+//! compressed again unchanged.
 
 use bytes::Bytes;
 use tidelog_types::{
@@ -11,102 +11,106 @@ use tidelog_types::{
 };
 
 use crate::{
-    compression::{DecompressError, compress_at},
+    compression::{DecompressError, compress_with_level},
     record_batch::{
-        BatchError, BatchRules, Keyless, TimestampType, Window, check_size, crc, set_max_timestamp,
+        BatchError, BatchRules, KeylessRecords, TimestampRange, TimestampType, check_size, crc,
+        set_max_timestamp,
     },
     records::{Records, RecordsError},
 };
 
-/// The bits of a batch's attributes that name its codec.
+/// The bits of a batch's attributes that hold the compression codec.
 const CODEC_BITS: i16 = 0b111;
 
-/// What a topic's batches are stored in.
+/// The compression codec and level with which a topic stores its batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredCodec {
     /// The codec. `compression.type`
     pub codec: Compression,
-    /// How hard it tries, as the codec counts; `None` is its default. `compression.*.level`
+    /// The codec-specific compression level, or `None` for the default. `compression.*.level`
     pub level: Option<i32>,
 }
 
-/// The validated batch in another codec, and how many bytes its records took while they were open.
-/// Sequences, offsets and timestamps are what they were, but for a greatest timestamp that the
-/// header has wrong.
+/// Recompresses a validated batch with another codec. Returns the new batch and the decompressed
+/// size of its records. Sequences, offsets and timestamps are unchanged, except that a wrong max
+/// timestamp in the header is corrected.
 ///
 /// # Errors
-/// [`BatchError::OpenedTooLarge`] above `opened_bytes_max`; what the records break; and the limits
-/// on a batch's size, which hold for what is stored as for what was sent.
+/// [`BatchError::DecompressedTooLarge`] above `decompressed_bytes_max`, or an error for an invalid
+/// record. The batch size limits also apply to the recompressed batch.
 pub fn recompress(
     entry: &Entry,
     stored: StoredCodec,
     rules: &BatchRules,
-    opened_bytes_max: usize,
+    decompressed_bytes_max: usize,
 ) -> Result<(Entry, usize), BatchError> {
-    let facts = entry.facts();
-    assert_ne!(facts.compression(), Some(stored.codec), "a batch in its topic's codec stays");
-    let mut records = open(entry, opened_bytes_max)?;
+    let batch_header = entry.batch_header();
+    assert_ne!(
+        batch_header.compression(),
+        Some(stored.codec),
+        "a batch in its topic's codec stays"
+    );
+    let mut records = decompress_records(entry, decompressed_bytes_max)?;
     let max_timestamp = check_records(&mut records, rules)?;
-    let opened = records.into_opened();
-    let packed = Bytes::from(compress_at(stored.codec, stored.level, &opened));
+    let decompressed = records.into_decompressed();
+    let packed = Bytes::from(compress_with_level(stored.codec, stored.level, &decompressed));
     check_size((BATCH_HEADER_LEN + packed.len()) as u64, rules)?;
-    let mut header = facts;
-    header.attributes = facts.attributes & !CODEC_BITS | stored.codec as i16;
+    let mut header = batch_header;
+    header.attributes = batch_header.attributes & !CODEC_BITS | stored.codec as i16;
     header.length = i32::try_from(BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN + packed.len())
         .expect("a batch within max.message.bytes, an int");
-    header.max_timestamp = max_timestamp.unwrap_or(facts.max_timestamp);
+    header.max_timestamp = max_timestamp.unwrap_or(batch_header.max_timestamp);
     let mut header = header.encode();
     let crc = crc(&header, &packed);
     header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
     let recompressed = Entry { header, records: packed };
     assert_eq!(
-        recompressed.facts().last_offset_delta,
-        facts.last_offset_delta,
+        recompressed.batch_header().last_offset_delta,
+        batch_header.last_offset_delta,
         "no record is lost"
     );
-    Ok((recompressed, opened.len()))
+    Ok((recompressed, decompressed.len()))
 }
 
-/// Applies to a compressed batch the rules that need its records. These stay as they are; a
-/// greatest timestamp that the header has wrong is set right. Returns how many bytes they took
-/// while they were open.
+/// Runs the per-record checks on a compressed batch and returns the decompressed size of its
+/// records. The records are unchanged, but a wrong max timestamp in the header is corrected.
 ///
 /// # Errors
-/// [`BatchError::OpenedTooLarge`] above `opened_bytes_max`, and what the records break. The batch
-/// is as before then.
-pub fn check_opened(
+/// [`BatchError::DecompressedTooLarge`] above `decompressed_bytes_max`, or an error for an invalid
+/// record. The batch is then left unchanged.
+pub fn validate_compressed(
     entry: &mut Entry,
     rules: &BatchRules,
-    opened_bytes_max: usize,
+    decompressed_bytes_max: usize,
 ) -> Result<usize, BatchError> {
-    let mut records = open(entry, opened_bytes_max)?;
+    let mut records = decompress_records(entry, decompressed_bytes_max)?;
     if let Some(max_timestamp) = check_records(&mut records, rules)? {
         set_max_timestamp(entry, max_timestamp);
     }
-    Ok(records.into_opened().len())
+    Ok(records.into_decompressed().len())
 }
 
-fn open(entry: &Entry, opened_bytes_max: usize) -> Result<Records, BatchError> {
-    Records::open(entry, opened_bytes_max).map_err(|error| match error {
+fn decompress_records(entry: &Entry, decompressed_bytes_max: usize) -> Result<Records, BatchError> {
+    Records::open(entry, decompressed_bytes_max).map_err(|error| match error {
         RecordsError::Decompress(DecompressError::TooLarge { bytes_max }) => {
-            BatchError::OpenedTooLarge { bytes_max }
+            BatchError::DecompressedTooLarge { bytes_max }
         }
         other => BatchError::Records(other),
     })
 }
 
-/// Checks every record. Returns the greatest timestamp where producers choose them.
+/// Validates every record. Returns the max timestamp if the topic uses CreateTime.
 fn check_records(records: &mut Records, rules: &BatchRules) -> Result<Option<i64>, BatchError> {
-    let stays = rules.timestamp_type == TimestampType::CreateTime;
-    let allowed = Window::around(rules);
-    let (mut greatest, mut keyless) = (None, Keyless::default());
+    let is_create_time = rules.timestamp_type == TimestampType::CreateTime;
+    let allowed = TimestampRange::from_rules(rules);
+    let (mut greatest, mut keyless) = (None, KeylessRecords::default());
     for (delta, record) in (0..).zip(records) {
         let record = record?;
-        keyless.note(delta as i32, &record);
+        keyless.observe(delta as i32, &record);
         if record.offset.0 != delta {
             return Err(BatchError::OffsetDelta { delta: record.offset.0, expected: delta });
         }
-        if stays {
+        if is_create_time {
             allowed.check(record.timestamp_ms)?;
             greatest = greatest.max(Some(record.timestamp_ms));
         }
@@ -169,13 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn every_codec_becomes_every_other_and_nothing_else_changes() {
+    fn recompression_between_any_two_codecs_changes_nothing_else() {
         for from in CODECS {
             for to in CODECS.into_iter().filter(|to| *to != from) {
-                let (entry, opened) =
+                let (entry, decompressed) =
                     recompress(&sent(from, &rules()), stored(to), &rules(), BYTES_MAX).unwrap();
                 assert_eq!(whole(&entry), builder().compressed(to).build(), "{from:?} to {to:?}");
-                assert_eq!(opened, sent(Compression::None, &rules()).records.len());
+                assert_eq!(decompressed, sent(Compression::None, &rules()).records.len());
             }
         }
     }
@@ -199,56 +203,66 @@ mod tests {
     }
 
     #[test]
-    fn the_brokers_stamp_stays() {
+    fn recompression_keeps_the_log_append_time() {
         let rules = BatchRules { timestamp_type: TimestampType::LogAppendTime, ..rules() };
         let entry = sent(Compression::Gzip, &rules);
         let (entry, _) = recompress(&entry, stored(Compression::Zstd), &rules, BYTES_MAX).unwrap();
-        let facts = entry.facts();
-        assert!(facts.is_log_append_time());
-        assert_eq!(facts.max_timestamp, NOW_MS);
-        assert_eq!(facts.crc, crc(&entry.header, &entry.records));
+        let batch_header = entry.batch_header();
+        assert!(batch_header.is_log_append_time());
+        assert_eq!(batch_header.max_timestamp, NOW_MS);
+        assert_eq!(batch_header.crc, crc(&entry.header, &entry.records));
     }
 
-    /// A batch whose header says something else than its records.
-    fn lying(entry: &Entry, lie: impl FnOnce(&mut tidelog_types::BatchHeader)) -> Entry {
-        let mut facts = entry.facts();
-        lie(&mut facts);
-        Entry { header: facts.encode(), records: entry.records.clone() }
+    /// Returns the batch with its header altered so that it contradicts the records.
+    fn with_altered_header(
+        entry: &Entry,
+        alter: impl FnOnce(&mut tidelog_types::BatchHeader),
+    ) -> Entry {
+        let mut batch_header = entry.batch_header();
+        alter(&mut batch_header);
+        Entry { header: batch_header.encode(), records: entry.records.clone() }
     }
 
     #[test]
     fn records_without_a_key_are_found_in_every_codec() {
         let rules = BatchRules { needs_keys: true, ..rules() };
-        let expected = BatchError::NoKeys { places: vec![1], count: 1 };
+        let expected = BatchError::NoKeys { indexes: vec![1], count: 1 };
         for codec in CODECS.into_iter().filter(|codec| *codec != Compression::None) {
             let mut entry = sent(codec, &rules);
-            assert_eq!(check_opened(&mut entry, &rules, BYTES_MAX), Err(expected.clone()));
-            let refused = recompress(&entry, stored(Compression::None), &rules, BYTES_MAX);
-            assert_eq!(refused, Err(expected.clone()), "{codec:?}");
-            let opened = sent(Compression::None, &self::rules()).records.len();
-            assert_eq!(check_opened(&mut entry, &self::rules(), BYTES_MAX), Ok(opened));
-            let too_large = check_opened(&mut entry, &rules, opened - 1);
-            assert_eq!(too_large, Err(BatchError::OpenedTooLarge { bytes_max: opened - 1 }));
+            assert_eq!(validate_compressed(&mut entry, &rules, BYTES_MAX), Err(expected.clone()));
+            let rejected = recompress(&entry, stored(Compression::None), &rules, BYTES_MAX);
+            assert_eq!(rejected, Err(expected.clone()), "{codec:?}");
+            let decompressed = sent(Compression::None, &self::rules()).records.len();
+            assert_eq!(
+                validate_compressed(&mut entry, &self::rules(), BYTES_MAX),
+                Ok(decompressed)
+            );
+            let too_large = validate_compressed(&mut entry, &rules, decompressed - 1);
+            assert_eq!(
+                too_large,
+                Err(BatchError::DecompressedTooLarge { bytes_max: decompressed - 1 })
+            );
         }
     }
 
     #[test]
-    fn a_greatest_timestamp_that_is_wrong_is_set_right() {
+    fn a_wrong_max_timestamp_is_corrected() {
         for wrong in [-1, 0, NOW_MS + 1007, i64::MAX] {
             let sent = sent(Compression::Lz4, &rules());
-            let mut entry = lying(&sent, |facts| facts.max_timestamp = wrong);
+            let mut entry =
+                with_altered_header(&sent, |batch_header| batch_header.max_timestamp = wrong);
             let plain = recompress(&entry, stored(Compression::None), &rules(), BYTES_MAX);
             assert_eq!(whole(&plain.unwrap().0), builder().build(), "{wrong}");
-            assert!(check_opened(&mut entry, &rules(), BYTES_MAX).is_ok(), "{wrong}");
+            assert!(validate_compressed(&mut entry, &rules(), BYTES_MAX).is_ok(), "{wrong}");
             assert_eq!(whole(&entry), whole(&sent), "{wrong}");
         }
     }
 
     #[test]
-    fn what_only_open_records_show_is_refused() {
+    fn errors_that_only_decompression_reveals_are_rejected() {
         let entry = sent(Compression::Gzip, &rules());
-        let opened = sent(Compression::None, &rules()).records.len();
-        let bytes = BATCH_HEADER_LEN + opened;
+        let decompressed = sent(Compression::None, &rules()).records.len();
+        let bytes = BATCH_HEADER_LEN + decompressed;
         let early = BatchBuilder::new(NOW_MS).compressed(Compression::Gzip);
         let early = early.record(NOW_MS, None, None).record(0, None, None).build();
         let mut deltas = sent(Compression::None, &rules());
@@ -259,7 +273,7 @@ mod tests {
         deltas.records = records.into();
         let batch_bytes_max = bytes as u64 - 1;
         let cases = [
-            (entry.clone(), rules(), opened - 1, ErrorCode::MessageTooLarge),
+            (entry.clone(), rules(), decompressed - 1, ErrorCode::MessageTooLarge),
             (
                 entry.clone(),
                 BatchRules { batch_bytes_max, ..rules() },
@@ -274,20 +288,20 @@ mod tests {
             ),
             (validate(early, &rules()).unwrap(), rules(), BYTES_MAX, ErrorCode::InvalidTimestamp),
             (
-                lying(&entry, |facts| facts.records_count = 2),
+                with_altered_header(&entry, |batch_header| batch_header.records_count = 2),
                 rules(),
                 BYTES_MAX,
                 ErrorCode::InvalidRecord,
             ),
             (
-                lying(&entry, |facts| facts.records_count = 4),
+                with_altered_header(&entry, |batch_header| batch_header.records_count = 4),
                 rules(),
                 BYTES_MAX,
                 ErrorCode::InvalidRecord,
             ),
         ];
-        for (number, (entry, rules, opened_max, code)) in cases.into_iter().enumerate() {
-            let outcome = recompress(&entry, stored(Compression::None), &rules, opened_max);
+        for (number, (entry, rules, decompressed_max, code)) in cases.into_iter().enumerate() {
+            let outcome = recompress(&entry, stored(Compression::None), &rules, decompressed_max);
             assert_eq!(outcome.map_err(|error| error.code()), Err(code), "case {number}");
         }
         let outcome = recompress(&deltas, stored(Compression::Gzip), &rules(), BYTES_MAX);

@@ -1,4 +1,4 @@
-//! Judges a batch from a producer by its header and checksum, without opening its records.
+//! Validates a produced batch by its header and checksum, without decompressing its records.
 
 mod timestamps;
 
@@ -8,34 +8,34 @@ use tidelog_types::{
     batch_header::{BATCH_CRC_START, BATCH_OVERHEAD_LEN},
 };
 
-pub(crate) use self::timestamps::{Window, set_max_timestamp};
-pub use self::timestamps::{check_told_times, hides_times};
+pub(crate) use self::timestamps::{TimestampRange, set_max_timestamp};
+pub use self::timestamps::{check_header_timestamps, needs_timestamp_scan};
 use crate::{
     compression::{StartError, check_start},
-    records::{RecordFacts, Records, RecordsError},
+    records::{RecordInfo, Records, RecordsError},
 };
 
-/// The batch format that is served; older ones ended with KIP-724.
+/// The only supported batch format. KIP-724 removed the older formats.
 const MAGIC: i8 = 2;
 /// First Produce version that may carry zstd (KIP-110).
 const ZSTD_VERSION: i16 = 7;
-/// Records without a key that a producer is told of, one by one.
-pub const NO_KEYS_TOLD_MAX: usize = 100;
+/// The maximum number of keyless records that a Produce response lists individually.
+pub const NO_KEYS_REPORTED_MAX: usize = 100;
 
-/// What a topic asks of a batch.
+/// The topic settings and request context against which a batch is validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchRules {
     /// Largest batch, in bytes. `max.message.bytes`
     pub batch_bytes_max: u64,
     /// Largest segment, in bytes. `segment.bytes`
     pub segment_bytes: u64,
-    /// Whose timestamps count. `message.timestamp.type`
+    /// Whether the producer or the broker sets timestamps. `message.timestamp.type`
     pub timestamp_type: TimestampType,
-    /// How far a timestamp may lie behind now. `message.timestamp.before.max.ms`
+    /// The maximum age of a timestamp. `message.timestamp.before.max.ms`
     pub timestamp_before_max_ms: i64,
-    /// How far a timestamp may lie ahead of now. `message.timestamp.after.max.ms`
+    /// The maximum time by which a timestamp may be in the future. `message.timestamp.after.max.ms`
     pub timestamp_after_max_ms: i64,
-    /// Now, in milliseconds since 1970.
+    /// The current time, in milliseconds since the Unix epoch.
     pub now_ms: i64,
     /// Version of the Produce request.
     pub produce_version: i16,
@@ -46,32 +46,32 @@ pub struct BatchRules {
 /// A topic's `message.timestamp.type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TimestampType {
-    /// The producer's timestamps stay.
+    /// The producer's timestamps are kept.
     #[default]
     CreateTime,
-    /// The broker stamps every batch.
+    /// The broker sets each batch's timestamp when it appends the batch.
     LogAppendTime,
 }
 
-/// Why a batch is refused.
+/// The reason why a produced batch is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// There is no whole batch.
+    /// The records don't contain a complete batch.
     #[error("the request holds no whole batch")]
     NoBatch,
-    /// There is more than one batch, or something else behind the first.
+    /// There is more than one batch, or trailing bytes follow the first.
     #[error("a partition's records must be exactly one batch")]
     MoreThanOneBatch,
     /// The length is smaller than a header.
     #[error("the batch says that it is {length} bytes long")]
     LengthTooSmall {
-        /// As the batch says.
+        /// The length in the batch header.
         length: i32,
     },
-    /// An old format.
+    /// The batch has an unsupported format version.
     #[error("magic {magic} is not served, only {MAGIC}")]
     Magic {
-        /// As the batch says.
+        /// The magic byte in the batch header.
         magic: i8,
     },
     /// zstd from a client too old for it, or a codec that does not exist.
@@ -82,19 +82,19 @@ pub enum BatchError {
         /// The request's version.
         produce_version: i16,
     },
-    /// Compressed records that no client of Kafka's could open.
+    /// The compressed records start with bytes that no Kafka client could decompress.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// Producers do not choose offsets.
+    /// The base offset is not 0. The broker assigns offsets, not the producer.
     #[error("the batch starts at offset {base_offset}, expected 0")]
     BaseOffset {
-        /// As the batch says.
+        /// The base offset in the batch header.
         base_offset: i64,
     },
     /// Over `max.message.bytes`.
     #[error("the batch is {bytes} bytes, max.message.bytes is {bytes_max}")]
     TooLarge {
-        /// Of the whole batch.
+        /// The size of the whole batch.
         bytes: u64,
         /// The topic's limit.
         bytes_max: u64,
@@ -102,81 +102,82 @@ pub enum BatchError {
     /// Over `segment.bytes`.
     #[error("the batch is {bytes} bytes, segment.bytes is {bytes_max}")]
     LargerThanSegment {
-        /// Of the whole batch.
+        /// The size of the whole batch.
         bytes: u64,
         /// The topic's limit.
         bytes_max: u64,
     },
-    /// The checksum does not fit the bytes.
+    /// The checksum doesn't match the batch's bytes.
     #[error("the batch's CRC is {stated:#010x}, its bytes give {computed:#010x}")]
     Crc {
-        /// As the batch says.
+        /// The CRC in the batch header.
         stated: u32,
-        /// Of its bytes.
+        /// The CRC computed from the batch's bytes.
         computed: u32,
     },
     /// Number of records and last offset delta contradict each other, or there is no record.
     #[error("{records_count} records cannot end at offset delta {last_offset_delta}")]
     Count {
-        /// As the batch says.
+        /// The record count in the batch header.
         records_count: i32,
-        /// As the batch says.
+        /// The last offset delta in the batch header.
         last_offset_delta: i32,
     },
-    /// Control batches are written by coordinators.
+    /// The batch is a control batch, which only coordinators may write.
     #[error("a producer may not write control batches")]
     Control,
     /// An idempotent producer's batch without a sequence.
     #[error("an idempotent batch has base sequence {base_sequence}")]
     Sequence {
-        /// As the batch says.
+        /// The base sequence in the batch header.
         base_sequence: i32,
     },
-    /// The producer claims that the broker stamped the batch.
+    /// The producer set the LogAppendTime attribute, which only the broker may set.
     #[error("a producer may not set the LogAppendTime bit")]
     TimestampType,
     /// A timestamp lies outside the topic's bounds.
     #[error("timestamp {timestamp_ms} lies outside {earliest_ms} to {latest_ms}")]
     Timestamp {
-        /// The offending one.
+        /// The out-of-range timestamp.
         timestamp_ms: i64,
-        /// The earliest allowed.
+        /// The earliest allowed timestamp.
         earliest_ms: i64,
-        /// The latest allowed.
+        /// The latest allowed timestamp.
         latest_ms: i64,
     },
-    /// Opened, its records take more than is allowed: a bomb, or a batch to be split.
+    /// The decompressed records exceed the limit: a decompression bomb, or a batch that the
+    /// producer should split.
     #[error("the batch's records take more than {bytes_max} bytes uncompressed")]
-    OpenedTooLarge {
-        /// The limit.
+    DecompressedTooLarge {
+        /// The limit in bytes.
         bytes_max: usize,
     },
-    /// A record is not where its place in the batch says.
+    /// A record's offset delta doesn't match its index in the batch.
     #[error("a record has offset delta {delta}, expected {expected}")]
     OffsetDelta {
-        /// As the record says.
+        /// The record's offset delta.
         delta: i64,
-        /// How many records stand in front of it.
+        /// The record's index in the batch.
         expected: i64,
     },
-    /// The topic is compacted, and these records would be nobody's newest.
+    /// The topic is compacted, but some records have no key.
     #[error(
         "the whole batch is refused: a compacted topic takes no record without a key, and it has \
          {count}"
     )]
     NoKeys {
-        /// The first of their places in the batch, [`NO_KEYS_TOLD_MAX`] at most.
-        places: Vec<i32>,
-        /// How many they are.
+        /// The batch indexes of the first keyless records, at most [`NO_KEYS_REPORTED_MAX`].
+        indexes: Vec<i32>,
+        /// The total number of keyless records.
         count: usize,
     },
-    /// A rule made us open the records, and they are not what the header says.
+    /// A check had to parse the records, and they are malformed or don't match the header.
     #[error(transparent)]
     Records(#[from] RecordsError),
 }
 
 impl BatchError {
-    /// What the producer is told.
+    /// Returns the error code for the Produce response.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
@@ -192,9 +193,9 @@ impl BatchError {
             | BatchError::Records(_) => ErrorCode::InvalidRecord,
             BatchError::LengthTooSmall { .. } | BatchError::Crc { .. } => ErrorCode::CorruptMessage,
             BatchError::Compression { .. } => ErrorCode::UnsupportedCompressionType,
-            // Kafka has no better word for them.
+            // Kafka has no more specific error code for this case.
             BatchError::Start(_) => ErrorCode::UnknownServerError,
-            BatchError::TooLarge { .. } | BatchError::OpenedTooLarge { .. } => {
+            BatchError::TooLarge { .. } | BatchError::DecompressedTooLarge { .. } => {
                 ErrorCode::MessageTooLarge
             }
             BatchError::LargerThanSegment { .. } => ErrorCode::RecordListTooLarge,
@@ -203,33 +204,34 @@ impl BatchError {
     }
 }
 
-/// Checks one partition's records from a Produce request and makes them ready for the log: what
-/// changes the checksum happens here, so that giving the batch its place does not.
+/// Validates one partition's records from a Produce request and prepares them for the log. All
+/// changes that affect the checksum happen here, so assigning offsets later doesn't need a new
+/// checksum.
 ///
-/// Compressed records stay closed, but for a look at how they begin: whoever needs their keys, or
-/// their times where [`hides_times`] says so, has them opened afterwards. Others are walked where
-/// the topic bounds how old one may be or needs keys, and where the header's greatest timestamp
-/// cannot be right.
+/// Compressed records are not decompressed; only their first bytes are checked. The caller must
+/// decompress them afterwards if the topic needs keys or [`needs_timestamp_scan`] returns true.
+/// Uncompressed records are scanned if the topic limits their age or needs keys, or if the header's
+/// max timestamp is implausible.
 ///
 /// # Errors
-/// The batch is refused; [`BatchError::code`] says so on the wire.
+/// If the batch is rejected. [`BatchError::code`] gives the error code.
 pub fn validate(records: Bytes, rules: &BatchRules) -> Result<Entry, BatchError> {
-    let facts = check_framing(&records)?;
-    check_compression(&facts, rules)?;
-    if facts.base_offset != Offset::ZERO {
-        return Err(BatchError::BaseOffset { base_offset: facts.base_offset.0 });
+    let batch_header = check_framing(&records)?;
+    check_compression(&batch_header, rules)?;
+    if batch_header.base_offset != Offset::ZERO {
+        return Err(BatchError::BaseOffset { base_offset: batch_header.base_offset.0 });
     }
     check_size(records.len() as u64, rules)?;
-    check_crc(&records, facts.crc)?;
-    check_contents(&facts)?;
-    if let Some(codec) = facts.compression() {
+    check_crc(&records, batch_header.crc)?;
+    check_contents(&batch_header)?;
+    if let Some(codec) = batch_header.compression() {
         check_start(codec, &records[BATCH_HEADER_LEN..])?;
     }
     let mut header = [0; BATCH_HEADER_LEN];
     header.copy_from_slice(&records[..BATCH_HEADER_LEN]);
     let mut entry = Entry { header, records: records.slice(BATCH_HEADER_LEN..) };
-    assert_eq!(entry.len() as i64, facts.batch_bytes(), "an entry is the whole batch");
-    if rules.needs_keys && facts.compression() == Some(Compression::None) {
+    assert_eq!(entry.len() as i64, batch_header.batch_bytes(), "an entry is the whole batch");
+    if rules.needs_keys && batch_header.compression() == Some(Compression::None) {
         check_keys(Records::open(&entry, entry.records.len())?)?;
     }
     match rules.timestamp_type {
@@ -239,7 +241,8 @@ pub fn validate(records: Bytes, rules: &BatchRules) -> Result<Entry, BatchError>
     Ok(entry)
 }
 
-/// The batches of a piece of a log, which holds whole ones only. Ends before bytes that are none.
+/// Splits a slice of a log into its batches. Stops at the first bytes that are not a complete
+/// batch.
 pub fn split(mut piece: Bytes) -> impl Iterator<Item = Entry> {
     std::iter::from_fn(move || {
         let header = *piece.first_chunk::<BATCH_HEADER_LEN>()?;
@@ -252,7 +255,7 @@ pub fn split(mut piece: Bytes) -> impl Iterator<Item = Entry> {
     })
 }
 
-/// CRC-32C as Kafka computes it: of everything from the attributes on.
+/// Computes a batch's CRC-32C as Kafka does, over everything from the attributes on.
 #[must_use]
 pub fn crc(header: &[u8; BATCH_HEADER_LEN], records: &[u8]) -> u32 {
     let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
@@ -261,64 +264,64 @@ pub fn crc(header: &[u8; BATCH_HEADER_LEN], records: &[u8]) -> u32 {
     digest.finalize() as u32
 }
 
-/// One whole batch of the right format, and nothing else.
+/// Checks that the bytes are exactly one complete batch of the supported format.
 fn check_framing(records: &Bytes) -> Result<BatchHeader, BatchError> {
     let header = records.first_chunk::<BATCH_HEADER_LEN>().ok_or(BatchError::NoBatch)?;
-    let facts = BatchHeader::decode(header);
-    if facts.magic != MAGIC {
-        return Err(BatchError::Magic { magic: facts.magic });
+    let batch_header = BatchHeader::decode(header);
+    if batch_header.magic != MAGIC {
+        return Err(BatchError::Magic { magic: batch_header.magic });
     }
-    if facts.length < (BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN) as i32 {
-        return Err(BatchError::LengthTooSmall { length: facts.length });
+    if batch_header.length < (BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN) as i32 {
+        return Err(BatchError::LengthTooSmall { length: batch_header.length });
     }
-    match facts.batch_bytes().cmp(&(records.len() as i64)) {
+    match batch_header.batch_bytes().cmp(&(records.len() as i64)) {
         std::cmp::Ordering::Greater => Err(BatchError::NoBatch),
         std::cmp::Ordering::Less => Err(BatchError::MoreThanOneBatch),
-        std::cmp::Ordering::Equal => Ok(facts),
+        std::cmp::Ordering::Equal => Ok(batch_header),
     }
 }
 
-/// Refuses records without a key.
+/// Rejects records without a key.
 pub(crate) fn check_keys(records: Records) -> Result<(), BatchError> {
-    let mut keyless = Keyless::default();
-    for (place, record) in (0..).zip(records) {
-        keyless.note(place, &record?);
+    let mut keyless = KeylessRecords::default();
+    for (index, record) in (0..).zip(records) {
+        keyless.observe(index, &record?);
     }
     keyless.into_result()
 }
 
-/// Records without a key, as they are found.
+/// Collects the records without a key while a batch is scanned.
 #[derive(Debug, Default)]
-pub(crate) struct Keyless {
-    places: Vec<i32>,
+pub(crate) struct KeylessRecords {
+    indexes: Vec<i32>,
     count: usize,
 }
 
-impl Keyless {
-    pub(crate) fn note(&mut self, place: i32, record: &RecordFacts) {
+impl KeylessRecords {
+    pub(crate) fn observe(&mut self, index: i32, record: &RecordInfo) {
         if record.has_key {
             return;
         }
         self.count += 1;
-        if self.places.len() < NO_KEYS_TOLD_MAX {
-            self.places.push(place);
+        if self.indexes.len() < NO_KEYS_REPORTED_MAX {
+            self.indexes.push(index);
         }
     }
 
     pub(crate) fn into_result(self) -> Result<(), BatchError> {
-        let Keyless { places, count } = self;
-        if count == 0 { Ok(()) } else { Err(BatchError::NoKeys { places, count }) }
+        let KeylessRecords { indexes, count } = self;
+        if count == 0 { Ok(()) } else { Err(BatchError::NoKeys { indexes, count }) }
     }
 }
 
-fn check_compression(facts: &BatchHeader, rules: &BatchRules) -> Result<(), BatchError> {
+fn check_compression(batch_header: &BatchHeader, rules: &BatchRules) -> Result<(), BatchError> {
     let produce_version = rules.produce_version;
-    match facts.compression() {
+    match batch_header.compression() {
         Some(Compression::Zstd) if produce_version < ZSTD_VERSION => {}
         None => {}
         Some(_) => return Ok(()),
     }
-    Err(BatchError::Compression { codec: facts.attributes & 0b111, produce_version })
+    Err(BatchError::Compression { codec: batch_header.attributes & 0b111, produce_version })
 }
 
 pub(crate) fn check_size(bytes: u64, rules: &BatchRules) -> Result<(), BatchError> {
@@ -336,16 +339,16 @@ fn check_crc(batch: &[u8], stated: u32) -> Result<(), BatchError> {
     if computed == stated { Ok(()) } else { Err(BatchError::Crc { stated, computed }) }
 }
 
-/// What a batch says of its records must fit together.
-fn check_contents(facts: &BatchHeader) -> Result<(), BatchError> {
-    let BatchHeader { records_count, last_offset_delta, base_sequence, .. } = *facts;
+/// Checks that the header's fields are consistent and allowed for a producer.
+fn check_contents(batch_header: &BatchHeader) -> Result<(), BatchError> {
+    let BatchHeader { records_count, last_offset_delta, base_sequence, .. } = *batch_header;
     if records_count < 1 || records_count - 1 != last_offset_delta {
         return Err(BatchError::Count { records_count, last_offset_delta });
     }
-    if facts.is_control() {
+    if batch_header.is_control() {
         return Err(BatchError::Control);
     }
-    if facts.producer_id.0 >= 0 && base_sequence < 0 {
+    if batch_header.producer_id.0 >= 0 && base_sequence < 0 {
         return Err(BatchError::Sequence { base_sequence });
     }
     Ok(())
@@ -383,17 +386,17 @@ mod tests {
         )
     }
 
-    /// The batch with its header changed and its checksum made right again.
+    /// Returns the default test batch with an altered header and a recomputed checksum.
     pub(super) fn altered(change: impl FnOnce(&mut BatchHeader)) -> Bytes {
         changed(builder(), change)
     }
 
-    /// The same of another batch.
+    /// Returns the given batch with an altered header and a recomputed checksum.
     pub(super) fn changed(batch: BatchBuilder, change: impl FnOnce(&mut BatchHeader)) -> Bytes {
         let batch = batch.build();
-        let mut facts = BatchHeader::decode(batch.first_chunk().unwrap());
-        change(&mut facts);
-        let mut header = facts.encode();
+        let mut batch_header = BatchHeader::decode(batch.first_chunk().unwrap());
+        change(&mut batch_header);
+        let mut header = batch_header.encode();
         let records = &batch[BATCH_HEADER_LEN..];
         let crc = crc(&header, records);
         header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
@@ -401,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lawful_batch_is_taken_as_it_is() {
+    fn a_valid_batch_is_accepted_unchanged() {
         let batch = builder().build();
         let entry = validate(batch.clone(), &rules()).unwrap();
         assert_eq!([&entry.header[..], &entry.records].concat(), batch);
@@ -409,35 +412,35 @@ mod tests {
     }
 
     #[test]
-    fn a_compacted_topic_takes_no_record_without_a_key() {
+    fn a_compacted_topic_rejects_records_without_a_key() {
         let rules = BatchRules { needs_keys: true, ..rules() };
         let keyed = BatchBuilder::new(NOW_MS).record(NOW_MS, Some(b""), None).build();
         assert!(validate(keyed, &rules).is_ok());
-        let refused = validate(builder().build(), &rules).unwrap_err();
-        assert_eq!(refused, BatchError::NoKeys { places: vec![1], count: 1 });
-        assert_eq!(refused.code(), ErrorCode::InvalidRecord);
+        let rejected = validate(builder().build(), &rules).unwrap_err();
+        assert_eq!(rejected, BatchError::NoKeys { indexes: vec![1], count: 1 });
+        assert_eq!(rejected.code(), ErrorCode::InvalidRecord);
         let mut many = BatchBuilder::new(NOW_MS);
         (0..300).for_each(|_| many.push(NOW_MS, None, Some(b"")));
-        let places = (0..NO_KEYS_TOLD_MAX as i32).collect();
-        let expected = Err(BatchError::NoKeys { places, count: 300 });
+        let indexes = (0..NO_KEYS_REPORTED_MAX as i32).collect();
+        let expected = Err(BatchError::NoKeys { indexes, count: 300 });
         assert_eq!(validate(many.build(), &rules), expected);
-        let closed = builder().compressed(Compression::Gzip).build();
-        assert!(validate(closed, &rules).is_ok(), "it is opened by somebody else");
+        let compressed = builder().compressed(Compression::Gzip).build();
+        assert!(validate(compressed, &rules).is_ok(), "it is opened by somebody else");
     }
 
     #[test]
-    fn a_batch_that_breaks_a_rule_is_refused_with_its_code() {
+    fn an_invalid_batch_is_rejected_with_the_right_error_code() {
         let batch = builder().build();
         let twice = Bytes::from(batch.repeat(2));
-        let mut spoiled = batch.to_vec();
-        spoiled[70] ^= 1;
+        let mut corrupted = batch.to_vec();
+        corrupted[70] ^= 1;
         let length = batch.len() as i32 - 12;
         let cases = [
             (Bytes::new(), ErrorCode::InvalidRecord),
             (batch.slice(..60), ErrorCode::InvalidRecord),
             (batch.slice(..batch.len() - 1), ErrorCode::InvalidRecord),
             (twice, ErrorCode::InvalidRecord),
-            (spoiled.into(), ErrorCode::CorruptMessage),
+            (corrupted.into(), ErrorCode::CorruptMessage),
             (altered(|h| h.magic = 1), ErrorCode::InvalidRecord),
             (altered(|h| h.magic = 3), ErrorCode::InvalidRecord),
             (altered(|h| h.length = 48), ErrorCode::CorruptMessage),
@@ -449,7 +452,8 @@ mod tests {
             (altered(|h| h.attributes = 5), ErrorCode::UnsupportedCompressionType),
             (altered(|h| h.attributes = 7), ErrorCode::UnsupportedCompressionType),
             (altered(|h| h.attributes = 0b10_0000), ErrorCode::InvalidRecord),
-            (altered(|h| h.attributes = 3), ErrorCode::UnknownServerError), // it is no lz4
+            // claims LZ4, but is uncompressed
+            (altered(|h| h.attributes = 3), ErrorCode::UnknownServerError),
             (altered(|h| h.records_count = 0), ErrorCode::InvalidRecord),
             (altered(|h| h.records_count = 3), ErrorCode::InvalidRecord),
             (altered(|h| h.records_count = i32::MIN), ErrorCode::InvalidRecord),
@@ -462,8 +466,8 @@ mod tests {
             ),
         ];
         for (number, (records, code)) in cases.into_iter().enumerate() {
-            let refused = validate(records, &rules()).map_err(|error| error.code());
-            assert_eq!(refused, Err(code), "case {number}");
+            let rejected = validate(records, &rules()).map_err(|error| error.code());
+            assert_eq!(rejected, Err(code), "case {number}");
         }
     }
 
@@ -479,16 +483,16 @@ mod tests {
     }
 
     #[test]
-    fn the_topics_and_the_segments_size_are_limits() {
+    fn batch_size_is_limited_by_max_message_bytes_and_segment_bytes() {
         let batch = builder().build();
         let bytes = batch.len() as u64;
-        let refused = |batch_bytes_max, segment_bytes| {
+        let rejected = |batch_bytes_max, segment_bytes| {
             let rules = BatchRules { batch_bytes_max, segment_bytes, ..rules() };
             validate(batch.clone(), &rules).err().map(|error| error.code())
         };
-        assert_eq!(refused(bytes, bytes), None);
-        assert_eq!(refused(bytes - 1, bytes - 1), Some(ErrorCode::MessageTooLarge));
-        assert_eq!(refused(bytes, bytes - 1), Some(ErrorCode::RecordListTooLarge));
+        assert_eq!(rejected(bytes, bytes), None);
+        assert_eq!(rejected(bytes - 1, bytes - 1), Some(ErrorCode::MessageTooLarge));
+        assert_eq!(rejected(bytes, bytes - 1), Some(ErrorCode::RecordListTooLarge));
     }
 
     #[test]
@@ -509,16 +513,16 @@ mod tests {
         #[test]
         fn no_bytes_panic_and_any_flipped_bit_is_seen(
             noise: Vec<u8>,
-            place in 0_usize..1000,
+            position in 0_usize..1000,
             bit in 0..8,
         ) {
             let _ = validate(noise.into(), &rules());
             let mut batch = builder().build().to_vec();
-            let place = place % batch.len();
-            batch[place] ^= 1_u8 << bit;
-            // The leader epoch is the broker's to write and outside the checksum.
-            let is_free = (field::PARTITION_LEADER_EPOCH..field::MAGIC).contains(&place);
-            prop_assert_eq!(validate(batch.into(), &rules()).is_ok(), is_free);
+            let position = position % batch.len();
+            batch[position] ^= 1_u8 << bit;
+            // The broker overwrites the leader epoch, and the checksum doesn't cover it.
+            let is_unchecked = (field::PARTITION_LEADER_EPOCH..field::MAGIC).contains(&position);
+            prop_assert_eq!(validate(batch.into(), &rules()).is_ok(), is_unchecked);
         }
     }
 }

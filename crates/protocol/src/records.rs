@@ -1,4 +1,4 @@
-//! Walks the records inside a batch, for the few questions that its header cannot answer.
+//! Iterates over the records of a batch, for the few cases in which the batch header isn't enough.
 
 use std::ops::Range;
 
@@ -11,52 +11,53 @@ use crate::{
     wire::Reader,
 };
 
-/// Records that are not what their batch's header says.
+/// An error from decompressing or parsing a batch's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordsError {
     /// The header names a codec that does not exist.
     #[error("the records' compression is unknown")]
     UnknownCompression,
-    /// They could not be opened.
+    /// The records could not be decompressed.
     #[error(transparent)]
     Decompress(#[from] DecompressError),
-    /// A record breaks the format.
+    /// A record is malformed.
     #[error("a record is malformed: {0}")]
     Malformed(#[from] Malformed),
 }
 
-/// A record's place and time, and whether it has a key and a value.
+/// A record's offset and timestamp, and whether it has a key and a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RecordFacts {
-    /// Its offset.
+pub struct RecordInfo {
+    /// The record's absolute offset.
     pub offset: Offset,
-    /// Its timestamp, in milliseconds since 1970: the batch's on a LogAppendTime topic.
+    /// The timestamp in milliseconds since the Unix epoch. With LogAppendTime, this is the batch's
+    /// timestamp.
     pub timestamp_ms: i64,
-    /// Whether its key is not null.
+    /// Whether the key is non-null.
     pub has_key: bool,
-    /// Whether its value is not null; a record without is a tombstone.
+    /// Whether the value is non-null. A record with a null value is a tombstone.
     pub has_value: bool,
 }
 
-/// A record with what it says: slices of its opened batch.
+/// A record with its key, value and headers, which are slices of the decompressed batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyedRecord {
-    /// Its place and time.
-    pub facts: RecordFacts,
-    /// Its key; `None` for null.
+    /// The record's offset and timestamp.
+    pub info: RecordInfo,
+    /// The key, or `None` for null.
     pub key: Option<Bytes>,
-    /// Its value; `None` for null.
+    /// The value, or `None` for null.
     pub value: Option<Bytes>,
-    /// What it carries beside them.
+    /// The record headers.
     pub headers: RecordHeaders,
 }
 
-/// A record's headers, as the batch has them.
+/// A record's headers, still in their encoded form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordHeaders(Bytes);
 
 impl RecordHeaders {
-    /// Names and values in their order; a name may come twice, and a value may be null.
+    /// Iterates over header names and values in order. Names may repeat, and values may be null.
     pub fn iter(&self) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
         const WALKED: &str = "the record's headers were walked when it was read";
         let mut reader = Reader::new(&self.0);
@@ -69,103 +70,104 @@ impl RecordHeaders {
     }
 }
 
-/// Where a record's parts lie in its own bytes; `None` for null.
-struct Places {
+/// The byte ranges of a record's fields within the record. `None` stands for null.
+struct FieldRanges {
     key: Option<Range<usize>>,
     value: Option<Range<usize>>,
     headers: Range<usize>,
 }
 
-/// The records of one batch, in order. After an error the walk is over.
+/// An iterator over the records of one batch. Iteration ends after the first error.
 #[derive(Debug, Clone)]
 pub struct Records {
     header: BatchHeader,
-    opened: Bytes,
+    decompressed: Bytes,
     position: usize,
     left: i32,
 }
 
 impl Records {
-    /// Opens a batch, whose records may take at most `bytes_max` once decompressed.
+    /// Decompresses a batch's records, up to `bytes_max`, for iteration.
     ///
     /// # Errors
-    /// When the records cannot be opened.
+    /// If the records cannot be decompressed within the limit.
     pub fn open(entry: &Entry, bytes_max: usize) -> Result<Records, RecordsError> {
-        let header = entry.facts();
+        let header = entry.batch_header();
         let codec = header.compression().ok_or(RecordsError::UnknownCompression)?;
-        let opened = decompress(codec, &entry.records, bytes_max)?;
-        Ok(Records { header, opened, position: 0, left: header.records_count })
+        let decompressed = decompress(codec, &entry.records, bytes_max)?;
+        Ok(Records { header, decompressed, position: 0, left: header.records_count })
     }
 
-    /// All records' bytes, as they are without compression.
+    /// Returns the decompressed bytes of all records.
     #[must_use]
-    pub fn into_opened(self) -> Bytes {
-        self.opened
+    pub fn into_decompressed(self) -> Bytes {
+        self.decompressed
     }
 
-    /// The records with their keys and values, ended by an error as the walk itself.
+    /// Iterates over the records with their keys and values. Iteration ends after the first error.
     pub fn keyed(mut self) -> impl Iterator<Item = Result<KeyedRecord, RecordsError>> {
         std::iter::from_fn(move || {
             let read = self.advance()?;
-            Some(read.map(|(start, facts, places)| {
-                let slice =
-                    |range: Range<usize>| self.opened.slice(start + range.start..start + range.end);
+            Some(read.map(|(start, info, ranges)| {
+                let slice = |range: Range<usize>| {
+                    self.decompressed.slice(start + range.start..start + range.end)
+                };
                 KeyedRecord {
-                    facts,
-                    key: places.key.map(slice),
-                    value: places.value.map(slice),
-                    headers: RecordHeaders(slice(places.headers)),
+                    info,
+                    key: ranges.key.map(slice),
+                    value: ranges.value.map(slice),
+                    headers: RecordHeaders(slice(ranges.headers)),
                 }
             }))
         })
     }
 
-    /// The next record: where it starts, and what it is.
-    fn advance(&mut self) -> Option<Result<(usize, RecordFacts, Places), RecordsError>> {
+    /// Parses the next record. Returns its start position, metadata and field ranges.
+    fn advance(&mut self) -> Option<Result<(usize, RecordInfo, FieldRanges), RecordsError>> {
         if self.left > 0 {
             let read = self.read();
             self.left = if read.is_ok() { self.left - 1 } else { 0 };
-            self.position = if read.is_ok() { self.position } else { self.opened.len() };
+            self.position = if read.is_ok() { self.position } else { self.decompressed.len() };
             return Some(read.map_err(RecordsError::from));
         }
-        let position = std::mem::replace(&mut self.position, self.opened.len());
+        let position = std::mem::replace(&mut self.position, self.decompressed.len());
         let reason = "bytes follow the last record";
-        (position < self.opened.len()).then_some(Err(Malformed { reason, position }.into()))
+        (position < self.decompressed.len()).then_some(Err(Malformed { reason, position }.into()))
     }
 
-    fn read(&mut self) -> Result<(usize, RecordFacts, Places), Malformed> {
-        assert!(self.position <= self.opened.len(), "a walk stays within its records");
-        let mut reader = Reader::new(&self.opened[self.position..]);
+    fn read(&mut self) -> Result<(usize, RecordInfo, FieldRanges), Malformed> {
+        assert!(self.position <= self.decompressed.len(), "a walk stays within its records");
+        let mut reader = Reader::new(&self.decompressed[self.position..]);
         let length = reader.varint()?;
         let length =
             usize::try_from(length).map_err(|_| reader.malformed("a length is negative"))?;
         let record = reader.take(length)?;
         self.position += reader.position();
-        let (facts, places) = read_record(&self.header, record)?;
-        Ok((self.position - length, facts, places))
+        let (info, ranges) = read_record(&self.header, record)?;
+        Ok((self.position - length, info, ranges))
     }
 }
 
 impl Iterator for Records {
-    type Item = Result<RecordFacts, RecordsError>;
+    type Item = Result<RecordInfo, RecordsError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let read = self.advance()?;
-        Some(read.map(|(_, facts, _)| facts))
+        Some(read.map(|(_, info, _)| info))
     }
 }
 
-/// The first record from an offset on that is at or after a time (ListOffsets), if the batch has
-/// one.
+/// Finds the first record with an offset of at least `from` and a timestamp of at least
+/// `timestamp_ms`, for ListOffsets.
 ///
 /// # Errors
-/// When the records cannot be opened or break the format before the answer is found.
+/// If decompression fails, or a malformed record precedes the match.
 pub fn first_at_or_after(
     entry: &Entry,
     from: Offset,
     timestamp_ms: i64,
     bytes_max: usize,
-) -> Result<Option<RecordFacts>, RecordsError> {
+) -> Result<Option<RecordInfo>, RecordsError> {
     for record in Records::open(entry, bytes_max)? {
         let record = record?;
         if record.offset >= from && record.timestamp_ms >= timestamp_ms {
@@ -175,19 +177,20 @@ pub fn first_at_or_after(
     Ok(None)
 }
 
-/// The record from an offset on that has the greatest timestamp, the first of several (KIP-734).
+/// Finds the record with the max timestamp among those at or after offset `from`. On a tie, the
+/// first record wins (KIP-734).
 ///
 /// # Errors
-/// When the records cannot be opened or break the format.
+/// If decompression fails or a record is malformed.
 pub fn with_max_timestamp(
     entry: &Entry,
     from: Offset,
     bytes_max: usize,
-) -> Result<Option<RecordFacts>, RecordsError> {
-    let mut greatest: Option<RecordFacts> = None;
+) -> Result<Option<RecordInfo>, RecordsError> {
+    let mut greatest: Option<RecordInfo> = None;
     for record in Records::open(entry, bytes_max)? {
         let record = record?;
-        let is_later = |than: RecordFacts| record.timestamp_ms > than.timestamp_ms;
+        let is_later = |than: RecordInfo| record.timestamp_ms > than.timestamp_ms;
         if record.offset >= from && greatest.is_none_or(is_later) {
             greatest = Some(record);
         }
@@ -195,8 +198,11 @@ pub fn with_max_timestamp(
     Ok(greatest)
 }
 
-/// Attributes, timestamp delta, offset delta, key, value, headers.
-fn read_record(header: &BatchHeader, record: &[u8]) -> Result<(RecordFacts, Places), Malformed> {
+/// Parses one record: attributes, timestamp delta, offset delta, key, value and headers.
+fn read_record(
+    header: &BatchHeader,
+    record: &[u8],
+) -> Result<(RecordInfo, FieldRanges), Malformed> {
     let mut reader = Reader::new(record);
     reader.int8()?;
     let timestamp_delta = reader.varlong()?;
@@ -215,10 +221,13 @@ fn read_record(header: &BatchHeader, record: &[u8]) -> Result<(RecordFacts, Plac
     let offset = Offset(header.base_offset.0.saturating_add(i64::from(offset_delta)));
     let (has_key, has_value) = (key.is_some(), value.is_some());
     let headers = headers_start..reader.position();
-    Ok((RecordFacts { offset, timestamp_ms, has_key, has_value }, Places { key, value, headers }))
+    Ok((
+        RecordInfo { offset, timestamp_ms, has_key, has_value },
+        FieldRanges { key, value, headers },
+    ))
 }
 
-/// Passes over bytes with a signed length, and says where they lie. `None` for null.
+/// Skips a field with a varint length prefix. Returns its byte range, or `None` for null.
 pub(crate) fn skip_bytes(reader: &mut Reader<'_>) -> Result<Option<Range<usize>>, Malformed> {
     match reader.varint()? {
         -1 => Ok(None),
@@ -229,7 +238,7 @@ pub(crate) fn skip_bytes(reader: &mut Reader<'_>) -> Result<Option<Range<usize>>
 
 pub(crate) fn skip_headers(reader: &mut Reader<'_>) -> Result<(), Malformed> {
     let count = reader.varint()?;
-    // Each takes a byte for its key's length and one for its value's.
+    // Each header takes at least two bytes: its key length and its value length.
     let possible = 0..=reader.remaining() / 2;
     if !usize::try_from(count).is_ok_and(|count| possible.contains(&count)) {
         return Err(reader.malformed("a record claims more headers than there are bytes"));
@@ -256,7 +265,7 @@ mod tests {
     fn entry(batch: &Bytes) -> Entry {
         let header = *batch.first_chunk::<BATCH_HEADER_LEN>().unwrap();
         let mut entry = Entry { header, records: batch.slice(BATCH_HEADER_LEN..) };
-        entry.place(Offset(100), tidelog_types::LeaderEpoch(1));
+        entry.assign_offset_and_epoch(Offset(100), tidelog_types::LeaderEpoch(1));
         entry
     }
 
@@ -270,29 +279,29 @@ mod tests {
 
     fn raw(records: &[u8], count: i32) -> Entry {
         let mut entry = batch(Compression::None, &[1000]);
-        let mut facts = entry.facts();
-        facts.records_count = count;
-        entry.header = facts.encode();
+        let mut batch_header = entry.batch_header();
+        batch_header.records_count = count;
+        entry.header = batch_header.encode();
         entry.records = Bytes::copy_from_slice(records);
         entry
     }
 
     #[test]
-    fn every_record_is_found_in_its_place() {
+    fn every_record_is_decoded_with_its_offset_and_timestamp() {
         let builder = BatchBuilder::new(1000)
             .record(1000, Some(b"k"), Some(b"v"))
             .record(990, None, Some(b""))
             .record(2000, Some(b""), None);
-        let facts = |offset, timestamp_ms, has_key, has_value| RecordFacts {
+        let info = |offset, timestamp_ms, has_key, has_value| RecordInfo {
             offset: Offset(offset),
             timestamp_ms,
             has_key,
             has_value,
         };
         let expected = vec![
-            facts(100, 1000, true, true),
-            facts(101, 990, false, true),
-            facts(102, 2000, true, false),
+            info(100, 1000, true, true),
+            info(101, 990, false, true),
+            info(102, 2000, true, false),
         ];
         let codecs = [Compression::None, Compression::Gzip, Compression::Snappy];
         for codec in codecs.into_iter().chain([Compression::Lz4, Compression::Zstd]) {
@@ -300,14 +309,14 @@ mod tests {
             let walked = Records::open(&entry, BYTES_MAX).unwrap().collect::<Result<Vec<_>, _>>();
             assert_eq!(walked, Ok(expected.clone()), "{codec:?}");
             let keyed = Records::open(&entry, BYTES_MAX).unwrap().keyed();
-            let said = keyed.map(|record| record.map(|r| (r.facts.offset.0, r.key, r.value)));
+            let decoded = keyed.map(|record| record.map(|r| (r.info.offset.0, r.key, r.value)));
             let own = Bytes::from_static;
             let expected = vec![
                 (100, Some(own(b"k")), Some(own(b"v"))),
                 (101, None, Some(own(b""))),
                 (102, Some(own(b"")), None),
             ];
-            assert_eq!(said.collect::<Result<Vec<_>, _>>(), Ok(expected), "{codec:?}");
+            assert_eq!(decoded.collect::<Result<Vec<_>, _>>(), Ok(expected), "{codec:?}");
         }
     }
 
@@ -318,15 +327,15 @@ mod tests {
         builder.push_with_headers(1000, Some(b"k"), None, &headers);
         builder.push(1000, None, Some(b"v"));
         let records = Records::open(&entry(&builder.build()), BYTES_MAX).unwrap().keyed();
-        let told: Vec<Vec<_>> = records.map(|r| r.unwrap().headers.iter().collect()).collect();
+        let decoded: Vec<Vec<_>> = records.map(|r| r.unwrap().headers.iter().collect()).collect();
         let own = |(name, value): (&str, Option<&[u8]>)| {
             (Bytes::copy_from_slice(name.as_bytes()), value.map(Bytes::copy_from_slice))
         };
-        assert_eq!(told, [headers.map(own).to_vec(), Vec::new()]);
+        assert_eq!(decoded, [headers.map(own).to_vec(), Vec::new()]);
     }
 
     #[test]
-    fn a_time_is_found_by_its_first_record_and_the_greatest_by_its_first() {
+    fn timestamp_lookups_return_the_first_matching_record() {
         let entry = batch(Compression::Lz4, &[1000, 1005, 1002, 1009, 1009, 1001]);
         for (from, timestamp_ms, offset) in [
             (0, 0, Some(100)),
@@ -357,29 +366,29 @@ mod tests {
     #[test]
     fn on_a_log_append_time_topic_every_record_has_the_batchs_time() {
         let mut entry = batch(Compression::None, &[1000, 1005]);
-        let mut facts = entry.facts();
-        facts.attributes |= 0b1000;
-        facts.max_timestamp = 7777;
-        entry.header = facts.encode();
+        let mut batch_header = entry.batch_header();
+        batch_header.attributes |= 0b1000;
+        batch_header.max_timestamp = 7777;
+        entry.header = batch_header.encode();
         let walked = Records::open(&entry, BYTES_MAX).unwrap();
         assert!(walked.map(|record| record.unwrap().timestamp_ms).eq([7777, 7777]));
     }
 
     #[test]
-    fn malformed_records_end_the_walk_with_one_error() {
+    fn malformed_records_end_the_iteration_with_one_error() {
         // One record: length 6, attributes, deltas 0 and 0, no key, no value, no headers.
-        let lawful = [12, 0, 0, 0, 1, 1, 0];
+        let valid = [12, 0, 0, 0, 1, 1, 0];
         let cases: [(&[u8], i32, usize); 10] = [
-            (&lawful, 1, 0),
-            (&lawful, 2, 1),                                     // too few
-            (&[lawful, lawful].concat(), 1, 1),                  // too many
-            (&lawful[..6], 1, 1),                                // cut short
+            (&valid, 1, 0),
+            (&valid, 2, 1),                                      // too few
+            (&[valid, valid].concat(), 1, 1),                    // too many
+            (&valid[..6], 1, 1),                                 // truncated
             (&[14, 0, 0, 0, 1, 1, 0, 0], 1, 1),                  // longer than its fields
             (&[11, 0, 0, 0, 1, 1, 0], 1, 1),                     // negative length
             (&[12, 0, 0, 0, 5, 1, 0], 1, 1),                     // key of length -3
             (&[0xff, 0xff, 0xff, 0xff, 0x0f], 1, 1),             // huge length
-            (&[12, 0, 0, 0, 1, 1, 2], 1, 1),                     // headers that are not there
-            (&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x0f], 1, 1), // a varint without end
+            (&[12, 0, 0, 0, 1, 1, 2], 1, 1),                     // missing headers
+            (&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x0f], 1, 1), // unterminated varint
         ];
         for (records, count, errors) in cases {
             let walked: Vec<_> = Records::open(&raw(records, count), BYTES_MAX).unwrap().collect();

@@ -1,4 +1,4 @@
-//! Requests that the kafka-protocol codec decodes, once their shape is checked.
+//! Decodes requests with the kafka-protocol crate, after checking them against their schema.
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
@@ -29,19 +29,20 @@ use crate::{
     error::{Malformed, RequestError},
     fetch::FetchRequest,
     header::decode_request_header,
+    offset_requests_v10,
     produce::ProduceRequest,
-    shape, streams_groups, topic_ids,
+    shape, streams_groups,
 };
 
-/// A request type of the codec and the API it belongs to.
+/// A request type of the kafka-protocol crate, linked to its API key.
 pub trait CodecRequest: Decodable {
-    /// Its row of the table.
+    /// The request's API key.
     const API: ApiKey;
 
-    /// Decodes a body whose shape was checked.
+    /// Decodes a body that has passed `shape::check`.
     ///
     /// # Errors
-    /// When the body is not what its shape allows: a mistake of ours.
+    /// If the kafka-protocol crate rejects the body, which indicates a bug in the schema check.
     fn decode_checked(version: i16, mut body: Bytes) -> Result<Self, Malformed> {
         let reason = "the codec refuses what its shape allows";
         Self::decode(&mut body, codec_version(Self::API, version))
@@ -56,10 +57,11 @@ macro_rules! codec_requests {
             $($behind)?
         })*
 
-        /// Decodes a request of any API, for whoever only wants to know whether it does.
+        /// Decodes a request of any API and discards the result, to check that the request is
+        /// valid.
         ///
         /// # Errors
-        /// The connection is to be closed.
+        /// If the request is invalid. The caller must close the connection.
         pub fn decode_any(api: ApiKey, version: i16, body: Bytes) -> Result<(), RequestError> {
             match api {
                 ApiKey::Produce => ProduceRequest::decode(version, body).map(drop),
@@ -121,13 +123,13 @@ codec_requests! {
     MetadataRequest: Metadata,
     OffsetCommitRequest: OffsetCommit {
         fn decode_checked(version: i16, body: Bytes) -> Result<Self, Malformed> {
-            topic_ids::decode_offset_commit(version, body)
+            offset_requests_v10::decode_offset_commit(version, body)
         }
     },
     OffsetDeleteRequest: OffsetDelete,
     OffsetFetchRequest: OffsetFetch {
         fn decode_checked(version: i16, body: Bytes) -> Result<Self, Malformed> {
-            topic_ids::decode_offset_fetch(version, body)
+            offset_requests_v10::decode_offset_fetch(version, body)
         }
     },
     OffsetForLeaderEpochRequest: OffsetForLeaderEpoch,
@@ -142,13 +144,14 @@ codec_requests! {
     UpdateFeaturesRequest: UpdateFeatures,
 }
 
-/// What a Fetch request takes for each of its bytes while it waits for records: some 250 bytes a
+/// The memory that a waiting Fetch request uses per byte of its frame: about 250 bytes per
 /// partition.
 const FETCH_COST_FACTOR: u64 = 8;
 
-/// Bytes that answering a request takes besides its frame: decoded, and as long as it waits.
+/// Estimates the memory that a request needs in addition to its frame, while it is decoded or
+/// waiting.
 ///
-/// Nothing for Produce, whose records stay in the frame, nor for what is going to be refused.
+/// Returns 0 for Produce, whose records stay in the frame, and for requests that will be rejected.
 #[must_use]
 pub fn cost(frame: &Bytes) -> u64 {
     let Some(key) = frame.first_chunk().map(|key| i16::from_be_bytes(*key)) else { return 0 };
@@ -164,17 +167,17 @@ fn codec_cost(frame: Bytes) -> Result<usize, RequestError> {
     Ok(shape::check(header.api_key, header.api_version, &body)?.bytes_in_memory)
 }
 
-/// Walks a request's shape, then decodes it. Bytes behind the request are ignored, as Kafka does.
+/// Checks a request against its schema, then decodes it. Trailing bytes are ignored, as in Kafka.
 ///
 /// # Errors
-/// The connection is to be closed.
+/// If the request is malformed or too large. The caller must close the connection.
 pub fn decode<R: CodecRequest>(version: i16, body: Bytes) -> Result<R, RequestError> {
     shape::check(R::API, version, &body)?;
     Ok(R::decode_checked(version, body)?)
 }
 
-/// The codec's version with the same fields: it is a release behind on ListOffsets, whose version
-/// 11 only gives one more timestamp a meaning (KIP-1023).
+/// Maps an API version to the kafka-protocol crate's version with the same fields. The crate lacks
+/// ListOffsets version 11, which only adds a special timestamp value (KIP-1023).
 pub(crate) fn codec_version(api: ApiKey, version: i16) -> i16 {
     match api {
         ApiKey::ListOffsets => version.min(10),

@@ -1,4 +1,4 @@
-//! Responses that the kafka-protocol codec encodes.
+//! Encodes responses with the kafka-protocol crate.
 
 use kafka_protocol::protocol::Encodable;
 
@@ -8,7 +8,7 @@ use crate::{
     request::codec_version,
 };
 
-/// A response that its version cannot express: a mistake of ours.
+/// A response that cannot be encoded in its API version. This indicates a bug in the broker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{api} version {version} cannot say what it was given: {reason}")]
 pub struct EncodeError {
@@ -16,14 +16,14 @@ pub struct EncodeError {
     pub api: &'static str,
     /// The response's version.
     pub version: i16,
-    /// The codec's own words.
+    /// The error message from the kafka-protocol crate.
     pub reason: String,
 }
 
-/// Encodes the answer to a request, in the request's version.
+/// Encodes a response in the request's API version.
 ///
 /// # Errors
-/// When a field is set that the version does not have.
+/// If a field is set that the version doesn't have.
 pub fn encode<R: Encodable>(
     request: &RequestHeader,
     response: &R,
@@ -31,20 +31,21 @@ pub fn encode<R: Encodable>(
     encode_as(request, request.api_version, response)
 }
 
-/// Encodes the answer to a request in another version than the request's.
+/// Encodes a response in the given API version, which may differ from the request's.
 pub(crate) fn encode_as<R: Encodable>(
     request: &RequestHeader,
     version: i16,
     response: &R,
 ) -> Result<Outgoing, EncodeError> {
     let api = request.api_key;
-    let refused = |reason: String| EncodeError { api: api.name(), version, reason };
+    let encode_error = |reason: String| EncodeError { api: api.name(), version, reason };
     let codec_version = codec_version(api, version);
-    let size = response.compute_size(codec_version).map_err(|error| refused(error.to_string()))?;
+    let size =
+        response.compute_size(codec_version).map_err(|error| encode_error(error.to_string()))?;
     let mut frame = begin_frame(api, version, request.correlation_id, size);
-    let begun = frame.len();
-    response.encode(&mut frame, codec_version).map_err(|error| refused(error.to_string()))?;
-    assert_eq!(frame.len() - begun, size, "the codec writes what it says it will");
+    let header_len = frame.len();
+    response.encode(&mut frame, codec_version).map_err(|error| encode_error(error.to_string()))?;
+    assert_eq!(frame.len() - header_len, size, "the codec writes what it says it will");
     Ok(Outgoing::from_frame(frame))
 }
 
@@ -60,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn list_offsets_11_is_answered_though_the_codec_ends_at_10() {
+    fn list_offsets_11_is_encoded_though_the_codec_ends_at_10() {
         let response = ListOffsetsResponse::default().with_throttle_time_ms(9);
         let outgoing = encode(&header(ApiKey::ListOffsets, 11), &response).unwrap();
         let expected = [0, 0, 0, 11, 1, 2, 3, 4, 0, 0, 0, 0, 9, 1, 0];
@@ -68,11 +69,11 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_the_version_does_not_have_is_our_mistake() {
+    fn a_field_that_the_version_does_not_have_is_an_encode_error() {
         use kafka_protocol::messages::{InitProducerIdResponse, MetadataResponse};
         let response = MetadataResponse::default().with_cluster_authorized_operations(1);
-        let refused = encode(&header(ApiKey::Metadata, 12), &response);
-        assert!(refused.is_err(), "{refused:?}");
+        let result = encode(&header(ApiKey::Metadata, 12), &response);
+        assert!(result.is_err(), "{result:?}");
         let response = InitProducerIdResponse::default();
         assert!(encode(&header(ApiKey::InitProducerId, 0), &response).is_ok());
     }

@@ -1,11 +1,11 @@
-//! What every request looks like on the wire, walked before the codec sees it.
+//! Checks requests against their wire schema before the kafka-protocol crate decodes them.
 //!
-//! The codec allocates an array by the length that the wire claims, so that six bytes can ask for
-//! 154 GB. The walk refuses a length that the bytes left cannot hold and counts what decoding will
-//! allocate. What it accepts, the codec decodes.
+//! That crate allocates arrays by their declared length, so six bytes could make it allocate 154
+//! GB. The check rejects a length that exceeds the remaining bytes, and computes how much decoding
+//! will allocate. Every request that passes the check can be decoded.
 
-mod admin;
-mod fields;
+mod admin_schemas;
+mod schemas;
 
 use std::mem::size_of;
 
@@ -17,21 +17,21 @@ use crate::{
     wire::Reader,
 };
 
-/// What a request may take of memory for each of its bytes, decoded.
+/// The maximum memory of a decoded request, per byte of its body.
 pub const MEMORY_FACTOR: usize = 64;
-/// What any request may take besides, in bytes.
+/// The fixed number of bytes that every request may use in addition to its size-based limit.
 pub const MEMORY_SLACK_BYTES: usize = 4096;
 
-/// Upper bounds of what unknown tagged fields take: the map's first node, and each further field.
+/// Upper bounds on the memory of unknown tagged fields: for the map's first node, and per field.
 const TAG_MAP_BYTES: usize = 544;
 const TAGGED_FIELD_BYTES: usize = 128;
 
-/// What decoding a request will allocate.
+/// The memory cost of decoding a request, and the request's encoded length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShapeCost {
-    /// An upper bound, in bytes, without the frame itself.
+    /// An upper bound on the bytes that decoding allocates, excluding the frame itself.
     pub bytes_in_memory: usize,
-    /// Bytes of the body that belong to the request; what is behind them is ignored.
+    /// The number of body bytes that belong to the request. Trailing bytes are ignored.
     pub bytes_walked: usize,
 }
 
@@ -39,23 +39,23 @@ pub struct ShapeCost {
 struct Field {
     since: i16,
     until: i16,
-    kind: Kind,
+    kind: FieldKind,
 }
 
-enum Kind {
-    /// So many bytes, whatever they say.
+enum FieldKind {
+    /// A fixed-size field of this many bytes, with any content.
     Fixed(usize),
-    Text(Null),
-    /// Bytes that mean something to clients only, and are never null.
+    Text(NullableSince),
+    /// A non-nullable bytes field whose content the check doesn't interpret.
     Opaque,
     List {
-        null: Null,
+        null: NullableSince,
         item: Item,
-        /// Memory that one item takes in its vector, in bytes.
+        /// The in-memory size of one decoded element, in bytes.
         item_bytes: usize,
     },
-    /// A structure behind a byte that says whether it is there.
-    Maybe(&'static [Field]),
+    /// A nullable struct, preceded by a byte that marks whether it is present.
+    NullableStruct(&'static [Field]),
 }
 
 enum Item {
@@ -68,30 +68,30 @@ enum Item {
 
 /// First version in which a field may be null.
 #[derive(Clone, Copy)]
-struct Null(i16);
+struct NullableSince(i16);
 
-const NEVER_NULL: Null = Null(i16::MAX);
-const MAY_BE_NULL: Null = Null(0);
+const NEVER_NULL: NullableSince = NullableSince(i16::MAX);
+const MAY_BE_NULL: NullableSince = NullableSince(0);
 
-/// Checks a request that the codec is to decode, and counts what that will cost.
+/// Checks a request against its schema and computes the memory needed to decode it.
 ///
-/// Produce and Fetch are not for the codec: their own decoders check while they read.
+/// Not for Produce and Fetch, whose own decoders validate as they read.
 ///
 /// # Errors
-/// The connection is to be closed.
+/// If the request is malformed or too large. The caller must close the connection.
 pub fn check(api: ApiKey, version: i16, body: &[u8]) -> Result<ShapeCost, RequestError> {
     let bytes_max = api.api().frame_bytes_max;
     if body.len() > bytes_max {
         return Err(RequestError::TooLarge { api: api.name(), bytes: body.len(), bytes_max });
     }
     let memory_max = MEMORY_FACTOR * body.len() + MEMORY_SLACK_BYTES;
-    let mut walk = Walk {
+    let mut walk = SchemaWalker {
         reader: Reader::new(body),
         version,
         flexible: api.is_flexible(version),
         memory_bytes: 0,
     };
-    walk.structure(fields::of(api))?;
+    walk.structure(schemas::of(api))?;
     if walk.memory_bytes > memory_max {
         return Err(RequestError::TooCostly {
             api: api.name(),
@@ -104,14 +104,14 @@ pub fn check(api: ApiKey, version: i16, body: &[u8]) -> Result<ShapeCost, Reques
     Ok(ShapeCost { bytes_in_memory: walk.memory_bytes, bytes_walked })
 }
 
-struct Walk<'a> {
+struct SchemaWalker<'a> {
     reader: Reader<'a>,
     version: i16,
     flexible: bool,
     memory_bytes: usize,
 }
 
-impl Walk<'_> {
+impl SchemaWalker<'_> {
     fn structure(&mut self, fields: &[Field]) -> Result<(), Malformed> {
         for field in fields {
             if field.is_in(self.version) {
@@ -129,30 +129,36 @@ impl Walk<'_> {
 
     fn field(&mut self, field: &Field) -> Result<(), Malformed> {
         match &field.kind {
-            Kind::Fixed(bytes) => self.reader.range(*bytes).map(drop),
-            Kind::Text(null) => self.text(*null),
-            Kind::Opaque => match self.reader.bytes(self.flexible)? {
+            FieldKind::Fixed(bytes) => self.reader.range(*bytes).map(drop),
+            FieldKind::Text(null) => self.text(*null),
+            FieldKind::Opaque => match self.reader.bytes(self.flexible)? {
                 Some(_) => Ok(()),
                 None => Err(self.reader.malformed("bytes that must be there are null")),
             },
-            Kind::List { null, item, item_bytes } => self.list(*null, item, *item_bytes),
-            Kind::Maybe(fields) => match self.reader.int8()? {
+            FieldKind::List { null, item, item_bytes } => self.list(*null, item, *item_bytes),
+            FieldKind::NullableStruct(fields) => match self.reader.int8()? {
                 1 => self.structure(fields),
                 ..=-1 => Ok(()),
-                // Everybody writes 1; the codec would take anything else for "not there".
+                // All clients write 1 for "present". The kafka-protocol crate would read any other
+                // value as null.
                 _ => Err(self.reader.malformed("a structure is neither there nor not there")),
             },
         }
     }
 
-    fn text(&mut self, null: Null) -> Result<(), Malformed> {
+    fn text(&mut self, null: NullableSince) -> Result<(), Malformed> {
         match self.reader.string(self.flexible)? {
             None if self.version < null.0 => Err(self.reader.malformed("a string is null")),
             _ => Ok(()),
         }
     }
 
-    fn list(&mut self, null: Null, item: &Item, item_bytes: usize) -> Result<(), Malformed> {
+    fn list(
+        &mut self,
+        null: NullableSince,
+        item: &Item,
+        item_bytes: usize,
+    ) -> Result<(), Malformed> {
         let wire_bytes_min = item.wire_bytes_min(self.version, self.flexible);
         let count = match self.reader.count_of(self.flexible, wire_bytes_min)? {
             None if self.version < null.0 => Err(self.reader.malformed("an array is null")),
@@ -170,7 +176,7 @@ impl Walk<'_> {
 }
 
 impl Item {
-    /// Bytes that an item takes at least, which is more than none.
+    /// Returns the minimum encoded size of one element, which is never zero.
     fn wire_bytes_min(&self, version: i16, flexible: bool) -> usize {
         let length_bytes = |fixed| if flexible { 1 } else { fixed };
         match self {
@@ -181,10 +187,10 @@ impl Item {
             Item::Struct(fields) => {
                 let present = fields.iter().filter(|field| field.is_in(version));
                 let bytes = present.map(|field| match &field.kind {
-                    Kind::Fixed(bytes) => *bytes,
-                    Kind::Text(_) => length_bytes(2),
-                    Kind::List { .. } | Kind::Opaque => length_bytes(4),
-                    Kind::Maybe(_) => 1,
+                    FieldKind::Fixed(bytes) => *bytes,
+                    FieldKind::Text(_) => length_bytes(2),
+                    FieldKind::List { .. } | FieldKind::Opaque => length_bytes(4),
+                    FieldKind::NullableStruct(_) => 1,
                 });
                 bytes.sum::<usize>() + usize::from(flexible)
             }
@@ -206,12 +212,12 @@ impl Field {
     }
 }
 
-const fn field(kind: Kind) -> Field {
+const fn field(kind: FieldKind) -> Field {
     Field { since: 0, until: i16::MAX, kind }
 }
 
 const fn fixed(bytes: usize) -> Field {
-    field(Kind::Fixed(bytes))
+    field(FieldKind::Fixed(bytes))
 }
 
 const BOOLEAN: Field = fixed(1);
@@ -221,27 +227,27 @@ const INT32: Field = fixed(4);
 const INT64: Field = fixed(8);
 const FLOAT64: Field = fixed(8);
 const UUID: Field = fixed(16);
-const TEXT: Field = field(Kind::Text(NEVER_NULL));
-const TEXT_OR_NULL: Field = field(Kind::Text(MAY_BE_NULL));
-const OPAQUE: Field = field(Kind::Opaque);
+const TEXT: Field = field(FieldKind::Text(NEVER_NULL));
+const TEXT_OR_NULL: Field = field(FieldKind::Text(MAY_BE_NULL));
+const OPAQUE: Field = field(FieldKind::Opaque);
 
-const fn texts(null: Null) -> Field {
-    field(Kind::List { null, item: Item::Text, item_bytes: size_of::<Bytes>() })
+const fn texts(null: NullableSince) -> Field {
+    field(FieldKind::List { null, item: Item::Text, item_bytes: size_of::<Bytes>() })
 }
 
 const fn int8s() -> Field {
-    field(Kind::List { null: NEVER_NULL, item: Item::Int8, item_bytes: size_of::<i8>() })
+    field(FieldKind::List { null: NEVER_NULL, item: Item::Int8, item_bytes: size_of::<i8>() })
 }
 
-const fn int32s(null: Null) -> Field {
-    field(Kind::List { null, item: Item::Int32, item_bytes: size_of::<i32>() })
+const fn int32s(null: NullableSince) -> Field {
+    field(FieldKind::List { null, item: Item::Int32, item_bytes: size_of::<i32>() })
 }
 
 const fn int64s() -> Field {
-    field(Kind::List { null: NEVER_NULL, item: Item::Int64, item_bytes: size_of::<i64>() })
+    field(FieldKind::List { null: NEVER_NULL, item: Item::Int64, item_bytes: size_of::<i64>() })
 }
 
-const fn list<Decoded>(null: Null, fields: &'static [Field]) -> Field {
+const fn list<Decoded>(null: NullableSince, fields: &'static [Field]) -> Field {
     let item_bytes = size_of::<Decoded>();
-    field(Kind::List { null, item: Item::Struct(fields), item_bytes })
+    field(FieldKind::List { null, item: Item::Struct(fields), item_bytes })
 }

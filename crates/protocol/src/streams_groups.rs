@@ -1,5 +1,5 @@
-//! StreamsGroupDescribe (KIP-1071), which the codec does not know yet: as much of it as a broker
-//! needs that has no such group.
+//! Minimal support for StreamsGroupDescribe (KIP-1071), which the kafka-protocol crate lacks:
+//! enough for a broker without streams groups.
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -18,24 +18,24 @@ use crate::{
 
 /// The version of ConsumerGroupDescribe whose request has the same fields.
 const TWIN_VERSION: i16 = 0;
-/// Operations that nobody asked for.
-const NOT_TOLD: i32 = i32::MIN;
+/// The value of `authorized_operations` that means "not requested".
+const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
 
-/// A group that cannot be described.
+/// The error entry for a group that cannot be described.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Missing {
-    /// As the request names it.
+pub struct GroupError {
+    /// The group id from the request.
     pub group_id: GroupId,
-    /// Why.
+    /// The group's error code.
     pub error_code: ErrorCode,
-    /// The same in words.
+    /// A human-readable error message.
     pub error_message: String,
 }
 
-/// The groups that a request names.
+/// Decodes a request and returns its group ids.
 ///
 /// # Errors
-/// The connection is to be closed.
+/// If the request is malformed or too large. The caller must close the connection.
 pub fn decode(version: i16, mut body: Bytes) -> Result<Vec<GroupId>, RequestError> {
     shape::check(ApiKey::StreamsGroupDescribe, version, &body)?;
     let reason = "the codec refuses what its shape allows";
@@ -43,23 +43,23 @@ pub fn decode(version: i16, mut body: Bytes) -> Result<Vec<GroupId>, RequestErro
     Ok(request.map_err(|_| Malformed { reason, position: 0 })?.group_ids)
 }
 
-/// Answers that none of these groups can be described.
+/// Encodes a response with an error for each group.
 #[must_use]
-pub fn encode(request: &RequestHeader, groups: &[Missing]) -> Outgoing {
+pub fn encode(request: &RequestHeader, groups: &[GroupError]) -> Outgoing {
     let RequestHeader { api_key, api_version, correlation_id, .. } = *request;
     let mut frame = begin_frame(api_key, api_version, correlation_id, 64 * groups.len());
-    frame.put_int32(0); // no throttling
+    frame.put_int32(0); // throttle time
     frame.put_count(true, Some(groups.len()));
     for group in groups {
         frame.put_int16(group.error_code.code());
         frame.put_string(true, Some(&group.error_message));
         frame.put_string(true, Some(&group.group_id));
-        frame.put_string(true, Some("")); // its state
-        frame.put_int32(0); // its epoch
-        frame.put_int32(0); // its assignment's epoch
+        frame.put_string(true, Some("")); // group state
+        frame.put_int32(0); // group epoch
+        frame.put_int32(0); // assignment epoch
         frame.raw(&(-1_i8).to_be_bytes()); // no topology
         frame.put_count(true, Some(0)); // members
-        frame.put_int32(NOT_TOLD);
+        frame.put_int32(AUTHORIZED_OPERATIONS_OMITTED);
         frame.put_no_tagged_fields(true);
     }
     frame.put_no_tagged_fields(true);
@@ -73,13 +73,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_read_and_answered_in_the_layout_of_kafka_4_2() {
+    fn requests_and_responses_use_the_layout_of_kafka_4_2() {
         let body = Bytes::from_static(&[3, 2, b'a', 1, 0, 0]); // two groups, no operations, no tags
         let ids = ["a", ""].map(|id| GroupId(StrBytes::from_static_str(id)));
         assert_eq!(decode(0, body), Ok(ids.to_vec()));
         let [group_id, _] = ids;
         let error_message = "no".to_owned();
-        let missing = Missing { group_id, error_code: ErrorCode::GroupIdNotFound, error_message };
+        let missing =
+            GroupError { group_id, error_code: ErrorCode::GroupIdNotFound, error_message };
         let header = RequestHeader {
             api_key: ApiKey::StreamsGroupDescribe,
             api_version: 0,

@@ -38,7 +38,7 @@ impl<'a> Reader<'a> {
         Ok(&self.bytes[range])
     }
 
-    /// Passes over `count` bytes and says where they are.
+    /// Skips `count` bytes and returns their range.
     pub(crate) fn range(&mut self, count: usize) -> Result<Range<usize>, Malformed> {
         if count > self.remaining() {
             return Err(self.malformed("the bytes end early"));
@@ -86,13 +86,13 @@ impl<'a> Reader<'a> {
         Err(self.malformed("a varint does not end"))
     }
 
-    /// A zigzag number of at most 32 bits, as records carry them.
+    /// Reads a zigzag-encoded varint of at most 32 bits, as used in records.
     pub(crate) fn varint(&mut self) -> Result<i32, Malformed> {
         let zigzag = self.unsigned_varint()?;
         Ok((zigzag >> 1) as i32 ^ -((zigzag & 1) as i32))
     }
 
-    /// A zigzag number of at most 64 bits, as records carry them.
+    /// Reads a zigzag-encoded varlong of at most 64 bits, as used in records.
     pub(crate) fn varlong(&mut self) -> Result<i64, Malformed> {
         let mut zigzag = 0_u64;
         for shift in (0..70).step_by(7) {
@@ -105,7 +105,7 @@ impl<'a> Reader<'a> {
         Err(self.malformed("a varlong does not end"))
     }
 
-    /// Where a string lies, `None` for null.
+    /// Reads a UTF-8 string and returns its byte range, or `None` for null.
     pub(crate) fn string(&mut self, flexible: bool) -> Result<Option<Range<usize>>, Malformed> {
         let length = match flexible {
             true => self.compact_length()?,
@@ -127,7 +127,7 @@ impl<'a> Reader<'a> {
         range.ok_or_else(|| self.malformed("a string that must be there is null"))
     }
 
-    /// Where bytes lie, `None` for null.
+    /// Reads a bytes field and returns its range, or `None` for null.
     pub(crate) fn bytes(&mut self, flexible: bool) -> Result<Option<Range<usize>>, Malformed> {
         match self.count(flexible)? {
             Some(length) => self.range(length).map(Some),
@@ -135,7 +135,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// An array's number of elements, `None` for null. Nothing says yet that they are there.
+    /// Reads an array length, or `None` for null. Doesn't check the length against the remaining
+    /// bytes.
     pub(crate) fn count(&mut self, flexible: bool) -> Result<Option<usize>, Malformed> {
         let length = match flexible {
             true => self.compact_length()?,
@@ -149,7 +150,7 @@ impl<'a> Reader<'a> {
         count.ok_or_else(|| self.malformed("an array that must be there is null"))
     }
 
-    /// An array's number of elements, refused where the bytes left cannot hold them.
+    /// Reads an array length, and rejects it if the remaining bytes cannot hold that many elements.
     pub(crate) fn count_of(
         &mut self,
         flexible: bool,
@@ -172,7 +173,7 @@ impl<'a> Reader<'a> {
         mut field: impl FnMut(u32, &mut Reader<'a>) -> Result<(), Malformed>,
     ) -> Result<usize, Malformed> {
         let count = self.unsigned_varint()? as usize;
-        // Each takes a byte for its tag and one for its size.
+        // Each tagged field takes at least two bytes: its tag and its size.
         if count > self.remaining() / 2 {
             return Err(self.malformed("more tagged fields are claimed than there are bytes"));
         }
@@ -228,7 +229,7 @@ pub(crate) trait Writer {
         self.raw(&[value as u8]);
     }
 
-    /// A zigzag number, as records carry them.
+    /// Writes a zigzag-encoded varlong, as used in records.
     fn put_varlong(&mut self, value: i64) {
         let mut zigzag = ((value << 1) ^ (value >> 63)) as u64;
         while zigzag >= 0x80 {
@@ -238,8 +239,8 @@ pub(crate) trait Writer {
         self.raw(&[zigzag as u8]);
     }
 
-    /// A string, or null. What does not fit the protocol's longest string is cut off: the texts we
-    /// send are sentences and host names.
+    /// Writes a nullable string, truncated to the protocol's maximum length. Truncation is
+    /// harmless, since the broker only sends messages and host names this way.
     fn put_string(&mut self, flexible: bool, text: Option<&str>) {
         let text = text.map(|text| &text[..text.floor_char_boundary(STRING_BYTES_MAX)]);
         match (flexible, text) {
@@ -251,7 +252,7 @@ pub(crate) trait Writer {
         self.raw(text.unwrap_or_default().as_bytes());
     }
 
-    /// How many elements, or how many bytes, follow; `None` for null.
+    /// Writes the length of an array or a bytes field. `None` writes null.
     fn put_count(&mut self, flexible: bool, count: Option<usize>) {
         let fits = count.is_none_or(|count| count < i32::MAX as usize);
         assert!(fits, "a response is far smaller than 2 GiB");
@@ -263,7 +264,7 @@ pub(crate) trait Writer {
         }
     }
 
-    /// The end of a flexible structure that has no tagged field to tell of.
+    /// Writes the empty tag section that ends a struct in flexible versions.
     fn put_no_tagged_fields(&mut self, flexible: bool) {
         if flexible {
             self.raw(&[0]);
@@ -284,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_that_does_not_end_or_fit_is_refused() {
+    fn an_unterminated_or_overflowing_varint_is_rejected() {
         let cases: [(&[u8], Option<u32>); 8] = [
             (&[0], Some(0)),
             (&[0x7f], Some(127)),
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_says_null_nothing_or_how_much() {
+    fn a_length_prefix_decodes_as_null_empty_or_a_range() {
         let cases: [(&[u8], bool, &str); 9] = [
             (&[0xff, 0xff, 0xff, 0xff], false, "null"),
             (&[0xff, 0xff, 0xff, 0xfe], false, "a length is negative at byte 4"),
@@ -314,12 +315,12 @@ mod tests {
             (&[4, 9, 9], true, "the bytes end early at byte 1"),
         ];
         for (bytes, flexible, expected) in cases {
-            let said = match Reader::new(bytes).bytes(flexible) {
+            let actual = match Reader::new(bytes).bytes(flexible) {
                 Ok(Some(range)) => format!("{range:?}"),
                 Ok(None) => "null".to_owned(),
-                Err(refusal) => refusal.to_string(),
+                Err(error) => error.to_string(),
             };
-            assert_eq!(said, expected, "{bytes:?}");
+            assert_eq!(actual, expected, "{bytes:?}");
         }
     }
 
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_too_long_to_send_is_cut_between_characters() {
+    fn an_overlong_string_is_truncated_at_a_character_boundary() {
         let text = "ö".repeat(20_000);
         let mut bytes = Vec::new();
         bytes.put_string(false, Some(&text));

@@ -1,8 +1,8 @@
-//! Entries older than memory: kept decoded for a while, and read from the log on a thread of its
-//! own, so that the Raft thread never waits for a disk.
+//! Caches log entries that have left the in-memory window, and reads them from disk on a background
+//! thread, so that the Raft thread never waits for I/O.
 //!
-//! The thread has the other slow work of the log too: writing and reading snapshot files, and
-//! zeroing the next log file.
+//! That thread, the cold worker, also does the log's other slow work: writing and reading snapshot
+//! files, and zero-filling the next log file.
 
 use std::{collections::BTreeMap, num::NonZeroUsize, sync::Arc, time::Instant};
 
@@ -21,38 +21,39 @@ use crate::{
     handle::SharedWithHandles,
     log::{ColdError, DecodedBlock, LogFiles, SnapshotMeta},
     metrics::RaftMetrics,
-    snapshot,
-    terms::TermIndex,
+    snapshot_file,
+    term_index::TermIndex,
 };
 
-/// Most reads that wait for the thread at once; the next ones are asked for again by a heartbeat.
+/// The maximum number of pending disk reads. Further reads are dropped, and retried after the next
+/// heartbeat.
 pub(crate) const READS_MAX: usize = 16;
-/// Most tasks that wait for the thread: reads, and one of each other kind.
+/// The capacity of the cold worker's task queue: all reads, plus one task of each other kind.
 pub(crate) const TASKS_MAX: usize = READS_MAX + 4;
-/// Most answers that wait for the Raft thread: one a task, and what was read ahead.
-pub(crate) const ANSWERS_MAX: usize = TASKS_MAX * 2;
-/// Most bytes of the log that are read beyond what was asked for.
+/// The capacity of the result queue to the Raft thread: one result and one read-ahead per task.
+pub(crate) const RESULTS_MAX: usize = TASKS_MAX * 2;
+/// The maximum number of log bytes to read ahead of a request.
 const READ_AHEAD_BYTES_MAX: u64 = 1 << 20;
-/// Most decoded blocks, however small.
+/// The maximum number of decoded blocks in the cache, regardless of their size.
 const BLOCKS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("it is not zero");
-/// Most callers that wait for the entries from one index on; the rest ask again.
+/// The maximum number of callers that wait for one read. Further callers retry later.
 const CALLERS_MAX: usize = 8;
 
-/// Decoded blocks of old entries, and the reads that are under way.
+/// An LRU cache of decoded blocks of old entries, and the disk reads in flight.
 #[derive(Debug)]
 pub(crate) struct ColdEntries {
     blocks: LruCache<u64, DecodedBlock>,
-    /// End of each block by its first index, to find the block that holds an index.
+    /// Maps each block's first index to its end, to find the block that contains an index.
     ends: BTreeMap<u64, u64>,
     bytes: u64,
     bytes_max: u64,
-    reads: BTreeMap<u64, Read>,
+    reads: BTreeMap<u64, PendingRead>,
 }
 
-/// A read under way, by the lowest index it asks for.
+/// A disk read in flight, keyed by the lowest index that it requests.
 #[derive(Debug)]
-struct Read {
-    begun: Instant,
+struct PendingRead {
+    started: Instant,
     callers: Vec<GetEntriesContext>,
 }
 
@@ -67,29 +68,30 @@ impl ColdEntries {
         }
     }
 
-    /// Bytes of decoded blocks.
+    /// Returns the total size of the cached blocks, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Entries of [low, high) that are decoded, without gaps from `low` on, within `max` encoded
-    /// bytes, and how many of these are left. Empty where `low` is not decoded.
+    /// Returns the cached entries of [low, high), contiguous from `low` and within `max` encoded
+    /// bytes, and the unused part of `max`. The list is empty if `low` is not cached.
     pub(crate) fn collect(&mut self, low: u64, high: u64, max: u64) -> (Vec<Entry>, u64) {
         let mut entries = Vec::new();
-        let (mut next, mut room) = (low, max);
+        let (mut next, mut remaining) = (low, max);
         while next < high {
-            let Some(first) = self.holder(next) else { break };
+            let Some(first) = self.block_containing(next) else { break };
             let Some(block) = self.blocks.get(&first) else { break };
-            let Some(left) = block.copy(next, high, room, &mut entries) else {
+            let Some(left) = block.copy(next, high, remaining, &mut entries) else {
                 return (entries, 0);
             };
-            (next, room) = (block.end(), left);
+            (next, remaining) = (block.end(), left);
         }
-        (entries, room)
+        (entries, remaining)
     }
 
-    /// Notes who waits for the entries from `low` on. `true` where a read is to be begun.
-    pub(crate) fn wait(&mut self, low: u64, caller: GetEntriesContext) -> bool {
+    /// Registers a caller that waits for the entries from `low` on. Returns `true` if a new disk
+    /// read must be started.
+    pub(crate) fn add_waiter(&mut self, low: u64, caller: GetEntriesContext) -> bool {
         if let Some(read) = self.reads.get_mut(&low) {
             if read.callers.len() < CALLERS_MAX {
                 read.callers.push(caller);
@@ -99,33 +101,33 @@ impl ColdEntries {
         if self.reads.len() >= READS_MAX {
             return false;
         }
-        self.reads.insert(low, Read { begun: Instant::now(), callers: vec![caller] });
+        self.reads.insert(low, PendingRead { started: Instant::now(), callers: vec![caller] });
         true
     }
 
-    /// Ends a read: how long it took, and who waits for it.
-    pub(crate) fn end_wait(&mut self, low: u64) -> Option<(Instant, Vec<GetEntriesContext>)> {
-        self.reads.remove(&low).map(|read| (read.begun, read.callers))
+    /// Completes a read, and returns its start time and the callers that wait for it.
+    pub(crate) fn complete_read(&mut self, low: u64) -> Option<(Instant, Vec<GetEntriesContext>)> {
+        self.reads.remove(&low).map(|read| (read.started, read.callers))
     }
 
-    /// Nobody waits any more: this node does not lead.
-    pub(crate) fn forget_waits(&mut self) {
+    /// Drops all pending reads, because this node is no longer the leader.
+    pub(crate) fn clear_waiters(&mut self) {
         self.reads.clear();
     }
 
-    /// Keeps blocks, the first one as the most recently used. What the log does not have (any
-    /// more) is dropped: while they were read, the log may have been cut or compacted.
+    /// Caches blocks, with the first as the most recently used. Drops entries that are no longer in
+    /// the log, which may have been truncated or compacted during the read.
     pub(crate) fn install(&mut self, blocks: Vec<DecodedBlock>, terms: &TermIndex) {
-        for block in blocks.into_iter().rev().filter_map(|block| block.still_in(terms)) {
+        for block in blocks.into_iter().rev().filter_map(|block| block.retain_live(terms)) {
             self.insert(block);
         }
         self.evict();
     }
 
-    /// Keeps blocks that nobody asked for yet, in the place of all but the one used last.
+    /// Caches read-ahead blocks. They may evict any block except the most recently used one.
     pub(crate) fn install_ahead(&mut self, blocks: Vec<DecodedBlock>, terms: &TermIndex) {
         let used_last = self.blocks.iter().next().map(|(first, _)| *first);
-        for block in blocks.into_iter().rev().filter_map(|block| block.still_in(terms)) {
+        for block in blocks.into_iter().rev().filter_map(|block| block.retain_live(terms)) {
             self.insert(block);
         }
         if let Some(first) = used_last {
@@ -134,21 +136,21 @@ impl ColdEntries {
         self.evict();
     }
 
-    /// Forgets every entry from `index` on.
-    pub(crate) fn cut(&mut self, index: u64) {
+    /// Drops every block that contains an entry at or above `index`.
+    pub(crate) fn truncate_from(&mut self, index: u64) {
         let stale: Vec<u64> =
             self.ends.iter().filter(|(_, end)| **end > index).map(|(first, _)| *first).collect();
         stale.into_iter().for_each(|first| self.remove(first));
     }
 
-    /// Forgets every block with entries up to `index`.
+    /// Drops every block that contains an entry at or below `index`.
     pub(crate) fn drop_through(&mut self, index: u64) {
         let stale: Vec<u64> = self.ends.range(..=index).map(|(first, _)| *first).collect();
         stale.into_iter().for_each(|first| self.remove(first));
     }
 
     /// The first index of the block that holds `index`.
-    fn holder(&self, index: u64) -> Option<u64> {
+    fn block_containing(&self, index: u64) -> Option<u64> {
         let (first, end) = self.ends.range(..=index).next_back()?;
         (*end > index).then_some(*first)
     }
@@ -166,7 +168,8 @@ impl ColdEntries {
         self.blocks.put(first, block);
     }
 
-    /// The block used last stays, however large: somebody asked for it.
+    /// Evicts blocks down to the size limit. The most recently used block always stays, because a
+    /// caller needs it.
     fn evict(&mut self) {
         while self.bytes > self.bytes_max && self.blocks.len() > 1 {
             self.evict_one();
@@ -188,85 +191,85 @@ impl ColdEntries {
     }
 }
 
-/// What the Raft thread and the log writer ask of the thread.
+/// Work that the Raft thread or the log writer submits to the cold worker.
 #[derive(Debug)]
-pub(crate) enum Task {
-    /// Entries of [low, high), or as many as `bytes_min` of the log hold.
+pub(crate) enum ColdTask {
+    /// Read the entries of [low, high), stopping once `bytes_min` bytes of the log are read.
     Read { low: u64, high: u64, bytes_min: u64 },
-    /// A snapshot of the own state machine.
+    /// Write a snapshot of the local state machine.
     WriteSnapshot { meta: SnapshotMeta, data: Bytes },
-    /// The contents of the newest snapshot, to be sent.
+    /// Load the newest snapshot's data, to send it to a follower.
     LoadSnapshot { meta: SnapshotMeta },
-    /// One more zeroed file.
+    /// Prepare another zero-filled log file.
     FillFile,
 }
 
-/// What the thread answers.
+/// The result of a [`ColdTask`], which the cold worker sends to the Raft thread.
 #[derive(Debug)]
-pub(crate) enum Answer {
-    /// To [`Task::Read`].
+pub(crate) enum ColdResult {
+    /// The result of [`ColdTask::Read`].
     Read { low: u64, blocks: Vec<DecodedBlock>, damaged_through: Option<u64> },
-    /// Blocks behind the ones that were asked for.
+    /// Blocks that were read ahead, following the requested ones.
     ReadAhead { blocks: Vec<DecodedBlock> },
-    /// To [`Task::WriteSnapshot`]; `false` where the disk is full.
+    /// The result of [`ColdTask::WriteSnapshot`]. `is_durable` is `false` if the disk is full.
     SnapshotWritten { meta: SnapshotMeta, is_durable: bool },
-    /// To [`Task::LoadSnapshot`]; `None` where it is no longer there.
+    /// The result of [`ColdTask::LoadSnapshot`]. `snapshot` is `None` if the file no longer exists.
     SnapshotLoaded { meta: SnapshotMeta, snapshot: Option<Snapshot> },
 }
 
-/// The thread's own things.
+/// The state of the background thread that does the log's slow I/O.
 #[derive(Debug)]
 pub(crate) struct ColdWorker {
     pub(crate) files: LogFiles,
-    pub(crate) tasks: Receiver<Task>,
-    pub(crate) answers: Sender<Answer>,
+    pub(crate) tasks: Receiver<ColdTask>,
+    pub(crate) results: Sender<ColdResult>,
     pub(crate) shared: Arc<SharedWithHandles>,
     pub(crate) metrics: RaftMetrics,
     pub(crate) read_ahead_bytes: u64,
 }
 
-/// Bytes to read ahead: little beside what is kept decoded, or it would drive out what was asked
-/// for.
+/// Returns the read-ahead size. It is small relative to the cache, so that read-ahead does not
+/// evict requested blocks.
 pub(crate) fn read_ahead_bytes(cold_cache_bytes: u64) -> u64 {
     (cold_cache_bytes / 4).min(READ_AHEAD_BYTES_MAX)
 }
 
 impl ColdWorker {
-    /// Does one task, if one waits; `false` where none does.
+    /// Runs one queued task. Returns `false` if there was none.
     ///
     /// # Errors
     /// A failed sync ends the process.
     pub(crate) fn step(&self) -> Result<bool, Fatal> {
         let Ok(task) = self.tasks.try_recv() else { return Ok(false) };
-        self.work(task)?;
+        self.run_task(task)?;
         Ok(true)
     }
 
-    /// Does a task.
+    /// Runs a task and sends its result.
     ///
     /// # Errors
     /// As [`ColdWorker::step`].
-    pub(crate) fn work(&self, task: Task) -> Result<(), Fatal> {
+    pub(crate) fn run_task(&self, task: ColdTask) -> Result<(), Fatal> {
         match task {
-            Task::Read { low, high, bytes_min } => self.read(low, high, bytes_min),
-            Task::WriteSnapshot { meta, data } => {
-                let is_durable = snapshot::write(&self.files, &meta, &data)?;
+            ColdTask::Read { low, high, bytes_min } => self.read(low, high, bytes_min),
+            ColdTask::WriteSnapshot { meta, data } => {
+                let is_durable = snapshot_file::write(&self.files, &meta, &data)?;
                 if is_durable {
                     self.metrics.snapshots_taken.inc();
                 }
-                self.answer(Answer::SnapshotWritten { meta, is_durable });
+                self.result(ColdResult::SnapshotWritten { meta, is_durable });
             }
-            Task::LoadSnapshot { meta } => {
-                let read = snapshot::read(&self.files, &meta);
+            ColdTask::LoadSnapshot { meta } => {
+                let read = snapshot_file::read(&self.files, &meta);
                 if let Err(error @ RaftError::Damaged { .. }) = &read
-                    && !snapshot::is_replaced(&self.files, meta.index)
+                    && !snapshot_file::is_replaced(&self.files, meta.index)
                 {
                     error!(%error, "cannot send a snapshot");
                 }
-                self.answer(Answer::SnapshotLoaded { meta, snapshot: read.ok() });
+                self.result(ColdResult::SnapshotLoaded { meta, snapshot: read.ok() });
             }
-            Task::FillFile => match self.files.pool.fill_one() {
-                // On a full disk the writer makes a small file when it needs one.
+            ColdTask::FillFile => match self.files.pool.fill_one() {
+                // If the disk is full, the log writer creates a small file when it needs one.
                 Ok(_) | Err(DiskError::DiskFull { .. }) => {}
                 Err(DiskError::Fatal(fatal)) => return Err(fatal),
                 Err(error) => error!(%error, "cannot prepare the next file of the Raft log"),
@@ -289,20 +292,20 @@ impl ColdWorker {
             }
         };
         let next = blocks.last().map(DecodedBlock::end);
-        self.answer(Answer::Read { low, blocks, damaged_through });
+        self.result(ColdResult::Read { low, blocks, damaged_through });
         if let Some(next) = next
             && self.read_ahead_bytes > 0
-            && self.answers.len() < TASKS_MAX
+            && self.results.len() < TASKS_MAX
             && let Ok(blocks) = self.files.read(next, u64::MAX, self.read_ahead_bytes)
         {
-            self.answer(Answer::ReadAhead { blocks });
+            self.result(ColdResult::ReadAhead { blocks });
         }
     }
 
-    /// The queue has room for every task's answer, so this does not wait; the Raft thread may be
-    /// gone.
-    fn answer(&self, answer: Answer) {
-        let _ = self.answers.try_send(answer);
+    /// Sends a result to the Raft thread. This never blocks, because the queue has room for every
+    /// task's result. It fails only if the Raft thread has exited.
+    fn result(&self, answer: ColdResult) {
+        let _ = self.results.try_send(answer);
         self.shared.wake();
     }
 }

@@ -1,26 +1,30 @@
-//! What a Raft node is told when it starts, and the options that follow from it.
+//! The configuration of a Raft node, and the raft-rs options derived from it.
 
 use std::{path::PathBuf, time::Duration};
 
 use raft::{ReadOnlyOption, eraftpb::ConfState};
 use tidelog_types::{property::Kind, settings};
 
-/// Milliseconds between two heartbeats of a leader, where its ticks are not longer.
+/// The leader's heartbeat interval in milliseconds, unless a tick is longer.
 const HEARTBEAT_MS: u128 = 50;
-/// Most ticks between two heartbeats: a third of what a follower waits for them.
+/// The maximum heartbeat interval in ticks: a third of the shortest election timeout.
 const HEARTBEAT_TICKS_MAX: u128 = 5;
-/// Ticks without a leader before the voter of rank 0 stands; also the length of a leader's lease.
+/// The election timeout of the voter with rank 0, in ticks. It is also the length of the leader's
+/// lease.
 const ELECTION_TICKS: usize = 15;
-/// Ticks that each rank waits longer than the one before, so that votes do not split.
-const ELECTION_TICKS_A_RANK: usize = 3;
-/// The last rank that waits longer than the one before.
+/// The extra election timeout per rank, in ticks, which prevents split votes.
+const ELECTION_TICKS_PER_RANK: usize = 3;
+/// The highest rank with its own election timeout. Higher ranks share it.
 const RANK_MAX: usize = 16;
-/// Most bytes of entries in one append message. raft-rs's default is one entry a message.
+/// The maximum size of the entries in one append message. raft-rs defaults to one entry per
+/// message.
 const MESSAGE_BYTES_MAX: u64 = 256 << 10;
-/// Most append messages on their way to one follower; with the above, what one peer may pin.
+/// The maximum number of append messages in flight to one follower. Together with
+/// `MESSAGE_BYTES_MAX`, it bounds the memory that one peer can pin.
 const MESSAGES_IN_FLIGHT_MAX: usize = 64;
-/// Most bytes that one Ready hands out to be applied, so that a restart does not come in one piece.
-const HAND_OUT_BYTES_MAX: u64 = 4 << 20;
+/// The maximum size of the committed entries in one Ready, so that a restart applies the log in
+/// batches.
+const APPLY_BATCH_BYTES_MAX: u64 = 4 << 20;
 
 settings! {
     /// The settings of a Raft node.
@@ -71,47 +75,50 @@ settings! {
     }
 }
 
-/// How a fresh directory begins. A directory in use has its own members.
+/// The initial membership of a node with an empty directory. An existing directory uses its stored
+/// membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Begins {
-    /// Its only voter is itself.
+pub enum Bootstrap {
+    /// The node is the only voter.
     Founder,
-    /// It has no members: it waits for a leader's snapshot.
+    /// The node knows no members, and waits for a snapshot from the leader.
     Joiner,
-    /// With these voters from the first index on, which only tests do.
+    /// The group has these voters from the first index on. Only for tests.
     #[cfg(test)]
-    Together(Vec<u64>),
+    Voters(Vec<u64>),
 }
 
-impl Begins {
+impl Bootstrap {
     /// The members at index 0.
     pub(crate) fn members(&self, raft_id: u64) -> ConfState {
         let voters = match self {
-            Begins::Founder => vec![raft_id],
-            Begins::Joiner => Vec::new(),
+            Bootstrap::Founder => vec![raft_id],
+            Bootstrap::Joiner => Vec::new(),
             #[cfg(test)]
-            Begins::Together(voters) => voters.clone(),
+            Bootstrap::Voters(voters) => voters.clone(),
         };
         ConfState { voters, ..ConfState::default() }
     }
 }
 
-/// Who a node is, where its files are, and how it behaves.
+/// The identity, directory and settings of a Raft node.
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
-    /// The group, in every path, message and record. The metadata group is 0.
+    /// The id of the Raft group, which appears in every path, message and record. The metadata
+    /// group is 0.
     pub group: u32,
-    /// This node's id in the group: never `node.id`, so that a wiped disk comes back as another.
+    /// This node's id in the group. It differs from `node.id`, so that a wiped disk rejoins as a
+    /// new member.
     pub raft_id: u64,
-    /// How the group begins, as far as this directory is concerned.
-    pub begins: Begins,
+    /// The initial membership, if the directory is empty.
+    pub bootstrap: Bootstrap,
     /// The directory of this group's files, created if missing.
     pub dir: PathBuf,
-    /// Everything an operator may set.
+    /// The settings that an operator can configure.
     pub settings: RaftSettings,
-    /// Whether its threads go before all others, where the system permits that: others take a node
-    /// for dead that does not get its turn.
-    pub goes_first: bool,
+    /// Whether to run the node's threads at a high priority, if the system permits. Peers would
+    /// consider a node dead that is starved of CPU.
+    pub high_priority: bool,
 }
 
 impl RaftConfig {
@@ -119,7 +126,14 @@ impl RaftConfig {
     #[must_use]
     pub fn sole_voter(raft_id: u64, dir: PathBuf) -> RaftConfig {
         let settings = RaftSettings::default();
-        RaftConfig { group: 0, raft_id, begins: Begins::Founder, dir, settings, goes_first: false }
+        RaftConfig {
+            group: 0,
+            raft_id,
+            bootstrap: Bootstrap::Founder,
+            dir,
+            settings,
+            high_priority: false,
+        }
     }
 
     /// The length of one tick.
@@ -128,8 +142,8 @@ impl RaftConfig {
         Duration::from_millis(self.settings.tick_ms)
     }
 
-    /// How long the disk may take to sync the log.
-    pub(crate) fn sync_patience(&self) -> Duration {
+    /// Returns how long a log sync may take before the disk counts as stalled.
+    pub(crate) fn sync_timeout(&self) -> Duration {
         Duration::from_millis(self.settings.sync_timeout_ms)
     }
 
@@ -140,19 +154,20 @@ impl RaftConfig {
             id: self.raft_id,
             election_tick: ELECTION_TICKS,
             heartbeat_tick: heartbeat_ticks(self.tick()),
-            // raft-rs draws from this range; before each tick the node sets its rank's value.
+            // raft-rs picks a random timeout in this range. The node overrides it with its rank's
+            // timeout before each tick.
             min_election_tick: election_ticks(0),
             max_election_tick: election_ticks(RANK_MAX) + 1,
             applied,
             max_size_per_msg: MESSAGE_BYTES_MAX,
             max_inflight_msgs: MESSAGES_IN_FLIGHT_MAX,
             max_uncommitted_size: self.uncommitted_bytes_max(),
-            max_committed_size_per_ready: HAND_OUT_BYTES_MAX,
+            max_committed_size_per_ready: APPLY_BATCH_BYTES_MAX,
             check_quorum: true,
             pre_vote: true,
-            // Never: raft-rs 0.7 adds entries to an empty append that waits to be sent, whatever
-            // index that one has. A rejection that comes twice makes the follower acknowledge
-            // entries it never had. Proposals are many to a message already.
+            // Must stay off: raft-rs 0.7 adds entries to a queued empty append regardless of that
+            // message's index. A duplicated rejection then makes the follower acknowledge entries
+            // that it never had. Proposals are already batched.
             batch_append: false,
             skip_bcast_commit: false,
             read_only_option: ReadOnlyOption::Safe,
@@ -160,22 +175,23 @@ impl RaftConfig {
         }
     }
 
-    /// raft-rs must never be the one to refuse a proposal: what was planned after it would stay.
+    /// Returns a limit high enough that raft-rs never rejects a proposal: later proposals, planned
+    /// on top of the rejected one, would still be appended.
     fn uncommitted_bytes_max(&self) -> u64 {
         (self.settings.entries_memory_bytes * 4).max(MESSAGE_BYTES_MAX)
     }
 }
 
-/// Ticks between two heartbeats. It is the time that counts: the ticks of other members may be
-/// shorter.
+/// Returns the heartbeat interval in ticks. It targets a fixed duration, because other members may
+/// have shorter ticks.
 pub(crate) fn heartbeat_ticks(tick: Duration) -> usize {
     (HEARTBEAT_MS / tick.as_millis().max(1)).clamp(1, HEARTBEAT_TICKS_MAX) as usize
 }
 
-/// Ticks without a leader before the voter with this rank stands for election. No two of the first
-/// ranks stand in the same tick, so that votes do not split.
+/// Returns the election timeout of the voter with this rank, in ticks. The first ranks all differ,
+/// which prevents split votes.
 pub(crate) fn election_ticks(rank: usize) -> usize {
-    ELECTION_TICKS + ELECTION_TICKS_A_RANK * rank.min(RANK_MAX)
+    ELECTION_TICKS + ELECTION_TICKS_PER_RANK * rank.min(RANK_MAX)
 }
 
 #[cfg(test)]
@@ -183,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rank_has_a_time_of_its_own_that_raft_accepts() {
+    fn every_rank_has_its_own_election_timeout_that_raft_accepts() {
         let config = RaftConfig::sole_voter(1, PathBuf::from("/raft/group-0"));
         let options = config.options(0);
         assert!(options.validate().is_ok());

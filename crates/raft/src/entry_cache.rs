@@ -1,20 +1,20 @@
-//! The window of recent entries in memory: bounded in bytes and count, but pinned over everything
-//! that is not applied yet.
+//! The in-memory window of recent log entries. It is bounded in bytes and count, but never evicts
+//! an unapplied entry.
 //!
-//! The pin is what makes the store safe to ask: raft-rs looks for entries above the applied index
-//! from places that cannot wait for a disk, and panics where it gets none.
+//! That pinning is required: raft-rs reads entries above the applied index in code paths that
+//! cannot wait for the disk, and panics if they are missing.
 
 use std::collections::VecDeque;
 
 use protobuf::Message as _;
 use raft::eraftpb::Entry;
 
-/// A stretch of entries that ends at the last index.
+/// A contiguous range of entries in memory that ends at the log's last index.
 #[derive(Debug)]
 pub(crate) struct EntryCache {
     entries: VecDeque<Entry>,
-    /// Encoded size of each entry and of all before it, as raft-rs limits messages; counted from
-    /// an arbitrary start, so that the sum over any stretch is one subtraction.
+    /// The running total of the entries' encoded sizes, which raft-rs uses to limit messages. It
+    /// starts at an arbitrary base, so the size of any range is one subtraction.
     encoded_ends: VecDeque<u64>,
     encoded_start: u64,
     /// The index after the last one.
@@ -25,7 +25,7 @@ pub(crate) struct EntryCache {
 }
 
 impl EntryCache {
-    /// An empty window after `last`.
+    /// Creates an empty window that begins after index `last`.
     pub(crate) fn new(last: u64, bytes_max: u64, entries_max: usize) -> EntryCache {
         EntryCache {
             entries: VecDeque::new(),
@@ -38,22 +38,22 @@ impl EntryCache {
         }
     }
 
-    /// The first index in memory; the index after the last one where the window is empty.
+    /// Returns the first index in memory, or the next index to append if the window is empty.
     pub(crate) fn first(&self) -> u64 {
         self.next - self.entries.len() as u64
     }
 
-    /// Entries in memory.
+    /// Returns the number of entries in memory.
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Bytes that the entries hold.
+    /// Returns the memory used by the entries, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Bytes that the entries above `applied` hold.
+    /// Returns the memory used by the entries above `applied`, in bytes.
     pub(crate) fn bytes_above(&self, applied: u64) -> u64 {
         let above = self.next.saturating_sub(applied + 1).min(self.entries.len() as u64);
         let below = self.entries.len() - above as usize;
@@ -61,10 +61,10 @@ impl EntryCache {
         end - self.encoded_before(below) + above * size_of::<Entry>() as u64
     }
 
-    /// Adds entries, cutting what was there from the first one's index on.
+    /// Appends entries, replacing any existing ones from the first new index on.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        self.cut(first.index);
+        self.truncate_from(first.index);
         assert!(first.index == self.next, "a gap in the window");
         for entry in entries {
             assert!(entry.index == self.next, "entries out of order");
@@ -76,8 +76,9 @@ impl EntryCache {
         }
     }
 
-    /// Forgets everything from `index` on. Below the window, the window is empty and begins there.
-    pub(crate) fn cut(&mut self, index: u64) {
+    /// Removes all entries from `index` on. If `index` is below the window, the window becomes
+    /// empty and begins there.
+    pub(crate) fn truncate_from(&mut self, index: u64) {
         while self.next > index {
             self.next -= 1;
             if let Some(entry) = self.entries.pop_back() {
@@ -89,7 +90,7 @@ impl EntryCache {
         }
     }
 
-    /// Drops the oldest entries while a bound is exceeded, none above `applied`.
+    /// Evicts the oldest entries while a limit is exceeded, but none above `applied`.
     pub(crate) fn evict(&mut self, applied: u64) {
         while (self.bytes > self.bytes_max || self.entries.len() > self.entries_max)
             && self.first() <= applied
@@ -105,13 +106,13 @@ impl EntryCache {
         }
     }
 
-    /// Starts over, empty, after `last`.
+    /// Empties the window, which then begins after index `last`.
     pub(crate) fn reset(&mut self, last: u64) {
         *self = EntryCache::new(last, self.bytes_max, self.entries_max);
     }
 
-    /// The entries of [low, high) up to `max_size` encoded bytes, at least one; `None` where `low`
-    /// is older than the window.
+    /// Returns the entries of [low, high), up to `max_size` encoded bytes but at least one. Returns
+    /// `None` if `low` is below the window.
     pub(crate) fn slice(&self, low: u64, high: u64, max_size: Option<u64>) -> Option<Vec<Entry>> {
         if low < self.first() {
             return None;
@@ -124,11 +125,11 @@ impl EntryCache {
         Some(self.entries.range(from..to).cloned().collect())
     }
 
-    /// Encoded size of everything before the entry at `place` in the window.
-    fn encoded_before(&self, place: usize) -> u64 {
-        match place {
+    /// Returns the running total of encoded sizes before the entry at `slot` in the window.
+    fn encoded_before(&self, slot: usize) -> u64 {
+        match slot {
             0 => self.encoded_start,
-            _ => self.encoded_ends[place - 1],
+            _ => self.encoded_ends[slot - 1],
         }
     }
 
@@ -142,7 +143,7 @@ impl EntryCache {
     }
 }
 
-/// What an entry costs in memory.
+/// Returns the memory that an entry uses, in bytes.
 pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
     (size_of::<Entry>() + entry.data.len() + entry.context.len()) as u64
 }
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_applied_stays_however_small_the_bounds_are() {
+    fn unapplied_entries_are_never_evicted() {
         let mut cache = EntryCache::new(0, 0, 1);
         cache.append(&entries(1..=10, 8));
         cache.evict(0);
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn both_bounds_hold_over_what_is_applied() {
+    fn applied_entries_are_evicted_down_to_both_limits() {
         let entry = entry_bytes(&entries(1..=1, 8)[0]);
         for (bytes_max, entries_max, first) in [(entry * 3, 100, 8), (u64::MAX, 4, 7)] {
             let mut cache = EntryCache::new(0, bytes_max, entries_max);
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_cuts_what_was_there_even_below_the_window() {
+    fn an_append_truncates_existing_entries_even_below_the_window() {
         let mut cache = EntryCache::new(0, u64::MAX, 4);
         cache.append(&entries(1..=10, 8));
         cache.evict(10);

@@ -1,4 +1,4 @@
-//! What can go wrong, by what the caller can do about it.
+//! The errors of a Raft node, with one variant for each way in which a caller can react.
 
 use std::{
     io,
@@ -10,53 +10,54 @@ use tidelog_journal::error::{DiskError, Fatal};
 /// Why a Raft node did not start, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
-    /// The disk says something that no crash explains. An operator must look.
+    /// The files are corrupt in a way that no crash explains. An operator must intervene.
     #[error("{} is damaged at byte {position}: {reason}", path.display())]
     Damaged {
-        /// The file.
+        /// The damaged file.
         path: PathBuf,
-        /// Where in it.
+        /// The byte position of the damage.
         position: u64,
-        /// What was found there.
+        /// A description of the damage.
         reason: String,
     },
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{doing} {}: {source}", path.display())]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// To what.
+        /// The file or directory that the operation concerned.
         path: PathBuf,
-        /// Why not.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
     /// The files of the log could not be opened or created.
     #[error(transparent)]
     Files(DiskError),
-    /// The configuration cannot work.
+    /// The configuration is invalid.
     #[error("the Raft configuration cannot work: {0}")]
     Config(String),
-    /// The operating system gave no thread.
+    /// A thread could not be spawned.
     #[error("no thread for {0}")]
     Thread(&'static str, #[source] io::Error),
-    /// A thread of the node ended by a panic.
+    /// One of the node's threads panicked.
     #[error("the thread {0} panicked")]
     Panicked(&'static str),
 }
 
-/// Why a proposal was not taken. Nothing of it will ever be committed.
+/// The reason why a proposal was rejected. A rejected proposal is never committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// This node does not lead in the term the proposal was planned in: plan again elsewhere.
+    /// This node is not the leader in the term in which the proposal was planned. Plan again on the
+    /// current leader.
     #[error("not the leader in term {term}; leader: {leader:?}")]
     NotLeader {
         /// The term the caller planned in.
         term: u64,
-        /// Who leads, as far as this node knows.
+        /// The Raft id of the current leader, if known.
         leader: Option<u64>,
     },
-    /// Too much is proposed and not yet applied: wait for some of it, then try again.
+    /// Too many proposed bytes are not applied yet. Retry after some have been applied.
     #[error("{waiting} bytes are waiting to be applied, and no more than {limit} may")]
     Full {
         /// Bytes proposed and not applied.
@@ -64,12 +65,12 @@ pub enum ProposeError {
         /// The bound, `raft.entries.memory.bytes`.
         limit: u64,
     },
-    /// No log file has room for it: propose less at once.
+    /// The proposal does not fit in a log file. Split it into smaller ones.
     #[error("an entry of {bytes} bytes does not fit a file of the Raft log; at most {limit} do")]
     TooLarge {
         /// The proposal's size.
         bytes: u64,
-        /// The most that a file with `raft.segment.bytes` takes.
+        /// The largest entry that fits in a file of `raft.segment.bytes`.
         limit: u64,
     },
     /// The node is stopping.
@@ -78,12 +79,12 @@ pub enum ProposeError {
 }
 
 impl RaftError {
-    /// A failed call on a file while starting.
+    /// Builds the error for a file operation that failed during startup.
     pub(crate) fn io(doing: &'static str, path: &Path, source: io::Error) -> RaftError {
         RaftError::Io { doing, path: path.to_owned(), source }
     }
 
-    /// Bytes that no crash explains.
+    /// Builds the error for corruption that no crash explains.
     pub(crate) fn damaged(path: &Path, position: u64, reason: impl Into<String>) -> RaftError {
         RaftError::Damaged { path: path.to_owned(), position, reason: reason.into() }
     }

@@ -1,4 +1,5 @@
-//! The way to a Raft node from any thread: proposals in, events out, nothing waits.
+//! [`RaftHandle`], the non-blocking interface to a Raft node from any thread, and the events that
+//! the node emits.
 
 use std::{
     collections::BTreeMap,
@@ -16,100 +17,105 @@ use raft::eraftpb::Message;
 
 use crate::{
     error::{ProposeError, RaftError},
-    membership::{GroupStatus, Wanted},
+    membership::{DesiredMembership, GroupStatus},
 };
 
-/// Most proposals that may wait for the Raft thread.
+/// The capacity of the Raft thread's proposal queue.
 const PROPOSALS_MAX: usize = 8192;
-/// Most messages of peers that may wait for the Raft thread; the next ones are dropped.
+/// The capacity of the Raft thread's queue of peer messages. Further messages are dropped.
 const MESSAGES_MAX: usize = 4096;
 
-/// What a Raft node tells its owner, in order.
+/// An event that a Raft node delivers to the application, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
-    /// This node leads, and every entry committed before it did was handed out: it may plan.
+pub enum RaftEvent {
+    /// This node is the leader, and every entry committed in earlier terms has been delivered. The
+    /// application may now plan and propose.
     Leader {
         /// The term to plan in.
         term: u64,
     },
-    /// This node does not lead (any more): what was planned and not committed may never be.
+    /// This node is not the leader, or no longer is. Uncommitted proposals may never be committed.
     Follower {
         /// The current term.
         term: u64,
-        /// Who leads, where known.
+        /// The Raft id of the leader, if known.
         leader: Option<u64>,
     },
-    /// An entry with data is committed. To be answered with [`RaftHandle::applied`].
+    /// An entry with data was committed. The application must acknowledge it with
+    /// [`RaftHandle::applied`].
     Committed {
-        /// Its index.
+        /// The entry's index.
         index: u64,
-        /// The term it was proposed in.
+        /// The term in which the entry was proposed.
         term: u64,
-        /// What was proposed.
+        /// The proposed data.
         data: Bytes,
     },
-    /// The whole state machine is replaced. To be answered with [`RaftHandle::applied`].
+    /// Replaces the whole state machine with a snapshot. The application must acknowledge it with
+    /// [`RaftHandle::applied`].
     Restore {
         /// The last index that the snapshot includes.
         index: u64,
         /// The term of that index.
         term: u64,
-        /// The snapshot, as given to [`RaftHandle::snapshot`] by whoever took it.
+        /// The snapshot's data, as this node or the leader passed it to [`RaftHandle::snapshot`].
         data: Bytes,
     },
-    /// A snapshot that includes at least `index` is wanted: [`RaftHandle::snapshot`], when it can.
-    SnapshotWanted {
-        /// What must be included.
+    /// Asks the application to call [`RaftHandle::snapshot`], when it can, with a state that
+    /// includes at least `index`.
+    SnapshotRequested {
+        /// The lowest index that the snapshot must include.
         index: u64,
     },
-    /// Proposals that will never be committed. This node drops every proposal until the owner has
-    /// called [`RaftHandle::resume`], because what was planned on top of these is void too.
+    /// These proposals will never be committed. The node drops all further proposals until the
+    /// application calls [`RaftHandle::resume`], because they may have been planned on top of the
+    /// dropped ones.
     ProposalDropped {
-        /// As given to [`RaftHandle::propose`].
+        /// The tickets that were passed to [`RaftHandle::propose`].
         tickets: Vec<u64>,
     },
 }
 
-/// What a node is in its term.
+/// A node's Raft role in the current term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Role {
-    /// It follows, or waits for somebody to follow.
+    /// The node follows a leader, or waits for one.
     #[default]
     Follower,
-    /// It stands for election.
+    /// The node is campaigning in an election.
     Candidate,
-    /// It leads.
+    /// The node is the leader.
     Leader,
 }
 
-/// A node at one moment.
+/// A point-in-time view of a Raft node's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// Its id.
+    /// The node's Raft id.
     pub raft_id: u64,
     /// The current term.
     pub term: u64,
-    /// What it is in that term.
+    /// The node's role in the current term.
     pub role: Role,
-    /// Who leads, where known.
+    /// The Raft id of the leader, if known.
     pub leader: Option<u64>,
     /// First index on disk.
     pub first_index: u64,
-    /// Last index.
+    /// The last index of the log.
     pub last_index: u64,
     /// Highest committed index.
     pub commit_index: u64,
-    /// Highest index that the owner has applied.
+    /// The highest index that the application has applied.
     pub applied_index: u64,
     /// Index of the newest durable snapshot, 0 without one.
     pub snapshot_index: u64,
     /// Bytes of entries in memory.
     pub memory_bytes: u64,
-    /// Whether its disk hangs: it takes no office meanwhile.
+    /// Whether the node's disk is stalled. The node does not campaign meanwhile.
     pub is_sync_overdue: bool,
 }
 
-/// The way to a running node. Clones reach the same node.
+/// A handle to a running Raft node. Clones refer to the same node.
 #[derive(Debug, Clone)]
 pub struct RaftHandle {
     pub(crate) shared: Arc<SharedWithHandles>,
@@ -118,11 +124,12 @@ pub struct RaftHandle {
 impl RaftHandle {
     /// Proposes an entry that was planned in `term`.
     ///
-    /// What is accepted is committed as [`Event::Committed`] in the order of proposal, or comes
-    /// back in [`Event::ProposalDropped`], or is void with the next [`Event::Follower`].
+    /// An accepted proposal is committed as [`RaftEvent::Committed`] in proposal order, or is
+    /// returned in [`RaftEvent::ProposalDropped`], or is invalidated by the next
+    /// [`RaftEvent::Follower`].
     ///
     /// # Errors
-    /// Where it was not taken; see [`ProposeError`].
+    /// If the proposal was rejected; see [`ProposeError`].
     pub fn propose(&self, term: u64, data: Bytes, ticket: u64) -> Result<(), ProposeError> {
         assert!(!data.is_empty(), "an empty entry is Raft's own and is never handed out");
         self.may_propose(term)?;
@@ -131,7 +138,7 @@ impl RaftHandle {
             return Err(ProposeError::TooLarge { bytes, limit });
         }
         self.reserve(bytes)?;
-        let proposal = Proposal { term, data, ticket, at: Instant::now() };
+        let proposal = Proposal { term, data, ticket, proposed_at: Instant::now() };
         match self.shared.proposals.try_send(Command::Propose(Box::new(proposal))) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
@@ -144,11 +151,11 @@ impl RaftHandle {
         Ok(())
     }
 
-    /// Ends the dropping of proposals that [`Event::ProposalDropped`] announced: what is proposed
-    /// from now on was planned without the dropped ones.
+    /// Accepts proposals again after [`RaftEvent::ProposalDropped`]. The caller confirms that later
+    /// proposals do not depend on the dropped ones.
     ///
     /// # Errors
-    /// [`ProposeError::Full`] where the queue of proposals is full: try again.
+    /// [`ProposeError::Full`] if the proposal queue is full. Retry later.
     pub fn resume(&self) -> Result<(), ProposeError> {
         self.shared.proposals.try_send(Command::Resume).map_err(|refused| match refused {
             TrySendError::Full(_) => self.full(),
@@ -158,13 +165,14 @@ impl RaftHandle {
         Ok(())
     }
 
-    /// Everything up to `index` is applied, or restored.
+    /// Reports that the application has applied or restored everything up to `index`.
     pub fn applied(&self, index: u64) {
         self.shared.applied.fetch_max(index, Ordering::AcqRel);
         self.shared.wake();
     }
 
-    /// The state machine as it is after applying exactly `index`. The newest one offered wins.
+    /// Offers a snapshot of the state machine after applying exactly `index`. Only the newest offer
+    /// is kept.
     pub fn snapshot(&self, index: u64, data: Bytes) {
         let mut offered = lock(&self.shared.snapshot_offered);
         if offered.as_ref().is_none_or(|(newest, _)| *newest < index) {
@@ -174,7 +182,8 @@ impl RaftHandle {
         self.shared.wake();
     }
 
-    /// A message from a peer. Dropped where too many wait: the peer will ask again.
+    /// Delivers a message from a peer. It is dropped if the queue is full, and the peer will resend
+    /// it.
     pub fn step(&self, message: Message) {
         if self.shared.messages.try_send(Box::new(message)).is_err() {
             self.shared.messages_dropped.fetch_add(1, Ordering::Relaxed);
@@ -182,53 +191,53 @@ impl RaftHandle {
         self.shared.wake();
     }
 
-    /// What became of a message to a peer that the transport can tell of.
-    pub fn report(&self, report: Report) {
+    /// Passes on the transport's report about a peer or a message to it.
+    pub fn report(&self, report: TransportReport) {
         let about = match report {
-            Report::Unreachable { raft_id } => (raft_id, 0),
-            Report::Snapshot { raft_id, .. } => (raft_id, 1),
-            Report::Died { raft_id } => (raft_id, 2),
+            TransportReport::Unreachable { raft_id } => (raft_id, 0),
+            TransportReport::Snapshot { raft_id, .. } => (raft_id, 1),
+            TransportReport::Died { raft_id } => (raft_id, 2),
         };
         lock(&self.shared.reports).insert(about, report);
         self.shared.wake();
     }
 
-    /// The node as it was when its thread last had nothing left to do.
+    /// Returns the node's status as of the Raft thread's last step.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
         *lock(&self.shared.status)
     }
 
-    /// The group's members, and on the leader how far the others are.
+    /// Returns the group's members and, on the leader, each peer's replication progress.
     #[must_use]
     pub fn group(&self) -> GroupStatus {
         lock(&self.shared.group).clone()
     }
 
-    /// Who should be in the group. Only a leader acts on it, and it forgets it with its leadership:
-    /// tell each new leader again.
-    pub fn want(&self, wanted: Wanted) {
-        lock(&self.shared.wishes).wanted = Some(wanted);
+    /// Sets the desired membership. Only the leader acts on it, and discards it on losing
+    /// leadership, so call this again on each new leader.
+    pub fn set_desired_members(&self, desired: DesiredMembership) {
+        lock(&self.shared.control).desired = Some(desired);
         self.shared.wake();
     }
 
-    /// Lets another voter lead, if this node does. Proposals are dropped meanwhile, for one
-    /// election timeout at most.
+    /// Transfers leadership to another voter, if this node is the leader. Proposals are dropped
+    /// during the transfer, for at most one election timeout.
     pub fn transfer_leadership(&self, to: u64) {
-        lock(&self.shared.wishes).transfer_to = Some(to);
+        lock(&self.shared.control).transfer_to = Some(to);
         self.shared.wake();
     }
 
     /// Changes the length of a tick, which all members should do together.
     pub fn set_tick(&self, tick: Duration) {
-        lock(&self.shared.wishes).tick = Some(tick);
+        lock(&self.shared.control).tick = Some(tick);
         self.shared.wake();
     }
 
-    /// Stops the node: what is queued for the disk is written and synced, then the threads end.
+    /// Stops the node: writes and syncs everything that is queued, then joins the threads.
     ///
     /// # Errors
-    /// Where a thread had panicked.
+    /// If a thread has panicked.
     pub fn shutdown(&self) -> Result<(), RaftError> {
         self.shared.stop.store(true, Ordering::Release);
         self.shared.wake();
@@ -250,7 +259,8 @@ impl RaftHandle {
         }
     }
 
-    /// Takes room for a proposal; one larger than the bound takes it alone.
+    /// Reserves memory for a proposal. One that exceeds the limit is admitted only if nothing else
+    /// is pending.
     fn reserve(&self, bytes: u64) -> Result<(), ProposeError> {
         let unapplied = self.shared.unapplied_bytes.load(Ordering::Relaxed);
         let queued = self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -269,61 +279,62 @@ impl RaftHandle {
     }
 }
 
-/// What a transport knows about a peer.
+/// A report from the transport about a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Report {
-    /// A message to it was lost.
+pub enum TransportReport {
+    /// A message to the peer was lost.
     Unreachable {
-        /// The peer.
+        /// The peer's Raft id.
         raft_id: u64,
     },
-    /// A snapshot message reached it, or did not.
+    /// The outcome of sending a snapshot to the peer.
     Snapshot {
-        /// The peer.
+        /// The peer's Raft id.
         raft_id: u64,
-        /// Whether it arrived.
+        /// Whether the snapshot arrived.
         delivered: bool,
     },
-    /// Its process has ended, as far as this node can see: nobody listens where it was. If it led,
-    /// nobody waits for an election timeout.
+    /// The peer's process appears to have ended, because its address refuses connections. If it was
+    /// the leader, an election starts without waiting for the election timeout.
     Died {
-        /// The peer.
+        /// The peer's Raft id.
         raft_id: u64,
     },
 }
 
-/// One proposal on its way to the Raft thread.
+/// A proposal that is queued for the Raft thread.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub(crate) term: u64,
     pub(crate) data: Bytes,
     pub(crate) ticket: u64,
-    pub(crate) at: Instant,
+    pub(crate) proposed_at: Instant,
 }
 
-/// What the owner asks for, in one queue, because a resume divides the proposals around it.
-/// Boxed: a queue takes its memory when it is made, for as many as may ever wait.
+/// A command from the application. Proposals and resumes share one queue, because their order
+/// matters. Proposals are boxed, because a bounded channel allocates all of its slots up front.
 #[derive(Debug)]
 pub(crate) enum Command {
     Propose(Box<Proposal>),
     Resume,
 }
 
-/// What the owner wishes for; a later wish takes the place of an earlier one.
+/// Control requests that the Raft thread has not handled yet. A later request replaces an earlier
+/// one of its kind.
 #[derive(Debug, Default)]
-pub(crate) struct Wishes {
-    pub(crate) wanted: Option<Wanted>,
+pub(crate) struct ControlRequests {
+    pub(crate) desired: Option<DesiredMembership>,
     pub(crate) transfer_to: Option<u64>,
     pub(crate) tick: Option<Duration>,
 }
 
-/// What handles write and the Raft thread reads, and the other way round.
+/// The state that the Raft thread shares with the handles.
 #[derive(Debug)]
 pub(crate) struct SharedWithHandles {
     pub(crate) proposals: Sender<Command>,
     pub(crate) messages: Sender<Box<Message>>,
     /// The newest report of each kind about each peer.
-    pub(crate) reports: Mutex<BTreeMap<(u64, u8), Report>>,
+    pub(crate) reports: Mutex<BTreeMap<(u64, u8), TransportReport>>,
     pub(crate) applied: AtomicU64,
     pub(crate) snapshot_offered: Mutex<Option<(u64, Bytes)>>,
     /// Highest number of a Ready that the log writer has made durable.
@@ -335,13 +346,13 @@ pub(crate) struct SharedWithHandles {
     pub(crate) messages_dropped: AtomicU64,
     pub(crate) status: Mutex<RaftStatus>,
     pub(crate) group: Mutex<GroupStatus>,
-    pub(crate) wishes: Mutex<Wishes>,
+    pub(crate) control: Mutex<ControlRequests>,
     pub(crate) stop: AtomicBool,
     pub(crate) threads: Mutex<Vec<(&'static str, JoinHandle<()>)>>,
     wake: Sender<()>,
 }
 
-/// The Raft thread's ends of the queues.
+/// The receiving ends of the Raft thread's queues.
 #[derive(Debug)]
 pub(crate) struct Inbox {
     pub(crate) proposals: Receiver<Command>,
@@ -350,7 +361,7 @@ pub(crate) struct Inbox {
 }
 
 impl SharedWithHandles {
-    /// `limits`: bytes that may wait to be applied, and bytes of one entry.
+    /// `limits` is the maximum number of unapplied bytes, and the maximum size of one entry.
     pub(crate) fn new(limits: (u64, u64), status: RaftStatus) -> (Arc<SharedWithHandles>, Inbox) {
         let (proposals, proposals_in) = bounded(PROPOSALS_MAX);
         let (messages, messages_in) = bounded(MESSAGES_MAX);
@@ -369,7 +380,7 @@ impl SharedWithHandles {
             messages_dropped: AtomicU64::new(0),
             status: Mutex::new(status),
             group: Mutex::default(),
-            wishes: Mutex::default(),
+            control: Mutex::default(),
             stop: AtomicBool::new(false),
             threads: Mutex::new(Vec::new()),
             wake,
@@ -378,13 +389,15 @@ impl SharedWithHandles {
         (Arc::new(shared), inbox)
     }
 
-    /// Wakes the Raft thread. One token is enough: it looks at everything when it wakes.
+    /// Wakes the Raft thread. One pending wake-up is enough, because the thread polls all of its
+    /// inputs.
     pub(crate) fn wake(&self) {
         let _ = self.wake.try_send(());
     }
 }
 
-/// Locks, whatever a panicking thread left: what these locks guard is replaced whole.
+/// Locks a mutex and ignores poisoning. That is safe because the guarded values are always replaced
+/// whole.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Looks into a Raft log on disk and changes nothing: for `tidelog raft status` and `raft log`.
+//! Reads a Raft log on disk without modifying it, for `tidelog raft status` and `raft log`.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -10,23 +10,23 @@ use tidelog_journal::{chain::ChainFile, env::FileSystem};
 use crate::{
     entry_cache::EntryCache,
     error::RaftError,
-    log::{OffsetTable, Replay, look, read_files},
-    snapshot,
+    log::{PositionIndex, Replay, list_files, read_files},
+    snapshot_file,
 };
 
-/// What one group's log holds, as a start would find it.
+/// The contents of one group's log, as recovery would find them.
 #[derive(Debug)]
 pub struct Inspection {
-    /// The newest term this voter knows.
+    /// The newest term that the node knows.
     pub term: u64,
-    /// Whom it voted for in that term, 0 for nobody.
+    /// The candidate that the node voted for in that term, or 0.
     pub vote: u64,
-    /// The highest index it knows to be committed.
+    /// The highest index that the node knows to be committed.
     pub commit: u64,
     /// The last index that the newest snapshot includes, and its term.
     pub snapshot: Option<(u64, u64)>,
-    /// What that snapshot holds; `None` where it cannot be read, as when a running node has just
-    /// replaced it.
+    /// The newest snapshot's data; `None` if it cannot be read, for example because a running node
+    /// has just replaced it.
     pub snapshot_data: Option<Bytes>,
     /// Raft ids of the voters as of that snapshot.
     pub voters: Vec<u64>,
@@ -36,7 +36,8 @@ pub struct Inspection {
     pub first_index: u64,
     /// The last index on disk, `first_index - 1` where there is none.
     pub last_index: u64,
-    /// Its term. Of two logs, the one with the higher last term is newer, whatever its length.
+    /// The term of the last entry. Of two logs, the one with the higher last term is newer,
+    /// regardless of length.
     pub last_term: u64,
     /// The files, oldest first.
     pub files: Vec<LogFile>,
@@ -47,36 +48,37 @@ pub struct Inspection {
 /// One file of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFile {
-    /// Its name in the log's directory.
+    /// The file's name in the log directory.
     pub name: String,
-    /// Its place in the order of all files there ever were.
+    /// The file's number, which increases with each new file.
     pub number: u64,
-    /// Sequence of its first record.
+    /// The sequence of the file's first record.
     pub first_sequence: u64,
-    /// Its length, in bytes.
+    /// The file's length, in bytes.
     pub bytes: u64,
 }
 
 impl Inspection {
-    /// Reads the log of the group whose directory this is (`<data dir>/raft/group-0`). A process
-    /// may be writing to it: then this is what a crash at this moment would leave.
+    /// Reads the log in a group's directory (`<data dir>/raft/group-0`). If a process is writing to
+    /// it, the result is what a crash at this instant would leave.
     ///
     /// # Errors
-    /// [`RaftError::Damaged`] where a start would refuse, and as the file system fails.
+    /// [`RaftError::Damaged`] if startup would reject the log, or an I/O error.
     pub fn read(
         fs: &dyn FileSystem,
         group_dir: &Path,
         group: u32,
     ) -> Result<Inspection, RaftError> {
-        let chain = look(fs, &group_dir.join("log"))?;
+        let chain = list_files(fs, &group_dir.join("log"))?;
         let everything = EntryCache::new(0, u64::MAX, usize::MAX);
         let largest = chain.iter().map(|file| file.bytes).max().unwrap_or(0);
-        let mut replay = Replay::new(everything, OffsetTable::new(largest));
-        // A record that is being written looks torn, and nothing is cut here.
+        let mut replay = Replay::new(everything, PositionIndex::new(largest));
+        // Ignore a torn tail: a record that is being written looks torn, and inspection truncates
+        // nothing.
         read_files(&chain, group, &mut replay, |_, _, _| {})?;
         let Replay { hard_state, snapshot, terms, cache, .. } = replay;
         let snapshots_dir = group_dir.join("snapshots");
-        let data = |meta| snapshot::read_data(fs, &snapshots_dir, group, meta).ok();
+        let data = |meta| snapshot_file::read_data(fs, &snapshots_dir, group, meta).ok();
         let members = snapshot.as_ref().map(|snapshot| &snapshot.conf_state);
         let files = chain.iter().map(|file| LogFile::of(file)).collect();
         Ok(Inspection {
@@ -119,7 +121,8 @@ impl Inspection {
         (!is_changing).then_some(voters)
     }
 
-    /// Up to `entries_max` entries from index `from` on, or from the first there is.
+    /// Returns up to `entries_max` entries from index `from` on, or from the first index if that is
+    /// higher.
     #[must_use]
     pub fn entries(&self, from: u64, entries_max: u64) -> Vec<Entry> {
         let low = from.max(self.first_index);

@@ -1,52 +1,54 @@
-//! raft-rs driven over segment files, with a store of two tiers behind it.
+//! Runs raft-rs on segment files, with two-tier storage: recent entries in memory, older ones on
+//! disk.
 //!
 //! Architecture invariants:
-//! * No socket, no task, no tokio: a transport hands messages in and takes them out.
-//! * The Raft thread touches no file; no lock is held and nothing is awaited between a `Ready` and
+//! * No sockets, tasks or tokio: a transport delivers and sends the messages.
+//! * The Raft thread does no file I/O. It holds no lock and waits for nothing between a `Ready` and
 //!   its `advance`.
-//! * Nothing is answered to a peer, and nothing counts as committed here, before the sync that
-//!   covers it returned; a failed sync ends the process.
-//! * `first_index` is the first index **on disk**. The entries in memory are a cache that always
-//!   covers everything unapplied, so that only reads for lagging followers ever leave memory.
-//! * `entries` never answers an empty list for a range that is not empty, and never `Unavailable`.
-//! * A peer's message is judged before raft-rs sees it, for raft-rs panics over a bad one.
-//! * Every change of members goes through a joint configuration; outside of one the number of
+//! * A node neither acknowledges to a peer nor treats an entry as committed before the sync that
+//!   covers it has returned. A failed sync ends the process.
+//! * `first_index` is the first index **on disk**. The in-memory entries are a cache that always
+//!   includes every unapplied entry, so only reads for lagging followers go to disk.
+//! * `entries` never returns an empty list for a non-empty range, and never `Unavailable`.
+//! * A peer's message is validated before raft-rs sees it, because raft-rs panics on an invalid
+//!   one.
+//! * Every membership change goes through a joint configuration. Outside of one, the number of
 //!   voters is odd.
-//! * Every queue has an end, and every thread body is a `step()` that a simulator can drive.
+//! * Every queue is bounded, and every thread body is a `step()` that a simulator can drive.
 
-mod alone;
 mod cold_reads;
 pub mod config;
-mod driver;
 mod entry_cache;
 pub mod error;
+mod force_sole_voter;
 pub mod handle;
-mod incoming;
 pub mod inspect;
 mod log;
-mod logger;
 pub mod membership;
+mod message_validation;
 pub mod metrics;
 mod node;
-mod snapshot;
-mod start;
+mod ready_pipeline;
+mod slog_bridge;
+mod snapshot_file;
+mod startup;
 mod storage;
-mod terms;
+mod term_index;
 pub mod transport;
 
-pub use alone::StoppedNode;
-pub use config::{Begins, RaftConfig, RaftSettings};
+pub use config::{Bootstrap, RaftConfig, RaftSettings};
 pub use error::{ProposeError, RaftError};
-pub use handle::{Event, RaftHandle, RaftStatus, Report, Role};
+pub use force_sole_voter::StoppedNode;
+pub use handle::{RaftEvent, RaftHandle, RaftStatus, Role, TransportReport};
 pub use inspect::{Inspection, LogFile};
-pub use log::Step;
-pub use membership::{GroupStatus, PeerStatus, Wanted, WantedMember};
+pub use log::StepOutcome;
+pub use membership::{DesiredMember, DesiredMembership, GroupStatus, PeerStatus};
 pub use metrics::RaftMetrics;
 pub use raft::eraftpb;
-pub use start::{RaftNode, SteppedNode};
+pub use startup::{RaftNode, SteppedNode};
 pub use transport::{ChannelTransport, Envelope, LogConflict, NoTransport, Transport};
 
-// Fuzz bodies name the crate from outside.
+// The shared fuzz target bodies refer to this crate by its external name.
 #[cfg(test)]
 extern crate self as tidelog_raft;
 

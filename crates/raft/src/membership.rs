@@ -1,7 +1,8 @@
-//! Who should vote: from the members, what is known of them and what is wanted to one change.
+//! Computes the next membership change from the current members, their progress and the desired
+//! membership.
 //!
-//! Pure: time is an argument. Every change goes through a joint configuration, single ones too, and
-//! outside of one the number of voters is odd.
+//! Pure: time is an argument. Every change goes through a joint configuration, even for a single
+//! member. Outside of a joint configuration, the number of voters is odd.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,155 +13,166 @@ use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
 };
 
-/// Who should be in the group.
+/// The membership that the application wants the group to have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wanted {
-    /// Everybody; whoever is missing here leaves the group. With nobody, nothing changes.
-    pub members: Vec<WantedMember>,
+pub struct DesiredMembership {
+    /// All desired members. A node that is not listed is removed from the group. An empty list
+    /// changes nothing.
+    pub members: Vec<DesiredMember>,
 }
 
 /// One node that should be in the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WantedMember {
-    /// Its id.
+pub struct DesiredMember {
+    /// The node's Raft id.
     pub raft_id: u64,
-    /// Whether it may become a voter, or stay one.
+    /// Whether the node may become or remain a voter.
     pub may_vote: bool,
-    /// The id of the wiped directory whose place among the voters it takes once it has caught up.
+    /// The Raft id of a wiped directory whose voter seat this node takes over once it has caught
+    /// up.
     pub replaces: Option<u64>,
     /// A number that the members of one rack share; `None` for a member without a rack.
     pub rack: Option<usize>,
 }
 
-/// The group's members, and on the leader how far each of the others is.
+/// The group's members and, on the leader, each peer's replication progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// The index since which these are the members, or that of the snapshot that said so.
+    /// The index of the entry or snapshot that established this membership.
     pub index: u64,
-    /// Whoever votes, in order; in a joint configuration those of both sets.
+    /// The voters, sorted. In a joint configuration, those of both sets.
     pub voters: Vec<u64>,
-    /// Whoever follows and does not vote, in order.
+    /// The non-voting members, sorted.
     pub learners: Vec<u64>,
-    /// Whether a change of voters is under way: decisions need a majority of both sets.
+    /// Whether the group is in a joint configuration, in which decisions need a majority of both
+    /// voter sets.
     pub is_joint: bool,
-    /// All other members, where this node leads; else empty.
+    /// The status of all other members on the leader; empty on other nodes.
     pub peers: Vec<PeerStatus>,
 }
 
-/// What the leader knows of another member. Time in which the leader itself did not run counts for
-/// nothing.
+/// The leader's view of another member. Times exclude periods in which the leader's process was
+/// paused.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Its id.
+    /// The member's Raft id.
     pub raft_id: u64,
-    /// The last index that it is known to have on disk.
+    /// The last index that the member is known to have on disk.
     pub last_index: u64,
-    /// Whether it was heard of within two election timeouts.
+    /// Whether the leader received a message from the member within two election timeouts.
     pub is_active: bool,
-    /// Milliseconds since it was last heard of.
+    /// Milliseconds since the leader last received a message from the member.
     pub silent_ms: u64,
-    /// Milliseconds since it last had everything that the leader had; `None` if it never did in
-    /// this leader's term.
+    /// Milliseconds since the member was last caught up with the leader; `None` if it never was in
+    /// this term.
     pub caught_up_ms_ago: Option<u64>,
 }
 
-/// What a leader knows when it decides.
+/// The leader's inputs for deciding the next membership change.
 #[derive(Debug, Clone)]
 pub(crate) struct GroupView<'a> {
-    /// The leader itself.
+    /// The leader's own Raft id.
     pub(crate) me: u64,
     /// The committed members.
     pub(crate) members: &'a ConfState,
-    /// What is known of the others.
+    /// The progress of the other members.
     pub(crate) peers: &'a BTreeMap<u64, PeerView>,
-    /// `None` until this leader was told.
-    pub(crate) wanted: Option<&'a Wanted>,
-    /// Whether the log begins behind a snapshot. A joiner that replayed from index 1 would believe
-    /// in the wrong members, because the first ones stand at index 0 and not in the log.
+    /// The desired membership; `None` until the application has set it on this leader.
+    pub(crate) desired: Option<&'a DesiredMembership>,
+    /// Whether the log's prefix has been compacted into a snapshot. A joiner that replayed from
+    /// index 1 would get the wrong membership, because the initial members belong to index 0 and
+    /// are not in the log.
     pub(crate) is_truncated: bool,
-    /// Most voters; an even number counts as the odd one below.
+    /// The maximum number of voters. An even number is rounded down to an odd one.
     pub(crate) voters_max: usize,
-    /// How long a voter may be silent before a learner takes its place.
+    /// How long a voter may be silent before a learner replaces it.
     pub(crate) replace_after: Duration,
 }
 
-/// What a leader knows of another member.
+/// The progress and liveness of another member, as input for membership decisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct PeerView {
-    /// The last index that it has on disk.
+    /// The last index that the member has on disk.
     pub(crate) matched: u64,
-    /// Whether it was heard of lately.
+    /// Whether the leader recently received a message from the member.
     pub(crate) is_active: bool,
-    /// Whether it had everything lately.
+    /// Whether the member was recently caught up with the leader.
     pub(crate) is_caught_up: bool,
-    /// Whether it knows that the newest change of members is committed.
+    /// Whether the member knows that the newest membership change is committed.
     pub(crate) knows_members: bool,
-    /// Since when it was not heard of.
+    /// The time since the last message from the member.
     pub(crate) silent: Duration,
 }
 
-/// The next step towards what is wanted.
+/// The next step towards the desired membership.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Step {
-    /// Take a snapshot and truncate the log behind it, so that whoever joins begins with one.
+pub(crate) enum MembershipStep {
+    /// Take a snapshot and compact the log up to it, so that joining nodes start from a snapshot.
     Truncate,
-    /// Begin a joint configuration.
-    Enter(Vec<(u64, Place)>),
-    /// End it.
-    Leave,
-    /// Let another voter lead: this node is none, or will be none.
-    HandOver(u64),
+    /// Enter a joint configuration with these changes.
+    EnterJoint(Vec<(u64, MemberRole)>),
+    /// Leave the joint configuration.
+    LeaveJoint,
+    /// Transfer leadership to this voter, because the leader is not in the new set of voters.
+    TransferLeader(u64),
 }
 
-/// A node's place in the group.
+/// The role that a membership change gives to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum MemberRole {
     Voter,
     Learner,
-    Nowhere,
+    Removed,
 }
 
 /// The next step, if any is needed and possible.
-pub(crate) fn next_step(view: &GroupView<'_>) -> Option<Step> {
+pub(crate) fn next_step(view: &GroupView<'_>) -> Option<MembershipStep> {
     if !view.members.voters.contains(&view.me) {
-        // It is demoted first and hands over: whoever leads next ends the change.
-        return successor(view.members, view.peers).map(Step::HandOver);
+        // A demoted leader transfers leadership first. The next leader leaves the joint
+        // configuration.
+        return successor(view.members, view.peers).map(MembershipStep::TransferLeader);
     }
     if !view.members.voters_outgoing.is_empty() {
-        // Whoever began it may have lost its leadership since.
-        return Some(Step::Leave);
+        // Finish the open change, even if an earlier leader began it.
+        return Some(MembershipStep::LeaveJoint);
     }
-    let wanted = view.wanted.filter(|wanted| !wanted.members.is_empty())?;
-    let joining = view.joining(wanted);
+    let desired = view.desired.filter(|desired| !desired.members.is_empty())?;
+    let joining = view.joining(desired);
     if !joining.is_empty() {
-        return Some(if view.is_truncated { Step::Enter(joining) } else { Step::Truncate });
+        return Some(if view.is_truncated {
+            MembershipStep::EnterJoint(joining)
+        } else {
+            MembershipStep::Truncate
+        });
     }
-    let change = view.change_of_voters(wanted);
+    let change = view.change_of_voters(desired);
     if !change.is_empty() {
-        return Some(Step::Enter(change));
+        return Some(MembershipStep::EnterJoint(change));
     }
-    let leaving = view.leaving(wanted);
-    (!leaving.is_empty()).then_some(Step::Enter(leaving))
+    let leaving = view.leaving(desired);
+    (!leaving.is_empty()).then_some(MembershipStep::EnterJoint(leaving))
 }
 
-impl Step {
-    /// The entry that does it, for the two steps that are entries.
+impl MembershipStep {
+    /// Returns the configuration change entry for this step, if it needs one.
     pub(crate) fn to_change(&self) -> Option<ConfChangeV2> {
         let mut entry = ConfChangeV2::default();
         match self {
-            Step::Leave => {}
-            Step::Enter(places) => {
-                // raft-rs' automatic end works only for the leader that began it.
+            MembershipStep::LeaveJoint => {}
+            MembershipStep::EnterJoint(changes) => {
+                // Leave explicitly: the automatic leave of raft-rs works only on the leader that
+                // began the change.
                 entry.set_transition(ConfChangeTransition::Explicit);
-                entry.set_changes(places.iter().map(single).collect::<Vec<_>>().into());
+                entry.set_changes(changes.iter().map(single).collect::<Vec<_>>().into());
             }
-            Step::Truncate | Step::HandOver(_) => return None,
+            MembershipStep::Truncate | MembershipStep::TransferLeader(_) => return None,
         }
         Some(entry)
     }
 }
 
-/// Who is to lead instead: the one with most of the log that can stand for election at once.
+/// Picks the target of a leadership transfer: the voter with the longest log that can campaign
+/// immediately.
 pub(crate) fn successor(members: &ConfState, peers: &BTreeMap<u64, PeerView>) -> Option<u64> {
     let peers = members.voters.iter().filter_map(|id| Some((*id, peers.get(id)?)));
     let able = peers.filter(|(_, peer)| peer.is_active && peer.knows_members);
@@ -169,11 +181,11 @@ pub(crate) fn successor(members: &ConfState, peers: &BTreeMap<u64, PeerView>) ->
 
 /// Reorders candidates so that no rack has its second before every rack has its first, and so on.
 /// Otherwise the order stays. A candidate without a rack counts as a rack of its own.
-fn spread_over_racks(mut candidates: Vec<u64>, wanted: &Wanted) -> Vec<u64> {
+fn spread_over_racks(mut candidates: Vec<u64>, desired: &DesiredMembership) -> Vec<u64> {
     let mut seen: BTreeMap<usize, usize> = BTreeMap::new();
     let mut position_in_rack = |id: u64| {
-        let is_it = |member: &&WantedMember| member.raft_id == id || member.replaces == Some(id);
-        let rack = wanted.members.iter().find(is_it).and_then(|member| member.rack);
+        let is_it = |member: &&DesiredMember| member.raft_id == id || member.replaces == Some(id);
+        let rack = desired.members.iter().find(is_it).and_then(|member| member.rack);
         rack.map_or(0, |rack| *seen.entry(rack).and_modify(|count| *count += 1).or_default())
     };
     let positions: BTreeMap<u64, usize> =
@@ -182,58 +194,59 @@ fn spread_over_racks(mut candidates: Vec<u64>, wanted: &Wanted) -> Vec<u64> {
     candidates
 }
 
-fn single((raft_id, place): &(u64, Place)) -> ConfChangeSingle {
+fn single((raft_id, role): &(u64, MemberRole)) -> ConfChangeSingle {
     let mut change = ConfChangeSingle { node_id: *raft_id, ..ConfChangeSingle::default() };
-    change.set_change_type(match place {
-        Place::Voter => ConfChangeType::AddNode,
-        Place::Learner => ConfChangeType::AddLearnerNode,
-        Place::Nowhere => ConfChangeType::RemoveNode,
+    change.set_change_type(match role {
+        MemberRole::Voter => ConfChangeType::AddNode,
+        MemberRole::Learner => ConfChangeType::AddLearnerNode,
+        MemberRole::Removed => ConfChangeType::RemoveNode,
     });
     change
 }
 
 impl GroupView<'_> {
-    fn joining(&self, wanted: &Wanted) -> Vec<(u64, Place)> {
+    fn joining(&self, desired: &DesiredMembership) -> Vec<(u64, MemberRole)> {
         let is_member =
             |id: &u64| self.members.voters.contains(id) || self.members.learners.contains(id);
-        let ids: BTreeSet<u64> = wanted.members.iter().map(|member| member.raft_id).collect();
-        ids.into_iter().filter(|id| !is_member(id)).map(|id| (id, Place::Learner)).collect()
+        let ids: BTreeSet<u64> = desired.members.iter().map(|member| member.raft_id).collect();
+        ids.into_iter().filter(|id| !is_member(id)).map(|id| (id, MemberRole::Learner)).collect()
     }
 
-    fn leaving(&self, wanted: &Wanted) -> Vec<(u64, Place)> {
-        let is_wanted = |id: &u64| wanted.members.iter().any(|member| member.raft_id == *id);
+    fn leaving(&self, desired: &DesiredMembership) -> Vec<(u64, MemberRole)> {
+        let is_wanted = |id: &u64| desired.members.iter().any(|member| member.raft_id == *id);
         let learners = self.members.learners.iter().copied();
         let mut leaving: Vec<u64> = learners.filter(|id| !is_wanted(id)).collect();
         leaving.sort_unstable();
-        leaving.into_iter().map(|id| (id, Place::Nowhere)).collect()
+        leaving.into_iter().map(|id| (id, MemberRole::Removed)).collect()
     }
 
-    /// From the voters there are to those there should be, two more at most. Whoever votes no more
-    /// becomes a learner first, so that it hears of it.
-    fn change_of_voters(&self, wanted: &Wanted) -> Vec<(u64, Place)> {
+    /// Returns the changes that move the voters towards the desired set, adding at most two. A
+    /// removed voter first becomes a learner, so that it still receives the change.
+    fn change_of_voters(&self, desired: &DesiredMembership) -> Vec<(u64, MemberRole)> {
         let current: BTreeSet<u64> = self.members.voters.iter().copied().collect();
-        let candidates = self.candidates(wanted);
+        let candidates = self.candidates(desired);
         let most = self.voters_max.max(1).min(current.len() + 2).min(candidates.len());
         let count = if most.is_multiple_of(2) { most.saturating_sub(1) } else { most };
         let next: BTreeSet<u64> = candidates.into_iter().take(count).collect();
-        let in_touch = next.iter().filter(|id| self.is_active(**id)).count();
-        if next.is_empty() || in_touch <= next.len() / 2 {
+        let active = next.iter().filter(|id| self.is_active(**id)).count();
+        if next.is_empty() || active <= next.len() / 2 {
             return Vec::new();
         }
-        let promoted = next.difference(&current).map(|id| (*id, Place::Voter));
-        let demoted = current.difference(&next).map(|id| (*id, Place::Learner));
+        let promoted = next.difference(&current).map(|id| (*id, MemberRole::Voter));
+        let demoted = current.difference(&next).map(|id| (*id, MemberRole::Learner));
         promoted.chain(demoted).collect()
     }
 
-    /// Whoever may vote, the ones to keep first. A voter loses its place to a learner only if it is
-    /// lost, or if the learner's rack has fewer voters.
+    /// Returns the voter candidates in order of preference. A learner displaces a voter only if the
+    /// voter is lost, or if the learner's rack has fewer voters.
     ///
-    /// For each one that is still catching up, a voter that nobody wants any more keeps its place,
-    /// behind all others. Without it their number might be even, and one of them would have to go.
-    fn candidates(&self, wanted: &Wanted) -> Vec<u64> {
+    /// For each candidate that is still catching up, one voter that is no longer desired stays,
+    /// with the lowest preference. Otherwise the count might be even, and a desired voter would
+    /// have to be demoted.
+    fn candidates(&self, desired: &DesiredMembership) -> Vec<u64> {
         let voters = &self.members.voters;
         let is_ready = |id: u64| self.peers.get(&id).is_some_and(|p| p.is_active && p.is_caught_up);
-        let may_vote = wanted.members.iter().filter(|member| member.may_vote);
+        let may_vote = desired.members.iter().filter(|member| member.may_vote);
         let mut ranked: BTreeSet<(u8, bool, u64)> = BTreeSet::new();
         let mut late = 0;
         for member in may_vote {
@@ -246,7 +259,7 @@ impl GroupView<'_> {
             if is_ready(id) {
                 ranked.insert((2 + u8::from(replaced.is_none()), false, id));
             } else if let Some(old) = replaced {
-                // Its place is kept until the new directory has caught up.
+                // The wiped voter keeps its seat until its replacement has caught up.
                 ranked.insert(self.rank_of_voter(old));
             } else if !self.is_lost(id) {
                 late += 1;
@@ -254,7 +267,7 @@ impl GroupView<'_> {
         }
         let (lost, usable): (Vec<u64>, Vec<u64>) =
             ranked.into_iter().map(|(_, _, id)| id).partition(|id| self.is_lost(*id));
-        let mut candidates = spread_over_racks(usable, wanted);
+        let mut candidates = spread_over_racks(usable, desired);
         candidates.extend(lost);
         let mut unwanted = voters.clone();
         unwanted.retain(|id| !candidates.contains(id));
@@ -263,13 +276,14 @@ impl GroupView<'_> {
         candidates
     }
 
-    /// One that was silent for too long comes behind every learner that is ready.
+    /// Returns a voter's sort key. A voter that has been silent too long ranks after every
+    /// caught-up learner.
     fn rank_of_voter(&self, id: u64) -> (u8, bool, u64) {
         let rank = if id == self.me { 0 } else { 1 + 3 * u8::from(self.is_lost(id)) };
         (rank, !self.is_active(id), id)
     }
 
-    /// Whether it was silent for so long that nobody waits for it.
+    /// Returns whether a member has been silent long enough to be replaced.
     fn is_lost(&self, id: u64) -> bool {
         self.peers.get(&id).is_some_and(|peer| peer.silent >= self.replace_after)
     }

@@ -1,13 +1,14 @@
-//! How much: what the Raft node counts.
+//! The metrics of a Raft node.
 
 use prometheus::{
     Gauge, Histogram, HistogramOpts, IntCounter, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-/// Bounds of a read that left memory, in seconds. The alert on slow reads needs 0.05 exactly.
+/// Histogram buckets for reads of entries that were not in memory, in seconds. The alert on slow
+/// reads needs a bucket at exactly 0.05.
 const FALLBACK_SECONDS: &[f64] =
     &[0.000_01, 0.000_05, 0.000_1, 0.000_5, 0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0];
-/// Bounds of a proposal's way to its commitment, in seconds.
+/// Histogram buckets for the time from proposal to commit, in seconds.
 const PROPOSE_SECONDS: &[f64] =
     &[0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
@@ -89,7 +90,8 @@ fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, pr
     Ok(counter)
 }
 
-/// One of the two results of a read that left memory; both have one name.
+/// Registers one series of the counter for reads that missed memory. The series share a name and
+/// differ in the `result` label.
 fn counter_of(
     registry: &Registry,
     name: &str,

@@ -1,11 +1,13 @@
-//! What raft-rs reads: recent entries from memory, older ones from decoded blocks or, later, from
-//! the log on disk.
+//! The `Storage` implementation for raft-rs: recent entries come from memory, older ones from
+//! cached blocks or asynchronously from disk.
 //!
 //! * `first_index` is the first index on disk, never the first in memory.
-//! * Memory covers everything above the applied index, so whoever cannot wait finds it there.
-//! * An answer is never empty and never `Unavailable`; a prefix is legal.
-//! * New entries are readable from the moment they are appended, before they are durable: raft-rs
-//!   asks for their terms when it learns that they are.
+//! * Memory holds every entry above the applied index, so callers that cannot wait always find
+//!   theirs.
+//! * A result is never empty and never `Unavailable`, but it may be a prefix of the requested
+//!   range.
+//! * New entries are readable as soon as they are appended, before they are durable, because
+//!   raft-rs looks up their terms when it learns that they are persisted.
 
 use std::{cell::RefCell, time::Instant};
 
@@ -17,17 +19,17 @@ use raft::{
 use tracing::error;
 
 use crate::{
-    cold_reads::{Answer, ColdEntries, Task},
+    cold_reads::{ColdEntries, ColdResult, ColdTask},
     entry_cache::EntryCache,
     log::{LogFiles, LogState, SnapshotMeta},
     metrics::RaftMetrics,
-    terms::TermIndex,
+    term_index::TermIndex,
 };
 
-/// Both tiers, as one thread owns them.
+/// The two-tier log storage, owned by the Raft thread.
 #[derive(Debug)]
 pub(crate) struct RaftStorage {
-    // raft-rs reads through a shared reference, and a read may begin a fetch.
+    // A `RefCell`, because raft-rs reads through a shared reference and a read may start a fetch.
     tiers: RefCell<Tiers>,
     files: LogFiles,
     metrics: RaftMetrics,
@@ -41,20 +43,20 @@ struct Tiers {
     memory: EntryCache,
     cold: ColdEntries,
     snapshot: SnapshotMeta,
-    /// Since which index the members are what they are.
+    /// The index at which the current membership took effect.
     members_since: u64,
-    /// The newest snapshot with its contents, while somebody needs it.
+    /// The newest snapshot with its data, kept while it is being sent to a follower.
     loaded: Option<Snapshot>,
     is_loading: bool,
-    /// A snapshot was asked for that includes at least this index, and there is none yet.
+    /// The minimum index of a snapshot that a follower needs and that does not exist yet.
     wanted_snapshot: Option<u64>,
-    /// What the cold worker is to be asked.
-    tasks: Vec<Task>,
-    /// Entries up to here do not read any more; whoever needs them needs a snapshot.
+    /// Tasks to submit to the cold worker.
+    tasks: Vec<ColdTask>,
+    /// The entries up to this index are unreadable. A follower that needs them gets a snapshot.
     damaged_through: u64,
 }
 
-/// What a start finds.
+/// The Raft state that startup recovered from the log.
 #[derive(Debug)]
 pub(crate) struct RecoveredState {
     pub(crate) hard_state: HardState,
@@ -65,7 +67,7 @@ pub(crate) struct RecoveredState {
 }
 
 impl RecoveredState {
-    /// The same for the log writer, which begins every file with it.
+    /// Returns the state that the log writer repeats at the start of every file.
     pub(crate) fn log_state(&self) -> LogState {
         let last = self.terms.last();
         LogState {
@@ -76,18 +78,24 @@ impl RecoveredState {
         }
     }
 
-    /// The commit index, put where the log can bear it: one that was written alone may be lost, and
-    /// one that was written first may be ahead.
+    /// Returns the commit index, clamped between the snapshot and the end of the log. A commit
+    /// index that was written alone may be lost, and one that was written before its entries may be
+    /// ahead of them.
     fn commit_index(&self) -> u64 {
         self.hard_state.commit.max(self.snapshot.index).min(self.terms.last())
     }
 }
 
 impl RaftStorage {
-    /// The store over what a start found.
-    pub(crate) fn new(found: RecoveredState, files: LogFiles, metrics: RaftMetrics) -> RaftStorage {
-        let commit = found.commit_index();
-        let RecoveredState { mut hard_state, snapshot, terms, mut memory, cold_bytes_max } = found;
+    /// Creates the storage from the recovered state.
+    pub(crate) fn new(
+        recovered: RecoveredState,
+        files: LogFiles,
+        metrics: RaftMetrics,
+    ) -> RaftStorage {
+        let commit = recovered.commit_index();
+        let RecoveredState { mut hard_state, snapshot, terms, mut memory, cold_bytes_max } =
+            recovered;
         memory.evict(snapshot.index);
         hard_state.commit = commit;
         assert!(memory.first() <= snapshot.index + 1, "memory begins above what is applied");
@@ -109,27 +117,27 @@ impl RaftStorage {
         RaftStorage { tiers: RefCell::new(tiers), files, metrics }
     }
 
-    /// Adds entries, cutting everything that was there from the first one's index on.
+    /// Appends entries, replacing any existing ones from the first new index on.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         let tiers = self.tiers.get_mut();
-        tiers.cold.cut(first.index);
+        tiers.cold.truncate_from(first.index);
         entries.iter().for_each(|entry| tiers.terms.append(entry.index, entry.term));
         tiers.memory.append(entries);
     }
 
-    /// Term, vote and commit index as they will be on disk.
+    /// Sets the term, vote and commit index that are about to be persisted.
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
         self.tiers.get_mut().hard_state = hard_state;
     }
 
     /// The newest term and vote.
-    pub(crate) fn promised(&self) -> (u64, u64) {
+    pub(crate) fn term_and_vote(&self) -> (u64, u64) {
         let tiers = self.tiers.borrow();
         (tiers.hard_state.term, tiers.hard_state.vote)
     }
 
-    /// Everything up to `applied` is applied: older entries may leave memory.
+    /// Evicts entries up to `applied` from memory, as far as the limits require.
     pub(crate) fn evict(&mut self, applied: u64) {
         let tiers = self.tiers.get_mut();
         tiers.memory.evict(applied);
@@ -138,25 +146,25 @@ impl RaftStorage {
         self.metrics.cold_cache_bytes.set(tiers.cold.bytes() as i64);
     }
 
-    /// A leader's snapshot replaces the log.
+    /// Replaces the log with a snapshot from the leader.
     pub(crate) fn install(&mut self, snapshot: &Snapshot) {
         let tiers = self.tiers.get_mut();
         let meta = SnapshotMeta::of(snapshot);
         tiers.terms = TermIndex::new(meta.index, meta.term);
         tiers.memory.reset(meta.index);
-        tiers.cold.cut(0);
+        tiers.cold.truncate_from(0);
         tiers.conf_state = meta.conf_state.clone();
         tiers.loaded = None;
         tiers.members_since = meta.index;
         tiers.snapshot = meta;
     }
 
-    /// The members changed at this index.
+    /// Records that the membership changed at this index.
     pub(crate) fn set_members_since(&mut self, index: u64) {
         self.tiers.get_mut().members_since = index;
     }
 
-    /// A snapshot of the own state machine is durable.
+    /// Records that a snapshot of the local state machine is durable.
     pub(crate) fn set_snapshot(&mut self, meta: SnapshotMeta) {
         let tiers = self.tiers.get_mut();
         assert!(meta.index >= tiers.snapshot.index, "snapshots only get newer");
@@ -165,7 +173,7 @@ impl RaftStorage {
         tiers.wanted_snapshot = tiers.wanted_snapshot.filter(|i| *i > tiers.snapshot.index);
     }
 
-    /// Forgets everything up to `index`; returns the term there, for the log.
+    /// Drops all entries up to `index`, and returns the term at `index` for the log record.
     pub(crate) fn truncate_prefix(&mut self, index: u64) -> u64 {
         let tiers = self.tiers.get_mut();
         assert!(index <= tiers.snapshot.index, "what no snapshot includes must stay");
@@ -175,48 +183,50 @@ impl RaftStorage {
         tiers.terms.truncated().1
     }
 
-    /// Takes over what the cold worker read; returns who waited for it.
-    pub(crate) fn on_answer(&mut self, answer: Answer) -> Vec<GetEntriesContext> {
+    /// Stores the cold worker's result, and returns the callers that waited for it.
+    pub(crate) fn on_cold_result(&mut self, result: ColdResult) -> Vec<GetEntriesContext> {
         let tiers = self.tiers.get_mut();
-        match answer {
-            Answer::Read { low, blocks, damaged_through } => {
+        match result {
+            ColdResult::Read { low, blocks, damaged_through } => {
                 tiers.damaged_through =
                     tiers.damaged_through.max(damaged_through.unwrap_or_default());
                 tiers.cold.install(blocks, &tiers.terms);
-                let Some((begun, callers)) = tiers.cold.end_wait(low) else { return Vec::new() };
+                let Some((started, callers)) = tiers.cold.complete_read(low) else {
+                    return Vec::new();
+                };
                 self.metrics.fallback_disk.inc();
-                self.metrics.fallback_seconds.observe(begun.elapsed().as_secs_f64());
+                self.metrics.fallback_seconds.observe(started.elapsed().as_secs_f64());
                 callers
             }
-            Answer::ReadAhead { blocks } => {
+            ColdResult::ReadAhead { blocks } => {
                 tiers.cold.install_ahead(blocks, &tiers.terms);
                 Vec::new()
             }
-            Answer::SnapshotLoaded { meta, snapshot } => {
+            ColdResult::SnapshotLoaded { meta, snapshot } => {
                 tiers.is_loading = false;
                 tiers.loaded = snapshot.filter(|_| meta == tiers.snapshot);
                 Vec::new()
             }
-            Answer::SnapshotWritten { .. } => unreachable!("the node handles it"),
+            ColdResult::SnapshotWritten { .. } => unreachable!("the node handles it"),
         }
     }
 
-    /// Nobody waits for entries any more.
-    pub(crate) fn forget_waits(&mut self) {
-        self.tiers.get_mut().cold.forget_waits();
+    /// Drops all callers that wait for entries from disk.
+    pub(crate) fn clear_waiters(&mut self) {
+        self.tiers.get_mut().cold.clear_waiters();
     }
 
-    /// Nobody needs the snapshot's contents any more.
+    /// Frees the loaded snapshot data once no transfer needs it.
     pub(crate) fn unload_snapshot(&mut self) {
         self.tiers.get_mut().loaded = None;
     }
 
-    /// What the cold worker is to be asked, since the last call.
-    pub(crate) fn take_tasks(&mut self) -> Vec<Task> {
+    /// Takes the cold worker tasks that have accumulated since the last call.
+    pub(crate) fn take_tasks(&mut self) -> Vec<ColdTask> {
         std::mem::take(&mut self.tiers.get_mut().tasks)
     }
 
-    /// The index that a snapshot is to include, where one was asked for in vain.
+    /// Takes the minimum index of a snapshot that a follower needs and that does not exist yet.
     pub(crate) fn take_wanted_snapshot(&mut self) -> Option<u64> {
         self.tiers.get_mut().wanted_snapshot.take()
     }
@@ -242,7 +252,7 @@ impl RaftStorage {
         self.tiers.borrow().memory.bytes()
     }
 
-    /// Entries up to here are on disk and unreadable.
+    /// Returns the index up to which entries on disk are unreadable.
     pub(crate) fn damaged_through(&self) -> u64 {
         self.tiers.borrow().damaged_through
     }
@@ -253,23 +263,25 @@ impl RaftStorage {
         (tiers.terms.truncated().0, tiers.terms.last())
     }
 
-    /// Decoded blocks, and from their end on memory.
+    /// Reads entries from the cached blocks, and continues in the in-memory window where they end.
     fn read_decoded(tiers: &mut Tiers, low: u64, high: u64, max: Option<u64>) -> Vec<Entry> {
-        let (mut entries, room) = tiers.cold.collect(low, high, max.unwrap_or(u64::MAX));
+        let (mut entries, remaining) = tiers.cold.collect(low, high, max.unwrap_or(u64::MAX));
         let Some(next) = entries.last().map(|entry| entry.index + 1) else { return entries };
-        if next < high && next >= tiers.memory.first() && room > 0 {
-            entries.extend(tiers.memory.slice(next, high, Some(room)).unwrap_or_default());
-            // Memory's first entry comes whether it fits or not.
+        if next < high && next >= tiers.memory.first() && remaining > 0 {
+            entries.extend(tiers.memory.slice(next, high, Some(remaining)).unwrap_or_default());
+            // Apply the limit again, because the window returns at least one entry even if it does
+            // not fit.
             limit_size(&mut entries, max);
         }
         entries
     }
 
-    /// For a caller that cannot wait. Memory covers all that raft-rs asks for this way, so whoever
-    /// comes here broke a rule; a slow answer is better than a panic, and it is logged.
+    /// Reads entries from disk synchronously, for a caller that cannot wait. This violates an
+    /// invariant, because memory should hold everything that raft-rs reads this way. A logged slow
+    /// read is still better than a panic.
     fn read_now(&self, low: u64, high: u64, max: Option<u64>) -> raft::Result<Vec<Entry>> {
         error!(low, high, "Raft entries were read from disk by a caller that cannot wait");
-        let begun = Instant::now();
+        let started = Instant::now();
         let blocks = self
             .files
             .read(low, high, max.unwrap_or(u64::MAX))
@@ -278,7 +290,7 @@ impl RaftStorage {
         let tiers = &mut *tiers;
         tiers.cold.install(blocks, &tiers.terms);
         self.metrics.fallback_disk.inc();
-        self.metrics.fallback_seconds.observe(begun.elapsed().as_secs_f64());
+        self.metrics.fallback_seconds.observe(started.elapsed().as_secs_f64());
         let entries = RaftStorage::read_decoded(tiers, low, high, max);
         assert!(!entries.is_empty(), "an empty answer would hide entries");
         Ok(entries)
@@ -311,18 +323,18 @@ impl Storage for RaftStorage {
             self.metrics.entries_hit.inc();
             return Ok(entries);
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let entries = RaftStorage::read_decoded(&mut tiers, low, high, max);
         if !entries.is_empty() {
             self.metrics.fallback_cache.inc();
-            self.metrics.fallback_seconds.observe(begun.elapsed().as_secs_f64());
+            self.metrics.fallback_seconds.observe(started.elapsed().as_secs_f64());
             return Ok(entries);
         }
         if !context.can_async() {
             drop(tiers);
             return self.read_now(low, high, max);
         }
-        tiers.ask_for(low, high, max, context);
+        tiers.start_read(low, high, max, context);
         Err(Error::Store(StorageError::LogTemporarilyUnavailable))
     }
 
@@ -345,8 +357,9 @@ impl Storage for RaftStorage {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let mut tiers = self.tiers.borrow_mut();
-        // A node drops a snapshot that does not list it, and would be sent the same for ever.
-        let added = if tiers.snapshot.lists(to) { 0 } else { tiers.members_since };
+        // The snapshot must list the receiver as a member. Otherwise the receiver drops it, and
+        // would be sent the same one forever.
+        let added = if tiers.snapshot.has_member(to) { 0 } else { tiers.members_since };
         let needed = request_index.max(tiers.terms.truncated().0).max(added).max(1);
         if tiers.snapshot.index < needed {
             tiers.wanted_snapshot = tiers.wanted_snapshot.max(Some(needed));
@@ -355,21 +368,21 @@ impl Storage for RaftStorage {
         } else if !tiers.is_loading {
             tiers.is_loading = true;
             let meta = tiers.snapshot.clone();
-            tiers.tasks.push(Task::LoadSnapshot { meta });
+            tiers.tasks.push(ColdTask::LoadSnapshot { meta });
         }
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }
 
 impl Tiers {
-    /// Begins to read entries for a caller that will be told, unless they cannot be read.
-    fn ask_for(&mut self, low: u64, high: u64, max: Option<u64>, caller: GetEntriesContext) {
+    /// Starts an asynchronous read for a caller, or requests a snapshot if the entries are damaged.
+    fn start_read(&mut self, low: u64, high: u64, max: Option<u64>, caller: GetEntriesContext) {
         if low <= self.damaged_through {
             self.wanted_snapshot = self.wanted_snapshot.max(Some(self.damaged_through));
             return;
         }
-        if self.cold.wait(low, caller) {
-            self.tasks.push(Task::Read { low, high, bytes_min: max.unwrap_or(u64::MAX) });
+        if self.cold.add_waiter(low, caller) {
+            self.tasks.push(ColdTask::Read { low, high, bytes_min: max.unwrap_or(u64::MAX) });
         }
     }
 }

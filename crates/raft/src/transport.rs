@@ -1,17 +1,20 @@
-//! How messages leave a node: envelopes with a group id, and queues that end.
+//! The [`Transport`] trait through which a Raft node sends messages, and two simple
+//! implementations.
 //!
-//! A transport never waits. What does not fit is dropped, as the network might have; raft-rs asks
-//! again. One ordered stream a peer: a reordered rejection costs a needless read of old entries.
+//! A transport never blocks. It drops messages that do not fit, as a network might, and raft-rs
+//! resends them. Each peer should get one ordered stream, because a reordered rejection causes a
+//! needless read of old entries.
 
 use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
 use raft::eraftpb::Message;
 
-/// Where the Raft thread puts what it wants sent.
+/// Sends the Raft thread's outgoing messages to peers.
 pub trait Transport: Send + 'static {
-    /// Takes messages in order, without waiting. Some may never arrive.
+    /// Sends messages in order, without blocking. Some may never arrive.
     fn send(&mut self, messages: Vec<Message>);
 
-    /// The leader's messages show that a log was restored from a backup. This node refuses them.
+    /// Reports that the leader's messages show a log restored from a backup. This node rejects
+    /// those messages.
     fn report_conflict(&mut self, _conflict: LogConflict) {}
 }
 
@@ -20,7 +23,7 @@ pub trait Transport: Send + 'static {
 pub enum LogConflict {
     /// This node lacks entries that it has acknowledged.
     LostEntries,
-    /// The leader has other entries where this node has committed ones.
+    /// The leader's entries differ from ones that this node has committed.
     Diverged,
 }
 
@@ -33,7 +36,7 @@ pub struct Envelope {
     pub message: Message,
 }
 
-/// The transport of a sole voter: there is nobody to send to.
+/// The transport of a sole voter, which has no peers.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct NoTransport;
 
@@ -43,7 +46,7 @@ impl Transport for NoTransport {
     }
 }
 
-/// Messages over one bounded channel, for tests and for a sender thread on the other side.
+/// A transport over one bounded channel, which a test or a sender thread drains.
 #[derive(Debug)]
 pub struct ChannelTransport {
     group: u32,

@@ -1,16 +1,16 @@
-//! Reads big-endian numbers from bytes that may end too early.
+//! A bounds-checked reader of big-endian numbers, used to decode partition snapshots.
 
 use crate::error::SnapshotError;
 
-/// What is left to read.
+/// A cursor over the unread bytes of a snapshot.
 pub(crate) struct BytesReader<'a> {
-    all: usize,
+    total_len: usize,
     rest: &'a [u8],
 }
 
 impl<'a> BytesReader<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> BytesReader<'a> {
-        BytesReader { all: bytes.len(), rest: bytes }
+        BytesReader { total_len: bytes.len(), rest: bytes }
     }
 
     pub(crate) fn u8(&mut self) -> Result<u8, SnapshotError> {
@@ -42,7 +42,7 @@ impl<'a> BytesReader<'a> {
     }
 
     fn take<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {
-        let truncated = SnapshotError::Truncated { bytes: self.all };
+        let truncated = SnapshotError::Truncated { bytes: self.total_len };
         let (taken, rest) = self.rest.split_first_chunk().ok_or(truncated)?;
         self.rest = rest;
         Ok(*taken)

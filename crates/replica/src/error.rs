@@ -1,4 +1,5 @@
-//! What can be wrong with what others send, and what a client is told about it.
+//! The errors for invalid input from clients, followers, leaders and snapshots, and their Kafka
+//! error codes.
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
@@ -6,32 +7,33 @@ use tidelog_types::{
 
 use crate::fetch_session::{SessionEpoch, SessionId};
 
-/// A client's or follower's leader epoch is not this leader's (KIP-320).
+/// The leader epoch in a client's or follower's request differs from this broker's (KIP-320).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EpochError {
-    /// The sender is behind: it must look for newer metadata.
+    /// The sender's epoch is older. The sender must refresh its metadata.
     #[error("leader epoch {requested} is older than {current}")]
     Fenced {
-        /// As sent.
+        /// The leader epoch in the request.
         requested: LeaderEpoch,
-        /// This leader's.
+        /// This broker's leader epoch.
         current: LeaderEpoch,
     },
-    /// The sender is ahead: it must ask again when this broker has caught up.
+    /// The sender's epoch is newer. The sender must retry until this broker has caught up.
     #[error("leader epoch {requested} is newer than {current}")]
     Unknown {
-        /// As sent.
+        /// The leader epoch in the request.
         requested: LeaderEpoch,
-        /// This leader's.
+        /// This broker's leader epoch.
         current: LeaderEpoch,
     },
 }
 
 impl EpochError {
-    /// Compares a sender's leader epoch with this broker's; [`LeaderEpoch::NONE`] always fits.
+    /// Validates a request's leader epoch against this broker's. [`LeaderEpoch::NONE`] is always
+    /// accepted.
     ///
     /// # Errors
-    /// Says whether the sender or this broker is behind.
+    /// If the epochs differ. The variant shows whether the sender or this broker is behind.
     pub fn check(requested: LeaderEpoch, current: LeaderEpoch) -> Result<(), EpochError> {
         if requested == LeaderEpoch::NONE || requested == current {
             Ok(())
@@ -42,7 +44,7 @@ impl EpochError {
         }
     }
 
-    /// What the sender is told.
+    /// Returns the Kafka error code for the response.
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         match self {
@@ -52,139 +54,141 @@ impl EpochError {
     }
 }
 
-/// Why what a follower says tells the leader nothing.
+/// The reason why a leader rejects a follower's fetch or its report of durable offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FollowerError {
     /// This broker does not lead the partition.
     #[error("this broker does not lead the partition")]
     NotLeader,
-    /// The follower lives in another leader epoch.
+    /// The follower's leader epoch differs from the leader's.
     #[error(transparent)]
     Epoch(#[from] EpochError),
-    /// The follower is no replica of the partition, as far as this leader knows.
+    /// The sender is not a replica of the partition according to the leader's metadata.
     #[error("broker {follower} is no replica of the partition, or metadata is late here")]
     NotAFollower {
-        /// Who spoke.
+        /// The broker that sent the request.
         follower: BrokerId,
     },
-    /// A newer process has spoken for the follower.
+    /// The leader has already seen a newer broker epoch from this follower.
     #[error("broker {follower} speaks as {broker_epoch:?}, but has registered as {current:?}")]
     StaleBroker {
-        /// Who spoke.
+        /// The broker that sent the request.
         follower: BrokerId,
-        /// As sent.
+        /// The broker epoch in the request.
         broker_epoch: BrokerEpoch,
-        /// The newest that spoke.
+        /// The newest broker epoch that the leader has seen from this follower.
         current: BrokerEpoch,
     },
-    /// The follower's log has not been compared with this one in this leader epoch.
+    /// The follower's log has not been matched against the leader's in this leader epoch.
     #[error("broker {follower} has not said in this leader epoch where it reads on")]
     NoPosition {
-        /// Who spoke.
+        /// The broker that sent the request.
         follower: BrokerId,
     },
-    /// The follower claims records that this leader never wrote.
+    /// The follower reports a durable end offset beyond the leader's log end offset.
     #[error("broker {follower} holds {held}, past the log end offset {log_end_offset}")]
-    PastTheEnd {
-        /// Who spoke.
+    BeyondLogEnd {
+        /// The broker that sent the report.
         follower: BrokerId,
-        /// As sent.
+        /// The durable end offset that the follower reported.
         held: Offset,
-        /// This leader's.
+        /// The leader's log end offset.
         log_end_offset: Offset,
     },
 }
 
 impl FollowerError {
-    /// What the follower is told.
+    /// Returns the Kafka error code to send to the follower.
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         match self {
             FollowerError::NotLeader => ErrorCode::NotLeaderOrFollower,
             FollowerError::Epoch(error) => error.error_code(),
-            // As Kafka answers: this leader may hear of the replica in a moment.
+            // Same code as Kafka: the leader's metadata may be about to add this replica.
             FollowerError::NotAFollower { .. } => ErrorCode::UnknownLeaderEpoch,
             FollowerError::StaleBroker { .. } => ErrorCode::StaleBrokerEpoch,
             FollowerError::NoPosition { .. } => ErrorCode::FetchSessionIdNotFound,
-            FollowerError::PastTheEnd { .. } => ErrorCode::OffsetOutOfRange,
+            FollowerError::BeyondLogEnd { .. } => ErrorCode::OffsetOutOfRange,
         }
     }
 }
 
-/// Why a batch is not appended.
+/// The reason why a leader rejects a produced batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AppendRefusal {
+pub enum AppendRejection {
     /// This broker does not lead the partition.
     #[error("this broker does not lead the partition")]
     NotLeader,
-    /// Fewer replicas are in sync than acks=all asks for.
+    /// The request has `acks=all`, and the ISR is smaller than `min.insync.replicas`.
     #[error("fewer replicas are in sync than min.insync.replicas")]
     NotEnoughReplicas,
-    /// The batch does not follow what its producer sent before.
+    /// The batch failed the idempotent producer's epoch or sequence check.
     #[error(transparent)]
     Producer(#[from] ProducerError),
 }
 
-/// Why a leader's batches are not copied. They are asked for again.
+/// The reason why a follower rejects fetched batches. The follower then fetches them again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum CopyError {
-    /// A batch was written in an epoch before that of the batch in front of it, or after its
-    /// leader's.
+pub enum FollowerAppendError {
+    /// A batch's leader epoch is lower than the previous batch's, or higher than the current leader
+    /// epoch.
     #[error("the batch at {base_offset} is of leader epoch {found}, not of {least} to {most}")]
     LeaderEpoch {
         /// The batch's first offset.
         base_offset: Offset,
-        /// As the batch says.
+        /// The leader epoch in the batch header.
         found: LeaderEpoch,
-        /// That of the batch before.
+        /// The lowest valid epoch: that of the previous batch.
         least: LeaderEpoch,
-        /// The leader's.
+        /// The highest valid epoch: the current leader epoch.
         most: LeaderEpoch,
     },
-    /// A batch begins inside what is there already, or ends before it begins.
+    /// A batch overlaps the existing log, or has an invalid offset range.
     #[error(
         "a batch at {base_offset} with last offset delta {last_offset_delta} cannot follow a log \
          that ends at {end}"
     )]
-    Place {
+    InvalidOffsets {
         /// The batch's first offset.
         base_offset: Offset,
-        /// As the batch says.
+        /// The last offset delta in the batch header.
         last_offset_delta: i32,
-        /// Where it had to begin, or later.
+        /// The lowest base offset that would have been valid.
         end: Offset,
     },
 }
 
-/// Why a fetch cannot go on with a session (KIP-227): its client begins another, or does without.
+/// The reason why an incremental fetch can't use its session (KIP-227). The client falls back to a
+/// full fetch, with or without a new session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    /// It was ended, or another one took its place.
+    /// The session was closed or evicted.
     #[error("there is no fetch session {}", id.0)]
     NotFound {
-        /// As sent.
+        /// The session id in the request.
         id: SessionId,
     },
-    /// The request is not the one that follows: one got lost, came twice, or was overtaken.
+    /// The request has an unexpected session epoch, because a request was lost, duplicated or
+    /// reordered.
     #[error("fetch session {} is at epoch {}, the request says {}", id.0, current.0, requested.0)]
     InvalidEpoch {
-        /// The session.
+        /// The session id.
         id: SessionId,
-        /// As sent.
+        /// The session epoch in the request.
         requested: SessionEpoch,
-        /// What would have been right.
+        /// The expected session epoch.
         current: SessionEpoch,
     },
-    /// The session was begun with topic names and goes on with ids, or the other way round.
+    /// The session was created with topic names and the request uses topic ids, or vice versa.
     #[error("fetch session {} does not name topics as the request does", id.0)]
     TopicIds {
-        /// The session.
+        /// The session id.
         id: SessionId,
     },
 }
 
 impl SessionError {
-    /// What the client is told.
+    /// Returns the Kafka error code to send to the client.
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         match self {
@@ -198,59 +202,62 @@ impl SessionError {
 /// Why an idempotent producer's batch is not appended (protocol rules of KIP-98 and KIP-360).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProducerError {
-    /// The batch names a producer but no lawful epoch or sequence.
+    /// The batch has a producer id, but a negative epoch or sequence.
     #[error("{producer_id:?} sent epoch {epoch:?} and sequence {base_sequence}")]
     Malformed {
-        /// As sent.
+        /// The producer id in the batch.
         producer_id: ProducerId,
-        /// As sent.
+        /// The producer epoch in the batch.
         epoch: ProducerEpoch,
-        /// As sent.
+        /// The base sequence in the batch.
         base_sequence: i32,
     },
-    /// A newer incarnation of the producer has written here.
+    /// The producer has already written to this partition with a newer epoch.
     #[error("{producer_id:?} sent epoch {epoch:?}, but {current:?} has written here")]
     InvalidEpoch {
-        /// As sent.
+        /// The producer id in the batch.
         producer_id: ProducerId,
-        /// As sent.
+        /// The producer epoch in the batch.
         epoch: ProducerEpoch,
         /// The newest epoch seen.
         current: ProducerEpoch,
     },
-    /// A batch before this one is missing, or was overtaken.
+    /// The batch's sequence is not the next one, because an earlier batch is missing or batches
+    /// were reordered.
     #[error("{producer_id:?} sent sequence {base_sequence} where {expected} follows")]
     OutOfOrderSequence {
-        /// As sent.
+        /// The producer id in the batch.
         producer_id: ProducerId,
-        /// As sent.
+        /// The base sequence in the batch.
         base_sequence: i32,
-        /// What would have been right.
+        /// The expected base sequence.
         expected: i32,
     },
-    /// What the producer wrote before cannot be read, so that this may be stored already.
+    /// The producer's earlier batches may be in an unreadable part of the log, so this batch may be
+    /// a duplicate.
     #[error(
         "{producer_id:?} sent sequence {base_sequence}, and what it wrote before may lie where the \
          log is damaged"
     )]
-    Lost {
-        /// As sent.
+    HistoryLost {
+        /// The producer id in the batch.
         producer_id: ProducerId,
-        /// As sent.
+        /// The base sequence in the batch.
         base_sequence: i32,
     },
 }
 
 impl ProducerError {
-    /// What the producer is told. Not PRODUCER_FENCED: that one is for coordinators.
+    /// Returns the Kafka error code to send to the producer. Never PRODUCER_FENCED, which only
+    /// coordinators return.
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         match self {
             ProducerError::Malformed { .. } => ErrorCode::InvalidRecord,
             ProducerError::InvalidEpoch { .. } => ErrorCode::InvalidProducerEpoch,
-            // A producer that hears this starts over in a new epoch or gives up; it never sends
-            // again as if nothing had been stored.
-            ProducerError::OutOfOrderSequence { .. } | ProducerError::Lost { .. } => {
+            // On this error a producer bumps its epoch or fails. It never retries on the assumption
+            // that nothing was stored.
+            ProducerError::OutOfOrderSequence { .. } | ProducerError::HistoryLost { .. } => {
                 ErrorCode::OutOfOrderSequenceNumber
             }
         }
@@ -260,10 +267,10 @@ impl ProducerError {
 /// Why the bytes of a partition snapshot cannot be used. The state is then rebuilt from the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// The bytes end before what they announce.
+    /// The snapshot is shorter than its counts and fields require.
     #[error("the snapshot ends after {bytes} bytes")]
     Truncated {
-        /// Bytes that are there.
+        /// The actual size of the snapshot.
         bytes: usize,
     },
     /// The bytes are not a partition snapshot.
@@ -275,23 +282,23 @@ pub enum SnapshotError {
     /// A later release wrote the bytes.
     #[error("the snapshot has version {found}; this release reads up to {newest}")]
     UnknownVersion {
-        /// As written.
+        /// The version in the snapshot header.
         found: u16,
-        /// The newest that this release knows.
+        /// The newest version that this release can read.
         newest: u16,
     },
-    /// The bytes were damaged.
+    /// The snapshot is corrupt: its CRC does not match.
     #[error("the snapshot's CRC is {found:#010x}, its bytes have {computed:#010x}")]
     WrongChecksum {
-        /// As written.
+        /// The CRC stored in the snapshot header.
         found: u32,
-        /// Of the bytes read.
+        /// The CRC computed from the bytes read.
         computed: u32,
     },
-    /// The bytes pass their CRC but contradict themselves.
+    /// The CRC matches, but the snapshot's contents are inconsistent.
     #[error("the snapshot contradicts itself: {what}")]
     Malformed {
-        /// The rule that is broken.
+        /// A description of the violated invariant.
         what: &'static str,
     },
 }

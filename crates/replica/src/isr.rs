@@ -1,10 +1,10 @@
-//! The in-sync replicas as a leader must count them while a change is under way (KIP-497).
+//! A leader's view of the ISR, including the maximal ISR while a change is in flight (KIP-497).
 
 use tidelog_types::BrokerId;
 
-/// The ISR by the controller's last word, and what it was asked to make of it.
+/// The ISR that the controller has committed, and the pending proposal, if any.
 ///
-/// Invariant: members are sorted and distinct, in both.
+/// Invariant: both lists are sorted and have no duplicates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Isr {
     confirmed: Vec<BrokerId>,
@@ -12,34 +12,36 @@ pub struct Isr {
 }
 
 impl Isr {
-    /// What the controller said, in any order.
+    /// Creates an ISR from the committed members, given in any order.
     #[must_use]
     pub fn new(members: &[BrokerId]) -> Isr {
         Isr { confirmed: sorted(members.to_vec()), proposed: None }
     }
 
-    /// The members by the controller's last word.
+    /// Returns the members that the controller has committed.
     #[must_use]
     pub fn confirmed(&self) -> &[BrokerId] {
         &self.confirmed
     }
 
-    /// What the controller was asked for and has not answered. One change is under way at a time.
+    /// Returns the ISR proposed to the controller and not yet confirmed. At most one change is in
+    /// flight.
     #[must_use]
     pub fn proposed(&self) -> Option<&[BrokerId]> {
         self.proposed.as_deref()
     }
 
-    /// Whether the controller may count this broker as a member now. Who was to join counts at
-    /// once, for the controller may have agreed; who was to leave counts until it has agreed, for
-    /// it may still be elected. The high watermark respects all of them.
+    /// Returns whether the broker is in the maximal ISR, which the high watermark waits for. A
+    /// joining replica counts immediately, because the controller may already have added it. A
+    /// leaving replica counts until the controller confirms, because it could still be elected.
     #[must_use]
-    pub fn may_have(&self, broker: BrokerId) -> bool {
+    pub fn maximal_contains(&self, broker: BrokerId) -> bool {
         let has = |members: &[BrokerId]| members.binary_search(&broker).is_ok();
         has(&self.confirmed) || self.proposed().is_some_and(has)
     }
 
-    /// Asks for other members; false where a change is under way or nothing would change.
+    /// Proposes an ISR change. Returns false if another change is in flight or the ISR would stay
+    /// the same.
     pub fn propose(&mut self, joining: &[BrokerId], leaving: &[BrokerId]) -> bool {
         let stay = self.confirmed.iter().filter(|id| !leaving.contains(id));
         let members = sorted(stay.chain(joining).copied().collect());
@@ -50,7 +52,8 @@ impl Isr {
         true
     }
 
-    /// The controller refused, and nobody can still agree: the ISR is what it was.
+    /// Drops the pending proposal. Call this only if the controller rejected it and it can no
+    /// longer be committed.
     pub fn withdraw(&mut self) {
         self.proposed = None;
     }
@@ -71,7 +74,7 @@ mod tests {
     const C: BrokerId = BrokerId(3);
 
     #[test]
-    fn a_change_under_way_counts_who_joins_and_who_leaves() {
+    fn the_maximal_isr_includes_joining_and_leaving_replicas() {
         for (joining, leaving, proposed, counted) in [
             (vec![C], vec![], vec![A, B, C], vec![A, B, C]),
             (vec![], vec![B], vec![A], vec![A, B]),
@@ -81,7 +84,7 @@ mod tests {
             assert!(isr.propose(&joining, &leaving));
             assert_eq!(isr.proposed(), Some(&proposed[..]));
             assert_eq!(
-                [A, B, C].into_iter().filter(|id| isr.may_have(*id)).collect::<Vec<_>>(),
+                [A, B, C].into_iter().filter(|id| isr.maximal_contains(*id)).collect::<Vec<_>>(),
                 counted
             );
             isr.withdraw();
@@ -90,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn one_change_is_under_way_at_a_time_and_no_change_is_none() {
+    fn only_one_change_is_in_flight_and_a_no_op_is_not_proposed() {
         let mut isr = Isr::new(&[A]);
         assert!(!isr.propose(&[A], &[C]));
         assert!(isr.propose(&[B], &[]));

@@ -1,10 +1,11 @@
-//! Where each leader epoch starts in a log (KIP-101, KIP-279).
+//! The leader epoch cache, which maps each leader epoch to its start offset in a log (KIP-101,
+//! KIP-279).
 
 use tidelog_types::{LeaderEpoch, Offset};
 
 /// The leader epochs that a log's records were written in.
 ///
-/// Invariant: epochs and start offsets both rise from entry to entry.
+/// Invariant: epochs and start offsets are both strictly increasing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaderEpochCache {
     entries: Vec<EpochStart>,
@@ -13,31 +14,31 @@ pub struct LeaderEpochCache {
 /// One leader epoch and the offset of its first record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EpochStart {
-    /// The epoch.
+    /// The leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// Where it starts.
+    /// The offset of the epoch's first record.
     pub start_offset: Offset,
 }
 
-/// How far a leader epoch reaches in this log.
+/// A leader epoch and its end offset in this log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EpochEnd {
-    /// The greatest epoch not above the one asked for.
+    /// The largest epoch that is not above the requested one.
     pub leader_epoch: LeaderEpoch,
-    /// The offset after its last record.
+    /// The offset after the epoch's last record.
     pub end_offset: Offset,
 }
 
 impl EpochEnd {
-    /// The answer where nothing is known: −1 and −1.
+    /// The result for an unknown epoch: epoch −1 and offset −1.
     pub const UNDEFINED: EpochEnd =
         EpochEnd { leader_epoch: LeaderEpoch::NONE, end_offset: Offset(-1) };
 }
 
 impl LeaderEpochCache {
-    /// Records from `start_offset` on belong to `leader_epoch`. Assigning the latest epoch again
-    /// changes nothing. An epoch in which nothing was written is forgotten: otherwise every
-    /// restart would leave one behind.
+    /// Records that `leader_epoch` starts at `start_offset`. Assigning the latest epoch again does
+    /// nothing. A previous epoch without records is dropped, because otherwise every restart would
+    /// add an entry.
     pub fn assign(&mut self, leader_epoch: LeaderEpoch, start_offset: Offset) {
         assert!(leader_epoch.0 >= 0, "records are written in a real leader epoch");
         if let Some(last) = self.entries.last() {
@@ -53,8 +54,8 @@ impl LeaderEpochCache {
         self.entries.push(EpochStart { leader_epoch, start_offset });
     }
 
-    /// Where `requested` ends in a log that ends at `log_end_offset`, by Kafka's rules: the
-    /// greatest epoch not above the requested one, ending where the next one starts.
+    /// Returns the end offset of the `requested` epoch by Kafka's rules: the largest epoch not
+    /// above it, which ends where the next epoch starts, or else at `log_end_offset`.
     #[must_use]
     pub fn end_offset_for(&self, requested: LeaderEpoch, log_end_offset: Offset) -> EpochEnd {
         let Some(latest) = self.entries.last() else { return EpochEnd::UNDEFINED };
@@ -86,13 +87,13 @@ impl LeaderEpochCache {
         self.entries.last().map(|entry| entry.leader_epoch)
     }
 
-    /// Forgets epochs that start at or past a new log end.
+    /// Removes the epochs that start at or after the new log end offset.
     pub fn truncate_from_end(&mut self, log_end_offset: Offset) {
         self.entries.retain(|entry| entry.start_offset < log_end_offset);
     }
 
-    /// Forgets epochs that end at or below a new log start; the one that reaches over it starts
-    /// there now.
+    /// Removes the epochs that end at or below the new log start offset, and moves the start of the
+    /// first remaining epoch up to it.
     pub fn truncate_from_start(&mut self, log_start_offset: Offset) {
         let above = self.entries.partition_point(|entry| entry.start_offset <= log_start_offset);
         let Some(floor) = above.checked_sub(1) else { return };
@@ -110,7 +111,8 @@ impl LeaderEpochCache {
         &self.entries
     }
 
-    /// Takes over entries that were stored, if they rise as they must.
+    /// Builds a cache from stored entries. Returns `None` unless epochs and offsets are strictly
+    /// increasing.
     pub(crate) fn from_entries(entries: Vec<EpochStart>) -> Option<LeaderEpochCache> {
         let rises = |a: &EpochStart, b: &EpochStart| {
             a.leader_epoch < b.leader_epoch && a.start_offset < b.start_offset
@@ -140,12 +142,12 @@ mod tests {
 
     #[test]
     fn an_epoch_without_records_leaves_no_trace() {
-        for (assigned, kept) in [
+        for (assigned, cached) in [
             (&[(0, 0), (1, 0), (2, 0)][..], &[(2, 0)][..]),
             (&[(0, 0), (1, 5), (1, 7)], &[(0, 0), (1, 5)]),
             (&[(0, 0), (3, 5), (4, 5), (9, 8)], &[(0, 0), (4, 5), (9, 8)]),
         ] {
-            assert_eq!(entries(&cache(assigned)), kept);
+            assert_eq!(entries(&cache(assigned)), cached);
         }
     }
 
@@ -171,42 +173,44 @@ mod tests {
         assert_eq!(nothing.end_offset_for(LeaderEpoch(0), Offset(0)), EpochEnd::UNDEFINED);
     }
 
-    /// What happens to a log.
+    /// A random operation on the log and its epoch cache.
     #[derive(Debug, Clone)]
-    enum Step {
+    enum Operation {
         Elect(i32),
         Append(usize),
         TruncateFromEnd(prop::sample::Index),
         TruncateFromStart(prop::sample::Index),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn operation() -> impl Strategy<Value = Operation> {
         prop_oneof![
-            2 => (1..3_i32).prop_map(Step::Elect),
-            4 => (1..5_usize).prop_map(Step::Append),
-            1 => any::<prop::sample::Index>().prop_map(Step::TruncateFromEnd),
-            1 => any::<prop::sample::Index>().prop_map(Step::TruncateFromStart),
+            2 => (1..3_i32).prop_map(Operation::Elect),
+            4 => (1..5_usize).prop_map(Operation::Append),
+            1 => any::<prop::sample::Index>().prop_map(Operation::TruncateFromEnd),
+            1 => any::<prop::sample::Index>().prop_map(Operation::TruncateFromStart),
         ]
     }
 
     proptest! {
-        /// The model is the log itself: the epoch of each record.
+        /// Compares the cache with a model that stores the epoch of every record.
         #[test]
-        fn the_cache_says_what_the_log_says(steps in prop::collection::vec(step(), 1..60)) {
+        fn the_cache_agrees_with_the_epochs_in_the_log(
+            steps in prop::collection::vec(operation(), 1..60)
+        ) {
             let (mut cache, mut log, mut start, mut epoch) =
                 (LeaderEpochCache::default(), Vec::new(), 0_usize, 0);
             for step in steps {
                 match step {
-                    Step::Elect(more) => epoch += more,
-                    Step::Append(count) => {
+                    Operation::Elect(more) => epoch += more,
+                    Operation::Append(count) => {
                         cache.assign(LeaderEpoch(epoch), Offset(log.len() as i64));
                         log.extend(std::iter::repeat_n(epoch, count));
                     }
-                    Step::TruncateFromEnd(place) => {
+                    Operation::TruncateFromEnd(place) => {
                         log.truncate(start + place.index(log.len() - start + 1));
                         cache.truncate_from_end(Offset(log.len() as i64));
                     }
-                    Step::TruncateFromStart(place) => {
+                    Operation::TruncateFromStart(place) => {
                         start += place.index(log.len() - start + 1);
                         cache.truncate_from_start(Offset(start as i64));
                     }

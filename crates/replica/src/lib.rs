@@ -1,16 +1,17 @@
-//! One partition's replication as pure state machines.
+//! Pure state machines for the replication of one partition.
 //!
 //! Architecture invariant: pure. No clock, disk, socket, thread or task; time and bytes are
-//! arguments. Nothing here waits, and nothing knows an API version or a topic's name.
-//! - A leader's high watermark never goes back, and never passes what anybody has on disk who may
-//!   be in sync.
-//! - A follower tells what it has on disk only where that is what its leader has.
+//! arguments. Nothing here blocks, and nothing depends on an API version or a topic name.
+//! - A leader's high watermark never decreases, and never passes the durable end offset of any
+//!   replica that may be in the ISR.
+//! - A follower reports its durable offsets only after its log has matched the leader's.
 //! - A follower truncates below its high watermark only after [`Replica::accept_loss`].
-//! - Leader epochs and their start offsets rise together.
-//! - A client's view of its fetch session's partitions is what full fetches would have told it.
-//! - A producer's state changes only by replaying batches that have their place in the log, so a
-//!   restart, a follower and the leader all come to the same state.
+//! - Leader epochs and their start offsets increase together.
+//! - A client with a fetch session sees the same partition state as it would with full fetches.
+//! - Producer state changes only by replaying batches that have been assigned offsets, so the
+//!   leader, its followers and a restarted broker all reach the same state.
 
+pub mod delayed_requests;
 pub mod error;
 pub mod fetch_session;
 pub mod follower;
@@ -21,24 +22,24 @@ pub mod partition_snapshot;
 pub mod producer_state;
 pub mod purgatory;
 pub mod replica;
-pub mod waiting;
 
 mod bytes_reader;
-mod progress;
+mod follower_progress;
 
+pub use delayed_requests::{Wakes, WatchAction};
 pub use error::{
-    AppendRefusal, CopyError, EpochError, FollowerError, ProducerError, SessionError, SnapshotError,
+    AppendRejection, EpochError, FollowerAppendError, FollowerError, ProducerError, SessionError,
+    SnapshotError,
 };
 pub use fetch_session::{FetchSession, FetchSessionCache, SessionId, SessionRequest};
-pub use follower::Step;
+pub use follower::FollowerStep;
 pub use isr::Isr;
 pub use leader::{Leader, Leadership};
 pub use leader_epoch_cache::{EpochEnd, LeaderEpochCache};
 pub use partition_snapshot::PartitionSnapshot;
-pub use producer_state::{ActiveProducer, ProducerState, Verdict};
+pub use producer_state::{ActiveProducer, AppendVerdict, ProducerState};
 pub use purgatory::{OffsetWaits, Purgatory, Ticket, Watchers};
-pub use replica::{Copies, ReadBack, Replica, Restored};
-pub use waiting::{Heard, Wakes};
+pub use replica::{FollowerAppendPlan, RecoveredLog, Replica, ScannedBatches};
 
 #[cfg(test)]
 mod tests;

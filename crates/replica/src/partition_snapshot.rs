@@ -1,4 +1,5 @@
-//! What a checkpoint keeps of one partition beside its records: producer state and leader epochs.
+//! The encoding of a partition snapshot, which stores producer state and leader epochs in a
+//! checkpoint.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tidelog_types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
@@ -7,7 +8,7 @@ use crate::{
     bytes_reader::BytesReader,
     error::SnapshotError,
     leader_epoch_cache::{EpochStart, LeaderEpochCache},
-    producer_state::{BatchFacts, Producer, ProducerState},
+    producer_state::{BatchMetadata, ProducerEntry, ProducerState},
 };
 
 /// `TLps`: the first four bytes of a partition snapshot.
@@ -17,7 +18,7 @@ const VERSION: u16 = 1;
 /// Magic, version and CRC.
 const HEADER_LEN: usize = 10;
 
-/// Everything that a partition would otherwise learn by reading its whole log.
+/// The partition state that would otherwise have to be rebuilt by reading the whole log.
 ///
 /// All numbers are big-endian:
 ///
@@ -25,7 +26,7 @@ const HEADER_LEN: usize = 10;
 /// |---|---|
 /// | 4 | magic `TLps` |
 /// | 2 | version, 1 |
-/// | 4 | CRC-32C of everything behind it |
+/// | 4 | CRC-32C of all following bytes |
 /// | 4 | number of leader epochs, then each: epoch (4), start offset (8) |
 /// | 4 | number of producers, then each: |
 /// | 8, 2, 8, 1 | producer id, epoch, last write in ms, number of batches, then each: |
@@ -39,16 +40,16 @@ pub struct PartitionSnapshot {
 }
 
 impl PartitionSnapshot {
-    /// The bytes to store.
+    /// Encodes the snapshot.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         encode(&self.producers, &self.leader_epochs)
     }
 
-    /// Reads back what [`encode`] wrote.
+    /// Decodes the output of [`encode`].
     ///
     /// # Errors
-    /// For bytes that were damaged, cut short, or written by a later release.
+    /// If the bytes are corrupt, truncated, or written by a later release.
     pub fn decode(bytes: &[u8]) -> Result<PartitionSnapshot, SnapshotError> {
         let mut reader = BytesReader::new(bytes);
         check_header(&mut reader)?;
@@ -61,7 +62,7 @@ impl PartitionSnapshot {
     }
 }
 
-/// The bytes of a snapshot, without taking its parts from their owner.
+/// Encodes a snapshot from borrowed producer state and leader epochs.
 #[must_use]
 pub fn encode(producers: &ProducerState, leader_epochs: &LeaderEpochCache) -> Bytes {
     let body = encode_body(producers, leader_epochs);
@@ -113,7 +114,7 @@ fn check_header(reader: &mut BytesReader<'_>) -> Result<(), SnapshotError> {
 }
 
 fn decode_leader_epochs(reader: &mut BytesReader<'_>) -> Result<LeaderEpochCache, SnapshotError> {
-    let mut entries = Vec::new(); // no capacity by a count that the bytes may not hold
+    let mut entries = Vec::new(); // don't preallocate from an untrusted count
     for _ in 0..reader.u32()? {
         let leader_epoch = LeaderEpoch(reader.i32()?);
         entries.push(EpochStart { leader_epoch, start_offset: Offset(reader.i64()?) });
@@ -136,11 +137,11 @@ fn decode_producers(reader: &mut BytesReader<'_>) -> Result<ProducerState, Snaps
     Ok(producers)
 }
 
-fn decode_producer(reader: &mut BytesReader<'_>) -> Result<Producer, SnapshotError> {
+fn decode_producer(reader: &mut BytesReader<'_>) -> Result<ProducerEntry, SnapshotError> {
     let (epoch, last_write_ms) = (ProducerEpoch(reader.i16()?), reader.i64()?);
     let mut batches = Vec::new();
     for _ in 0..reader.u8()? {
-        batches.push(BatchFacts {
+        batches.push(BatchMetadata {
             base_sequence: reader.i32()?,
             last_offset_delta: reader.i32()?,
             base_offset: Offset(reader.i64()?),
@@ -148,7 +149,8 @@ fn decode_producer(reader: &mut BytesReader<'_>) -> Result<Producer, SnapshotErr
         });
     }
     let what = "a producer's batches do not follow one another";
-    Producer::from_parts(epoch, last_write_ms, &batches).ok_or(SnapshotError::Malformed { what })
+    ProducerEntry::from_parts(epoch, last_write_ms, &batches)
+        .ok_or(SnapshotError::Malformed { what })
 }
 
 fn crc32c(bytes: &[u8]) -> u32 {
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn any_damage_is_noticed() {
+    fn any_corruption_is_detected() {
         let bytes = snapshot().encode().to_vec();
         assert_eq!(PartitionSnapshot::decode(&bytes), Ok(snapshot()));
         for bit in 0..bytes.len() * 8 {
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_what_the_documentation_says() {
+    fn the_encoding_matches_the_documented_layout() {
         let mut snapshot = PartitionSnapshot::default();
         snapshot.leader_epochs.assign(LeaderEpoch(2), Offset(1));
         snapshot.producers.replay(&batch(258, 1, 3, 4, 5), 6);
@@ -206,14 +208,14 @@ mod tests {
         assert_eq!(&bytes[10..], body);
     }
 
-    /// Bytes with a right frame around any body.
+    /// Wraps an arbitrary body in a valid snapshot header.
     fn framed(version: u16, body: &[u8]) -> Vec<u8> {
         let crc = crc32c(body).to_be_bytes();
         [&MAGIC.to_be_bytes()[..], &version.to_be_bytes(), &crc, body].concat()
     }
 
     #[test]
-    fn bytes_that_contradict_themselves_are_refused() {
+    fn inconsistent_snapshots_are_rejected() {
         let two_epochs = |first: i32, second: i32| {
             let epoch =
                 |epoch: i32, start: i64| [&epoch.to_be_bytes()[..], &start.to_be_bytes()].concat();
@@ -235,13 +237,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_body_comes_back(body: Vec<u8>) {
+        fn decoding_an_arbitrary_body_never_panics(body: Vec<u8>) {
             let _ = PartitionSnapshot::decode(&framed(1, &body));
         }
 
         #[test]
-        fn a_snapshot_and_what_follows_make_the_same_state(
-            ids in prop::collection::vec(0..4_i64, 1..40), cut: prop::sample::Index,
+        fn a_snapshot_plus_later_batches_equals_a_full_replay(
+            ids in prop::collection::vec(0..4_i64, 1..40), split: prop::sample::Index,
         ) {
             let mut sequences = [0; 4];
             let batches: Vec<_> = (0..).zip(&ids).map(|(offset, id)| {
@@ -249,13 +251,13 @@ mod tests {
                 *sequence += 1;
                 batch(*id, 0, *sequence - 1, 1, offset)
             }).collect();
-            let cut = cut.index(batches.len());
+            let split = split.index(batches.len());
             let mut whole = ProducerState::default();
             let mut part = PartitionSnapshot::default();
             batches.iter().for_each(|batch| whole.replay(batch, 5));
-            batches[..cut].iter().for_each(|batch| part.producers.replay(batch, 5));
+            batches[..split].iter().for_each(|batch| part.producers.replay(batch, 5));
             let mut restored = PartitionSnapshot::decode(&part.encode()).unwrap();
-            batches[cut..].iter().for_each(|batch| restored.producers.replay(batch, 5));
+            batches[split..].iter().for_each(|batch| restored.producers.replay(batch, 5));
             prop_assert_eq!(restored.producers, whole);
         }
     }

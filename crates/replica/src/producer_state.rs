@@ -1,5 +1,5 @@
-//! What idempotent producers have written to one partition, so that a batch sent twice is stored
-//! once and a missing one is noticed (KIP-98, KIP-360).
+//! The state of a partition's idempotent producers, used to detect duplicate and out-of-order
+//! batches (KIP-98, KIP-360).
 
 use std::collections::{BTreeMap, btree_map};
 
@@ -7,79 +7,85 @@ use tidelog_types::{BatchHeader, Offset, ProducerEpoch, ProducerId};
 
 use crate::error::ProducerError;
 
-/// Batches remembered for each producer: as many as a client may have in flight.
+/// The number of batches retained for each producer, which equals the maximum that a client may
+/// have in flight.
 pub const BATCHES_PER_PRODUCER: usize = 5;
-/// Milliseconds after its last write that a producer is forgotten. `producer.id.expiration.ms`
+/// Milliseconds after its last write at which a producer's state expires.
+/// `producer.id.expiration.ms`
 pub const EXPIRATION_MS: i64 = 86_400_000;
-/// Producers remembered for each partition. At the bound, those that wrote longest ago go first;
-/// one that comes back then is a new producer, and what it had sent before may be stored twice.
+/// The maximum number of producers tracked per partition. At the limit, the least recently active
+/// are evicted. An evicted producer is treated as new if it returns, so its retries may be stored
+/// twice.
 pub const PRODUCERS_MAX: usize = 10_000;
 
-/// The producers that wrote to one partition.
+/// The state of the idempotent producers of one partition.
 ///
-/// Invariant: it is what replaying the partition's batches in order makes of it, less what
-/// expired.
+/// Invariant: it equals the result of replaying the partition's batches in order, minus expired
+/// producers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProducerState {
-    producers: BTreeMap<ProducerId, Producer>,
+    producers: BTreeMap<ProducerId, ProducerEntry>,
     producers_max: usize,
-    /// Not stored: whoever reads the log finds out anew.
-    lost: Option<Lost>,
+    /// The unreadable part of the log, if any. Not stored in snapshots, because recovery detects it
+    /// again.
+    lost: Option<LostBatches>,
 }
 
-/// Batches of whomever that should be remembered and cannot be read.
+/// A range of unreadable batches whose producers are unknown, so the producer state may be
+/// incomplete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Lost {
-    /// All of them lie below.
+struct LostBatches {
+    /// All unreadable batches are below this offset.
     below: Offset,
-    /// When their producers would have been forgotten anyway.
+    /// The time at which the producers of the unreadable batches would have expired anyway.
     until_ms: i64,
 }
 
-/// One producer. Its batches are consecutive, of one epoch, oldest first, and at least one.
+/// The state of one producer. It has at least one batch; its batches are consecutive, in one epoch,
+/// and ordered oldest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Producer {
+pub(crate) struct ProducerEntry {
     pub(crate) epoch: ProducerEpoch,
     pub(crate) last_write_ms: i64,
-    batches: [BatchFacts; BATCHES_PER_PRODUCER],
+    batches: [BatchMetadata; BATCHES_PER_PRODUCER],
     len: u8,
 }
 
-/// What is remembered of one batch.
+/// The metadata of one batch that is retained for duplicate detection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct BatchFacts {
+pub(crate) struct BatchMetadata {
     pub(crate) base_sequence: i32,
     pub(crate) last_offset_delta: i32,
     pub(crate) base_offset: Offset,
     pub(crate) timestamp: i64,
 }
 
-/// A producer that is remembered, as an administrator sees it (KIP-664).
+/// An active producer, as DescribeProducers reports it (KIP-664).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ActiveProducer {
-    /// Who it is.
+    /// The producer's id.
     pub producer_id: ProducerId,
-    /// Which of its lives.
+    /// The producer's current epoch.
     pub producer_epoch: ProducerEpoch,
-    /// The sequence of its last record.
+    /// The sequence number of the producer's last record.
     pub last_sequence: i32,
-    /// The greatest timestamp of its last batch, in milliseconds since 1970.
+    /// The max timestamp of the producer's last batch, in milliseconds since 1970.
     pub last_timestamp: i64,
 }
 
-/// What is to be done with a batch that breaks no rule.
+/// The result of the idempotence check for a valid batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// Append it, then [`ProducerState::replay`] it.
+pub enum AppendVerdict {
+    /// The batch is new. Append it, then pass it to [`ProducerState::replay`].
     Append,
-    /// It is in the log. Answer as its original was answered, and no earlier: the original may
-    /// not be on disk yet.
+    /// The batch is already in the log. Respond with the original's offsets, but no earlier than
+    /// for the original, which may not be durable yet.
     Duplicate {
-        /// The original's first offset.
+        /// The base offset of the original batch.
         base_offset: Offset,
-        /// The original's last offset.
+        /// The last offset of the original batch.
         last_offset: Offset,
-        /// The original's greatest timestamp, in milliseconds since 1970.
+        /// The max timestamp of the original batch, in milliseconds since 1970.
         timestamp: i64,
     },
 }
@@ -91,36 +97,38 @@ impl Default for ProducerState {
 }
 
 impl ProducerState {
-    /// Remembers nobody, and never more than `producers_max` at a time.
+    /// Creates an empty state that tracks at most `producers_max` producers.
     #[must_use]
     pub fn with_producers_max(producers_max: usize) -> ProducerState {
         assert!(producers_max > 0, "a bound of nobody would forget each write at once");
         ProducerState { producers: BTreeMap::new(), producers_max, lost: None }
     }
 
-    /// Judges a client's batch, which has no place in the log yet.
+    /// Validates the producer epoch and sequence of a produced batch before it is assigned offsets.
     ///
     /// # Errors
-    /// The batch is not appended and nothing changes.
-    pub fn check(&self, batch: &BatchHeader, now_ms: i64) -> Result<Verdict, ProducerError> {
+    /// If the batch must be rejected. The state is unchanged.
+    pub fn check(&self, batch: &BatchHeader, now_ms: i64) -> Result<AppendVerdict, ProducerError> {
         if batch.producer_id.0 < 0 {
-            return Ok(Verdict::Append); // its sequence means nothing: some clients send 0
+            // not idempotent; ignore the sequence, which some clients set to 0
+            return Ok(AppendVerdict::Append);
         }
-        check_form(batch)?;
+        check_well_formed(batch)?;
         let known = self.producers.get(&batch.producer_id);
         let known = known.filter(|producer| !producer.is_expired(now_ms));
         self.check_lost(known, batch, now_ms)?;
         match known {
             Some(producer) => producer.check(batch),
-            // Forgotten or never seen: it may have written what retention has removed.
-            None => Ok(Verdict::Append),
+            // An expired or unknown producer may use any sequence: retention may have removed its
+            // earlier batches.
+            None => Ok(AppendVerdict::Append),
         }
     }
 
-    /// Whether everything that its producer wrote before it is there: the batch itself is, or the
-    /// one right before it is the last.
+    /// Returns whether all of the producer's earlier batches are in the log: either this batch is a
+    /// duplicate, or it directly follows the producer's last batch.
     #[must_use]
-    pub fn misses_nothing_before(&self, batch: &BatchHeader) -> bool {
+    pub fn has_no_sequence_gap(&self, batch: &BatchHeader) -> bool {
         self.producers.get(&batch.producer_id).is_some_and(|producer| {
             let next = next_sequence(producer.last().last_sequence());
             let is_next = producer.epoch == batch.producer_epoch && batch.base_sequence == next;
@@ -128,23 +136,25 @@ impl ProducerState {
         })
     }
 
-    /// Some batches below `below` cannot be read back. For as long as their producers would be
-    /// remembered, a batch is refused where its original, or one that came between it and what is
-    /// remembered, may be among them. Two are let through: a producer that nobody knows and that
-    /// starts with sequence 0, for nearly all such are new, and a new epoch.
-    pub fn lose(&mut self, below: Offset, now_ms: i64) {
-        self.lost = Some(Lost { below, until_ms: now_ms.saturating_add(EXPIRATION_MS) });
+    /// Records that some batches below `below` are unreadable. Until their producers would have
+    /// expired, a batch is rejected if its original or one of its predecessors may be among them.
+    /// There are two exceptions: a new producer epoch, and sequence 0 from an unknown producer,
+    /// which is nearly always a new producer.
+    pub fn mark_batches_lost(&mut self, below: Offset, now_ms: i64) {
+        self.lost = Some(LostBatches { below, until_ms: now_ms.saturating_add(EXPIRATION_MS) });
     }
 
-    /// Whether something was lost that would still be remembered: then this must not be stored.
+    /// Returns whether unreadable batches may belong to unexpired producers. If so, the state must
+    /// not be written to a snapshot.
     #[must_use]
     pub fn is_incomplete(&self, now_ms: i64) -> bool {
         self.lost.is_some_and(|lost| now_ms < lost.until_ms)
     }
 
-    /// Remembers a batch that has its place in the log. Runs at start-up too: it judges nothing.
+    /// Updates the state with a batch that has been assigned offsets. This also runs during
+    /// recovery, so it does no validation.
     ///
-    /// `now_ms` is the time of the append, or of the start-up that reads it back.
+    /// `now_ms` is the time of the append, or of the recovery that reads the batch.
     pub fn replay(&mut self, batch: &BatchHeader, now_ms: i64) {
         if batch.producer_id.0 < 0 {
             return;
@@ -154,22 +164,23 @@ impl ProducerState {
             return;
         }
         if self.producers.len() >= self.producers_max {
-            self.forget_the_oldest();
+            self.evict_oldest();
         }
-        self.producers.insert(batch.producer_id, Producer::new(batch, now_ms));
+        self.producers.insert(batch.producer_id, ProducerEntry::new(batch, now_ms));
         assert!(self.producers.len() <= self.producers_max, "more producers than the bound");
     }
 
-    /// Forgets producers that have not written for [`EXPIRATION_MS`]; returns how many.
+    /// Removes producers that have not written for [`EXPIRATION_MS`], and returns how many were
+    /// removed.
     pub fn expire(&mut self, now_ms: i64) -> usize {
         let before = self.producers.len();
         self.producers.retain(|_, producer| !producer.is_expired(now_ms));
         before - self.producers.len()
     }
 
-    /// Forgets batches at or past a new log end. Returns how many producers lost everything
-    /// that was remembered of them: if any, what they wrote before is known only to the log, and
-    /// the state must be built again from a snapshot and the batches behind it.
+    /// Removes the batches at or after the new log end offset. Returns the number of producers left
+    /// without any batch. If it is not zero, their earlier batches are only in the log, and the
+    /// state must be rebuilt from a snapshot and the batches after it.
     #[must_use]
     pub fn truncate_from_end(&mut self, log_end_offset: Offset) -> usize {
         let before = self.producers.len();
@@ -191,30 +202,30 @@ impl ProducerState {
         })
     }
 
-    /// The last offsets of the batches that are remembered: a log that is read again without one of
-    /// these would not know a producer, or that what it sends is there.
+    /// Returns the last offsets of all tracked batches. These batches must stay in the log, or a
+    /// state rebuilt from the log would miss a producer or a duplicate.
     pub fn last_offsets(&self) -> impl Iterator<Item = Offset> {
-        self.producers.values().flat_map(Producer::batches).map(BatchFacts::last_offset)
+        self.producers.values().flat_map(ProducerEntry::batches).map(BatchMetadata::last_offset)
     }
 
-    /// How many producers are remembered.
+    /// Returns the number of tracked producers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.producers.len()
     }
 
-    /// Whether nobody is remembered.
+    /// Returns whether no producer is tracked.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.producers.is_empty()
     }
 
-    pub(crate) fn producers(&self) -> impl Iterator<Item = (&ProducerId, &Producer)> {
+    pub(crate) fn producers(&self) -> impl Iterator<Item = (&ProducerId, &ProducerEntry)> {
         self.producers.iter()
     }
 
-    /// Takes over a producer that was stored; false if it is there already or the bound is met.
-    pub(crate) fn restore(&mut self, producer_id: ProducerId, producer: Producer) -> bool {
+    /// Adds a producer from a snapshot. Returns false if it already exists or the limit is reached.
+    pub(crate) fn restore(&mut self, producer_id: ProducerId, producer: ProducerEntry) -> bool {
         if self.producers.len() >= self.producers_max {
             return false;
         }
@@ -223,7 +234,7 @@ impl ProducerState {
 
     fn check_lost(
         &self,
-        known: Option<&Producer>,
+        known: Option<&ProducerEntry>,
         batch: &BatchHeader,
         now_ms: i64,
     ) -> Result<(), ProducerError> {
@@ -237,53 +248,58 @@ impl ProducerState {
                     || epoch > producer.epoch
             }
         };
-        if is_certain { Ok(()) } else { Err(ProducerError::Lost { producer_id, base_sequence }) }
+        if is_certain {
+            Ok(())
+        } else {
+            Err(ProducerError::HistoryLost { producer_id, base_sequence })
+        }
     }
 
-    /// Makes room by an eighth of the bound, so that a new producer costs little on average.
-    fn forget_the_oldest(&mut self) {
+    /// Evicts the least recently active producers, an eighth of the limit at once, to amortize the
+    /// cost.
+    fn evict_oldest(&mut self) {
         let mut writes: Vec<_> =
             self.producers.iter().map(|(id, producer)| (producer.last_write_ms, *id)).collect();
-        let room = (self.producers_max / 8).clamp(1, writes.len());
-        writes.select_nth_unstable(room - 1);
-        for (_, id) in &writes[..room] {
+        let count = (self.producers_max / 8).clamp(1, writes.len());
+        writes.select_nth_unstable(count - 1);
+        for (_, id) in &writes[..count] {
             self.producers.remove(id);
         }
     }
 }
 
-impl Producer {
-    fn new(batch: &BatchHeader, now_ms: i64) -> Producer {
-        let mut batches = [BatchFacts::default(); BATCHES_PER_PRODUCER];
-        batches[0] = BatchFacts::of(batch);
-        Producer { epoch: batch.producer_epoch, last_write_ms: now_ms, batches, len: 1 }
+impl ProducerEntry {
+    fn new(batch: &BatchHeader, now_ms: i64) -> ProducerEntry {
+        let mut batches = [BatchMetadata::default(); BATCHES_PER_PRODUCER];
+        batches[0] = BatchMetadata::of(batch);
+        ProducerEntry { epoch: batch.producer_epoch, last_write_ms: now_ms, batches, len: 1 }
     }
 
-    /// Puts a stored producer together; `None` where that breaks an invariant.
+    /// Builds a producer entry from snapshot fields. Returns `None` if they violate an invariant.
     pub(crate) fn from_parts(
         epoch: ProducerEpoch,
         last_write_ms: i64,
-        stored: &[BatchFacts],
-    ) -> Option<Producer> {
-        let follows = |a: &BatchFacts, b: &BatchFacts| {
+        stored: &[BatchMetadata],
+    ) -> Option<ProducerEntry> {
+        let follows = |a: &BatchMetadata, b: &BatchMetadata| {
             a.last_offset() < b.base_offset && next_sequence(a.last_sequence()) == b.base_sequence
         };
-        let lawful = (1..=BATCHES_PER_PRODUCER).contains(&stored.len())
-            && stored.iter().all(BatchFacts::is_lawful)
+        let is_valid = (1..=BATCHES_PER_PRODUCER).contains(&stored.len())
+            && stored.iter().all(BatchMetadata::is_valid)
             && stored.is_sorted_by(follows);
-        if epoch.0 < 0 || !lawful {
+        if epoch.0 < 0 || !is_valid {
             return None;
         }
-        let mut batches = [BatchFacts::default(); BATCHES_PER_PRODUCER];
+        let mut batches = [BatchMetadata::default(); BATCHES_PER_PRODUCER];
         batches[..stored.len()].copy_from_slice(stored);
-        Some(Producer { epoch, last_write_ms, batches, len: stored.len() as u8 })
+        Some(ProducerEntry { epoch, last_write_ms, batches, len: stored.len() as u8 })
     }
 
-    pub(crate) fn batches(&self) -> &[BatchFacts] {
+    pub(crate) fn batches(&self) -> &[BatchMetadata] {
         &self.batches[..usize::from(self.len)]
     }
 
-    fn last(&self) -> &BatchFacts {
+    fn last(&self) -> &BatchMetadata {
         self.batches().last().expect("a producer is remembered by its batches")
     }
 
@@ -291,7 +307,7 @@ impl Producer {
         now_ms.saturating_sub(self.last_write_ms) >= EXPIRATION_MS
     }
 
-    fn check(&self, batch: &BatchHeader) -> Result<Verdict, ProducerError> {
+    fn check(&self, batch: &BatchHeader) -> Result<AppendVerdict, ProducerError> {
         let BatchHeader { producer_id, producer_epoch: epoch, base_sequence, .. } = *batch;
         if let Some(original) = self.original_of(batch) {
             return Ok(original.duplicate());
@@ -304,10 +320,10 @@ impl Producer {
         if base_sequence != expected {
             return Err(ProducerError::OutOfOrderSequence { producer_id, base_sequence, expected });
         }
-        Ok(Verdict::Append)
+        Ok(AppendVerdict::Append)
     }
 
-    fn original_of(&self, batch: &BatchHeader) -> Option<&BatchFacts> {
+    fn original_of(&self, batch: &BatchHeader) -> Option<&BatchMetadata> {
         if batch.producer_epoch != self.epoch {
             return None;
         }
@@ -322,29 +338,31 @@ impl Producer {
         let continues = batch.producer_epoch == self.epoch
             && batch.base_sequence == next_sequence(self.last().last_sequence());
         if !continues {
-            *self = Producer::new(batch, now_ms); // a newer epoch, or back after it expired
+            // a newer epoch, or the old state had expired
+            *self = ProducerEntry::new(batch, now_ms);
             return;
         }
         if usize::from(self.len) == BATCHES_PER_PRODUCER {
             self.batches.rotate_left(1);
             self.len -= 1;
         }
-        self.batches[usize::from(self.len)] = BatchFacts::of(batch);
+        self.batches[usize::from(self.len)] = BatchMetadata::of(batch);
         self.len += 1;
         self.last_write_ms = self.last_write_ms.max(now_ms);
     }
 
     fn truncate_from_end(&mut self, log_end_offset: Offset) {
-        let kept = self.batches().iter().filter(|batch| batch.last_offset() < log_end_offset);
-        let kept = kept.count();
-        self.batches[kept..].fill(BatchFacts::default()); // so that equal producers compare equal
-        self.len = kept as u8;
+        let cached = self.batches().iter().filter(|batch| batch.last_offset() < log_end_offset);
+        let cached = cached.count();
+        // Clears the unused slots, so that equal producers compare equal.
+        self.batches[cached..].fill(BatchMetadata::default());
+        self.len = cached as u8;
     }
 }
 
-impl BatchFacts {
-    fn of(batch: &BatchHeader) -> BatchFacts {
-        BatchFacts {
+impl BatchMetadata {
+    fn of(batch: &BatchHeader) -> BatchMetadata {
+        BatchMetadata {
             base_sequence: batch.base_sequence,
             last_offset_delta: batch.last_offset_delta,
             base_offset: batch.base_offset,
@@ -352,7 +370,7 @@ impl BatchFacts {
         }
     }
 
-    fn is_lawful(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let last_offset = self.base_offset.0.checked_add(i64::from(self.last_offset_delta));
         self.base_sequence >= 0
             && self.last_offset_delta >= 0
@@ -369,18 +387,18 @@ impl BatchFacts {
         (last & i64::from(i32::MAX)) as i32
     }
 
-    fn duplicate(&self) -> Verdict {
-        let BatchFacts { base_offset, timestamp, .. } = *self;
-        Verdict::Duplicate { base_offset, last_offset: self.last_offset(), timestamp }
+    fn duplicate(&self) -> AppendVerdict {
+        let BatchMetadata { base_offset, timestamp, .. } = *self;
+        AppendVerdict::Duplicate { base_offset, last_offset: self.last_offset(), timestamp }
     }
 }
 
-/// The sequence after `last`; 0 follows the greatest.
+/// Returns the sequence after `last`, wrapping from `i32::MAX` to 0.
 fn next_sequence(last: i32) -> i32 {
     last.checked_add(1).unwrap_or(0)
 }
 
-fn check_form(batch: &BatchHeader) -> Result<(), ProducerError> {
+fn check_well_formed(batch: &BatchHeader) -> Result<(), ProducerError> {
     let BatchHeader { producer_id, producer_epoch: epoch, base_sequence, .. } = *batch;
     if epoch.0 < 0 || base_sequence < 0 {
         return Err(ProducerError::Malformed { producer_id, epoch, base_sequence });

@@ -1,4 +1,5 @@
-//! Requests that wait for a partition to move, kept in the order in which they can be answered.
+//! The purgatory of one partition: delayed produce, delete and fetch requests, kept in completion
+//! order.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -7,24 +8,25 @@ use std::{
 
 use tidelog_types::Offset;
 
-/// The requests that wait at one partition. `P` and `F` are whatever the shell needs to answer a
-/// produce and a fetch; nothing here looks inside. Times are since any moment the shell likes.
+/// The delayed requests of one partition. `P` and `F` are the caller's opaque handles for a produce
+/// and a fetch. Times are measured from any fixed instant that the caller chooses.
 ///
-/// A wait holds for one leader epoch: when it ends, [`Purgatory::take_all`] gives all of them
-/// back: produces to be answered NOT_LEADER_OR_FOLLOWER before the log is touched, fetches to look
-/// again.
+/// A delayed request is valid for one leader epoch. When the epoch ends, [`Purgatory::take_all`]
+/// returns all requests. The caller must fail the produces with NOT_LEADER_OR_FOLLOWER before it
+/// changes the log, and retry the fetches.
 #[derive(Debug)]
 pub struct Purgatory<P, F> {
-    /// `acks=1`: answered when the leader has the records on disk.
+    /// Produces with `acks=1`, completed when the leader has synced the records.
     pub durable: OffsetWaits<P>,
-    /// `acks=all`: answered when every in-sync replica has them on disk.
+    /// Produces with `acks=all`, completed when every in-sync replica has synced the records.
     pub replicated: OffsetWaits<P>,
-    /// Deletions: answered when no in-sync replica has the records any more.
+    /// DeleteRecords requests, completed when every in-sync replica has deleted the records.
     pub deleted: OffsetWaits<P>,
-    /// Fetches that found too little, and fetch sessions between their requests.
+    /// Consumer fetches that wait for more data, and fetch sessions between their requests.
     pub fetches: Watchers<F>,
-    /// The same of followers, who read up to the log's end.
-    pub copies: Watchers<F>,
+    /// Follower fetches and their sessions, which read up to the log end offset instead of the high
+    /// watermark.
+    pub follower_fetches: Watchers<F>,
 }
 
 impl<P, F> Default for Purgatory<P, F> {
@@ -34,31 +36,31 @@ impl<P, F> Default for Purgatory<P, F> {
             replicated: OffsetWaits::default(),
             deleted: OffsetWaits::default(),
             fetches: Watchers::default(),
-            copies: Watchers::default(),
+            follower_fetches: Watchers::default(),
         }
     }
 }
 
 impl<P, F> Purgatory<P, F> {
-    /// Takes out everything that waits.
+    /// Removes and returns all delayed requests.
     pub fn take_all(&mut self) -> (Vec<P>, Vec<F>) {
         let mut produces = self.durable.take_all();
         produces.append(&mut self.replicated.take_all());
         produces.append(&mut self.deleted.take_all());
         let mut fetches = self.fetches.take_all();
-        fetches.append(&mut self.copies.take_all());
+        fetches.append(&mut self.follower_fetches.take_all());
         (produces, fetches)
     }
 }
 
-/// Names one wait, so that it can be taken back when its connection is gone.
+/// Identifies one waiter, so that it can be cancelled when its connection closes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(u64);
 
-/// Waits for a watermark to reach an offset.
+/// A queue of waiters, each waiting for a watermark to reach an offset.
 ///
-/// Invariant: sorted by offset, then by age. Produces arrive in the order of their offsets,
-/// except for duplicates, so that adding and taking cost next to nothing.
+/// Invariant: sorted by offset, then by arrival. Produces arrive in offset order, except for
+/// duplicates, so adding and completing usually touch only the ends of the queue.
 #[derive(Debug)]
 pub struct OffsetWaits<W> {
     waits: VecDeque<OffsetWait<W>>,
@@ -80,7 +82,8 @@ impl<W> Default for OffsetWaits<W> {
 }
 
 impl<W> OffsetWaits<W> {
-    /// Adds a wait for a watermark to reach `offset`: the offset after the request's last record.
+    /// Adds a waiter that completes when the watermark reaches `offset`, the offset after the
+    /// request's last record.
     pub fn add(&mut self, offset: Offset, deadline: Duration, waiter: W) -> Ticket {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
@@ -88,13 +91,13 @@ impl<W> OffsetWaits<W> {
         if self.waits.back().is_none_or(|last| last.offset <= offset) {
             self.waits.push_back(wait);
         } else {
-            let place = self.waits.partition_point(|other| other.offset <= offset);
-            self.waits.insert(place, wait);
+            let index = self.waits.partition_point(|other| other.offset <= offset);
+            self.waits.insert(index, wait);
         }
         ticket
     }
 
-    /// Takes the waits that a watermark of `watermark` ends, in the order of their offsets.
+    /// Removes and returns the waiters whose offset `watermark` has reached, in offset order.
     pub fn complete_up_to(&mut self, watermark: Offset) -> Vec<W> {
         let done = self.waits.partition_point(|wait| wait.offset <= watermark);
         let completed = self.waits.drain(..done).map(|wait| wait.waiter).collect();
@@ -105,56 +108,57 @@ impl<W> OffsetWaits<W> {
         completed
     }
 
-    /// Takes the waits for anything above `watermark`, as far as they may be given up.
-    pub fn give_up_above(&mut self, watermark: Offset, may: impl Fn(&W) -> bool) -> Vec<W> {
+    /// Removes and returns the waiters for offsets above `watermark` that the predicate allows to
+    /// be aborted.
+    pub fn abort_above(&mut self, watermark: Offset, can_abort: impl Fn(&W) -> bool) -> Vec<W> {
         let reached = self.waits.partition_point(|wait| wait.offset <= watermark);
         let above = self.waits.split_off(reached);
-        let (over, waiting): (VecDeque<_>, VecDeque<_>) =
-            above.into_iter().partition(|wait| may(&wait.waiter));
+        let (aborted, waiting): (VecDeque<_>, VecDeque<_>) =
+            above.into_iter().partition(|wait| can_abort(&wait.waiter));
         self.waits.extend(waiting);
-        over.into_iter().map(|wait| wait.waiter).collect()
+        aborted.into_iter().map(|wait| wait.waiter).collect()
     }
 
-    /// Takes the waits whose deadline is `now` or earlier: REQUEST_TIMED_OUT.
+    /// Removes and returns the waiters whose deadline has passed. They fail with REQUEST_TIMED_OUT.
     pub fn expire(&mut self, now: Duration) -> Vec<W> {
         if !self.waits.iter().any(|wait| wait.deadline <= now) {
             return Vec::new();
         }
         let waits = std::mem::take(&mut self.waits);
-        let (over, waiting): (VecDeque<_>, VecDeque<_>) =
+        let (expired, waiting): (VecDeque<_>, VecDeque<_>) =
             waits.into_iter().partition(|wait| wait.deadline <= now);
         self.waits = waiting;
-        over.into_iter().map(|wait| wait.waiter).collect()
+        expired.into_iter().map(|wait| wait.waiter).collect()
     }
 
-    /// Takes back one wait; `None` if it is over.
+    /// Cancels one waiter. Returns `None` if it has already completed or expired.
     pub fn remove(&mut self, offset: Offset, ticket: Ticket) -> Option<W> {
         let key = (offset, ticket);
-        let place =
+        let index =
             self.waits.binary_search_by_key(&key, |wait| (wait.offset, wait.ticket)).ok()?;
-        Some(self.waits.remove(place)?.waiter)
+        Some(self.waits.remove(index)?.waiter)
     }
 
-    /// Takes everything that waits.
+    /// Removes and returns all waiters.
     pub fn take_all(&mut self) -> Vec<W> {
         self.waits.drain(..).map(|wait| wait.waiter).collect()
     }
 
-    /// How many wait.
+    /// Returns the number of waiters.
     #[must_use]
     pub fn len(&self) -> usize {
         self.waits.len()
     }
 
-    /// Whether nothing waits.
+    /// Returns whether there are no waiters.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waits.is_empty()
     }
 }
 
-/// Who is told of whatever happens to a partition, again and again: fetches that wait there, and
-/// fetch sessions that have it.
+/// The watchers that are notified of every change to a partition: delayed fetches, and fetch
+/// sessions that include the partition.
 #[derive(Debug)]
 pub struct Watchers<W> {
     watchers: BTreeMap<Ticket, W>,
@@ -168,7 +172,7 @@ impl<W> Default for Watchers<W> {
 }
 
 impl<W> Watchers<W> {
-    /// Adds one.
+    /// Adds a watcher and returns the ticket for removing it.
     pub fn add(&mut self, watcher: W) -> Ticket {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
@@ -177,28 +181,28 @@ impl<W> Watchers<W> {
         ticket
     }
 
-    /// Whoever is to be told.
+    /// Iterates over the watchers.
     pub fn iter(&self) -> impl Iterator<Item = &W> {
         self.watchers.values()
     }
 
-    /// Tells each, and takes out who need not be told again.
-    pub fn tell(&mut self, mut stays: impl FnMut(&W) -> bool) {
-        self.watchers.retain(|_, watcher| stays(watcher));
+    /// Calls the closure for each watcher, and removes the watchers for which it returns false.
+    pub fn notify(&mut self, mut keep: impl FnMut(&W) -> bool) {
+        self.watchers.retain(|_, watcher| keep(watcher));
     }
 
-    /// Whether this one is still told.
+    /// Returns whether the watcher with this ticket is still registered.
     #[must_use]
     pub fn contains(&self, ticket: Ticket) -> bool {
         self.watchers.contains_key(&ticket)
     }
 
-    /// Takes back one; `None` if it was taken out before.
+    /// Removes a watcher. Returns `None` if it was already removed.
     pub fn remove(&mut self, ticket: Ticket) -> Option<W> {
         self.watchers.remove(&ticket)
     }
 
-    /// Takes out all.
+    /// Removes and returns all watchers.
     pub fn take_all(&mut self) -> Vec<W> {
         std::mem::take(&mut self.watchers).into_values().collect()
     }
@@ -210,15 +214,15 @@ mod tests {
 
     use super::*;
 
-    fn at(seconds: u64) -> Duration {
+    fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
     #[test]
-    fn produces_are_answered_in_the_order_of_their_offsets() {
+    fn produces_complete_in_offset_order() {
         let mut waits = OffsetWaits::default();
         for (offset, name) in [(5, "a"), (8, "b"), (5, "a again"), (9, "c")] {
-            waits.add(Offset(offset), at(1), name);
+            waits.add(Offset(offset), secs(1), name);
         }
         assert_eq!(waits.complete_up_to(Offset(4)), [] as [&str; 0]);
         assert_eq!(waits.complete_up_to(Offset(8)), ["a", "a again", "b"]);
@@ -226,83 +230,86 @@ mod tests {
     }
 
     #[test]
-    fn waits_above_a_watermark_are_given_up_where_they_may_be() {
+    fn abortable_waiters_above_a_watermark_are_aborted() {
         let mut waits = OffsetWaits::default();
         for (offset, name) in [(5, "safe"), (8, "a"), (9, "patient"), (9, "b")] {
-            waits.add(Offset(offset), at(1), name);
+            waits.add(Offset(offset), secs(1), name);
         }
-        assert_eq!(waits.give_up_above(Offset(5), |name| *name != "patient"), ["a", "b"]);
+        assert_eq!(waits.abort_above(Offset(5), |name| *name != "patient"), ["a", "b"]);
         assert_eq!(waits.take_all(), ["safe", "patient"]);
     }
 
     #[test]
-    fn a_wait_that_nobody_wants_any_more_is_taken_back_once() {
+    fn a_cancelled_waiter_is_removed_only_once() {
         let mut purgatory: Purgatory<&str, &str> = Purgatory::default();
-        let kept = purgatory.durable.add(Offset(3), at(1), "kept");
-        let produce = purgatory.durable.add(Offset(3), at(1), "gone");
+        let kept = purgatory.durable.add(Offset(3), secs(1), "kept");
+        let produce = purgatory.durable.add(Offset(3), secs(1), "gone");
         let fetch = purgatory.fetches.add("gone too");
         let watches = purgatory.fetches.add("watches");
-        purgatory.replicated.add(Offset(3), at(1), "replicated");
+        purgatory.replicated.add(Offset(3), secs(1), "replicated");
         assert_eq!(purgatory.durable.remove(Offset(3), produce), Some("gone"));
         assert_eq!(purgatory.durable.remove(Offset(3), produce), None);
         assert_eq!(purgatory.fetches.remove(fetch), Some("gone too"));
         assert_eq!(purgatory.fetches.remove(fetch), None);
         assert!(purgatory.fetches.iter().eq(&["watches"]));
         let leaves = purgatory.fetches.add("leaves");
-        purgatory.fetches.tell(|name| *name == "watches");
-        let still_told = [watches, leaves].map(|ticket| purgatory.fetches.contains(ticket));
-        assert_eq!(still_told, [true, false]);
+        purgatory.fetches.notify(|name| *name == "watches");
+        let still_watching = [watches, leaves].map(|ticket| purgatory.fetches.contains(ticket));
+        assert_eq!(still_watching, [true, false]);
         assert_eq!(purgatory.take_all(), (vec!["kept", "replicated"], vec!["watches"]));
         assert_eq!(purgatory.durable.remove(Offset(3), kept), None);
     }
 
-    /// What happens to waits for an offset.
+    /// A random operation on an `OffsetWaits` queue.
     #[derive(Debug, Clone)]
-    enum Step {
+    enum Operation {
         Add(i64, u64),
         Complete(i64),
         Expire(u64),
         Remove(prop::sample::Index),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn operation() -> impl Strategy<Value = Operation> {
         prop_oneof![
-            5 => (0..20_i64, 0..20_u64).prop_map(|(offset, deadline)| Step::Add(offset, deadline)),
-            1 => (0..20_i64).prop_map(Step::Complete),
-            1 => (0..20_u64).prop_map(Step::Expire),
-            1 => any::<prop::sample::Index>().prop_map(Step::Remove),
+            5 => (0..20_i64, 0..20_u64)
+                .prop_map(|(offset, deadline)| Operation::Add(offset, deadline)),
+            1 => (0..20_i64).prop_map(Operation::Complete),
+            1 => (0..20_u64).prop_map(Operation::Expire),
+            1 => any::<prop::sample::Index>().prop_map(Operation::Remove),
         ]
     }
 
     proptest! {
         #[test]
-        fn every_wait_is_over_once_and_in_order(steps in prop::collection::vec(step(), 1..80)) {
+        fn every_waiter_completes_once_and_in_order(
+            steps in prop::collection::vec(operation(), 1..80)
+        ) {
             let mut waits = OffsetWaits::default();
             // Offset, age, deadline, ticket: sorted, so by offset, then by age.
             let mut model: Vec<(i64, usize, u64, Ticket)> = Vec::new();
             for (age, step) in steps.into_iter().enumerate() {
-                let (taken, over): (Vec<usize>, Vec<usize>) = match step {
-                    Step::Add(offset, deadline) => {
-                        let ticket = waits.add(Offset(offset), at(deadline), age);
+                let (actual, expected): (Vec<usize>, Vec<usize>) = match step {
+                    Operation::Add(offset, deadline) => {
+                        let ticket = waits.add(Offset(offset), secs(deadline), age);
                         model.push((offset, age, deadline, ticket));
                         model.sort_unstable();
                         continue;
                     }
-                    Step::Complete(to) => (
+                    Operation::Complete(to) => (
                         waits.complete_up_to(Offset(to)),
                         model.extract_if(.., |wait| wait.0 <= to).map(|wait| wait.1).collect(),
                     ),
-                    Step::Expire(now) => (
-                        waits.expire(at(now)),
+                    Operation::Expire(now) => (
+                        waits.expire(secs(now)),
                         model.extract_if(.., |wait| wait.2 <= now).map(|wait| wait.1).collect(),
                     ),
-                    Step::Remove(_) if model.is_empty() => continue,
-                    Step::Remove(place) => {
-                        let wait = model.remove(place.index(model.len()));
+                    Operation::Remove(_) if model.is_empty() => continue,
+                    Operation::Remove(index) => {
+                        let wait = model.remove(index.index(model.len()));
                         (waits.remove(Offset(wait.0), wait.3).into_iter().collect(), vec![wait.1])
                     }
                 };
-                prop_assert_eq!(taken, over);
+                prop_assert_eq!(actual, expected);
                 prop_assert_eq!(waits.len(), model.len());
             }
         }

@@ -1,4 +1,4 @@
-//! The command line: what `tidelog` is told, and what it answers to `--help`.
+//! The command-line definition of `tidelog`, including its `--help` text.
 
 use std::path::{Path, PathBuf};
 
@@ -7,16 +7,16 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 use tidelog_bench::BenchArgs;
-use tidelog_cli::{ClientCommand, Later};
+use tidelog_cli::{ClientCommand, LazyArgs};
 
 use crate::{
     dev::DevArgs,
-    settings::{Given, Origin, Remark},
+    settings::{Diagnostic, Origin, RawSetting},
     tools::{
         accept_loss::AcceptLoss,
+        inspect::{Output, RaftCommand, WalCommand},
         lead_alone::LeadAlone,
-        look::{Output, RaftCommand, WalCommand},
-        truncated::Truncated,
+        truncated_records::Truncated,
     },
 };
 
@@ -27,15 +27,15 @@ use crate::{
 #[derive(Debug, Parser)]
 #[command(name = "tidelog", version, args_conflicts_with_subcommands = true)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// How to serve, where no command is given.
+    /// The options for starting a node, used if no subcommand is given.
     #[command(flatten)]
     pub serve: ServeArgs,
 }
 
-/// What to do.
+/// The subcommands of `tidelog`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Starts a node.
@@ -51,8 +51,8 @@ pub enum Command {
     /// Starts several nodes on this machine as a cluster, for trying things out.
     Dev(DevArgs),
     /// Measures a Kafka-compatible broker under load.
-    Bench(Later<BenchArgs>),
-    /// Shows who keeps a cluster's metadata, or a node's metadata log, or goes on without a
+    Bench(LazyArgs<BenchArgs>),
+    /// Shows a cluster's metadata quorum or a node's metadata log, or recovers from a lost
     /// majority.
     #[command(subcommand)]
     Raft(MetadataCommand),
@@ -61,29 +61,29 @@ pub enum Command {
     Wal(LogCommand),
 }
 
-/// What to do with the metadata log.
+/// The subcommands of `tidelog raft`.
 #[derive(Debug, Subcommand)]
 pub enum MetadataCommand {
-    /// Commands that change nothing.
+    /// Read-only commands.
     #[command(flatten)]
     Look(RaftCommand),
-    /// Lets a stopped node go on alone, where most voters are lost for good.
+    /// Makes a stopped node the sole voter, after a majority of voters is permanently lost.
     LeadAlone(LeadAlone),
 }
 
-/// What to do with the log of records.
+/// The subcommands of `tidelog wal`.
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
-    /// Commands that change nothing.
+    /// Read-only commands.
     #[command(flatten)]
     Look(WalCommand),
-    /// Gives up the lost records of a stopped node, so that their partitions refuse nothing.
+    /// Gives up the lost records of a stopped node, so that their partitions are available again.
     AcceptLoss(AcceptLoss),
     /// Lists, prints or deletes the records that a node truncated after an election with loss.
     Truncated(Truncated),
 }
 
-/// Which settings to print.
+/// Arguments of `tidelog settings`.
 #[derive(Debug, Args)]
 pub struct SettingsArgs {
     /// Prints the values that a start with the same options uses, and where each was set
@@ -92,12 +92,12 @@ pub struct SettingsArgs {
     /// How to print them
     #[arg(long, short, value_enum, default_value_t = Output::Table, requires = "effective")]
     pub output: Output,
-    /// How the node would be started.
+    /// The options that the node would be started with.
     #[command(flatten)]
     pub serve: ServeArgs,
 }
 
-/// What to do with a file of settings.
+/// The subcommands of `tidelog config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     /// Prints the problems and warnings that a start would print; exits with 2 if it would fail.
@@ -111,7 +111,7 @@ pub enum ConfigCommand {
     },
 }
 
-/// How a node is started. A flag wins over the environment, the environment over the file.
+/// Options for starting a node. Flags override the environment, which overrides the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct ServeArgs {
     /// File of settings: TOML with Kafka's names as quoted keys, or Kafka's server.properties
@@ -137,21 +137,21 @@ pub struct ServeArgs {
     /// Any other setting; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<String>,
-    /// Stops when the process that started it is gone, as `tidelog dev` wants
+    /// Stops when the parent process exits; used by `tidelog dev`
     #[arg(long, hide = true)]
     pub ends_with_parent: bool,
 }
 
 impl Cli {
-    /// Reads the command line. Where that cannot be done, says why and ends.
+    /// Parses the command line. On failure, prints the error and exits.
     pub fn read() -> Cli {
-        Cli::try_parse().unwrap_or_else(|error| explain(error).exit())
+        Cli::try_parse().unwrap_or_else(|error| add_tip(error).exit())
     }
 }
 
-/// Options before a command are those of a node, and it takes its own behind it. A directory needs
-/// its flag.
-fn explain(mut error: clap::Error) -> clap::Error {
+/// Adds a tip to two common usage errors: an option before its subcommand, and a directory without
+/// `--data-dir`.
+fn add_tip(mut error: clap::Error) -> clap::Error {
     let tip = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::ArgumentConflict, _) => Some(
             "a command's options go behind it: tidelog raft status --data-dir DIRECTORY".to_owned(),
@@ -170,9 +170,11 @@ fn explain(mut error: clap::Error) -> clap::Error {
 }
 
 impl ServeArgs {
-    /// The flags as settings, in the order in which they apply. What is no setting is a problem.
-    pub fn given(&self, problems: &mut Vec<Remark>) -> Vec<Given> {
-        let mut refuse = |flag, text| problems.push(Remark { origin: Origin::Flag(flag), text });
+    /// Converts the flags to settings, in the order in which they apply. Malformed flags are added
+    /// to `problems`.
+    pub fn to_settings(&self, problems: &mut Vec<Diagnostic>) -> Vec<RawSetting> {
+        let mut refuse =
+            |flag, text| problems.push(Diagnostic { origin: Origin::Flag(flag), text });
         for (flag, addresses) in [("--listen", &self.listen), ("--advertise", &self.advertise)] {
             for address in addresses.iter().filter(|address| !address.contains(':')) {
                 let expected = "expected HOST:PORT, such as 127.0.0.1:9092, or NAME://HOST:PORT";
@@ -188,10 +190,10 @@ impl ServeArgs {
         ];
         let given = |flag, key: &str, value: &str| {
             let (key, value) = (key.trim().to_owned(), value.trim().to_owned());
-            Given { key, value, origin: Origin::Flag(flag) }
+            RawSetting { key, value, origin: Origin::Flag(flag) }
         };
         let named = named.into_iter().filter_map(|(flag, key, value)| Some((flag, key, value?)));
-        let mut settings: Vec<Given> =
+        let mut settings: Vec<RawSetting> =
             named.map(|(flag, key, value)| given(flag, key, &value)).collect();
         for text in &self.set {
             match text.split_once('=') {
@@ -203,13 +205,14 @@ impl ServeArgs {
     }
 }
 
-/// Addresses as Kafka writes them. One without a name is that of the listener PLAINTEXT.
+/// Formats addresses as a Kafka `listeners` value. An address without a listener name gets
+/// PLAINTEXT.
 fn listeners(addresses: &[String]) -> Option<String> {
     let named = |address: &String| match address.contains("://") {
         true => address.trim().to_owned(),
         false => format!("PLAINTEXT://{}", address.trim()),
     };
-    // Whoever reads the flags has told of one without a port.
+    // The caller has already reported addresses without a port.
     let named: Vec<String> = addresses.iter().filter(|a| a.contains(':')).map(named).collect();
     (!named.is_empty()).then(|| named.join(","))
 }
@@ -225,17 +228,17 @@ mod tests {
     }
 
     #[test]
-    fn an_option_before_its_command_is_told_where_it_belongs() {
+    fn an_option_before_its_command_gets_a_tip() {
         let line = ["tidelog", "--data-dir", "d", "raft", "status"];
-        let said = explain(Cli::try_parse_from(line).expect_err("no order")).to_string();
+        let said = add_tip(Cli::try_parse_from(line).expect_err("no order")).to_string();
         assert!(said.contains("tip: a command's options go behind it: tidelog raft"), "{said}");
     }
 
     #[test]
-    fn a_directory_without_its_flag_is_told_which() {
+    fn a_directory_without_its_flag_gets_a_tip() {
         for command in [["wal", "inspect"], ["raft", "status"]] {
             let line = ["tidelog"].into_iter().chain(command).chain(["/"]);
-            let said = explain(Cli::try_parse_from(line).expect_err("no flag")).to_string();
+            let said = add_tip(Cli::try_parse_from(line).expect_err("no flag")).to_string();
             assert!(said.contains("tip: a data directory is named with --data-dir /"), "{said}");
         }
     }
@@ -245,9 +248,13 @@ mod tests {
         let read = |line: &[&str]| {
             let line = ["tidelog"].iter().chain(line);
             let mut problems = Vec::new();
-            let given = Cli::try_parse_from(line).expect("lawful flags").serve.given(&mut problems);
+            let given =
+                Cli::try_parse_from(line).expect("lawful flags").serve.to_settings(&mut problems);
             let given = given.iter().map(|g| format!("{}: {}={}", g.origin, g.key, g.value));
-            (given.collect::<Vec<_>>(), problems.iter().map(Remark::to_string).collect::<Vec<_>>())
+            (
+                given.collect::<Vec<_>>(),
+                problems.iter().map(Diagnostic::to_string).collect::<Vec<_>>(),
+            )
         };
         for (line, expected) in [
             (&["--set", "num.partitions = 3"][..], "--set: num.partitions=3"),
@@ -269,8 +276,12 @@ mod tests {
             ("--listen", "9092", address),
             ("--advertise", "", address),
         ] {
-            let told = vec![format!("{flag}: {value:?}: {expected}")];
-            assert_eq!(read(&[flag, value]), (vec![], told), "one mistake is told once");
+            let expected_problems = vec![format!("{flag}: {value:?}: {expected}")];
+            assert_eq!(
+                read(&[flag, value]),
+                (vec![], expected_problems),
+                "one mistake is told once"
+            );
         }
     }
 }

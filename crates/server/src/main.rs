@@ -1,4 +1,4 @@
-//! `tidelog`: reads the command line and the settings, then runs what was asked for.
+//! The `tidelog` binary: parses the command line and the settings, then runs the command.
 
 mod bootstrap;
 mod cli;
@@ -22,21 +22,21 @@ use crate::{
     cli::{Cli, Command, ConfigCommand, LogCommand, MetadataCommand, ServeArgs, SettingsArgs},
     monitoring::logging::{self, Format},
     runtime::wiring,
-    settings::{Loaded, report, text},
+    settings::{LoadedSettings, default_config, report},
     tools::{
-        accept_loss, lead_alone,
-        look::{self, Output},
-        truncated,
+        accept_loss,
+        inspect::{self, Output},
+        lead_alone, truncated_records,
     },
 };
 
-/// Exit code of a command line or a setting that cannot be used.
+/// Exit code for an invalid command line or setting.
 const USAGE: u8 = 2;
 /// Exit code of a verification that found damage.
 const DAMAGED: u8 = 1;
 
 fn main() -> ExitCode {
-    end_with_a_panic();
+    abort_on_panic();
     let Cli { command, serve } = Cli::read();
     match command {
         None => run(&serve),
@@ -45,56 +45,54 @@ fn main() -> ExitCode {
         Some(Command::Settings(args)) => print_settings(&args),
         Some(Command::Config(ConfigCommand::Check { file, output })) => check(file, output),
         Some(Command::Wal(LogCommand::AcceptLoss(args))) => {
-            accept_loss::run(&args).unwrap_or_else(|error| complain(&with_causes(&error), 1))
+            accept_loss::run(&args).unwrap_or_else(|error| print_error(&with_causes(&error), 1))
         }
-        Some(Command::Wal(LogCommand::Truncated(args))) => {
-            truncated::run(&args).unwrap_or_else(|error| complain(&with_causes(&error), 1))
-        }
-        Some(Command::Wal(LogCommand::Look(command))) => match look::wal(&command) {
+        Some(Command::Wal(LogCommand::Truncated(args))) => truncated_records::run(&args)
+            .unwrap_or_else(|error| print_error(&with_causes(&error), 1)),
+        Some(Command::Wal(LogCommand::Look(command))) => match inspect::wal(&command) {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::from(DAMAGED),
-            Err(error) => complain(&with_causes(&error), 1),
+            Err(error) => print_error(&with_causes(&error), 1),
         },
         Some(Command::Raft(MetadataCommand::LeadAlone(args))) => {
-            lead_alone::run(&args).unwrap_or_else(|error| complain(&with_causes(&error), 1))
+            lead_alone::run(&args).unwrap_or_else(|error| print_error(&with_causes(&error), 1))
         }
         Some(Command::Raft(MetadataCommand::Look(command))) => match command.brokers() {
             Some((brokers, output)) => tidelog_cli::show_quorum(&brokers, output),
-            None => match look::raft(&command) {
+            None => match inspect::raft(&command) {
                 Ok(()) => ExitCode::SUCCESS,
-                Err(error) => complain(&with_causes(&error), 1),
+                Err(error) => print_error(&with_causes(&error), 1),
             },
         },
         Some(Command::Dev(args)) => match dev::run(&args) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => complain(&with_causes(&error), 1),
+            Err(error) => print_error(&with_causes(&error), 1),
         },
-        Some(Command::Bench(bench)) => {
-            tidelog_bench::run(*bench.0).unwrap_or_else(|error| complain(&with_causes(&error), 1))
-        }
+        Some(Command::Bench(bench)) => tidelog_bench::run(*bench.0)
+            .unwrap_or_else(|error| print_error(&with_causes(&error), 1)),
     }
 }
 
-/// A failed assertion ends the process, whatever the build and the thread: what the thread knew is
-/// lost, and whoever asks it would wait for ever beside a node that seems well.
-fn end_with_a_panic() {
-    let tell = panic::take_hook();
+/// Makes any panic abort the process, in every build and on every thread. Otherwise requests to the
+/// dead thread would wait forever while the node looks healthy.
+fn abort_on_panic() {
+    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        tell(info);
+        default_hook(info);
         process::abort();
     }));
 }
 
 fn run(args: &ServeArgs) -> ExitCode {
     if args.ends_with_parent {
-        // Where the system doesn't know that, the parent's own end has to be orderly.
+        // If the system lacks a parent-death signal, the parent has to stop this process itself.
         let _ = set_parent_process_death_signal(Some(Signal::TERM));
     }
-    let mut loaded = Loaded::read(args);
+    let mut loaded = LoadedSettings::read(args);
     loaded.check_directory();
     let settings = &loaded.settings;
     let format = Format::of(Some(&settings.broker.logging_format));
-    if let Some(refusal) = report::refusal(&loaded) {
+    if let Some(refusal) = report::error_message(&loaded) {
         return fail(format, &refusal, USAGE);
     }
     let level = match logging::start(format, &settings.broker.logging_level) {
@@ -108,7 +106,7 @@ fn run(args: &ServeArgs) -> ExitCode {
     }
 }
 
-/// An error and its causes, each told once: the text of some errors ends with their cause.
+/// Formats an error and its causes. Skips a cause that the message already ends with.
 fn with_causes(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
@@ -119,18 +117,18 @@ fn with_causes(error: &anyhow::Error) -> String {
     text
 }
 
-/// A node's failure, for whoever or whatever reads its log.
+/// Reports a fatal error in the configured log format and returns the exit code.
 fn fail(format: Format, message: &str, code: u8) -> ExitCode {
     match format {
-        Format::Plain => complain(message, code),
+        Format::Plain => print_error(message, code),
         Format::Json => {
-            logging::tell_in_json(message);
+            logging::log_fatal_json(message);
             ExitCode::from(code)
         }
     }
 }
 
-fn complain(message: &str, code: u8) -> ExitCode {
+fn print_error(message: &str, code: u8) -> ExitCode {
     let _ = writeln!(io::stderr(), "tidelog: {message}");
     ExitCode::from(code)
 }
@@ -139,25 +137,25 @@ fn print_settings(args: &SettingsArgs) -> ExitCode {
     let mut out = io::stdout().lock();
     if !args.effective {
         if args.serve != ServeArgs::default() {
-            return complain(
+            return print_error(
                 "settings: add --effective to see what a start with these options uses",
                 USAGE,
             );
         }
-        // An error means that the reader has seen enough.
-        let _ = out.write_all(text::text().as_bytes());
+        // A write error means that the reader closed the pipe.
+        let _ = out.write_all(default_config::text().as_bytes());
         return ExitCode::SUCCESS;
     }
-    let loaded = Loaded::read(&args.serve);
-    if let Some(refusal) = report::refusal(&loaded) {
-        return complain(&refusal, USAGE);
+    let loaded = LoadedSettings::read(&args.serve);
+    if let Some(refusal) = report::error_message(&loaded) {
+        return print_error(&refusal, USAGE);
     }
     let _ = report::effective(&mut out, &loaded, args.output);
     ExitCode::SUCCESS
 }
 
 fn check(config: Option<PathBuf>, output: Output) -> ExitCode {
-    let mut loaded = Loaded::read(&ServeArgs { config, ..ServeArgs::default() });
+    let mut loaded = LoadedSettings::read(&ServeArgs { config, ..ServeArgs::default() });
     loaded.check_directory();
     let _ = report::check(&mut io::stdout().lock(), &loaded, output);
     if loaded.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(USAGE) }
@@ -172,12 +170,12 @@ mod tests {
 
     use super::*;
 
-    /// Set where the test runs itself, to be ended.
+    /// The environment variable that makes the re-executed test process panic.
     const IS_TO_PANIC: &str = "TIDELOG_TEST_PANIC";
     const SIGABRT: i32 = 6;
 
     #[test]
-    fn a_cause_is_told_once_wherever_an_errors_text_has_it_too() {
+    fn a_cause_is_printed_once_even_if_the_message_already_has_it() {
         let refused = || io::Error::other("refused");
         let path = PathBuf::from("/data");
         let in_text = DiskError::of("cannot open", &path, refused());
@@ -195,7 +193,7 @@ mod tests {
     #[test]
     fn a_thread_that_panics_ends_the_process() {
         if env::var_os(IS_TO_PANIC).is_some() {
-            end_with_a_panic();
+            abort_on_panic();
             let _ = thread::spawn(|| panic!("as it should")).join();
             return;
         }

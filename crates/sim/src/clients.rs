@@ -1,4 +1,4 @@
-//! Consumers that read again what they read, and how clients find nodes.
+//! Simulated consumers that verify what they read, and helpers that find a partition on a node.
 
 use std::{
     sync::{Arc, mpsc},
@@ -12,12 +12,12 @@ use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tidelog_wal::{ReadError, ReadOutcome};
 
 use crate::{
-    checks::Ghost,
-    lapses::{self, Lapse},
+    invariants::ClusterModel,
     node::Node,
+    planted_bugs::{self, Lapse},
 };
 
-/// Bytes that a consumer asks for.
+/// The maximum number of bytes in one consumer fetch.
 const READ_BYTES: usize = 8 << 10;
 
 /// Delivers the result of a read, at once or when the node's reader has run.
@@ -36,52 +36,59 @@ impl Consumer {
         Consumer { id, next: Offset::ZERO, reading: None }
     }
 
-    /// Reads on at any node, leader or follower, and now and then from the beginning.
-    pub fn turn(&mut self, nodes: &[Node], ghost: &Ghost, random: &mut StdRng, now: Duration) {
-        self.receive(nodes, ghost);
+    /// Fetches from a random replica, leader or follower, and occasionally restarts from offset 0.
+    pub fn step(
+        &mut self,
+        nodes: &[Node],
+        model: &ClusterModel,
+        random: &mut StdRng,
+        now: Duration,
+    ) {
+        self.receive(nodes, model);
         if self.reading.is_some() {
             return;
         }
         match random.random_range(0..500) {
             0 => self.next = Offset::ZERO,
             1..150 => {}
-            _ => return, // it has to do with what it read
+            _ => return, // the consumer is busy processing records
         }
         let node = &nodes[random.random_range(0..nodes.len())];
-        let Some(partition) = hosted(node, self.id).filter(|_| !node.is_paused(now)) else {
+        let Some(partition) = local_partition(node, self.id).filter(|_| !node.is_paused(now))
+        else {
             return;
         };
-        node.clock.show(now);
-        let Ok(view) = partition.view_here(LeaderEpoch::NONE) else { return };
+        node.clock.install(now);
+        let Ok(view) = partition.local_offsets(LeaderEpoch::NONE) else { return };
         self.next = self.next.max(view.log_start_offset);
-        let end = lapses::readable_end(&view);
+        let end = planted_bugs::readable_end(&view);
         if self.next < end {
             let running = node.running.as_ref().expect("it has a replica");
             self.reading = Some((running.incarnation_id, read(&partition, self.next, end)));
-            self.receive(nodes, ghost);
+            self.receive(nodes, model);
         }
     }
 
-    fn receive(&mut self, nodes: &[Node], ghost: &Ghost) {
+    fn receive(&mut self, nodes: &[Node], model: &ClusterModel) {
         let Some((process_id, reading)) = self.reading.take() else { return };
-        let Some(node) = process(nodes, process_id) else { return };
+        let Some(node) = node_of_process(nodes, process_id) else { return };
         match reading.try_recv() {
             Err(mpsc::TryRecvError::Empty) => self.reading = Some((process_id, reading)),
             Err(mpsc::TryRecvError::Disconnected) => {} // the log was removed
             Ok(Ok(entries)) => {
                 for entry in entries {
-                    ghost.partitions[&self.id].check_read(node.id, self.next, &entry, ghost.time);
-                    self.next = self.next.max(entry.facts().next_offset());
+                    model.partitions[&self.id].check_read(node.id, self.next, &entry, model.time);
+                    self.next = self.next.max(entry.batch_header().next_offset());
                 }
             }
             Ok(Err(error)) if self.is_outdated(node, &error) => {}
-            Ok(Err(error)) => ghost.damage.check_error(node, self.id, &error),
+            Ok(Err(error)) => model.damage.check_error(node, self.id, &error),
         }
     }
 
     /// Whether retention, a reset or a reassignment removed the offset while the read was queued.
     fn is_outdated(&self, node: &Node, error: &ReadError) -> bool {
-        let has_offset = hosted(node, self.id).is_some_and(|partition| {
+        let has_offset = local_partition(node, self.id).is_some_and(|partition| {
             let log = partition.log();
             (log.log_start_offset()..log.durable_end_offset()).contains(&self.next)
         });
@@ -112,24 +119,24 @@ pub fn read(partition: &Partition, from: Offset, to: Offset) -> PendingRead {
     receiver
 }
 
-/// The partition, where this node has a replica.
-pub fn hosted(node: &Node, id: TopicIdPartition) -> Option<Arc<Partition>> {
+/// Returns the partition if this node is running and has a replica of it.
+pub fn local_partition(node: &Node, id: TopicIdPartition) -> Option<Arc<Partition>> {
     let topics = node.running.as_ref()?.broker.replicas().topics();
     topics.with_id(id.topic_id)?.log(id.partition).cloned()
 }
 
-/// The partition, if this node serves clients as its leader.
-pub fn led(node: &Node, id: TopicIdPartition) -> Option<Arc<Partition>> {
+/// Returns the partition if this node serves clients as its leader.
+pub fn leader_partition(node: &Node, id: TopicIdPartition) -> Option<Arc<Partition>> {
     let topics = node.running.as_ref()?.broker.replicas().topics();
     let topic = topics.with_id(id.topic_id)?;
-    match lapses::is(Lapse::LeaseIgnored) {
+    match planted_bugs::is_enabled(Lapse::LeaseIgnored) {
         true => topic.partition(id.partition).ok().cloned(),
         false => topic.partition_for_client(id.partition).ok().cloned(),
     }
 }
 
-/// The node in which this process runs.
-pub fn process(nodes: &[Node], incarnation_id: Uuid) -> Option<&Node> {
+/// Returns the node that runs the process with this incarnation id.
+pub fn node_of_process(nodes: &[Node], incarnation_id: Uuid) -> Option<&Node> {
     let is_it = |node: &&Node| {
         node.running.as_ref().is_some_and(|running| running.incarnation_id == incarnation_id)
     };

@@ -1,4 +1,5 @@
-//! Which situations a history reached. A check proves nothing about a situation that never occurs.
+//! Records which situations a simulation reached. A check proves nothing about a situation that
+//! never occurs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,17 +7,17 @@ use clap::ValueEnum;
 
 use crate::violation::name;
 
-/// Starts the line on which a history lists its situations.
+/// The prefix of the output line that lists the situations that a run reached.
 pub const PREFIX: &str = "reached:";
 
-/// A situation that some histories must reach.
+/// A situation that at least one simulation run must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Situation {
     /// The nodes ran with the default timings.
     DefaultTimings,
     /// All nodes of a rack lost power together.
     RackOutage,
-    /// A leader refused clients because its lease had expired.
+    /// A leader rejected client requests because its lease had expired.
     LeaseExpired,
     /// A sync was in flight for longer than `raft.sync.timeout.ms`.
     SyncOverdue,
@@ -38,7 +39,7 @@ pub enum Situation {
     ReplicaMoved,
     /// A log reported damage that the simulator had caused.
     DamageFound,
-    /// All faults were mild slowness.
+    /// The only faults were short pauses and slightly slow disks.
     MildSlowness,
     /// A new client wrote long after a node had died for good.
     WriteWithDeadNode,
@@ -57,17 +58,17 @@ pub enum Situation {
 /// One bit for each situation that this process has reached.
 static REACHED: AtomicU64 = AtomicU64::new(0);
 
-/// Records that this history reached a situation.
+/// Records that this run reached a situation.
 pub fn reach(situation: Situation) {
     REACHED.fetch_or(1 << situation as u64, Ordering::Relaxed);
 }
 
-/// Whether this history has reached a situation.
+/// Returns whether this run has reached a situation.
 pub fn has_reached(situation: Situation) -> bool {
     REACHED.load(Ordering::Relaxed) & 1 << situation as u64 != 0
 }
 
-/// The line that lists the situations of this history.
+/// Returns the output line that lists the situations that this run reached.
 pub fn line() -> String {
     let situations = Situation::value_variants().iter();
     let situations = situations.filter(|situation| has_reached(**situation));

@@ -1,5 +1,5 @@
-//! What goes wrong, and when. A seed decides all of it before the history begins, so that it can be
-//! played again without some of it.
+//! Plans the faults of a simulation. The seed decides all of them before the run starts, so that
+//! the run can be repeated with some faults omitted.
 
 use std::{fmt, ops::Range, time::Duration};
 
@@ -7,74 +7,76 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use crate::{
     coverage::Situation,
-    network::Weather,
+    network::NetworkConditions,
     scenario::{Mode, RACKS, Scenario, TEMPORARY_TOPIC},
 };
 
-/// Time in which short faults begin.
-pub const TROUBLE: Duration = Duration::from_secs(6);
+/// The length of the period in which short faults start.
+pub const FAULT_PERIOD: Duration = Duration::from_secs(6);
 /// The duration of a fault that lasts until all faults are repaired for the final checks.
 const FOR_EVER: Duration = Duration::from_secs(3600);
 /// The longest sync of a disk that is only mildly slow.
 pub const MILD_SYNC_MAX: Duration = Duration::from_millis(490);
-/// The longest pause that is only mild slowness.
+/// The longest process pause that still counts as mild slowness.
 const MILD_PAUSE_MAX: Duration = Duration::from_millis(990);
-/// The most that a clock runs too fast or too slowly, in millionths.
+/// The maximum clock drift in either direction, in parts per million.
 pub const DRIFT_PPM_MAX: i64 = 50_000;
 /// A date that is off by so much makes every record older than the default retention.
 pub const MONTH_MS: i64 = 30 * 86_400_000;
-/// Kinds of short faults; a history has a few of them, so that some are without the others.
+/// The number of kinds of short faults. Each run uses only a few, so that each kind is also tested
+/// without the others.
 const KINDS: usize = 26;
 
-/// One thing that goes wrong.
+/// A fault and the time at which it is injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
     pub at: Duration,
-    pub what: What,
+    pub what: FaultKind,
 }
 
-/// Nodes are numbered from 0 here.
+/// The kind and parameters of a fault. Nodes are identified by their index, from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum What {
+pub enum FaultKind {
     /// The power fails: what wasn't synced is lost, partly or wholly.
     PowerLoss { node: usize, down: Duration },
-    /// The power fails in the middle of what the disk does, after so many calls.
+    /// The power fails in the middle of disk I/O, after `calls` more file system calls.
     PowerLossAt { node: usize, calls: u64, down: Duration },
-    /// All lose power together.
+    /// All nodes lose power at the same time.
     PowerLossOfAll { down: Duration },
     /// A machine loses power and its link: it doesn't even refuse connections.
     SilentDeath { node: usize, down: Duration },
-    /// So do all machines of a rack.
+    /// All machines of a rack lose power and their network links.
     RackOutage { rack: usize, down: Duration },
     /// The process is killed; the disk keeps what was written.
     Kill { node: usize, down: Duration },
-    /// So are two at a time, which come back together.
+    /// Two processes are killed at the same time, and restart together.
     KillTwo { node: usize, down: Duration },
-    /// The process stands still.
+    /// The process is paused, as by `SIGSTOP`.
     Pause { node: usize, lasts: Duration },
-    /// Nothing gets from one node to another, nor back if `both`.
+    /// All packets from one node to another are dropped, and in the reverse direction too if `both`
+    /// is set.
     Cut { from: usize, to: usize, both: bool, lasts: Duration },
     /// One node, or every node, can't connect to `to`. Connections that `to` opens work.
     Firewall { from: Option<usize>, to: usize, lasts: Duration },
-    /// Nothing gets to a node or from it, except on the link to one other node.
+    /// All packets to and from a node are dropped, except on the link to the node `except`.
     Isolate { node: usize, except: Option<usize>, lasts: Duration },
-    /// Messages get lost, come twice, and take long.
-    Storm { weather: Weather, lasts: Duration },
+    /// Messages are lost, duplicated and delayed.
+    Storm { weather: NetworkConditions, lasts: Duration },
     /// Each sync takes up to this time, or exactly this time if `is_steady`.
     SlowDisk { node: usize, takes: Duration, is_steady: bool, lasts: Duration },
     /// No sync completes.
     HangingDisk { node: usize, lasts: Duration },
-    /// A sync fails, and the kernel forgets what it could not write.
+    /// A sync fails, and the kernel discards the pages that it could not write.
     FailedSync { node: usize, after: u64 },
-    /// Nothing more fits on the disk.
+    /// The disk has no free space.
     FullDisk { node: usize, lasts: Duration },
-    /// The disk is replaced by an empty one, if others have everything.
+    /// The disk is replaced by an empty one, provided that other nodes have all the data.
     Wipe { node: usize, down: Duration },
     /// The clock runs too fast or too slowly, and its date is off.
     Clock { node: usize, drift_ppm: i64, date_off_ms: i64 },
-    /// A bit on the disk is another one.
+    /// One bit on the disk is flipped.
     Flip { node: usize, place: u64 },
-    /// A node stops as it should, and comes back.
+    /// A node does a controlled shutdown and restarts.
     Leave { node: usize, down: Duration },
     /// Clients lose their connections.
     HangUp,
@@ -86,7 +88,7 @@ pub enum What {
     DeleteTopic,
 }
 
-/// What goes wrong in a history.
+/// Returns the faults of a scenario, sorted by time.
 pub fn plan(scenario: &Scenario) -> Vec<Fault> {
     let mut planner = Planner { scenario, random: StdRng::seed_from_u64(scenario.seed ^ 0xfa17) };
     let mut faults = match scenario.mode {
@@ -98,20 +100,21 @@ pub fn plan(scenario: &Scenario) -> Vec<Fault> {
     faults
 }
 
-impl What {
-    /// For a fault that never ends: the situation that a successful write in spite of it shows.
+impl FaultKind {
+    /// For a permanent fault, returns the situation that is reached when a write succeeds despite
+    /// the fault.
     pub fn lasting(self) -> Option<Situation> {
         let (lasts, situation) = match self {
-            What::Kill { down, .. } | What::SilentDeath { down, .. } => {
+            FaultKind::Kill { down, .. } | FaultKind::SilentDeath { down, .. } => {
                 (down, Situation::WriteWithDeadNode)
             }
-            What::RackOutage { down, .. } => (down, Situation::WriteWithDeadRack),
-            What::Cut { lasts, .. }
-            | What::Firewall { lasts, .. }
-            | What::Isolate { lasts, .. } => (lasts, Situation::WriteWithCut),
-            What::HangingDisk { lasts, .. } => (lasts, Situation::WriteWithHangingDisk),
-            What::SlowDisk { lasts, .. } => (lasts, Situation::WriteWithSlowDisk),
-            What::FullDisk { lasts, .. } => (lasts, Situation::WriteWithFullDisk),
+            FaultKind::RackOutage { down, .. } => (down, Situation::WriteWithDeadRack),
+            FaultKind::Cut { lasts, .. }
+            | FaultKind::Firewall { lasts, .. }
+            | FaultKind::Isolate { lasts, .. } => (lasts, Situation::WriteWithCut),
+            FaultKind::HangingDisk { lasts, .. } => (lasts, Situation::WriteWithHangingDisk),
+            FaultKind::SlowDisk { lasts, .. } => (lasts, Situation::WriteWithSlowDisk),
+            FaultKind::FullDisk { lasts, .. } => (lasts, Situation::WriteWithFullDisk),
             _ => return None,
         };
         (lasts == FOR_EVER).then_some(situation)
@@ -134,55 +137,55 @@ impl Planner<'_> {
             faults.push(self.short_fault(kind));
         }
         if self.scenario.topic(TEMPORARY_TOPIC).is_some() {
-            faults.extend(vec![What::DeleteTopic; self.random.random_range(1..=3)]);
+            faults.extend(vec![FaultKind::DeleteTopic; self.random.random_range(1..=3)]);
         }
-        let times = 0..TROUBLE.as_millis() as u64;
+        let times = 0..FAULT_PERIOD.as_millis() as u64;
         faults.into_iter().map(|what| Fault { at: self.time(times.clone()), what }).collect()
     }
 
-    fn short_fault(&mut self, kind: usize) -> What {
+    fn short_fault(&mut self, kind: usize) -> FaultKind {
         let (node, other) = self.two_nodes();
         let (down, lasts) = (self.time(10..3000), self.time(50..3000));
         match kind {
-            0 => What::PowerLoss { node, down },
-            1 => What::PowerLossAt { node, calls: self.random.random_range(1..60), down },
-            2 => What::PowerLossOfAll { down: self.time(10..500) },
-            3 => What::Kill { node, down },
-            4 => What::Pause { node, lasts },
-            5 => What::Cut { from: node, to: other, both: self.random.random(), lasts },
-            6 => What::Isolate { node, except: None, lasts },
-            7 => What::Storm { weather: self.weather(), lasts },
-            8 => What::SlowDisk { node, takes: self.time(5..400), is_steady: false, lasts },
-            9 => What::FailedSync { node, after: self.random.random_range(1..20) },
-            10 => What::FullDisk { node, lasts },
-            11 => What::Wipe { node, down: self.time(10..1500) },
+            0 => FaultKind::PowerLoss { node, down },
+            1 => FaultKind::PowerLossAt { node, calls: self.random.random_range(1..60), down },
+            2 => FaultKind::PowerLossOfAll { down: self.time(10..500) },
+            3 => FaultKind::Kill { node, down },
+            4 => FaultKind::Pause { node, lasts },
+            5 => FaultKind::Cut { from: node, to: other, both: self.random.random(), lasts },
+            6 => FaultKind::Isolate { node, except: None, lasts },
+            7 => FaultKind::Storm { weather: self.network_conditions(), lasts },
+            8 => FaultKind::SlowDisk { node, takes: self.time(5..400), is_steady: false, lasts },
+            9 => FaultKind::FailedSync { node, after: self.random.random_range(1..20) },
+            10 => FaultKind::FullDisk { node, lasts },
+            11 => FaultKind::Wipe { node, down: self.time(10..1500) },
             12 | 23 | 24 => self.wrong_clock(),
-            13 => What::Leave { node, down },
-            14 | 25 => What::Flip { node, place: self.random.random() },
-            15 => What::KillTwo { node, down: self.time(10..600) },
-            16 => What::HangUp,
-            17 => What::HangingDisk { node, lasts: self.time(500..4000) },
-            18 => What::Firewall {
+            13 => FaultKind::Leave { node, down },
+            14 | 25 => FaultKind::Flip { node, place: self.random.random() },
+            15 => FaultKind::KillTwo { node, down: self.time(10..600) },
+            16 => FaultKind::HangUp,
+            17 => FaultKind::HangingDisk { node, lasts: self.time(500..4000) },
+            18 => FaultKind::Firewall {
                 from: self.random.random_bool(0.5).then_some(other),
                 to: node,
                 lasts,
             },
             19 => self.outage(node, down),
-            20 if self.random.random_bool(0.4) => What::CancelReassignments,
-            _ => What::Reassign { choice: self.random.random() },
+            20 if self.random.random_bool(0.4) => FaultKind::CancelReassignments,
+            _ => FaultKind::Reassign { choice: self.random.random() },
         }
     }
 
-    /// Up to three faults that never end, and sometimes a restart beside them.
+    /// Plans up to three permanent faults, and sometimes a restart as well.
     fn lasting_faults(&mut self) -> Vec<Fault> {
         let count = *[1, 1, 2, 2, 3].choose(&mut self.random).expect("the list isn't empty");
-        let mut faults: Vec<What> = (0..count).map(|_| self.lasting_fault()).collect();
+        let mut faults: Vec<FaultKind> = (0..count).map(|_| self.lasting_fault()).collect();
         if self.random.random_bool(0.25) {
             let restarted = match faults[0] {
-                What::FullDisk { node, .. } => node,
+                FaultKind::FullDisk { node, .. } => node,
                 _ => self.two_nodes().0,
             };
-            faults.push(What::Kill { node: restarted, down: self.time(10..1000) });
+            faults.push(FaultKind::Kill { node: restarted, down: self.time(10..1000) });
         }
         let mut at = self.time(100..500);
         let schedule = |what| {
@@ -195,20 +198,20 @@ impl Planner<'_> {
         faults.into_iter().map(schedule).collect()
     }
 
-    fn lasting_fault(&mut self) -> What {
+    fn lasting_fault(&mut self) -> FaultKind {
         let ((node, other), lasts) = (self.two_nodes(), FOR_EVER);
         match self.random.random_range(0..12) {
-            0 => What::Kill { node, down: lasts },
-            1 => What::SilentDeath { node, down: lasts },
+            0 => FaultKind::Kill { node, down: lasts },
+            1 => FaultKind::SilentDeath { node, down: lasts },
             2 | 3 => self.outage(node, lasts),
-            4 => What::Cut { from: node, to: other, both: self.random.random(), lasts },
-            5 => What::Firewall { from: None, to: node, lasts },
-            6 => What::Firewall { from: Some(other), to: node, lasts },
-            7 => What::Isolate { node, except: None, lasts },
-            8 => What::Isolate { node, except: Some(other), lasts },
-            9 => What::HangingDisk { node, lasts },
-            10 => What::SlowDisk { node, takes: self.time(600..4000), is_steady: true, lasts },
-            _ => What::FullDisk { node, lasts },
+            4 => FaultKind::Cut { from: node, to: other, both: self.random.random(), lasts },
+            5 => FaultKind::Firewall { from: None, to: node, lasts },
+            6 => FaultKind::Firewall { from: Some(other), to: node, lasts },
+            7 => FaultKind::Isolate { node, except: None, lasts },
+            8 => FaultKind::Isolate { node, except: Some(other), lasts },
+            9 => FaultKind::HangingDisk { node, lasts },
+            10 => FaultKind::SlowDisk { node, takes: self.time(600..4000), is_steady: true, lasts },
+            _ => FaultKind::FullDisk { node, lasts },
         }
     }
 
@@ -217,15 +220,15 @@ impl Planner<'_> {
         let mut faults = Vec::new();
         for node in 0..self.scenario.nodes {
             let mut at = self.time(0..8000);
-            while at + MILD_PAUSE_MAX < TROUBLE {
+            while at + MILD_PAUSE_MAX < FAULT_PERIOD {
                 let lasts = self.time(100..MILD_PAUSE_MAX.as_millis() as u64);
-                faults.push(Fault { at, what: What::Pause { node, lasts } });
+                faults.push(Fault { at, what: FaultKind::Pause { node, lasts } });
                 at += lasts + self.time(1000..4000);
             }
             if self.random.random_bool(0.4) {
                 let takes = self.time(100..MILD_SYNC_MAX.as_millis() as u64);
                 let (is_steady, lasts) = (self.random.random(), self.time(1000..6000));
-                let what = What::SlowDisk { node, takes, is_steady, lasts };
+                let what = FaultKind::SlowDisk { node, takes, is_steady, lasts };
                 faults.push(Fault { at: self.time(0..3000), what });
             }
         }
@@ -233,15 +236,16 @@ impl Planner<'_> {
     }
 
     /// The outage of a node's rack, or of the node alone if there are no racks.
-    fn outage(&mut self, node: usize, down: Duration) -> What {
+    fn outage(&mut self, node: usize, down: Duration) -> FaultKind {
         match self.scenario.has_racks {
-            true => What::RackOutage { rack: self.random.random_range(0..RACKS), down },
-            false => What::SilentDeath { node, down },
+            true => FaultKind::RackOutage { rack: self.random.random_range(0..RACKS), down },
+            false => FaultKind::SilentDeath { node, down },
         }
     }
 
-    /// Always the same node's in a history: a wrong majority may delete records.
-    fn wrong_clock(&mut self) -> What {
+    /// Plans a clock fault. It always hits the same node within a run, because a majority of wrong
+    /// clocks may legitimately delete records.
+    fn wrong_clock(&mut self) -> FaultKind {
         let node = self.scenario.seed as usize % self.scenario.nodes;
         let drift_ppm = self.random.random_range(-DRIFT_PPM_MAX..DRIFT_PPM_MAX);
         let date_off_ms = match self.random.random_range(0..5) {
@@ -250,11 +254,11 @@ impl Planner<'_> {
             3 => self.random.random_range(-100_000..100_000),
             _ => 0,
         };
-        What::Clock { node, drift_ppm, date_off_ms }
+        FaultKind::Clock { node, drift_ppm, date_off_ms }
     }
 
-    fn weather(&mut self) -> Weather {
-        Weather {
+    fn network_conditions(&mut self) -> NetworkConditions {
+        NetworkConditions {
             lost: self.random.random_range(0..200),
             doubled: self.random.random_range(0..100),
             latency_max: self.time(1..60),

@@ -8,9 +8,9 @@ use tidelog_raft::Role;
 use tidelog_types::{BrokerId, LeaderEpoch, ProducerId, TopicIdPartition};
 
 use crate::{
-    checks::Ghost,
-    clients::{hosted, led},
+    clients::{leader_partition, local_partition},
     coverage::{Situation, reach},
+    invariants::ClusterModel,
     network::Network,
     node::Node,
     producer::Producer,
@@ -18,9 +18,9 @@ use crate::{
     violation::{Check, ensure},
 };
 
-/// The limit of the availability rule.
+/// The time within which a new client must be able to write (see [`Availability`]).
 pub const WRITE_WITHIN: Duration = Duration::from_secs(5);
-/// Time between two evaluations of leases and of the rule's premise.
+/// The interval between checks of leases and of the availability rule's precondition.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a running node may serve as a partition's leader after its successor has begun to.
 const STALE_LEADER_MAX: Duration = Duration::from_secs(3);
@@ -37,7 +37,8 @@ pub struct Availability {
     probes: BTreeMap<TopicIdPartition, Probe>,
     probes_started: i64,
     last_fault_at: Duration,
-    /// What a successful write shows, long after the last fault.
+    /// The situations that are reached if a write succeeds long after the last permanent fault
+    /// began.
     lasting_faults: Vec<Situation>,
 }
 
@@ -45,15 +46,16 @@ pub struct Availability {
 struct Probe {
     producer: Producer,
     starts_at: Duration,
-    /// For how long the premise has held since the probe and the last fault began.
+    /// How long the availability rule's precondition has held since this probe and the last fault
+    /// began.
     waited: Duration,
 }
 
-/// Since when each replaced leader has been serving clients beside its successor.
+/// The time since which each replaced leader has been serving clients alongside its successor.
 #[derive(Default)]
 pub struct StaleLeaders(BTreeMap<(TopicIdPartition, BrokerId), Duration>);
 
-/// The nodes and their links at one moment.
+/// The nodes and their network links at one instant.
 pub struct Topology<'a> {
     pub nodes: &'a [Node],
     pub network: &'a Network,
@@ -61,19 +63,19 @@ pub struct Topology<'a> {
 }
 
 impl Availability {
-    pub fn new(ghost: &Ghost) -> Availability {
-        let ids = ghost.partitions.keys().zip(0..);
+    pub fn new(model: &ClusterModel) -> Availability {
+        let ids = model.partitions.keys().zip(0..);
         let probes: BTreeMap<_, _> =
-            ids.map(|(id, number)| (*id, Probe::new(*id, number, ghost.time.now))).collect();
+            ids.map(|(id, number)| (*id, Probe::new(*id, number, model.time.now))).collect();
         Availability {
             probes_started: probes.len() as i64,
             probes,
-            last_fault_at: ghost.time.now,
+            last_fault_at: model.time.now,
             lasting_faults: Vec::new(),
         }
     }
 
-    /// A fault begins, and with it the rule's 5 s.
+    /// Restarts the availability rule's 5 s limit when a fault begins.
     pub fn on_fault(&mut self, now: Duration, lasting: Option<Situation>) {
         self.last_fault_at = now;
         self.lasting_faults.extend(lasting);
@@ -81,10 +83,10 @@ impl Availability {
     }
 
     /// Runs the probes, and replaces those that have succeeded.
-    pub fn turn(&mut self, nodes: &[Node], ghost: &mut Ghost, random: &mut StdRng) {
-        let now = ghost.time.now;
+    pub fn step(&mut self, nodes: &[Node], model: &mut ClusterModel, random: &mut StdRng) {
+        let now = model.time.now;
         for (id, probe) in self.probes.iter_mut().filter(|(_, probe)| now >= probe.starts_at) {
-            probe.producer.turn(nodes, ghost, random, false);
+            probe.producer.step(nodes, model, random, false);
             if probe.producer.is_done().is_err() {
                 continue;
             }
@@ -96,12 +98,13 @@ impl Availability {
         }
     }
 
-    /// Call every [`CHECK_INTERVAL`].
-    pub fn check(&mut self, topology: &Topology<'_>, ghost: &Ghost, min_insync: u32) {
+    /// Checks that no probe has waited too long while a write was possible. Call every
+    /// [`CHECK_INTERVAL`].
+    pub fn check(&mut self, topology: &Topology<'_>, model: &ClusterModel, min_insync: u32) {
         let controllers = topology.controllers();
         for (id, probe) in &mut self.probes {
-            let state = ghost.state(*id);
-            let complete: Vec<BrokerId> = state.complete().collect();
+            let state = model.state(*id);
+            let complete: Vec<BrokerId> = state.isr_and_elr().collect();
             let needed = state.min_insync_replicas(min_insync);
             let holds_with = |controller| topology.has_clique(&[controller], &complete, needed);
             let holds = !controllers.is_empty() && controllers.iter().copied().all(holds_with);
@@ -113,7 +116,7 @@ impl Availability {
                 probe.waited <= WRITE_WITHIN,
                 "{}: no write for {WRITE_WITHIN:?}, although the controller (one of \
                  {controllers:?}) and {needed} complete replicas reach each other: {state:?}",
-                ghost.partitions[id]
+                model.partitions[id]
             );
         }
     }
@@ -127,17 +130,19 @@ impl Probe {
 }
 
 impl StaleLeaders {
-    /// Call every [`CHECK_INTERVAL`].
-    pub fn check(&mut self, Topology { nodes, now, .. }: &Topology<'_>, ghost: &Ghost) {
+    /// Checks that no replaced leader keeps serving clients for too long. Call every
+    /// [`CHECK_INTERVAL`].
+    pub fn check(&mut self, Topology { nodes, now, .. }: &Topology<'_>, model: &ClusterModel) {
         let before = std::mem::take(&mut self.0);
-        for (id, truth) in &ghost.partitions {
+        for (id, committed_log) in &model.partitions {
             let mut serving = Vec::new();
             for node in nodes.iter().filter(|node| !node.is_paused(*now)) {
-                let Some(view) = hosted(node, *id).and_then(|it| it.view(LeaderEpoch::NONE).ok())
+                let Some(view) =
+                    local_partition(node, *id).and_then(|it| it.offsets(LeaderEpoch::NONE).ok())
                 else {
                     continue;
                 };
-                match led(node, *id) {
+                match leader_partition(node, *id) {
                     Some(_) => serving.push((view.leader_epoch, node.id)),
                     None => reach(Situation::LeaseExpired),
                 }
@@ -149,8 +154,8 @@ impl StaleLeaders {
                 ensure!(
                     Check::Lease,
                     *now - since <= STALE_LEADER_MAX,
-                    "{truth}: node {node} has served as leader beside its successor {successor} \
-                     for {STALE_LEADER_MAX:?}"
+                    "{committed_log}: node {node} has served as leader beside its successor \
+                     {successor} for {STALE_LEADER_MAX:?}"
                 );
                 self.0.insert((*id, *node), since);
             }
@@ -159,8 +164,8 @@ impl StaleLeaders {
 }
 
 impl Topology<'_> {
-    /// The controller, if it has a working quorum. Otherwise the voters that could have one: the
-    /// time of an election counts against the rule.
+    /// Returns the active controller if it has a working quorum, or else the voters that could have
+    /// one. Election time counts against the availability limit.
     fn controllers(&self) -> Vec<BrokerId> {
         let running = self.nodes.iter().filter_map(|node| Some((node, node.running.as_ref()?)));
         let newest = running.clone().map(|(_, it)| it.group()).max_by_key(|group| group.index);

@@ -1,87 +1,89 @@
-//! Plays what may happen to a cluster, from seeds, and says where a record is lost.
+//! A deterministic cluster simulator that injects faults from a seed and reports lost records.
 //!
 //! Architecture invariants:
-//! * What ships is what runs. Only sockets, threads, disks and time are false.
-//! * One thread, and one history for each process. The same seed gives the same bytes. A watchdog
-//!   thread only reads the time.
-//! * No rule of the cluster is decided here.
+//! * The production code runs unchanged. Only sockets, threads, disks and time are simulated.
+//! * Each process runs one history (one simulation run) on one thread. The same seed gives the same
+//!   output. A watchdog thread only reads the time.
+//! * The simulator contains no cluster logic of its own.
 //!
-//! `violation.rs` lists the checks. `checks.rs` and `truth.rs` run theirs after every event,
-//! `liveness.rs` those with a time limit, and `audit.rs` reads every replica at the end.
+//! `violation.rs` lists the checks. `invariants.rs` and `committed_log.rs` run theirs after every
+//! event, `liveness.rs` runs the checks with a time limit, and `final_checks.rs` reads every
+//! replica at the end.
 
-mod audit;
-mod bounds;
-mod checks;
 mod clients;
+mod committed_log;
+mod consumer_group;
 mod coverage;
-mod damage;
+mod disk_damage;
 mod faults;
-mod group;
-mod history;
-mod lapses;
+mod final_checks;
+mod invariants;
+mod libc_overrides;
 mod liveness;
-mod machine;
+mod logging;
 mod network;
 mod node;
+mod planted_bugs;
 mod producer;
 mod records;
+mod resource_limits;
 mod scenario;
-mod seeds;
-mod truth;
+mod seed_runner;
+mod simulation;
 mod violation;
-mod world;
 
 use std::{process::ExitCode, thread};
 
 use clap::Parser;
 
 use crate::{
-    history::Detail,
-    lapses::Lapse,
+    logging::Detail,
+    planted_bugs::Lapse,
     scenario::{Mode, Scenario},
-    seeds::History,
-    world::World,
+    seed_runner::RunSpec,
+    simulation::Simulation,
 };
 
-/// As deep as tasks within tasks need it without optimisation.
+/// The stack size of the simulation thread. Nested futures need this much in unoptimised builds.
 const STACK_BYTES: usize = 32 << 20;
 
-/// Plays clusters that lose power, disks and connections, and checks that no acknowledged record is
-/// lost.
+/// Simulates clusters that lose power, disks and connections, and checks that no acknowledged
+/// record is lost.
 #[derive(Debug, Parser)]
 #[command(name = "tidelog-sim")]
 struct Arguments {
-    /// Plays this history.
+    /// Runs the simulation with this seed.
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// Plays all histories from the first number up to the second: 0..200.
-    #[arg(long, value_name = "FROM..TO", value_parser = seeds::range, conflicts_with = "seed")]
+    /// Runs all seeds from the first number up to the second: 0..200.
+    #[arg(long, value_name = "FROM..TO", conflicts_with = "seed")]
+    #[arg(value_parser = seed_runner::range)]
     seeds: Option<std::ops::Range<u64>>,
-    /// Which faults the histories have.
+    /// Selects the kinds of faults to inject.
     #[arg(long, default_value = "safety", conflicts_with = "every_lapse")]
     mode: Mode,
-    /// Prints one line for each history that fails, and goes on.
+    /// Prints one line for each seed that fails, and continues.
     #[arg(long, requires = "seeds")]
     keep_going: bool,
-    /// Tells what an operator would hear.
+    /// Prints the injected faults and the nodes' logs at info level.
     #[arg(long)]
     history: bool,
-    /// Tells everything.
+    /// Prints the injected faults and the nodes' logs at debug level.
     #[arg(long)]
     trace: bool,
-    /// Looks for the fewest faults that break the same rule.
+    /// Searches for the fewest faults that fail the same check.
     #[arg(long)]
     minimize: bool,
-    /// Leaves out these faults, by their places in the list.
+    /// Omits these faults, given by their indexes in the fault list.
     #[arg(long, value_delimiter = ',')]
     without: Vec<usize>,
-    /// Leaves out a rule, to see whether that is noticed.
+    /// Plants a bug, to see whether a check detects it.
     #[arg(long)]
     lapse: Option<Lapse>,
-    /// Leaves out each rule in turn, and fails unless the check that is named for it notices.
+    /// Plants each bug in turn, and fails unless the expected check detects it.
     #[arg(long)]
     every_lapse: bool,
-    /// Rules that are not left out by that.
+    /// The planted bugs that `--every-lapse` skips.
     #[arg(long, value_delimiter = ',', requires = "every_lapse")]
     but: Vec<Lapse>,
 }
@@ -89,37 +91,37 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let Arguments { seed, mode, lapse, .. } = arguments;
-    let history = History { seed, mode, lapse, without: arguments.without.clone() };
+    let history = RunSpec { seed, mode, lapse, without: arguments.without.clone() };
     match &arguments.seeds {
-        Some(range) => seeds::play_all(history, range.clone(), arguments.keep_going),
-        None if arguments.every_lapse => seeds::notice_all(&arguments.but),
-        None if arguments.minimize => seeds::minimize(history),
+        Some(range) => seed_runner::run_all(history, range.clone(), arguments.keep_going),
+        None if arguments.every_lapse => seed_runner::detect_all_lapses(&arguments.but),
+        None if arguments.minimize => seed_runner::minimize(history),
         None => {
-            play(&arguments);
+            run_one(&arguments);
             ExitCode::SUCCESS
         }
     }
 }
 
-/// Plays one history in this process.
-fn play(arguments: &Arguments) {
+/// Runs one simulation in this process.
+fn run_one(arguments: &Arguments) {
     let detail = match (arguments.trace, arguments.history) {
         (true, _) => Detail::All,
         (false, true) => Detail::Short,
         (false, false) => Detail::Nothing,
     };
     let seed = arguments.seed;
-    history::begin(seed, detail);
-    arguments.lapse.into_iter().for_each(lapses::leave_out);
-    machine::begin(seed);
-    thread::spawn(bounds::watch_for_endless_loop);
+    logging::init(seed, detail);
+    arguments.lapse.into_iter().for_each(planted_bugs::enable);
+    libc_overrides::begin(seed);
+    thread::spawn(resource_limits::watch_for_endless_loop);
     let (mode, without) = (arguments.mode, arguments.without.clone());
-    // A thread of its own: what is random in it has not begun yet.
+    // Use a new thread, whose thread-local random state has not been seeded yet.
     let playing = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
         let scenario = Scenario::new(seed, mode);
         let faults = faults::plan(&scenario).into_iter().enumerate();
         let faults = faults.filter(|(number, _)| !without.contains(number));
-        World::new(scenario).run(faults.map(|(_, fault)| fault).collect());
+        Simulation::new(scenario).run(faults.map(|(_, fault)| fault).collect());
     });
     playing.expect("the system gives a thread").join().expect("a panic ends the process");
     eprintln!("{}", coverage::line());

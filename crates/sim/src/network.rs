@@ -1,7 +1,8 @@
-//! The network between the nodes: what is sent takes time, gets lost, and arrives too late.
+//! The simulated network between nodes, which delays and drops messages.
 //!
-//! Requests travel as over connections: in order, once, and not at all or without an answer where a
-//! connection breaks. Raft's messages may come twice, in another order, or never.
+//! Requests behave as on a TCP connection: they arrive in order and at most once, and a broken
+//! connection loses the request or its response. Raft messages may be duplicated, reordered or
+//! lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,42 +13,43 @@ use std::{
 };
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use tidelog_peers::{Answer, AskError, Courier, Introduction, Peers, Request};
+use tidelog_peers::{NodeInfo, Peers, Request, Response, RpcError, SimulatedNetwork};
 use tidelog_raft::{
-    Envelope, RaftHandle, Report,
+    Envelope, RaftHandle, TransportReport,
     eraftpb::{Message, MessageType},
 };
 use tidelog_types::Uuid;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
 
-use crate::{lapses, scenario::Timings};
+use crate::{planted_bugs, scenario::Timings};
 
-/// After so much silence a connection counts as broken, as in `tidelog_peers`.
+/// The silence after which a connection counts as broken, as in `tidelog_peers`.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// The same with [`Timings::Short`].
+/// The silence after which a connection counts as broken under [`Timings::Short`].
 const SHORT_SILENCE_MAX: Duration = Duration::from_millis(300);
 /// An attempt to connect to a silent node fails after this part of the silence limit, in percent.
 const CONNECT_TIMEOUT_PERCENT: u32 = 70;
-/// What was lost on a connection is sent again after so long.
-const SENT_AGAIN_AFTER: Duration = Duration::from_millis(20);
-/// A machine that is there refuses a connection so quickly.
+/// The delay before a dropped packet is retransmitted on a connection.
+const RETRANSMIT_DELAY: Duration = Duration::from_millis(20);
+/// The time that a reachable machine takes to refuse a connection.
 const REFUSED_AFTER: Duration = Duration::from_millis(2);
 
-/// How bad the network is.
+/// The loss rate, duplication rate and latency of the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Weather {
-    /// Raft messages in a thousand that are lost.
+pub struct NetworkConditions {
+    /// The number of Raft messages per thousand that are lost.
     pub lost: u32,
-    /// Raft messages in a thousand that come twice.
+    /// The number of Raft messages per thousand that are duplicated.
     pub doubled: u32,
     /// Longest time that a message takes.
     pub latency_max: Duration,
 }
 
-/// As in a rack.
-pub const FAIR: Weather = Weather { lost: 0, doubled: 0, latency_max: Duration::from_micros(1500) };
+/// The conditions of a healthy network within one rack.
+pub const HEALTHY: NetworkConditions =
+    NetworkConditions { lost: 0, doubled: 0, latency_max: Duration::from_micros(1500) };
 
-/// What a fault keeps from getting through. The numbers are `node.id`s.
+/// The traffic that a fault blocks. The numbers are `node.id`s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Block {
     /// All packets in one direction. Connections break in both, for lack of acknowledgements.
@@ -58,60 +60,61 @@ pub enum Block {
     Process { node: i32 },
 }
 
-/// A node that is up, as the network reaches it.
-pub struct Place {
-    /// Who it says it is.
-    pub me: Introduction,
-    /// Takes requests.
+/// A running node's attachment to the simulated network.
+pub struct NodeEndpoint {
+    /// The identity that the node presents to its peers.
+    pub me: NodeInfo,
+    /// The handler of the node's incoming requests.
     pub peers: Peers,
-    /// Where they are answered.
+    /// The runtime on which the node handles requests.
     pub runtime: Handle,
-    /// Takes Raft's messages.
+    /// The receiver of the node's incoming Raft messages.
     pub raft: RaftHandle,
 }
 
-/// What is between all nodes, by their Raft ids.
-pub struct Network(Mutex<Traffic>);
+/// The simulated network that connects all nodes, which it addresses by Raft id.
+pub struct Network(Mutex<NetworkState>);
 
-struct Traffic {
+struct NetworkState {
     random: StdRng,
     now: Duration,
-    weather: Weather,
-    places: BTreeMap<u64, Place>,
+    conditions: NetworkConditions,
+    endpoints: BTreeMap<u64, NodeEndpoint>,
     silence_max: Duration,
-    /// Since when each block exists, and how many faults cause it.
+    /// The start time of each block, and the number of faults that cause it.
     blocks: BTreeMap<Block, (Duration, u32)>,
     node_ids: BTreeMap<u64, i32>,
-    /// What is on its way, by the time when it arrives.
+    /// The packets in flight, by arrival time.
     packets: BTreeMap<(Duration, u64), Packet>,
     next_number: u64,
-    /// When the last request on each way arrives: the next one comes after it.
-    last_at: BTreeMap<(u64, u64), Duration>,
-    asked: BTreeMap<u64, Asked>,
-    /// Who has heard of whom since both are up, and when.
-    heard: BTreeMap<(u64, u64), Heard>,
+    /// The arrival time of the last request on each link. The next request must not arrive earlier.
+    last_arrival: BTreeMap<(u64, u64), Duration>,
+    in_flight: BTreeMap<u64, InFlightRequest>,
+    /// The last contact for each pair of receiver and sender, since both have been up.
+    contacts: BTreeMap<(u64, u64), PeerContact>,
 }
 
-/// What a node knows of another one's last sign of life.
+/// The times at which a node last received traffic from one peer.
 #[derive(Debug, Default)]
-struct Heard {
-    any: SignOfLife,
-    /// The last one while the connections in both directions worked.
-    mutual: SignOfLife,
-    /// Whether it has connected to it.
-    has_found: bool,
+struct PeerContact {
+    any: LastSeen,
+    /// The last contact while the connections in both directions worked.
+    mutual: LastSeen,
+    /// Whether the node has connected to the peer.
+    has_connected: bool,
 }
 
 #[derive(Debug, Default)]
-struct SignOfLife {
-    /// By the receiver's clock.
+struct LastSeen {
+    /// The time of the contact, on the receiver's clock.
     at: Option<Instant>,
-    /// When a later one arrived that `at` doesn't show yet, in true time.
+    /// The true arrival time of a later contact that `at` doesn't reflect yet.
     arrived_at: Option<Duration>,
 }
 
-impl SignOfLife {
-    /// The clock is that of the receiver, for it has its turn.
+impl LastSeen {
+    /// Returns the time of the last contact. Call it only while the receiver is being stepped,
+    /// because it reads the current node's clock.
     fn at(&mut self, now: Duration) -> Option<Instant> {
         if let Some(arrived_at) = self.arrived_at.take() {
             self.at = self.at.max(Some(Instant::now() - (now - arrived_at)));
@@ -120,21 +123,21 @@ impl SignOfLife {
     }
 }
 
-/// A request that somebody waits for.
-struct Asked {
+/// A request whose sender is waiting for the response.
+struct InFlightRequest {
     from: u64,
     to: u64,
-    reply: oneshot::Sender<Result<Answer, AskError>>,
-    is_for_records: bool,
-    /// False while its node tries to connect.
+    reply: oneshot::Sender<Result<Response, RpcError>>,
+    is_replication: bool,
+    /// False while the sender is still trying to connect.
     is_sent: bool,
-    under_way: Option<AbortHandle>,
+    handler: Option<AbortHandle>,
 }
 
-/// A request on its way to one process.
-struct Sent {
-    ticket: u64,
-    from: Introduction,
+/// A request in transit to a specific process.
+struct RequestPacket {
+    request_id: u64,
+    from: NodeInfo,
     to: u64,
     incarnation_id: Uuid,
     request: Request,
@@ -142,26 +145,26 @@ struct Sent {
 
 enum Packet {
     Raft(Message),
-    Request(Box<Sent>),
-    Answer {
-        ticket: u64,
-        answer: Answer,
+    Request(Box<RequestPacket>),
+    Response {
+        request_id: u64,
+        response: Response,
     },
-    /// Nobody waits for the answer any more.
-    GiveUp {
+    /// The sender no longer waits for the response, so its handler is aborted.
+    Cancel {
         to: u64,
-        under_way: AbortHandle,
+        handler: AbortHandle,
     },
     Failure {
-        ticket: u64,
-        error: AskError,
+        request_id: u64,
+        error: RpcError,
     },
-    /// The process that had this request has ended.
+    /// The process that was handling this request has ended, which resets the connection.
     Reset {
-        ticket: u64,
+        request_id: u64,
     },
-    /// A node finds nobody where another one was.
-    Refusal {
+    /// Node `to` gets "connection refused" from `from`, whose process has ended.
+    ConnectionRefused {
         to: u64,
         from: u64,
     },
@@ -169,52 +172,52 @@ enum Packet {
 
 impl Network {
     pub fn new(seed: u64, timings: Timings) -> Arc<Network> {
-        Arc::new(Network(Mutex::new(Traffic {
+        Arc::new(Network(Mutex::new(NetworkState {
             random: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
-            weather: FAIR,
-            places: BTreeMap::new(),
+            conditions: HEALTHY,
+            endpoints: BTreeMap::new(),
             silence_max: if timings == Timings::Short { SHORT_SILENCE_MAX } else { SILENCE_MAX },
             blocks: BTreeMap::new(),
             node_ids: BTreeMap::new(),
             packets: BTreeMap::new(),
             next_number: 0,
-            last_at: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            last_arrival: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            contacts: BTreeMap::new(),
         })))
     }
 
-    /// A node is up.
-    pub fn join(&self, place: Place) {
+    /// Attaches a node that has started to the network.
+    pub fn join(&self, endpoint: NodeEndpoint) {
         let mut state = self.state();
-        let (raft_id, node_id) = (place.me.raft_id, place.me.node_id.0);
+        let (raft_id, node_id) = (endpoint.me.raft_id, endpoint.me.node_id.0);
         state.node_ids.insert(raft_id, node_id);
-        state.places.insert(raft_id, place);
+        state.endpoints.insert(raft_id, endpoint);
     }
 
-    /// A node's process has ended, and with it its connections.
+    /// Detaches a node whose process has ended, and breaks its connections.
     pub fn leave(&self, raft_id: u64) {
         let mut state = self.state();
-        let place = state.places.remove(&raft_id);
-        state.asked.retain(|_, asked| asked.from != raft_id);
-        let broken = state.asked.iter().filter(|(_, asked)| asked.to == raft_id);
-        let broken: Vec<u64> = broken.map(|(ticket, _)| *ticket).collect();
-        for ticket in broken {
-            state.post(REFUSED_AFTER, Packet::Reset { ticket });
+        let endpoint = state.endpoints.remove(&raft_id);
+        state.in_flight.retain(|_, asked| asked.from != raft_id);
+        let broken = state.in_flight.iter().filter(|(_, asked)| asked.to == raft_id);
+        let broken: Vec<u64> = broken.map(|(request_id, _)| *request_id).collect();
+        for request_id in broken {
+            state.post(REFUSED_AFTER, Packet::Reset { request_id });
         }
-        state.heard.retain(|(to, _), _| *to != raft_id);
-        let connected = state.heard.keys().filter(|(_, from)| *from == raft_id);
+        state.contacts.retain(|(to, _), _| *to != raft_id);
+        let connected = state.contacts.keys().filter(|(_, from)| *from == raft_id);
         for (to, from) in connected.copied().collect::<Vec<_>>() {
             let after = state.latency() + REFUSED_AFTER;
-            state.post(after, Packet::Refusal { to, from });
+            state.post(after, Packet::ConnectionRefused { to, from });
         }
         drop(state);
-        drop(place); // its futures may speak to the network when they end
+        drop(endpoint); // its futures may lock the network when dropped
     }
 
-    pub fn set_weather(&self, weather: Weather) {
-        self.state().weather = weather;
+    pub fn set_conditions(&self, conditions: NetworkConditions) {
+        self.state().conditions = conditions;
     }
 
     pub fn block(&self, block: Block) {
@@ -235,24 +238,25 @@ impl Network {
         self.state().are_connected(one, other)
     }
 
-    /// A node pings the others, and those that receive the ping acknowledge it.
+    /// Sends a ping from one node to all others. Each node that receives the ping acknowledges it.
     pub fn ping(&self, from: u64) {
         let mut state = self.state();
         let is_reached = |to: &u64| {
-            *to != from && state.way(from, *to).is_some_and(|way| state.silent_since(way).is_none())
+            *to != from
+                && state.link(from, *to).is_some_and(|way| state.silent_since(way).is_none())
         };
-        let reached: Vec<u64> = state.places.keys().copied().filter(is_reached).collect();
+        let reached: Vec<u64> = state.endpoints.keys().copied().filter(is_reached).collect();
         for to in reached {
-            state.note((from, to));
-            state.note((to, from));
+            state.record_contact((from, to));
+            state.record_contact((to, from));
         }
     }
 
-    /// Takes what Raft sends.
+    /// Sends a Raft message, which may be lost, duplicated or delayed.
     pub fn send(&self, Envelope { message, .. }: Envelope) {
-        let message = lapses::between_voters(message);
+        let message = planted_bugs::tamper_raft_message(message);
         let mut state = self.state();
-        let Weather { lost, doubled, latency_max } = state.weather;
+        let NetworkConditions { lost, doubled, latency_max } = state.conditions;
         let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
         if !is_snapshot && state.chance(doubled) {
             let after = state.latency() + latency_max;
@@ -265,9 +269,9 @@ impl Network {
         state.post(after, Packet::Raft(message));
     }
 
-    /// How many requests a node waits for.
-    pub fn asked_by(&self, raft_id: u64) -> usize {
-        self.state().asked.values().filter(|asked| asked.from == raft_id).count()
+    /// Returns the number of requests for which a node awaits a response.
+    pub fn in_flight_count(&self, raft_id: u64) -> usize {
+        self.state().in_flight.values().filter(|asked| asked.from == raft_id).count()
     }
 
     /// When the next packet arrives.
@@ -275,7 +279,7 @@ impl Network {
         self.state().packets.keys().next().map(|(at, _)| *at)
     }
 
-    /// Delivers whatever has arrived by now.
+    /// Delivers all packets that have arrived by `now`.
     pub fn deliver(self: &Arc<Self>, now: Duration) {
         let mut state = self.state();
         state.now = now;
@@ -283,138 +287,154 @@ impl Network {
         while let Some(first) = state.packets.first_entry().filter(|first| first.key().0 <= now) {
             let packet = first.remove();
             let dropped = self.arrive(&mut state, packet);
-            // What is dropped may speak to the network.
+            // Dropping a request may call into the network, so release the lock first.
             drop(state);
             drop(dropped);
             state = self.state();
         }
     }
 
-    fn arrive(self: &Arc<Self>, state: &mut Traffic, packet: Packet) -> Option<Asked> {
+    fn arrive(
+        self: &Arc<Self>,
+        state: &mut NetworkState,
+        packet: Packet,
+    ) -> Option<InFlightRequest> {
         match packet {
-            Packet::Raft(message) => state.hand_over(message),
-            Packet::Request(sent) => self.hear(state, sent),
-            Packet::Answer { ticket, answer } => {
-                let asked = state.asked.get(&ticket)?;
+            Packet::Raft(message) => state.deliver_raft_message(message),
+            Packet::Request(sent) => self.deliver_request(state, sent),
+            Packet::Response { request_id, response } => {
+                let asked = state.in_flight.get(&request_id)?;
                 if state.is_response_dropped(asked.from, asked.to) {
-                    state.post(SENT_AGAIN_AFTER, Packet::Answer { ticket, answer });
+                    state.post(RETRANSMIT_DELAY, Packet::Response { request_id, response });
                     return None;
                 }
-                let asked = state.asked.remove(&ticket)?;
-                state.note((asked.to, asked.from));
-                let _ = asked.reply.send(Ok(answer)); // it may have given up
+                let asked = state.in_flight.remove(&request_id)?;
+                state.record_contact((asked.to, asked.from));
+                let _ = asked.reply.send(Ok(response)); // the sender may have timed out
             }
-            Packet::GiveUp { to, under_way } => {
-                if state.places.contains_key(&to) {
-                    under_way.abort();
+            Packet::Cancel { to, handler } => {
+                if state.endpoints.contains_key(&to) {
+                    handler.abort();
                 }
             }
-            Packet::Refusal { to, from } => state.refuse(to, from),
-            Packet::Reset { ticket } => {
-                let asked = state.asked.get(&ticket)?;
+            Packet::ConnectionRefused { to, from } => state.refuse(to, from),
+            Packet::Reset { request_id } => {
+                let asked = state.in_flight.get(&request_id)?;
                 if state.is_response_dropped(asked.from, asked.to) {
-                    state.post(SENT_AGAIN_AFTER, Packet::Reset { ticket });
+                    state.post(RETRANSMIT_DELAY, Packet::Reset { request_id });
                     return None;
                 }
-                let asked = state.asked.remove(&ticket)?;
-                let _ = asked.reply.send(Err(no_answer("the connection was reset")));
+                let asked = state.in_flight.remove(&request_id)?;
+                let _ = asked.reply.send(Err(no_response("the connection was reset")));
             }
-            Packet::Failure { ticket, error } => {
-                let asked = state.asked.remove(&ticket)?;
+            Packet::Failure { request_id, error } => {
+                let asked = state.in_flight.remove(&request_id)?;
                 let _ = asked.reply.send(Err(error));
             }
         }
         None
     }
 
-    fn hear(self: &Arc<Self>, state: &mut Traffic, sent: Box<Sent>) {
-        let way = (sent.from.raft_id, sent.to);
-        let is_asked = state.asked.contains_key(&sent.ticket);
-        if state.is_dropped(way.0, way.1) {
-            if !is_asked && !state.is_up(way.0, way.1) {
+    fn deliver_request(self: &Arc<Self>, state: &mut NetworkState, sent: Box<RequestPacket>) {
+        let link = (sent.from.raft_id, sent.to);
+        let is_awaited = state.in_flight.contains_key(&sent.request_id);
+        if state.is_dropped(link.0, link.1) {
+            if !is_awaited && !state.is_up(link.0, link.1) {
                 return; // the connection broke before the request got through
             }
-            state.last_at.insert(way, state.now + SENT_AGAIN_AFTER);
-            return state.post(SENT_AGAIN_AFTER, Packet::Request(sent));
+            state.last_arrival.insert(link, state.now + RETRANSMIT_DELAY);
+            return state.post(RETRANSMIT_DELAY, Packet::Request(sent));
         }
-        let Sent { ticket, from, to, incarnation_id, request } = *sent;
-        let is_same = |place: &&Place| place.me.incarnation_id == incarnation_id;
-        let Some(place) = state.places.get(&to).filter(is_same) else { return };
-        if !is_asked && is_for_records(&request) {
+        let RequestPacket { request_id, from, to, incarnation_id, request } = *sent;
+        let is_same = |endpoint: &&NodeEndpoint| endpoint.me.incarnation_id == incarnation_id;
+        let Some(endpoint) = state.endpoints.get(&to).filter(is_same) else { return };
+        if !is_awaited && is_replication_request(&request) {
             return;
         }
-        let (answer, network) = (place.peers.hear(from, request), Arc::clone(self));
-        let runtime = place.runtime.clone();
-        state.note(way);
+        let (answer, network) = (endpoint.peers.handle_request(from, request), Arc::clone(self));
+        let runtime = endpoint.runtime.clone();
+        state.record_contact(link);
         let answering = runtime.spawn(async move {
             let answer = answer.await;
-            network.answer(ticket, answer);
+            network.send_response(request_id, answer);
         });
-        if let Some(asked) = state.asked.get_mut(&ticket) {
-            asked.under_way = Some(answering.abort_handle());
+        if let Some(asked) = state.in_flight.get_mut(&request_id) {
+            asked.handler = Some(answering.abort_handle());
         }
     }
 
-    fn ask(self: &Arc<Self>, from: Introduction, to: u64, request: Request) -> Answering {
-        let (reply, answered) = oneshot::channel();
+    fn send_request(
+        self: &Arc<Self>,
+        from: NodeInfo,
+        to: u64,
+        request: Request,
+    ) -> PendingResponse {
+        let (reply, receiver) = oneshot::channel();
         let mut state = self.state();
-        let ticket = state.next_number;
+        let request_id = state.next_number;
         state.next_number += 1;
-        let is_for_records = is_for_records(&request);
-        let there = state.places.get(&to).map(|place| place.me.incarnation_id);
+        let is_replication = is_replication_request(&request);
+        let there = state.endpoints.get(&to).map(|endpoint| endpoint.me.incarnation_id);
         let there = there.filter(|_| state.is_up(from.raft_id, to));
         let is_sent = there.is_some();
-        let asked =
-            Asked { from: from.raft_id, to, reply, is_for_records, is_sent, under_way: None };
-        state.asked.insert(ticket, asked);
+        let asked = InFlightRequest {
+            from: from.raft_id,
+            to,
+            reply,
+            is_replication,
+            is_sent,
+            handler: None,
+        };
+        state.in_flight.insert(request_id, asked);
         match there {
-            Some(_) if let Some(answer) = lapses::answer_at_once(&request) => {
-                state.post(REFUSED_AFTER, Packet::Answer { ticket, answer });
+            Some(_) if let Some(response) = planted_bugs::forged_response(&request) => {
+                state.post(REFUSED_AFTER, Packet::Response { request_id, response });
             }
             Some(incarnation_id) => {
-                let request = lapses::on_the_way(from.raft_id, request);
+                let request = planted_bugs::tamper_request(from.raft_id, request);
                 let way = (from.raft_id, to);
                 let at = state.now + state.latency();
-                let at = at.max(state.last_at.get(&way).copied().unwrap_or_default());
-                state.last_at.insert(way, at);
+                let at = at.max(state.last_arrival.get(&way).copied().unwrap_or_default());
+                state.last_arrival.insert(way, at);
                 let after = at - state.now;
-                let sent = Sent { ticket, from, to, incarnation_id, request };
+                let sent = RequestPacket { request_id, from, to, incarnation_id, request };
                 state.post(after, Packet::Request(Box::new(sent)));
             }
             None => {
-                let error = AskError::NotAsked { why: "it can't be reached".to_owned() };
-                let is_silent = state.way(from.raft_id, to).and_then(|way| state.silent_since(way));
+                let error = RpcError::NotSent { why: "it can't be reached".to_owned() };
+                let is_silent =
+                    state.link(from.raft_id, to).and_then(|way| state.silent_since(way));
                 let timeout = state.silence_max * CONNECT_TIMEOUT_PERCENT / 100;
                 let after = if is_silent.is_some() { timeout } else { REFUSED_AFTER };
-                state.post(after, Packet::Failure { ticket, error });
+                state.post(after, Packet::Failure { request_id, error });
             }
         }
         drop(state);
-        Answering { network: Arc::clone(self), ticket, answered }
+        PendingResponse { network: Arc::clone(self), request_id, receiver }
     }
 
-    fn answer(&self, ticket: u64, answer: Answer) {
+    fn send_response(&self, request_id: u64, response: Response) {
         let mut state = self.state();
         let after = state.latency();
-        let answer = lapses::on_the_way_back(answer);
-        state.post(after, Packet::Answer { ticket, answer });
+        let response = planted_bugs::tamper_response(response);
+        state.post(after, Packet::Response { request_id, response });
     }
 
-    fn give_up(&self, ticket: u64) {
+    fn cancel(&self, request_id: u64) {
         let mut state = self.state();
-        let Some(asked) = state.asked.remove(&ticket) else { return };
-        if let Some(under_way) = asked.under_way.filter(|_| asked.is_for_records) {
+        let Some(asked) = state.in_flight.remove(&request_id) else { return };
+        if let Some(handler) = asked.handler.filter(|_| asked.is_replication) {
             let after = state.latency();
-            state.post(after, Packet::GiveUp { to: asked.to, under_way });
+            state.post(after, Packet::Cancel { to: asked.to, handler });
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, Traffic> {
+    fn state(&self) -> MutexGuard<'_, NetworkState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Traffic {
+impl NetworkState {
     fn post(&mut self, after: Duration, packet: Packet) {
         let number = self.next_number;
         self.next_number += 1;
@@ -422,7 +442,7 @@ impl Traffic {
     }
 
     fn latency(&mut self) -> Duration {
-        let most = self.weather.latency_max.as_micros() as u64;
+        let most = self.conditions.latency_max.as_micros() as u64;
         Duration::from_micros(self.random.random_range(most / 10..=most))
     }
 
@@ -430,70 +450,70 @@ impl Traffic {
         in_a_thousand > 0 && self.random.random_range(0..1000) < in_a_thousand
     }
 
-    fn hand_over(&mut self, message: Message) {
+    fn deliver_raft_message(&mut self, message: Message) {
         let (from, to) = (message.from, message.to);
         let is_cut = self.is_dropped(from, to) || !self.is_up(from, to);
-        let Some(place) = self.places.get(&message.to).filter(|_| !is_cut) else {
+        let Some(endpoint) = self.endpoints.get(&message.to).filter(|_| !is_cut) else {
             return self.report_lost(&message);
         };
         if message.get_msg_type() == MessageType::MsgSnapshot {
-            let report = Report::Snapshot { raft_id: message.to, delivered: true };
-            self.places.get(&message.from).iter().for_each(|sender| sender.raft.report(report));
+            let report = TransportReport::Snapshot { raft_id: message.to, delivered: true };
+            self.endpoints.get(&message.from).iter().for_each(|sender| sender.raft.report(report));
         }
-        let way = (message.from, message.to);
-        place.raft.step(message);
-        self.note(way);
+        let link = (message.from, message.to);
+        endpoint.raft.step(message);
+        self.record_contact(link);
     }
 
     /// Node `to` tries to reconnect to `from`, whose process has ended.
     fn refuse(&mut self, to: u64, from: u64) {
-        if self.places.contains_key(&from) {
-            return; // it is back
+        if self.endpoints.contains_key(&from) {
+            return; // the process has restarted
         }
         if self.is_dropped(to, from) || self.is_response_dropped(to, from) {
-            return self.post(self.silence_max, Packet::Refusal { to, from });
+            return self.post(self.silence_max, Packet::ConnectionRefused { to, from });
         }
-        let heard = self.heard.get_mut(&(to, from));
-        if heard.is_some_and(|heard| std::mem::take(&mut heard.has_found)) {
-            self.places[&to].peers.find(from, false);
+        let heard = self.contacts.get_mut(&(to, from));
+        if heard.is_some_and(|heard| std::mem::take(&mut heard.has_connected)) {
+            self.endpoints[&to].peers.set_reachable(from, false);
         }
     }
 
-    /// Something came from one node to another.
-    fn note(&mut self, (from, to): (u64, u64)) {
-        let is_mutual = self.way(from, to).is_some_and(|(from, to)| self.are_connected(from, to));
-        let heard = self.heard.entry((to, from)).or_default();
+    /// Records that node `to` received traffic from node `from`.
+    fn record_contact(&mut self, (from, to): (u64, u64)) {
+        let is_mutual = self.link(from, to).is_some_and(|(from, to)| self.are_connected(from, to));
+        let heard = self.contacts.entry((to, from)).or_default();
         heard.any.arrived_at = Some(self.now);
         if is_mutual {
             heard.mutual.arrived_at = Some(self.now);
         }
-        if !heard.has_found
-            && let Some(place) = self.places.get(&to)
+        if !heard.has_connected
+            && let Some(endpoint) = self.endpoints.get(&to)
         {
-            heard.has_found = place.peers.find(from, true);
+            heard.has_connected = endpoint.peers.set_reachable(from, true);
         }
     }
 
-    /// The sender's transport notices that a message is lost.
+    /// Reports a lost Raft message to its sender, as the real transport would.
     fn report_lost(&self, message: &Message) {
-        let Some(sender) = self.places.get(&message.from) else { return };
+        let Some(sender) = self.endpoints.get(&message.from) else { return };
         let raft_id = message.to;
         sender.raft.report(match message.get_msg_type() {
-            MessageType::MsgSnapshot => Report::Snapshot { raft_id, delivered: false },
-            _ => Report::Unreachable { raft_id },
+            MessageType::MsgSnapshot => TransportReport::Snapshot { raft_id, delivered: false },
+            _ => TransportReport::Unreachable { raft_id },
         });
     }
 
-    /// Whether the frames are dropped that `from` sends on its connections to `to`.
+    /// Returns whether frames that `from` sends on its connections to `to` are dropped.
     fn is_dropped(&self, from: u64, to: u64) -> bool {
-        self.way(from, to).is_some_and(|(from, to)| {
+        self.link(from, to).is_some_and(|(from, to)| {
             self.has_any([Block::Packets { from, to }, Block::Connections { from, to }])
         })
     }
 
-    /// Whether the frames are dropped that `to` sends back on these connections.
+    /// Returns whether frames that `to` sends back on connections opened by `from` are dropped.
     fn is_response_dropped(&self, from: u64, to: u64) -> bool {
-        self.way(from, to).is_some_and(|(from, to)| {
+        self.link(from, to).is_some_and(|(from, to)| {
             self.has_any([Block::Packets { from: to, to: from }, Block::Connections { from, to }])
         })
     }
@@ -506,7 +526,8 @@ impl Traffic {
         blocks.iter().any(|block| self.blocks.contains_key(block))
     }
 
-    /// Since when the connections from one `node.id` to another get no acknowledgements.
+    /// Returns the time since which connections from one `node.id` to another get no
+    /// acknowledgements.
     fn silent_since(&self, (from, to): (i32, i32)) -> Option<Duration> {
         let blocks = [
             Block::Packets { from, to },
@@ -517,16 +538,16 @@ impl Traffic {
         blocks.iter().filter_map(|block| Some(self.blocks.get(block)?.0)).min()
     }
 
-    fn way(&self, from: u64, to: u64) -> Option<(i32, i32)> {
+    fn link(&self, from: u64, to: u64) -> Option<(i32, i32)> {
         Some((*self.node_ids.get(&from)?, *self.node_ids.get(&to)?))
     }
 
-    /// Whether the connections from one node to another are open, as far as the first one knows.
+    /// Returns whether `from` considers its connections to `to` open.
     fn is_up(&self, from: u64, to: u64) -> bool {
-        let Some(way) = self.way(from, to) else { return false };
+        let Some(way) = self.link(from, to) else { return false };
         match self.silent_since(way) {
             Some(since) => self.now - since <= self.silence_max,
-            None => self.places.contains_key(&to),
+            None => self.endpoints.contains_key(&to),
         }
     }
 
@@ -534,62 +555,64 @@ impl Traffic {
         if self.blocks.is_empty() {
             return;
         }
-        let is_broken = |asked: &Asked| asked.is_sent && !self.is_up(asked.from, asked.to);
+        let is_broken =
+            |asked: &InFlightRequest| asked.is_sent && !self.is_up(asked.from, asked.to);
         let broken: BTreeSet<u64> = self
-            .asked
+            .in_flight
             .iter()
             .filter(|(_, asked)| is_broken(asked))
-            .map(|(ticket, _)| *ticket)
+            .map(|(request_id, _)| *request_id)
             .collect();
-        for ticket in broken {
-            let error = no_answer("the connection broke");
-            self.post(Duration::ZERO, Packet::Failure { ticket, error });
+        for request_id in broken {
+            let error = no_response("the connection broke");
+            self.post(Duration::ZERO, Packet::Failure { request_id, error });
         }
     }
 }
 
-/// Whether the other node stops answering when nobody waits any more.
-fn is_for_records(request: &Request) -> bool {
-    matches!(request, Request::Fetch(_) | Request::Held { .. })
+/// Returns whether this is a replication request, whose handler is aborted once the sender stops
+/// waiting.
+fn is_replication_request(request: &Request) -> bool {
+    matches!(request, Request::Fetch(_) | Request::DurableOffsets { .. })
 }
 
-fn no_answer(why: &str) -> AskError {
-    AskError::NoAnswer { why: why.to_owned() }
+fn no_response(why: &str) -> RpcError {
+    RpcError::NoResponse { why: why.to_owned() }
 }
 
-/// Waits for an answer. Whoever drops it has given up.
-struct Answering {
+/// The pending response to a request. Dropping it cancels the request.
+struct PendingResponse {
     network: Arc<Network>,
-    ticket: u64,
-    answered: oneshot::Receiver<Result<Answer, AskError>>,
+    request_id: u64,
+    receiver: oneshot::Receiver<Result<Response, RpcError>>,
 }
 
-impl Answering {
-    async fn wait(mut self) -> Result<Answer, AskError> {
-        let answered = (&mut self.answered).await;
-        answered.unwrap_or_else(|_| Err(no_answer("this node has stopped")))
+impl PendingResponse {
+    async fn wait(mut self) -> Result<Response, RpcError> {
+        let answered = (&mut self.receiver).await;
+        answered.unwrap_or_else(|_| Err(no_response("this node has stopped")))
     }
 }
 
-impl Drop for Answering {
+impl Drop for PendingResponse {
     fn drop(&mut self) {
-        self.network.give_up(self.ticket);
+        self.network.cancel(self.request_id);
     }
 }
 
-/// One node's way to the others.
-pub struct Line {
+/// One node's transport to its peers over the simulated network.
+pub struct SimTransport {
     pub network: Arc<Network>,
-    pub me: Introduction,
+    pub me: NodeInfo,
 }
 
-impl Courier for Line {
-    fn ask(
+impl SimulatedNetwork for SimTransport {
+    fn send(
         &self,
         raft_id: u64,
         request: Request,
-    ) -> Pin<Box<dyn Future<Output = Result<Answer, AskError>> + Send>> {
-        let answering = self.network.ask(self.me.clone(), raft_id, request);
+    ) -> Pin<Box<dyn Future<Output = Result<Response, RpcError>> + Send>> {
+        let answering = self.network.send_request(self.me.clone(), raft_id, request);
         Box::pin(answering.wait())
     }
 
@@ -597,18 +620,18 @@ impl Courier for Line {
         self.network.state().is_up(self.me.raft_id, raft_id)
     }
 
-    fn heard_at(&self, raft_id: u64) -> Option<Instant> {
-        let Traffic { heard, now, .. } = &mut *self.network.state();
-        heard.get_mut(&(self.me.raft_id, raft_id))?.any.at(*now)
+    fn last_received_at(&self, raft_id: u64) -> Option<Instant> {
+        let NetworkState { contacts, now, .. } = &mut *self.network.state();
+        contacts.get_mut(&(self.me.raft_id, raft_id))?.any.at(*now)
     }
 
-    fn is_reached_by(&self, raft_id: u64) -> bool {
+    fn is_inbound_up(&self, raft_id: u64) -> bool {
         let state = self.network.state();
-        state.places.contains_key(&raft_id) && state.is_up(raft_id, self.me.raft_id)
+        state.endpoints.contains_key(&raft_id) && state.is_up(raft_id, self.me.raft_id)
     }
 
     fn exchanged_at(&self, raft_id: u64) -> Option<Instant> {
-        let Traffic { heard, now, .. } = &mut *self.network.state();
-        heard.get_mut(&(self.me.raft_id, raft_id))?.mutual.at(*now)
+        let NetworkState { contacts, now, .. } = &mut *self.network.state();
+        contacts.get_mut(&(self.me.raft_id, raft_id))?.mutual.at(*now)
     }
 }

@@ -1,4 +1,4 @@
-//! One node: a disk, and while it is up, everything that a real node runs over it but sockets.
+//! A simulated node: its disk and, while it is up, all components of a real node except sockets.
 
 use std::{
     ops::RangeInclusive,
@@ -12,15 +12,15 @@ use crossbeam::channel::{Receiver, Sender};
 use prometheus::Registry;
 use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::{
-    BrokerIdentity, BrokerMetrics, BrokerParts, Joining, NodeSettings, SteppedBroker, SystemClock,
-    metadata_events, random_uuid,
+    BrokerIdentity, BrokerMetrics, BrokerParts, ClusterParts, NodeSettings, SteppedBroker,
+    SystemClock, metadata_events, random_uuid,
 };
 use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 use tidelog_metadata::record::{Endpoint, SecurityProtocol};
-use tidelog_peers::{Introduction, KnownPeer, PeerMetrics, Peers, incarnation};
+use tidelog_peers::{KnownPeer, NodeInfo, PeerMetrics, Peers, incarnation};
 use tidelog_raft::{
-    Begins, ChannelTransport, Envelope, Event, GroupStatus, RaftConfig, RaftMetrics, RaftStatus,
-    Role, Step, SteppedNode,
+    Bootstrap, ChannelTransport, Envelope, GroupStatus, RaftConfig, RaftEvent, RaftMetrics,
+    RaftStatus, Role, StepOutcome, SteppedNode,
 };
 use tidelog_types::{BrokerId, Uuid};
 use tidelog_wal::{
@@ -34,32 +34,33 @@ use tokio::{
 use crate::{
     coverage::{Situation, reach},
     faults::MILD_SYNC_MAX,
-    lapses::{self, Lapse},
-    machine,
-    network::{Line, Network, Place},
+    libc_overrides,
+    network::{Network, NodeEndpoint, SimTransport},
+    planted_bugs::{self, Lapse},
     scenario::{Scenario, Timings},
 };
 
 /// The cluster that all nodes belong to.
 const CLUSTER: Uuid = Uuid([7; 16]);
-/// Bytes that may wait to be written.
+/// The limit on bytes queued for the WAL writer.
 pub const QUEUE_BYTES_MAX: u64 = 1 << 20;
-/// Bytes of the files in which records are before they are in segments.
+/// The size limit of the WAL files, which hold records until they are spilled to segments.
 pub const WAL_BYTES_MAX: u64 = 1 << 20;
 /// Memory for entries of the metadata log.
 pub const RAFT_MEMORY_BYTES: u64 = 16 << 10;
-/// Segment files that a node may have open: fewer than it has.
+/// The limits on a node's open segment files, set below the number of segments that it has.
 const SEGMENT_FILES_MAX: SegmentFilesMax =
     SegmentFilesMax { reading: 44, writing: 64, sending: usize::MAX };
 /// Raft messages that may wait for the network.
 const OUTBOX_MAX: usize = 4096;
-/// Rounds that a runtime gets in a turn: tasks wake each other.
+/// How often a node's runtime yields in one step. Several rounds are needed because tasks wake each
+/// other.
 const ROUNDS: usize = 6;
 /// How long a sync takes on a healthy disk.
 pub const QUICK_SYNCS: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(2);
 /// Longest time between two turns of the log's background threads.
 const BACKGROUND_INTERVAL_MAX: Duration = Duration::from_millis(40);
-/// Time between two looks at who is silent.
+/// The interval at which the controller checks for silent brokers.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// `log.cleaner.replica.wait.max.ms`: some outages are shorter, and some longer.
 const REPLICA_WAIT_MS: i64 = 500;
@@ -81,7 +82,7 @@ const SETTINGS: [(&str, &str); 10] = [
     ("raft.segment.bytes", "65536"),
     ("raft.snapshot.entries", "40"),
     ("raft.log.tail.entries", "20"),
-    // Whoever lags is sent entries that are read back from the disk.
+    // Forces the Raft leader to read entries back from disk for a lagging node.
     ("raft.entries.memory.max", "8"),
 ];
 
@@ -98,59 +99,59 @@ const SHORT_TIMINGS: [(&str, &str); 6] = [
 /// A node, up or down.
 pub struct Node {
     pub id: BrokerId,
-    /// Another one wherever its disk is another one.
+    /// The node's Raft id. It changes when the disk is replaced.
     pub raft_id: u64,
     pub disk: MemFileSystem,
     copy: Option<MemFileSystem>,
     pub running: Option<Running>,
     pub clock: Clock,
-    /// Until then its process stands still.
+    /// The time until which the node's process is paused.
     pub paused_until: Duration,
-    /// When it starts again, if it is down.
+    /// The time at which the node restarts, if it is down.
     pub starts_at: Duration,
-    /// Until then no sync of its disk completes.
+    /// The time until which no sync completes on the node's disk.
     pub hangs_until: Duration,
     /// How long a sync takes.
     pub sync_takes: RangeInclusive<Duration>,
     is_disk_full: bool,
     pub scenario: Scenario,
-    begins: Begins,
+    begins: Bootstrap,
     directory_id: Uuid,
     starts: u32,
 }
 
-/// How a node's time goes.
+/// A node's clock, which may drift and show a wrong date.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Clock {
-    /// Milliseconds by which its date is off.
+    /// The error of the wall clock, in milliseconds.
     pub date_off_ms: i64,
-    /// Millionths by which it is too fast.
+    /// The rate at which the clock runs fast, in parts per million.
     drift_ppm: i64,
-    /// When it began to be so, and what it showed then.
+    /// The true time at which the current drift began.
     since: Duration,
-    shown_then: Duration,
+    reading_then: Duration,
 }
 
 impl Clock {
-    /// From now on it is too fast by so many millionths.
+    /// Makes the clock run fast by `drift_ppm` parts per million from `now` on.
     pub fn set_drift(&mut self, now: Duration, drift_ppm: i64) {
-        (self.shown_then, self.since) = (self.shown(now), now);
+        (self.reading_then, self.since) = (self.reading(now), now);
         self.drift_ppm = drift_ppm;
     }
 
-    /// Shows this node's time to all code.
-    pub fn show(self, now: Duration) {
-        machine::set_clock(self.shown(now), self.date_off_ms);
+    /// Makes this node's clock the one that all code reads.
+    pub fn install(self, now: Duration) {
+        libc_overrides::set_clock(self.reading(now), self.date_off_ms);
     }
 
-    fn shown(self, now: Duration) -> Duration {
+    fn reading(self, now: Duration) -> Duration {
         let passed = (now - self.since).as_nanos() as i64;
         let off = passed / 1_000_000 * self.drift_ppm;
-        self.shown_then + Duration::from_nanos((passed + off) as u64)
+        self.reading_then + Duration::from_nanos((passed + off) as u64)
     }
 }
 
-/// A process. What ends with it is dropped first.
+/// A node's running process. The runtime comes first, so that its tasks are dropped first.
 pub struct Running {
     runtime: Runtime,
     pub broker: SteppedBroker,
@@ -158,8 +159,8 @@ pub struct Running {
     cleaner: SteppedCleaner,
     pub wal_metrics: WalMetrics,
     raft: SteppedNode,
-    /// What Raft tells, on its way to the broker.
-    events: (Receiver<Event>, Sender<Event>),
+    /// The channels through which the simulator relays Raft events to the broker.
+    events: (Receiver<RaftEvent>, Sender<RaftEvent>),
     outbox: Receiver<Envelope>,
     pub incarnation_id: Uuid,
     /// When the sync in flight completes, for the metadata log and for the WAL.
@@ -176,19 +177,19 @@ pub struct Running {
 #[derive(Default)]
 struct Timer(Duration);
 
-/// A node's disk during one turn.
+/// The timing of a node's disk during one step.
 #[derive(Clone, Copy)]
 struct DiskTiming {
     now: Duration,
-    /// How long a sync takes that begins now.
+    /// The duration of a sync that starts in this step.
     sync_takes: Duration,
     hangs: bool,
 }
 
 impl Node {
-    /// The node at this place in the scenario. The first one founds the cluster.
-    pub fn new(at: usize, scenario: &Scenario) -> Node {
-        let number = at as i32 + 1;
+    /// Creates the node with this index in the scenario. The first node founds the cluster.
+    pub fn new(index: usize, scenario: &Scenario) -> Node {
+        let number = index as i32 + 1;
         let id = BrokerId(number);
         Node {
             id,
@@ -203,53 +204,56 @@ impl Node {
             sync_takes: QUICK_SYNCS,
             is_disk_full: false,
             scenario: scenario.clone(),
-            begins: if at == 0 { Begins::Founder } else { Begins::Joiner },
+            begins: if index == 0 { Bootstrap::Founder } else { Bootstrap::Joiner },
             directory_id: Uuid([number as u8; 16]),
             starts: 0,
         }
     }
 
-    /// The power fails. `seed` decides what of the unsynced is on the disk.
+    /// Simulates a power failure. `seed` decides which unsynced writes survive.
     pub fn lose_power(&mut self, seed: u64) {
         self.disk.crash(seed);
-        if let Some(copy) = self.copy.take().filter(|_| lapses::is(Lapse::PutBackUnnoticed)) {
+        if let Some(copy) =
+            self.copy.take().filter(|_| planted_bugs::is_enabled(Lapse::PutBackUnnoticed))
+        {
             self.disk = copy;
             self.disk.crash(seed);
         }
     }
 
-    /// Somebody copies its disk while it runs.
+    /// Takes a copy of the node's disk while the node runs, as a backup would.
     pub fn copy_disk(&mut self) {
         self.copy = Some(self.disk.fork());
     }
 
-    /// Whether its process stands still.
+    /// Returns whether the node's process is paused.
     pub fn is_paused(&self, now: Duration) -> bool {
         now < self.paused_until
     }
 
-    /// Whether its process runs and its disk works, as the availability rule requires.
+    /// Returns whether the node's process runs and its disk works, as the availability rule
+    /// requires.
     pub fn works(&self, now: Duration) -> bool {
         let is_disk_bad =
             self.is_disk_full || now < self.hangs_until || *self.sync_takes.end() > MILD_SYNC_MAX;
         self.running.is_some() && !self.is_paused(now) && !is_disk_bad
     }
 
-    /// Its process, if that is the Raft leader.
+    /// Returns the node's process if it is the Raft leader.
     pub fn as_controller(&self) -> Option<&Running> {
         self.running.as_ref().filter(|running| running.raft_status().role == Role::Leader)
     }
 
-    /// Nothing more fits on its disk.
+    /// Removes all free space from the node's disk.
     pub fn fill_disk(&mut self) {
         self.is_disk_full = true;
         let free = self.disk.free_bytes(Path::new("/")).unwrap_or(0);
         self.disk.set_capacity(u64::MAX - free);
     }
 
-    /// A bit of the log or of a segment is another one. Says in which file, if there is one in a
-    /// directory that may be damaged.
-    pub fn flip(&self, place: u64, may_damage: impl Fn(&Path) -> bool) -> Option<PathBuf> {
+    /// Flips one bit in a WAL or segment file whose directory `may_damage` allows. Returns the
+    /// file, if there is one.
+    pub fn flip(&self, choice: u64, may_damage: impl Fn(&Path) -> bool) -> Option<PathBuf> {
         let files = self.disk.files();
         let is_records = |path: &&PathBuf| {
             let path = path.to_string_lossy();
@@ -257,65 +261,66 @@ impl Node {
         };
         let is_allowed = |path: &&PathBuf| path.parent().is_some_and(&may_damage);
         let files: Vec<_> = files.iter().filter(is_records).filter(is_allowed).collect();
-        let path = *files.get(place as usize % files.len().max(1))?;
+        let path = *files.get(choice as usize % files.len().max(1))?;
         let bytes = self.disk.contents(path).ok()?;
-        // What is behind the last record is nobody's.
+        // The zeroes after the last record are unused, so don't flip a bit there.
         let used = bytes.iter().rposition(|byte| *byte != 0)? as u64 + 1;
-        let position = (place >> 8) % used;
-        self.disk.flip(path, position, (place >> 4) as u8 % 8).ok()?;
+        let position = (choice >> 8) % used;
+        self.disk.flip(path, position, (choice >> 4) as u8 % 8).ok()?;
         Some(path.clone())
     }
 
-    /// Its disk does as it should from now on.
-    pub fn mend_disk(&mut self) {
+    /// Clears the disk's capacity limit and its scheduled crash and sync failure.
+    pub fn repair_disk(&mut self) {
         self.is_disk_full = false;
         self.disk.set_capacity(u64::MAX);
         self.disk.crash_at(u64::MAX);
         self.disk.fail_sync_at(u64::MAX, 0);
     }
 
-    /// Its disk is replaced by an empty one. It is down.
+    /// Replaces the node's disk with an empty one. The node must be down.
     pub fn wipe(&mut self) {
         assert!(self.running.is_none(), "a disk is replaced while the node is down");
         self.disk = MemFileSystem::new();
-        if !lapses::is(Lapse::SameVoterAfterWipe) {
+        if !planted_bugs::is_enabled(Lapse::SameVoterAfterWipe) {
             self.raft_id += 100;
         }
         self.directory_id.0[1] += 1;
-        self.begins = Begins::Joiner;
+        self.begins = Bootstrap::Joiner;
         self.starts = 0;
     }
 
-    /// How the others find it.
-    pub fn known(&self) -> KnownPeer {
+    /// Returns the ids and address by which peers reach this node.
+    pub fn as_known_peer(&self) -> KnownPeer {
         KnownPeer { raft_id: self.raft_id, node_id: self.id, address: address(self.id) }
     }
 
-    /// Starts as the server does.
+    /// Starts the node's process in the same way as the real server.
     ///
     /// # Errors
-    /// Where the disk is in the way.
+    /// If the WAL or the metadata log can't be opened on the node's disk.
     pub fn start(
         &mut self,
         network: &Arc<Network>,
         others: Vec<KnownPeer>,
         now: Duration,
     ) -> anyhow::Result<()> {
-        self.clock.show(now);
+        self.clock.install(now);
         self.starts += 1;
         let incarnation_id = incarnation(self.starts, random_uuid());
         let settings = settings(self.id, &self.scenario);
         let sync_timeout = Duration::from_millis(settings.raft.sync_timeout_ms);
         let registry = Registry::new();
-        let fs: Arc<dyn FileSystem> = lapses::over(&self.disk);
+        let fs: Arc<dyn FileSystem> = planted_bugs::file_system(&self.disk);
         let wal_metrics = WalMetrics::register(&registry)?;
         let config = wal_config(self.scenario.tail_bytes_max);
         let (wal, recovered) = SteppedWal::open(config, Arc::clone(&fs), wal_metrics.clone())
             .context("the log doesn't open")?;
-        let ((events, told), (heard, raft_events)) = (metadata_events(), metadata_events());
+        let ((events, from_raft), (to_broker, raft_events)) =
+            (metadata_events(), metadata_events());
         let config = RaftConfig {
             settings: settings.raft.clone(),
-            begins: self.begins.clone(),
+            bootstrap: self.begins.clone(),
             ..RaftConfig::sole_voter(self.raft_id, PathBuf::from("/data/raft/group-0"))
         };
         let (transport, outbox) = ChannelTransport::new(config.group, OUTBOX_MAX);
@@ -324,41 +329,41 @@ impl Node {
             .context("the metadata log doesn't open")?;
         let me = self.introduction(incarnation_id);
         let runtime = Builder::new_current_thread().enable_time().build()?;
-        let line = Arc::new(Line { network: Arc::clone(network), me: me.clone() });
+        let courier = Arc::new(SimTransport { network: Arc::clone(network), me: me.clone() });
         let metrics = PeerMetrics::register(&registry)?;
-        let peers = Peers::carried(me.clone(), line, metrics, runtime.handle().clone());
-        peers.know(others);
+        let peers = Peers::simulated(me.clone(), courier, metrics, runtime.handle().clone());
+        peers.set_members(others);
         let broker = SteppedBroker::open(BrokerParts {
             identity: BrokerIdentity {
                 cluster_id: CLUSTER,
                 node_id: self.id,
                 directory_id: self.directory_id,
-                incarnation_id: lapses::incarnation(self.id, incarnation_id),
+                incarnation_id: planted_bugs::incarnation(self.id, incarnation_id),
                 endpoints: endpoints(self.id),
             },
             settings,
             wal: wal.wal().clone(),
-            recovered: lapses::recovered(self.id, recovered.partitions),
+            recovered: planted_bugs::recovered(self.id, recovered.partitions),
             raft: raft.handle().clone(),
             raft_events,
-            joining: Some(Joining { peers: peers.clone(), runtime: runtime.handle().clone() }),
+            cluster: Some(ClusterParts { peers: peers.clone(), runtime: runtime.handle().clone() }),
             clock: Arc::new(SystemClock::default()),
             metrics: BrokerMetrics::register(&registry)?,
-            on_settings: Box::new(|_, _| {}),
+            on_reconfigure: Box::new(|_, _| {}),
         });
         let (runtime_handle, handle) = (runtime.handle().clone(), raft.handle().clone());
-        network.join(Place { me, peers, runtime: runtime_handle, raft: handle });
+        network.join(NodeEndpoint { me, peers, runtime: runtime_handle, raft: handle });
         self.running = Some(Running {
             runtime,
             broker,
             cleaner: wal.cleaner(
-                lapses::rewriter(),
+                planted_bugs::rewriter(),
                 CleanerConfig { replica_wait_ms: REPLICA_WAIT_MS, ..CleanerConfig::default() },
             ),
             wal,
             wal_metrics,
             raft,
-            events: (told, heard),
+            events: (from_raft, to_broker),
             outbox,
             incarnation_id,
             raft_sync_ends_at: None,
@@ -372,11 +377,11 @@ impl Node {
         Ok(())
     }
 
-    /// Every thread of its process does what there is to do.
+    /// Runs the pending work of every thread of the node's process.
     ///
     /// # Errors
-    /// Where the process would have ended.
-    pub fn turn(
+    /// If a real process would have exited.
+    pub fn step(
         &mut self,
         network: &Network,
         now: Duration,
@@ -391,7 +396,7 @@ impl Node {
             .run_background(disk, random)
             .and_then(|()| running.run_metadata(self.id, disk))
             .and_then(|()| running.run_writer(disk));
-        lapses::note_received(self.raft_id, running);
+        planted_bugs::note_received(self.raft_id, running);
         running.outbox.try_iter().for_each(|envelope| network.send(envelope));
         if running.ping.is_due(now, PING_INTERVAL) {
             network.ping(self.raft_id);
@@ -399,18 +404,18 @@ impl Node {
         ended
     }
 
-    /// Its process ends, as if killed. The disk keeps what was written until it is told otherwise.
+    /// Kills the node's process. The disk keeps unsynced writes unless a power loss follows.
     pub fn stop(&mut self, network: &Network) {
         if let Some(running) = self.running.take() {
-            lapses::note_stop(self.id, &running);
+            planted_bugs::note_stop(self.id, &running);
             network.leave(self.raft_id);
             drop(running);
             self.disk.kill();
         }
     }
 
-    fn introduction(&self, incarnation_id: Uuid) -> Introduction {
-        Introduction {
+    fn introduction(&self, incarnation_id: Uuid) -> NodeInfo {
+        NodeInfo {
             cluster_id: Some(CLUSTER),
             node_id: self.id,
             raft_id: self.raft_id,
@@ -435,7 +440,7 @@ impl Running {
             self.broker.run_retention();
             self.broker.run_compaction();
         }
-        if self.wal.wal().writing_for().is_some_and(|taken| taken > self.sync_timeout) {
+        if self.wal.wal().write_in_flight_for().is_some_and(|taken| taken > self.sync_timeout) {
             reach(Situation::SyncOverdue);
         }
         if !disk.hangs {
@@ -452,15 +457,17 @@ impl Running {
         }
         if disk.has_reached(self.raft_sync_ends_at) {
             self.raft_sync_ends_at = None;
-            while self.raft.step_log()? == Step::Worked {}
+            while self.raft.step_log()? == StepOutcome::Worked {}
         }
         while self.raft.step_cold()? {}
         while self.raft.step_raft(Instant::now()) {}
-        let told = self.events.0.try_iter().filter(|event| !lapses::skips(id, event));
-        told.for_each(|event| self.events.1.send(event).expect("the broker is there"));
-        while self.broker.follow()? {}
-        if self.watch.is_due(disk.now, WATCH_INTERVAL) && !lapses::is(Lapse::SilenceIgnored) {
-            self.broker.watch_members();
+        let events = self.events.0.try_iter().filter(|event| !planted_bugs::skips(id, event));
+        events.for_each(|event| self.events.1.send(event).expect("the broker is there"));
+        while self.broker.step_metadata()? {}
+        if self.watch.is_due(disk.now, WATCH_INTERVAL)
+            && !planted_bugs::is_enabled(Lapse::SilenceIgnored)
+        {
+            self.broker.tick_controller();
         }
         while self.broker.publish()? {}
         self.run_tasks();
@@ -493,7 +500,7 @@ impl Running {
         });
     }
 
-    /// Who belongs to the metadata group, as its leader knows.
+    /// Returns the membership of the metadata Raft group, as this node sees it.
     pub fn group(&self) -> GroupStatus {
         self.raft.handle().group()
     }
@@ -502,14 +509,14 @@ impl Running {
         self.raft.handle().status()
     }
 
-    /// How many tasks it has.
+    /// Returns the number of live tokio tasks in the process.
     pub fn tasks(&self) -> usize {
         self.runtime.metrics().num_alive_tasks()
     }
 }
 
 impl Timer {
-    /// Whether the task runs now. If so, it runs again after `interval`.
+    /// Returns whether the periodic task is due, and if so schedules its next run after `interval`.
     fn is_due(&mut self, now: Duration, interval: Duration) -> bool {
         let is_due = now >= self.0;
         if is_due {
@@ -542,7 +549,7 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     };
     let rack = scenario.rack(id.0 as usize - 1).map(|rack| ("broker.rack", format!("rack{rack}")));
     let fixed = SETTINGS.iter().chain(timings).map(|(key, value)| (*key, (*value).to_owned()));
-    let lapse = lapses::settings().iter().map(|(key, value)| (*key, (*value).to_owned()));
+    let lapse = planted_bugs::settings().iter().map(|(key, value)| (*key, (*value).to_owned()));
     for (key, value) in fixed.chain(own).chain(rack).chain(lapse) {
         settings.set(key, &value).expect("a lawful setting");
     }
@@ -567,7 +574,7 @@ fn client_address(id: BrokerId) -> String {
     format!("node{id}:9092")
 }
 
-/// Small files, so that a short history fills many.
+/// Returns a WAL configuration with small files, so that a short run fills many of them.
 fn wal_config(tail_bytes_max: u64) -> WalConfig {
     WalConfig {
         tail_bytes_max,
@@ -579,7 +586,7 @@ fn wal_config(tail_bytes_max: u64) -> WalConfig {
         reused_bytes_min: 4 << 10,
         early_bytes_min: 1 << 10,
         early_sync_factor: 2,
-        early_rest_bytes: 8 << 10,
+        early_cooldown_bytes: 8 << 10,
         open_files_max: SEGMENT_FILES_MAX,
         ..WalConfig::new("/data")
     }

@@ -1,6 +1,6 @@
-//! Idempotent producers that do as librdkafka does: several batches are under way at a time, those
-//! behind a refused one are judged all the same, and what was sent on a connection that was given
-//! up may arrive yet.
+//! Simulated idempotent producers that behave like librdkafka. Several batches are in flight at
+//! once, batches sent after a rejected one are still processed, and requests on an abandoned
+//! connection may still arrive.
 
 use std::{collections::VecDeque, iter, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::partition::{
     AppendError,
     purgatory::{ProduceWait, ProduceWaiter},
-    rejected_batches::{RefusedBatches, Sent},
+    rejected_batches::{BatchSequence, RejectedBatches},
 };
 use tidelog_types::{
     Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
@@ -16,59 +16,61 @@ use tidelog_types::{
 use tracing::{debug, info};
 
 use crate::{
-    checks::Ghost,
-    clients::{led, process},
-    lapses::{self, Lapse},
-    machine,
+    clients::{leader_partition, node_of_process},
+    invariants::ClusterModel,
+    libc_overrides,
     node::Node,
-    records::Signed,
+    planted_bugs::{self, Lapse},
+    records::BatchId,
     scenario::Mode,
     violation::{Check, ensure},
 };
 
-/// Batches that a producer has under way.
+/// The maximum number of batches that a producer has in flight.
 const IN_FLIGHT_MAX: usize = 5;
-/// How long a producer waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a probe waits for a response before it connects anew.
+/// How long a producer waits for a response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a probe waits for a response before it reconnects.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Longest time until something refused is sent again.
-const PAUSE_MAX_MS: u64 = 20;
-/// Longest time that a request is on its way, in microseconds.
+/// The maximum backoff before a rejected batch is retried.
+const RETRY_BACKOFF_MAX_MS: u64 = 20;
+/// The maximum network latency of a request, in microseconds.
 const LATENCY_MAX_US: u64 = 2500;
-/// Requests in a hundred that come behind one to another partition, whose answer is waited for.
-const HELD_UP: u32 = 1;
-/// Longest time that this takes.
-const HELD_UP_MAX_MS: u64 = 1000;
+/// The percentage of requests whose response is delayed behind an earlier request for another
+/// partition.
+const DELAYED_PERCENT: u32 = 1;
+/// The maximum delay of a response that waits behind another partition's request.
+const RESPONSE_DELAY_MAX_MS: u64 = 1000;
 
 /// An idempotent producer of one partition.
 pub struct Producer {
     id: ProducerId,
     partition: TopicIdPartition,
-    /// Steps in a hundred in which it creates a batch.
+    /// The percentage of steps in which the producer creates a batch.
     batch_rate: u32,
-    /// Requests in a hundred whose response is delayed.
-    held_up_rate: u32,
+    /// The percentage of requests whose response is delayed.
+    delayed_percent: u32,
     request_timeout: Duration,
     epoch: ProducerEpoch,
     /// The record that has sequence 0 in this epoch.
     epoch_start: i32,
-    /// What isn't acknowledged, in order.
+    /// The unacknowledged batches, in order.
     batches: VecDeque<Batch>,
     next_record: i32,
     batches_created: usize,
     connection: Option<Connection>,
-    /// To brokers that led before, and may lead again.
-    kept: Vec<Connection>,
-    /// Connections that it gave up, while something may still arrive on them.
-    given_up: Vec<Connection>,
-    /// The newest epoch that it has heard of. As Kafka's clients do, it ignores older news.
+    /// Idle connections to former leaders, which may become leader again.
+    idle_connections: Vec<Connection>,
+    /// Abandoned connections whose requests may still reach the broker.
+    abandoned: Vec<Connection>,
+    /// The newest leader epoch that the producer has seen. Like Kafka's clients, it ignores
+    /// metadata with an older epoch.
     leader_epoch: LeaderEpoch,
-    /// When it last had an answer, or nothing to wait for.
-    heard_at: Duration,
-    after_refusal: Option<AfterRefusal>,
-    /// Until then it sends nothing.
-    rests_until: Duration,
+    /// The last time at which the producer received a response or had no request in flight.
+    last_response_at: Duration,
+    retry_plan: Option<RetryPlan>,
+    /// The end of the retry backoff, before which the producer sends nothing.
+    backoff_until: Duration,
 }
 
 struct Batch {
@@ -80,46 +82,47 @@ struct Batch {
     is_sent: bool,
 }
 
-/// What a producer does once everything under way is answered.
+/// The actions that a producer takes after a rejection, once all in-flight requests have responses.
 #[derive(Debug, Clone, Copy, Default)]
-struct AfterRefusal {
-    /// It asks who leads.
-    looks_for_leader: bool,
-    /// It begins a new epoch: its broker has missed a batch in between.
-    begins_epoch: bool,
+struct RetryPlan {
+    /// Whether to look up the partition's leader again.
+    refreshes_leader: bool,
+    /// Whether to bump the producer epoch, because the broker saw a gap in the sequence.
+    bumps_epoch: bool,
 }
 
 /// A connection to one process.
 struct Connection {
     process: Uuid,
-    /// Unanswered, in order.
+    /// The requests without a response, in order.
     requests: VecDeque<Request>,
-    /// When the last one arrives.
+    /// The arrival time of the last request.
     last_at: Duration,
-    /// What the broker remembers of it.
-    refused: RefusedBatches,
+    /// The broker's record of the batches that it rejected on this connection.
+    rejected: RejectedBatches,
 }
 
 struct Request {
-    signed: Signed,
-    /// The same as the broker sees it.
-    sent: Sent,
+    batch_id: BatchId,
+    /// The batch's identity as the broker tracks it for rejections.
+    sent: BatchSequence,
     entry: Entry,
     arrives_at: Duration,
-    /// Answers leave in order: until then one to somebody else is missing.
-    answered_from: Duration,
-    fate: Fate,
+    /// The earliest time of the response. Responses leave in order, and until then one for another
+    /// partition is outstanding.
+    respond_after: Duration,
+    status: RequestStatus,
 }
 
-enum Fate {
-    UnderWay,
+enum RequestStatus {
+    InFlight,
     Appended(Arc<ProduceWait>, Offset),
-    Refused(ErrorCode),
+    Rejected(ErrorCode),
 }
 
-/// What a broker says of a batch: where it is, or why it isn't there.
-struct Answer {
-    signed: Signed,
+/// The broker's response for one batch: its base offset, or an error code.
+struct BatchResponse {
+    batch_id: BatchId,
     outcome: Result<Offset, ErrorCode>,
 }
 
@@ -130,20 +133,20 @@ impl Producer {
             id,
             partition,
             batch_rate: if mode == Mode::Safety { 12 } else { 1 },
-            held_up_rate: HELD_UP,
-            request_timeout: PATIENCE,
+            delayed_percent: DELAYED_PERCENT,
+            request_timeout: REQUEST_TIMEOUT,
             epoch: ProducerEpoch(0),
             epoch_start: 0,
             batches: VecDeque::new(),
             next_record: 0,
             batches_created: 0,
             connection: None,
-            kept: Vec::new(),
-            given_up: Vec::new(),
+            idle_connections: Vec::new(),
+            abandoned: Vec::new(),
             leader_epoch: LeaderEpoch::NONE,
-            heard_at: Duration::ZERO,
-            after_refusal: None,
-            rests_until: Duration::ZERO,
+            last_response_at: Duration::ZERO,
+            retry_plan: None,
+            backoff_until: Duration::ZERO,
         }
     }
 
@@ -152,55 +155,61 @@ impl Producer {
         Producer {
             batches: [Batch { number: 0, record: 0, count: 1, created_at, is_sent: false }].into(),
             next_record: 1,
-            held_up_rate: 0,
+            delayed_percent: 0,
             request_timeout: PROBE_TIMEOUT,
             ..Producer::new(id, partition, Mode::Liveness)
         }
     }
 
-    /// Whether everything is acknowledged.
+    /// Checks that all of the producer's batches are acknowledged.
     ///
     /// # Errors
-    /// Says what isn't.
+    /// Names the first unacknowledged record.
     pub fn is_done(&self) -> Result<(), String> {
         let Some(first) = self.batches.front() else { return Ok(()) };
         let (id, partition, record) = (self.id.0, self.partition, first.record);
         Err(format!("producer {id} waits for its record {record} in partition {partition}"))
     }
 
-    /// Takes answers, and sends. `has_more` where it may have something new to say.
-    pub fn turn(&mut self, nodes: &[Node], ghost: &mut Ghost, random: &mut StdRng, has_more: bool) {
-        let (partition, now) = (self.partition, ghost.time.now);
+    /// Handles responses and sends batches. New batches are created only if `has_more` is set.
+    pub fn step(
+        &mut self,
+        nodes: &[Node],
+        model: &mut ClusterModel,
+        random: &mut StdRng,
+        has_more: bool,
+    ) {
+        let (partition, now) = (self.partition, model.time.now);
         // As with Kafka, a retry is only deduplicated while retention keeps the original.
         self.batches
-            .retain(|batch| !ghost.partitions[&partition].has_expired(self.id, batch.record));
-        self.given_up.retain_mut(|old| {
+            .retain(|batch| !model.partitions[&partition].has_expired(self.id, batch.record));
+        self.abandoned.retain_mut(|old| {
             let is_served = old.serve(nodes, partition, now).is_some();
-            is_served && old.requests.iter().any(Request::is_under_way)
+            is_served && old.requests.iter().any(Request::is_in_flight)
         });
         let Some(connection) = &mut self.connection else {
-            return self.look_for_leader(nodes, random, now);
+            return self.find_leader(nodes, random, now);
         };
-        let Some(answers) = connection.serve(nodes, partition, now) else {
-            return self.hang_up();
+        let Some(responses) = connection.serve(nodes, partition, now) else {
+            return self.disconnect();
         };
-        for answer in answers {
-            self.heard_at = now;
-            self.take(answer, ghost);
+        for response in responses {
+            self.last_response_at = now;
+            self.on_response(response, model);
         }
         let is_idle = self.connection.as_ref().is_none_or(|to| to.requests.is_empty());
         if is_idle {
-            self.heard_at = now;
-        } else if now - self.heard_at > self.request_timeout {
-            return self.hang_up();
+            self.last_response_at = now;
+        } else if now - self.last_response_at > self.request_timeout {
+            return self.disconnect();
         }
-        if let Some(after) = self.after_refusal {
+        if let Some(after) = self.retry_plan {
             if is_idle {
-                self.go_on_after(after, random, now);
+                self.prepare_retry(after, random, now);
             }
             return;
         }
-        if now < self.rests_until {
+        if now < self.backoff_until {
             return;
         }
         // A broker remembers only a producer's last five batches, acknowledged ones included.
@@ -219,31 +228,32 @@ impl Producer {
             self.batches_created += 1;
             self.next_record += count;
         }
-        self.send(ghost, random, now);
+        self.send(model, random, now);
     }
 
-    /// The connection breaks: nobody knows what was appended, or will be.
-    pub fn hang_up(&mut self) {
-        self.given_up.extend(self.connection.take());
+    /// Drops the connection. The producer doesn't know which in-flight batches were or will be
+    /// appended.
+    pub fn disconnect(&mut self) {
+        self.abandoned.extend(self.connection.take());
         self.batches.iter_mut().for_each(|batch| batch.is_sent = false);
     }
 
-    /// Asks any node who leads.
-    fn look_for_leader(&mut self, nodes: &[Node], random: &mut StdRng, now: Duration) {
-        if let Some(after) = self.after_refusal {
-            self.go_on_after(after, random, now);
+    /// Looks up the partition's leader in a random node's metadata, and connects to it.
+    fn find_leader(&mut self, nodes: &[Node], random: &mut StdRng, now: Duration) {
+        if let Some(after) = self.retry_plan {
+            self.prepare_retry(after, random, now);
         }
-        self.heard_at = now;
-        let asked = &nodes[random.random_range(0..nodes.len())];
-        let Some(running) = asked.running.as_ref().filter(|_| !asked.is_paused(now)) else {
+        self.last_response_at = now;
+        let queried = &nodes[random.random_range(0..nodes.len())];
+        let Some(running) = queried.running.as_ref().filter(|_| !queried.is_paused(now)) else {
             return;
         };
         let image = running.broker.published();
         let Some(topic) = image.topics().get_by_id(self.partition.topic_id) else { return };
         let Some(known) = topic.partition(self.partition.partition) else { return };
-        asked.clock.show(now);
+        queried.clock.install(now);
         let is_withheld =
-            known.leader == Some(asked.id) && running.broker.may_mislead(topic.name());
+            known.leader == Some(queried.id) && running.broker.may_have_stale_leaders(topic.name());
         if is_withheld || known.leader_epoch < self.leader_epoch {
             return;
         }
@@ -252,75 +262,83 @@ impl Producer {
         let leader = leader.filter(|node| !node.is_paused(now)); // ApiVersions gets no response
         let process = leader.and_then(|node| Some(node.running.as_ref()?.incarnation_id));
         let Some(process) = process else { return };
-        let kept = self.kept.iter().position(|kept| kept.process == process);
+        let kept = self.idle_connections.iter().position(|kept| kept.process == process);
         self.connection = Some(match kept {
-            Some(kept) => self.kept.swap_remove(kept),
+            Some(kept) => self.idle_connections.swap_remove(kept),
             None => Connection::new(process),
         });
     }
 
-    fn take(&mut self, Answer { signed, outcome }: Answer, ghost: &mut Ghost) {
-        let record = signed.record;
+    fn on_response(
+        &mut self,
+        BatchResponse { batch_id, outcome }: BatchResponse,
+        model: &mut ClusterModel,
+    ) {
+        let record = batch_id.record;
         let code = match outcome {
             Ok(base_offset) => {
-                ghost.truth(self.partition).acknowledge(base_offset, signed);
+                model.committed_log(self.partition).acknowledge(base_offset, batch_id);
                 return self.batches.retain(|batch| batch.record != record);
             }
-            Err(code) => code, // nobody knows whether it will be there
+            Err(code) => code, // the batch may still end up in the log
         };
         debug!(producer = self.id.0, record, ?code, "a batch is refused");
         let is_first = self.batches.front().is_some_and(|first| first.record == record);
-        let after = self.after_refusal.get_or_insert_default();
+        let after = self.retry_plan.get_or_insert_default();
         match code {
             ErrorCode::NotEnoughReplicas => {}
-            code if code.is_retriable() => after.looks_for_leader = true,
+            code if code.is_retriable() => after.refreshes_leader = true,
             code => {
-                let truth = &ghost.partitions[&self.partition];
+                let committed_log = &model.partitions[&self.partition];
                 ensure!(
                     Check::Idempotence,
-                    ghost.damage.is_any_lossy() || truth.has_expired(self.id, record),
-                    "{truth}: {signed:?} is refused, and nothing before it is missing: {code:?}"
+                    model.damage.is_any_lossy() || committed_log.has_expired(self.id, record),
+                    "{committed_log}: {batch_id:?} is refused, and nothing before it is \
+                     missing: {code:?}"
                 );
-                after.begins_epoch |= code == ErrorCode::OutOfOrderSequenceNumber && !is_first;
+                after.bumps_epoch |= code == ErrorCode::OutOfOrderSequenceNumber && !is_first;
             }
         }
     }
 
-    /// Sends everything again that was not acknowledged, in order.
-    fn go_on_after(&mut self, after: AfterRefusal, random: &mut StdRng, now: Duration) {
-        self.after_refusal = None;
-        self.rests_until = now + Duration::from_millis(random.random_range(0..=PAUSE_MAX_MS));
+    /// Schedules all unacknowledged batches to be resent in order after a backoff.
+    fn prepare_retry(&mut self, after: RetryPlan, random: &mut StdRng, now: Duration) {
+        self.retry_plan = None;
+        self.backoff_until =
+            now + Duration::from_millis(random.random_range(0..=RETRY_BACKOFF_MAX_MS));
         self.batches.iter_mut().for_each(|batch| batch.is_sent = false);
-        if after.begins_epoch {
+        if after.bumps_epoch {
             self.epoch.0 += 1;
             self.epoch_start = self.batches.front().map_or(self.next_record, |first| first.record);
             let (producer, epoch, record) = (self.id.0, self.epoch.0, self.epoch_start);
             info!(producer, epoch, record, "a producer begins a new epoch");
         }
-        if after.looks_for_leader {
-            self.kept.extend(self.connection.take());
+        if after.refreshes_leader {
+            self.idle_connections.extend(self.connection.take());
         }
     }
 
-    fn send(&mut self, ghost: &mut Ghost, random: &mut StdRng, now: Duration) {
+    fn send(&mut self, model: &mut ClusterModel, random: &mut StdRng, now: Duration) {
         let Some(connection) = &mut self.connection else { return };
         for batch in self.batches.iter_mut().filter(|batch| !batch.is_sent) {
             let latency = Duration::from_micros(random.random_range(0..=LATENCY_MAX_US));
             connection.last_at = connection.last_at.max(now + latency);
-            let is_held_up = random.random_range(0..100) < self.held_up_rate;
-            let held_up_ms = if is_held_up { random.random_range(0..=HELD_UP_MAX_MS) } else { 0 };
-            let signed = Signed { producer: self.id, record: batch.record, count: batch.count };
+            let is_held_up = random.random_range(0..100) < self.delayed_percent;
+            let held_up_ms =
+                if is_held_up { random.random_range(0..=RESPONSE_DELAY_MAX_MS) } else { 0 };
+            let batch_id = BatchId { producer: self.id, record: batch.record, count: batch.count };
             let sequence = batch.record - self.epoch_start;
-            let entry = signed.entry(self.epoch, sequence, machine::date_ms(batch.created_at));
-            ghost.truth(self.partition).send(signed, entry.facts());
-            let sent = Sent::new(self.partition.partition as u64, &entry.facts());
+            let entry =
+                batch_id.entry(self.epoch, sequence, libc_overrides::date_ms(batch.created_at));
+            model.committed_log(self.partition).send(batch_id, entry.batch_header());
+            let sent = BatchSequence::new(self.partition.partition as u64, &entry.batch_header());
             connection.requests.push_back(Request {
-                signed,
+                batch_id,
                 sent: sent.expect("an idempotent producer's"),
                 entry,
                 arrives_at: connection.last_at,
-                answered_from: connection.last_at + Duration::from_millis(held_up_ms),
-                fate: Fate::UnderWay,
+                respond_after: connection.last_at + Duration::from_millis(held_up_ms),
+                status: RequestStatus::InFlight,
             });
             batch.is_sent = true;
         }
@@ -329,84 +347,92 @@ impl Producer {
 
 impl Connection {
     fn new(process: Uuid) -> Connection {
-        let (requests, refused) = (VecDeque::new(), RefusedBatches::default());
-        Connection { process, requests, last_at: Duration::ZERO, refused }
+        let (requests, rejected) = (VecDeque::new(), RejectedBatches::default());
+        Connection { process, requests, last_at: Duration::ZERO, rejected }
     }
 
-    /// The broker answers what it can, then judges what has arrived, both in order. `None` where
-    /// its process has ended.
+    /// Plays the broker's side: returns the responses that are ready, then processes the requests
+    /// that have arrived, both in order. Returns `None` if the broker's process has ended.
     fn serve(
         &mut self,
         nodes: &[Node],
         partition: TopicIdPartition,
         now: Duration,
-    ) -> Option<Vec<Answer>> {
-        let node = process(nodes, self.process)?;
+    ) -> Option<Vec<BatchResponse>> {
+        let node = node_of_process(nodes, self.process)?;
         if node.is_paused(now) {
             return Some(Vec::new());
         }
-        node.clock.show(now);
-        self.note_late_refusals();
-        let answers = iter::from_fn(|| self.answer(now)).collect();
-        let arrived = self.requests.iter_mut().filter(|request| request.is_under_way());
+        node.clock.install(now);
+        self.record_late_rejections();
+        let responses = iter::from_fn(|| self.next_response(now)).collect();
+        let arrived = self.requests.iter_mut().filter(|request| request.is_in_flight());
         for request in arrived.take_while(|request| request.arrives_at <= now) {
-            let batch = request.entry.facts();
-            let may_judge = || led(node, partition).is_none_or(|log| log.may_judge(&batch));
-            let refusal = self.refused.refusal(&request.sent, may_judge);
-            let refusal = refusal.filter(|_| !lapses::is(Lapse::Overtaken));
-            let judged = refusal.map_or_else(|| request.judge(node, partition), Err);
+            let batch = request.entry.batch_header();
+            let may_judge = || {
+                leader_partition(node, partition)
+                    .is_none_or(|log| log.ignores_earlier_rejection(&batch))
+            };
+            let refusal = self.rejected.check(&request.sent, may_judge);
+            let refusal = refusal.filter(|_| !planted_bugs::is_enabled(Lapse::Overtaken));
+            let judged = refusal.map_or_else(|| request.try_append(node, partition), Err);
             match judged {
-                Ok(Some(appended)) => request.fate = appended,
-                Ok(None) => break, // there is no room: the connection waits
+                Ok(Some(appended)) => request.status = appended,
+                Ok(None) => break, // no WAL memory: the connection waits
                 Err(code) => {
-                    self.refused.note(&request.sent, code);
-                    request.fate = Fate::Refused(code);
+                    self.rejected.record(&request.sent, code);
+                    request.status = RequestStatus::Rejected(code);
                 }
             }
         }
-        Some(answers)
+        Some(responses)
     }
 
-    /// What was appended may be refused yet: its log may be cut, and this broker may lead again
-    /// before what follows comes.
-    fn note_late_refusals(&mut self) {
+    /// Records appended batches that failed later. The log may be truncated, and this broker may
+    /// become leader again before the next batch arrives.
+    fn record_late_rejections(&mut self) {
         for request in &mut self.requests {
-            let Fate::Appended(wait, _) = &request.fate else { continue };
+            let RequestStatus::Appended(wait, _) = &request.status else { continue };
             let code = wait.outcome(0);
             if wait.is_complete() && code != ErrorCode::None {
-                request.fate = Fate::Refused(code);
-                self.refused.note(&request.sent, code);
+                request.status = RequestStatus::Rejected(code);
+                self.rejected.record(&request.sent, code);
             }
         }
     }
 
-    /// The answer to the oldest request, once it is known and in turn.
-    fn answer(&mut self, now: Duration) -> Option<Answer> {
-        let is_in_turn = |first: &mut Request| first.answered_from <= now && first.is_answered();
-        let Request { signed, fate, .. } = self.requests.pop_front_if(is_in_turn)?;
-        let outcome = match fate {
-            Fate::Appended(_, base_offset) => Ok(base_offset),
-            Fate::Refused(code) => Err(code),
-            Fate::UnderWay => unreachable!("it was answered"),
+    /// Returns the response to the oldest request, once its outcome is known and its delay has
+    /// passed.
+    fn next_response(&mut self, now: Duration) -> Option<BatchResponse> {
+        let is_in_turn = |first: &mut Request| first.respond_after <= now && first.is_complete();
+        let Request { batch_id, status, .. } = self.requests.pop_front_if(is_in_turn)?;
+        let outcome = match status {
+            RequestStatus::Appended(_, base_offset) => Ok(base_offset),
+            RequestStatus::Rejected(code) => Err(code),
+            RequestStatus::InFlight => unreachable!("it was answered"),
         };
-        Some(Answer { signed, outcome })
+        Some(BatchResponse { batch_id, outcome })
     }
 }
 
 impl Request {
-    fn is_under_way(&self) -> bool {
-        matches!(self.fate, Fate::UnderWay)
+    fn is_in_flight(&self) -> bool {
+        matches!(self.status, RequestStatus::InFlight)
     }
 
-    fn is_answered(&self) -> bool {
-        match &self.fate {
-            Fate::UnderWay => false,
-            Fate::Appended(wait, _) => wait.is_complete(),
-            Fate::Refused(_) => true,
+    fn is_complete(&self) -> bool {
+        match &self.status {
+            RequestStatus::InFlight => false,
+            RequestStatus::Appended(wait, _) => wait.is_complete(),
+            RequestStatus::Rejected(_) => true,
         }
     }
 
-    fn judge(&self, node: &Node, partition: TopicIdPartition) -> Result<Option<Fate>, ErrorCode> {
+    fn try_append(
+        &self,
+        node: &Node,
+        partition: TopicIdPartition,
+    ) -> Result<Option<RequestStatus>, ErrorCode> {
         self.append(node, partition).map_err(|error| error.error_code())
     }
 
@@ -414,9 +440,9 @@ impl Request {
         &self,
         node: &Node,
         partition: TopicIdPartition,
-    ) -> Result<Option<Fate>, AppendError> {
+    ) -> Result<Option<RequestStatus>, AppendError> {
         let running = node.running.as_ref().expect("it was just found");
-        let partition = led(node, partition).ok_or(AppendError::NotLeader)?;
+        let partition = leader_partition(node, partition).ok_or(AppendError::NotLeader)?;
         let bytes = self.entry.memory_bytes();
         let Some(mut reservation) = running.wal.wal().try_reserve(bytes)? else {
             return Ok(None);
@@ -424,7 +450,8 @@ impl Request {
         let wait = ProduceWait::new(1);
         let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
         let entry = self.entry.clone();
-        let placed = partition.append(entry, lapses::acks(), Some(waiter), &mut reservation)?;
-        Ok(Some(Fate::Appended(wait, placed.base_offset)))
+        let placed =
+            partition.append(entry, planted_bugs::acks(), Some(waiter), &mut reservation)?;
+        Ok(Some(RequestStatus::Appended(wait, placed.base_offset)))
     }
 }

@@ -9,9 +9,9 @@ const TOMBSTONE_DISTANCE: i32 = 41;
 /// Keys of a producer that are overwritten again and again.
 const HOT_KEYS: i32 = 8;
 
-/// A batch as its producer signed it: who wrote it, and which of its records are in it.
+/// Identifies a batch by its producer and the range of that producer's records in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Signed {
+pub struct BatchId {
     pub producer: ProducerId,
     pub record: i32,
     pub count: i32,
@@ -28,13 +28,13 @@ pub struct Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key(ProducerId, i32);
 
-impl Signed {
+impl BatchId {
     /// The record at this offset delta.
     pub fn record(self, delta: i32) -> Record {
         Record { producer: self.producer, number: self.record + delta }
     }
 
-    /// The batch as it is sent.
+    /// Encodes the batch as the producer sends it.
     pub fn entry(self, epoch: ProducerEpoch, sequence: i32, timestamp_ms: i64) -> Entry {
         let mut batch = BatchBuilder::new(timestamp_ms).producer(self.producer, epoch, sequence);
         for record in (0..self.count).map(|delta| self.record(delta)) {

@@ -1,4 +1,4 @@
-//! The cluster and the topics of a history, as its seed and mode decide them.
+//! The cluster and topic configuration of a simulation, derived from its seed and mode.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tidelog_metadata::CreateTopic;
 
 use crate::{
-    group::OFFSETS_TOPIC,
-    lapses::{self, Lapse},
+    consumer_group::OFFSETS_TOPIC,
+    planted_bugs::{self, Lapse},
 };
 
-/// The topic that every history has.
+/// The topic that exists in every simulation.
 pub const TOPIC: &str = "orders";
 /// The topic that is deleted and created again.
 pub const TEMPORARY_TOPIC: &str = "scratch";
 const COMPACTED_TOPIC: &str = "prices";
-/// Racks of a cluster that has racks.
+/// The number of racks in a rack-aware scenario.
 pub const RACKS: usize = 3;
 /// `retention.ms` of a topic with [`Cleanup::Age`].
 pub const RETENTION: Duration = Duration::from_millis(1500);
@@ -25,26 +25,26 @@ pub const RETENTION_BYTES: i64 = 24 << 10;
 /// `delete.retention.ms` of a topic with [`Cleanup::Compact`].
 pub const DELETE_RETENTION: Duration = Duration::from_millis(300);
 
-/// Which faults a history has.
+/// The kinds of faults that a simulation injects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
     /// Many short faults of all kinds. No acknowledged record may be lost.
     Safety,
-    /// Faults that never end, or only mild slowness. Writes must go on as well.
+    /// Permanent faults, or only mild slowness. Writes must also continue.
     Liveness,
 }
 
-/// Everything about a history except its faults.
+/// All parameters of a simulation except its faults.
 #[derive(Debug, Clone)]
 pub struct Scenario {
     pub seed: u64,
     pub mode: Mode,
-    /// Whether all faults are mild slowness.
+    /// Whether the only faults are short pauses and slightly slow disks.
     pub is_mild: bool,
     pub nodes: usize,
     pub has_racks: bool,
     pub timings: Timings,
-    /// Memory for records that are in no segment yet.
+    /// The size of the tail cache, which holds records that aren't in a segment yet.
     pub tail_bytes_max: u64,
     pub topics: Vec<TopicPlan>,
     pub replicas: i16,
@@ -68,16 +68,16 @@ pub struct TopicPlan {
     pub cleanup: Cleanup,
 }
 
-/// Which records a topic may remove.
+/// The cleanup policy of a simulated topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cleanup {
-    /// None: the default retention of a week is longer than any history.
+    /// Nothing is removed: the default retention of a week is longer than any run.
     Keep,
-    /// Those older than [`RETENTION`].
+    /// Retention deletes records older than [`RETENTION`].
     Age,
-    /// Those beyond [`RETENTION_BYTES`].
+    /// Retention deletes records beyond [`RETENTION_BYTES`].
     Size,
-    /// Superseded records, and tombstones after [`DELETE_RETENTION`].
+    /// Compaction removes superseded records, and tombstones after [`DELETE_RETENTION`].
     Compact,
 }
 
@@ -104,8 +104,8 @@ impl Scenario {
         }
     }
 
-    /// The rack of a node, both numbered from 0. Neighbours share a rack, so that the first voters
-    /// do.
+    /// Returns the rack of a node, both numbered from 0. Adjacent nodes share a rack, so that the
+    /// initial voters aren't already spread over the racks.
     pub fn rack(&self, node: usize) -> Option<usize> {
         self.has_racks.then_some(node * RACKS / self.nodes)
     }
@@ -125,7 +125,10 @@ impl Scenario {
             ("min.insync.replicas", self.min_insync.to_string()),
             ("segment.bytes", "8192".to_owned()),
             ("file.delete.delay.ms", "100".to_owned()),
-            ("unclean.leader.election.enable", lapses::is(Lapse::ElectedOutsideIsr).to_string()),
+            (
+                "unclean.leader.election.enable",
+                planted_bugs::is_enabled(Lapse::ElectedOutsideIsr).to_string(),
+            ),
         ];
         match topic.cleanup {
             Cleanup::Keep => {}

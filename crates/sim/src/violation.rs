@@ -53,7 +53,7 @@ pub enum Check {
     VoterRacks,
 }
 
-/// Ends the history with a violation of `$check` unless `$holds`.
+/// Fails the simulation with a violation of `$check` unless `$holds` is true.
 macro_rules! ensure {
     ($check:expr, $holds:expr, $($message:tt)+) => {
         assert!($holds, "[{}] {}", $check, format_args!($($message)+))
@@ -62,7 +62,8 @@ macro_rules! ensure {
 pub(crate) use ensure;
 
 impl Check {
-    /// The check that a failed history's output names. A panic that names none is the broker's.
+    /// Returns the check that a failed run's output names. A panic that names no check is a broker
+    /// assertion.
     pub fn named_in(output: &str) -> Check {
         let is_named = |check: &&Check| output.contains(&format!("[{check}] "));
         Check::value_variants().iter().find(is_named).copied().unwrap_or(Check::Assertion)

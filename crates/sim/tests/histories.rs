@@ -1,29 +1,29 @@
-//! Plays histories as a person would, each in a process of its own.
+//! Tests the simulator through its command line, with each run in its own process.
 
 use std::{
     collections::BTreeSet,
     process::{Command, Output},
 };
 
-/// Rules that only one history in a hundred needs: these take minutes.
+/// Planted bugs that only about one seed in a hundred detects, so testing them takes minutes.
 const RARE: &str =
     "failed-sync-ignored,received-is-held,entries-acknowledged-too-early,elected-outside-isr";
 
-/// Plays with these arguments.
-fn play(arguments: &[&str]) -> Output {
-    let played = Command::new(env!("CARGO_BIN_EXE_tidelog-sim")).args(arguments).output();
-    played.expect("the simulator can be started")
+/// Runs the simulator with these arguments.
+fn simulate(arguments: &[&str]) -> Output {
+    let output = Command::new(env!("CARGO_BIN_EXE_tidelog-sim")).args(arguments).output();
+    output.expect("the simulator can be started")
 }
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Plays these seeds, and returns the situations that none of them reached.
+/// Runs these seeds, and returns the situations that none of them reached.
 fn unreached(mode: &str, seeds: &str) -> BTreeSet<String> {
-    let played = play(&["--mode", mode, "--seeds", seeds]);
-    let report = text(&played.stderr);
-    assert!(played.status.success(), "{report}");
+    let output = simulate(&["--mode", mode, "--seeds", seeds]);
+    let report = text(&output.stderr);
+    assert!(output.status.success(), "{report}");
     let unreached = report.lines().filter_map(|line| line.trim_start().strip_prefix("0 "));
     unreached.map(str::to_owned).collect()
 }
@@ -35,20 +35,20 @@ fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
 }
 
 #[test]
-fn every_lapse_is_noticed_by_its_own_check() {
+fn every_planted_bug_is_detected_by_its_expected_check() {
     let mut arguments = vec!["--every-lapse"];
     if std::env::var_os("TIDELOG_TEST_FULL").is_none() {
         arguments.extend(["--but", RARE]);
     }
-    let played = play(&arguments);
-    assert!(played.status.success(), "{}", text(&played.stderr));
+    let output = simulate(&arguments);
+    assert!(output.status.success(), "{}", text(&output.stderr));
 }
 
 #[test]
 fn the_same_seed_gives_the_same_history() {
     for (mode, seed) in [("safety", "0"), ("safety", "1"), ("safety", "2"), ("liveness", "0")] {
         let arguments = ["--trace", "--mode", mode, "--seed", seed];
-        let [one, other] = [(); 2].map(|()| text(&play(&arguments).stdout));
+        let [one, other] = [(); 2].map(|()| text(&simulate(&arguments).stdout));
         assert!(one.contains("a fault") && one.contains("the history ends"), "seed {seed}:\n{one}");
         let differs = one.lines().zip(other.lines()).find(|(one, other)| one != other);
         assert_eq!(differs, None, "seed {seed}");
@@ -57,12 +57,12 @@ fn the_same_seed_gives_the_same_history() {
 }
 
 #[test]
-fn a_history_that_fails_is_told_and_made_short() {
+fn a_failing_run_is_reported_and_minimized() {
     let lapse = ["--seed", "0", "--lapse", "acknowledged-at-once"];
-    let played = play(&lapse);
-    assert_eq!(played.status.code(), Some(1));
-    assert!(text(&played.stderr).starts_with("seed 0: "), "{}", text(&played.stderr));
-    let short = play(&[&lapse[..], &["--minimize"]].concat());
+    let output = simulate(&lapse);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(text(&output.stderr).starts_with("seed 0: "), "{}", text(&output.stderr));
+    let short = simulate(&[&lapse[..], &["--minimize"]].concat());
     assert!(
         text(&short.stderr).contains("To see the history: cargo run -p tidelog-sim -- --seed 0")
     );

@@ -1,18 +1,18 @@
-//! When a producer wants to hear "yes".
+//! The `acks` level of a produce request, which determines when the broker responds.
 
 /// A produce request's `acks`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Acks {
-    /// 0: never answered.
+    /// 0: the broker sends no response.
     None,
-    /// 1: once the leader has it on disk.
+    /// 1: the broker responds once the leader has synced the batch.
     Leader,
-    /// -1: once every in-sync replica has it on disk.
+    /// -1: the broker responds once every in-sync replica has synced the batch.
     All,
 }
 
 impl Acks {
-    /// Reads the wire's number; `None` for one that means nothing.
+    /// Parses the wire value. Returns `None` if it is not -1, 0 or 1.
     #[must_use]
     pub fn from_wire(acks: i16) -> Option<Acks> {
         match acks {

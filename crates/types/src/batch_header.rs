@@ -1,23 +1,24 @@
-//! The facts that a record batch's 61-byte header states, and the two fields a broker patches.
+//! The 61-byte header of a v2 record batch: decoding, encoding, and patching of the base offset and
+//! leader epoch.
 
 use crate::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
 /// Bytes in a v2 batch header; the records follow.
 pub const BATCH_HEADER_LEN: usize = 61;
-/// Bytes in front of what a batch's own length counts: base offset and length.
+/// Size of the base offset and length fields, which a batch's length field does not include.
 pub const BATCH_OVERHEAD_LEN: usize = 12;
-/// Where the bytes start that a batch's CRC-32C covers.
+/// Byte position in a batch at which the range covered by its CRC-32C starts.
 pub const BATCH_CRC_START: usize = 21;
 
 /// The timestamp of a record that carries none.
 pub const NO_TIMESTAMP: i64 = -1;
 
-/// The bit of the attributes that says that the base timestamp is a delete horizon.
+/// Attribute bit that marks the base timestamp as a delete horizon.
 const DELETE_HORIZON_BIT: i16 = 0b100_0000;
-/// Of the attributes: the batch is part of its producer's transaction (KIP-98).
+/// Attribute bit that marks the batch as part of a transaction (KIP-98).
 pub const TRANSACTIONAL_BIT: i16 = 0b1_0000;
 
-/// Where each field of the header starts, in bytes.
+/// Byte position of each field in the batch header.
 pub mod field {
     #![allow(missing_docs, reason = "the names are Kafka's own")]
     pub const BASE_OFFSET: usize = 0;
@@ -47,22 +48,22 @@ pub enum Compression {
     Zstd = 4,
 }
 
-/// A batch header, decoded. Says what the bytes say; whether that is lawful is for others.
+/// A decoded record batch header. Decoding does not validate the fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchHeader {
     /// Offset of the first record.
     pub base_offset: Offset,
-    /// Bytes after the first twelve.
+    /// Size of the batch in bytes, excluding the base offset and length fields (12 bytes).
     pub length: i32,
     /// Leader epoch in which the batch was appended.
     pub leader_epoch: LeaderEpoch,
-    /// Format of the batch; 2 is the only one served.
+    /// Record format version. Only 2 is supported.
     pub magic: i8,
     /// CRC-32C of everything from the attributes on.
     pub crc: u32,
     /// Compression, timestamp type, transactional and control bits.
     pub attributes: i16,
-    /// Last record's offset less the base offset.
+    /// Offset of the last record minus the base offset.
     pub last_offset_delta: i32,
     /// Timestamp of the first record, in milliseconds since 1970.
     pub base_timestamp: i64,
@@ -71,7 +72,7 @@ pub struct BatchHeader {
     pub max_timestamp: i64,
     /// The idempotent producer, or [`ProducerId::NONE`].
     pub producer_id: ProducerId,
-    /// Its epoch.
+    /// The producer's epoch.
     pub producer_epoch: ProducerEpoch,
     /// Sequence of the first record.
     pub base_sequence: i32,
@@ -80,46 +81,49 @@ pub struct BatchHeader {
 }
 
 impl BatchHeader {
-    /// Reads the fields; any 61 bytes decode to something.
+    /// Decodes a header without validating it, so it never fails.
     #[must_use]
     pub fn decode(bytes: &[u8; BATCH_HEADER_LEN]) -> BatchHeader {
         BatchHeader {
-            base_offset: Offset(i64::from_be_bytes(take(bytes, field::BASE_OFFSET))),
-            length: i32::from_be_bytes(take(bytes, field::LENGTH)),
-            leader_epoch: LeaderEpoch(i32::from_be_bytes(take(
+            base_offset: Offset(i64::from_be_bytes(read_field(bytes, field::BASE_OFFSET))),
+            length: i32::from_be_bytes(read_field(bytes, field::LENGTH)),
+            leader_epoch: LeaderEpoch(i32::from_be_bytes(read_field(
                 bytes,
                 field::PARTITION_LEADER_EPOCH,
             ))),
-            magic: i8::from_be_bytes(take(bytes, field::MAGIC)),
-            crc: u32::from_be_bytes(take(bytes, field::CRC)),
-            attributes: i16::from_be_bytes(take(bytes, field::ATTRIBUTES)),
-            last_offset_delta: i32::from_be_bytes(take(bytes, field::LAST_OFFSET_DELTA)),
-            base_timestamp: i64::from_be_bytes(take(bytes, field::BASE_TIMESTAMP)),
-            max_timestamp: i64::from_be_bytes(take(bytes, field::MAX_TIMESTAMP)),
-            producer_id: ProducerId(i64::from_be_bytes(take(bytes, field::PRODUCER_ID))),
-            producer_epoch: ProducerEpoch(i16::from_be_bytes(take(bytes, field::PRODUCER_EPOCH))),
-            base_sequence: i32::from_be_bytes(take(bytes, field::BASE_SEQUENCE)),
-            records_count: i32::from_be_bytes(take(bytes, field::RECORDS_COUNT)),
+            magic: i8::from_be_bytes(read_field(bytes, field::MAGIC)),
+            crc: u32::from_be_bytes(read_field(bytes, field::CRC)),
+            attributes: i16::from_be_bytes(read_field(bytes, field::ATTRIBUTES)),
+            last_offset_delta: i32::from_be_bytes(read_field(bytes, field::LAST_OFFSET_DELTA)),
+            base_timestamp: i64::from_be_bytes(read_field(bytes, field::BASE_TIMESTAMP)),
+            max_timestamp: i64::from_be_bytes(read_field(bytes, field::MAX_TIMESTAMP)),
+            producer_id: ProducerId(i64::from_be_bytes(read_field(bytes, field::PRODUCER_ID))),
+            producer_epoch: ProducerEpoch(i16::from_be_bytes(read_field(
+                bytes,
+                field::PRODUCER_EPOCH,
+            ))),
+            base_sequence: i32::from_be_bytes(read_field(bytes, field::BASE_SEQUENCE)),
+            records_count: i32::from_be_bytes(read_field(bytes, field::RECORDS_COUNT)),
         }
     }
 
-    /// Writes the fields; [`BatchHeader::decode`] reads them back.
+    /// Encodes the header. The inverse of [`BatchHeader::decode`].
     #[must_use]
     pub fn encode(&self) -> [u8; BATCH_HEADER_LEN] {
         let mut bytes = [0; BATCH_HEADER_LEN];
-        put(&mut bytes, field::BASE_OFFSET, self.base_offset.0.to_be_bytes());
-        put(&mut bytes, field::LENGTH, self.length.to_be_bytes());
-        put(&mut bytes, field::PARTITION_LEADER_EPOCH, self.leader_epoch.0.to_be_bytes());
-        put(&mut bytes, field::MAGIC, self.magic.to_be_bytes());
-        put(&mut bytes, field::CRC, self.crc.to_be_bytes());
-        put(&mut bytes, field::ATTRIBUTES, self.attributes.to_be_bytes());
-        put(&mut bytes, field::LAST_OFFSET_DELTA, self.last_offset_delta.to_be_bytes());
-        put(&mut bytes, field::BASE_TIMESTAMP, self.base_timestamp.to_be_bytes());
-        put(&mut bytes, field::MAX_TIMESTAMP, self.max_timestamp.to_be_bytes());
-        put(&mut bytes, field::PRODUCER_ID, self.producer_id.0.to_be_bytes());
-        put(&mut bytes, field::PRODUCER_EPOCH, self.producer_epoch.0.to_be_bytes());
-        put(&mut bytes, field::BASE_SEQUENCE, self.base_sequence.to_be_bytes());
-        put(&mut bytes, field::RECORDS_COUNT, self.records_count.to_be_bytes());
+        write_field(&mut bytes, field::BASE_OFFSET, self.base_offset.0.to_be_bytes());
+        write_field(&mut bytes, field::LENGTH, self.length.to_be_bytes());
+        write_field(&mut bytes, field::PARTITION_LEADER_EPOCH, self.leader_epoch.0.to_be_bytes());
+        write_field(&mut bytes, field::MAGIC, self.magic.to_be_bytes());
+        write_field(&mut bytes, field::CRC, self.crc.to_be_bytes());
+        write_field(&mut bytes, field::ATTRIBUTES, self.attributes.to_be_bytes());
+        write_field(&mut bytes, field::LAST_OFFSET_DELTA, self.last_offset_delta.to_be_bytes());
+        write_field(&mut bytes, field::BASE_TIMESTAMP, self.base_timestamp.to_be_bytes());
+        write_field(&mut bytes, field::MAX_TIMESTAMP, self.max_timestamp.to_be_bytes());
+        write_field(&mut bytes, field::PRODUCER_ID, self.producer_id.0.to_be_bytes());
+        write_field(&mut bytes, field::PRODUCER_EPOCH, self.producer_epoch.0.to_be_bytes());
+        write_field(&mut bytes, field::BASE_SEQUENCE, self.base_sequence.to_be_bytes());
+        write_field(&mut bytes, field::RECORDS_COUNT, self.records_count.to_be_bytes());
         bytes
     }
 
@@ -136,7 +140,7 @@ impl BatchHeader {
         self.base_offset.plus(i64::from(self.last_offset_delta))
     }
 
-    /// The offset that the record after this batch gets.
+    /// Returns the offset of the first record after this batch.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
         self.last_offset().plus(1)
@@ -149,7 +153,7 @@ impl BatchHeader {
         (last & i64::from(i32::MAX)) as i32
     }
 
-    /// The codec, or `None` for a number that names none.
+    /// Returns the compression codec, or `None` if the codec id is unknown.
     #[must_use]
     pub fn compression(&self) -> Option<Compression> {
         match self.attributes & 0b111 {
@@ -168,24 +172,26 @@ impl BatchHeader {
         self.attributes & 0b1000 != 0
     }
 
-    /// Whether the greatest timestamp is missing, or earlier than the first record's.
+    /// Returns whether the max timestamp is unset, or earlier than the first record's timestamp.
     #[must_use]
     pub fn lacks_max_timestamp(&self) -> bool {
         let BatchHeader { base_timestamp, max_timestamp, .. } = *self;
-        // The broker's own stamps are right, and a delete horizon is no record's time.
-        let is_producers = !self.is_log_append_time() && self.delete_horizon_ms().is_none();
+        // LogAppendTime timestamps are always correct, and a delete horizon is not a record
+        // timestamp.
+        let is_create_time = !self.is_log_append_time() && self.delete_horizon_ms().is_none();
         let is_missing = max_timestamp == NO_TIMESTAMP && base_timestamp != NO_TIMESTAMP;
-        is_producers && (is_missing || max_timestamp < base_timestamp)
+        is_create_time && (is_missing || max_timestamp < base_timestamp)
     }
 
-    /// Whether a record may be later than [`BatchHeader::latest_timestamp`] tells.
+    /// Returns whether a record in the batch may have a later timestamp than
+    /// [`BatchHeader::latest_timestamp`].
     #[must_use]
-    pub fn hides_latest(&self) -> bool {
+    pub fn may_hide_max_timestamp(&self) -> bool {
         self.records_count > 1 && self.lacks_max_timestamp()
     }
 
-    /// The latest time that the header tells of a record: its greatest timestamp, or the first
-    /// record's where that is missing.
+    /// Returns the latest record timestamp in the header: the max timestamp, or the first record's
+    /// timestamp if the producer did not set the max.
     #[must_use]
     pub fn latest_timestamp(&self) -> i64 {
         match self.lacks_max_timestamp() {
@@ -200,45 +206,54 @@ impl BatchHeader {
         self.attributes & TRANSACTIONAL_BIT != 0
     }
 
-    /// The time until which the batch's tombstones are to be kept, in milliseconds since 1970, once
-    /// compaction has set one (KIP-534). It stands where the base timestamp stood.
+    /// Returns the time until which the batch's tombstones must be kept, in milliseconds since
+    /// 1970, if compaction has set one (KIP-534). It is stored in the base timestamp field.
     #[must_use]
     pub fn delete_horizon_ms(&self) -> Option<i64> {
         (self.attributes & DELETE_HORIZON_BIT != 0).then_some(self.base_timestamp)
     }
 
-    /// Sets that time. Records' timestamps count from it then.
+    /// Sets the delete horizon. The records' timestamp deltas are then relative to the horizon.
     pub fn set_delete_horizon(&mut self, horizon_ms: i64) {
         self.attributes |= DELETE_HORIZON_BIT;
         self.base_timestamp = horizon_ms;
     }
 
-    /// Takes that time away; the base timestamp stays what it is.
+    /// Clears the delete horizon flag and leaves the base timestamp unchanged.
     pub fn clear_delete_horizon(&mut self) {
         self.attributes &= !DELETE_HORIZON_BIT;
     }
 
-    /// Whether the batch is a marker written by a coordinator.
+    /// Returns whether this is a control batch, such as a transaction marker.
     #[must_use]
     pub fn is_control(&self) -> bool {
         self.attributes & 0b10_0000 != 0
     }
 }
 
-/// Gives a batch its place. Both fields lie outside its CRC, so nothing is recomputed.
-pub fn patch_place(header: &mut [u8; BATCH_HEADER_LEN], base: Offset, epoch: LeaderEpoch) {
-    put(header, field::BASE_OFFSET, base.0.to_be_bytes());
-    put(header, field::PARTITION_LEADER_EPOCH, epoch.0.to_be_bytes());
+/// Sets the base offset and leader epoch in an encoded header. The CRC covers neither field, so it
+/// stays valid.
+pub fn patch_offset_and_epoch(
+    header: &mut [u8; BATCH_HEADER_LEN],
+    base: Offset,
+    epoch: LeaderEpoch,
+) {
+    write_field(header, field::BASE_OFFSET, base.0.to_be_bytes());
+    write_field(header, field::PARTITION_LEADER_EPOCH, epoch.0.to_be_bytes());
 }
 
-fn take<const N: usize>(bytes: &[u8; BATCH_HEADER_LEN], at: usize) -> [u8; N] {
+fn read_field<const N: usize>(bytes: &[u8; BATCH_HEADER_LEN], position: usize) -> [u8; N] {
     let mut field = [0; N];
-    field.copy_from_slice(&bytes[at..at + N]);
+    field.copy_from_slice(&bytes[position..position + N]);
     field
 }
 
-fn put<const N: usize>(bytes: &mut [u8; BATCH_HEADER_LEN], at: usize, field: [u8; N]) {
-    bytes[at..at + N].copy_from_slice(&field);
+fn write_field<const N: usize>(
+    bytes: &mut [u8; BATCH_HEADER_LEN],
+    position: usize,
+    field: [u8; N],
+) {
+    bytes[position..position + N].copy_from_slice(&field);
 }
 
 #[cfg(test)]
@@ -259,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_without_its_greatest_timestamp_tells_the_first() {
+    fn latest_timestamp_falls_back_to_the_base_timestamp() {
         let header = BatchHeader::decode(&[0; BATCH_HEADER_LEN]);
         for (base_timestamp, max_timestamp, attributes, lacks, latest) in [
             (5000, 5000, 0, false, 5000),
@@ -267,23 +282,23 @@ mod tests {
             (5000, -1, 0, true, 5000),
             (5000, 0, 0, true, 5000),
             (5000, 4999, 0, true, 5000),
-            (-1, -1, 0, false, -1), // no record has a time
+            (-1, -1, 0, false, -1), // no record has a timestamp
             (-1, 7000, 0, false, 7000),
             (-9, -1, 0, true, -1),
-            (5000, 4000, 0b1000, false, 4000), // the broker's stamp
+            (5000, 4000, 0b1000, false, 4000),     // LogAppendTime
             (9999, 4000, 0b100_0000, false, 4000), // a delete horizon
         ] {
             let header = BatchHeader { base_timestamp, max_timestamp, attributes, ..header };
-            let told = (header.lacks_max_timestamp(), header.latest_timestamp());
-            assert_eq!(told, (lacks, latest), "{base_timestamp} {max_timestamp} {attributes:b}");
+            let actual = (header.lacks_max_timestamp(), header.latest_timestamp());
+            assert_eq!(actual, (lacks, latest), "{base_timestamp} {max_timestamp} {attributes:b}");
             let hides = [1, 2].map(|records_count| BatchHeader { records_count, ..header });
-            assert_eq!(hides.map(|header| header.hides_latest()), [false, lacks]);
+            assert_eq!(hides.map(|header| header.may_hide_max_timestamp()), [false, lacks]);
         }
     }
 
     proptest! {
         #[test]
-        fn every_header_reads_back(bytes: Vec<u8>) {
+        fn every_header_round_trips(bytes: Vec<u8>) {
             let mut header = [0; BATCH_HEADER_LEN];
             let len = bytes.len().min(BATCH_HEADER_LEN);
             header[..len].copy_from_slice(&bytes[..len]);
@@ -291,10 +306,10 @@ mod tests {
         }
 
         #[test]
-        fn a_place_is_patched_and_nothing_else(base: i64, epoch: i32) {
+        fn patching_changes_only_the_base_offset_and_leader_epoch(base: i64, epoch: i32) {
             let mut header = [7; BATCH_HEADER_LEN];
             let mut expected = BatchHeader::decode(&header);
-            patch_place(&mut header, Offset(base), LeaderEpoch(epoch));
+            patch_offset_and_epoch(&mut header, Offset(base), LeaderEpoch(epoch));
             expected.base_offset = Offset(base);
             expected.leader_epoch = LeaderEpoch(epoch);
             prop_assert_eq!(BatchHeader::decode(&header), expected);

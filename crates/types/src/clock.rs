@@ -1,16 +1,17 @@
-//! Time as a value: cores are told the time, shells read it here.
+//! The `Clock` trait. I/O code reads the time from it and passes the time to the pure state
+//! machines.
 
 use std::time::Duration;
 
-/// Where a shell reads the time. A test's clock moves only when told.
+/// A source of time. Tests use a clock that they advance manually.
 pub trait Clock: Send + Sync {
-    /// Milliseconds since 1970, as records carry them. May jump.
+    /// Returns the wall-clock time in milliseconds since 1970, as in record timestamps. May jump.
     fn wall_ms(&self) -> i64;
-    /// The time by which data may expire, in milliseconds since 1970. It is never after
-    /// [`Clock::wall_ms`], and 0 while no time can be trusted.
+    /// Returns the time to use for retention and expiry, in milliseconds since 1970. It is never
+    /// later than [`Clock::wall_ms`], and is 0 while the wall clock can't be trusted.
     fn expiry_ms(&self) -> i64 {
         self.wall_ms()
     }
-    /// Time since some fixed moment of this process. Never goes back.
+    /// Returns the monotonic time since an arbitrary instant in this process.
     fn elapsed(&self) -> Duration;
 }

@@ -2,7 +2,7 @@
 
 macro_rules! error_codes {
     ($($name:ident = $code:literal $retriable:literal $text:literal,)*) => {
-        /// What a response says of a request, a topic or a partition.
+        /// A Kafka error code, as a response reports it for a request, a topic or a partition.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(i16)]
         pub enum ErrorCode { $(#[doc = $text] $name = $code,)* }
@@ -11,17 +11,17 @@ macro_rules! error_codes {
             /// Every code.
             pub const ALL: &[ErrorCode] = &[$(ErrorCode::$name,)*];
 
-            /// Reads the wire's number; `None` for one that this table does not have.
+            /// Parses the wire value. Returns `None` for an unknown code.
             #[must_use]
             pub fn from_wire(code: i16) -> Option<ErrorCode> {
                 match code { $($code => Some(ErrorCode::$name),)* _ => None }
             }
 
-            /// The code as the wire carries it.
+            /// Returns the numeric code used on the wire.
             #[must_use]
             pub fn code(self) -> i16 { self as i16 }
 
-            /// What it means, in one sentence.
+            /// Returns a one-sentence description of the error.
             #[must_use]
             pub fn text(self) -> &'static str {
                 match self { $(ErrorCode::$name => $text,)* }
@@ -33,7 +33,7 @@ macro_rules! error_codes {
                 match self { $(ErrorCode::$name => $retriable == 1,)* }
             }
 
-            /// Kafka's name, in its own upper case.
+            /// Returns Kafka's name for the error, such as `NOT_LEADER_OR_FOLLOWER`.
             #[must_use]
             pub fn name(self) -> String {
                 let mut name = String::new();
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_dense_and_read_back() {
+    fn codes_are_contiguous_and_round_trip() {
         let codes: Vec<i16> = ErrorCode::ALL.iter().map(|code| code.code()).collect();
         assert_eq!(codes, (-1..=133).collect::<Vec<i16>>());
         for code in ErrorCode::ALL {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_kafkas() {
+    fn names_match_kafka() {
         let names = [
             (ErrorCode::None, "NONE"),
             (ErrorCode::NotLeaderOrFollower, "NOT_LEADER_OR_FOLLOWER"),

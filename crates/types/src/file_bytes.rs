@@ -1,20 +1,20 @@
-//! Bytes that lie in a file, for whoever can have the kernel send them from there.
+//! A byte range of an open file, for zero-copy sends with `sendfile`.
 
 use std::{os::fd::OwnedFd, sync::Arc};
 
-/// Bytes of an open file. Nothing here reads them; the file stays open as long as they are named.
+/// A byte range of an open file. It keeps the file open, but never reads from it.
 #[derive(Debug, Clone)]
 pub struct FileBytes {
     /// The file, open for reading.
     pub file: Arc<OwnedFd>,
-    /// Where they begin in it.
+    /// Position of the first byte in the file.
     pub position: u64,
-    /// How many there are.
+    /// Length of the range in bytes.
     pub len: usize,
 }
 
 impl FileBytes {
-    /// The same without the first `count`.
+    /// Returns the range without its first `count` bytes.
     #[must_use]
     pub fn without_first(&self, count: usize) -> FileBytes {
         assert!(count <= self.len, "no more can be left out than there is");
@@ -25,8 +25,8 @@ impl FileBytes {
 
 impl PartialEq for FileBytes {
     fn eq(&self, other: &FileBytes) -> bool {
-        let places = (self.position, self.len) == (other.position, other.len);
-        places && Arc::ptr_eq(&self.file, &other.file)
+        let same_range = (self.position, self.len) == (other.position, other.len);
+        same_range && Arc::ptr_eq(&self.file, &other.file)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Who and what: brokers, topics, partitions and producers.
+//! Identifiers of brokers, topics, partitions and producers.
 
 use std::fmt;
 
@@ -16,21 +16,22 @@ impl fmt::Display for BrokerId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Uuid(pub [u8; 16]);
 
-/// A topic's identity: a topic deleted and created again under its name has another one (KIP-516).
+/// A topic's unique id. A topic that is deleted and recreated with the same name gets a new id
+/// (KIP-516).
 pub type TopicId = Uuid;
 
 impl Uuid {
     /// All zeros: "no id" on the wire.
     pub const ZERO: Uuid = Uuid([0; 16]);
 
-    /// Whether this is the wire's "no id".
+    /// Returns whether this is the all-zero UUID, which means "no id" on the wire.
     #[must_use]
     pub fn is_zero(&self) -> bool {
         self.0 == [0; 16]
     }
 
-    /// Reads what [`fmt::Display`] wrote. `None` unless it is exactly 22 URL-safe base64
-    /// characters whose spare bits are zero.
+    /// Parses the [`fmt::Display`] format. Returns `None` unless the text is exactly 22 URL-safe
+    /// base64 characters whose padding bits are zero.
     #[must_use]
     pub fn parse(text: &str) -> Option<Uuid> {
         let text = text.as_bytes();
@@ -38,9 +39,9 @@ impl Uuid {
             return None;
         }
         let mut bits: u128 = 0;
-        for (place, character) in text.iter().enumerate() {
+        for (index, character) in text.iter().enumerate() {
             let value = ALPHABET.iter().position(|letter| letter == character)? as u128;
-            if place == 21 {
+            if index == 21 {
                 if value & 0b1111 != 0 {
                     return None;
                 }
@@ -59,11 +60,11 @@ impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bits = u128::from_be_bytes(self.0);
         let mut text = [0_u8; 22];
-        for (place, letter) in text.iter_mut().enumerate() {
-            let value = if place == 21 {
+        for (index, letter) in text.iter_mut().enumerate() {
+            let value = if index == 21 {
                 (bits & 0b11) << 4
             } else {
-                (bits >> (122 - 6 * place)) & 0b11_1111
+                (bits >> (122 - 6 * index)) & 0b11_1111
             };
             *letter = ALPHABET[value as usize];
         }
@@ -77,12 +78,12 @@ impl fmt::Debug for Uuid {
     }
 }
 
-/// One partition of one topic, by the identity that survives renames and re-creations.
+/// A partition identified by topic id, which unlike the name is unique across topic re-creations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct TopicIdPartition {
-    /// The topic.
+    /// The topic id.
     pub topic_id: TopicId,
-    /// Its partition, from 0.
+    /// The partition index, starting at 0.
     pub partition: i32,
 }
 
@@ -92,21 +93,21 @@ impl fmt::Display for TopicIdPartition {
     }
 }
 
-/// An idempotent producer's identity; never given out twice.
+/// An idempotent producer's id. An id is never assigned twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ProducerId(pub i64);
 
 impl ProducerId {
-    /// A batch from a producer that is not idempotent.
+    /// The producer id in batches from a non-idempotent producer.
     pub const NONE: ProducerId = ProducerId(-1);
 }
 
-/// Raised to fence an older incarnation of the same producer id.
+/// A producer's epoch. It is bumped to fence an older instance with the same producer id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ProducerEpoch(pub i16);
 
 impl ProducerEpoch {
-    /// A batch from a producer that is not idempotent.
+    /// The producer epoch in batches from a non-idempotent producer.
     pub const NONE: ProducerEpoch = ProducerEpoch(-1);
 }
 
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_no_uuid_writes_is_refused() {
+    fn invalid_uuid_text_is_rejected() {
         for text in [
             "",
             "AAAA",
@@ -138,7 +139,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_uuid_reads_back(bytes: [u8; 16]) {
+        fn every_uuid_round_trips(bytes: [u8; 16]) {
             prop_assert_eq!(Uuid::parse(&Uuid(bytes).to_string()), Some(Uuid(bytes)));
         }
     }

@@ -1,12 +1,12 @@
-//! Names and numbers that every part of Tidelog shares.
+//! Identifiers, offsets, epochs and other basic types that all Tidelog crates share.
 //!
-//! Architecture invariant: pure. No clock, disk, socket, thread or task; no crate of ours below.
-//! Nothing here decides anything: it says what a thing is called and how its bytes read.
+//! Architecture invariant: pure. No clock, disk, socket, thread or task, and no dependency on
+//! another Tidelog crate. This crate makes no decisions: it only defines types and their encodings.
 
 pub mod acks;
+pub mod batch_entry;
 pub mod batch_header;
 pub mod clock;
-pub mod entry;
 pub mod error_code;
 pub mod file_bytes;
 pub mod ids;
@@ -17,9 +17,9 @@ pub mod replication;
 pub mod topic_settings;
 
 pub use acks::Acks;
+pub use batch_entry::Entry;
 pub use batch_header::{BATCH_HEADER_LEN, BatchHeader, Compression};
 pub use clock::Clock;
-pub use entry::Entry;
 pub use error_code::ErrorCode;
 pub use file_bytes::FileBytes;
 pub use ids::{BrokerId, ProducerEpoch, ProducerId, TopicId, TopicIdPartition, Uuid};

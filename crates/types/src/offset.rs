@@ -1,8 +1,8 @@
-//! Places in a log and the epochs that fence whoever writes there.
+//! Log offsets, and the leader, partition and broker epochs used for fencing.
 
 use std::fmt;
 
-/// A record's place in one partition's log. Never a byte position, never a Raft index.
+/// A record's offset in a partition's log. Not a byte position or a Raft index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Offset(pub i64);
 
@@ -23,13 +23,13 @@ impl fmt::Display for Offset {
     }
 }
 
-/// Raised at every change of a partition's leader and at every start of a broker; stamped into
-/// each batch (KIP-101). Never goes backwards for one topic id.
+/// A partition's leader epoch, stored in each batch (KIP-101). It is bumped at every leader change
+/// and every restart of the leader's broker, and never decreases for one topic id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LeaderEpoch(pub i32);
 
 impl LeaderEpoch {
-    /// What clients send and brokers answer where no epoch is known.
+    /// The wire value for an unknown leader epoch.
     pub const NONE: LeaderEpoch = LeaderEpoch(-1);
 }
 
@@ -39,7 +39,7 @@ impl fmt::Display for LeaderEpoch {
     }
 }
 
-/// Raised at any change of a partition's registration (KIP-497).
+/// The version of a partition's state in the metadata, bumped at every change (KIP-497).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct PartitionEpoch(pub i32);
 

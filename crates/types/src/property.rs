@@ -1,27 +1,27 @@
-//! A setting is Kafka's key, a typed field, a range and one sentence, defined in one expression.
+//! Definition, parsing and validation of settings, and the `settings!` macro that declares them.
 
 use std::fmt::Write as _;
 
-/// What a setting's text must look like.
+/// The type of a setting and its valid values.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Kind {
-    /// `true` or `false`, in capitals or not, as Kafka takes them.
+    /// `true` or `false`, case-insensitive as in Kafka.
     Boolean,
-    /// A 32-bit number within bounds, both included.
+    /// A 32-bit integer in an inclusive range.
     Int {
         /// Least value allowed.
         min: i64,
         /// Greatest value allowed.
         max: i64,
     },
-    /// A 64-bit number within bounds, both included.
+    /// A 64-bit integer in an inclusive range.
     Long {
         /// Least value allowed.
         min: i64,
         /// Greatest value allowed.
         max: i64,
     },
-    /// A number with a fraction, within bounds, both included.
+    /// A floating-point number in an inclusive range.
     Double {
         /// Least value allowed.
         min: f64,
@@ -30,11 +30,11 @@ pub enum Kind {
     },
     /// Any text.
     Text,
-    /// Text of the form that these words describe. The setting's own type reads it.
+    /// Text in a custom format, which the string describes. The setting's own type parses it.
     Form(&'static str),
-    /// Words separated by commas; each must be one of these, unless there are none.
+    /// A comma-separated list of the given words. If no words are given, any word is allowed.
     List(&'static [&'static str]),
-    /// One of a few words.
+    /// Exactly one of the given words.
     Choice(&'static [&'static str]),
 }
 
@@ -45,21 +45,21 @@ pub struct Property {
     pub key: &'static str,
     /// Type and bounds.
     pub kind: Kind,
-    /// The value where nobody sets one, as text.
+    /// The default value, as text.
     pub default: &'static str,
-    /// What it does, in one sentence.
+    /// A one-sentence description of the setting.
     pub doc: &'static str,
     /// Whether a broker's setting can be changed while it runs (KIP-226).
     pub dynamic: bool,
 }
 
-/// Why a setting was refused, in the operator's own words.
+/// The reason why a setting was rejected, quoting the key or value as the operator wrote it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PropertyError {
     /// No setting has this key.
     #[error("unknown setting {key:?}{}", did_you_mean(*nearest))]
     Unknown {
-        /// As written.
+        /// The key as the operator wrote it.
         key: String,
         /// The most similar key that exists.
         nearest: Option<&'static str>,
@@ -67,11 +67,11 @@ pub enum PropertyError {
     /// The value is not of the setting's type or lies outside its bounds.
     #[error("{key} = {value:?}: expected {expected}")]
     Invalid {
-        /// The setting.
+        /// The setting's key.
         key: &'static str,
-        /// As written.
+        /// The value as the operator wrote it.
         value: String,
-        /// What would have been right.
+        /// A description of the valid values.
         expected: String,
     },
 }
@@ -80,9 +80,10 @@ fn did_you_mean(nearest: Option<&'static str>) -> String {
     nearest.map(|key| format!("; did you mean {key:?}?")).unwrap_or_default()
 }
 
-/// A type that a setting's text is read into. The text was checked against its [`Kind`] before.
+/// A type that a setting's text can be parsed into. The text has already been validated against its
+/// [`Kind`].
 pub trait PropertyValue: Sized {
-    /// Reads the text, or `None` where it does not fit the type.
+    /// Parses the text. Returns `None` if it is not a valid value of the type.
     fn read(text: &str) -> Option<Self>;
 }
 
@@ -112,7 +113,7 @@ impl Property {
     /// # Errors
     /// [`PropertyError::Invalid`] says what was expected instead.
     pub fn check(&self, text: &str) -> Result<(), PropertyError> {
-        let fits = match self.kind {
+        let is_valid = match self.kind {
             Kind::Boolean => bool::read(text).is_some(),
             Kind::Int { min, max } => {
                 i32::read(text).is_some_and(|n| (min..=max).contains(&i64::from(n)))
@@ -121,16 +122,16 @@ impl Property {
             Kind::Double { min, max } => f64::read(text).is_some_and(|n| n >= min && n <= max),
             Kind::Text | Kind::Form(_) => true,
             Kind::List(words) => {
-                let mut named = text.split(',').map(str::trim);
-                words.is_empty() || text.is_empty() || named.all(|word| words.contains(&word))
+                let mut items = text.split(',').map(str::trim);
+                words.is_empty() || text.is_empty() || items.all(|word| words.contains(&word))
             }
             Kind::Choice(words) => words.contains(&text),
         };
-        if fits { Ok(()) } else { Err(self.invalid(text)) }
+        if is_valid { Ok(()) } else { Err(self.invalid(text)) }
     }
 
-    /// A value that fits, as it is kept: Kafka reads booleans in any letter case and tells them in
-    /// small letters.
+    /// Returns the stored form of a valid value. Like Kafka, this accepts booleans in any case and
+    /// reports them in lower case.
     #[must_use]
     pub fn canonical(&self, text: &str) -> String {
         match self.kind {
@@ -139,7 +140,7 @@ impl Property {
         }
     }
 
-    /// Whether a value that fits says the same as the default.
+    /// Returns whether a valid value is equivalent to the default.
     #[must_use]
     pub fn is_default(&self, text: &str) -> bool {
         match self.kind {
@@ -155,7 +156,7 @@ impl Property {
         PropertyError::Invalid { key: self.key, value, expected: self.expected() }
     }
 
-    /// Type and bounds in words.
+    /// Describes the setting's type and bounds, for error messages and help.
     #[must_use]
     pub fn expected(&self) -> String {
         let mut text = String::new();
@@ -184,7 +185,7 @@ impl Property {
 }
 
 impl Property {
-    /// What a number counts, where its key says so as Kafka's do.
+    /// Returns the unit of a numeric setting, derived from its key's suffix, such as `.ms`.
     fn unit(&self) -> Option<&'static str> {
         let (_, last) = self.key.rsplit_once('.')?;
         let units = [
@@ -197,15 +198,15 @@ impl Property {
     }
 }
 
-/// The key most like `key`, if one is near enough to be a slip of the hand.
+/// Returns the key most similar to `key`, if it is close enough for `key` to be a typo.
 #[must_use]
 pub fn nearest(key: &str, properties: &[Property]) -> Option<&'static str> {
-    let near = properties.iter().map(|property| (distance(key, property.key), property.key));
+    let near = properties.iter().map(|property| (edit_distance(key, property.key), property.key));
     near.min().filter(|(edits, _)| *edits <= 3).map(|(_, key)| key)
 }
 
-/// Edits (insert, delete, replace) that turn one key into the other.
-fn distance(from: &str, to: &str) -> usize {
+/// Returns the Levenshtein edit distance between two keys.
+fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for (i, a) in from.chars().enumerate() {
@@ -219,8 +220,8 @@ fn distance(from: &str, to: &str) -> usize {
     row[to.len()]
 }
 
-/// Defines a struct of settings: each field's key, kind, default and sentence in one expression,
-/// and the word `dynamic` behind those that can be changed while the broker runs.
+/// Defines a struct of settings. Each field declares its description, key, kind and default,
+/// followed by the word `dynamic` if it can be changed while the broker runs.
 ///
 /// The struct gets `Default`, `PROPERTIES`, `set(key, text)` and `get(key)`.
 #[macro_export]
@@ -268,7 +269,7 @@ macro_rules! settings {
                 Ok(())
             }
 
-            /// One value as text, `None` for an unknown key.
+            /// Returns a setting's value as text, or `None` for an unknown key.
             #[must_use]
             pub fn get(&self, key: &str) -> Option<String> {
                 match key { $($key => Some(self.$field.to_string()),)* _ => None }
@@ -291,9 +292,9 @@ mod tests {
     settings! {
         /// Two settings.
         pub struct Example {
-            /// How many.
+            /// An example number.
             count: u32 = "some.count", Kind::Int { min: 1, max: 9 }, "3";
-            /// Which one.
+            /// An example choice.
             colour: String = "colour", Kind::Choice(&["red", "green"]), "red", dynamic;
         }
     }
@@ -306,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_marked_dynamic_is_and_nothing_else() {
+    fn only_settings_marked_dynamic_are_dynamic() {
         assert_eq!(
             Example::PROPERTIES.iter().map(|p| p.dynamic).collect::<Vec<_>>(),
             [false, true]
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_setting_is_refused_by_name() {
+    fn an_invalid_setting_is_rejected_with_its_key() {
         let mut example = Example::default();
         let cases = [
             ("some.count", "10", "some.count = \"10\": expected a whole number from 1 to 9"),
@@ -323,8 +324,8 @@ mod tests {
             ("entirely.other", "1", "unknown setting \"entirely.other\""),
         ];
         for (key, value, message) in cases {
-            let refused = example.set(key, value).expect_err("a bad value");
-            assert_eq!(refused.to_string(), message);
+            let error = example.set(key, value).expect_err("a bad value");
+            assert_eq!(error.to_string(), message);
         }
         assert_eq!(example, Example::default());
         let kind = Kind::Long { min: -1, max: i64::MAX };

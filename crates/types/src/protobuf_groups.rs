@@ -1,20 +1,20 @@
-//! Finds groups in a protobuf message before a parser does.
+//! Detects deprecated group fields in a protobuf message before it is parsed.
 //!
-//! The parser calls itself for each group within a group, until the stack ends and the process with
-//! it (RUSTSEC-2024-0437). Groups are long out of use, and no message of ours has one.
+//! The protobuf parser recurses for each nested group, so a crafted message can overflow the stack
+//! and abort the process (RUSTSEC-2024-0437). No Tidelog message uses groups.
 
-/// Which fields of a message are messages themselves, by their numbers. The parser opens only
-/// these.
+/// The field numbers of a message that hold nested messages. The parser recurses only into these
+/// fields.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape(pub &'static [(u32, Shape)]);
 
-/// A message without messages.
+/// The shape of a message without nested messages.
 pub const FLAT: Shape = Shape(&[]);
 
 const VARINT_BYTES_MAX: usize = 10;
 
-/// Whether a parser can be trusted with these bytes: no groups, and every field ends within its
-/// message. What the fields say is the parser's business.
+/// Returns whether the bytes are safe to parse: they contain no groups, and every field ends within
+/// its message. Field values are not validated.
 #[must_use]
 pub fn has_no_groups(mut message: &[u8], shape: Shape) -> bool {
     while !message.is_empty() {
@@ -26,9 +26,10 @@ pub fn has_no_groups(mut message: &[u8], shape: Shape) -> bool {
     true
 }
 
-/// What follows the first field, `None` where that is a group, holds one, or doesn't end.
+/// Returns the bytes after the first field, or `None` if that field is a group, contains a group or
+/// is truncated.
 fn skip_field(message: &[u8], Shape(messages): Shape) -> Option<&[u8]> {
-    // The parser drops the upper half of tags and lengths, so that half must not matter here.
+    // The parser truncates tags and lengths to 32 bits, so this check must do the same.
     let (tag, rest) = varint(message)?;
     match tag & 7 {
         0 => Some(varint(rest)?.1),
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_groups_that_a_parser_would_open_are_found() {
+    fn only_groups_that_the_parser_would_enter_are_detected() {
         const SHAPE: Shape = Shape(&[(1, Shape(&[(2, FLAT)]))]);
         let deep = [0x0b; 1_000_000];
         for (bytes, expected, what) in [

@@ -1,7 +1,7 @@
-//! What a partition's leader, its followers and the metadata leader tell each other.
+//! Replication messages between a partition's leader, its followers and the controller.
 //!
-//! A follower reads on behind what it has *received*, and tells apart from that what it has on
-//! *disk*. So the next records travel while the last ones are being synced.
+//! A follower fetches from the end of what it has *received*, and separately reports what it has
+//! *synced*. This lets the next records be transferred while the previous ones are being synced.
 
 use bytes::Bytes;
 
@@ -9,40 +9,40 @@ use crate::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition,
 };
 
-/// Where a follower wants to read on.
+/// The offset and epochs from which a follower fetches a partition next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position {
+pub struct FetchPosition {
     /// The partition.
     pub id: TopicIdPartition,
-    /// The epoch of the leader that it follows.
+    /// The current leader epoch, as known to the follower.
     pub leader_epoch: LeaderEpoch,
-    /// Its log end: the offset that it wants next.
+    /// The next offset to fetch, which is the follower's log end offset.
     pub fetch_offset: Offset,
-    /// Leader epoch of its last batch; [`LeaderEpoch::NONE`] where it has none.
+    /// Leader epoch of the follower's last batch, or [`LeaderEpoch::NONE`] if its log is empty.
     pub last_fetched_epoch: LeaderEpoch,
 }
 
-/// What a follower has on its disk.
+/// A follower's report of the offset range of a partition that is durable on its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Held {
+pub struct DurableOffsets {
     /// The partition.
     pub id: TopicIdPartition,
-    /// The epoch of the leader that it follows.
+    /// The current leader epoch, as known to the follower.
     pub leader_epoch: LeaderEpoch,
-    /// Everything below is synced.
+    /// All records below this offset are synced.
     pub durable_end_offset: Offset,
-    /// Everything below is deleted, also after a restart.
+    /// All records below this offset are durably deleted.
     pub log_start_offset: Offset,
-    /// Some records can't be read back, so that no consumer should be sent there.
+    /// Whether some records are unreadable. Consumers must not be redirected to such a replica.
     pub is_damaged: bool,
 }
 
-/// The links of one broker that are down, as that broker sees them.
+/// The broken network links of one broker, as that broker observes them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BrokenLinks {
-    /// Brokers that it can't connect to.
+    /// Brokers that the reporting broker can't connect to.
     pub outbound: Vec<BrokerId>,
-    /// Brokers that don't connect to it.
+    /// Brokers that don't connect to the reporting broker.
     pub inbound: Vec<BrokerId>,
 }
 
@@ -54,152 +54,161 @@ impl BrokenLinks {
     }
 }
 
-/// A replica whose broker can't read back all that it should have.
+/// A replica whose log has unreadable or missing records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DamagedReplica {
     /// The partition.
     pub id: TopicIdPartition,
-    /// Records may be missing without a trace: it serves nothing and takes no copies until it
-    /// begins anew. Else only some records can't be read, and it takes new ones.
+    /// Whether records may be missing undetectably. A suspect replica neither serves nor replicates
+    /// until its log is reset. If false, some records are unreadable, but the replica accepts new
+    /// ones.
     pub is_suspect: bool,
 }
 
-/// A follower's request for the records of all partitions that one broker leads.
+/// A follower's fetch request for all partitions that it replicates from one leader broker.
 ///
-/// The leader remembers the positions of a session, and moves each on by what it sends. So a
-/// request names only partitions that are new, or where something else came between.
+/// The leader keeps the fetch positions in a session and advances each past the records that it
+/// sends. A request therefore lists only new partitions and those whose position changed otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchRecords {
-    /// The follower's registration: a leader counts nobody whom it knows as another one.
+    /// The follower's broker epoch. The leader doesn't count a follower whose epoch differs from
+    /// the registered one.
     pub broker_epoch: BrokerEpoch,
-    /// Random, made anew with each connection and wherever the leader has forgotten the last one.
+    /// Random session id, regenerated for each connection and whenever the leader has lost the
+    /// session.
     pub session: u64,
-    /// Counts the session's requests from 0. The first one names every partition.
+    /// Sequence number of the request in its session, from 0. Request 0 lists every partition.
     pub number: u64,
-    /// Partitions that join the session, or read on elsewhere.
-    pub positions: Vec<Position>,
-    /// Partitions that leave the session.
-    pub left: Vec<TopicIdPartition>,
-    /// Most bytes of records to send; one batch is sent however large.
+    /// Partitions to add to the session, or whose fetch position has changed.
+    pub positions: Vec<FetchPosition>,
+    /// Partitions to remove from the session.
+    pub removed: Vec<TopicIdPartition>,
+    /// Maximum bytes of records in the response. The first batch is sent even if it is larger.
     pub bytes_max: u32,
-    /// Longest time to wait for the first record.
+    /// Maximum time that the leader waits for records before it responds.
     pub wait_ms: u32,
 }
 
-/// What a leader sends of one partition.
+/// The part of a replica fetch response for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fetched {
+pub struct FetchedPartition {
     /// The partition.
     pub id: TopicIdPartition,
-    /// The epoch in which it is led. News of another epoch than the follower's is ignored.
+    /// The leader's epoch. The follower ignores the outcome if its own leader epoch differs.
     pub leader_epoch: LeaderEpoch,
-    /// What there is to say.
-    pub news: News,
+    /// The records, or the reason why none are sent.
+    pub outcome: FetchOutcome,
 }
 
-impl Fetched {
-    /// Bytes of the records.
+impl FetchedPartition {
+    /// Returns the size of the fetched batches in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        match &self.news {
-            News::Records { batches, .. } => batches.iter().map(Bytes::len).sum(),
-            News::Diverging { .. } | News::OutOfRange { .. } | News::Refused(_) => 0,
+        match &self.outcome {
+            FetchOutcome::Records { batches, .. } => batches.iter().map(Bytes::len).sum(),
+            FetchOutcome::Diverging { .. }
+            | FetchOutcome::OutOfRange { .. }
+            | FetchOutcome::Rejected(_) => 0,
         }
     }
 }
 
-/// What a leader says to a follower.
+/// The result of a follower's fetch for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum News {
-    /// Whole batches from the follower's position on; none where only the offsets are news.
+pub enum FetchOutcome {
+    /// Complete batches starting at the fetch offset. Empty if only the leader's offsets changed.
     Records {
         /// First offset not yet on all in-sync replicas.
         high_watermark: Offset,
-        /// First offset still readable: what is below may go.
+        /// The leader's log start offset. The follower may delete the records below it.
         log_start_offset: Offset,
-        /// Every assigned replica has all records below, so no tombstone there waits for one.
+        /// The offset below which every assigned replica has all records, so no replica still needs
+        /// the tombstones there.
         min_replica_offset: Offset,
-        /// The batches, in pieces of one or more whole ones.
+        /// The record data. Each buffer holds one or more complete batches.
         batches: Vec<Bytes>,
     },
-    /// The follower's last epoch ends earlier here: it cuts its log and asks again.
+    /// The follower's last epoch ends earlier in the leader's log. The follower must truncate and
+    /// fetch again.
     Diverging {
-        /// The greatest epoch here that is not above the follower's last one.
+        /// The leader's largest epoch that is not above the follower's last fetched epoch.
         epoch: LeaderEpoch,
-        /// Where it ends here.
+        /// The end offset of `epoch` in the leader's log.
         end_offset: Offset,
     },
-    /// The position is below the log start, or above the log end.
+    /// The fetch offset is below the leader's log start offset or above its log end offset.
     OutOfRange {
-        /// First offset still readable.
+        /// The leader's log start offset.
         log_start_offset: Offset,
-        /// The offset that the next record gets.
+        /// The leader's log end offset.
         log_end_offset: Offset,
     },
-    /// The partition left the session: it is led elsewhere, in another epoch, or can't be read.
-    Refused(ErrorCode),
+    /// The partition was removed from the session, because its leader or leader epoch differs or
+    /// its log can't be read.
+    Rejected(ErrorCode),
 }
 
-impl News {
-    /// The follower may have missed tombstones that the leader has removed. It must discard its log
-    /// and copy it again. No real divergence has these values, and earlier releases react to them
-    /// in the same way.
-    pub const DISCARD_LOG: News =
-        News::Diverging { epoch: LeaderEpoch::NONE, end_offset: Offset(-1) };
+impl FetchOutcome {
+    /// Tells a follower to discard its log and replicate it again, because it may have missed
+    /// tombstones that the leader has removed. No real divergence has these values, and earlier
+    /// releases react to them in the same way.
+    pub const DISCARD_LOG: FetchOutcome =
+        FetchOutcome::Diverging { epoch: LeaderEpoch::NONE, end_offset: Offset(-1) };
 }
 
-/// A leader's wish for other in-sync replicas (Kafka's AlterPartition).
+/// A leader's request to change a partition's ISR (Kafka's AlterPartition).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IsrRequest {
     /// The partition.
     pub id: TopicIdPartition,
     /// The epoch in which the sender leads.
     pub leader_epoch: LeaderEpoch,
-    /// The partition epoch that the wish builds on.
+    /// The partition epoch that the proposed change is based on.
     pub partition_epoch: PartitionEpoch,
-    /// Who is to be in sync, each by its registration.
+    /// The proposed ISR, with the broker epoch of each member.
     pub isr: Vec<(BrokerId, BrokerEpoch)>,
 }
 
-/// What became of an [`IsrRequest`].
+/// The controller's response to an [`IsrRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct IsrAnswer {
+pub struct IsrResponse {
     /// The partition.
     pub id: TopicIdPartition,
-    /// The partition as it is from then on, or why it stays as it was.
+    /// The partition's resulting state, or the reason why the change was rejected.
     pub result: Result<IsrState, ErrorCode>,
 }
 
-/// Who is in sync.
+/// A partition's ISR and epochs, as decided by the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IsrState {
-    /// The epoch in which the partition is led.
+    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// Raised at each change.
+    /// The partition epoch, which is bumped at each change.
     pub partition_epoch: PartitionEpoch,
     /// The in-sync replicas.
     pub isr: Vec<BrokerId>,
 }
 
-/// How far a replica's log reaches, for an election by best log (KIP-966).
+/// The offset range and leader epochs of a replica's log, used to elect the replica with the best
+/// log (KIP-966).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSummary {
     /// First offset still readable.
     pub log_start_offset: Offset,
-    /// Everything below is on disk.
+    /// The offset below which all records are synced.
     pub log_end_offset: Offset,
     /// The newest leader epochs that have records, oldest first, each with its start offset.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
     /// The highest leader epoch that the replica has seen, with or without records.
     pub highest_epoch: LeaderEpoch,
-    /// Some records can't be read back.
+    /// Whether some records are unreadable.
     pub is_damaged: bool,
-    /// Records may be missing without a trace, so that the other fields prove nothing.
+    /// Whether records may be missing undetectably, in which case the other fields are unreliable.
     pub is_suspect: bool,
 }
 
 impl LogSummary {
-    /// A replica that has never had a record.
+    /// The summary of a replica that has never had a record.
     pub const EMPTY: LogSummary = LogSummary {
         log_start_offset: Offset::ZERO,
         log_end_offset: Offset::ZERO,
@@ -215,7 +224,8 @@ impl LogSummary {
         self.epochs.last().map_or(LeaderEpoch::NONE, |(epoch, _)| *epoch)
     }
 
-    /// Whether this log provably has every record of `other` that it has not deleted.
+    /// Returns whether this log provably contains every record of `other`, except those below its
+    /// own log start offset.
     #[must_use]
     pub fn contains(&self, other: &LogSummary) -> bool {
         if other.epochs.is_empty() || other.log_end_offset <= self.log_start_offset {

@@ -1,4 +1,5 @@
-//! A topic's settings: Kafka's keys and defaults, and which of them this release honours.
+//! Topic settings with Kafka's keys and defaults, and the level of support for each in this
+//! release.
 
 use crate::{
     Compression,
@@ -11,7 +12,7 @@ const COUNT_LONG: Kind = Kind::Long { min: 0, max: i64::MAX };
 const COUNT_OR_UNLIMITED: Kind = Kind::Long { min: -1, max: i64::MAX };
 
 settings! {
-    /// One topic's settings, each with the value that holds for it.
+    /// The effective settings of one topic.
     pub struct TopicSettings {
         /// What happens to old records: `delete` removes whole segments, `compact` keeps the last
         /// record of each key. Both can be set; empty keeps everything.
@@ -121,28 +122,29 @@ settings! {
         segment_jitter_ms: i64 = "segment.jitter.ms", COUNT_LONG, "0";
         /// Age at which a segment file is closed and the next one begun, in milliseconds.
         segment_ms: i64 = "segment.ms", Kind::Long { min: 1, max: i64::MAX }, "604800000";
-        /// Lets a replica that lacks records become leader if nobody else can. Those records are
-        /// lost.
+        /// Lets a replica that lacks records become leader if no other replica can. Those records
+        /// are lost.
         unclean_leader_election_enable: bool =
             "unclean.leader.election.enable", Kind::Boolean, "false";
     }
 }
 
-/// What this release does with a setting.
+/// The level of support for a topic setting in this release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// It does what Kafka does.
+    /// The setting behaves as in Kafka.
     Honoured,
-    /// It is stored and reported and changes nothing, which costs nobody anything: this is why.
+    /// The setting is stored and reported but has no effect. The string explains why that is
+    /// harmless.
     Accepted(&'static str),
-    /// Only its default may be set: anything else would need this.
+    /// Only the default value may be set. The string names the missing feature.
     NotYet(&'static str),
 }
 
-const FLUSHED: Support = Support::Accepted("wal.durability decides when records are on disk");
+const FLUSH_IGNORED: Support = Support::Accepted("wal.durability decides when records are on disk");
 const TIERING: Support = Support::NotYet("there is no tiered storage");
 
-/// What this release does with each key.
+/// The level of support for each topic setting.
 const SUPPORT: &[(&str, Support)] = &[
     ("cleanup.policy", Support::Honoured),
     ("compression.gzip.level", Support::Honoured),
@@ -152,8 +154,8 @@ const SUPPORT: &[(&str, Support)] = &[
     ("delete.retention.ms", Support::Honoured),
     ("errors.deadletterqueue.group.enable", Support::NotYet("there are no share groups")),
     ("file.delete.delay.ms", Support::Honoured),
-    ("flush.messages", FLUSHED),
-    ("flush.ms", FLUSHED),
+    ("flush.messages", FLUSH_IGNORED),
+    ("flush.ms", FLUSH_IGNORED),
     ("follower.replication.throttled.replicas", Support::Honoured),
     ("index.interval.bytes", Support::Honoured),
     ("leader.replication.throttled.replicas", Support::Honoured),
@@ -182,55 +184,56 @@ const SUPPORT: &[(&str, Support)] = &[
     ("unclean.leader.election.enable", Support::Honoured),
 ];
 
-/// Why a topic's setting is refused.
+/// The reason why a topic setting is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TopicSettingError {
-    /// The key does not exist or the value does not fit it.
+    /// The key is unknown or the value is invalid.
     #[error(transparent)]
     Property(#[from] PropertyError),
-    /// Kafka has the setting; this release cannot honour it, so it must not seem to.
+    /// Kafka has the setting, but this release doesn't implement it, so the value is rejected
+    /// instead of silently ignored.
     #[error("{key} = {value:?} is not supported: {reason}; set the default, {default:?}")]
     NotHonouredYet {
-        /// The setting.
+        /// The setting's key.
         key: &'static str,
-        /// As written.
+        /// The value as the client sent it.
         value: String,
-        /// The value that may be set.
+        /// The default, which is the only accepted value.
         default: &'static str,
-        /// What is missing.
+        /// The missing feature.
         reason: &'static str,
     },
-    /// A record would have to be compacted before it may be.
+    /// `min.compaction.lag.ms` is greater than `max.compaction.lag.ms`.
     #[error(
         "min.compaction.lag.ms = {min_ms} is more than max.compaction.lag.ms = {max_ms}: set both \
          so that it is not"
     )]
     CompactionLags {
-        /// Milliseconds before a record may be compacted.
+        /// The value of `min.compaction.lag.ms`.
         min_ms: i64,
-        /// Milliseconds after which it must have been.
+        /// The value of `max.compaction.lag.ms`.
         max_ms: i64,
     },
 }
 
 impl TopicSettings {
-    /// What this release does with a key; `None` for a key that Kafka does not have.
+    /// Returns the level of support for a key, or `None` if Kafka has no such topic setting.
     #[must_use]
     pub fn support(key: &str) -> Option<Support> {
         SUPPORT.iter().find(|(known, _)| *known == key).map(|(_, support)| *support)
     }
 
-    /// The setting of this key.
+    /// Returns the definition of the setting with this key.
     #[must_use]
     pub fn property(key: &str) -> Option<&'static Property> {
         TopicSettings::PROPERTIES.iter().find(|property| property.key == key)
     }
 
-    /// Whether a topic may be given this value. Every default may be set: it asks for nothing that
-    /// is not there, and tools copy it.
+    /// Validates a value for a topic setting. A default value is always accepted, because it needs
+    /// no missing feature and tools copy defaults between clusters.
     ///
     /// # Errors
-    /// For an unknown key, a value that does not fit, and a setting that is not honoured yet.
+    /// If the key is unknown, the value is invalid, or the setting is not supported yet.
     pub fn check(key: &str, value: &str) -> Result<(), TopicSettingError> {
         let Some(property) = TopicSettings::property(key) else {
             let nearest = nearest(key, TopicSettings::PROPERTIES);
@@ -248,11 +251,11 @@ impl TopicSettings {
         }
     }
 
-    /// Whether all of them may be set together.
+    /// Checks that the settings are consistent with each other.
     ///
     /// # Errors
     /// For settings that contradict each other.
-    pub fn check_together(&self) -> Result<(), TopicSettingError> {
+    pub fn check_consistency(&self) -> Result<(), TopicSettingError> {
         let (min_ms, max_ms) = (self.min_compaction_lag_ms, self.max_compaction_lag_ms);
         match min_ms <= max_ms {
             true => Ok(()),
@@ -260,10 +263,10 @@ impl TopicSettings {
         }
     }
 
-    /// These settings where a topic does not say otherwise, and the topic's own where it does.
+    /// Returns these settings with a topic's overrides applied.
     ///
     /// # Errors
-    /// For an override that is no setting of this release: it was stored by another one.
+    /// If an override is not valid in this release, which means that another release stored it.
     pub fn with_overrides<'a>(
         &self,
         overrides: impl IntoIterator<Item = (&'a str, &'a str)>,
@@ -291,7 +294,8 @@ impl TopicSettings {
         }
     }
 
-    /// How hard that codec tries, as it counts itself; `None` is its own default.
+    /// Returns the compression level for the topic's codec, or `None` for the codec's default
+    /// level.
     #[must_use]
     pub fn compression_level(&self) -> Option<i32> {
         match self.codec()? {
@@ -301,15 +305,15 @@ impl TopicSettings {
         }
     }
 
-    /// Whether of each key only the newest record is kept.
+    /// Returns whether `cleanup.policy` includes `compact`.
     #[must_use]
     pub fn is_compacted(&self) -> bool {
         self.has_policy("compact")
     }
 
-    /// Whether old segments are deleted.
+    /// Returns whether `cleanup.policy` includes `delete`.
     #[must_use]
-    pub fn is_deleted(&self) -> bool {
+    pub fn has_delete_policy(&self) -> bool {
         self.has_policy("delete")
     }
 
@@ -317,7 +321,7 @@ impl TopicSettings {
         self.cleanup_policy.split(',').any(|policy| policy.trim() == wanted)
     }
 
-    /// Whether the broker's clock stamps records.
+    /// Returns whether `message.timestamp.type` is `LogAppendTime`.
     #[must_use]
     pub fn is_log_append_time(&self) -> bool {
         self.message_timestamp_type == "LogAppendTime"
@@ -337,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn every_default_passes_its_own_check_and_reads_back() {
+    fn every_default_is_valid_and_round_trips() {
         let settings = TopicSettings::default();
         for property in TopicSettings::PROPERTIES {
             assert_eq!(property.check(property.default), Ok(()), "{}", property.key);
@@ -346,18 +350,19 @@ mod tests {
     }
 
     #[test]
-    fn every_default_may_be_set_honoured_or_not() {
+    fn every_default_is_accepted_even_if_the_setting_is_unsupported() {
         for property in TopicSettings::PROPERTIES {
             assert_eq!(TopicSettings::check(property.key, property.default), Ok(()));
         }
     }
 
     #[test]
-    fn a_boolean_is_read_in_capitals_too() {
-        for (value, is_taken) in [("False", true), ("FALSE", true), ("True", false), ("no", false)]
+    fn booleans_are_case_insensitive() {
+        for (value, is_accepted) in
+            [("False", true), ("FALSE", true), ("True", false), ("no", false)]
         {
             let checked = TopicSettings::check("remote.storage.enable", value);
-            assert_eq!(checked.is_ok(), is_taken, "{value}");
+            assert_eq!(checked.is_ok(), is_accepted, "{value}");
         }
         let mut settings = TopicSettings::default();
         settings.set("preallocate", "True").unwrap();
@@ -377,8 +382,8 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_given_what_is_honoured_and_refused_what_is_not() {
-        for (key, value, refused) in [
+    fn supported_values_are_accepted_and_others_are_rejected() {
+        for (key, value, expected_error) in [
             ("segment.bytes", "1024", None),
             ("flush.messages", "1", None),
             ("flush.ms", "9223372036854775807", None),
@@ -429,7 +434,11 @@ mod tests {
             ),
         ] {
             let checked = TopicSettings::check(key, value).map_err(|error| error.to_string());
-            assert_eq!(checked, refused.map_or(Ok(()), |text| Err(text.to_owned())), "{key}");
+            assert_eq!(
+                checked,
+                expected_error.map_or(Ok(()), |text| Err(text.to_owned())),
+                "{key}"
+            );
         }
     }
 
@@ -444,7 +453,11 @@ mod tests {
         ] {
             let mut settings = TopicSettings::default();
             settings.set("cleanup.policy", policy).unwrap();
-            assert_eq!((settings.is_compacted(), settings.is_deleted()), expected, "{policy}");
+            assert_eq!(
+                (settings.is_compacted(), settings.has_delete_policy()),
+                expected,
+                "{policy}"
+            );
         }
     }
 

@@ -1,6 +1,7 @@
-//! The checkpoint: where recovery starts, and what each partition was at that point.
+//! The checkpoint file: the WAL sequence at which recovery starts, and each partition's state at
+//! that point.
 //!
-//! One thread writes it. `docs/formats.md` holds the layout for those who read the bytes.
+//! Only one thread writes it. `docs/formats.md` documents the layout.
 
 mod copies;
 
@@ -13,19 +14,20 @@ use std::{
 
 use tidelog_journal::{
     checksum::crc32c,
-    env::{Caching, FileSystem, Open, read_exact_at, write_all_at},
+    env::{Caching, FileSystem, OpenMode, read_exact_at, write_all_at},
     error::{DiskError, Fatal},
 };
 use tidelog_types::{Offset, TopicIdPartition, Uuid};
 
-pub(crate) use self::copies::{Copies, settle};
+pub(crate) use self::copies::{CheckpointCopies, read_and_repair};
 use crate::write::frame::SEQUENCE_END;
 
 const MAGIC: [u8; 8] = *b"TIDECKP1";
 const VERSION: u16 = 3;
-/// Adds [`PartitionEntry::tombstones_removed_below`]. Written only where it says something new.
+/// The format version that adds [`PartitionEntry::tombstones_removed_below`]. Written only if that
+/// offset differs from `holes_below` for some partition.
 const TOMBSTONES_VERSION: u16 = 4;
-/// That of the first release: one copy, and no number.
+/// The first release's format version, which has a single copy and no checkpoint number.
 const FIRST_VERSION: u16 = 2;
 
 const FLAG_LOST: u16 = 1;
@@ -34,16 +36,18 @@ const FLAG_CLOSED: u16 = 2;
 const FLAG_REMOVED: u32 = 1;
 const FLAG_SUSPECT: u32 = 2;
 
-/// A snapshot file, by what its name is made of.
+/// Identifies a producer snapshot file by the two parts of its file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SnapshotName {
-    /// The log end offset that the state includes.
-    pub(crate) tag: Offset,
-    /// The durable sequence when it was written: a tag may come back with another state.
+    /// The log end offset at which the snapshot was taken.
+    pub(crate) end_offset: Offset,
+    /// The WAL's durable sequence when the snapshot was written. After a truncation, the same end
+    /// offset can recur with a different state.
     pub(crate) sequence: u64,
 }
 
-/// One partition, exactly as it was when every frame up to `spilled_through` was in segments.
+/// A partition's checkpointed state, exactly as it was when all its frames up to `spilled_through`
+/// were in segments.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct PartitionEntry {
     pub(crate) spilled_through: u64,
@@ -52,81 +56,89 @@ pub(crate) struct PartitionEntry {
     pub(crate) high_watermark: Offset,
     pub(crate) snapshots: Vec<SnapshotName>,
     pub(crate) damaged: Vec<Range<Offset>>,
-    /// Segments that begin below may have been compacted, so that offsets are missing there.
+    /// Segments that start below this offset may have been compacted, so they may have offset gaps
+    /// (holes).
     pub(crate) holes_below: Offset,
-    /// Compaction has seen everything below: the first dirty offset.
+    /// The first dirty offset: everything below it has been compacted.
     pub(crate) clean_below: Offset,
-    /// Compaction, here or on a leader that this log was copied from, has removed no tombstone at
-    /// or above this offset. Never above `holes_below`, which stands in for it in version 3.
+    /// No tombstone at or above this offset has been removed by compaction, either here or on a
+    /// leader that this log was replicated from. Never above `holes_below`, which format version 3
+    /// uses in its place.
     pub(crate) tombstones_removed_below: Offset,
     pub(crate) is_suspect: bool,
-    /// A tombstone: frames up to `spilled_through` are of a log that was removed.
+    /// Whether this entry is a tombstone for a deleted partition. Frames up to `spilled_through`
+    /// then belong to the deleted log.
     pub(crate) is_removed: bool,
 }
 
 impl PartitionEntry {
-    /// What stays of a removed partition while the WAL holds frames of it.
+    /// Creates the tombstone that is kept for a deleted partition while the WAL still has frames of
+    /// it.
     pub(crate) fn tombstone(spilled_through: u64) -> PartitionEntry {
         PartitionEntry { spilled_through, is_removed: true, ..PartitionEntry::default() }
     }
 
-    /// A partition that comes back after such a removal, or that was never there.
+    /// Creates the entry for a new partition, or for one that is re-created after a deletion.
     pub(crate) fn fresh(spilled_through: u64) -> PartitionEntry {
         PartitionEntry { spilled_through, ..PartitionEntry::default() }
     }
 
-    /// Without syncs, what was told may be gone after a power loss, and that is not damage.
-    pub(crate) fn state_only_what_is_synced(&mut self) {
+    /// Clamps the high watermark and log start offset to the recovery point. With page-cache
+    /// durability, a power loss can drop acknowledged records, and recovery must not treat that as
+    /// damage.
+    pub(crate) fn clamp_to_recovery_point(&mut self) {
         self.high_watermark = self.high_watermark.min(self.recovery_point);
         self.log_start = self.log_start.min(self.recovery_point);
     }
 }
 
-/// The whole directory.
+/// The checkpointed state of a whole data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Checkpoint {
-    /// Higher than that of the one before, which tells the newer of two copies. 0 in the first
-    /// release.
+    /// A counter that increases with each checkpoint and identifies the newer of the two copies.
+    /// Always 0 in the first release's format.
     pub(crate) number: u64,
-    /// Every sequence up to here was durable.
+    /// The sequence up to which all WAL frames were durable when the checkpoint was written.
     pub(crate) durable_sequence: u64,
-    /// No partition needs a frame below.
+    /// The lowest WAL sequence that any partition still needs for recovery.
     pub(crate) oldest_needed: u64,
-    /// Frames were lost that may have been of partitions that are not listed here.
-    pub(crate) has_lost: bool,
-    /// A clean stop wrote it: nothing was appended behind `durable_sequence`, so that no frame can
-    /// be missing there, whatever a start finds.
+    /// Whether WAL frames were lost that may have belonged to partitions not listed in this
+    /// checkpoint.
+    pub(crate) has_lost_frames: bool,
+    /// Whether a clean shutdown wrote this checkpoint. If so, nothing was appended after
+    /// `durable_sequence`, so recovery knows that no later frame is missing.
     pub(crate) is_closed: bool,
-    /// Version 4 may be written: the node can no longer go back to a release that refuses it.
+    /// Whether format version 4 may be written, because the node can no longer be downgraded to a
+    /// release that rejects it.
     pub(crate) allows_version_4: bool,
-    /// In order of id.
+    /// The partitions' entries, sorted by id.
     pub(crate) partitions: Vec<(TopicIdPartition, PartitionEntry)>,
 }
 
 impl Checkpoint {
-    /// The highest sequence that this vouches for.
-    pub(crate) fn vouches_through(&self) -> u64 {
+    /// Returns the highest WAL sequence that this checkpoint proves to have been durable.
+    pub(crate) fn proven_durable_through(&self) -> u64 {
         let spilled = self.partitions.iter().map(|(_, entry)| entry.spilled_through);
         spilled.fold(self.durable_sequence, u64::max)
     }
 
-    /// Puts it in place of the one before, durably.
+    /// Durably replaces the previous checkpoint with this one.
     ///
     /// # Errors
-    /// [`DiskError::DiskFull`] leaves the one before usable; a failed sync is fatal.
+    /// [`DiskError::DiskFull`] leaves the previous checkpoint usable; a failed sync is fatal.
     pub(crate) fn write(&self, fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<(), DiskError> {
         copies::write(&**fs, dir, &self.encode())
     }
 
-    /// Reads it; `None` if there is none.
+    /// Reads the newest checkpoint in `dir`, or returns `None` if there is none.
     ///
     /// # Errors
-    /// [`DiskError::Corrupt`] when it is there and cannot be believed.
+    /// [`DiskError::Corrupt`] if a checkpoint exists but no copy of it is valid.
     pub(crate) fn read(
         fs: &Arc<dyn FileSystem>,
         dir: &Path,
     ) -> Result<Option<Checkpoint>, DiskError> {
-        Copies::read(&**fs, dir)?.newest()
+        CheckpointCopies::read(&**fs, dir)?.newest()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -139,7 +151,7 @@ impl Checkpoint {
         out.extend_from_slice(&MAGIC);
         let version = self.version();
         out.extend_from_slice(&version.to_le_bytes());
-        let lost = if self.has_lost { FLAG_LOST } else { 0 };
+        let lost = if self.has_lost_frames { FLAG_LOST } else { 0 };
         let closed = if self.is_closed { FLAG_CLOSED } else { 0 };
         out.extend_from_slice(&(lost | closed).to_le_bytes());
         out.extend_from_slice(&(self.partitions.len() as u32).to_le_bytes());
@@ -165,7 +177,7 @@ impl Checkpoint {
         if crc32c(&[body]) != u32::from_le_bytes(*sum) {
             return None;
         }
-        let mut input = Input(body);
+        let mut input = Decoder(body);
         let is_magic = input.take::<8>()? == MAGIC;
         let version = u16::from_le_bytes(input.take()?);
         if !is_magic || !(FIRST_VERSION..=TOMBSTONES_VERSION).contains(&version) {
@@ -179,21 +191,21 @@ impl Checkpoint {
         for _ in 0..count {
             partitions.push(decode_entry(&mut input, version)?);
         }
-        let is_whole = input.0.is_empty();
-        let found = Checkpoint {
+        let is_fully_read = input.0.is_empty();
+        let checkpoint = Checkpoint {
             number,
             durable_sequence,
             oldest_needed,
-            has_lost: flags & FLAG_LOST != 0,
+            has_lost_frames: flags & FLAG_LOST != 0,
             is_closed: flags & FLAG_CLOSED != 0,
             allows_version_4: version >= TOMBSTONES_VERSION,
             partitions,
         };
-        (is_whole && found.vouches_through() < SEQUENCE_END).then_some(found)
+        (is_fully_read && checkpoint.proven_durable_through() < SEQUENCE_END).then_some(checkpoint)
     }
 }
 
-/// Creates a file or takes the place of one, with exactly these bytes.
+/// Creates or overwrites a file with exactly `bytes`, and syncs it if `sync` is set.
 pub(crate) fn write_synced(
     fs: &dyn FileSystem,
     path: &Path,
@@ -201,7 +213,7 @@ pub(crate) fn write_synced(
     sync: bool,
 ) -> Result<(), DiskError> {
     let failed = |error| DiskError::of("cannot write", path, error);
-    let file = fs.open(path, Open::CreateOrOpen, Caching::Buffered).map_err(failed)?;
+    let file = fs.open(path, OpenMode::CreateOrOpen, Caching::Buffered).map_err(failed)?;
     write_all_at(&*file, &mut [IoSlice::new(bytes)], 0).map_err(failed)?;
     file.set_len(bytes.len() as u64).map_err(failed)?;
     if sync {
@@ -210,12 +222,12 @@ pub(crate) fn write_synced(
     Ok(())
 }
 
-/// Reads a small file; `None` if there is none.
-pub(crate) fn read_whole(fs: &dyn FileSystem, path: &Path) -> Result<Option<Vec<u8>>, DiskError> {
+/// Reads a small file into memory, or returns `None` if it does not exist.
+pub(crate) fn read_file(fs: &dyn FileSystem, path: &Path) -> Result<Option<Vec<u8>>, DiskError> {
     let failed = |error| DiskError::of("cannot read", path, error);
-    let file = match fs.open(path, Open::Read, Caching::Buffered) {
+    let file = match fs.open(path, OpenMode::Read, Caching::Buffered) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened.map_err(failed)?,
+        result => result.map_err(failed)?,
     };
     let mut bytes = vec![0; file.len().map_err(failed)? as usize];
     read_exact_at(&*file, &mut bytes, 0).map_err(failed)?;
@@ -240,7 +252,7 @@ fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry,
     out.extend_from_slice(&(entry.snapshots.len() as u32).to_le_bytes());
     out.extend_from_slice(&(entry.damaged.len() as u32).to_le_bytes());
     for snapshot in &entry.snapshots {
-        out.extend_from_slice(&snapshot.tag.0.to_le_bytes());
+        out.extend_from_slice(&snapshot.end_offset.0.to_le_bytes());
         out.extend_from_slice(&snapshot.sequence.to_le_bytes());
     }
     for range in &entry.damaged {
@@ -249,7 +261,10 @@ fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry,
     }
 }
 
-fn decode_entry(input: &mut Input<'_>, version: u16) -> Option<(TopicIdPartition, PartitionEntry)> {
+fn decode_entry(
+    input: &mut Decoder<'_>,
+    version: u16,
+) -> Option<(TopicIdPartition, PartitionEntry)> {
     let topic_id = Uuid(input.take()?);
     let partition = i32::from_le_bytes(input.take()?);
     let flags = input.u32()?;
@@ -268,7 +283,7 @@ fn decode_entry(input: &mut Input<'_>, version: u16) -> Option<(TopicIdPartition
         if version >= TOMBSTONES_VERSION { input.offset()? } else { entry.holes_below };
     let (snapshots, damaged) = (input.u32()?, input.u32()?);
     for _ in 0..snapshots {
-        entry.snapshots.push(SnapshotName { tag: input.offset()?, sequence: input.u64()? });
+        entry.snapshots.push(SnapshotName { end_offset: input.offset()?, sequence: input.u64()? });
     }
     for _ in 0..damaged {
         entry.damaged.push(input.offset()?..input.offset()?);
@@ -276,9 +291,9 @@ fn decode_entry(input: &mut Input<'_>, version: u16) -> Option<(TopicIdPartition
     Some((TopicIdPartition { topic_id, partition }, entry))
 }
 
-struct Input<'a>(&'a [u8]);
+struct Decoder<'a>(&'a [u8]);
 
-impl Input<'_> {
+impl Decoder<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (first, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
@@ -303,13 +318,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_reads_back_and_every_flipped_bit_is_seen() {
+    fn a_checkpoint_round_trips_and_every_flipped_bit_is_detected() {
         let entry = PartitionEntry {
             spilled_through: 7,
             recovery_point: Offset(20),
             log_start: Offset(3),
             high_watermark: Offset(19),
-            snapshots: vec![SnapshotName { tag: Offset(10), sequence: 5 }],
+            snapshots: vec![SnapshotName { end_offset: Offset(10), sequence: 5 }],
             damaged: vec![Offset(4)..Offset(6)],
             holes_below: Offset(15),
             clean_below: Offset(12),
@@ -322,7 +337,7 @@ mod tests {
             number: 6,
             durable_sequence: 9,
             oldest_needed: 4,
-            has_lost: true,
+            has_lost_frames: true,
             is_closed: true,
             allows_version_4: true,
             partitions: vec![(TopicIdPartition::default(), PartitionEntry::default()), (id, entry)],
@@ -337,13 +352,14 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_of_the_first_release_is_read_and_one_of_another_version_refused() {
-        let lost = Checkpoint { durable_sequence: 9, has_lost: true, ..Checkpoint::default() };
+    fn a_first_release_checkpoint_is_read_and_unknown_versions_are_rejected() {
+        let lost =
+            Checkpoint { durable_sequence: 9, has_lost_frames: true, ..Checkpoint::default() };
         for (version, is_read) in [(1, false), (2, true), (3, true), (4, true), (5, false)] {
             let mut bytes = lost.encode();
             bytes[8] = version;
             if version == 2 {
-                bytes.drain(16..24); // it has no number
+                bytes.drain(16..24); // version 2 has no checkpoint number
             }
             bytes.truncate(bytes.len() - 4);
             bytes.extend_from_slice(&crc32c(&[&bytes]).to_le_bytes());
@@ -354,12 +370,12 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_of_sequences_that_no_log_gets_to_is_refused() {
+    fn a_checkpoint_with_impossible_sequences_is_rejected() {
         let spilled = PartitionEntry { spilled_through: SEQUENCE_END, ..PartitionEntry::default() };
         let id = TopicIdPartition::default();
         for (durable_sequence, partitions) in [(SEQUENCE_END, vec![]), (9, vec![(id, spilled)])] {
-            let lies = Checkpoint { durable_sequence, partitions, ..Checkpoint::default() };
-            assert_eq!(Checkpoint::decode(&lies.encode()), None, "{lies:?}");
+            let invalid = Checkpoint { durable_sequence, partitions, ..Checkpoint::default() };
+            assert_eq!(Checkpoint::decode(&invalid.encode()), None, "{invalid:?}");
         }
     }
 }

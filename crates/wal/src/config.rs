@@ -1,68 +1,72 @@
-//! What an operator may set about the log of one data directory.
+//! The storage settings for a data directory and for each partition's log.
 
 use std::{path::PathBuf, time::Duration};
 
 use tidelog_journal::chain::whole_blocks;
 
-use crate::{compaction::Compaction, files::file_cache::SegmentFilesMax, names::TopicNames};
+use crate::{
+    compaction::CompactionConfig, files::file_cache::SegmentFilesMax, topic_names::TopicNames,
+};
 
-/// When a producer may be told that its records are safe.
+/// The point at which a producer's records may be acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// After the sync that covers them. `wal.durability=synced`
+    /// Acknowledge after the sync that covers the records. `wal.durability=synced`
     Synced,
-    /// After they reached the page cache, as Apache Kafka does: for comparison only, a power loss
-    /// takes acknowledged records. `wal.durability=page-cache`
+    /// Acknowledge once the records are in the page cache, as Apache Kafka does. For comparison
+    /// only: a power loss can drop acknowledged records. `wal.durability=page-cache`
     PageCache,
 }
 
-/// One data directory. WAL files and the checkpoint lie in `wal/` below it, partitions in
-/// `topics/<topic id>/<partition>/`.
+/// The settings for one data directory. WAL files and the checkpoint are in its `wal/` folder,
+/// partitions in `topics/<topic id>/<partition>/`.
 #[derive(Debug, Clone)]
 pub struct WalConfig {
     /// The data directory.
     pub dir: PathBuf,
-    /// Bytes that may be in memory and not yet in segments before appends wait.
+    /// The limit on bytes in memory that are not yet in segments. Appends wait at the limit.
     pub tail_bytes_max: u64,
-    /// Bytes that may wait to be written before appends wait. `wal.queue.max.bytes`
+    /// The limit on bytes queued for the WAL writer. Appends wait at the limit.
+    /// `wal.queue.max.bytes`
     pub queue_bytes_max: u64,
-    /// Bytes that all WAL files may take on disk.
+    /// The limit on the total size of all WAL files, in bytes.
     pub wal_bytes_max: u64,
-    /// Bytes of one WAL file; no batch may be larger.
+    /// The size of one WAL file, in bytes. No batch may be larger.
     pub file_bytes: u64,
-    /// Bytes of the WAL file of a fresh directory: small, so that the first start is quick.
+    /// The size of a new directory's first WAL file, in bytes. Small, so that the first startup is
+    /// quick.
     pub first_file_bytes: u64,
-    /// Bytes written under one sync; bounds how long a group takes.
+    /// The maximum bytes written per sync, which bounds the latency of a group commit.
     pub commit_bytes_max: u64,
-    /// When records count as written.
+    /// The point at which records count as durable.
     pub durability: Durability,
-    /// Segment files held open.
+    /// The limits on open segment files.
     pub open_files_max: SegmentFilesMax,
-    /// Bytes of batches between two entries of a segment's index, until a partition's own settings
+    /// The bytes between two entries of a segment's index, used until a partition's own settings
     /// are known.
     pub index_interval_bytes: u32,
-    /// Bytes a partition writes between two snapshots of its producers; fewer where many partitions
-    /// are written to.
+    /// The bytes that a partition writes between two producer snapshots. The interval shrinks when
+    /// many partitions are written to.
     pub snapshot_interval_bytes: u64,
-    /// Bytes of deleted files that the disk gets back at a time; more where much waits. A multiple
-    /// of the largest pages.
+    /// The bytes freed per step when deleting files; more if the backlog is large. A multiple of
+    /// the largest page size.
     pub removal_bytes: u64,
-    /// Freed segment files of so many bytes are kept for a while, to be written again.
+    /// The minimum size of a deleted segment file that is kept for recycling.
     pub reused_bytes_min: u64,
-    /// Bytes of one partition on their way at once from which on they are written straight to its
-    /// segment, if that is a file to be used again. `u64::MAX`: never.
+    /// The in-flight bytes of one partition at which its batches start going directly to an early
+    /// file, if a recycled file is available. `u64::MAX` disables early files.
     pub early_bytes_min: u64,
     /// Multiplies `early_bytes_min` for files that need a sync of their own.
     pub early_sync_factor: u64,
-    /// Bytes that go through the WAL when there were fewer for a while, before that begins anew:
-    /// each time a segment begins.
-    pub early_rest_bytes: u64,
-    /// For lines that say what is wrong with a partition.
+    /// The bytes that a partition must write through the WAL after its load dropped, before it may
+    /// start another early file. Each early file starts a new segment.
+    pub early_cooldown_bytes: u64,
+    /// Resolves topic ids to names for log messages about a partition.
     pub names: TopicNames,
 }
 
 impl WalConfig {
-    /// Defaults for a directory.
+    /// Returns the default settings for the data directory `dir`.
     #[must_use]
     pub fn new(dir: impl Into<PathBuf>) -> WalConfig {
         WalConfig {
@@ -81,68 +85,69 @@ impl WalConfig {
             reused_bytes_min: 4 << 20,
             early_bytes_min: 256 << 10,
             early_sync_factor: 8,
-            early_rest_bytes: 32 << 20,
+            early_cooldown_bytes: 32 << 20,
             names: TopicNames::default(),
         }
     }
 
-    /// WAL files that there may be at once. Another one is made only where all of them are needed
-    /// by what waits to be written.
+    /// Returns the maximum number of WAL files. It is exceeded only when none of the files can be
+    /// recycled until queued frames are written.
     #[must_use]
     pub fn files_max(&self) -> usize {
         (self.wal_bytes_max / self.file_bytes).max(4) as usize
     }
 
-    /// Bytes that these files take.
+    /// Returns the total size of the maximum number of WAL files.
     #[must_use]
     pub(crate) fn files_bytes_max(&self) -> u64 {
         self.files_max() as u64 * self.file_bytes
     }
 
-    /// The same with files of whole blocks: groups, and writes past the page cache, are made of
-    /// them.
+    /// Rounds the file sizes to whole blocks, as group commits and direct I/O require.
     #[must_use]
-    pub(crate) fn in_blocks(mut self) -> WalConfig {
+    pub(crate) fn block_aligned(mut self) -> WalConfig {
         self.file_bytes = whole_blocks(self.file_bytes);
         self.first_file_bytes = whole_blocks(self.first_file_bytes);
         self
     }
 }
 
-/// What may differ from partition to partition, and change while it is open.
+/// The per-partition log settings, which can change while the log is open.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct LogSettings {
-    /// Bytes at which a segment is closed and the next one begun. `segment.bytes`
+    /// The size at which a new segment is rolled. `segment.bytes`
     pub segment_bytes: u64,
-    /// Milliseconds of records at which a segment is closed. `segment.ms`
+    /// The span of record timestamps, in milliseconds, at which a new segment is rolled.
+    /// `segment.ms`
     pub segment_ms: i64,
-    /// Milliseconds by which that is less, at random for each segment. `segment.jitter.ms`
+    /// The maximum random jitter subtracted from `segment_ms` for each segment. `segment.jitter.ms`
     pub segment_jitter_ms: i64,
     /// Bytes of batches between two entries of a segment's index. `index.interval.bytes`
     pub index_interval_bytes: u32,
     /// Milliseconds that records are kept; a negative number means for ever. `retention.ms`
     pub retention_ms: i64,
-    /// Bytes that are kept; a negative number means all. `retention.bytes`
+    /// The bytes to retain; a negative number means no limit. `retention.bytes`
     pub retention_bytes: i64,
-    /// How it is compacted, if it is. `cleanup.policy`
-    pub compaction: Option<Compaction>,
-    /// How long a segment's files outlive its removal from the log. `file.delete.delay.ms`
+    /// The compaction settings, or `None` if the log is not compacted. `cleanup.policy`
+    pub compaction: Option<CompactionConfig>,
+    /// The delay between removing a segment from the log and deleting its files.
+    /// `file.delete.delay.ms`
     pub file_delete_delay: Duration,
 }
 
-/// What lies between two entries of an index is read and checked as a whole, for one batch of it
-/// too.
+/// The cap on `index.interval.bytes`. An index interval is always read and verified as a whole,
+/// even to serve a single batch.
 const INDEX_INTERVAL_BYTES_MAX: u32 = 1 << 20;
 
 impl LogSettings {
-    /// Bytes of batches between two entries of an index, at most a megabyte whatever is set.
+    /// Returns the index interval in bytes, capped at 1 MiB.
     pub(crate) fn index_interval(&self) -> u32 {
         self.index_interval_bytes.min(INDEX_INTERVAL_BYTES_MAX)
     }
 }
 
 impl Default for LogSettings {
-    /// Keeps everything.
+    /// Returns settings with unlimited retention and no compaction.
     fn default() -> LogSettings {
         LogSettings {
             segment_bytes: 1 << 30,

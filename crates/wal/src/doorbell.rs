@@ -1,4 +1,4 @@
-//! Wakes a thread that sleeps, and costs next to nothing while it does not.
+//! Wakes a sleeping background thread, at almost no cost while the thread is awake.
 
 use std::{
     sync::{
@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-/// One sleeper, many who ring.
+/// A wakeup signal with one waiting thread and any number of notifiers.
 #[derive(Debug, Default)]
 pub(crate) struct Doorbell {
     is_asleep: AtomicBool,
@@ -18,13 +18,13 @@ pub(crate) struct Doorbell {
 }
 
 impl Doorbell {
-    /// Names the calling thread as the one to wake.
-    pub(crate) fn answer_here(&self) {
+    /// Registers the calling thread as the one to wake.
+    pub(crate) fn register_current_thread(&self) {
         self.sleeper.get_or_init(thread::current);
     }
 
-    /// Something is to be done. A ring while the thread is awake is not lost: its next wait
-    /// returns at once.
+    /// Wakes the registered thread. A signal sent while the thread is awake is not lost: its next
+    /// wait returns immediately.
     pub(crate) fn ring(&self) {
         self.is_rung.store(true, Ordering::SeqCst);
         if self.is_asleep.load(Ordering::SeqCst)
@@ -35,11 +35,11 @@ impl Doorbell {
         }
     }
 
-    /// Sleeps until rung, or for `at_most`.
-    pub(crate) fn wait(&self, at_most: Duration) {
+    /// Sleeps until `ring` is called or `timeout` has passed.
+    pub(crate) fn wait(&self, timeout: Duration) {
         self.is_asleep.store(true, Ordering::SeqCst);
         if !self.is_rung.load(Ordering::SeqCst) {
-            thread::park_timeout(at_most);
+            thread::park_timeout(timeout);
         }
         self.is_asleep.store(false, Ordering::SeqCst);
         self.is_rung.store(false, Ordering::SeqCst);

@@ -1,43 +1,43 @@
-//! What can go wrong, one variant for each thing that a caller can do about it.
+//! The storage error types, with one variant for each way in which a caller can react.
 
 use std::{io, ops::Range, path::PathBuf};
 
 use tidelog_types::{Offset, TopicIdPartition};
 
-/// Why a partition's log could not be opened or removed.
+/// An error from opening or removing a partition's log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WalError {
-    /// The partition is being removed; its id may come back once that is durable.
+    /// The partition is being removed. It can be re-created once the removal is durable.
     #[error("{id} is being removed")]
     Removing {
         /// The partition.
         id: TopicIdPartition,
     },
-    /// The log was closed, or is not there.
+    /// The log is closed or does not exist.
     #[error("the log is closed")]
     Closed,
 }
 
-/// Why records cannot be appended.
+/// An error from appending to or truncating a partition's log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
-    /// The disk is full; it ends by itself.
+    /// The disk is full. Appends resume automatically once space is available.
     #[error("disk full: {needed} bytes needed and {free} free at {}", path.display())]
     DiskFull {
-        /// Bytes that were free when this was found.
+        /// The free bytes when the condition was detected.
         free: u64,
         /// Bytes that must be free before appends are accepted again.
         needed: u64,
-        /// Where.
+        /// The data directory.
         path: PathBuf,
     },
-    /// Records of this partition may be lost; it waits for a replica.
+    /// The partition may have lost records and must be restored from another replica.
     #[error("the partition may have lost records")]
     Suspect,
-    /// The place named lies in a damaged range.
+    /// The given offset is in a damaged range.
     #[error("the log is damaged there")]
     Damaged,
-    /// The disk cannot be asked now; try again later.
+    /// The disk cannot be read right now; retry later.
     #[error("the disk is busy")]
     Busy,
     /// A batch is larger than a WAL file.
@@ -46,12 +46,13 @@ pub enum StorageError {
         /// The batch's size.
         bytes: u64,
     },
-    /// A leader's batch begins below the end of what comes before it.
+    /// A batch from the leader starts below the log end offset, or below the end of the previous
+    /// batch.
     #[error("a batch begins at offset {base}, and the log goes on at {end}")]
     OutOfOrder {
         /// The batch's first offset.
         base: Offset,
-        /// Where it had to begin, or later.
+        /// The lowest base offset that would have been accepted.
         end: Offset,
     },
     /// The log was closed or removed.
@@ -59,32 +60,32 @@ pub enum StorageError {
     Closed,
 }
 
-/// Why records cannot be read.
+/// An error from reading a partition's log.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Outside of the log.
+    /// The offset is outside the log.
     #[error("offset {offset} is outside of {log_start_offset}..{log_end_offset}")]
     OffsetOutOfRange {
-        /// What was asked for.
+        /// The requested offset.
         offset: Offset,
-        /// First offset still readable.
+        /// The first offset that can still be read.
         log_start_offset: Offset,
         /// The offset that the next record gets.
         log_end_offset: Offset,
     },
-    /// Bytes there are not what was written.
+    /// The bytes on disk differ from what was written.
     #[error("offsets {}..{} are damaged", range.start, range.end)]
     Damaged {
         /// The damaged offsets.
         range: Range<Offset>,
     },
-    /// Records of this partition may be lost; it waits for a replica.
+    /// The partition may have lost records and must be restored from another replica.
     #[error("the partition may have lost records")]
     Suspect,
-    /// Descriptors are short; try again later.
+    /// The process is out of file descriptors; retry later.
     #[error("too many open files")]
     TooManyOpenFiles,
-    /// More cold reads wait than are allowed; try again later.
+    /// The queue of disk reads is full; retry later.
     #[error("too many reads wait for the disk")]
     Busy,
     /// The log was closed or removed.
@@ -93,9 +94,9 @@ pub enum ReadError {
     /// The disk could not be read.
     #[error("cannot read {}: {source}", path.display())]
     Io {
-        /// The file.
+        /// The file that could not be read.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },

@@ -1,62 +1,64 @@
-//! The partitioned group-commit log.
+//! The storage engine: a write-ahead log (WAL) with group commit that all partitions share, and
+//! each partition's segment files.
 //!
 //! Architecture invariants:
-//! * No tokio, no socket, no clock that decides when to sync, no Kafka request in here.
-//! * No file is touched but through [`tidelog_journal::env::FileSystem`]; no thread body blocks on
+//! * This crate has no tokio, no sockets, no Kafka requests, and no timer that decides when to
+//!   sync.
+//! * All file access goes through [`tidelog_journal::env::FileSystem`]; no thread blocks on
 //!   anything else.
-//! * Nobody is told of a record before the sync that covers it returned.
-//! * A failed sync, and any failed write but a full disk, ends the process.
+//! * A record is not reported as durable until the sync that covers it has returned.
+//! * A failed sync ends the process, as does a failed write unless the disk is merely full.
 
 mod checkpoint;
 pub mod compaction;
 pub mod config;
+mod damage_report;
+pub mod data_loss;
 mod doorbell;
 mod early;
 pub mod error;
 mod files;
-mod found_damage;
 mod index;
 pub mod inspect;
 pub mod log;
-pub mod loss;
+mod log_state;
 pub mod metrics;
-mod names;
-mod partition;
 mod read;
 mod recovery;
 mod retention;
 pub mod segment;
-mod shard;
+mod shared;
 mod snapshot;
 mod spill;
 #[cfg(any(test, feature = "test-fs"))]
-mod stepped;
+mod stepped_wal;
 mod threads;
-mod truncated;
+mod topic_names;
+mod truncated_records;
 pub mod wal;
 mod write;
 
 pub use compaction::{
-    BatchRewriter, CleanerConfig, Compaction, CompactionTime, OpenedBatch, OpenedRecord,
-    ReplicaProgress,
+    BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime, DecompressedBatch,
+    DecompressedRecord, ReplicaProgress,
 };
 pub use config::{Durability, LogSettings, WalConfig};
 pub use error::{ReadError, StorageError, WalError};
 pub use files::file_cache::SegmentFilesMax;
 pub use log::{
-    ColdRead, ColdReply, HeadersFound, Log, LogDamage, LogObserver, ReadOutcome,
-    RecoveredPartition, Snapshot, ToSend,
+    BatchHeaders, ColdRead, ColdReply, Log, LogDamage, LogObserver, ReadOutcome,
+    RecoveredPartition, SendableBatches, Snapshot,
 };
 pub use metrics::WalMetrics;
-pub use names::TopicNames;
 pub use segment::{SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport};
 #[cfg(any(test, feature = "test-fs"))]
-pub use stepped::{SteppedCleaner, SteppedWal};
-pub use truncated::{KeepError, TruncatedRecords};
-pub use wal::{CutReport, Recovered, Wal};
+pub use stepped_wal::{SteppedCleaner, SteppedWal};
+pub use topic_names::TopicNames;
+pub use truncated_records::{SaveTruncatedError, TruncatedRecords};
+pub use wal::{Recovered, TornTailReport, Wal};
 pub use write::reservations::{Reservation, ReserveTicket};
 
-// Fuzz bodies name the crate from outside.
+// Lets the fuzz targets refer to this crate by its external name.
 #[cfg(test)]
 extern crate self as tidelog_wal;
 

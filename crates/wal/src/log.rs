@@ -1,4 +1,4 @@
-//! One partition's log, as the broker sees it.
+//! `Log`, the broker's handle for appending to, reading and truncating one partition's log.
 
 use std::{
     collections::BTreeSet,
@@ -14,9 +14,9 @@ use crate::{
     compaction::ReplicaProgress,
     early,
     error::{ReadError, StorageError},
-    partition::LogState,
+    log_state::LogState,
     read::reader::ColdJob,
-    shard::{LogInner, Queue, Queued, Shard, partition_dir},
+    shared::{LogInner, QueuedFrame, WalShared, WriteQueue, partition_dir},
     snapshot,
     write::{
         frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
@@ -24,16 +24,16 @@ use crate::{
     },
 };
 
-/// What a read found.
+/// The result of [`Log::read`].
 #[derive(Debug)]
 pub enum ReadOutcome {
-    /// Whole batches, from memory.
+    /// Whole batches from the tail cache.
     Entries(Vec<Entry>),
-    /// The batches lie on disk: hand this to [`Log::read_cold`].
+    /// The batches are only on disk; pass this to [`Log::read_cold`].
     Cold(ColdRead),
 }
 
-/// A read that needs the disk.
+/// A read that missed the tail cache and must go to the segment files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColdRead {
     pub(crate) from: Offset,
@@ -42,18 +42,18 @@ pub struct ColdRead {
     pub(crate) at_least_one: bool,
 }
 
-/// Batches' headers, as [`Log::headers_from`] found them.
+/// The batch headers returned by [`Log::headers_from`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HeadersFound {
-    /// In order of their offsets.
+pub struct BatchHeaders {
+    /// The headers, in offset order.
     pub headers: Vec<BatchHeader>,
-    /// Where a batch begins below, compaction may have left a hole in front of it.
+    /// The offset below which compaction may have left gaps between batches.
     pub holes_below: Offset,
-    /// Batches that are damaged were passed over; all of them lie below.
+    /// The end of the last damaged range that was skipped, if any.
     pub damaged_below: Option<Offset>,
 }
 
-/// What recovery kept of one partition.
+/// A partition's state after recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveredPartition {
     /// The partition.
@@ -62,43 +62,44 @@ pub struct RecoveredPartition {
     pub log_start_offset: Offset,
     /// The offset that the next record gets; everything below is durable.
     pub log_end_offset: Offset,
-    /// What was known to be on all in-sync replicas.
+    /// The last high watermark that was checkpointed.
     pub high_watermark: Offset,
-    /// The newest state that is not above the end.
+    /// The newest producer snapshot at or below the log end offset.
     pub snapshot: Option<Snapshot>,
-    /// Offsets whose bytes are not what was written.
+    /// The offset ranges whose records are missing or corrupt.
     pub damaged: Vec<Range<Offset>>,
-    /// Records may be missing without a trace: no reads, no appends.
+    /// Whether records may be missing at unknown offsets. A suspect log rejects reads and appends.
     pub suspect: bool,
 }
 
-/// Answers a search in the log with the batches that may hold the record, in order. The caller
-/// walks their records.
+/// The callback for a timestamp search. It receives the batches that may hold the record, in order,
+/// and the caller scans their records.
 pub type SearchDone = Box<dyn ColdReply<Vec<Entry>>>;
-/// Answers a cold read with whole batches.
+/// The callback for a disk read. It receives whole batches.
 pub type ReadDone = Box<dyn ColdReply<Vec<Bytes>>>;
 
-/// Answers the same for whoever can send parts of files.
-pub type SendDone = Box<dyn ColdReply<ToSend>>;
+/// The callback for a disk read whose caller can send file ranges with `sendfile`.
+pub type SendDone = Box<dyn ColdReply<SendableBatches>>;
 
-/// Whole batches on their way to a client.
+/// Whole batches to send to a client, in memory or as a file range.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct ToSend {
-    /// Those that were read.
-    pub pieces: Vec<Bytes>,
-    /// Those behind them that the kernel may send from its page cache. Where the file is shortened
-    /// meanwhile, because it is deleted, fewer come out of it.
+pub struct SendableBatches {
+    /// The batches that were read into memory.
+    pub chunks: Vec<Bytes>,
+    /// The following batches, as a file range that `sendfile` can send from the page cache. If the
+    /// file is deleted and shortened in the meantime, the send comes up short.
     pub file: Option<FileBytes>,
 }
 
-/// Whoever waits for what the disk has.
+/// A callback that receives the result of a disk read or search.
 pub trait ColdReply<T>: Send {
-    /// Whether nobody waits any more, so that the disk need not be asked.
+    /// Returns whether the caller has stopped waiting, so that the disk read can be skipped.
     fn is_abandoned(&self) -> bool {
         false
     }
 
-    /// Called once, on the reader thread; not at all where nobody waited any more.
+    /// Delivers the result. Called once on the reader thread, or never if the request was
+    /// abandoned.
     fn done(self: Box<Self>, outcome: Result<T, ReadError>);
 }
 
@@ -108,60 +109,64 @@ impl<T, F: FnOnce(Result<T, ReadError>) + Send> ColdReply<T> for F {
     }
 }
 
-/// What of a log cannot be served because it is damaged.
+/// The parts of a log that cannot be served because of damage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogDamage {
-    /// Records may be missing without a trace: no reads, no appends.
+    /// Whether records may be missing at unknown offsets. A suspect log rejects reads and appends.
     pub is_suspect: bool,
-    /// Offsets of which reads are refused, in order.
+    /// The offset ranges for which reads fail, in order.
     pub ranges: Vec<Range<Offset>>,
 }
 
-/// Told of what happens to a partition's log. Called on the log's own threads with none of its
-/// locks held; must not wait.
+/// The callbacks from a log to its partition. They run on the log's own threads with none of its
+/// locks held, and must not block.
 pub trait LogObserver: Send + Sync {
-    /// Everything below is on disk. Called after the sync that made it so.
+    /// Reports that all records below `durable_end` are on disk. Called after the sync.
     fn on_durable(&self, durable_end: Offset);
-    /// The disk is full, and what was appended and is not on it has nowhere to go: nobody knows
-    /// when it will be written, though it still may be.
-    fn on_no_room(&self) {}
+    /// Reports that queued appends cannot be written because the disk is full. They may still be
+    /// written later, at an unknown time.
+    fn on_disk_full(&self) {}
     /// The partition's high watermark, for the checkpoint. A partition that is truncated lowers
     /// it *before* it calls [`Log::truncate`] or
     /// [`Log::reset`].
     fn high_watermark(&self) -> Offset;
-    /// The partition's producers and leader epochs as of the tag; `None` if there are none.
+    /// Returns a snapshot of the partition's producer state and leader epochs, or `None` if it has
+    /// none.
     fn snapshot(&self) -> Option<Snapshot>;
     /// Whether this replica leads. Only the leader applies retention by time; its followers delete
     /// below its log start offset, unless their disks are full.
     fn is_leader(&self) -> bool {
         true
     }
-    /// The first offset that may not be compacted yet, for a reader may still be told that it does
-    /// not count: the last stable offset.
+    /// Returns the last stable offset. Records from there on must not be compacted yet, because
+    /// they may still be aborted.
     fn stable_offset(&self) -> Offset {
         self.high_watermark()
     }
-    /// How far the partition's other replicas have copied the log. Tombstones wait for them.
+    /// Returns the replication progress of the partition's other replicas. Tombstones are retained
+    /// until those replicas have fetched them.
     fn replica_progress(&self) -> ReplicaProgress {
-        ReplicaProgress::ALONE
+        ReplicaProgress::NO_OTHER_REPLICAS
     }
-    /// The last offsets of the batches that are remembered of producers. Compaction keeps these
-    /// batches, be it without their records: a restart finds the producers there.
+    /// Returns the last offsets of the batches in the producer state. Compaction keeps these
+    /// batches, if only as empty ones, so that a restart can rebuild the producer state.
     fn producers_last_offsets(&self) -> BTreeSet<Offset> {
         BTreeSet::new()
     }
-    /// The log start offset is this on disk, and everything below it is going.
+    /// Reports that a new log start offset is durable, and that the records below it are being
+    /// deleted.
     fn on_log_start(&self, log_start: Offset) {
         let _ = log_start;
     }
 }
 
-/// State that can be rebuilt from the log, kept so that it need not be.
+/// A snapshot of a partition's producer state and leader epochs, which saves rebuilding them from
+/// the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The log end offset that the state includes.
-    pub tag: Offset,
-    /// The state, in the owner's own format.
+    /// The log end offset at which the snapshot was taken.
+    pub end_offset: Offset,
+    /// The serialized state, which is opaque to the log.
     pub bytes: Bytes,
 }
 
@@ -169,52 +174,53 @@ pub struct Snapshot {
 #[derive(Debug, Clone)]
 pub struct Log {
     pub(crate) inner: Arc<LogInner>,
-    pub(crate) shard: Arc<Shard>,
+    pub(crate) shared: Arc<WalShared>,
 }
 
 impl Log {
-    pub(crate) fn new(inner: Arc<LogInner>, shard: Arc<Shard>) -> Log {
-        Log { inner, shard }
+    pub(crate) fn new(inner: Arc<LogInner>, shared: Arc<WalShared>) -> Log {
+        Log { inner, shared }
     }
 
-    /// The partition.
+    /// Returns the partition's id.
     #[must_use]
     pub fn id(&self) -> TopicIdPartition {
         self.inner.id
     }
 
-    /// The partition as people know it: `orders-3`. For lines that say what is wrong with it.
+    /// Returns the partition's name, such as `orders-3`, for use in log messages.
     #[must_use]
     pub fn name(&self) -> String {
-        self.shard.config.names.partition(self.inner.id)
+        self.shared.config.names.partition(self.inner.id)
     }
 
-    /// First offset still readable.
+    /// Returns the first offset that can still be read.
     #[must_use]
     pub fn log_start_offset(&self) -> Offset {
         self.inner.state().log_start
     }
 
-    /// The offset that the next record gets, durable or not.
+    /// Returns the offset of the next record to be appended, counting appends that are not yet
+    /// durable.
     #[must_use]
     pub fn log_end_offset(&self) -> Offset {
         self.inner.state().log_end
     }
 
-    /// Everything below is on disk.
+    /// Returns the offset below which all records are synced to disk.
     #[must_use]
     pub fn durable_end_offset(&self) -> Offset {
         Offset(self.inner.durable_end.load(Ordering::Acquire))
     }
 
-    /// No tombstone at or above this offset was removed. It rises before the tombstone goes, so
-    /// read it after the batches that it is to cover.
+    /// Returns the offset at and above which no tombstone has been removed. It advances before a
+    /// tombstone is removed, so read it after reading the batches that it should cover.
     #[must_use]
     pub fn tombstones_removed_below(&self) -> Offset {
         self.inner.state().tombstones_removed_below
     }
 
-    /// What is known to be damaged; `None` where all that it holds is served.
+    /// Returns the log's known damage, or `None` if all of the log can be served.
     #[must_use]
     pub fn damage(&self) -> Option<LogDamage> {
         let state = self.inner.state();
@@ -223,8 +229,9 @@ impl Log {
             .then(|| LogDamage { is_suspect: state.is_suspect, ranges })
     }
 
-    /// Enqueues placed batches: the first one's base offset is the log end offset. Takes its
-    /// share of the reservation. [`LogObserver::on_durable`] tells when they are on disk.
+    /// Queues batches for the WAL writer. Their offsets must already be assigned, starting at the
+    /// log end offset. Their size is deducted from `reservation`. [`LogObserver::on_durable`]
+    /// reports when they are synced.
     ///
     /// # Errors
     /// [`StorageError::Suspect`], [`StorageError::Closed`], [`StorageError::TooLarge`]; nothing
@@ -235,33 +242,33 @@ impl Log {
         entries: impl AsRef<[Entry]> + IntoIterator<Item = Entry>,
         reservation: &mut Reservation,
     ) -> Result<(), StorageError> {
-        self.enqueue(entries, reservation, |facts, log_end| {
-            assert!(facts.base_offset == log_end, "a batch starts at the log's end");
+        self.enqueue(entries, reservation, |batch_header, log_end| {
+            assert!(batch_header.base_offset == log_end, "a batch starts at the log's end");
             leader_epoch
         })
     }
 
-    /// The same for batches that a leader has placed: each keeps its offsets and its leader epoch.
-    /// Offsets may be missing in front of any of them, where the leader's log was compacted.
+    /// Queues batches fetched from the leader, keeping their offsets and leader epochs. There may
+    /// be an offset gap before any batch if the leader's log was compacted.
     ///
     /// # Errors
-    /// As [`Log::append`]; [`StorageError::OutOfOrder`] where a batch begins below the end of what
-    /// comes before it.
-    pub fn append_copies(
+    /// As [`Log::append`]; [`StorageError::OutOfOrder`] if a batch starts below the end of the
+    /// previous one or of the log.
+    pub fn append_as_follower(
         &self,
         entries: Vec<Entry>,
         reservation: &mut Reservation,
     ) -> Result<(), StorageError> {
         let mut end = self.log_end_offset();
-        for facts in entries.iter().map(Entry::facts) {
-            if facts.base_offset < end || facts.last_offset_delta < 0 {
-                return Err(StorageError::OutOfOrder { base: facts.base_offset, end });
+        for batch_header in entries.iter().map(Entry::batch_header) {
+            if batch_header.base_offset < end || batch_header.last_offset_delta < 0 {
+                return Err(StorageError::OutOfOrder { base: batch_header.base_offset, end });
             }
-            end = facts.next_offset();
+            end = batch_header.next_offset();
         }
-        self.enqueue(entries, reservation, |facts, log_end| {
-            assert!(facts.base_offset >= log_end, "one thread appends what a leader sent");
-            facts.leader_epoch
+        self.enqueue(entries, reservation, |batch_header, log_end| {
+            assert!(batch_header.base_offset >= log_end, "one thread appends what a leader sent");
+            batch_header.leader_epoch
         })
     }
 
@@ -271,7 +278,7 @@ impl Log {
         reservation: &mut Reservation,
         leader_epoch: impl Fn(&BatchHeader, Offset) -> LeaderEpoch,
     ) -> Result<(), StorageError> {
-        let bytes_max = self.shard.config.file_bytes - BLOCK_BYTES;
+        let bytes_max = self.shared.config.file_bytes - BLOCK_BYTES;
         let too_large = |entry: &&Entry| frame_bytes(entry.len()) as u64 > bytes_max;
         if let Some(entry) = entries.as_ref().iter().find(too_large) {
             return Err(StorageError::TooLarge { bytes: entry.len() as u64 });
@@ -280,45 +287,47 @@ impl Log {
         if state.is_suspect {
             return Err(StorageError::Suspect);
         }
-        let entries = self.shard.staging.stage(&mut state, entries);
+        let entries = self.shared.staging.stage(&mut state, entries);
         let mut queue = self.open_queue()?;
         for (entry, staged) in entries {
-            let facts = entry.facts();
-            let leader_epoch = leader_epoch(&facts, state.log_end);
-            let early = early::place(&self.shard, &self.inner, &mut state, &facts);
+            let batch_header = entry.batch_header();
+            let leader_epoch = leader_epoch(&batch_header, state.log_end);
+            let early =
+                early::assign_location(&self.shared, &self.inner, &mut state, &batch_header);
             let (kind, payload_bytes) = match early {
                 Some(_) => (FrameKind::Early, EARLY_RECORD_BYTES),
                 None => (FrameKind::Append, entry.len()),
             };
-            let mut header = queue.header(kind, self.inner.id, leader_epoch);
-            header.base_offset = facts.base_offset;
-            header.last_offset = facts.last_offset();
+            let mut header = queue.next_header(kind, self.inner.id, leader_epoch);
+            header.base_offset = batch_header.base_offset;
+            header.last_offset = batch_header.last_offset();
             header.payload_bytes = payload_bytes as u32;
-            header.previous_sequence = state.note_frame(header.sequence);
+            header.previous_sequence = state.record_frame(header.sequence);
             state.append(entry.clone(), header.sequence);
-            if let Some(place) = &early {
-                place.file.note(place.position + entry.len() as u64, header.sequence);
-                state.tail.set_early(header.sequence, place.clone());
+            if let Some(location) = &early {
+                location.file.record_frame(location.position + entry.len() as u64, header.sequence);
+                state.tail.set_early(header.sequence, location.clone());
             }
-            reservation.take(entry.memory_bytes());
+            reservation.consume(entry.memory_bytes());
             let log = Arc::clone(&self.inner);
-            queue.push(Queued { log, header, entry: Some(entry), early, staged });
+            queue.push(QueuedFrame { log, header, entry: Some(entry), early, staged });
         }
         drop(queue);
         drop(state);
-        self.shard.bells.writer.ring();
+        self.shared.bells.writer.ring();
         Ok(())
     }
 
-    /// What the log is, for whoever gave it up and opens it again. The producers' state is the
-    /// newest that is not above the end; batches behind it have to be read.
+    /// Returns the log's current state, for a caller that released the log and is reopening it. The
+    /// snapshot is the newest one at or below the log end offset; the caller must replay the
+    /// batches after it.
     ///
     /// # Errors
-    /// As the file system fails.
+    /// If a file system operation fails.
     pub fn describe(&self) -> Result<RecoveredPartition, DiskError> {
-        let (mut found, snapshots) = {
+        let (mut partition, snapshots) = {
             let state = self.inner.state();
-            let found = RecoveredPartition {
+            let partition = RecoveredPartition {
                 id: self.inner.id,
                 log_start_offset: state.log_start,
                 log_end_offset: state.log_end,
@@ -327,25 +336,25 @@ impl Log {
                 damaged: state.damaged.clone(),
                 suspect: state.is_suspect,
             };
-            (found, state.snapshots.clone())
+            (partition, state.snapshots.clone())
         };
-        let dir = partition_dir(&self.shard.config, self.inner.id);
+        let dir = partition_dir(&self.shared.config, self.inner.id);
         for name in snapshots.into_iter().rev() {
-            // One that a truncation has taken meanwhile is not read.
-            found.snapshot = snapshot::read(&*self.shard.fs, &dir, name)?;
-            if found.snapshot.is_some() {
+            // If a concurrent truncation has deleted this snapshot, fall back to an older one.
+            partition.snapshot = snapshot::read(&*self.shared.fs, &dir, name)?;
+            if partition.snapshot.is_some() {
                 break;
             }
         }
-        Ok(found)
+        Ok(partition)
     }
 
-    /// Takes back everything from the batch that holds `to`; returns that batch's base offset.
-    /// Reads the disk when that batch is not in memory.
+    /// Truncates the log to the start of the batch that contains `to`, and returns the new log end
+    /// offset. Reads the disk if that batch is not in memory.
     ///
     /// # Errors
-    /// [`StorageError::Suspect`], [`StorageError::Closed`], [`StorageError::Damaged`] when `to`
-    /// lies in a damaged range, [`StorageError::Busy`] when the disk cannot be asked now.
+    /// [`StorageError::Suspect`], [`StorageError::Closed`], [`StorageError::Damaged`] if `to` is in
+    /// a damaged range, [`StorageError::Busy`] if the disk cannot be read right now.
     pub fn truncate(&self, leader_epoch: LeaderEpoch, to: Offset) -> Result<Offset, StorageError> {
         let boundary = self.batch_boundary(to)?;
         let state = self.inner.state();
@@ -353,25 +362,30 @@ impl Log {
             return Ok(state.log_end);
         }
         if boundary < state.log_start {
-            // The batch reaches below the log start: nothing of the log is left.
+            // The batch starts below the log start offset, so the whole log is truncated.
             let start = state.log_start;
             drop(state);
             self.reset(leader_epoch, start)?;
             return Ok(start);
         }
-        self.enqueue_cut(state, FrameKind::Truncate, leader_epoch, boundary, |state, sequence| {
-            state.truncate(boundary, sequence)
-        })?;
+        self.enqueue_truncation(
+            state,
+            FrameKind::Truncate,
+            leader_epoch,
+            boundary,
+            |state, sequence| state.truncate(boundary, sequence),
+        )?;
         Ok(boundary)
     }
 
-    /// Takes everything back and goes on at `start`. Ends damage and suspicion.
+    /// Truncates the whole log and restarts it at `start`. Clears all damaged ranges and the
+    /// suspect flag.
     ///
     /// # Errors
     /// [`StorageError::Closed`].
     pub fn reset(&self, leader_epoch: LeaderEpoch, start: Offset) -> Result<(), StorageError> {
         let state = self.inner.state();
-        self.enqueue_cut(state, FrameKind::Reset, leader_epoch, start, |state, sequence| {
+        self.enqueue_truncation(state, FrameKind::Reset, leader_epoch, start, |state, sequence| {
             state.reset(start, sequence)
         })
     }
@@ -384,16 +398,17 @@ impl Log {
             state.log_start = to.min(state.durable_end).max(state.log_start);
             state.log_start
         };
-        self.shard.wait_for_log_start(&self.inner, log_start, done);
-        self.shard.want_spill_of(&self.inner);
-        self.shard.is_client_waiting.store(true, Ordering::Release); // heeded once that is seen
+        self.shared.wait_for_log_start(&self.inner, log_start, done);
+        self.shared.request_spill_of(&self.inner);
+        self.shared.is_client_waiting.store(true, Ordering::Release); // set after the spill request
     }
 
-    /// Whole batches from the one that holds `from`, ending at or below `upper`, of at most
-    /// `max_bytes` in all, but one however large if `at_least_one`.
+    /// Reads whole batches, starting with the one that contains `from` and ending at or below
+    /// `upper`. Returns at most `max_bytes`, except that `at_least_one` allows an oversized first
+    /// batch.
     ///
     /// # Errors
-    /// As [`ReadError`] says.
+    /// See [`ReadError`].
     pub fn read(
         &self,
         from: Offset,
@@ -405,8 +420,8 @@ impl Log {
             return Err(ReadError::Closed);
         }
         let state = self.inner.state();
-        let upper = match readable(&state, from, upper) {
-            // The disk is asked again: the fault may have been in the way to it.
+        let upper = match readable_end(&state, from, upper) {
+            // Retry known damage on disk, because the I/O fault may have been transient.
             Err(ReadError::Damaged { range }) if range.end <= state.spilled_end && from < upper => {
                 let upper = upper.min(state.spilled_end);
                 return Ok(ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one }));
@@ -416,8 +431,8 @@ impl Log {
         if from >= upper {
             return Ok(ReadOutcome::Entries(Vec::new()));
         }
-        let metrics = &self.shard.metrics;
-        let Some(entries) = state.tail.from(from, state.spilled_end) else {
+        let metrics = &self.shared.metrics;
+        let Some(entries) = state.tail.iter_from(from, state.spilled_end) else {
             metrics.tail_misses.inc();
             let upper = upper.min(state.spilled_end);
             return Ok(ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one }));
@@ -435,29 +450,29 @@ impl Log {
         Ok(ReadOutcome::Entries(read))
     }
 
-    /// Has the reader thread do what [`Log::read`] could not do from memory.
+    /// Queues a read that [`Log::read`] could not serve from memory for the reader thread.
     ///
     /// # Errors
-    /// [`ReadError::Busy`] when too many wait; `done` is then not called.
+    /// [`ReadError::Busy`] if the reader's queue is full; `done` is then not called.
     pub fn read_cold(&self, read: ColdRead, done: ReadDone) -> Result<(), ReadError> {
         let job = ColdJob::Read { log: Arc::clone(&self.inner), read, done };
-        self.shard.queue_cold(job).map_err(|_| ReadError::Busy)
+        self.shared.queue_cold(job).map_err(|_| ReadError::Busy)
     }
 
-    /// The same where the batches are only sent on: most of them may stay in their file. Only for
-    /// what is below the high watermark, which no truncation takes back.
+    /// Like [`Log::read_cold`], but may return most batches as a file range for `sendfile`. Use it
+    /// only below the high watermark, where no truncation can change the file.
     ///
     /// # Errors
     /// As [`Log::read_cold`].
     pub fn send_cold(&self, read: ColdRead, done: SendDone) -> Result<(), ReadError> {
         let job = ColdJob::Send { log: Arc::clone(&self.inner), read, done };
-        self.shard.queue_cold(job).map_err(|_| ReadError::Busy)
+        self.shared.queue_cold(job).map_err(|_| ReadError::Busy)
     }
 
-    /// Finds the batches that end behind `from`, below `upper`, and may hold the first record of
-    /// this time or later. Some headers do not tell how late their records are: where none of those
-    /// found has the record, the search is to go on behind the last. None where there is no such
-    /// record.
+    /// Finds the batches between `from` and `upper` that may hold the first record at or after
+    /// `timestamp_ms`. The result is empty if there is no such record. Some batch headers lack a
+    /// max timestamp, so if none of the returned batches has the record, the caller must search
+    /// again after the last one.
     pub fn find_by_timestamp(
         &self,
         timestamp_ms: i64,
@@ -469,23 +484,24 @@ impl Log {
         self.search(ColdJob::FindByTimestamp { log, timestamp_ms, from, upper, done });
     }
 
-    /// Finds the batches that end behind `from`, below `upper`, and may hold the latest record, the
-    /// first of equals.
+    /// Finds the batches between `from` and `upper` that may hold the record with the largest
+    /// timestamp. Ties go to the earliest offset.
     pub fn find_max_timestamp(&self, from: Offset, upper: Offset, done: SearchDone) {
         let log = Arc::clone(&self.inner);
         self.search(ColdJob::FindMaxTimestamp { log, from, upper, done });
     }
 
-    /// Headers of all batches from the one that holds `from`, where the newest snapshot ends. Reads
-    /// the disk: start-up only. The more it had to read, the sooner the next snapshot is made.
+    /// Returns the headers of all batches from the one that contains `from`, the end offset of the
+    /// newest snapshot. Blocks on the disk, so use it only at startup. The bytes read count towards
+    /// the next snapshot.
     ///
     /// # Errors
-    /// As [`ReadError`] says, damage excepted.
-    pub fn headers_from(&self, from: Offset) -> Result<HeadersFound, ReadError> {
+    /// See [`ReadError`]. Damaged batches are skipped and are not an error.
+    pub fn headers_from(&self, from: Offset) -> Result<BatchHeaders, ReadError> {
         let (tail_start, tail, holes_below): (Offset, Vec<BatchHeader>, Offset) = {
             let state = self.inner.state();
             let from_tail = state.tail.iter().filter(|entry| entry.last >= from);
-            let headers = from_tail.map(|entry| entry.entry.facts()).collect();
+            let headers = from_tail.map(|entry| entry.entry.batch_header()).collect();
             (state.tail.start().unwrap_or(state.log_end), headers, state.holes_below)
         };
         let (mut headers, mut damaged_below) = (Vec::new(), None);
@@ -509,19 +525,19 @@ impl Log {
         let bytes: u64 = headers.iter().map(|header| header.batch_bytes() as u64).sum();
         self.inner.state().bytes_since_snapshot += bytes;
         headers.extend(tail);
-        Ok(HeadersFound { headers, holes_below, damaged_below })
+        Ok(BatchHeaders { headers, holes_below, damaged_below })
     }
 
-    /// Bytes of all batches still readable. In the first moments after a start less: the segments
-    /// are looked at afterwards.
+    /// Returns the size of all readable batches. It is too low just after startup, until the
+    /// segments have been measured in the background.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.inner.segment_bytes.load(Ordering::Acquire) + self.inner.state().tail.unspilled_bytes()
     }
 
-    /// Queues the frame of a truncation or reset and makes the change, which returns the bytes that
-    /// left memory, under the same locks.
-    fn enqueue_cut(
+    /// Queues a truncate or reset frame and applies `change` under the same locks. `change` returns
+    /// the bytes that it freed from the tail cache.
+    fn enqueue_truncation(
         &self,
         mut state: MutexGuard<'_, LogState>,
         kind: FrameKind,
@@ -530,29 +546,30 @@ impl Log {
         change: impl FnOnce(&mut LogState, u64) -> u64,
     ) -> Result<(), StorageError> {
         let mut queue = self.open_queue()?;
-        let mut header = queue.header(kind, self.inner.id, leader_epoch);
+        let mut header = queue.next_header(kind, self.inner.id, leader_epoch);
         (header.base_offset, header.last_offset) = (to, to);
-        header.previous_sequence = state.note_frame(header.sequence);
+        header.previous_sequence = state.record_frame(header.sequence);
         let bytes = change(&mut state, header.sequence);
         let log = Arc::clone(&self.inner);
-        queue.push(Queued { log, header, entry: None, early: None, staged: None });
+        queue.push(QueuedFrame { log, header, entry: None, early: None, staged: None });
         drop(queue);
         self.inner.publish(state.durable_end);
         drop(state);
-        self.shard.budget.release(0, bytes);
-        self.shard.bells.writer.ring();
+        self.shared.budget.release(0, bytes);
+        self.shared.bells.writer.ring();
         Ok(())
     }
 
-    fn open_queue(&self) -> Result<MutexGuard<'_, Queue>, StorageError> {
-        let queue = self.shard.queue();
+    fn open_queue(&self) -> Result<MutexGuard<'_, WriteQueue>, StorageError> {
+        let queue = self.shared.queue();
         match queue.is_closing || self.inner.is_removed() {
             true => Err(StorageError::Closed),
             false => Ok(queue),
         }
     }
 
-    /// Base offset of the batch that holds `to`; in a hole, the offset behind the batch before it.
+    /// Returns the base offset of the batch that contains `to`. If `to` is in a compaction hole,
+    /// returns the end offset of the previous batch.
     fn batch_boundary(&self, to: Offset) -> Result<Offset, StorageError> {
         {
             let state = self.inner.state();
@@ -584,14 +601,14 @@ impl Log {
     }
 
     fn search(&self, job: ColdJob) {
-        if let Err(job) = self.shard.queue_cold(job) {
-            job.refuse(ReadError::Busy);
+        if let Err(job) = self.shared.queue_cold(job) {
+            job.reject(ReadError::Busy);
         }
     }
 }
 
-/// Checks that `from` can be read, and how far from there.
-fn readable(state: &LogState, from: Offset, upper: Offset) -> Result<Offset, ReadError> {
+/// Checks that `from` is readable, and returns the offset up to which the read may go.
+fn readable_end(state: &LogState, from: Offset, upper: Offset) -> Result<Offset, ReadError> {
     if state.is_suspect {
         return Err(ReadError::Suspect);
     }

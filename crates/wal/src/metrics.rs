@@ -1,4 +1,4 @@
-//! What the log counts. Children are resolved once, when the owner registers them.
+//! The Prometheus metrics of the storage engine. Their handles are resolved once, at registration.
 
 use prometheus::{Gauge, Histogram, HistogramOpts, IntCounter, IntGauge, Registry};
 use tidelog_journal::metrics_table;
@@ -8,7 +8,7 @@ use crate::config::WalConfig;
 metrics_table! {
     /// Metrics of one data directory; clones share them.
     pub struct WalMetrics {
-        // Writer: groups, syncs, what waits and what is in memory.
+        // The writer: group commits, syncs, the queue and the tail cache.
         /// Bytes written to the write-ahead log, padding included.
         pub wal_append_bytes: IntCounter = counter("tidelog_wal_append_bytes_total");
         /// Bytes of large batches written once, to a segment file instead of the write-ahead log.
@@ -119,7 +119,7 @@ metrics_table! {
 }
 
 impl WalMetrics {
-    /// Says what the bounds are.
+    /// Sets the gauges that report the configured limits.
     pub(crate) fn set_limits(&self, config: &WalConfig) {
         let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         self.wal_queue_depth_limit.set(gauge(config.queue_bytes_max));
@@ -146,7 +146,7 @@ fn ratio(registry: &Registry, name: &str, help: &str) -> Result<Gauge, prometheu
     Ok(gauge)
 }
 
-/// Buckets from `first` on, each twice the one before.
+/// Registers a histogram whose buckets start at `first` and double in size.
 fn histogram(
     registry: &Registry,
     name: &str,

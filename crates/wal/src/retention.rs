@@ -1,79 +1,80 @@
-//! Which of a log's oldest segments need not be kept.
+//! Decides which of a log's oldest segments retention may delete.
 //!
-//! Architecture invariant: pure. It is told what the segments hold and what time it is, and says
-//! where the log may start. What is kept too long costs space; what goes too early is lost: where
-//! something is not known, the segment stays, and with it all behind it.
+//! Architecture invariant: pure. It takes the segments' sizes, their ages and the current time, and
+//! returns the new log start offset. Keeping data too long only costs space, but deleting it too
+//! early loses it. So a segment of unknown age is kept, along with all later segments.
 
 use tidelog_types::Offset;
 
-/// A segment, or what will be one.
+/// The end offset, size and age of a segment, or of unspilled batches that will form one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentAge {
-    /// The offset behind it.
+    /// The segment's end offset (exclusive).
     pub(crate) end: Offset,
     pub(crate) bytes: u64,
-    /// When its newest record was written, in milliseconds since 1970, or the segment itself where
-    /// its records have no times; `None` if nobody knows, or asked.
+    /// The timestamp of the segment's newest record in milliseconds since 1970, or the file's
+    /// modification time if its records have no timestamps. `None` if unknown or not requested.
     pub(crate) newest_ms: Option<i64>,
 }
 
 impl SegmentAge {
-    /// Both in one, of which `more` is the later part.
-    pub(crate) fn with(self, more: SegmentAge) -> SegmentAge {
+    /// Merges this segment with `more`, which follows it.
+    pub(crate) fn merge(self, more: SegmentAge) -> SegmentAge {
         assert!(self.end < more.end, "what is added lies behind");
         let newest_ms = self.newest_ms.zip(more.newest_ms).map(|(a, b)| a.max(b));
         SegmentAge { end: more.end, bytes: self.bytes + more.bytes, newest_ms }
     }
 }
 
-/// What a topic asks for.
+/// A topic's retention settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RetentionLimits {
-    /// Milliseconds that records are kept; negative for ever. `retention.ms`
+    /// Milliseconds that records are retained; negative means forever. `retention.ms`
     pub(crate) retention_ms: i64,
-    /// Bytes that are kept; negative for all. `retention.bytes`
+    /// The bytes to retain; negative means no limit. `retention.bytes`
     pub(crate) retention_bytes: i64,
 }
 
 impl RetentionLimits {
-    /// Whether anything may ever go.
-    pub(crate) fn are_any(&self) -> bool {
+    /// Returns whether any retention limit is set.
+    pub(crate) fn is_limited(&self) -> bool {
         self.retention_ms >= 0 || self.retention_bytes >= 0
     }
 }
 
-/// The offset behind the last segment that may go; `None` if all stay. As in Kafka, a segment goes
-/// when the log without it still has `retention.bytes`, or when its newest record is older than
-/// `retention.ms`; none that reaches above the high watermark goes; and one whose records are of
-/// the future stays until that is past.
+/// Returns the end offset of the last segment that may be deleted, or `None` if all must be kept.
+///
+/// As in Kafka, a segment is deleted if the log still has `retention.bytes` without it, or if its
+/// newest record is older than `retention.ms`. A segment that extends above the high watermark is
+/// never deleted. A segment with future timestamps does not expire until they have passed.
 ///
 /// # Errors
-/// As the pieces', which are asked for one after the other and no further than needed.
+/// The first error from `segments`, which is consumed lazily and only as far as needed.
 pub(crate) fn removable_below<E>(
-    pieces: impl IntoIterator<Item = Result<SegmentAge, E>>,
+    segments: impl IntoIterator<Item = Result<SegmentAge, E>>,
     total_bytes: u64,
     high_watermark: Offset,
     limits: RetentionLimits,
     now_ms: i64,
 ) -> Result<Option<Offset>, E> {
     let mut end = None;
-    let mut beyond = i128::from(total_bytes) - i128::from(limits.retention_bytes);
-    for piece in pieces {
-        let piece = piece?;
-        let is_spare = limits.retention_bytes >= 0 && beyond >= i128::from(piece.bytes);
+    let mut excess_bytes = i128::from(total_bytes) - i128::from(limits.retention_bytes);
+    for segment in segments {
+        let segment = segment?;
+        let is_excess = limits.retention_bytes >= 0 && excess_bytes >= i128::from(segment.bytes);
         let is_old = limits.retention_ms >= 0
-            && piece.newest_ms.is_some_and(|newest_ms| {
+            && segment.newest_ms.is_some_and(|newest_ms| {
                 i128::from(now_ms) - i128::from(newest_ms) > i128::from(limits.retention_ms)
             });
-        if piece.end <= high_watermark && piece.bytes == 0 {
-            continue; // its file is gone or empty: it goes with the one behind it
+        if segment.end <= high_watermark && segment.bytes == 0 {
+            continue; // missing or empty: deleted with the next one
         }
-        if piece.end > high_watermark || !(is_spare || is_old) {
+        if segment.end > high_watermark || !(is_excess || is_old) {
             break;
         }
-        assert!(end.is_none_or(|end| end < piece.end), "segments follow each other");
-        beyond -= i128::from(piece.bytes);
-        end = Some(piece.end);
+        assert!(end.is_none_or(|end| end < segment.end), "segments follow each other");
+        excess_bytes -= i128::from(segment.bytes);
+        end = Some(segment.end);
     }
     Ok(end)
 }
@@ -86,27 +87,27 @@ mod tests {
 
     const NOW_MS: i64 = 1_000_000;
 
-    /// Segments of ten offsets and 100 bytes each.
-    fn pieces(newest: &[Option<i64>]) -> Vec<SegmentAge> {
-        let piece = |(n, newest_ms): (i64, &Option<i64>)| SegmentAge {
+    /// Builds segments of ten offsets and 100 bytes each, with the given newest timestamps.
+    fn segments(newest: &[Option<i64>]) -> Vec<SegmentAge> {
+        let segment = |(n, newest_ms): (i64, &Option<i64>)| SegmentAge {
             end: Offset(10 * n),
             bytes: 100,
             newest_ms: *newest_ms,
         };
-        (1..).zip(newest).map(piece).collect()
+        (1..).zip(newest).map(segment).collect()
     }
 
     fn removable(newest: &[Option<i64>], high_watermark: i64, limits: (i64, i64)) -> Option<i64> {
-        let pieces = pieces(newest);
-        let total = pieces.iter().map(|piece| piece.bytes).sum();
+        let segments = segments(newest);
+        let total = segments.iter().map(|segment| segment.bytes).sum();
         let limits = RetentionLimits { retention_ms: limits.0, retention_bytes: limits.1 };
-        let pieces = pieces.into_iter().map(Ok::<_, Infallible>);
-        let Ok(end) = removable_below(pieces, total, Offset(high_watermark), limits, NOW_MS);
+        let segments = segments.into_iter().map(Ok::<_, Infallible>);
+        let Ok(end) = removable_below(segments, total, Offset(high_watermark), limits, NOW_MS);
         end.map(|end| end.0)
     }
 
     #[test]
-    fn segments_go_once_their_newest_record_is_older_than_the_time() {
+    fn segments_are_deleted_once_their_newest_record_exceeds_retention_ms() {
         let old = Some(NOW_MS - 101);
         let young = Some(NOW_MS - 100);
         for (newest, expected) in [
@@ -114,7 +115,7 @@ mod tests {
             (&[old, old, old], Some(30)), // the last one too
             (&[young, old], None),        // never out of order
             (&[old, None, old], Some(10)),
-            (&[Some(NOW_MS + 5), old], None), // of the future
+            (&[Some(NOW_MS + 5), old], None), // a future timestamp
             (&[Some(i64::MIN)], Some(10)),
             (&[], None),
         ] {
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_go_while_the_others_have_the_bytes() {
+    fn segments_are_deleted_while_the_rest_has_retention_bytes() {
         let newest = [None; 4];
         let kept = [
             (-1, None),
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_removed_for_its_age_counts_as_removed_bytes() {
+    fn segments_deleted_by_age_count_towards_the_size_limit() {
         let newest = [Some(0), Some(NOW_MS), Some(NOW_MS)];
         assert_eq!(removable(&newest, 1000, (100, 200)), Some(10));
         assert_eq!(removable(&newest, 1000, (100, 199)), Some(10));
@@ -154,23 +155,23 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_lost_its_file_keeps_none_behind_it() {
-        for (places, expected) in
+    fn a_segment_with_a_missing_file_does_not_block_later_deletions() {
+        for (indexes, expected) in
             [(&[0][..], Some(30)), (&[0, 1], Some(30)), (&[2], Some(20)), (&[0, 1, 2], None)]
         {
-            let mut pieces = pieces(&[Some(0); 3]);
-            for place in places {
-                (pieces[*place].bytes, pieces[*place].newest_ms) = (0, None);
+            let mut segments = segments(&[Some(0); 3]);
+            for index in indexes {
+                (segments[*index].bytes, segments[*index].newest_ms) = (0, None);
             }
-            let pieces = pieces.into_iter().map(Ok::<_, Infallible>);
+            let segments = segments.into_iter().map(Ok::<_, Infallible>);
             let limits = RetentionLimits { retention_ms: 100, retention_bytes: -1 };
-            let Ok(end) = removable_below(pieces, 300, Offset(30), limits, NOW_MS);
-            assert_eq!(end, expected.map(Offset), "{places:?}");
+            let Ok(end) = removable_below(segments, 300, Offset(30), limits, NOW_MS);
+            assert_eq!(end, expected.map(Offset), "{indexes:?}");
         }
     }
 
     #[test]
-    fn nothing_above_the_high_watermark_goes() {
+    fn nothing_above_the_high_watermark_is_deleted() {
         let old = [Some(0); 3];
         for (high_watermark, expected) in
             [(30, Some(30)), (29, Some(20)), (10, Some(10)), (9, None)]
@@ -180,14 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn no_segment_is_asked_for_that_does_not_matter() {
-        let mut asked = 0;
-        let pieces = pieces(&[Some(NOW_MS); 9]).into_iter().map(|piece| {
-            asked += 1;
-            Ok::<_, Infallible>(piece)
+    fn segments_are_inspected_only_as_far_as_needed() {
+        let mut inspected = 0;
+        let segments = segments(&[Some(NOW_MS); 9]).into_iter().map(|segment| {
+            inspected += 1;
+            Ok::<_, Infallible>(segment)
         });
         let limits = RetentionLimits { retention_ms: 100, retention_bytes: -1 };
-        let Ok(end) = removable_below(pieces, 900, Offset(90), limits, NOW_MS);
-        assert_eq!((end, asked), (None, 1));
+        let Ok(end) = removable_below(segments, 900, Offset(90), limits, NOW_MS);
+        assert_eq!((end, inspected), (None, 1));
     }
 }

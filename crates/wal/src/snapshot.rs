@@ -1,6 +1,7 @@
-//! Snapshot files: state that can be rebuilt from a partition's log, kept so that it need not be.
+//! Reads and writes producer snapshot files, which save rebuilding a partition's state from its
+//! log.
 //!
-//! A snapshot counts only while the checkpoint names it; any other file of this kind is rubbish.
+//! A snapshot is valid only while the checkpoint lists it. Any other snapshot file is garbage.
 
 use std::{
     io,
@@ -16,47 +17,49 @@ use tidelog_journal::{
 use tidelog_types::Offset;
 
 use crate::{
-    checkpoint::{SnapshotName, read_whole, write_synced},
+    checkpoint::{SnapshotName, read_file, write_synced},
     log::Snapshot,
-    shard::{LogInner, Shard, partition_dir},
+    shared::{LogInner, WalShared, partition_dir},
 };
 
 const MAGIC: [u8; 8] = *b"TIDESNP1";
 const HEADER_BYTES: usize = 24;
 const EXTENSION: &str = "snapshot";
 
-/// Writes a partition's snapshot, unless the partition has no directory yet or one with this tag.
-/// It is there for good if `is_synced`; if not, the caller syncs the disk.
+/// Writes a partition's snapshot, unless the partition has no directory yet or already has a
+/// snapshot at this offset. The file is durable on return if `is_synced`; otherwise the caller must
+/// sync the file system.
 ///
 /// # Errors
 /// As [`write`].
-pub(crate) fn keep(
-    shard: &Shard,
+pub(crate) fn save(
+    shared: &WalShared,
     log: &LogInner,
     snapshot: &Snapshot,
     sequence: u64,
     is_synced: bool,
 ) -> Result<Option<SnapshotName>, DiskError> {
-    let dir: PathBuf = partition_dir(&shard.config, log.id);
-    let (known, known_everywhere) = {
+    let dir: PathBuf = partition_dir(&shared.config, log.id);
+    let (known, referenced) = {
         let state = log.state();
-        let everywhere = state.snapshots.iter().chain(&state.entry.snapshots).copied();
-        (state.snapshots.clone(), everywhere.collect::<Vec<_>>())
+        let all = state.snapshots.iter().chain(&state.entry.snapshots).copied();
+        (state.snapshots.clone(), all.collect::<Vec<_>>())
     };
-    let is_there = shard.fs.exists(&dir).map_err(|e| DiskError::of("cannot look at", &dir, e))?;
-    if !is_there || known.iter().any(|name| name.tag == snapshot.tag) {
+    let dir_exists =
+        shared.fs.exists(&dir).map_err(|e| DiskError::of("cannot look at", &dir, e))?;
+    if !dir_exists || known.iter().any(|name| name.end_offset == snapshot.end_offset) {
         return Ok(None);
     }
-    remove_unnamed(&*shard.fs, &dir, &known_everywhere)?;
-    let name = write(&*shard.fs, &dir, snapshot, sequence, is_synced)?;
+    remove_unreferenced(&*shared.fs, &dir, &referenced)?;
+    let name = write(&*shared.fs, &dir, snapshot, sequence, is_synced)?;
     if is_synced {
-        sync_dir(&*shard.fs, &dir)?;
+        sync_dir(&*shared.fs, &dir)?;
     }
     Ok(Some(name))
 }
 
-/// Writes a snapshot, and syncs it if `is_synced`; its name is durable after a sync of the
-/// directory.
+/// Writes a snapshot file, and syncs it if `is_synced`. Its directory entry is durable only after
+/// the directory is synced.
 ///
 /// # Errors
 /// [`DiskError::DiskFull`] and the like; a failed sync is fatal.
@@ -67,11 +70,11 @@ pub(crate) fn write(
     sequence: u64,
     is_synced: bool,
 ) -> Result<SnapshotName, DiskError> {
-    assert!(snapshot.tag >= Offset::ZERO, "a snapshot includes a part of a log");
-    let name = SnapshotName { tag: snapshot.tag, sequence };
+    assert!(snapshot.end_offset >= Offset::ZERO, "a snapshot includes a part of a log");
+    let name = SnapshotName { end_offset: snapshot.end_offset, sequence };
     let mut bytes = Vec::with_capacity(HEADER_BYTES + snapshot.bytes.len() + 4);
     bytes.extend_from_slice(&MAGIC);
-    bytes.extend_from_slice(&name.tag.0.to_le_bytes());
+    bytes.extend_from_slice(&name.end_offset.0.to_le_bytes());
     bytes.extend_from_slice(&name.sequence.to_le_bytes());
     bytes.extend_from_slice(&snapshot.bytes);
     let sum = crc32c(&[&bytes]);
@@ -80,18 +83,18 @@ pub(crate) fn write(
     Ok(name)
 }
 
-/// Reads a snapshot; `None` if it is missing or damaged, or the disk cannot read it: the log is
-/// there to rebuild it from.
+/// Reads a snapshot. Returns `None` if it is missing, damaged or unreadable, because the state can
+/// be rebuilt from the log.
 ///
 /// # Errors
-/// When the file system fails.
+/// If a file system operation fails for another reason.
 pub(crate) fn read(
     fs: &dyn FileSystem,
     dir: &Path,
     name: SnapshotName,
 ) -> Result<Option<Snapshot>, DiskError> {
     let path = path(dir, name);
-    let bytes = match read_whole(fs, &path) {
+    let bytes = match read_file(fs, &path) {
         Err(DiskError::Fatal(failed)) if is_unreadable(&failed.source) => None,
         read => read?,
     };
@@ -102,11 +105,11 @@ pub(crate) fn read(
     Ok(snapshot)
 }
 
-/// Removes every snapshot of the directory that is not among `named`.
+/// Deletes every snapshot file in `dir` that is not listed in `named`.
 ///
 /// # Errors
-/// When the file system fails.
-pub(crate) fn remove_unnamed(
+/// If a file system operation fails.
+pub(crate) fn remove_unreferenced(
     fs: &dyn FileSystem,
     dir: &Path,
     named: &[SnapshotName],
@@ -125,7 +128,7 @@ pub(crate) fn remove_unnamed(
 }
 
 fn path(dir: &Path, name: SnapshotName) -> PathBuf {
-    dir.join(format!("{:020}-{:020}.{EXTENSION}", name.tag.0, name.sequence))
+    dir.join(format!("{:020}-{:020}.{EXTENSION}", name.end_offset.0, name.sequence))
 }
 
 fn decode(bytes: Vec<u8>, name: SnapshotName) -> Option<Snapshot> {
@@ -135,9 +138,12 @@ fn decode(bytes: Vec<u8>, name: SnapshotName) -> Option<Snapshot> {
     }
     let tag = i64::from_le_bytes(body.get(8..16)?.try_into().ok()?);
     let sequence = u64::from_le_bytes(body.get(16..24)?.try_into().ok()?);
-    if (SnapshotName { tag: Offset(tag), sequence }) != name {
+    if (SnapshotName { end_offset: Offset(tag), sequence }) != name {
         return None;
     }
     let end = body.len();
-    Some(Snapshot { tag: name.tag, bytes: Bytes::from(bytes).slice(HEADER_BYTES..end) })
+    Some(Snapshot {
+        end_offset: name.end_offset,
+        bytes: Bytes::from(bytes).slice(HEADER_BYTES..end),
+    })
 }

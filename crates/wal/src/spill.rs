@@ -1,17 +1,18 @@
-//! Moves what is durable from the WAL to segments, writes the checkpoint, recycles WAL files.
+//! The spill thread: moves durable batches from the WAL to segments, writes the checkpoint, and
+//! recycles WAL files.
 //!
-//! [`plan`] says what a pass does and in which order; here it is carried out. What happens between
-//! two effects (appends, truncations) is noticed by the partition's count of cuts. One thread does
-//! all of it, so nobody else writes segments or checkpoints.
+//! [`plan`] decides what a pass does and in which order; this module executes it. A truncation
+//! between two effects is detected through the partition's truncation count. This one thread does
+//! all of it, so no other thread writes segments or checkpoints.
 
-mod aside;
-mod memory;
-mod pick;
-mod place;
+mod enforce_retention;
+mod eviction;
+mod file_cleanup;
 pub(crate) mod plan;
-mod release;
-mod retain;
+mod selection;
 mod snapshots;
+mod stray;
+mod swap_compacted;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -26,124 +27,128 @@ use tidelog_journal::{
 };
 use tidelog_types::{Entry, Offset, TopicIdPartition};
 
-pub(crate) use self::aside::was_set_aside;
 #[cfg(not(test))]
-use self::plan::{from_checkpoint_on, select, settle};
+use self::plan::{checkpoint_partition, from_checkpoint_on, select};
+pub(crate) use self::stray::was_renamed_as_stray;
 use self::{
-    memory::Evictable,
-    pick::{Begun, Quiet, Reach},
-    plan::{Again, Effect, Fate, Moved, NewEntry, Occasion, Settled, Standing, up_to_checkpoint},
-    retain::Retaining,
+    enforce_retention::RetentionScan,
+    eviction::Evictable,
+    plan::{
+        CheckpointContext, FollowUpPass, LogDisposition, NewEntry, PartitionOutcome, PassStart,
+        SpillEffect, SpilledBatches, up_to_checkpoint,
+    },
+    selection::{IdleDetector, RecentPasses, SpillScope},
 };
-// The same, but for the rule that a test switches off.
+// Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
 #[cfg(test)]
-use crate::tests::lapses::{from_checkpoint_on, select, settle};
+use crate::tests::planted_bugs::{checkpoint_partition, from_checkpoint_on, select};
 use crate::{
     checkpoint::Checkpoint,
     config::Durability,
     early::EarlyFile,
     files::file_cache::FileCache,
     log::Snapshot,
-    partition::FileCut,
-    read::cache::TailEntry,
-    segment::{Adopted, LostEnd, SegmentError, Segments, SegmentsConfig},
-    shard::{DiskUser, LogInner, Shard, partition_dir},
+    log_state::SegmentTruncation,
+    read::tail_cache::TailEntry,
+    segment::{AdoptOutcome, SegmentError, Segments, SegmentsConfig, UnreadableEnd},
+    shared::{DiskUser, LogInner, WalShared, partition_dir},
     threads::Step,
 };
 
-/// Logs that are measured between two looks at what else there is to do.
-const LOGS_A_STEP: usize = 8;
+/// The number of logs measured per step, between checks for other work.
+const LOGS_PER_STEP: usize = 8;
 
-/// The spill thread's body.
+/// The state of the spill thread.
 #[derive(Debug)]
 pub(crate) struct Spill {
-    shard: Arc<Shard>,
+    shared: Arc<WalShared>,
     files: Arc<FileCache>,
     segments: BTreeMap<TopicIdPartition, Segments>,
-    /// Early files that no frame needs, and whose names could not be removed yet.
-    unneeded: Vec<Arc<EarlyFile>>,
-    /// Partitions with files that are longer than their segments.
+    /// The early files that no frame needs but that could not be unlinked yet.
+    unneeded_early_files: Vec<Arc<EarlyFile>>,
+    /// The partitions that have oversized segment files to trim.
     untrimmed: BTreeSet<TopicIdPartition>,
-    /// The one that had its turn.
+    /// The partition that was trimmed last, for round-robin order.
     last_trimmed: Option<TopicIdPartition>,
-    /// The last step cut one of them, so the next comes soon.
+    /// Whether the last step trimmed a file, so that the next step should follow soon.
     is_trimming: bool,
-    pass: Option<Pass>,
-    retaining: Option<Retaining>,
-    /// Logs whose segments nobody has looked at since the start.
+    pass: Option<SpillPass>,
+    retention_scan: Option<RetentionScan>,
+    /// The logs whose segment sizes have not been measured since startup.
     unmeasured: Vec<TopicIdPartition>,
-    /// Spilled batches still in memory for readers, in the order in which they may go.
+    /// The spilled batches that are still cached for readers, in eviction order.
     evictable: VecDeque<Evictable>,
     evictable_bytes: u64,
-    /// Most of what the last pass moved was in its segment already.
+    /// Whether most of the bytes in the last pass were in early files and needed no copy.
     is_mostly_early: bool,
-    /// The passes that began last.
-    begun: Begun,
-    /// Durable sequence of the last pass that was checkpointed.
+    /// The durable sequences at which the most recent passes began.
+    recent_passes: RecentPasses,
+    /// The durable sequence of the last pass that was checkpointed.
     last_pass: u64,
-    /// All frames up to here are in segments, and each partition's entry says so.
-    settled_through: Option<u64>,
-    quiet: Quiet,
-    /// Number of the last checkpoint, be it that it could not be written.
+    /// The last checkpoint's durable sequence, if that checkpoint left no frame unspilled.
+    fully_spilled_through: Option<u64>,
+    idle_detector: IdleDetector,
+    /// The number of the last checkpoint, even if writing it failed.
     checkpoint_number: u64,
-    /// The log is closing and everything is checkpointed.
+    /// Whether the WAL is closing and everything is checkpointed.
     is_flushed: bool,
 }
 
-/// A pass under way.
+/// A spill pass in progress.
 #[derive(Debug)]
-struct Pass {
-    /// What is left to do.
-    effects: VecDeque<Effect>,
-    /// What was durable when the pass began.
-    occasion: Occasion,
-    /// The logs that it moves; afterwards, all that its checkpoint tells of.
+struct SpillPass {
+    /// The effects that remain to be executed.
+    effects: VecDeque<SpillEffect>,
+    /// The WAL's state when the pass began.
+    pass_start: PassStart,
+    /// The logs that the pass spills. Once the checkpoint is prepared, all the logs in it.
     logs: BTreeMap<TopicIdPartition, Arc<LogInner>>,
-    parts: BTreeMap<TopicIdPartition, Part>,
+    parts: BTreeMap<TopicIdPartition, PartitionSpill>,
     started: Instant,
-    /// Its checkpoint covers all frames.
-    is_all_settled: bool,
-    /// It moves nothing, for the disk is full: it lets go of what need not be kept.
-    is_relief: bool,
+    /// Whether the pass's checkpoint covers all frames.
+    covers_all_frames: bool,
+    /// Whether this is a reclaim pass: the disk is full, so it spills nothing and only writes a
+    /// checkpoint that lets files be deleted.
+    is_reclaim: bool,
 }
 
-/// What a pass does for one partition.
+/// One partition's part of a spill pass.
 #[derive(Debug)]
-struct Part {
-    moved: Moved,
+struct PartitionSpill {
+    spilled: SpilledBatches,
     evictable: Vec<Evictable>,
-    /// Bytes of batches that were in their segment already.
+    /// The size of the batches that were in early files and needed no copy.
     early_bytes: u64,
-    /// Until it is written.
+    /// The producer snapshot to write, until it has been written.
     snapshot: Option<Snapshot>,
 }
 
 impl Spill {
     pub(crate) fn new(
-        shard: Arc<Shard>,
+        shared: Arc<WalShared>,
         files: Arc<FileCache>,
         segments: BTreeMap<TopicIdPartition, Segments>,
         checkpoint_number: u64,
     ) -> Spill {
-        let is_long = |(id, segments): (&TopicIdPartition, &Segments)| {
-            segments.are_untrimmed().then_some(*id)
+        let if_untrimmed = |(id, segments): (&TopicIdPartition, &Segments)| {
+            segments.has_untrimmed().then_some(*id)
         };
         Spill {
-            begun: Begun::default(),
-            untrimmed: segments.iter().filter_map(is_long).collect(),
+            recent_passes: RecentPasses::default(),
+            untrimmed: segments.iter().filter_map(if_untrimmed).collect(),
             last_trimmed: None,
             is_trimming: false,
             unmeasured: segments.keys().copied().collect(),
             last_pass: 0,
-            settled_through: None,
-            quiet: Quiet::default(),
+            fully_spilled_through: None,
+            idle_detector: IdleDetector::default(),
             checkpoint_number,
-            shard,
+            shared,
             files,
             segments,
-            unneeded: Vec::new(),
+            unneeded_early_files: Vec::new(),
             pass: None,
-            retaining: None,
+            retention_scan: None,
             evictable: VecDeque::new(),
             evictable_bytes: 0,
             is_mostly_early: false,
@@ -151,70 +156,73 @@ impl Spill {
         }
     }
 
-    /// Carries out the next effect of a pass, or begins one when it is time.
+    /// Executes the next effect of the current pass, or starts a new pass if one is due.
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
         let mut pass = match self.pass.take() {
             Some(pass) => pass,
-            None if self.place_compacted()? => return Ok(Step::Worked),
+            None if self.swap_in_compacted()? => return Ok(Step::Worked),
             None => {
-                let is_searching =
-                    !self.shard.is_writer_done() && (self.retain_some() | self.measure_some());
+                let is_scanning =
+                    !self.shared.is_writer_done() && (self.step_retention() | self.measure_some());
                 self.evict_if_due();
-                match self.wanted(is_searching) {
-                    Ok(reach) => self.begin(reach),
-                    Err(_) if is_searching => return Ok(Step::Worked),
+                match self.due_scope(is_scanning) {
+                    Ok(scope) => self.begin_pass(scope),
+                    Err(_) if is_scanning => return Ok(Step::Worked),
                     Err(Step::Done) => return Ok(Step::Done),
-                    Err(step) => return self.trim_meanwhile(step),
+                    Err(step) => return self.trim_while_idle(step),
                 }
             }
         };
         let effect = pass.effects.pop_front().expect("a pass that is under way has an effect left");
-        match self.carry_out(effect, &mut pass) {
+        match self.execute(effect, &mut pass) {
             Ok(()) => {
                 self.pass = Some(pass).filter(|pass| !pass.effects.is_empty());
                 Ok(Step::Worked)
             }
             Err(DiskError::Fatal(fatal)) => Err(fatal),
-            Err(error) => self.on_refused(error, pass.is_relief),
+            Err(error) => self.on_disk_error(error, pass.is_reclaim),
         }
     }
 
-    /// A full disk is waited for; while the log closes it is reported instead.
-    fn on_refused(&mut self, error: DiskError, was_relief: bool) -> Result<Step, Fatal> {
+    /// Handles a retriable disk error. On a full disk, frees what it can and retries later; during
+    /// shutdown, reports the error instead.
+    fn on_disk_error(&mut self, error: DiskError, was_reclaim: bool) -> Result<Step, Fatal> {
         if matches!(error, DiskError::DiskFull { .. }) {
-            self.take_back()?;
+            self.undo_partial_spill()?;
             self.trim_all()?;
-            let (_, tail_bytes) = self.shard.budget.used();
+            let (_, tail_bytes) = self.shared.budget.used();
             let unspilled = tail_bytes.saturating_sub(self.evictable_bytes);
-            self.shard.set_disk_full(DiskUser::Spill, Some(unspilled));
-            if !was_relief && self.has_relief() {
-                let mut relief = self.new_pass(BTreeMap::new(), vec![Effect::Settle]);
-                relief.is_relief = true;
-                self.pass = Some(relief);
+            self.shared.set_disk_full(DiskUser::Spill, Some(unspilled));
+            if !was_reclaim && self.can_reclaim_space() {
+                let mut reclaim =
+                    self.new_pass(BTreeMap::new(), vec![SpillEffect::PrepareCheckpoint]);
+                reclaim.is_reclaim = true;
+                self.pass = Some(reclaim);
                 return Ok(Step::Worked);
             }
         } else {
             tracing::warn!(%error, "cannot spill now; trying again");
         }
-        if self.shard.is_writer_done.load(Ordering::Acquire) {
-            *lock(&self.shard.close_error) = Some(error);
+        if self.shared.is_writer_done.load(Ordering::Acquire) {
+            *lock(&self.shared.close_error) = Some(error);
             self.is_flushed = true;
         }
-        self.shard.spill_wanted.store(true, Ordering::Release);
+        self.shared.spill_wanted.store(true, Ordering::Release);
         Ok(Step::Idle)
     }
 
-    fn begin(&mut self, reach: Reach) -> Pass {
-        if self.shard.config.durability == Durability::PageCache {
-            // What is not synced cannot be spilled: the next pass finds more.
-            self.shard.sync_wanted.store(true, Ordering::Release);
-            self.shard.bells.writer.ring();
+    fn begin_pass(&mut self, scope: SpillScope) -> SpillPass {
+        if self.shared.config.durability == Durability::PageCache {
+            // Only synced batches can be spilled, so request a sync for the next pass to benefit
+            // from.
+            self.shared.sync_wanted.store(true, Ordering::Release);
+            self.shared.bells.writer.ring();
         }
-        let logs = self.pick(self.shard.all_logs(), reach);
+        let logs = self.pick(self.shared.all_logs(), scope);
         let logs = logs.into_iter().map(|log| (log.id, log)).collect();
         let pass = self.new_pass(logs, up_to_checkpoint());
-        if reach != Reach::Asking {
-            self.begun.note(pass.occasion.durable_sequence);
+        if scope != SpillScope::Requested {
+            self.recent_passes.record(pass.pass_start.durable_sequence);
         }
         pass
     }
@@ -222,63 +230,64 @@ impl Spill {
     fn new_pass(
         &self,
         logs: BTreeMap<TopicIdPartition, Arc<LogInner>>,
-        effects: Vec<Effect>,
-    ) -> Pass {
-        let occasion = Occasion {
-            durable_sequence: self.shard.durable_sequence(),
+        effects: Vec<SpillEffect>,
+    ) -> SpillPass {
+        let pass_start = PassStart {
+            durable_sequence: self.shared.durable_sequence(),
             snapshot_interval: self.snapshot_interval(),
-            is_closing: self.shard.is_writer_done(),
+            is_closing: self.shared.is_writer_done(),
         };
         let (effects, parts, started) = (effects.into(), BTreeMap::new(), Instant::now());
-        let (is_all_settled, is_relief) = (false, false);
-        Pass { effects, occasion, logs, parts, started, is_all_settled, is_relief }
+        let (covers_all_frames, is_reclaim) = (false, false);
+        SpillPass { effects, pass_start, logs, parts, started, covers_all_frames, is_reclaim }
     }
 
-    fn carry_out(&mut self, effect: Effect, pass: &mut Pass) -> Result<(), DiskError> {
+    fn execute(&mut self, effect: SpillEffect, pass: &mut SpillPass) -> Result<(), DiskError> {
         match effect {
-            Effect::WriteSegments => self.write_segments(pass),
-            Effect::WriteSnapshots => self.write_snapshots(pass),
-            Effect::SyncSegments => self.sync_segments(pass),
-            Effect::Settle => {
-                self.settle_all(pass);
+            SpillEffect::WriteSegments => self.write_segments(pass),
+            SpillEffect::WriteSnapshots => self.write_snapshots(pass),
+            SpillEffect::SyncSegments => self.sync_segments(pass),
+            SpillEffect::PrepareCheckpoint => {
+                self.prepare_checkpoint(pass);
                 Ok(())
             }
-            Effect::WriteCheckpoint(checkpoint) => self.write_checkpoint(&checkpoint, pass),
-            Effect::InstallEntries(entries) => self.install(entries, pass),
-            Effect::CutSegments(cuts) => self.cut_segments(cuts, pass),
-            Effect::DropSegments(log_starts) => self.drop_segments(log_starts, pass),
-            Effect::RemovePartitions(ids, buried_through) => {
-                self.remove_partitions(&ids, buried_through, pass)?;
-                self.shard.bells.remover.ring();
+            SpillEffect::WriteCheckpoint(checkpoint) => self.write_checkpoint(&checkpoint, pass),
+            SpillEffect::InstallEntries(entries) => self.install_entries(entries, pass),
+            SpillEffect::TruncateSegments(truncations) => self.truncate_segments(truncations, pass),
+            SpillEffect::DropSegments(log_starts) => self.drop_segments(log_starts, pass),
+            SpillEffect::RemovePartitions(ids, tombstone_sequence) => {
+                self.remove_partitions(&ids, tombstone_sequence, pass)?;
+                self.shared.bells.remover.ring();
                 Ok(())
             }
-            Effect::RecycleFiles { oldest_needed } => self.recycle(oldest_needed, pass),
-            Effect::SetAside => self.set_aside(pass),
+            SpillEffect::RecycleFiles { oldest_needed } => self.recycle(oldest_needed, pass),
+            SpillEffect::RenameStrayLogs => self.rename_stray_logs(pass),
         }
     }
 
-    // ---- up to the checkpoint
+    // ---- effects before the checkpoint
 
-    fn write_segments(&mut self, pass: &mut Pass) -> Result<(), DiskError> {
+    fn write_segments(&mut self, pass: &mut SpillPass) -> Result<(), DiskError> {
         for log in pass.logs.values() {
-            if let Some(part) = self.write_part(log, pass.occasion)? {
+            if let Some(part) = self.write_partition(log, pass.pass_start)? {
                 pass.parts.insert(log.id, part);
             }
         }
-        self.note_share_of_early(pass);
+        self.update_early_share(pass);
         Ok(())
     }
 
-    fn write_part(
+    fn write_partition(
         &mut self,
         log: &Arc<LogInner>,
-        occasion: Occasion,
-    ) -> Result<Option<Part>, DiskError> {
+        pass_start: PassStart,
+    ) -> Result<Option<PartitionSpill>, DiskError> {
         let selected = {
             let state = log.state();
-            // The name under which a stray log is set aside tells its last checkpoint entry.
+            // A stray log's new directory name encodes its last checkpoint entry, so that entry
+            // must not change any more.
             let is_final = log.is_stray.load(Ordering::Acquire);
-            let selected = select(&state, occasion, is_final).filter(|_| !log.is_removed());
+            let selected = select(&state, pass_start, is_final).filter(|_| !log.is_removed());
             let Some(selected) = selected else { return Ok(None) };
             log.is_spill_wanted.store(false, Ordering::Release);
             selected
@@ -298,15 +307,15 @@ impl Spill {
             segments.close_last()?;
             self.untrimmed.insert(log.id);
         }
-        let moved = Moved {
-            cuts: selected.cuts,
+        let spilled = SpilledBatches {
+            truncation_count: selected.truncation_count,
             end: selected.end,
             batch_bytes: batches.iter().map(|batch| batch.entry.len() as u64).sum(),
             log_start: selected.log_start,
-            snapshot_tag: snapshot.as_ref().map(|snapshot| snapshot.tag),
+            snapshot_end_offset: snapshot.as_ref().map(|snapshot| snapshot.end_offset),
             snapshot_name: None,
         };
-        Ok(Some(Part { moved, evictable, early_bytes, snapshot }))
+        Ok(Some(PartitionSpill { spilled, evictable, early_bytes, snapshot }))
     }
 
     fn append(
@@ -323,32 +332,32 @@ impl Spill {
         let segments = self.segments_of(log)?;
         segments.set_config(config);
         if spilled_end < segments.start_offset() {
-            // The log was cut in front of all that is here, before its start rose: only a start
-            // that plays both again sees them in this order.
+            // The log was truncated below all its segments before its start offset advanced. Only a
+            // recovery that replays both sees them in this order.
             segments.reset(spilled_end)?;
         } else if segments.end_offset() > spilled_end {
-            // A pass that was given up, or overtaken by a cut, wrote what does not count.
-            segments.cut(spilled_end)?;
+            // Remove the batches written by a pass that failed or was overtaken by a truncation.
+            segments.truncate(spilled_end)?;
         }
-        segments.expect_holes(holes_below); // a reset or a truncation has lowered it
+        segments.expect_holes(holes_below); // a reset or truncation may have lowered it
         let added = add_batches(segments, batches, &damaged);
-        let is_untrimmed = segments.are_untrimmed();
-        if let Some(lost) = segments.take_lost_end() {
-            self.report_lost_end(log, &lost);
+        let is_untrimmed = segments.has_untrimmed();
+        if let Some(lost) = segments.take_unreadable_end() {
+            self.report_unreadable_end(log, &lost);
         }
         if is_untrimmed {
             self.untrimmed.insert(log.id);
         }
-        if added? == Adopted::NoSecondName
-            && let Some(early_files) = &self.shard.early_files
+        if added? == AdoptOutcome::NoHardLinks
+            && let Some(early_files) = &self.shared.early_files
         {
-            early_files.refuse(&self.shard.config.names.partition(log.id));
+            early_files.disable(&self.shared.config.names.partition(log.id));
         }
         Ok(())
     }
 
-    fn report_lost_end(&self, log: &LogInner, lost: &LostEnd) {
-        let partition = self.shard.config.names.partition(log.id);
+    fn report_unreadable_end(&self, log: &LogInner, lost: &UnreadableEnd) {
+        let partition = self.shared.config.names.partition(log.id);
         let file = lost.file.display();
         match &lost.offsets {
             Some(offsets) => tracing::error!(
@@ -372,7 +381,7 @@ impl Spill {
                 let state = log.state();
                 (state.log_start.min(state.spilled_end), state.spilled_end, state.holes_below)
             };
-            let dir = partition_dir(&self.shard.config, log.id);
+            let dir = partition_dir(&self.shared.config, log.id);
             let config = log.settings().into();
             let (segments, _) =
                 Segments::open_compacted(&self.files, &dir, end, start, holes, config)?;
@@ -382,7 +391,7 @@ impl Spill {
         Ok(self.segments.get_mut(&log.id).expect("it was put there above"))
     }
 
-    fn sync_segments(&mut self, pass: &Pass) -> Result<(), DiskError> {
+    fn sync_segments(&mut self, pass: &SpillPass) -> Result<(), DiskError> {
         for id in pass.parts.keys() {
             if let Some(segments) = self.segments.get_mut(id) {
                 segments.sync()?;
@@ -391,78 +400,85 @@ impl Spill {
         Ok(())
     }
 
-    // ---- the checkpoint, and what it allows
+    // ---- the checkpoint and the effects after it
 
-    fn settle_all(&mut self, pass: &mut Pass) {
-        // Before what is durable is looked at: then that is all there is.
-        let is_closed = self.shard.is_writer_done();
-        let standing = Standing {
-            pass_sequence: pass.occasion.durable_sequence,
-            durable_sequence: self.shard.durable_sequence(),
-            durability: self.shard.config.durability,
-            is_relief: pass.is_relief,
+    fn prepare_checkpoint(&mut self, pass: &mut SpillPass) {
+        // Read this before the durable sequence: if the writer was done by then, that sequence is
+        // final.
+        let is_closed = self.shared.is_writer_done();
+        let context = CheckpointContext {
+            pass_sequence: pass.pass_start.durable_sequence,
+            durable_sequence: self.shared.durable_sequence(),
+            durability: self.shared.config.durability,
+            is_reclaim: pass.is_reclaim,
         };
-        // Both before the logs are listed: a partition that is opened meanwhile is then in the
-        // list or covered by these.
-        let has_lost = self.shard.unknown_suspect.load(Ordering::Acquire);
-        let tombstones = lock(&self.shard.tombstones).clone();
-        pass.logs = self.shard.logs().clone();
+        // Read both before listing the logs, so that a partition opened concurrently is either in
+        // the list or covered by these two.
+        let has_lost_frames = self.shared.unknown_suspect.load(Ordering::Acquire);
+        let tombstones = lock(&self.shared.tombstones).clone();
+        pass.logs = self.shared.logs().clone();
         let mut parts = std::mem::take(&mut pass.parts);
-        let settled: Vec<Settled> = pass
+        let outcomes: Vec<PartitionOutcome> = pass
             .logs
             .values()
-            .map(|log| self.settle(log, parts.remove(&log.id), standing))
+            .map(|log| self.checkpoint_log(log, parts.remove(&log.id), context))
             .collect();
-        pass.is_all_settled =
-            settled.iter().all(|settled| settled.is_removed || settled.oldest_needed.is_none());
+        pass.covers_all_frames =
+            outcomes.iter().all(|outcomes| outcomes.is_removed || outcomes.oldest_needed.is_none());
         self.checkpoint_number += 1;
         let head = Checkpoint {
             number: self.checkpoint_number,
-            durable_sequence: standing.durable_sequence,
-            has_lost,
+            durable_sequence: context.durable_sequence,
+            has_lost_frames,
             is_closed,
-            allows_version_4: self.shard.allows_checkpoint_version_4.load(Ordering::Acquire),
+            allows_version_4: self.shared.allows_checkpoint_version_4.load(Ordering::Acquire),
             ..Checkpoint::default()
         };
-        pass.effects.extend(from_checkpoint_on(head, tombstones, &settled));
+        pass.effects.extend(from_checkpoint_on(head, tombstones, &outcomes));
     }
 
-    fn settle(&mut self, log: &Arc<LogInner>, part: Option<Part>, standing: Standing) -> Settled {
+    fn checkpoint_log(
+        &mut self,
+        log: &Arc<LogInner>,
+        part: Option<PartitionSpill>,
+        context: CheckpointContext,
+    ) -> PartitionOutcome {
         let observed = observe_high_watermark(log);
         let mut state = log.state();
-        if let Some((cuts, high_watermark)) = observed
-            && state.cuts == cuts
+        if let Some((truncation_count, high_watermark)) = observed
+            && state.truncation_count == truncation_count
         {
             state.high_watermark = high_watermark.min(state.durable_end);
         }
-        let moved = part.as_ref().map(|part| part.moved);
-        let fate = match (log.is_removed(), log.is_stray.load(Ordering::Acquire)) {
-            (true, _) => Fate::Removed,
-            (false, true) => Fate::SetAside,
-            (false, false) => Fate::Stays,
+        let spilled = part.as_ref().map(|part| part.spilled);
+        let disposition = match (log.is_removed(), log.is_stray.load(Ordering::Acquire)) {
+            (true, _) => LogDisposition::Removed,
+            (false, true) => LogDisposition::Stray,
+            (false, false) => LogDisposition::Kept,
         };
-        let settled = settle(log.id, &mut state, moved, fate, standing);
-        // Told under the lock: the writer looks here after what he made durable is noted.
-        match settled.again {
-            Again::No => {}
-            Again::Now => self.shard.want_spill_of(log),
-            Again::OnceDurable => {
+        let outcome = checkpoint_partition(log.id, &mut state, spilled, disposition, context);
+        // Set the flags under the log's lock: the writer checks them after it has recorded what
+        // became durable.
+        match outcome.follow_up {
+            FollowUpPass::No => {}
+            FollowUpPass::Now => self.shared.request_spill_of(log),
+            FollowUpPass::OnceDurable => {
                 log.is_spill_wanted.store(true, Ordering::Release);
-                self.shard.snapshot_ahead.store(true, Ordering::Release);
+                self.shared.snapshot_ahead.store(true, Ordering::Release);
             }
         }
-        if fate == Fate::Removed && !settled.is_removed {
-            self.shard.removal_ahead.store(true, Ordering::SeqCst);
+        if disposition == LogDisposition::Removed && !outcome.is_removed {
+            self.shared.removal_ahead.store(true, Ordering::SeqCst);
         }
         drop(state);
-        if let Some(part) = part.filter(|_| settled.is_moved) {
-            self.note_spilled(log, part);
+        if let Some(part) = part.filter(|_| outcome.is_spilled) {
+            self.record_spilled(log, part);
         }
-        settled
+        outcome
     }
 
-    fn note_spilled(&mut self, log: &Arc<LogInner>, part: Part) {
-        self.shard.metrics.spill_bytes.inc_by(part.moved.batch_bytes);
+    fn record_spilled(&mut self, log: &Arc<LogInner>, part: PartitionSpill) {
+        self.shared.metrics.spill_bytes.inc_by(part.spilled.batch_bytes);
         if let Some(segments) = self.segments.get(&log.id) {
             log.segment_bytes.store(segments.bytes(), Ordering::Release);
         }
@@ -470,32 +486,40 @@ impl Spill {
         self.evictable.extend(part.evictable);
     }
 
-    fn write_checkpoint(&mut self, checkpoint: &Checkpoint, pass: &Pass) -> Result<(), DiskError> {
+    fn write_checkpoint(
+        &mut self,
+        checkpoint: &Checkpoint,
+        pass: &SpillPass,
+    ) -> Result<(), DiskError> {
         let sequence = checkpoint.durable_sequence;
         assert!(
             sequence >= self.last_pass,
             "one thread writes checkpoints, each newer than the one before"
         );
-        checkpoint.write(&self.shard.fs, &self.shard.wal_dir())?;
-        self.shard.metrics.checkpoints.inc();
-        self.settled_through = pass.is_all_settled.then_some(sequence);
-        if !pass.is_relief {
+        checkpoint.write(&self.shared.fs, &self.shared.wal_dir())?;
+        self.shared.metrics.checkpoints.inc();
+        self.fully_spilled_through = pass.covers_all_frames.then_some(sequence);
+        if !pass.is_reclaim {
             self.last_pass = sequence;
         }
         Ok(())
     }
 
-    fn install(&mut self, entries: Vec<NewEntry>, pass: &Pass) -> Result<(), DiskError> {
+    fn install_entries(
+        &mut self,
+        entries: Vec<NewEntry>,
+        pass: &SpillPass,
+    ) -> Result<(), DiskError> {
         for NewEntry { id, entry, oldest_needed } in entries {
             let mut state = pass.logs[&id].state();
-            let is_quiet = state.last_sequence <= state.entry.spilled_through;
-            if is_quiet || pass.occasion.is_closing {
-                state.rest_from_early_files();
+            let is_idle = state.last_sequence <= state.entry.spilled_through;
+            if is_idle || pass.pass_start.is_closing {
+                state.begin_early_cooldown();
             }
             state.install_entry(entry, oldest_needed);
-            self.unneeded.extend(state.take_early_files());
+            self.unneeded_early_files.extend(state.take_unneeded_early_files());
         }
-        for wait in self.shard.finished_log_start_waits() {
+        for wait in self.shared.finished_log_start_waits() {
             (wait.done)();
             if let Some(observer) = wait.log.observer() {
                 observer.on_log_start(wait.to);
@@ -504,68 +528,71 @@ impl Spill {
         Ok(self.release_early_files()?)
     }
 
-    fn cut_segments(
+    fn truncate_segments(
         &mut self,
-        cuts: Vec<(TopicIdPartition, FileCut)>,
-        pass: &Pass,
+        truncations: Vec<(TopicIdPartition, SegmentTruncation)>,
+        pass: &SpillPass,
     ) -> Result<(), DiskError> {
-        for (id, cut) in cuts {
+        for (id, truncation) in truncations {
             let log = &pass.logs[&id];
             if let Some(segments) = self.segments.get_mut(&id) {
-                if cut.all {
-                    segments.reset(cut.to)?;
-                } else if cut.to < segments.end_offset() {
-                    segments.cut(cut.to.max(segments.start_offset()))?;
+                if truncation.is_reset {
+                    segments.reset(truncation.to)?;
+                } else if truncation.to < segments.end_offset() {
+                    segments.truncate(truncation.to.max(segments.start_offset()))?;
                 }
                 log.segment_bytes.store(segments.bytes(), Ordering::Release);
             }
             let mut state = log.state();
-            // A cut that was enqueued meanwhile has widened it and waits for the next checkpoint.
-            if state.file_cut == Some(cut) {
-                state.file_cut = None;
+            // A truncation queued in the meantime has changed the pending one, which then waits for
+            // the next checkpoint.
+            if state.segment_truncation == Some(truncation) {
+                state.segment_truncation = None;
             }
         }
         Ok(())
     }
 
-    fn recycle(&mut self, oldest_needed: u64, pass: &Pass) -> Result<(), DiskError> {
-        lock(&self.shard.tombstones).retain(|_, sequence| *sequence >= oldest_needed);
-        self.shard.pool.recycle_below(oldest_needed)?;
-        self.shard.bells.writer.ring();
-        self.shard.bells.filler.ring();
+    fn recycle(&mut self, oldest_needed: u64, pass: &SpillPass) -> Result<(), DiskError> {
+        lock(&self.shared.tombstones).retain(|_, sequence| *sequence >= oldest_needed);
+        self.shared.pool.recycle_below(oldest_needed)?;
+        self.shared.bells.writer.ring();
+        self.shared.bells.filler.ring();
         self.evict();
-        self.trim_some()?; // be it that the spill is never idle
-        if pass.is_relief {
-            // Whether there is room now, the next pass finds out.
-            self.shard.spill_wanted.store(true, Ordering::Release);
+        self.trim_some()?; // in case the spill thread is never idle
+        if pass.is_reclaim {
+            // The next pass finds out whether enough space was freed.
+            self.shared.spill_wanted.store(true, Ordering::Release);
         } else {
-            self.shard.set_disk_full(DiskUser::Spill, None);
+            self.shared.set_disk_full(DiskUser::Spill, None);
         }
-        let metrics = &self.shard.metrics;
-        metrics.wal_segments.set(self.shard.pool.live_files().len() as i64);
+        let metrics = &self.shared.metrics;
+        metrics.wal_segments.set(self.shared.pool.live_files().len() as i64);
         metrics.spill_duration.observe(pass.started.elapsed().as_secs_f64());
-        if self.shard.has_log_start_waits() && self.shard.config.durability == Durability::PageCache
+        if self.shared.has_log_start_waits()
+            && self.shared.config.durability == Durability::PageCache
         {
-            // Synced by now, or after the next group; the next checkpoint may say so.
-            self.shard.checkpoint_wanted.store(true, Ordering::Release);
+            // The records are synced by now or with the next group, so another checkpoint can
+            // record the new log start offset.
+            self.shared.checkpoint_wanted.store(true, Ordering::Release);
         }
-        if self.shard.is_writer_done.load(Ordering::Acquire) {
+        if self.shared.is_writer_done.load(Ordering::Acquire) {
             let is_clean =
-                |log: &Arc<LogInner>| log.is_leaving() || log.state().oldest_needed.is_none();
-            // What the writer had no room for, nobody can spill.
-            let has_given_up = lock(&self.shard.close_error).is_some();
-            self.is_flushed = has_given_up || self.shard.all_logs().iter().all(is_clean);
+                |log: &Arc<LogInner>| log.is_deleting() || log.state().oldest_needed.is_none();
+            // Frames that the writer could not write on a full disk can never be spilled.
+            let has_given_up = lock(&self.shared.close_error).is_some();
+            self.is_flushed = has_given_up || self.shared.all_logs().iter().all(is_clean);
         }
         Ok(())
     }
 
-    /// Measures some of the logs that nobody has looked at since the start; whether there were any.
+    /// Measures a few of the logs not measured since startup, and returns whether there were any.
     fn measure_some(&mut self) -> bool {
-        let rest = self.unmeasured.len().saturating_sub(LOGS_A_STEP);
+        let rest = self.unmeasured.len().saturating_sub(LOGS_PER_STEP);
         let some = self.unmeasured.split_off(rest);
         for id in &some {
-            // Removed meanwhile, or not.
-            let log = self.shard.logs().get(id).cloned();
+            // The log may have been removed since startup.
+            let log = self.shared.logs().get(id).cloned();
             if let (Some(log), Some(segments)) = (log, self.segments.get(id)) {
                 log.segment_bytes.store(segments.bytes(), Ordering::Release);
             }
@@ -574,60 +601,63 @@ impl Spill {
     }
 }
 
-/// The count of cuts first: a high watermark from before a cut must not be used after it.
+/// Returns a log's truncation count and high watermark. The count is read first, so that a high
+/// watermark from before a truncation is never used after it.
 fn observe_high_watermark(log: &LogInner) -> Option<(u64, Offset)> {
-    let cuts = log.state().cuts;
-    Some((cuts, log.observer()?.high_watermark()))
+    let truncation_count = log.state().truncation_count;
+    Some((truncation_count, log.observer()?.high_watermark()))
 }
 
-/// Makes batches a part of the segments: copies them, or lets them lie where they are.
+/// Adds batches to the segments, by copying them or by adopting their early files in place.
 fn add_batches(
     segments: &mut Segments,
     batches: &[TailEntry],
     damaged: &[Range<Offset>],
-) -> Result<Adopted, SegmentError> {
+) -> Result<AdoptOutcome, SegmentError> {
     let entries = |batches: &[TailEntry]| -> Vec<Entry> {
         batches.iter().map(|batch| batch.entry.clone()).collect()
     };
     if !damaged.is_empty() {
-        return append_around(segments, &entries(batches), damaged).map(|()| Adopted::Yes);
+        return append_around_damage(segments, &entries(batches), damaged)
+            .map(|()| AdoptOutcome::Added);
     }
-    for run in batches.chunk_by(goes_on) {
-        let Some(place) = &run[0].early else {
+    for run in batches.chunk_by(is_same_run) {
+        let Some(location) = &run[0].early else {
             segments.append(&entries(run))?;
             continue;
         };
-        if segments.adopt(place, &entries(run))? == Adopted::NoSecondName {
-            return segments.append(&entries(batches)).map(|()| Adopted::NoSecondName);
+        if segments.adopt(location, &entries(run))? == AdoptOutcome::NoHardLinks {
+            return segments.append(&entries(batches)).map(|()| AdoptOutcome::NoHardLinks);
         }
     }
-    Ok(Adopted::Yes)
+    Ok(AdoptOutcome::Added)
 }
 
-/// Whether a batch lies behind another, or both are to be copied.
-fn goes_on(batch: &TailEntry, next: &TailEntry) -> bool {
+/// Returns whether `next` directly follows `batch` in the same early file, or neither is in an
+/// early file.
+fn is_same_run(batch: &TailEntry, next: &TailEntry) -> bool {
     match (&batch.early, &next.early) {
-        (Some(place), Some(next)) => {
-            Arc::ptr_eq(&place.file, &next.file)
-                && place.position + batch.entry.len() as u64 == next.position
+        (Some(location), Some(next)) => {
+            Arc::ptr_eq(&location.file, &next.file)
+                && location.position + batch.entry.len() as u64 == next.position
         }
         (None, None) => true,
         _ => false,
     }
 }
 
-/// Appends batches that damaged ranges may lie between.
-fn append_around(
+/// Appends batches that may have damaged ranges between them.
+fn append_around_damage(
     segments: &mut Segments,
     entries: &[Entry],
     damaged: &[Range<Offset>],
 ) -> Result<(), SegmentError> {
     let (mut rest, mut damaged_below) = (entries, Offset::ZERO);
     for range in damaged {
-        let before = rest.partition_point(|entry| entry.facts().base_offset < range.end);
-        let (before, behind) = rest.split_at(before);
+        let before = rest.partition_point(|entry| entry.batch_header().base_offset < range.end);
+        let (before, after) = rest.split_at(before);
         segments.append_after_damage(before, damaged_below)?;
-        (rest, damaged_below) = (behind, range.end);
+        (rest, damaged_below) = (after, range.end);
     }
     segments.append_after_damage(rest, damaged_below)
 }

@@ -1,5 +1,5 @@
-//! Runs the bodies of the log's threads. Each body is a `step()`, so that a test or a simulation
-//! can run it instead.
+//! Spawns the WAL's background threads. Each thread loops over a `step()` function, which a test or
+//! the simulator can call directly instead.
 
 use std::{
     io,
@@ -9,70 +9,72 @@ use std::{
 };
 
 use tidelog_journal::{
-    env::sched,
+    env::thread_priority,
     error::{Fatal, die},
 };
 
 use crate::{
     doorbell::Doorbell,
-    shard::{Bells, Shard},
+    shared::{Doorbells, WalShared},
 };
 
-/// How long the queue is empty before an idle frame is written.
-const PAUSE: Duration = Duration::from_millis(20);
-/// How long a thread sleeps when nobody rings; a full disk is tried again after that.
-const SLEEP: Duration = Duration::from_secs(1);
+/// The sleep after [`Step::Backoff`]. It is also how long the write queue must be empty before an
+/// idle frame is written.
+const BACKOFF: Duration = Duration::from_millis(20);
+/// The longest that an idle thread sleeps without a wakeup. A full disk is retried at this
+/// interval.
+const IDLE_SLEEP: Duration = Duration::from_secs(1);
 
-/// What a step did.
+/// The result of one step of a background thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Something; there may be more.
+    /// The step did some work, and there may be more.
     Worked,
-    /// Nothing; there will be something in a moment even if nobody rings.
-    Pause,
-    /// Nothing: wait to be woken.
+    /// The thread should step again after a short delay, even without a wakeup.
+    Backoff,
+    /// There is no work; the thread waits for a wakeup.
     Idle,
-    /// The log is closed and there will never be anything again.
+    /// The WAL is closed and the thread can exit.
     Done,
 }
 
-/// Runs steps on a thread of their own until they are done. A fatal error ends the process.
+/// Spawns a thread that calls `step` until it is done. A fatal error ends the process.
 pub(crate) fn spawn(
     name: &str,
-    shard: &Arc<Shard>,
-    bell: fn(&Bells) -> &Doorbell,
+    shared: &Arc<WalShared>,
+    bell: fn(&Doorbells) -> &Doorbell,
     step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    spawn_as(sched::shorten_slice, name, shard, bell, step)
+    spawn_as(thread_priority::shorten_slice, name, shared, bell, step)
 }
 
-/// The same for work that nobody waits for: others get the processor first.
+/// Like `spawn`, but at low CPU priority, for work that no request waits for.
 pub(crate) fn spawn_in_background(
     name: &str,
-    shard: &Arc<Shard>,
-    bell: fn(&Bells) -> &Doorbell,
+    shared: &Arc<WalShared>,
+    bell: fn(&Doorbells) -> &Doorbell,
     step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    spawn_as(sched::step_back, name, shard, bell, step)
+    spawn_as(thread_priority::lower_priority, name, shared, bell, step)
 }
 
 fn spawn_as(
     schedule: fn(),
     name: &str,
-    shard: &Arc<Shard>,
-    bell: fn(&Bells) -> &Doorbell,
+    shared: &Arc<WalShared>,
+    bell: fn(&Doorbells) -> &Doorbell,
     mut step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let shard = Arc::clone(shard);
+    let shared = Arc::clone(shared);
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         schedule();
-        let bell = bell(&shard.bells);
-        bell.answer_here();
+        let bell = bell(&shared.bells);
+        bell.register_current_thread();
         loop {
             match step() {
                 Ok(Step::Worked) => {}
-                Ok(Step::Pause) => bell.wait(PAUSE),
-                Ok(Step::Idle) => bell.wait(SLEEP),
+                Ok(Step::Backoff) => bell.wait(BACKOFF),
+                Ok(Step::Idle) => bell.wait(IDLE_SLEEP),
                 Ok(Step::Done) => return,
                 Err(fatal) => die(&fatal),
             }

@@ -1,4 +1,5 @@
-//! The log of one data directory: opens it, hands out its partitions, closes it.
+//! `Wal`, the entry point for one data directory: opens it, opens and removes partitions' logs, and
+//! closes it.
 
 use std::{
     collections::btree_map::Entry,
@@ -18,70 +19,72 @@ use crate::{
     compaction::{BatchRewriter, CleanerConfig, CompactionTime, cleaner::Cleaner},
     config::{Durability, LogSettings, WalConfig},
     error::{StorageError, WalError},
-    files::{file_cache::FileCache, removals::Remover},
+    files::{file_cache::FileCache, file_deletion::Remover},
     log::{Log, LogObserver, RecoveredPartition},
+    log_state::LogState,
     metrics::WalMetrics,
-    partition::LogState,
     read::reader::ColdReader,
     recovery::{Recovery, recover},
-    shard::{LogInner, Shard, wal_dir},
+    shared::{LogInner, WalShared, wal_dir},
     spill::Spill,
     threads::{spawn, spawn_in_background},
     write::{
-        filler::Filler,
         reservations::{Reservation, ReserveTicket},
         writer::Writer,
+        zero_filler::Filler,
     },
 };
 
-/// Files of the chain that a start may leave as they are: the one that the life before wrote last,
-/// and its own.
+/// The number of live WAL files after startup above which a checkpoint is requested. Two are
+/// expected: the previous run's last file and this run's first.
 const FILES_AFTER_START_MAX: usize = 2;
 
-/// What recovery found in a data directory.
+/// The result of recovering a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Recovered {
     /// Every partition on disk, those of unknown topics included.
     pub partitions: Vec<RecoveredPartition>,
-    /// Bytes of batches that were in no segment yet and came from the WAL.
+    /// The size of the batches that were not yet in segments and were replayed from the WAL.
     pub replayed_bytes: u64,
-    /// What was cut off behind the last sync, if anything was.
-    pub cut: Option<CutReport>,
-    /// Frames were lost whose partition nobody can name: a partition that metadata lists and
-    /// recovery does not is suspect until [`Wal::all_known_opened`].
+    /// The torn tail that recovery truncated after the last known sync, if any.
+    pub torn_tail: Option<TornTailReport>,
+    /// Whether frames of unidentifiable partitions were lost. Until [`Wal::all_known_opened`], any
+    /// partition that the metadata lists but recovery did not find is opened as suspect.
     pub unknown_suspect: bool,
 }
 
-/// A cut that may have taken what was acknowledged, or may not: nothing later vouches for it.
+/// The torn tail that recovery truncated. No later frame shows whether its records had been
+/// acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CutReport {
-    /// Sequences of the frames that were cut.
+pub struct TornTailReport {
+    /// The sequences of the truncated frames.
     pub sequences: RangeInclusive<u64>,
-    /// Partitions whose frames could still be told apart.
+    /// The partitions of those truncated frames that could still be identified.
     pub partitions: Vec<TopicIdPartition>,
 }
 
-/// The log of one data directory. Clones share it.
+/// The write-ahead log and partition logs of one data directory. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Wal {
-    shard: Arc<Shard>,
+    shared: Arc<WalShared>,
     files: Arc<FileCache>,
-    running: Arc<Running>,
+    running: Arc<WalResources>,
 }
 
-/// What ends with the log: the directory's lock and the threads.
-struct Running {
+/// The resources that are released when the WAL closes: its threads and the directory lock.
+struct WalResources {
     threads: Mutex<Vec<JoinHandle<()>>>,
     directory: Mutex<Option<Box<dyn Send + Sync>>>,
 }
 
-impl std::fmt::Debug for Running {
+impl std::fmt::Debug for WalResources {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Running")
     }
 }
 
-/// The bodies of the threads, for a test or a simulation to step.
+/// The state of each background thread, for the threads themselves or for a test or the simulator
+/// to step.
 #[derive(Debug)]
 pub(crate) struct Steppers {
     pub(crate) writer: Writer,
@@ -95,7 +98,7 @@ impl Wal {
     /// Locks the directory, recovers, writes recovery's checkpoint and starts the threads.
     ///
     /// # Errors
-    /// As [`DiskError`] says; nothing is running then.
+    /// See [`DiskError`]. No thread is running after an error.
     pub fn open(
         config: WalConfig,
         fs: Arc<dyn FileSystem>,
@@ -106,40 +109,40 @@ impl Wal {
         }
         let dir = config.dir.clone();
         let (wal, recovered, steppers) = Wal::open_stepped(config, fs, metrics)?;
-        steppers.filler.check_room();
+        steppers.filler.check_free_space();
         wal.start(steppers)
             .map_err(|error| DiskError::of("cannot start threads for", &dir, error))?;
         Ok((wal, recovered))
     }
 
-    /// Opens without threads: whoever holds the steppers runs them.
+    /// Opens the WAL without starting threads. The caller steps the returned workers.
     pub(crate) fn open_stepped(
         config: WalConfig,
         fs: Arc<dyn FileSystem>,
         metrics: WalMetrics,
     ) -> Result<(Wal, Recovered, Steppers), DiskError> {
-        let config = config.in_blocks();
+        let config = config.block_aligned();
         let dir = wal_dir(&config);
         fs.create_dir_all(&dir).map_err(|error| DiskError::of("cannot create", &dir, error))?;
         let directory = fs.lock(&dir).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => DiskError::Locked { path: dir.clone() },
             _ => DiskError::of("cannot lock", &dir, error),
         })?;
-        let Recovery { shard, chain, segments, files, recovered, checkpoint_number } =
+        let Recovery { shared, chain, segments, files, recovered, checkpoint_number } =
             recover(config, fs, metrics)?;
-        shard.unknown_suspect.store(recovered.unknown_suspect, Ordering::Release);
-        shard.recover_truncated();
-        let shard = Arc::new(shard);
+        shared.unknown_suspect.store(recovered.unknown_suspect, Ordering::Release);
+        shared.recover_truncated();
+        let shared = Arc::new(shared);
         let steppers = Steppers {
-            writer: Writer::new(Arc::clone(&shard), chain),
-            remover: Remover::new(Arc::clone(&shard), Arc::clone(&files)),
-            spill: Spill::new(Arc::clone(&shard), Arc::clone(&files), segments, checkpoint_number),
-            filler: Filler::new(Arc::clone(&shard)),
-            reader: ColdReader::new(Arc::clone(&shard), Arc::clone(&files)),
+            writer: Writer::new(Arc::clone(&shared), chain),
+            remover: Remover::new(Arc::clone(&shared), Arc::clone(&files)),
+            spill: Spill::new(Arc::clone(&shared), Arc::clone(&files), segments, checkpoint_number),
+            filler: Filler::new(Arc::clone(&shared)),
+            reader: ColdReader::new(Arc::clone(&shared), Arc::clone(&files)),
         };
         let directory = Mutex::new(Some(directory));
-        let running = Arc::new(Running { threads: Mutex::default(), directory });
-        Ok((Wal { shard, files, running }, recovered, steppers))
+        let running = Arc::new(WalResources { threads: Mutex::default(), directory });
+        Ok((Wal { shared, files, running }, recovered, steppers))
     }
 
     /// Opens a partition's log, creating it if it is new.
@@ -153,57 +156,58 @@ impl Wal {
         settings: LogSettings,
         observer: Arc<dyn LogObserver>,
     ) -> Result<Log, WalError> {
-        if self.shard.queue().is_closing {
+        if self.shared.queue().is_closing {
             return Err(WalError::Closed);
         }
-        let mut logs = self.shard.logs();
+        let mut logs = self.shared.logs();
         let inner = match logs.entry(id) {
-            Entry::Occupied(found) if found.get().is_going() => {
+            Entry::Occupied(found) if found.get().is_removed_or_stray() => {
                 return Err(WalError::Removing { id });
             }
             Entry::Occupied(found) => Arc::clone(found.get()),
-            Entry::Vacant(place) => {
+            Entry::Vacant(vacant) => {
                 let inner = Arc::new(LogInner::new(id, self.new_state(id)));
-                Arc::clone(place.insert(inner))
+                Arc::clone(vacant.insert(inner))
             }
         };
         drop(logs);
         if inner.state().is_suspect {
-            lock(&self.shard.damaged).insert(id); // recovery may not have known it
+            lock(&self.shared.damaged).insert(id); // recovery may not have seen this partition
         }
         *lock(&inner.settings) = settings;
         inner.set_observer(Some(observer));
-        Ok(Log::new(inner, Arc::clone(&self.shard)))
+        Ok(Log::new(inner, Arc::clone(&self.shared)))
     }
 
-    /// Every partition that metadata knew at start-up is open: new ones are new indeed.
+    /// Declares that every partition in the metadata at startup has been opened, so that partitions
+    /// opened later are really new and not suspect.
     pub fn all_known_opened(&self) {
-        if self.shard.unknown_suspect.swap(false, Ordering::AcqRel) {
-            self.shard.want_checkpoint();
+        if self.shared.unknown_suspect.swap(false, Ordering::AcqRel) {
+            self.shared.request_checkpoint();
         }
-        // Every start begins a file. One batch that nobody spills would keep the almost empty
-        // files of all the starts since.
-        if self.shard.pool.live_files().len() > FILES_AFTER_START_MAX {
-            self.shard.want_checkpoint();
+        // Every startup creates a WAL file. Without a checkpoint, one unspilled batch would pin the
+        // nearly empty files of all later startups.
+        if self.shared.pool.live_files().len() > FILES_AFTER_START_MAX {
+            self.shared.request_checkpoint();
         }
     }
 
     /// Lets checkpoints store [`Log::tombstones_removed_below`], in a format that earlier releases
-    /// refuse. Until then, a restart raises that offset to the end of what was compacted.
+    /// reject. Until then, a restart raises that offset to the end of the compacted range.
     pub fn allow_checkpoint_version_4(&self) {
-        self.shard.allows_checkpoint_version_4.store(true, Ordering::Release);
+        self.shared.allows_checkpoint_version_4.store(true, Ordering::Release);
     }
 
-    /// Begins a search of every log for records that need not be kept any more, as of `now_ms`, in
-    /// milliseconds since 1970. Returns at once.
+    /// Starts a retention check of all logs as of `now_ms`, in milliseconds since 1970. Returns
+    /// immediately.
     pub fn run_retention(&self, now_ms: i64) {
-        self.shard.want_retention(now_ms);
+        self.shared.request_retention(now_ms);
     }
 
-    /// Starts the thread that compacts logs, as those ask for it that `run_compaction` finds due.
+    /// Starts the log cleaner thread, which compacts the logs that `run_compaction` finds due.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If the thread cannot be spawned.
     pub fn start_cleaner(
         &self,
         rewriter: Arc<dyn BatchRewriter>,
@@ -211,179 +215,185 @@ impl Wal {
     ) -> io::Result<()> {
         let mut cleaner = self.cleaner(rewriter, config);
         let step = move || cleaner.step();
-        let thread = spawn_in_background("wal-cleaner", &self.shard, |b| &b.cleaner, step)?;
+        let thread = spawn_in_background("wal-cleaner", &self.shared, |b| &b.cleaner, step)?;
         lock(&self.running.threads).push(thread);
         Ok(())
     }
 
-    /// Begins a search for logs that are due to be compacted. Returns at once.
+    /// Starts a scan for logs that are due for compaction. Returns immediately.
     pub fn run_compaction(&self, time: CompactionTime) {
-        self.shard.want_compaction(time);
+        self.shared.request_compaction(time);
     }
 
-    /// Changes a partition's settings: for its next batch and its next search for old records.
+    /// Changes a partition's settings, effective from its next batch and its next retention check.
     pub fn update_settings(&self, id: TopicIdPartition, settings: LogSettings) {
-        if let Some(log) = self.shard.logs().get(&id) {
+        if let Some(log) = self.shared.logs().get(&id) {
             *lock(&log.settings) = settings;
         }
     }
 
-    /// Removes a partition's log. Its files go in the background; its id cannot come back
-    /// before the removal is durable.
+    /// Removes a partition's log and deletes its files in the background. The id cannot be reused
+    /// until the removal is durable.
     ///
     /// # Errors
     /// [`WalError::Closed`] when there is no such log.
     pub fn remove_log(&self, id: TopicIdPartition) -> Result<(), WalError> {
-        let log = self.shard.logs().get(&id).cloned().ok_or(WalError::Closed)?;
+        let log = self.shared.logs().get(&id).cloned().ok_or(WalError::Closed)?;
         {
-            // Under both locks, so that no append is between its check and the queue.
+            // Hold both locks, so that no append is between its removal check and queuing its
+            // frame.
             let _state = log.state();
-            let _queue = self.shard.queue();
+            let _queue = self.shared.queue();
             log.is_removed.store(true, Ordering::Release);
         }
         log.set_observer(None);
-        self.shard.want_log_spills(); // a checkpoint says so, and no other log has to move for it
+        self.shared.request_log_spills(); // a checkpoint that spills no other log
         Ok(())
     }
 
-    /// Gives up the log of a partition that nobody knows and nobody has opened, in the background.
-    /// Its files stay, in a directory whose name says so.
+    /// Retires, in the background, an unopened log whose partition is not in the metadata. Its
+    /// files are kept, in a directory renamed as stray.
     ///
     /// # Errors
     /// [`WalError::Closed`] when there is no such log.
-    pub fn set_log_aside(&self, id: TopicIdPartition) -> Result<(), WalError> {
-        let log = self.shard.logs().get(&id).cloned().ok_or(WalError::Closed)?;
+    pub fn mark_log_stray(&self, id: TopicIdPartition) -> Result<(), WalError> {
+        let log = self.shared.logs().get(&id).cloned().ok_or(WalError::Closed)?;
         assert!(log.observer().is_none(), "a log in use is not set aside");
         log.is_stray.store(true, Ordering::Release);
-        self.shard.want_checkpoint();
+        self.shared.request_checkpoint();
         Ok(())
     }
 
-    /// Reserves bytes, first come first served. Pending: the waker is called when it is worth
-    /// polling again with the same ticket. More bytes than the bound take it alone.
+    /// Reserves memory for an append, in FIFO order. If pending, `waker` is woken when the caller
+    /// should poll again with the same ticket. A request larger than the limit is granted when
+    /// nothing else is reserved.
     pub fn poll_reserve(
         &self,
         ticket: &mut ReserveTicket,
         bytes: u64,
         waker: &Waker,
     ) -> Poll<Result<Reservation, StorageError>> {
-        let polled = self.shard.budget.poll_reserve(ticket, bytes, waker);
+        let polled = self.shared.budget.poll_reserve(ticket, bytes, waker);
         if polled.is_pending() {
-            self.shard.bells.spill.ring();
+            self.shared.bells.spill.ring();
         }
         polled
     }
 
-    /// Reserves bytes if nobody waits and there is room.
+    /// Reserves memory for an append without waiting, if it fits after all queued waiters.
     ///
     /// # Errors
     /// [`StorageError::DiskFull`], [`StorageError::Closed`].
     pub fn try_reserve(&self, bytes: u64) -> Result<Option<Reservation>, StorageError> {
-        self.shard.budget.try_reserve(bytes)
+        self.shared.budget.try_reserve(bytes)
     }
 
-    /// Bytes of the directory's file system, and how many of them may still be written; `None`
-    /// for what the system does not tell.
+    /// Returns the total and the free bytes of the data directory's file system. Each is `None` if
+    /// the system does not report it.
     #[must_use]
     pub fn disk_bytes(&self) -> (Option<u64>, Option<u64>) {
-        let (fs, dir) = (&self.shard.fs, &self.shard.config.dir);
+        let (fs, dir) = (&self.shared.fs, &self.shared.config.dir);
         (fs.total_bytes(dir).ok(), fs.free_bytes(dir).ok())
     }
 
-    /// Why appends are refused, if they are: the disk is full, or the log is closed.
+    /// Returns the error with which appends are currently rejected, if any: the disk is full, or
+    /// the WAL is closed.
     #[must_use]
-    pub fn refusal(&self) -> Option<StorageError> {
-        self.shard.budget.refusal()
+    pub fn append_error(&self) -> Option<StorageError> {
+        self.shared.budget.rejection()
     }
 
-    /// Partitions that can't serve all that they should have.
+    /// Returns the partitions that are suspect or have damaged records.
     #[must_use]
     pub fn damaged_logs(&self) -> Vec<DamagedReplica> {
-        let found = lock(&self.shard.damaged).clone();
-        let look = |id: TopicIdPartition| {
-            let log = self.shard.logs().get(&id).cloned().filter(|log| !log.is_removed())?;
+        let ids = lock(&self.shared.damaged).clone();
+        let check = |id: TopicIdPartition| {
+            let log = self.shared.logs().get(&id).cloned().filter(|log| !log.is_removed())?;
             let state = log.state();
             state.is_damaged().then(|| DamagedReplica { id, is_suspect: state.is_suspect })
         };
-        found.into_iter().filter_map(look).collect()
+        ids.into_iter().filter_map(check).collect()
     }
 
-    /// For how long a group has been on its way to the disk, if one is.
+    /// Returns how long the current group commit has been in flight, if there is one.
     #[must_use]
-    pub fn writing_for(&self) -> Option<Duration> {
-        lock(&self.shard.write_times).in_flight_for(Instant::now())
+    pub fn write_in_flight_for(&self) -> Option<Duration> {
+        lock(&self.shared.write_times).in_flight_for(Instant::now())
     }
 
-    /// Whether the latest writes each took well over a quarter of `timeout`, and longer than
-    /// `timeout` together.
+    /// Returns whether the latest WAL writes each took well over a quarter of `timeout`, and longer
+    /// than `timeout` together.
     #[must_use]
     pub fn is_disk_slow(&self, timeout: Duration) -> bool {
-        lock(&self.shard.write_times).is_slow(Instant::now(), timeout)
+        lock(&self.shared.write_times).is_slow(Instant::now(), timeout)
     }
 
-    /// Writes what waits, moves everything to segments, checkpoints and ends the threads.
+    /// Writes the queued frames, spills everything to segments, writes a checkpoint and stops the
+    /// threads.
     ///
     /// # Errors
-    /// [`DiskError::DiskFull`] when segments cannot take it: the WAL keeps it, but for what it had
-    /// no room for either, which was promised to nobody.
+    /// [`DiskError::DiskFull`] if the spill does not fit on the disk. The data then stays in the
+    /// WAL, except for frames that did not fit there either, which were never acknowledged.
     pub fn flush_and_close(&self) -> Result<(), DiskError> {
-        self.shard.close();
+        self.shared.close();
         let mut threads = std::mem::take(&mut *lock(&self.running.threads)).into_iter();
-        self.shard.bells.writer.ring();
-        self.shard.bells.reader.ring();
-        // The writer is first: what it still writes, the others carry on.
+        self.shared.bells.writer.ring();
+        self.shared.bells.reader.ring();
+        // Join the writer first, because the other threads still have to process its last frames.
         if let Some(writer) = threads.next() {
             join(writer);
         }
-        self.shard.set_writer_done();
+        self.shared.set_writer_done();
         threads.for_each(join);
-        self.end_close()
+        self.finish_close()
     }
 
-    /// The threads are gone: lets other processes in, and says whether everything was moved.
-    pub(crate) fn end_close(&self) -> Result<(), DiskError> {
+    /// Releases the directory lock after the threads have exited, and returns any error from the
+    /// final write or spill.
+    pub(crate) fn finish_close(&self) -> Result<(), DiskError> {
         lock(&self.running.directory).take();
-        match lock(&self.shard.close_error).take() {
+        match lock(&self.shared.close_error).take() {
             Some(error) => Err(error),
             None => Ok(()),
         }
     }
 
-    pub(crate) fn shard(&self) -> &Arc<Shard> {
-        &self.shard
+    pub(crate) fn shared(&self) -> &Arc<WalShared> {
+        &self.shared
     }
 
-    /// The cleaner's body: for its thread, or for a test to step.
+    /// Creates the log cleaner, for its thread or for a test to step.
     pub(crate) fn cleaner(
         &self,
         rewriter: Arc<dyn BatchRewriter>,
         config: CleanerConfig,
     ) -> Cleaner {
-        Cleaner::new(Arc::clone(&self.shard), Arc::clone(&self.files), rewriter, config)
+        Cleaner::new(Arc::clone(&self.shared), Arc::clone(&self.files), rewriter, config)
     }
 
     fn start(&self, steppers: Steppers) -> io::Result<()> {
         let Steppers { mut writer, mut spill, mut filler, mut reader, mut remover } = steppers;
-        let shard = &self.shard;
+        let shared = &self.shared;
         let mut threads = lock(&self.running.threads);
-        threads.push(spawn("wal-writer", shard, |b| &b.writer, move || writer.step())?);
-        threads.push(spawn("wal-spill", shard, |b| &b.spill, move || spill.step())?);
-        threads.push(spawn("wal-filler", shard, |b| &b.filler, move || filler.step())?);
-        threads.push(spawn("wal-reader", shard, |b| &b.reader, move || reader.step())?);
-        threads.push(spawn("wal-remover", shard, |b| &b.remover, move || remover.step())?);
+        threads.push(spawn("wal-writer", shared, |b| &b.writer, move || writer.step())?);
+        threads.push(spawn("wal-spill", shared, |b| &b.spill, move || spill.step())?);
+        threads.push(spawn("wal-filler", shared, |b| &b.filler, move || filler.step())?);
+        threads.push(spawn("wal-reader", shared, |b| &b.reader, move || reader.step())?);
+        threads.push(spawn("wal-remover", shared, |b| &b.remover, move || remover.step())?);
         Ok(())
     }
 
-    /// A partition that nobody knew: new, or lost without a trace.
+    /// Creates the state of a partition that recovery did not find: it is either new, or was lost
+    /// entirely.
     fn new_state(&self, id: TopicIdPartition) -> LogState {
-        let spilled_through = lock(&self.shard.tombstones).remove(&id).unwrap_or_default();
+        let spilled_through = lock(&self.shared.tombstones).remove(&id).unwrap_or_default();
         let mut state = LogState::from_entry(PartitionEntry::fresh(spilled_through));
-        state.is_suspect = self.shard.unknown_suspect.load(Ordering::Acquire);
+        state.is_suspect = self.shared.unknown_suspect.load(Ordering::Acquire);
         state
     }
 }
 
 fn join(thread: JoinHandle<()>) {
-    // A thread that panicked has said so already.
+    // A thread that panicked has already reported it.
     let _ = thread.join();
 }

@@ -1,4 +1,4 @@
-//! What an administrator changed holds after the broker was killed, as it was answered.
+//! Tests that acknowledged admin changes survive a kill of the broker.
 
 use kafka_protocol::messages::{
     CreatePartitionsRequest, DeleteRecordsRequest, DescribeConfigsRequest, DescribeLogDirsRequest,
@@ -11,9 +11,9 @@ use kafka_protocol::messages::{
     fetch_request::FetchTopic,
 };
 use tidelog_tests::{
+    alter_configs::{ConfigResource, alter},
     batch::Batch,
     node::{Node, Options},
-    settings::{Whose, alter},
     wire::{Wire, fetch_request, text, topic_name},
 };
 use uuid::Uuid;
@@ -36,11 +36,11 @@ fn delete_records(wire: &mut Wire, topic: &str, offset: i64) -> (i16, i64) {
         DeleteRecordsTopic::default().with_name(topic_name(topic)).with_partitions(vec![partition]);
     let request = DeleteRecordsRequest::default().with_topics(vec![topic]).with_timeout_ms(30_000);
     let response = wire.call(&request, 2).expect("an answer");
-    let answer = &response.topics[0].partitions[0];
-    (answer.error_code, answer.low_watermark)
+    let result = &response.topics[0].partitions[0];
+    (result.error_code, result.low_watermark)
 }
 
-/// A setting's value and where it comes from.
+/// Returns a setting's value and its config source.
 fn describe(wire: &mut Wire, kind: i8, name: &str, key: &str) -> (String, i8) {
     let resource = DescribeConfigsResource::default()
         .with_resource_type(kind)
@@ -66,7 +66,7 @@ fn records_that_were_deleted_stay_deleted_through_kills() {
             }
             let start = end - 5 + round;
             assert_eq!(delete_records(&mut wire, "cut", start), (0, start));
-            // The answer was heard: no later moment is owed anything.
+            // The deletion was acknowledged, so it must survive an immediate kill.
             node.kill();
             node.restart();
             wire = node.wire();
@@ -92,9 +92,15 @@ fn settings_and_partitions_that_were_changed_stay_so_through_a_kill() {
     let mut node = Node::start(Options::default().expect_torn_tails());
     let mut wire = node.wire();
     assert_eq!(wire.create_topic("changed", &[]).expect("an answer"), 0);
-    assert_eq!(alter(&mut wire, Whose::Topic("changed"), "max.message.bytes", Some("20")), 0);
-    assert_eq!(alter(&mut wire, Whose::EveryNode, "auto.create.topics.enable", Some("false")), 0);
-    assert_eq!(alter(&mut wire, Whose::Node(1), "message.max.bytes", Some("5000")), 0);
+    assert_eq!(
+        alter(&mut wire, ConfigResource::Topic("changed"), "max.message.bytes", Some("20")),
+        0
+    );
+    assert_eq!(
+        alter(&mut wire, ConfigResource::EveryNode, "auto.create.topics.enable", Some("false")),
+        0
+    );
+    assert_eq!(alter(&mut wire, ConfigResource::Node(1), "message.max.bytes", Some("5000")), 0);
     let topic = CreatePartitionsTopic::default().with_name(topic_name("changed")).with_count(4);
     let request = CreatePartitionsRequest::default()
         .with_topics(vec![topic.with_assignments(None)])
@@ -108,7 +114,7 @@ fn settings_and_partitions_that_were_changed_stay_so_through_a_kill() {
     let (value, source) = describe(&mut wire, 4, "1", "auto.create.topics.enable");
     assert_eq!((value.as_str(), source), ("false", 3));
     assert_eq!(wire.produce("changed", batch("value")).expect("an answer").0, MESSAGE_TOO_LARGE);
-    assert_eq!(alter(&mut wire, Whose::Topic("changed"), "max.message.bytes", None), 0);
+    assert_eq!(alter(&mut wire, ConfigResource::Topic("changed"), "max.message.bytes", None), 0);
     assert_eq!(wire.produce("changed", batch("value")).expect("an answer"), (0, 0));
     let request = DescribeTopicPartitionsRequest::default().with_response_partition_limit(3);
     let page = wire.call(&request, 0).expect("an answer");
@@ -178,16 +184,16 @@ fn the_disk_and_the_quorum_are_described_as_they_are() {
         .with_topic_name(topic_name("__cluster_metadata"))
         .with_partitions(vec![PartitionData::default()]);
     let request = DescribeQuorumRequest::default().with_topics(vec![topic]);
-    let ask = |wire: &mut Wire| {
+    let describe_quorum = |wire: &mut Wire| {
         let response = wire.call(&request, 2).expect("an answer");
         assert_eq!(response.nodes[0].listeners[0].port, node.port());
         let quorum = &response.topics[0].partitions[0];
         assert_eq!((response.error_code, quorum.error_code, quorum.leader_id.0), (0, 0, 1));
         (quorum.leader_epoch, quorum.high_watermark)
     };
-    let before = ask(&mut wire);
+    let before = describe_quorum(&mut wire);
     assert_eq!(wire.delete_topic("sized").expect("an answer"), 0);
-    let after = ask(&mut wire);
+    let after = describe_quorum(&mut wire);
     assert_eq!((after.0, after.1 > before.1), (before.0, true), "{before:?} {after:?}");
     assert!(node.terminate().success(), "{}", node.log_text());
 }

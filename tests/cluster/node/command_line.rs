@@ -1,5 +1,4 @@
-//! The commands for people against a real node: what they write and read, and what they say when
-//! something is wrong.
+//! Tests the `tidelog` CLI against a real node: producing, consuming and error messages.
 
 use std::{
     fs,
@@ -23,17 +22,17 @@ use kafka_protocol::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 use tidelog_tests::{
+    external_programs::{finish, tidelog},
     groups::{await_coordinator, group_id},
     node::{Node, Options},
     ports,
-    programs::{finish, tidelog},
     wire::{Wire, topic_name},
 };
 
 const DAY_MS: u64 = 86_400_000;
 
-/// What a command printed, what it said beside that, and its exit code.
-type Said = (String, String, Option<i32>);
+/// A command's stdout, stderr and exit code.
+type CliOutput = (String, String, Option<i32>);
 
 fn command(node: &Node, line: &[&str]) -> Command {
     let mut command = Command::new(tidelog());
@@ -41,24 +40,24 @@ fn command(node: &Node, line: &[&str]) -> Command {
     command
 }
 
-fn say(node: &Node, line: &[&str], input: &str) -> Said {
+fn run_cli(node: &Node, line: &[&str], input: &str) -> CliOutput {
     let Output { status, stdout, stderr } = finish(command(node, line), input);
     let text = |bytes| String::from_utf8(bytes).expect("text");
     (text(stdout), text(stderr), status.code())
 }
 
-/// Runs a command that is expected to do what it is asked, and gives what it printed.
-fn done(node: &Node, line: &[&str], input: &str) -> String {
-    let (printed, beside, code) = say(node, line, input);
-    assert_eq!(code, Some(0), "{line:?}: {printed}{beside}");
+/// Runs a command that must succeed, and returns its stdout.
+fn succeeds(node: &Node, line: &[&str], input: &str) -> String {
+    let (printed, stderr, code) = run_cli(node, line, input);
+    assert_eq!(code, Some(0), "{line:?}: {printed}{stderr}");
     printed
 }
 
-/// Runs a command that is expected to fail with this code, and gives what it said.
+/// Runs a command that must fail with this exit code, and returns its stderr.
 fn fails(node: &Node, code: i32, line: &[&str], input: &str) -> String {
-    let (printed, beside, ended) = say(node, line, input);
-    assert_eq!(ended, Some(code), "{line:?}: {printed}{beside}");
-    beside
+    let (printed, stderr, ended) = run_cli(node, line, input);
+    assert_eq!(ended, Some(code), "{line:?}: {printed}{stderr}");
+    stderr
 }
 
 fn now_ms() -> u64 {
@@ -72,76 +71,82 @@ fn a_file_of_lines_comes_back_as_it_was() {
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("lines.txt");
     let file = file.to_str().expect("a plain path");
-    done(&node, &["topic", "create", "lines", "--partitions", "3"], "");
+    succeeds(&node, &["topic", "create", "lines", "--partitions", "3"], "");
     let mut all = String::new();
     for codec in ["none", "gzip", "snappy", "lz4", "zstd"] {
         let lines = format!("first of {codec}\n\n  spaced \nümläut\n{}\n", codec.repeat(50_000));
         fs::write(file, lines.trim_end()).expect("a file");
-        let said = done(&node, &["produce", "lines", file, "--compression", codec], "");
-        assert!(said.starts_with("5 records are in lines: partition "), "{said}");
+        let output = succeeds(&node, &["produce", "lines", file, "--compression", codec], "");
+        assert!(output.starts_with("5 records are in lines: partition "), "{output}");
         all += &lines;
     }
-    assert_eq!(done(&node, &["consume", "lines"], ""), all);
-    let empty = done(&node, &["produce", "lines"], "");
+    assert_eq!(succeeds(&node, &["consume", "lines"], ""), all);
+    let empty = succeeds(&node, &["produce", "lines"], "");
     assert_eq!(empty, "nothing was written to lines\n");
-    done(&node, &["produce", "lines"], "windows\r\nlast");
-    assert_eq!(done(&node, &["consume", "lines", "--from", "-2"], "").matches("last").count(), 1);
-    assert!(done(&node, &["consume", "lines"], "").ends_with("\nwindows\nlast\n"));
+    succeeds(&node, &["produce", "lines"], "windows\r\nlast");
+    assert_eq!(
+        succeeds(&node, &["consume", "lines", "--from", "-2"], "").matches("last").count(),
+        1
+    );
+    assert!(succeeds(&node, &["consume", "lines"], "").ends_with("\nwindows\nlast\n"));
 }
 
 #[test]
 fn many_lines_keep_their_order_over_all_partitions() {
     let node = Node::start(Options::default());
-    done(&node, &["topic", "create", "many", "-p", "4"], "");
+    succeeds(&node, &["topic", "create", "many", "-p", "4"], "");
     let lines: String = (0..300_000).map(|line| format!("line {line:020}\n")).collect();
-    let said = done(&node, &["produce", "many", "-o", "json"], &lines);
-    assert!(said.contains("\"records\": 300000"), "{said}");
-    assert!(said.matches("\"partition\"").count() > 1, "one partition has all: {said}");
-    assert!(done(&node, &["consume", "many"], "") == lines, "another order, or other lines");
+    let output = succeeds(&node, &["produce", "many", "-o", "json"], &lines);
+    assert!(output.contains("\"records\": 300000"), "{output}");
+    assert!(output.matches("\"partition\"").count() > 1, "one partition has all: {output}");
+    assert!(succeeds(&node, &["consume", "many"], "") == lines, "another order, or other lines");
 }
 
 #[test]
 fn keys_headers_nulls_and_bytes_survive_a_copy_as_json() {
     let node = Node::start(Options::default());
     let keyed = ["produce", "a", "--create", "-K", ":", "-H", "from=test", "--null", "NULL"];
-    done(&node, &keyed, "k:v:w\nk:NULL\n:\n");
+    succeeds(&node, &keyed, "k:v:w\nk:NULL\n:\n");
     let format = ["--format", "%k|%s|%h|%o\\n", "--null", "-"];
-    let shown = done(&node, &[&["consume", "a"][..], &format].concat(), "");
+    let shown = succeeds(&node, &[&["consume", "a"][..], &format].concat(), "");
     assert_eq!(shown, "k|v:w|from=test|0\nk|-|from=test|1\n||from=test|2\n");
-    done(&node, &["produce", "a", "--input", "json"], "{\"value_base64\":\"/wAK\"}\n");
-    let copy = done(&node, &["consume", "a", "-o", "json"], "");
-    done(&node, &["produce", "b", "--create", "--input", "json"], &copy);
-    let again = done(&node, &["consume", "b", "-o", "json"], "");
+    succeeds(&node, &["produce", "a", "--input", "json"], "{\"value_base64\":\"/wAK\"}\n");
+    let copy = succeeds(&node, &["consume", "a", "-o", "json"], "");
+    succeeds(&node, &["produce", "b", "--create", "--input", "json"], &copy);
+    let again = succeeds(&node, &["consume", "b", "-o", "json"], "");
     assert_eq!(again, copy.replace("\"topic\":\"a\"", "\"topic\":\"b\""));
-    let refused = fails(&node, 2, &["produce", "a", "-K", ":"], "k:v\nno key\nk:v\n");
-    assert!(refused.contains("line 2: there is no \":\" behind a key"), "{refused}");
-    assert!(refused.contains("line 1 is in the topic; no other line is"), "{refused}");
-    assert_eq!(done(&node, &["consume", "a", "--from", "4"], ""), "v\n");
+    let stderr_text = fails(&node, 2, &["produce", "a", "-K", ":"], "k:v\nno key\nk:v\n");
+    assert!(stderr_text.contains("line 2: there is no \":\" behind a key"), "{stderr_text}");
+    assert!(stderr_text.contains("line 1 is in the topic; no other line is"), "{stderr_text}");
+    assert_eq!(succeeds(&node, &["consume", "a", "--from", "4"], ""), "v\n");
 }
 
 #[test]
 fn a_line_that_is_too_long_ends_it_and_every_line_is_accounted_for() {
     let node = Node::start(Options::default());
-    done(&node, &["topic", "create", "short", "-c", "max.message.bytes=2000"], "");
+    succeeds(&node, &["topic", "create", "short", "-c", "max.message.bytes=2000"], "");
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("f");
     let long = "x".repeat(3000);
-    // All of these are too much for one batch, and go in halves.
+    // These lines are too large for one batch, so the CLI splits them into halves.
     let before: String = (1..=500).map(|line| format!("line {line}\n")).collect();
     fs::write(&file, format!("{before}{long}\nafter\n")).expect("a file");
     let file = file.to_str().expect("a plain path");
-    let refused = fails(&node, 1, &["produce", "short", file], "");
-    assert!(refused.contains("line 501: "), "{refused}");
-    assert!(refused.contains("MESSAGE_TOO_LARGE"), "{refused}");
-    assert!(refused.contains("lines 1 to 500 are in the topic; no other line is"), "{refused}");
-    assert!(refused.contains(&format!("tail -n +501 {file}")), "{refused}");
-    assert_eq!(done(&node, &["consume", "short"], ""), before);
+    let stderr_text = fails(&node, 1, &["produce", "short", file], "");
+    assert!(stderr_text.contains("line 501: "), "{stderr_text}");
+    assert!(stderr_text.contains("MESSAGE_TOO_LARGE"), "{stderr_text}");
+    assert!(
+        stderr_text.contains("lines 1 to 500 are in the topic; no other line is"),
+        "{stderr_text}"
+    );
+    assert!(stderr_text.contains(&format!("tail -n +501 {file}")), "{stderr_text}");
+    assert_eq!(succeeds(&node, &["consume", "short"], ""), before);
 }
 
 #[test]
-fn a_node_that_is_killed_meanwhile_gets_every_line_once() {
+fn every_line_is_produced_once_although_the_node_is_killed() {
     let mut node = Node::start(Options::default().expect_torn_tails());
-    done(&node, &["topic", "create", "once", "-p", "2"], "");
+    succeeds(&node, &["topic", "create", "once", "-p", "2"], "");
     let mut producing = command(&node, &["produce", "once", "--timeout", "60s"]);
     producing.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut producing = producing.spawn().expect("it starts");
@@ -161,7 +166,7 @@ fn a_node_that_is_killed_meanwhile_gets_every_line_once() {
     drop(input);
     let ended = producing.wait_with_output().expect("a child of ours");
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
-    assert!(done(&node, &["consume", "once"], "") == lines, "a line is missing or comes twice");
+    assert!(succeeds(&node, &["consume", "once"], "") == lines, "a line is missing or comes twice");
 }
 
 #[test]
@@ -170,35 +175,35 @@ fn a_groups_lag_is_found_and_reset_to_a_time_of_yesterday() {
     let yesterday = now_ms() - DAY_MS;
     let old = (0..4).map(|n| format!("{{\"value\":\"{n}\",\"timestamp\":{}}}\n", yesterday + n));
     let old: String = old.collect();
-    done(&node, &["produce", "orders", "--create", "--input", "json"], &old);
-    done(&node, &["produce", "orders"], "4\n5\n");
-    let read = done(&node, &["consume", "orders", "--group", "billing", "-n", "5"], "");
+    succeeds(&node, &["produce", "orders", "--create", "--input", "json"], &old);
+    succeeds(&node, &["produce", "orders"], "4\n5\n");
+    let read = succeeds(&node, &["consume", "orders", "--group", "billing", "-n", "5"], "");
     assert_eq!(read, "0\n1\n2\n3\n4\n");
-    let listed = done(&node, &["group", "list"], "");
+    let listed = succeeds(&node, &["group", "list"], "");
     assert!(listed.contains("billing") && listed.trim_end().ends_with(" 1"), "{listed}");
-    let described = done(&node, &["group", "describe", "billing"], "");
+    let described = succeeds(&node, &["group", "describe", "billing"], "");
     assert!(described.starts_with("billing: 1 record behind, 0 members, empty\n"), "{described}");
 
     let to = format!("@{}", yesterday + 2);
     let reset = ["group", "reset", "billing", "--topic", "orders", "--to", &to];
-    let (preview, beside, code) = say(&node, &reset, "");
+    let (preview, stderr, code) = run_cli(&node, &reset, "");
     assert!(preview.contains("5   2  3 records read again"), "{preview}");
-    assert!(beside.contains("nothing is changed") && beside.contains("--yes"), "{beside}");
+    assert!(stderr.contains("nothing is changed") && stderr.contains("--yes"), "{stderr}");
     assert_eq!(code, Some(2));
-    assert!(done(&node, &["group", "describe", "billing"], "").contains("1 record behind"));
-    done(&node, &[&reset[..], &["--yes"]].concat(), "");
-    let lag = done(&node, &["group", "describe", "billing", "-o", "json"], "");
+    assert!(succeeds(&node, &["group", "describe", "billing"], "").contains("1 record behind"));
+    succeeds(&node, &[&reset[..], &["--yes"]].concat(), "");
+    let lag = succeeds(&node, &["group", "describe", "billing", "-o", "json"], "");
     assert!(lag.contains("\"lag\": 4"), "{lag}");
-    assert_eq!(done(&node, &["consume", "orders", "--group", "billing"], ""), "2\n3\n4\n5\n");
+    assert_eq!(succeeds(&node, &["consume", "orders", "--group", "billing"], ""), "2\n3\n4\n5\n");
 
     let mut member = node.wire();
     join(&mut member, "billing", "orders");
     let delete = ["group", "delete", "billing", "--yes"];
-    for refused in [&[&reset[..], &["--yes"]].concat()[..], &delete] {
-        let said = fails(&node, 1, refused, "");
+    for stderr_text in [&[&reset[..], &["--yes"]].concat()[..], &delete] {
+        let output = fails(&node, 1, stderr_text, "");
         assert!(
-            said.contains("group billing has 1 member: ") && said.contains("127.0.0.1"),
-            "{said}"
+            output.contains("group billing has 1 member: ") && output.contains("127.0.0.1"),
+            "{output}"
         );
     }
     let unknown = fails(&node, 3, &["group", "describe", "biling"], "");
@@ -238,49 +243,51 @@ fn join(member: &mut Wire, group: &str, topic: &str) {
 fn a_lag_is_unknown_before_the_first_commit_and_leaves_deleted_records_out() {
     let node = Node::start(Options::default().set("group.initial.rebalance.delay.ms", "0"));
     let lines: String = (0..100).map(|n| format!("{n}\n")).collect();
-    done(&node, &["produce", "t", "--create"], &lines);
+    succeeds(&node, &["produce", "t", "--create"], &lines);
     let mut wire = node.wire();
     await_coordinator(&mut wire, "t");
     join(&mut wire, "silent", "t");
-    let described = done(&node, &["group", "describe", "silent"], "");
+    let described = succeeds(&node, &["group", "describe", "silent"], "");
     let expected = "silent: lag unknown, 1 member, stable\nnothing committed yet in 1 partition\n";
     assert!(described.starts_with(expected), "{described}");
 
-    done(&node, &["consume", "t", "--group", "reader", "-n", "10"], "");
+    succeeds(&node, &["consume", "t", "--group", "reader", "-n", "10"], "");
     let partition = DeleteRecordsPartition::default().with_offset(60);
     let topic =
         DeleteRecordsTopic::default().with_name(topic_name("t")).with_partitions(vec![partition]);
     let delete = DeleteRecordsRequest::default().with_topics(vec![topic]).with_timeout_ms(30_000);
     let deleted = wire.call(&delete, 2).expect("an answer");
     assert_eq!(deleted.topics[0].partitions[0].low_watermark, 60);
-    let described = done(&node, &["group", "describe", "reader"], "");
+    let described = succeeds(&node, &["group", "describe", "reader"], "");
     assert!(described.starts_with("reader: 40 records behind, 0 members, empty\n"), "{described}");
 
     let lag_of = |listed: &str, group: &str| {
         let line = listed.lines().find(|line| line.starts_with(group));
         line.and_then(|line| line.split_whitespace().last()).map(str::to_owned)
     };
-    let (listed, status) = (done(&node, &["group", "list"], ""), done(&node, &["status"], ""));
-    for said in [&listed, &status] {
-        let lags = ["reader", "silent"].map(|group| lag_of(said, group));
-        assert_eq!(lags, ["40", "-"].map(|lag| Some(lag.to_owned())), "{said}");
+    let (listed, status) =
+        (succeeds(&node, &["group", "list"], ""), succeeds(&node, &["status"], ""));
+    for output in [&listed, &status] {
+        let lags = ["reader", "silent"].map(|group| lag_of(output, group));
+        assert_eq!(lags, ["40", "-"].map(|lag| Some(lag.to_owned())), "{output}");
     }
-    // One more was made to wait for the coordinator.
+    // The third group was created by `await_coordinator`.
     assert!(status.contains("groups   2 of 3 behind, 1 unknown\n"), "{status}");
-    let rest = done(&node, &["consume", "t", "--group", "reader"], "");
+    let rest = succeeds(&node, &["consume", "t", "--group", "reader"], "");
     assert_eq!(rest.lines().count(), 40, "{rest}");
 }
 
-/// As after a broker has died, and somebody started a new one in its place.
+/// This happens when a broker dies and an operator starts a fresh one in its place.
 #[test]
 fn a_status_names_a_server_that_belongs_to_another_cluster() {
     let [node, other] = [Node::start(Options::default()), Node::start(Options::default())];
     let both = format!("{},{}", node.bootstrap(), other.bootstrap());
-    let (status, _, code) = say(&node, &["status", "-b", &both], "");
+    let (status, _, code) = run_cli(&node, &["status", "-b", &both], "");
     assert_eq!(code, Some(5), "{status}");
-    let told = status.lines().find(|line| line.contains(" belongs to another cluster ("));
-    let names_both = |told: &str| [&node, &other].iter().all(|it| told.contains(&it.bootstrap()));
-    assert!(told.is_some_and(names_both) && status.contains("1 of 1 answer"), "{status}");
+    let warning = status.lines().find(|line| line.contains(" belongs to another cluster ("));
+    let names_both =
+        |warning: &str| [&node, &other].iter().all(|it| warning.contains(&it.bootstrap()));
+    assert!(warning.is_some_and(names_both) && status.contains("1 of 1 answer"), "{status}");
 }
 
 #[test]
@@ -300,58 +307,59 @@ fn a_status_says_what_to_do_where_a_cluster_has_not_formed() {
         (&["-b", &both], "once all nodes in cluster.seeds run: start the others"),
         (&["--admin", &admin], "tip: start the other nodes in cluster.seeds"),
     ] {
-        let said = fails(&node, 4, &[&["status", "--timeout", "1s"], more].concat(), "");
-        assert!(said.contains(expected), "{more:?}: {said}");
+        let output = fails(&node, 4, &[&["status", "--timeout", "1s"], more].concat(), "");
+        assert!(output.contains(expected), "{more:?}: {output}");
     }
 }
 
 #[test]
-fn topics_are_made_described_and_deleted() {
+fn topics_are_created_described_and_deleted() {
     let node = Node::start(Options::default());
-    let (_, beside, _) = say(&node, &["topic", "list"], "");
-    assert!(beside.contains("no topic yet"), "{beside}");
+    let (_, stderr, _) = run_cli(&node, &["topic", "list"], "");
+    assert!(stderr.contains("no topic yet"), "{stderr}");
     let create = ["topic", "create", "a", "b", "-p", "2", "-c", "retention.ms=5000000"];
-    let made = done(&node, &create, "");
+    let made = succeeds(&node, &create, "");
     assert_eq!(made, "created topic a with 2 partitions\ncreated topic b with 2 partitions\n");
     assert!(fails(&node, 1, &create, "").contains("TOPIC_ALREADY_EXISTS"));
-    let again = done(&node, &[&create[..], &["--if-not-exists"]].concat(), "");
+    let again = succeeds(&node, &[&create[..], &["--if-not-exists"]].concat(), "");
     assert!(again.starts_with("there already: topic a with 2 partitions\n"), "{again}");
-    let listed = done(&node, &["topic", "list"], "");
+    let listed = succeeds(&node, &["topic", "list"], "");
     assert_eq!(
         listed,
         "TOPIC  PARTITIONS  REPLICAS\na               2         1\nb               2         1\n"
     );
-    done(&node, &["produce", "a", "-p", "1"], "x\ny\n");
-    let described = done(&node, &["topic", "describe", "a"], "");
+    succeeds(&node, &["produce", "a", "-p", "1"], "x\ny\n");
+    let described = succeeds(&node, &["topic", "describe", "a"], "");
     assert!(described.starts_with("a: 2 partitions, retention.ms=5000000\n"), "{described}");
     let last = described.lines().last().expect("a partition").split_whitespace();
     assert_eq!(last.collect::<Vec<_>>(), ["1", "1", "1", "1", "0", "2"], "{described}");
     assert!(fails(&node, 2, &["topic", "delete", "a"], "").contains("nothing is deleted"));
-    assert_eq!(done(&node, &["topic", "delete", "a", "--yes"], ""), "deleted topic a\n");
+    assert_eq!(succeeds(&node, &["topic", "delete", "a", "--yes"], ""), "deleted topic a\n");
     let unknown = fails(&node, 3, &["consume", "bb"], "");
     assert!(unknown.contains("there is no topic bb"), "{unknown}");
-    let refused = fails(&node, 1, &["topic", "create", "c", "-c", "retention.mss=1"], "");
-    assert!(refused.contains("retention.mss"), "the broker's own words: {refused}");
-    let made = done(&node, &["topic", "create", "d", "-p", "2", "-r", "1"], "");
+    let stderr_text = fails(&node, 1, &["topic", "create", "c", "-c", "retention.mss=1"], "");
+    assert!(stderr_text.contains("retention.mss"), "the broker's own words: {stderr_text}");
+    let made = succeeds(&node, &["topic", "create", "d", "-p", "2", "-r", "1"], "");
     assert_eq!(made, "created topic d with 2 partitions and 1 replica\n");
 }
 
 #[test]
-fn who_follows_a_topic_sees_what_comes_until_ctrl_c() {
+fn consume_with_follow_prints_new_records_until_ctrl_c() {
     let node = Node::start(Options::default());
-    done(&node, &["topic", "create", "news", "-p", "3"], "");
-    done(&node, &["produce", "news"], "old\n");
+    succeeds(&node, &["topic", "create", "news", "-p", "3"], "");
+    succeeds(&node, &["produce", "news"], "old\n");
     let mut following = command(&node, &["consume", "news", "--from", "end", "--follow"]);
     following.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut following = following.spawn().expect("it starts");
     let mut output = BufReader::new(following.stdout.take().expect("a pipe"));
     let mut line = String::new();
-    // Whatever it has not begun to follow yet is not seen: something comes until it is.
+    // The consumer misses records produced before it starts following, so keep producing until it
+    // prints one.
     let seen = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
             while !seen.load(Ordering::SeqCst) {
-                done(&node, &["produce", "news"], "new\n");
+                succeeds(&node, &["produce", "news"], "new\n");
             }
         });
         output.read_line(&mut line).expect("a pipe");
@@ -365,9 +373,9 @@ fn who_follows_a_topic_sees_what_comes_until_ctrl_c() {
 }
 
 #[test]
-fn who_follows_a_topic_goes_on_after_a_restart() {
+fn consume_with_follow_continues_after_a_broker_restart() {
     let mut node = Node::start(Options::default().expect_torn_tails());
-    done(&node, &["produce", "news", "--create"], "before\n");
+    succeeds(&node, &["produce", "news", "--create"], "before\n");
     let mut following = command(&node, &["consume", "news", "--follow"]);
     let mut following = following.stdout(Stdio::piped()).spawn().expect("it starts");
     let mut lines = BufReader::new(following.stdout.take().expect("a pipe")).lines();
@@ -375,7 +383,7 @@ fn who_follows_a_topic_goes_on_after_a_restart() {
     assert_eq!(next(), "before");
     node.kill();
     node.restart();
-    done(&node, &["produce", "news"], "after\n");
+    succeeds(&node, &["produce", "news"], "after\n");
     assert_eq!(next(), "after");
     interrupt(&following);
     assert!(following.wait().expect("a child of ours").success());
@@ -386,10 +394,10 @@ fn interrupt(child: &Child) {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_ends_it_quietly() {
+fn consume_exits_quietly_when_its_output_pipe_is_closed() {
     let node = Node::start(Options::default());
     let lines: String = (0..100_000).map(|line| format!("{line}\n")).collect();
-    done(&node, &["produce", "long", "--create"], &lines);
+    succeeds(&node, &["produce", "long", "--create"], &lines);
     let mut consuming = command(&node, &["consume", "long"]);
     let mut consuming =
         consuming.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts");
@@ -401,7 +409,7 @@ fn a_reader_that_has_seen_enough_ends_it_quietly() {
 }
 
 #[test]
-fn who_cannot_be_reached_is_told_with_what_to_do() {
+fn an_unreachable_server_is_reported_with_advice() {
     let node = Node::start(
         Options::default()
             .set("advertised.listeners", "PLAINTEXT://no-such-host.invalid:9092")
@@ -415,8 +423,8 @@ fn who_cannot_be_reached_is_told_with_what_to_do() {
         ("localhost", 2, "expected HOST:PORT"),
         (&admin, 4, "Tidelog's admin port"),
     ] {
-        let said = fails(&node, code, &["topic", "list", "-b", server], "");
-        assert!(said.contains(server) && said.contains(expected), "{server}: {said}");
+        let output = fails(&node, code, &["topic", "list", "-b", server], "");
+        assert!(output.contains(server) && output.contains(expected), "{server}: {output}");
     }
     let misled = fails(&node, 4, &["produce", "t", "--create", "--timeout", "3s"], "a\n");
     let expected =
@@ -427,9 +435,9 @@ fn who_cannot_be_reached_is_told_with_what_to_do() {
 #[test]
 fn a_status_says_whether_all_is_well_and_who_lags() {
     let node = Node::start(Options::default());
-    done(&node, &["produce", "t", "--create"], "a\nb\nc\n");
-    done(&node, &["consume", "t", "--group", "late", "-n", "1"], "");
-    let status = done(&node, &["status"], "");
+    succeeds(&node, &["produce", "t", "--create"], "a\nb\nc\n");
+    succeeds(&node, &["consume", "t", "--group", "late", "-n", "1"], "");
+    let status = succeeds(&node, &["status"], "");
     assert!(status.starts_with(&format!("{} is well\n", node.bootstrap())), "{status}");
     for line in
         ["brokers  1 of 1 answer", "disk     ", "groups   1 of 1 behind", "late   Empty    2"]
@@ -437,7 +445,7 @@ fn a_status_says_whether_all_is_well_and_who_lags() {
         assert!(status.contains(line), "no {line:?}: {status}");
     }
     let nobody = format!("127.0.0.1:{}", ports::free());
-    let (status, _, code) = say(&node, &["status", "--admin", &nobody, "-o", "json"], "");
+    let (status, _, code) = run_cli(&node, &["status", "--admin", &nobody, "-o", "json"], "");
     assert_eq!(code, Some(5), "{status}");
     assert!(status.contains("\"well\": false") && status.contains("does not answer"), "{status}");
 }

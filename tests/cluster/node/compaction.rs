@@ -1,5 +1,5 @@
-//! A compacted topic on a real node that is killed while it compacts: of each key the newest value
-//! is there, whatever was written anew when, and offsets rise.
+//! Tests that killing a node during compaction keeps the newest value of each key, with increasing
+//! offsets.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,15 +10,15 @@ use kafka_protocol::messages::{
 };
 use tidelog_tests::{
     batch::{self, Batch},
+    external_programs::wait_until,
     http,
     node::{Node, Options},
-    programs::wait_until,
-    seed::Random,
+    seeded_random::Random,
     wire::{Wire, topic_name},
 };
 
 const TOPIC: &str = "compacted";
-/// Compacted soon, in small segments.
+/// Topic settings with small segments that are compacted early.
 const COMPACTED: [(&str, &str); 4] = [
     ("cleanup.policy", "compact"),
     ("segment.bytes", "65536"),
@@ -26,7 +26,7 @@ const COMPACTED: [(&str, &str); 4] = [
     ("file.delete.delay.ms", "100"),
 ];
 const KEYS: u64 = 300;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const INVALID_RECORD: i16 = 87;
 
 #[test]
@@ -59,13 +59,14 @@ fn kill_while_compacting(options: Options, kills: u32, mut random: Random) {
         fill(&mut node.wire(), &mut random, &mut written);
         if kill == kills {
             let before = passes(&node);
-            wait_until("the log to be compacted", PATIENCE, || passes(&node) > before);
+            wait_until("the log to be compacted", TIMEOUT, || passes(&node) > before);
         } else {
             let before = work(&node);
             let more = random.below(400_000) as f64;
-            // Somewhere in the middle of a pass; a log that is clean by then will do too.
+            // Kill the node in the middle of a pass. The log may also be clean by then, which is
+            // fine.
             let is_on_its_way = || work(&node) >= before + more || random.below(60) == 0;
-            wait_until("compaction to go on", PATIENCE, is_on_its_way);
+            wait_until("compaction to go on", TIMEOUT, is_on_its_way);
             removed += metric(&node, "tidelog_log_cleaner_removed_records_total") as u64;
             node.kill();
             node.restart();
@@ -78,7 +79,7 @@ fn kill_while_compacting(options: Options, kills: u32, mut random: Random) {
     check(&mut node.wire(), &written);
 }
 
-/// Keyed records, some batches of one and some of many.
+/// Produces batches of keyed records, from one to many records each.
 fn fill(wire: &mut Wire, random: &mut Random, written: &mut BTreeMap<i64, (Vec<u8>, Vec<u8>)>) {
     for _ in 0..120 {
         let count = 1 + random.index(60);
@@ -93,7 +94,8 @@ fn fill(wire: &mut Wire, random: &mut Random, written: &mut BTreeMap<i64, (Vec<u
     }
 }
 
-/// Reads the topic from its start.
+/// Reads the topic from its start, and checks that offsets increase and each key has its newest
+/// value.
 fn check(wire: &mut Wire, written: &BTreeMap<i64, (Vec<u8>, Vec<u8>)>) {
     let mut newest: BTreeMap<&[u8], i64> = BTreeMap::new();
     for (offset, (key, _)) in written {
@@ -144,9 +146,9 @@ fn metric(node: &Node, name: &str) -> f64 {
     line.expect("a metric of this name").parse().expect("a number")
 }
 
-/// Each start is a new leader epoch, and each writes every key anew.
+/// Each restart begins a new leader epoch, and every key is overwritten in each epoch.
 #[test]
-fn where_a_leader_epoch_ended_is_known_when_none_of_its_records_is_left() {
+fn the_end_offset_of_a_leader_epoch_is_known_after_all_its_records_are_compacted() {
     let mut node = Node::start(options());
     assert_eq!(node.wire().create_topic(TOPIC, &COMPACTED).expect("an answer"), 0);
     let mut ends = Vec::new();
@@ -160,25 +162,26 @@ fn where_a_leader_epoch_ended_is_known_when_none_of_its_records_is_left() {
         node.kill();
         node.restart();
     }
-    // What a start finds in the WAL may go into one large segment, which ends with the next ones.
+    // Records recovered from the WAL may go into one large segment, which rolls only after more
+    // writes.
     for _ in 0..6 {
         write_every_key(&mut node.wire());
     }
     let is_gone = || first_offset(&mut node.wire()) >= ends[1].1;
-    wait_until("the records of two epochs to go", PATIENCE, is_gone);
-    let told = |node: &Node| -> Vec<_> {
+    wait_until("the records of two epochs to go", TIMEOUT, is_gone);
+    let epoch_ends = |node: &Node| -> Vec<_> {
         ends.iter().map(|(epoch, _)| epoch_end(&mut node.wire(), *epoch)).collect()
     };
-    assert_eq!(told(&node), ends);
+    assert_eq!(epoch_ends(&node), ends);
     node.kill();
     node.restart();
-    assert_eq!(told(&node), ends, "after a kill");
+    assert_eq!(epoch_ends(&node), ends, "after a kill");
     assert!(node.terminate().success());
     node.restart();
-    assert_eq!(told(&node), ends, "after a clean stop");
+    assert_eq!(epoch_ends(&node), ends, "after a clean stop");
 }
 
-/// One batch; the offset behind it.
+/// Writes one batch with every key, and returns the next offset.
 fn write_every_key(wire: &mut Wire) -> i64 {
     let keys: Vec<Vec<u8>> = (0..KEYS).map(|key| key.to_be_bytes().to_vec()).collect();
     let batch = Batch { keys: keys.clone(), ..Batch::new(vec![vec![7; 100]; keys.len()]) };
@@ -193,22 +196,22 @@ fn first_offset(wire: &mut Wire) -> i64 {
     batches.find_map(|(_, bytes)| Some(batch::records(&bytes).first()?.0)).unwrap_or(0)
 }
 
-/// What OffsetForLeaderEpoch says: the greatest epoch up to this one that had records, and where
-/// it ended.
+/// Sends OffsetForLeaderEpoch. Returns the greatest epoch up to `epoch` that had records, and its
+/// end offset.
 fn epoch_end(wire: &mut Wire, epoch: i32) -> (i32, i64) {
     let partition = OffsetForLeaderPartition::default().with_leader_epoch(epoch);
     let topic = OffsetForLeaderTopic::default()
         .with_topic(topic_name(TOPIC))
         .with_partitions(vec![partition.with_current_leader_epoch(-1)]);
     let request = OffsetForLeaderEpochRequest::default().with_topics(vec![topic]);
-    let answer = wire.call(&request, 4).expect("an answer");
-    let told = &answer.topics[0].partitions[0];
-    assert_eq!(told.error_code, 0);
-    (told.leader_epoch, told.end_offset)
+    let response = wire.call(&request, 4).expect("an answer");
+    let partition_result = &response.topics[0].partitions[0];
+    assert_eq!(partition_result.error_code, 0);
+    (partition_result.leader_epoch, partition_result.end_offset)
 }
 
 #[test]
-fn records_without_a_key_are_refused_where_they_would_be_lost() {
+fn compacted_topics_reject_records_without_a_key() {
     let node = Node::start(Options::default());
     let mut wire = node.wire();
     let policy = |policy| [("cleanup.policy", policy)];

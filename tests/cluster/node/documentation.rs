@@ -1,7 +1,7 @@
-//! The examples of the README and the docs work as they stand on the page.
+//! Tests that the examples in the README and the docs work as written.
 //!
-//! Commands of `tidelog` and of stock clients run against a node, block by block. Of scripts,
-//! builds and whatever takes longer, the path and the flags must exist.
+//! Commands of `tidelog` and of stock clients run against a node, block by block. For scripts,
+//! builds and slow commands, only the path and the flags are checked.
 
 use std::{
     collections::BTreeSet,
@@ -12,14 +12,14 @@ use std::{
 };
 
 use tidelog_tests::{
+    external_programs::{finish, on_path, root, run, tidelog},
     node::{Node, Options},
-    programs::{finish, on_path, root, run, tidelog},
 };
 
-/// Programs whose examples run. An example of any other has its path and flags looked at.
+/// Programs whose examples are executed. For other programs only the path and flags are checked.
 const RUN: &[&str] = &["tidelog", "kcat", "printf", "echo", "seq", "curl"];
-/// Commands that take long, serve until they are ended, judge what differs from run to run, or need
-/// a stopped node or an election with loss.
+/// Commands that aren't executed: they are slow, run until stopped, have varying results, or need a
+/// stopped node or an unclean election.
 const LONG: &[&str] = &[
     "bench sweep",
     "bench verify",
@@ -29,10 +29,10 @@ const LONG: &[&str] = &[
     "wal truncated",
     "raft lead-alone",
 ];
-/// A load runs if it says that it is as short as this.
+/// A `tidelog bench` example is executed only if it has this short duration.
 const SHORT_LOAD: &str = "--duration 3s";
 
-/// Files of a user's own that examples name.
+/// User-supplied files that the examples refer to, with their contents.
 const FILES: &[(&str, &str)] =
     &[("node.toml", "\"num.partitions\" = 3\n"), ("server.properties", "num.partitions=3\n")];
 
@@ -57,17 +57,20 @@ fn every_example_of_the_docs_works_as_it_stands() {
         let (run, read): (Vec<_>, Vec<_>) = example.commands.iter().partition(|c| is_run(c));
         commands_run += run.len();
         if !run.is_empty() {
-            failures.extend(play(&node, programs.path(), &run).map(|said| format!("{at}: {said}")));
+            failures.extend(
+                run_block(&node, programs.path(), &run).map(|logged| format!("{at}: {logged}")),
+            );
         }
-        let unknown = read.into_iter().flat_map(|command| what_is_missing(command));
+        let unknown = read.into_iter().flat_map(|command| missing_paths_and_flags(command));
         failures.extend(unknown.map(|missing| format!("{at}: {missing}")));
     }
     assert!(commands_run > 10, "ran only {commands_run} commands");
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// Runs a block in one shell, beside the node's data. Returns what it said if it failed.
-fn play(node: &Node, programs: &Path, commands: &[&String]) -> Option<String> {
+/// Runs a block of commands in one shell, next to the node's data directory. Returns the output if
+/// the block failed.
+fn run_block(node: &Node, programs: &Path, commands: &[&String]) -> Option<String> {
     let here = tempfile::tempdir().expect("a folder");
     symlink(node.dir(), here.path().join("tidelog-data")).expect("a link");
     for (file, text) in FILES {
@@ -84,13 +87,13 @@ fn play(node: &Node, programs: &Path, commands: &[&String]) -> Option<String> {
     shell.env("TIDELOG_BOOTSTRAP_SERVERS", node.bootstrap());
     let output = finish(shell, "");
     (!output.status.success()).then(|| {
-        let said = [&output.stdout, &output.stderr].map(|said| String::from_utf8_lossy(said));
-        format!("{}\n{script}\n{}{}", output.status, said[0], said[1])
+        let logged = [&output.stdout, &output.stderr].map(|logged| String::from_utf8_lossy(logged));
+        format!("{}\n{script}\n{}{}", output.status, logged[0], logged[1])
     })
 }
 
-/// The paths and flags of a command that is not run, as far as they do not exist.
-fn what_is_missing(command: &str) -> Vec<String> {
+/// Returns the script path or flags of an unexecuted command that do not exist.
+fn missing_paths_and_flags(command: &str) -> Vec<String> {
     let words: Vec<&str> = command.split_whitespace().collect();
     let Some((program, arguments)) = words.split_first() else { return Vec::new() };
     let flags = arguments.iter().filter(|word| word.starts_with("--") && word.len() > 2);
@@ -99,10 +102,11 @@ fn what_is_missing(command: &str) -> Vec<String> {
         "tidelog" => help_of(arguments),
         "target/release/tidelog" | "target/quickstart/tidelog" => help_of(arguments),
         script if script.starts_with("scripts/") => match fs::read_to_string(root().join(script)) {
-            Ok(text) => text + &python_beside(script),
+            Ok(text) => text + &python_sources_of(script),
             Err(_) => return vec![format!("{script} does not exist")],
         },
-        // Builds, containers and the shell's own words are not ours to look up.
+        // Build tools, container tools and shell builtins aren't part of this project, so skip
+        // them.
         _ => return Vec::new(),
     };
     let missing = flags.filter(|flag| !help.contains(flag));
@@ -120,8 +124,9 @@ fn help_of(arguments: &[&str]) -> String {
     run(help, "")
 }
 
-/// Shell scripts of `scripts/` hand their flags to Python programs of the same name.
-fn python_beside(script: &str) -> String {
+/// Returns the source of the Python programs named like `script`, to which a shell script in
+/// `scripts/` passes its flags.
+fn python_sources_of(script: &str) -> String {
     let folder = root().join("scripts");
     let name = Path::new(script).file_stem().and_then(|name| name.to_str()).expect("a name");
     let files = fs::read_dir(folder).expect("the scripts").flatten().map(|entry| entry.path());
@@ -190,7 +195,7 @@ fn read(page: &Path) -> Vec<Example> {
 }
 
 #[test]
-fn every_file_that_the_map_of_the_code_names_is_there() {
+fn every_file_that_architecture_md_names_exists() {
     let map = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the map");
     let named = map.split('`').skip(1).step_by(2);
     let files: Vec<&str> =
@@ -205,11 +210,11 @@ fn an_example_that_does_not_work_is_found() {
     let node = Node::start(Options::default());
     let programs = tempfile::tempdir().expect("a folder");
     symlink(tidelog(), programs.path().join("tidelog")).expect("a link");
-    let play = |command: &str| play(&node, programs.path(), &[&command.to_owned()]);
+    let play = |command: &str| run_block(&node, programs.path(), &[&command.to_owned()]);
     assert_eq!(play("tidelog topic list"), None);
     assert!(play("tidelog topic describe no-such-topic").is_some());
     assert!(play("tidelog topic list --no-such-flag | cat").is_some());
-    let missing = |command: &str| what_is_missing(command).len();
+    let missing = |command: &str| missing_paths_and_flags(command).len();
     assert_eq!(missing("scripts/compare --rounds 3"), 0);
     assert_eq!(missing("scripts/compare --no-such-flag"), 1);
     assert_eq!(missing("scripts/no-such-script"), 1);

@@ -1,4 +1,4 @@
-//! What real mounts say about their syncs, and what a node makes of it.
+//! Tests the sync guarantees that a node detects on real file system mounts.
 
 use std::{
     fs::{self, File},
@@ -31,7 +31,7 @@ fn a_start_warns_on_a_mount_without_barriers() {
 
 #[test]
 fn a_sync_covers_only_a_fully_written_file_on_the_same_disk_that_takes_direct_writes() {
-    // All stay mounted: a process remembers each disk by its device number.
+    // Keep all disks mounted: the process caches each disk's properties by device number.
     let [plain, journaled, no_barrier] = ["defaults", "data=journal", "nobarrier"].map(|options| {
         let disk = SmallDisk::mount(DISK_BYTES);
         disk.mount_with(options);
@@ -61,7 +61,7 @@ fn allocated_file(dir: &Path, name: &str, written: usize) -> PathBuf {
     path
 }
 
-/// Whether `statx` says which files take direct writes, as it does from Linux 6.1 on.
+/// Returns whether `statx` reports direct I/O support, as it does from Linux 6.1 on.
 fn reports_direct_writes() -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("Linux");
     let version = release.split(['.', '-']).map(|part| part.trim().parse().unwrap_or(0));

@@ -1,13 +1,13 @@
-//! A disk that fills up, or fails, under a running broker.
+//! Tests a running broker whose disk fills up or fails.
 
 use std::{fs, path::Path, time::Duration};
 
 use bytes::Bytes;
 use tidelog_tests::{
     batch::{self, Batch, HEADER_BYTES},
+    external_programs::{bytes_on_disk, wait_until},
     http,
-    node::{Node, Options, PATIENCE},
-    programs::{bytes_on_disk, wait_until},
+    node::{NODE_TIMEOUT, Node, Options},
     small_disk::SmallDisk,
     wire::Wire,
 };
@@ -16,18 +16,18 @@ const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 160 * MIB;
 const TOPIC: &str = "filled";
 const KAFKA_STORAGE_ERROR: i16 = 56;
-/// What a broker says when a disk failed: an exit code of its own, for whoever watches it.
+/// The broker's dedicated exit code for a disk failure, which a supervisor can recognize.
 const FAILED_DISK: i32 = 70;
 
-/// What producers were promised.
+/// The batches that the broker has acknowledged to the producer.
 #[derive(Default)]
-struct Promised {
+struct Acknowledged {
     batches: Vec<(i64, Bytes)>,
     next: u64,
 }
 
-impl Promised {
-    /// Produces one batch of about 100 KB; the error code.
+impl Acknowledged {
+    /// Produces one batch of about 100 KB, and returns the error code.
     fn produce(&mut self, wire: &mut Wire, topic: &str) -> i16 {
         self.next += 1;
         let mut value = vec![b'v'; 100_000];
@@ -40,19 +40,20 @@ impl Promised {
         code
     }
 
-    /// Reads everything from `from` on and compares it with what was promised.
+    /// Reads all batches from offset `from` on, and compares them with the acknowledged ones.
     fn verify(&self, wire: &mut Wire, from: i64) {
-        let promised: Vec<_> = self.batches.iter().filter(|(offset, _)| *offset >= from).collect();
+        let acknowledged: Vec<_> =
+            self.batches.iter().filter(|(offset, _)| *offset >= from).collect();
         let mut read = Vec::new();
         let mut next = from;
-        while read.len() < promised.len() {
+        while read.len() < acknowledged.len() {
             let fetched = wire.fetch(TOPIC, next, 1 << 20).expect("an answer");
             assert_eq!(fetched.error_code, 0, "at {next}");
             let batches = batch::split(fetched.records);
             next = batch::next_offset(&batches.last().expect("what was promised is there").1);
             read.extend(batches.into_iter().map(|(at, batch)| (at, batch.slice(HEADER_BYTES..))));
         }
-        assert!(read.iter().eq(promised), "what is read is what was promised, once, in order");
+        assert!(read.iter().eq(acknowledged), "what is read is what was promised, once, in order");
     }
 }
 
@@ -62,61 +63,62 @@ fn small_node(disk: &SmallDisk) -> Options {
 }
 
 #[test]
-fn a_disk_that_fills_under_load_refuses_produces_serves_reads_and_is_used_again_by_itself() {
+fn a_full_disk_rejects_produces_serves_reads_and_recovers_once_space_is_freed() {
     let disk = SmallDisk::mount(DISK_BYTES);
     let options = small_node(&disk).expect_log("disk full: appends are refused");
     let mut node = Node::at(disk.path().join("data"), options.expect_torn_tails());
     node.restart();
     let mut wire = node.wire();
     assert_eq!(wire.create_topic(TOPIC, &[]).expect("an answer"), 0);
-    let mut promised = Promised::default();
-    (0..20).for_each(|_| assert_eq!(promised.produce(&mut wire, TOPIC), 0));
+    let mut acknowledged = Acknowledged::default();
+    (0..20).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
     for round in 0..2 {
         let ballast = disk.fill(24 * MIB);
-        let refused = (0..2000).map(|_| promised.produce(&mut wire, TOPIC)).find(|code| *code != 0);
+        let refused =
+            (0..2000).map(|_| acknowledged.produce(&mut wire, TOPIC)).find(|code| *code != 0);
         assert_eq!(refused, Some(KAFKA_STORAGE_ERROR), "an error that clients try again after");
         let (status, why) = http::get(node.admin_port(), "/readyz").expect("an answer");
         assert!(status == 503 && why.starts_with("disk full: "), "{status} {why}");
-        let count = promised.batches.len();
+        let count = acknowledged.batches.len();
         eprintln!("round {round}: full after {count} batches, {} bytes free", disk.free_bytes());
         let mut other = node.wire();
-        promised.verify(&mut other, 0);
+        acknowledged.verify(&mut other, 0);
         assert_eq!(other.describe().expect("metadata").len(), 2, "the cluster and one topic");
         assert_eq!(other.list_offset(TOPIC, -1).expect("an answer"), (0, count as i64));
         fs::remove_file(ballast).expect("the ballast");
-        wait_until("producers are taken again", PATIENCE, || {
-            promised.produce(&mut wire, TOPIC) == 0
+        wait_until("producers are taken again", NODE_TIMEOUT, || {
+            acknowledged.produce(&mut wire, TOPIC) == 0
         });
-        (0..20).for_each(|_| assert_eq!(promised.produce(&mut wire, TOPIC), 0));
-        promised.verify(&mut other, 0);
+        (0..20).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
+        acknowledged.verify(&mut other, 0);
     }
     node.kill();
     node.restart();
-    promised.verify(&mut node.wire(), 0);
+    acknowledged.verify(&mut node.wire(), 0);
     assert!(node.terminate().success());
 }
 
 #[test]
-fn retention_makes_room_on_a_full_disk_without_anybody() {
+fn retention_frees_space_on_a_full_disk_without_an_operator() {
     let disk = SmallDisk::mount(DISK_BYTES);
     let options = small_node(&disk).expect_log("disk full: appends are refused");
     let options = options.set("log.retention.check.interval.ms", "100");
     let mut node = Node::at(disk.path().join("data"), options);
     node.restart();
     let mut wire = node.wire();
-    // Files wait an hour before they are deleted; not where space is short.
+    // Files normally wait an hour before deletion, but the delay is skipped when space is short.
     let kept = (8 * MIB).to_string();
     let settings = [("retention.bytes", &*kept), ("file.delete.delay.ms", "3600000")];
     let created = wire.create_topic(TOPIC, &settings);
     assert_eq!(created.expect("an answer"), 0);
-    let mut promised = Promised::default();
+    let mut acknowledged = Acknowledged::default();
     let mut refused = 0;
-    while promised.batches.len() < 2 * (DISK_BYTES / 100_000) as usize {
-        match promised.produce(&mut wire, TOPIC) {
+    while acknowledged.batches.len() < 2 * (DISK_BYTES / 100_000) as usize {
+        match acknowledged.produce(&mut wire, TOPIC) {
             0 => {}
             KAFKA_STORAGE_ERROR => {
                 refused += 1;
-                wait_until("room", PATIENCE, || promised.produce(&mut wire, TOPIC) == 0);
+                wait_until("room", NODE_TIMEOUT, || acknowledged.produce(&mut wire, TOPIC) == 0);
             }
             code => panic!("error {code}"),
         }
@@ -127,11 +129,11 @@ fn retention_makes_room_on_a_full_disk_without_anybody() {
     assert!(refused > 0, "the disk was never full: this shows nothing");
     assert!(latest - earliest >= (8 * MIB / 100_000) as i64, "retention.bytes are kept");
     assert!(latest - earliest < (DISK_BYTES / 100_000) as i64, "and not much more");
-    promised.verify(&mut wire, earliest.max(latest - 50));
+    acknowledged.verify(&mut wire, earliest.max(latest - 50));
 }
 
 #[test]
-fn a_file_system_that_fails_ends_the_broker_and_loses_nothing_promised() {
+fn a_failed_file_system_stops_the_broker_and_loses_no_acknowledged_record() {
     let disk = SmallDisk::mount(DISK_BYTES);
     let options = small_node(&disk).expect_torn_tails().expect_log("; exiting");
     let options = options.survives_refused_writes();
@@ -139,18 +141,18 @@ fn a_file_system_that_fails_ends_the_broker_and_loses_nothing_promised() {
     node.restart();
     let mut wire = node.wire();
     assert_eq!(wire.create_topic(TOPIC, &[]).expect("an answer"), 0);
-    let mut promised = Promised::default();
-    (0..100).for_each(|_| assert_eq!(promised.produce(&mut wire, TOPIC), 0));
+    let mut acknowledged = Acknowledged::default();
+    (0..100).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
     disk.fail_under(&node);
     let batch = Batch::new(vec![b"too late".to_vec()]).encode().freeze();
     if let Ok((code, _)) = wire.produce(TOPIC, batch) {
         assert_ne!(code, 0, "nothing is promised that a disk did not take");
     }
-    let status = node.wait_for_exit(PATIENCE);
+    let status = node.wait_for_exit(NODE_TIMEOUT);
     assert_eq!(status.code(), Some(FAILED_DISK), "{}", node.log_text());
-    disk.mend();
+    disk.repair();
     node.restart();
-    promised.verify(&mut node.wire(), 0);
+    acknowledged.verify(&mut node.wire(), 0);
     assert!(node.terminate().success());
 }
 
@@ -163,24 +165,24 @@ fn retention_bounds_a_log_through_kills_and_a_deleted_topic_leaves_nothing() {
         .set("log.retention.bytes", "4194304");
     let mut node = Node::start(options);
     assert_eq!(node.wire().create_topic(TOPIC, &[]).expect("an answer"), 0);
-    let mut promised = Promised::default();
+    let mut acknowledged = Acknowledged::default();
     for _ in 0..8 {
         let mut wire = node.wire();
-        (0..120).for_each(|_| assert_eq!(promised.produce(&mut wire, TOPIC), 0));
+        (0..120).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
         node.kill();
         node.restart();
         let mut wire = node.wire();
         let (code, earliest) = wire.list_offset(TOPIC, -2).expect("an answer");
         let (_, latest) = wire.list_offset(TOPIC, -1).expect("an answer");
-        assert_eq!((code, latest), (0, promised.batches.len() as i64));
+        assert_eq!((code, latest), (0, acknowledged.batches.len() as i64));
         let kept = latest - earliest;
         assert!(kept >= 4 * MIB as i64 / 100_100, "{kept} batches are less than retention.bytes");
-        promised.verify(&mut wire, latest - 40);
+        acknowledged.verify(&mut wire, latest - 40);
     }
     let topics = node.dir().join("topics");
     let used = |topics: &Path| bytes_on_disk(topics) / MIB;
-    // Segments of a megabyte, the last one, and what an index takes.
-    wait_until("old segments go", PATIENCE, || used(&topics) <= 6);
+    // The limit allows for the retained 1 MiB segments, the active segment and their indexes.
+    wait_until("old segments go", NODE_TIMEOUT, || used(&topics) <= 6);
     assert_eq!(node.wire().delete_topic(TOPIC).expect("an answer"), 0);
     wait_until("the topic's files go", Duration::from_secs(20), || {
         fs::read_dir(&topics).is_ok_and(|mut names| names.next().is_none())

@@ -1,4 +1,5 @@
-//! Groups under `kill -9`: offsets that were acknowledged stay, and nothing is left out.
+//! Tests consumer groups under `kill -9` of the broker: acknowledged offset commits survive, and no
+//! record is skipped.
 
 use std::{
     io::{BufReader, Read as _},
@@ -12,12 +13,12 @@ use std::{
 };
 
 use tidelog_tests::{
+    external_programs::{python, wait_until},
     node::{Node, Options},
-    programs::{python, wait_until},
-    seed::Random,
+    seeded_random::Random,
 };
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
 fn twenty_members_lose_nothing_while_their_broker_is_killed() {
@@ -31,7 +32,7 @@ fn twenty_members_lose_nothing_while_their_broker_loses_power() {
     kill_under_members(options().held(), 5, random);
 }
 
-/// Segments so small that a start reads the offsets topic from many of them.
+/// Returns options with segments so small that a restart loads the offsets topic from many of them.
 fn options() -> Options {
     Options::default()
         .small_bounds()
@@ -57,14 +58,15 @@ fn kill_under_members(options: Options, kills: u32, mut random: Random) {
     members.finish();
 }
 
-/// The program with the members, and how many dots it has printed.
+/// The Python process that runs the group's members, and the number of progress dots that it has
+/// printed.
 struct Members {
     child: Child,
     dots: Arc<AtomicUsize>,
     seen: usize,
-    said: Option<thread::JoinHandle<String>>,
-    /// Read all the time: a client that cannot complain does not go on.
-    complaints: Option<thread::JoinHandle<String>>,
+    stdout: Option<thread::JoinHandle<String>>,
+    /// The thread that drains stderr, because the client would block on a full pipe.
+    stderr: Option<thread::JoinHandle<String>>,
 }
 
 impl Members {
@@ -72,7 +74,7 @@ impl Members {
         let dots = Arc::new(AtomicUsize::new(0));
         let output = child.stdout.take().expect("a piped output");
         let counted = Arc::clone(&dots);
-        let said = thread::spawn(move || {
+        let logged = thread::spawn(move || {
             let mut text = String::new();
             for byte in BufReader::new(output).bytes().map_while(Result::ok) {
                 counted.fetch_add(usize::from(byte == b'.'), Ordering::SeqCst);
@@ -81,19 +83,19 @@ impl Members {
             text
         });
         let mut errors = child.stderr.take().expect("a piped output");
-        let complaints = thread::spawn(move || {
+        let stderr = thread::spawn(move || {
             let mut text = Vec::new();
             errors.read_to_end(&mut text).expect("a pipe");
             String::from_utf8_lossy(&text).into_owned()
         });
-        Members { child, dots, seen: 0, said: Some(said), complaints: Some(complaints) }
+        Members { child, dots, seen: 0, stdout: Some(logged), stderr: Some(stderr) }
     }
 
-    /// Waits for some thousand offset commits more, a number that chance decides.
+    /// Waits for a random number of further offset commits, a few thousand at most.
     fn wait_for_more(&mut self, random: &mut Random) {
         let wanted = self.seen + 1 + random.index(2);
         let (child, dots) = (&mut self.child, &self.dots);
-        wait_until("more offset commits", PATIENCE, || {
+        wait_until("more offset commits", TIMEOUT, || {
             assert!(child.try_wait().expect("a child of ours").is_none(), "the members ended");
             dots.load(Ordering::SeqCst) >= wanted
         });
@@ -103,7 +105,7 @@ impl Members {
     fn finish(mut self) {
         drop(self.child.stdin.take());
         let mut status = None;
-        wait_until("the members end", PATIENCE, || {
+        wait_until("the members end", TIMEOUT, || {
             status = self.child.try_wait().expect("a child of ours");
             status.is_some()
         });
@@ -111,9 +113,9 @@ impl Members {
         let text = |reader: Option<thread::JoinHandle<String>>| {
             reader.expect("it is watched").join().expect("a thread of ours")
         };
-        let (said, complaints) = (text(self.said.take()), text(self.complaints.take()));
-        assert!(status.success() && said.ends_with("all good\n"), "{said}\n{complaints}");
-        eprint!("{said}");
+        let (logged, stderr) = (text(self.stdout.take()), text(self.stderr.take()));
+        assert!(status.success() && logged.ends_with("all good\n"), "{logged}\n{stderr}");
+        eprint!("{logged}");
     }
 }
 

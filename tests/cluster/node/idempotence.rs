@@ -1,4 +1,4 @@
-//! An idempotent producer's promise, as the wire shows it, across kills.
+//! Tests the idempotent producer's guarantees at the protocol level, across broker kills.
 
 use bytes::Bytes;
 use tidelog_tests::{
@@ -10,7 +10,7 @@ const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 const INVALID_PRODUCER_EPOCH: i16 = 47;
 
 #[test]
-fn a_retried_batch_keeps_its_offset_and_a_gap_is_refused_even_after_a_kill() {
+fn a_retried_batch_keeps_its_offset_and_a_gap_is_rejected_even_after_a_kill() {
     for options in [Options::default(), Options::default().held()] {
         let mut node = Node::start(options.expect_torn_tails());
         let mut wire = node.wire();
@@ -18,14 +18,14 @@ fn a_retried_batch_keeps_its_offset_and_a_gap_is_refused_even_after_a_kill() {
         let producer_id = wire.init_producer_id().expect("an id");
         let batch = |epoch, sequence| idempotent(producer_id, epoch, sequence);
         for number in 0..7 {
-            let answer = wire.produce("once", batch(0, 3 * number)).expect("an answer");
-            assert_eq!(answer, (0, i64::from(3 * number)));
+            let response = wire.produce("once", batch(0, 3 * number)).expect("an answer");
+            assert_eq!(response, (0, i64::from(3 * number)));
         }
         for life in 0..3 {
-            // Five batches are remembered: each is answered as it was the first time.
+            // The broker remembers the last five batches. A retry of each gets its original offset.
             for number in 2..7 {
-                let answer = wire.produce("once", batch(0, 3 * number)).expect("an answer");
-                assert_eq!(answer, (0, i64::from(3 * number)), "life {life}, batch {number}");
+                let response = wire.produce("once", batch(0, 3 * number)).expect("an answer");
+                assert_eq!(response, (0, i64::from(3 * number)), "life {life}, batch {number}");
             }
             let (gap, _) = wire.produce("once", batch(0, 24)).expect("an answer");
             assert_eq!(gap, OUT_OF_ORDER_SEQUENCE_NUMBER, "life {life}");
@@ -41,7 +41,7 @@ fn a_retried_batch_keeps_its_offset_and_a_gap_is_refused_even_after_a_kill() {
     }
 }
 
-/// Three records of one producer.
+/// Encodes a batch of three records from an idempotent producer.
 fn idempotent(producer_id: i64, producer_epoch: i16, base_sequence: i32) -> Bytes {
     let values = ["a", "b", "c"].map(|value| value.as_bytes().to_vec()).to_vec();
     let batch = Batch::new(values);

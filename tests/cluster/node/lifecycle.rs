@@ -1,4 +1,4 @@
-//! Starting, stopping, and who may do so twice.
+//! Tests node startup, shutdown and restart, including conflicts over a directory or port.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener},
@@ -8,19 +8,19 @@ use std::{
 use rustix::process::Signal;
 use tidelog_tests::{
     batch::Batch,
+    external_programs::{bytes_on_disk, wait_until},
     full_run::check_speed,
     http,
-    node::{Node, Options, PATIENCE},
+    node::{NODE_TIMEOUT, Node, Options},
     ports,
-    programs::{bytes_on_disk, wait_until},
     wire::{Wire, encode, fetch_request},
 };
 
-/// The variable that chooses what is logged.
+/// The environment variable that sets the log level.
 const LEVEL: &str = "TIDELOG_LOG";
 
 #[test]
-fn a_new_broker_answers_its_first_request_quickly() {
+fn a_new_broker_serves_its_first_request_quickly() {
     let mut best = Duration::MAX;
     for _ in 0..5 {
         let dir = tempfile::tempdir().expect("a temporary directory");
@@ -31,38 +31,38 @@ fn a_new_broker_answers_its_first_request_quickly() {
             if let Ok(mut wire) = Wire::connect(node.port()) {
                 break wire.api_versions().expect("an answer");
             }
-            assert!(started.elapsed() < PATIENCE, "no answer:\n{}", node.log_text());
+            assert!(started.elapsed() < NODE_TIMEOUT, "no answer:\n{}", node.log_text());
             std::thread::yield_now();
         };
         assert!(!apis.is_empty(), "it offers something");
         best = best.min(started.elapsed());
     }
-    // The promise, 100 ms, is for a release build on an idle machine; this is neither.
+    // The 100 ms goal applies to a release build on an idle machine, so this limit is looser.
     check_speed("the first ApiVersions response", best, Duration::from_millis(300));
 }
 
 #[test]
-fn a_second_process_on_the_same_directory_is_refused_and_the_first_serves_on() {
+fn a_second_process_on_the_same_directory_fails_and_the_first_keeps_serving() {
     let first = Node::start(Options::default());
     let mut second = Node::at(first.dir().to_owned(), Options::default().expect_log(""));
     second.spawn();
-    let status = second.wait_for_exit(PATIENCE);
+    let status = second.wait_for_exit(NODE_TIMEOUT);
     assert!(!status.success(), "the second one ended with {status}");
-    let said = second.log_text();
+    let output_text = second.log_text();
     let dir = first.dir().display().to_string();
-    assert!(said.contains(&dir), "names the directory: {said}");
+    assert!(output_text.contains(&dir), "names the directory: {output_text}");
     first.wire().api_versions().expect("the first one serves on");
 }
 
 #[test]
-fn a_busy_port_is_refused_with_its_name() {
+fn a_busy_port_fails_the_start_and_is_named() {
     let first = Node::start(Options::default());
     let dir = tempfile::tempdir().expect("a temporary directory");
     let listeners = format!("PLAINTEXT://{}", first.bootstrap());
     let options = Options::default().set("listeners", &listeners).expect_log("");
     let mut second = Node::at(dir.path().join("data"), options);
     second.spawn();
-    assert!(!second.wait_for_exit(PATIENCE).success(), "two on one port");
+    assert!(!second.wait_for_exit(NODE_TIMEOUT).success(), "two on one port");
     assert!(second.log_text().contains(&first.port().to_string()), "{}", second.log_text());
 }
 
@@ -80,14 +80,14 @@ fn an_idle_broker_takes_no_more_disk_with_each_kill_or_stop() {
             _ => assert!(node.terminate().success(), "SIGTERM in round {round}"),
         }
         node.restart();
-        // What lies in the files of the starts before is spilled, once there is a moment for it.
-        wait_until("few WAL files", PATIENCE, || wal_files(&node) <= 2);
-        // A file a start, in the WAL or the Raft log, would be 24 by the end.
-        wait_until("few files", PATIENCE, || bytes_on_disk(node.dir()) <= 12 * FILE_BYTES);
+        // The node spills the WAL files of earlier runs in the background, so wait for that.
+        wait_until("few WAL files", NODE_TIMEOUT, || wal_files(&node) <= 2);
+        // If each start leaked a WAL or Raft log file, there would be 24 by the end.
+        wait_until("few files", NODE_TIMEOUT, || bytes_on_disk(node.dir()) <= 12 * FILE_BYTES);
     }
 }
 
-/// WAL files that a recovery would read.
+/// Returns the number of WAL files that recovery would read.
 fn wal_files(node: &Node) -> u32 {
     let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
     let mut lines = metrics.lines();
@@ -104,8 +104,8 @@ fn a_listener_without_a_host_serves_clients_of_ipv4_and_ipv6() {
         .set("max.connections.per.ip.overrides", "127.0.0.1:1");
     let node = Node::start(options.expect_log(refusal));
     let connect = |host: IpAddr| Wire::connect_to((host, port).into());
-    // Five from the node's own machine are let in beyond the limit.
-    let let_in = [(); 6].map(|()| {
+    // The broker accepts five local connections beyond the limit of one.
+    let accepted = [(); 6].map(|()| {
         let mut wire = connect(Ipv4Addr::LOCALHOST.into()).expect("a connection");
         wire.api_versions().expect("an answer");
         wire
@@ -117,18 +117,21 @@ fn a_listener_without_a_host_serves_clients_of_ipv4_and_ipv6() {
         let mut other = connect(Ipv6Addr::LOCALHOST.into()).expect("a connection");
         other.api_versions().expect("an answer");
     }
-    drop(let_in);
+    drop(accepted);
 }
 
 #[test]
-fn a_setting_that_does_not_exist_is_refused_by_name() {
+fn an_unknown_setting_is_rejected_by_name() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let options = Options::default().set("num.partition", "3").expect_log("");
     let mut node = Node::at(dir.path().join("data"), options);
     node.spawn();
-    assert!(!node.wait_for_exit(PATIENCE).success(), "an unknown setting is an error");
-    let said = node.log_text();
-    assert!(said.contains("num.partition") && said.contains("num.partitions"), "{said}");
+    assert!(!node.wait_for_exit(NODE_TIMEOUT).success(), "an unknown setting is an error");
+    let output_text = node.log_text();
+    assert!(
+        output_text.contains("num.partition") && output_text.contains("num.partitions"),
+        "{output_text}"
+    );
 }
 
 /// A stop that waits for this timeout fails the test.
@@ -141,32 +144,32 @@ fn a_clean_stop_is_quick_and_closes_connections() {
     let mut node = Node::start(long_drain_timeout());
     let mut idle = node.wire();
     idle.api_versions().expect("an answer");
-    let asked = Instant::now();
+    let started = Instant::now();
     assert!(node.terminate().success(), "{}", node.log_text());
-    check_speed("the stop", asked.elapsed(), Duration::from_secs(10));
+    check_speed("the stop", started.elapsed(), Duration::from_secs(10));
     assert!(idle.receive_frame().is_err(), "the idle connection is closed");
 }
 
 #[test]
-fn a_long_poll_is_answered_when_the_broker_stops() {
+fn a_long_poll_completes_when_the_broker_stops() {
     let mut node = Node::start(long_drain_timeout());
     let mut wire = node.wire();
     assert_eq!(wire.create_topic("quiet", &[]).expect("an answer"), 0);
     let request = fetch_request("quiet", 0, 1).with_max_wait_ms(i32::MAX).with_min_bytes(1);
     wire.send_frame(&encode(&request, 11, 7)).expect("sent");
-    wait_until("it waits", PATIENCE, || {
+    wait_until("it waits", NODE_TIMEOUT, || {
         let (_, page) = http::get(node.admin_port(), "/metrics").expect("a page");
         page.contains("tidelog_inflight_requests{listener=\"PLAINTEXT\"} 1")
     });
-    let asked = Instant::now();
+    let started = Instant::now();
     assert!(node.terminate().success(), "{}", node.log_text());
-    check_speed("the stop", asked.elapsed(), Duration::from_secs(4));
-    let answer = wire.receive_frame().expect("an answer");
-    assert_eq!(answer[..4], 7_i32.to_be_bytes());
+    check_speed("the stop", started.elapsed(), Duration::from_secs(4));
+    let response = wire.receive_frame().expect("an answer");
+    assert_eq!(response[..4], 7_i32.to_be_bytes());
 }
 
 #[test]
-fn a_node_that_logs_little_serves_until_it_is_told_to_stop() {
+fn a_node_with_log_level_warn_serves_until_it_is_stopped() {
     let options = Options::default();
     for options in [options.clone().set("logging.level", "warn"), options.env(LEVEL, "warn")] {
         let mut node = Node::start(options);
@@ -178,7 +181,7 @@ fn a_node_that_logs_little_serves_until_it_is_told_to_stop() {
 }
 
 #[test]
-fn a_second_signal_cuts_a_long_stop_short_unless_it_comes_with_the_first() {
+fn a_second_signal_aborts_a_long_shutdown_unless_it_comes_with_the_first() {
     let mut node = Node::start(long_drain_timeout());
     let mut wire = node.wire();
     assert_eq!(wire.create_topic("large", &[]).expect("an answer"), 0);
@@ -186,35 +189,35 @@ fn a_second_signal_cuts_a_long_stop_short_unless_it_comes_with_the_first() {
         let batch = Batch::new(vec![vec![b'v'; 1_000_000]]).encode().freeze();
         assert_eq!(wire.produce("large", batch).expect("an answer").0, 0);
     }
-    // Its client does not take the answer, so the stop waits for it.
+    // The client never reads this response, so shutdown waits for the connection to drain.
     let request = fetch_request("large", 0, i32::MAX).with_max_bytes(i32::MAX);
     wire.send_frame(&encode(&request, 11, 7)).expect("sent");
-    wait_until("it is answered", PATIENCE, || {
+    wait_until("it is answered", NODE_TIMEOUT, || {
         let (_, page) = http::get(node.admin_port(), "/metrics").expect("a page");
         page.contains("tidelog_inflight_requests{listener=\"PLAINTEXT\"} 1")
     });
-    let asked = Instant::now();
-    wait_until("it is cut short", PATIENCE, || {
+    let started = Instant::now();
+    wait_until("it is cut short", NODE_TIMEOUT, || {
         node.signal(Signal::TERM);
         node.exit_status().is_some()
     });
-    assert!(asked.elapsed() >= Duration::from_secs(1), "after {:?}", asked.elapsed());
-    assert_eq!(node.wait_for_exit(PATIENCE).code(), Some(1));
+    assert!(started.elapsed() >= Duration::from_secs(1), "after {:?}", started.elapsed());
+    assert_eq!(node.wait_for_exit(NODE_TIMEOUT).code(), Some(1));
     assert!(node.log_text().contains("SIGTERM again"), "{}", node.log_text());
 }
 
 #[test]
-fn a_start_that_fails_says_so_in_the_format_that_was_asked_for() {
-    let taken = Node::start(Options::default());
-    let listeners = format!("PLAINTEXT://{}", taken.bootstrap());
+fn a_failed_start_is_logged_in_the_configured_format() {
+    let running = Node::start(Options::default());
+    let listeners = format!("PLAINTEXT://{}", running.bootstrap());
     for (key, value) in [("num.partition", "3"), ("listeners", &listeners)] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let options = Options::default().set("logging.format", "json").set(key, value);
         let mut node = Node::at(dir.path().join("data"), options.expect_log(key));
         node.spawn();
-        assert!(!node.wait_for_exit(PATIENCE).success(), "{key}");
-        let said = node.log();
-        let [line] = &said[..] else { panic!("one line: {said:?}") };
+        assert!(!node.wait_for_exit(NODE_TIMEOUT).success(), "{key}");
+        let lines = node.log();
+        let [line] = &lines[..] else { panic!("one line: {lines:?}") };
         assert!(line.starts_with('{') && line.contains("\"level\":\"ERROR\""), "{line}");
         assert!(line.contains(key), "{line}");
     }
@@ -255,7 +258,7 @@ fn topics_created_and_deleted_stay_so_through_kills() {
                 let name = format!("topic-{round}-{number}");
                 assert_eq!(wire.delete_topic(&name).expect("an answer"), 0, "{name}");
             }
-            // The answer was heard: no later moment is owed anything.
+            // The client has received the responses, so the changes must already be durable.
             node.kill();
             node.restart();
         }

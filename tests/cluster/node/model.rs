@@ -1,59 +1,59 @@
-//! Random workloads against a model of one node: every answer is one that the model allows.
+//! Runs random workloads against one node and checks every response against a model.
 //!
-//! `TIDELOG_SEED=<number> TIDELOG_STEPS=<number>` plays one workload, long or short.
+//! `TIDELOG_SEED=<number> TIDELOG_STEPS=<number>` runs a single workload of the given length.
 
 mod batches;
-mod codes;
+mod error_codes;
 mod fetch;
-mod log;
-mod places;
+mod fetch_session;
+mod offset_requests;
+mod partition_log;
 mod producers;
-mod session;
-mod settings;
-mod step;
+mod topic_settings;
+mod workload_step;
 mod world;
 
 use std::{env, panic};
 
 use tidelog_tests::{
     node::Options,
-    seed::{self, Random},
+    seeded_random::{self, Random},
 };
 
-use self::{step::Step, world::World};
+use self::{workload_step::Step, world::World};
 
-/// Steps of a workload that nobody asked to be longer.
+/// Default number of steps in a workload.
 const STEPS: u64 = 500;
 
 #[test]
-fn whatever_a_node_answers_is_what_the_model_allows() {
-    play(Options::default().small_bounds(), &[1, 2]);
+fn every_response_matches_the_model() {
+    run_workloads(Options::default().small_bounds(), &[1, 2]);
 }
 
 #[test]
-fn whatever_a_node_answers_across_power_losses_is_what_the_model_allows() {
-    play(Options::default().small_bounds().held(), &[3, 4]);
+fn every_response_matches_the_model_across_power_losses() {
+    run_workloads(Options::default().small_bounds().held(), &[3, 4]);
 }
 
-fn play(options: Options, seeds: &[u64]) {
-    let asked = seed::asked();
+fn run_workloads(options: Options, seeds: &[u64]) {
+    let requested_seed = seeded_random::seed_from_env();
     let steps = env::var("TIDELOG_STEPS").map_or(STEPS, |text| text.parse().expect("a number"));
-    for seed in asked.map_or_else(|| seeds.to_vec(), |seed| vec![seed]) {
+    for seed in requested_seed.map_or_else(|| seeds.to_vec(), |seed| vec![seed]) {
         let mut world = World::new(options.clone().expect_torn_tails());
         for number in 0..steps {
-            // Chance of its own for each step: what one of them draws changes no other.
+            // Each step has its own generator, so its random draws don't affect other steps.
             let mut random = Random::from_seed(seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
             let step = Step::choose(&mut random, &world);
             let played = panic::catch_unwind(panic::AssertUnwindSafe(|| {
-                world.play(&step, &mut random);
+                world.run_step(&step, &mut random);
             }));
             if let Err(failure) = played {
-                let before: Vec<_> = world.played.iter().rev().take(12).collect();
+                let before: Vec<_> = world.history.iter().rev().take(12).collect();
                 eprintln!("TIDELOG_SEED={seed} failed at step {number}: {step:?}");
                 eprintln!("before it, the latest first: {before:#?}");
                 panic::resume_unwind(failure);
             }
-            world.played.push(step);
+            world.history.push(step);
         }
         world.read_everything();
         eprintln!("TIDELOG_SEED={seed}: {}", world.summary());

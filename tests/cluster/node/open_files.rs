@@ -1,5 +1,5 @@
-//! Few descriptors: the node's own files come first, clients get the rest, and nobody is promised
-//! more than there is.
+//! Tests a low file descriptor limit: the node reserves descriptors for its own files, and limits
+//! client connections to the rest.
 
 use std::{collections::BTreeSet, io, process::Command, thread, time::Duration};
 
@@ -7,38 +7,38 @@ use bytes::Bytes;
 use kafka_protocol::messages::{CreateTopicsRequest, create_topics_request::CreatableTopic};
 use tidelog_tests::{
     batch::{self, Batch},
+    external_programs::{raise_open_files, tidelog, wait_until},
     http,
-    node::{Node, Options, PATIENCE},
-    programs::{raise_open_files, tidelog, wait_until},
+    node::{NODE_TIMEOUT, Node, Options},
     wire::{Wire, fetch_request, produce_request, topic_name},
 };
 
 const OPEN_FILES: u32 = 1024;
 const PARTITIONS: i32 = 120;
-/// Batches that each client writes, to a partition of its own at each turn.
+/// Number of batches that each client writes, each to a different partition.
 const ROUNDS: usize = 6;
-/// All together several times what may wait in memory.
+/// Size of each record. Together the records are several times the node's memory limits.
 const VALUE_BYTES: usize = 20_000;
-/// Clients work in so many threads.
+/// Number of threads that drive the clients.
 const THREADS: usize = 8;
 const TOPIC: &str = "spread";
 
 #[test]
-fn as_many_clients_as_are_let_in_write_to_120_partitions_with_1024_descriptors() {
+fn the_maximum_number_of_clients_write_to_120_partitions_with_1024_descriptors() {
     assert!(raise_open_files() > 2 * u64::from(OPEN_FILES), "this test needs descriptors too");
-    let refused = "limit=\"open files\"";
+    let rejection = "limit=\"open files\"";
     let options = Options::default().small_bounds().open_files_max(OPEN_FILES);
-    let mut node = Node::start(options.expect_log(refused));
+    let mut node = Node::start(options.expect_log(rejection));
     let clients_max = connections_limit(&node);
     assert!((400..900).contains(&clients_max), "{clients_max} clients");
     node.wait_for_log("so many clients can be connected");
     create_topic(&mut node.wire());
-    // The connection above may not have ended yet.
-    wait_until("nobody is connected", PATIENCE, || metric(&node, "tidelog_connections{") == 0);
+    // The connection that created the topic may still be open.
+    wait_until("nobody is connected", NODE_TIMEOUT, || metric(&node, "tidelog_connections{") == 0);
     let mut clients: Vec<Wire> =
-        (0..clients_max).map(|_| let_in(&node).expect("a place")).collect();
-    assert!(let_in(&node).is_err(), "one more than there are places for");
-    node.wait_for_log(refused);
+        (0..clients_max).map(|_| try_connect(&node).expect("a place")).collect();
+    assert!(try_connect(&node).is_err(), "one more than there are places for");
+    node.wait_for_log(rejection);
 
     let share = clients.len().div_ceil(THREADS);
     thread::scope(|scope| {
@@ -60,7 +60,7 @@ fn a_node_that_may_open_too_few_files_says_how_many_it_needs() {
     let above = tempfile::tempdir().expect("a directory");
     let mut node = Node::at(above.path().join("data"), Options::default().open_files_max(40));
     node.spawn();
-    let status = node.wait_for_exit(PATIENCE);
+    let status = node.wait_for_exit(NODE_TIMEOUT);
     assert_eq!(status.code(), Some(1), "{}", node.log_text());
     assert!(
         node.log_text().contains("may open 40 files and needs at least "),
@@ -70,11 +70,11 @@ fn a_node_that_may_open_too_few_files_says_how_many_it_needs() {
 }
 
 #[test]
-fn more_connections_than_there_are_descriptors_for_are_not_promised() {
-    let said = "max.connections is more than the open files allowed leave for clients";
+fn max_connections_is_capped_by_the_available_descriptors() {
+    let warning = "max.connections is more than the open files allowed leave for clients";
     let options = Options::default().set("max.connections", "5000").open_files_max(OPEN_FILES);
-    let node = Node::start(options.expect_log(said));
-    node.wait_for_log(said);
+    let node = Node::start(options.expect_log(warning));
+    node.wait_for_log(warning);
     assert!(connections_limit(&node) < OPEN_FILES as usize);
 }
 
@@ -83,31 +83,31 @@ fn a_status_says_that_all_connections_are_in_use() {
     let options = Options::default().open_files_max(128).expect_log("limit=\"open files\"");
     let node = Node::start(options);
     let limit = connections_limit(&node);
-    wait_until("nobody is connected", PATIENCE, || metric(&node, "tidelog_connections{") == 0);
-    let _clients: Vec<Wire> = (0..limit).map(|_| let_in(&node).expect("a place")).collect();
+    wait_until("nobody is connected", NODE_TIMEOUT, || metric(&node, "tidelog_connections{") == 0);
+    let _clients: Vec<Wire> = (0..limit).map(|_| try_connect(&node).expect("a place")).collect();
     let status = |more: &[&str]| {
         let mut command = Command::new(tidelog());
         command.args(["status", "-b", &node.bootstrap()]).args(more);
         let output = command.output().expect("tidelog runs");
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    let (code, said) = status(&[]);
-    assert_eq!(code, Some(4), "{said}");
-    assert!(said.contains("tidelog_connections_limit") && said.contains("--admin"), "{said}");
-    let (code, said) = status(&["--admin", &format!("127.0.0.1:{}", node.admin_port())]);
-    assert_eq!(code, Some(4), "{said}");
-    assert!(said.contains(&format!("{limit} of {limit} connections are in use")), "{said}");
+    let (code, stderr) = status(&[]);
+    assert_eq!(code, Some(4), "{stderr}");
+    assert!(stderr.contains("tidelog_connections_limit") && stderr.contains("--admin"), "{stderr}");
+    let (code, stderr) = status(&["--admin", &format!("127.0.0.1:{}", node.admin_port())]);
+    assert_eq!(code, Some(4), "{stderr}");
+    assert!(stderr.contains(&format!("{limit} of {limit} connections are in use")), "{stderr}");
 }
 
-/// Whoever finds no place is hung up on.
-fn let_in(node: &Node) -> io::Result<Wire> {
+/// Connects and sends ApiVersions. Fails if the broker closes the connection because of its limit.
+fn try_connect(node: &Node) -> io::Result<Wire> {
     let mut wire = Wire::connect(node.port())?;
     wire.stream().set_read_timeout(Some(Duration::from_secs(20)))?;
     wire.api_versions()?;
     Ok(wire)
 }
 
-/// Numbered records, so that each can be told from all others.
+/// Writes uniquely numbered records from each client.
 fn write(clients: &mut [Wire], first: usize) {
     for round in 0..ROUNDS {
         for (client, wire) in (first..).zip(&mut *clients) {
@@ -159,7 +159,7 @@ fn connections_limit(node: &Node) -> usize {
     metric(node, "tidelog_connections_limit ")
 }
 
-/// The value of the first sample whose line begins so.
+/// Returns the value of the first sample whose line begins with `start`.
 fn metric(node: &Node, start: &str) -> usize {
     let (_, page) = http::get(node.admin_port(), "/metrics").expect("an answer");
     let line = page.lines().find(|line| line.starts_with(start)).expect("a metric");

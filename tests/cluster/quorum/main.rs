@@ -1,29 +1,29 @@
-//! Several nodes as one cluster: they share one metadata log, and any of them takes any request.
+//! Tests of multi-node clusters that share one metadata log, where any node accepts any request.
 //!
-//! An ordinary run is small. `TIDELOG_TEST_FULL=1` asks for 20 kills, 2,000 topics and outages of a
-//! minute.
+//! A default run is small. `TIDELOG_TEST_FULL=1` uses 20 kills, 2,000 topics and one-minute
+//! outages.
 
-mod away;
-mod changes;
-mod defaults;
-mod disturbed;
-mod forming;
-mod image;
-mod kills;
-mod measure;
-mod out_of_touch;
-mod outage;
-mod partitions;
-mod put_back;
-mod released;
-mod restore;
+mod cluster_formation;
+mod cluster_restore;
+mod controller_kills;
+mod hanging_controller_disk;
+mod java_client_failover;
+mod lease_expiry;
+mod metadata_comparison;
+mod metadata_load;
+mod metadata_throughput;
+mod network_faults;
+mod partition_requests;
+mod rejoining_nodes;
+mod released_formats;
+mod replication_defaults;
+mod restored_directories;
 mod sole_voter;
-mod stuck;
-mod voters;
+mod voter_changes;
 
 use tidelog_tests::{full_run::sized, node::Options};
 
-/// Nodes that notice soon that one of them is silent.
+/// Returns options with a short broker session timeout, so that a silent node is fenced quickly.
 fn short_sessions() -> Options {
     Options::default()
         .set("broker.session.timeout.ms", "1500")

@@ -1,33 +1,35 @@
-//! The disk of one node is full: others lead, and lowering retention makes room, also at a start.
+//! Tests a node with a full disk: other replicas take over leadership, and lowering retention frees
+//! space, even after a restart.
 
 use std::os::unix::fs::symlink;
 
 use tidelog_tests::{
+    alter_configs::{ConfigResource, alter},
     batch::{self, Batch},
-    cluster::{Cluster, PATIENCE},
-    load::{Load, PARTITIONS},
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
     node::Node,
-    programs::wait_until,
-    replicas::Common,
-    settings::{Whose, alter},
+    producer_load::{Load, PARTITIONS},
+    replica_comparison::CompareMode,
     small_disk::SmallDisk,
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
 use crate::{
     REPLICAS,
-    scene::{Scene, TOPIC},
+    cluster_under_load::{Scenario, TOPIC},
     short_sessions,
 };
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 160 * MIB;
-/// The topic that fills the disk, and whose retention is lowered. The scene's keeps everything.
+/// The topic that fills the disk, and whose retention is lowered. The scenario's main topic keeps
+/// everything.
 const BULKY: &str = "bulky";
-/// A topic that only the full node has.
-const LONELY: &str = "lonely";
+/// A topic whose only replica is on the node with the full disk.
+const SINGLE_REPLICA_TOPIC: &str = "lonely";
 const VALUE: &[u8] = b"still there";
-/// So many records of each partition are well within the lowered retention.
+/// A number of records per partition that is well within the lowered retention.
 const KEPT: usize = 500;
 
 #[test]
@@ -46,15 +48,18 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
         let topic = NewTopic::on(topic, &[&[3, 1, 2][..]; PARTITIONS]);
         topic.set("file.delete.delay.ms", "3600000").create(&cluster[1]);
     }
-    NewTopic::on(LONELY, &[&[3]]).set("min.insync.replicas", "1").create(&cluster[1]);
-    let mut scene = Scene::start_on(cluster, &["--rate", "400"]);
-    // Large values: what was there before is more than what is kept.
+    NewTopic::on(SINGLE_REPLICA_TOPIC, &[&[3]]).set("min.insync.replicas", "1").create(&cluster[1]);
+    let mut scene = Scenario::start_on(cluster, &["--rate", "400"]);
+    // Use large values, so that the existing data exceeds the lowered retention.
     let large = ["--rate", "4000", "--size", "5000"];
     let mut bulky = Load::start_with(&scene.cluster.bootstrap(), BULKY, &large);
     scene.wait_until_in_sync();
-    wait_until_in_sync(&scene.cluster, LONELY, 1);
+    wait_until_in_sync(&scene.cluster, SINGLE_REPLICA_TOPIC, 1);
     let record = Batch::new(vec![VALUE.to_vec()]).encode().freeze();
-    assert_eq!(scene.cluster[3].wire().produce(LONELY, record).expect("an answer"), (0, 0));
+    assert_eq!(
+        scene.cluster[3].wire().produce(SINGLE_REPLICA_TOPIC, record).expect("an answer"),
+        (0, 0)
+    );
     bulky.wait_for_each(3000);
 
     let ballast = disk.fill(16 * MIB);
@@ -66,21 +71,24 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     bulky.wait_for_each(100);
     scene.load.wait_for_each(10);
     bulky.finish_and_verify(&scene.cluster.bootstrap());
-    // Nobody else can lead this one, so the full node serves it.
-    let fetched = scene.cluster[3].wire().fetch(LONELY, 0, 1).expect("an answer");
+    // No other broker can lead this partition, so the full node keeps serving it.
+    let fetched = scene.cluster[3].wire().fetch(SINGLE_REPLICA_TOPIC, 0, 1).expect("an answer");
     assert_eq!(fetched.error_code, 0);
     assert_eq!(batch::records(&fetched.records), [(0, None, Some(VALUE.to_vec()))]);
     assert!(is_full(&scene.cluster[3]).expect("a metric"));
 
-    // It starts, and obeys, while there is no room.
+    // The node must start and apply the new retention while its disk is still full.
     scene.cluster[3].kill();
-    // Otherwise chance decides whether the node has left a few blocks free.
+    // Fill the disk completely. Otherwise the node may happen to have left a few blocks free.
     disk.fill_last_blocks(&ballast);
     scene.cluster.spawn();
     let mut wire = scene.cluster[1].wire();
-    assert_eq!(alter(&mut wire, Whose::Topic(BULKY), "retention.bytes", Some("4194304")), 0);
+    assert_eq!(
+        alter(&mut wire, ConfigResource::Topic(BULKY), "retention.bytes", Some("4194304")),
+        0
+    );
     let full = &mut scene.cluster[3];
-    wait_until("it has room again", PATIENCE, || {
+    wait_until("it has room again", CLUSTER_TIMEOUT, || {
         assert_eq!(full.exit_status(), None, "it starts on a full disk");
         is_full(full) == Some(false)
     });
@@ -90,7 +98,7 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     std::fs::remove_file(ballast).expect("the ballast");
     scene.load.wait_for_each(10);
     let kept_from = bulky.acknowledged() / PARTITIONS - KEPT;
-    scene.finish(&[(BULKY, Common::BytesFrom(kept_from as i64))]);
+    scene.finish(&[(BULKY, CompareMode::BytesFrom(kept_from as i64))]);
 }
 
 fn is_full(node: &Node) -> Option<bool> {

@@ -1,77 +1,82 @@
-//! A fourth node takes the place of the first, with Kafka's own tools, while clients write.
+//! Tests replacing node 1 with a fourth node, using Kafka's own tools, while clients produce.
 
 use std::{collections::BTreeSet, fs};
 
 use tidelog_tests::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::{java, run, wait_until},
     full_run::pause_limit,
-    groups::{commit, committed, group_at},
-    programs::{java, run, wait_until},
-    replicas::Common,
+    groups::{commit, committed, group_coordinated_by},
+    replica_comparison::CompareMode,
     topics::partitions,
     wire::Wire,
 };
 
 use crate::{
+    cluster_under_load::{OFFSETS_TOPIC, RATE, Scenario, TOPIC},
     options,
-    scene::{OFFSETS_TOPIC, RATE, Scene, TOPIC},
 };
 
-/// Groups that commit an offset before the move: they fill most partitions of the offsets topic.
+/// Number of groups that commit an offset before the reassignment. They cover most partitions of
+/// the offsets topic.
 const GROUPS: i64 = 50;
 
 #[test]
 fn a_new_node_takes_the_place_of_another_under_load() {
-    let scene = Scene::start(Cluster::start(3, options()), &pause_limit("5"));
-    let mut scene = scene.with_java_at_full_size(&[]);
-    let _ = group_at(&mut scene.cluster[1].wire(), 1); // which has the offsets topic made
-    let topics: BTreeSet<&str> = scene.topics().iter().copied().chain([OFFSETS_TOPIC]).collect();
-    at_each_coordinator(&scene.cluster, |wire, group, offset| {
+    let scenario = Scenario::start(Cluster::start(3, options()), &pause_limit("5"));
+    let mut scenario = scenario.with_java_at_full_size(&[]);
+    let _ = group_coordinated_by(&mut scenario.cluster[1].wire(), 1); // creates the offsets topic
+    let topics: BTreeSet<&str> = scenario.topics().iter().copied().chain([OFFSETS_TOPIC]).collect();
+    at_each_coordinator(&scenario.cluster, |wire, group, offset| {
         commit(wire, group, TOPIC, offset).expect("an answer") == 0
     });
-    scene.wait_for_each(RATE / 4);
-    let new = scene.cluster.join(options());
-    let plan = scene.cluster.beside("plan.json");
-    fs::write(&plan, plan_without(&scene.cluster, &topics, 1, new))
+    scenario.wait_for_each(RATE / 4);
+    let new = scenario.cluster.join(options());
+    let plan = scenario.cluster.scratch_path("plan.json");
+    fs::write(&plan, plan_without(&scenario.cluster, &topics, 1, new))
         .expect("a place of the test's own");
     let file = plan.to_str().expect("a name of ours");
     let reassign = |what: &str| {
         let arguments = ["--reassignment-json-file", file, what];
-        tool("reassign.ReassignPartitionsCommand", &scene.cluster, &arguments)
+        tool("reassign.ReassignPartitionsCommand", &scenario.cluster, &arguments)
     };
-    let said = reassign("--execute");
-    assert!(said.contains("Successfully started partition reassignments"), "{said}");
-    wait_until("node 1 is empty", PATIENCE, || {
-        let known = |topic: &&str| partitions(&scene.cluster[new], topic).expect("an answer");
+    let output_text = reassign("--execute");
+    assert!(output_text.contains("Successfully started partition reassignments"), "{output_text}");
+    wait_until("node 1 is empty", CLUSTER_TIMEOUT, || {
+        let known = |topic: &&str| partitions(&scenario.cluster[new], topic).expect("an answer");
         let mut known = topics.iter().flat_map(known);
         known.all(|it| !it.replicas.contains(&1) && it.isr.len() == 3)
     });
-    let said = reassign("--verify");
-    assert!(said.contains("is completed") && !said.contains("still in progress"), "{said}");
-    assert!(scene.cluster[1].terminate().success());
-    let said = tool("ClusterTool", &scene.cluster, &["unregister", "--id", "1"]);
-    assert!(said.contains("Broker 1 is no longer registered"), "{said}");
-    scene.cluster.remove_first();
-    scene.wait_for_each(RATE / 4);
-    at_each_coordinator(&scene.cluster, |wire, group, offset| {
+    let output_text = reassign("--verify");
+    assert!(
+        output_text.contains("is completed") && !output_text.contains("still in progress"),
+        "{output_text}"
+    );
+    assert!(scenario.cluster[1].terminate().success());
+    let output_text = tool("ClusterTool", &scenario.cluster, &["unregister", "--id", "1"]);
+    assert!(output_text.contains("Broker 1 is no longer registered"), "{output_text}");
+    scenario.cluster.remove_first();
+    scenario.wait_for_each(RATE / 4);
+    at_each_coordinator(&scenario.cluster, |wire, group, offset| {
         let found = committed(wire, group, TOPIC);
         found.inspect(|found| assert_eq!(*found, offset, "{group}")).is_some()
     });
-    scene.finish(&[(OFFSETS_TOPIC, Common::Bytes)]);
+    scenario.finish(&[(OFFSETS_TOPIC, CompareMode::Bytes)]);
 }
 
-/// Tries something with each group and its offset at one node after the other, until it works.
+/// For each group and its offset, retries `works` on every node until it succeeds on one.
 fn at_each_coordinator(cluster: &Cluster, works: impl Fn(&mut Wire, &str, i64) -> bool) {
     let mut wires: Vec<Wire> = cluster.numbers().map(|node| cluster[node].wire()).collect();
     for offset in 0..GROUPS {
         let group = format!("group-{offset}");
-        wait_until(&format!("{group} has a coordinator"), PATIENCE, || {
+        wait_until(&format!("{group} has a coordinator"), CLUSTER_TIMEOUT, || {
             wires.iter_mut().any(|wire| works(wire, &group, offset))
         });
     }
 }
 
-/// Each partition's replicas, with one node for another, as Kafka's tool wants to be told.
+/// Returns the JSON for `kafka-reassign-partitions` that replaces node `old` with `new` in every
+/// partition.
 fn plan_without(cluster: &Cluster, topics: &BTreeSet<&str>, old: usize, new: usize) -> String {
     let moves = topics.iter().flat_map(|topic| {
         let known = partitions(&cluster[new], topic).expect("an answer");

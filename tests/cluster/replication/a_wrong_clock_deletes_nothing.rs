@@ -1,11 +1,12 @@
-//! One node's clock is 30 days ahead. It deletes nothing early, as a follower or as a leader.
+//! Tests that a node whose clock is 30 days ahead deletes no records early, as a follower or as a
+//! leader.
 
 use tidelog_tests::{
     batch::Batch,
-    cluster::{Cluster, PATIENCE},
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
     node::Node,
-    programs::wait_until,
-    replicas::segments,
+    replica_comparison::segments,
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
@@ -37,20 +38,21 @@ fn a_clock_30_days_ahead_deletes_nothing_on_a_follower_or_a_leader() {
     produce(&cluster[1], "followed", 0);
     produce(&cluster[AHEAD], "led", 0);
 
-    // Records that are really too old still go. After the second, one whole search has run.
+    // Records that really have expired are still deleted. After the second deletion, one complete
+    // retention pass has run.
     for _ in 0..2 {
         let offset = produce(&cluster[AHEAD], "expired", 8 * DAY_MS);
-        wait_until("the leader deletes an expired record", PATIENCE, || {
+        wait_until("the leader deletes an expired record", CLUSTER_TIMEOUT, || {
             log_start(&cluster[AHEAD], "expired") > offset
         });
     }
     assert_eq!(log_start(&cluster[AHEAD], "led"), 0);
     let folder = cluster[1].topic_folder("expired").join("0");
-    wait_until("the followers delete below the leader's log start", PATIENCE, || {
+    wait_until("the followers delete below the leader's log start", CLUSTER_TIMEOUT, || {
         let segments = [1, 2].map(|node| segments(&cluster[node].dir().join(&folder)));
         segments.iter().flatten().all(|(base_offset, _)| *base_offset >= 2)
     });
-    wait_until("only the wrong clock shows a skew", PATIENCE, || {
+    wait_until("only the wrong clock shows a skew", CLUSTER_TIMEOUT, || {
         let skew =
             |node: usize| cluster[node].metric("tidelog_clock_skew_seconds").expect("a metric");
         [1, 2, AHEAD].map(|node| (skew(node) / 86_400.0).round() as i64) == [0, 0, 30]
@@ -77,7 +79,7 @@ fn produce(leader: &Node, topic: &str, age_ms: i64) -> i64 {
 
 fn log_start(leader: &Node, topic: &str) -> i64 {
     let mut response = (-1, -1);
-    wait_until("the leader reports its log start", PATIENCE, || {
+    wait_until("the leader reports its log start", CLUSTER_TIMEOUT, || {
         response = leader.wire().list_offset(topic, EARLIEST).expect("a response");
         response.0 == 0
     });

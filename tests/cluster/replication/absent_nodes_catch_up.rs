@@ -1,19 +1,20 @@
-//! Nodes that were away get what was written meanwhile, as the scripts for it show.
+//! Tests that nodes catch up after a network partition or a kill, using the produce, catch-up and
+//! verify scripts.
 
 use std::process::Output;
 
 use tidelog_tests::{
     cluster::Cluster,
-    links::Way,
-    programs::{finish, python, run},
-    replicas::{Common, assert_agree},
-    service::Service,
+    external_programs::{finish, python, run},
+    java_service::Service,
+    network_faults::LinkState,
+    replica_comparison::{CompareMode, assert_agree},
     topics::{NewTopic, wait_until_in_sync},
 };
 
 use crate::{
     REPLICAS,
-    scene::{JAVA_TOPIC, OFFSETS_TOPIC},
+    cluster_under_load::{JAVA_TOPIC, OFFSETS_TOPIC},
     short_sessions, sized,
 };
 
@@ -22,7 +23,7 @@ const JAVA_PARTITIONS: [usize; 3] = [0, 1, 2];
 
 #[test]
 fn nodes_that_were_cut_off_or_dead_get_every_record() {
-    // Said where the silence lasts two seconds.
+    // A node logs this if the network outage lasts two seconds.
     let options = short_sessions().expect_log("ended a connection to the controller listener");
     let mut cluster = Cluster::start_linked(3, options);
     let brokers = cluster.bootstrap();
@@ -32,19 +33,20 @@ fn nodes_that_were_cut_off_or_dead_get_every_record() {
         run(script, "");
     };
     NewTopic::new(TOPIC, 1, REPLICAS).create(&cluster[1]);
-    // Node 3 must know the topic before the cut, or a script that asks it tries to create it.
+    // Node 3 must know the topic before it is isolated. Otherwise a script that queries node 3
+    // tries to create the topic.
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
-    // Not in an ordinary run: starting Java takes seconds.
+    // Java clients run only at full size, because starting Java takes seconds.
     let mut java = sized(false, true).then(|| start_java(&cluster));
 
-    cluster.links().set_around(3, Way::Silent);
+    cluster.links().set_links_of(3, LinkState::Silent);
     produce("50000");
     if let Some(java) = &mut java {
-        java.expect_news(&JAVA_PARTITIONS);
+        java.expect_progress(&JAVA_PARTITIONS);
     }
     let early = wait_for_catchup(&brokers, 3, "50000", "0.5");
     assert!(!early.status.success(), "it is cut off: {early:?}");
-    cluster.links().set_around(3, Way::Open);
+    cluster.links().set_links_of(3, LinkState::Open);
     let caught_up = wait_for_catchup(&brokers, 3, "50000", "60");
     assert!(caught_up.status.success(), "{caught_up:?}");
 
@@ -54,7 +56,7 @@ fn nodes_that_were_cut_off_or_dead_get_every_record() {
     cluster[2].kill();
     produce("30000");
     if let Some(java) = &mut java {
-        java.expect_news(&JAVA_PARTITIONS);
+        java.expect_progress(&JAVA_PARTITIONS);
     }
     cluster.restart();
     let caught_up = wait_for_catchup(&brokers, 2, "80000", "60");
@@ -62,23 +64,24 @@ fn nodes_that_were_cut_off_or_dead_get_every_record() {
 
     let mut verify = python("scripts/verify_consumption.py");
     verify.args(["--bootstrap-server", &brokers, "--topic", TOPIC]);
-    let said = run(verify, "");
-    assert!(said.starts_with("consumed 80000 records"), "{said}");
-    let mut topics = vec![(TOPIC, Common::Bytes)];
+    let output_text = run(verify, "");
+    assert!(output_text.starts_with("consumed 80000 records"), "{output_text}");
+    let mut topics = vec![(TOPIC, CompareMode::Bytes)];
     if let Some(java) = java {
         java.finish();
-        topics.extend([(JAVA_TOPIC, Common::Bytes), (OFFSETS_TOPIC, Common::Bytes)]);
+        topics.extend([(JAVA_TOPIC, CompareMode::Bytes), (OFFSETS_TOPIC, CompareMode::Bytes)]);
     }
     assert_agree(&mut cluster, &topics);
 }
 
-/// Each node leads one of Java's partitions, so the cut and the death both hit a leader.
+/// Starts the Java service. Each node leads one of its partitions, so both the isolation and the
+/// kill hit a leader.
 fn start_java(cluster: &Cluster) -> Service {
     NewTopic::on(JAVA_TOPIC, &[&[1, 2, 3], &[2, 3, 1], &[3, 1, 2]]).create(&cluster[1]);
-    // Without it, the producer takes all the processor time that there is.
+    // Without `linger.ms`, the producer uses all available CPU time.
     let settings = ["linger.ms=50"];
     let mut java = Service::start_with(&cluster.bootstrap(), JAVA_TOPIC, "service", &settings);
-    java.expect_news(&JAVA_PARTITIONS);
+    java.expect_progress(&JAVA_PARTITIONS);
     wait_until_java_is_replicated(cluster);
     java
 }

@@ -1,11 +1,12 @@
-//! Consumers read from a replica in their own rack, and go on elsewhere once it is gone (KIP-392).
+//! Tests that consumers fetch from a replica in their own rack, and switch to another when it fails
+//! (KIP-392).
 
 use tidelog_tests::{
     batch::Batch,
     cluster::Cluster,
-    dialogue::Dialogue,
-    groups::group_at,
-    programs::python,
+    external_programs::python,
+    groups::group_coordinated_by,
+    interactive_process::InteractiveProcess,
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
 
@@ -13,11 +14,11 @@ use crate::{REPLICAS, short_sessions};
 
 const TOPIC: &str = "spread";
 const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
-/// Records that are written at a time.
+/// Number of records written in each round.
 const RECORDS: i64 = 50;
 
 #[test]
-fn a_member_reads_in_its_rack_and_keeps_its_place_when_that_node_dies() {
+fn a_member_reads_in_its_rack_and_keeps_its_position_when_that_node_dies() {
     let options = short_sessions().set("replica.selector.class", RACK_AWARE);
     let mut cluster = Cluster::new(3, options);
     for node in cluster.numbers() {
@@ -26,13 +27,14 @@ fn a_member_reads_in_its_rack_and_keeps_its_place_when_that_node_dies() {
     cluster.restart();
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
-    // Its coordinator dies with the replica that it reads.
-    let group = group_at(&mut cluster[1].wire(), 3);
+    // Pick a group coordinated by node 3, so that the coordinator and the read replica die
+    // together.
+    let group = group_coordinated_by(&mut cluster[1].wire(), 3);
     let mut command = python("tests/cluster/replication/near.py");
     command.args([&cluster.bootstrap(), TOPIC, "rack-3", &group]);
-    let mut consumer = Dialogue::start(command);
+    let mut consumer = InteractiveProcess::start(command);
     let mut read_to =
-        |offset: i64| assert_eq!(consumer.ask(&offset.to_string()), offset.to_string());
+        |offset: i64| assert_eq!(consumer.request(&offset.to_string()), offset.to_string());
     let sent = |cluster: &Cluster| {
         let bytes = |node: usize| cluster[node].metric("tidelog_fetch_bytes_total");
         [1, 2, 3].map(|node| bytes(node).expect("a metric") > 0.0)

@@ -1,13 +1,13 @@
-//! A replica is away for longer than `delete.retention.ms`. Keys and committed offsets that were
-//! deleted meanwhile don't come back when it leads.
+//! Tests a replica that is down for longer than `delete.retention.ms`. Keys and committed offsets
+//! deleted in the meantime must not reappear when it becomes leader.
 
 use kafka_protocol::messages::DeleteGroupsRequest;
 use tidelog_tests::{
     batch::{self, Batch, Record},
-    cluster::{Cluster, PATIENCE},
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
     groups::{commit, committed, coordinator, group_id},
     node::{Node, Options},
-    programs::wait_until,
     topics::{NewTopic, leader_of, partitions, wait_until_all, wait_until_in_sync},
 };
 
@@ -18,7 +18,7 @@ use crate::{
 
 const TOPIC: &str = "compacted";
 const OFFSETS: &str = "__consumer_offsets";
-/// A key of the topic, and a group.
+/// Used both as a record key and as a group id, like `KEPT`.
 const DELETED: &str = "deleted";
 const KEPT: &str = "kept";
 const DISCARDED: &str = "discarded a replica that may have missed tombstones";
@@ -27,7 +27,7 @@ const DISCARDED: &str = "discarded a replica that may have missed tombstones";
 fn tombstones_wait_for_an_absent_replica() {
     let (mut cluster, away) = delete_while_a_replica_is_away(options());
     let leader = &cluster[leader(&cluster, TOPIC)];
-    wait_until("a tombstone has waited for a second", PATIENCE, || {
+    wait_until("a tombstone has waited for a second", CLUSTER_TIMEOUT, || {
         write_more(&cluster);
         leader.metric("tidelog_log_cleaner_tombstone_wait_seconds").expect("a metric") > 0.0
     });
@@ -42,7 +42,7 @@ fn a_replica_that_missed_removed_tombstones_copies_the_log_again() {
     let options = options().set("log.cleaner.replica.wait.max.ms", "0");
     let (mut cluster, away) = delete_while_a_replica_is_away(options);
     write_until_tombstones_are_gone(&cluster);
-    // Only the disks of the other replicas remember the removal.
+    // Kill all nodes, so that the tombstone removal is recorded only on the other replicas' disks.
     cluster.kill();
     let others = || (1..=3).filter(|node| *node != away);
     others().for_each(|node| cluster[node].spawn());
@@ -51,7 +51,8 @@ fn a_replica_that_missed_removed_tombstones_copies_the_log_again() {
     assert_eq!(cluster[away].log_text().matches(DISCARDED).count(), 2, "once for each topic");
 }
 
-/// Returns the node that is down. It is the preferred leader of both topics.
+/// Deletes a key and a group while one replica is down. Returns the cluster and that node, which is
+/// the preferred leader of both topics.
 fn delete_while_a_replica_is_away(options: Options) -> (Cluster, usize) {
     let settings = [
         ("log.cleaner.delete.retention.ms", "0"),
@@ -64,7 +65,7 @@ fn delete_while_a_replica_is_away(options: Options) -> (Cluster, usize) {
     let options = settings.iter().fold(options, |options, (key, value)| options.set(key, value));
     let mut cluster = Cluster::start(3, options);
     NewTopic::new("consumed", 1, REPLICAS).create(&cluster[1]);
-    wait_until("the offsets topic exists", PATIENCE, || {
+    wait_until("the offsets topic exists", CLUSTER_TIMEOUT, || {
         coordinator(&mut cluster[1].wire(), KEPT).is_some()
     });
     wait_until_in_sync(&cluster, OFFSETS, REPLICAS);
@@ -103,7 +104,7 @@ fn assert_deleted_when_it_leads(cluster: &mut Cluster, node: usize) {
     };
     assert_eq!([DELETED, KEPT].map(has_value), [false, true]);
     let mut wire = cluster[node].wire();
-    wait_until("the groups are loaded", PATIENCE, || {
+    wait_until("the groups are loaded", CLUSTER_TIMEOUT, || {
         committed(&mut wire, KEPT, "consumed").is_some()
     });
     let offsets = [DELETED, KEPT].map(|group| committed(&mut wire, group, "consumed"));
@@ -111,13 +112,13 @@ fn assert_deleted_when_it_leads(cluster: &mut Cluster, node: usize) {
 }
 
 fn write_until_tombstones_are_gone(cluster: &Cluster) {
-    wait_until("compaction removes the tombstones", PATIENCE, || {
+    wait_until("compaction removes the tombstones", CLUSTER_TIMEOUT, || {
         write_more(cluster);
         ![TOPIC, OFFSETS].iter().any(|topic| has_tombstones(cluster, topic))
     });
 }
 
-/// Makes both logs dirty.
+/// Appends to both logs, so that compaction has dirty records to clean.
 fn write_more(cluster: &Cluster) {
     (0..5).for_each(|_| write(cluster, KEPT));
 }
@@ -125,7 +126,7 @@ fn write_more(cluster: &Cluster) {
 /// Writes a value for this key, and commits an offset for the group of the same name.
 fn write(cluster: &Cluster, name: &str) {
     produce_to(&cluster[leader(cluster, TOPIC)], TOPIC, &keyed(name));
-    wait_until("an offset is committed", PATIENCE, || {
+    wait_until("an offset is committed", CLUSTER_TIMEOUT, || {
         let mut wire = cluster[leader(cluster, OFFSETS)].wire();
         commit(&mut wire, name, "consumed", 7).is_ok_and(|code| code == 0)
     });
@@ -144,10 +145,10 @@ fn has_tombstones(cluster: &Cluster, topic: &str) -> bool {
     read(&cluster[leader(cluster, topic)], topic).iter().any(|(.., value)| value.is_none())
 }
 
-/// All records of a topic's first partition.
+/// Reads all records of a topic's first partition.
 fn read(leader: &Node, topic: &str) -> Vec<Record> {
     let (mut wire, mut offset, mut records) = (leader.wire(), 0, Vec::new());
-    wait_until("the log is read to its end", PATIENCE, || {
+    wait_until("the log is read to its end", CLUSTER_TIMEOUT, || {
         let fetched = wire.fetch(topic, offset, 1 << 20).expect("a response");
         for (_, batch) in batch::split(fetched.records) {
             records.extend(batch::records(&batch));

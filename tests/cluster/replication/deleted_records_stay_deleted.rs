@@ -1,26 +1,27 @@
-//! Records that were deleted while a node was away are on no disk, and stay deleted whoever leads.
+//! Tests that records deleted while a node was down are removed from every disk, and stay deleted
+//! under any leader.
 
 use std::path::PathBuf;
 
 use tidelog_tests::{
-    cluster::{Cluster, PATIENCE},
-    dialogue::Dialogue,
-    programs::{python, run, wait_until},
-    replicas::{Common, assert_agree, segments},
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::{python, run, wait_until},
+    interactive_process::InteractiveProcess,
+    replica_comparison::{CompareMode, assert_agree, segments},
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
 use crate::{REPLICAS, requests::elect_preferred, short_sessions};
 
 const TOPIC: &str = "shortened";
-/// Some segments full, and how many of them are deleted.
+/// Enough records to fill several segments. The first `DELETED` of them are deleted.
 const RECORDS: i64 = 30_000;
 const DELETED: i64 = 20_000;
-/// Leads once it is back.
+/// The node that is down during the deletion, and becomes leader after it returns.
 const AWAY: usize = 3;
 
 #[test]
-fn records_deleted_while_a_node_was_away_stay_deleted_whoever_leads() {
+fn records_deleted_while_a_node_was_down_stay_deleted_under_any_leader() {
     let options = short_sessions().small_bounds().set("log.segment.delete.delay.ms", "0");
     let mut cluster = Cluster::start(3, options);
     NewTopic::on(TOPIC, &[&[AWAY, 1, 2]]).create(&cluster[1]);
@@ -32,10 +33,12 @@ fn records_deleted_while_a_node_was_away_stay_deleted_whoever_leads() {
     let folder = cluster[1].topic_folder(TOPIC).join("0");
     let logs: Vec<PathBuf> =
         cluster.numbers().map(|node| cluster[node].dir().join(&folder)).collect();
-    // The second segment begins where the first one ends.
+    // The first segment holds only deleted records if the second starts at or below `DELETED`.
     let has_deleted =
         |log: &PathBuf| segments(log).get(1).is_some_and(|(base, _)| *base <= DELETED);
-    wait_until("every node has what is deleted later", PATIENCE, || logs.iter().all(has_deleted));
+    wait_until("every node has what is deleted later", CLUSTER_TIMEOUT, || {
+        logs.iter().all(has_deleted)
+    });
 
     cluster[AWAY].kill();
     wait_until_all(&cluster, TOPIC, "led by another node", |partition| {
@@ -43,21 +46,21 @@ fn records_deleted_while_a_node_was_away_stay_deleted_whoever_leads() {
     });
     let mut command = python("tests/cluster/replication/deletion.py");
     command.args([&cluster.bootstrap(), TOPIC]);
-    let mut client = Dialogue::start(command);
-    assert_eq!(client.ask(&format!("delete {DELETED}")), DELETED.to_string());
+    let mut client = InteractiveProcess::start(command);
+    assert_eq!(client.request(&format!("delete {DELETED}")), DELETED.to_string());
     let left = format!("{DELETED} {RECORDS}");
-    assert_eq!(client.ask("read"), left);
+    assert_eq!(client.request("read"), left);
 
     cluster.restart();
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
-    wait_until("no node has what was deleted", PATIENCE, || !logs.iter().any(has_deleted));
+    wait_until("no node has what was deleted", CLUSTER_TIMEOUT, || !logs.iter().any(has_deleted));
     elect_preferred(&mut cluster[1].wire(), TOPIC, 1);
     wait_until_all(&cluster, TOPIC, "led by who was away", |it| it.leader == Some(AWAY));
-    assert_eq!(client.ask("read"), left);
+    assert_eq!(client.request("read"), left);
     cluster[AWAY].kill();
-    assert_eq!(client.ask("read"), left);
+    assert_eq!(client.request("read"), left);
     client.finish();
     cluster.restart();
-    assert_agree(&mut cluster, &[(TOPIC, Common::BytesFrom(DELETED))]);
+    assert_agree(&mut cluster, &[(TOPIC, CompareMode::BytesFrom(DELETED))]);
     assert!(!logs.iter().any(has_deleted), "nothing comes back when nodes stop");
 }

@@ -1,4 +1,5 @@
-//! Two replicas that die together don't need each other to return.
+//! Tests that when two replicas fail together, either can become leader without waiting for the
+//! other.
 
 use rustix::process::Signal;
 use tidelog_tests::{
@@ -10,7 +11,7 @@ use crate::options;
 
 const PAIR: &str = "pair";
 
-/// Both have everything, so the first one that returns leads, whichever it is.
+/// Both replicas have all acknowledged records, so the first one to return becomes leader.
 #[test]
 fn either_of_two_replicas_that_died_together_may_lead_again() {
     let mut cluster = Cluster::start(3, options());
@@ -20,7 +21,8 @@ fn either_of_two_replicas_that_died_together_may_lead_again() {
     topic.create(&cluster[leader]);
     for returning in [pair[0], pair[1]] {
         wait_until_in_sync(&cluster, PAIR, 2);
-        // Neither may acknowledge anything once the other one is gone, nor be heard for longer.
+        // Pause both replicas before killing them, so that neither acknowledges a write or sends a
+        // heartbeat after the other is gone.
         pair.iter().for_each(|node| cluster[*node].signal(Signal::STOP));
         pair.iter().for_each(|node| cluster[*node].pause());
         pair.iter().for_each(|node| cluster[*node].kill());

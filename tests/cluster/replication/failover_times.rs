@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tidelog_tests::{
     cluster::Cluster,
-    links::Way,
+    network_faults::LinkState,
     topics::{NewTopic, wait_until_in_sync},
 };
 
@@ -15,12 +15,12 @@ use crate::{
 };
 
 const TOPIC: &str = "measured";
-/// What a message takes from one node to another, in each direction.
-const DISTANCES: [Duration; 2] = [Duration::ZERO, Duration::from_millis(20)];
-/// The availability rule.
+/// The one-way link latencies to measure with.
+const LATENCIES: [Duration; 2] = [Duration::ZERO, Duration::from_millis(20)];
+/// The availability goal: the longest that writes may pause after a single failure.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// What happens to the leader of a partition.
+/// A failure of a partition's leader.
 #[derive(Debug, Clone, Copy)]
 struct Fault {
     is_killed: bool,
@@ -34,35 +34,35 @@ const FAULTS: [(&str, Fault); 4] = [
     ("leader and controller silent", Fault { is_killed: false, is_controller: true }),
 ];
 
-/// `TIDELOG_TEST_FULL=1 TIDELOG_BIN=$PWD/target/release/tidelog cargo test -p tidelog-tests --test
-/// replication -- --ignored --nocapture failover_times`
+/// Run with `TIDELOG_TEST_FULL=1 TIDELOG_BIN=$PWD/target/release/tidelog cargo test -p
+/// tidelog-tests --test replication -- --ignored --nocapture failover_times`.
 #[test]
 #[ignore = "a measurement, for a machine that does nothing else"]
 fn writes_pause_for_less_than_five_seconds_after_any_single_failure() {
     eprintln!("| fault | between nodes, ms | median, ms | longest, ms |\n|---|--:|--:|--:|");
-    for distance in DISTANCES {
-        let mut cluster = start(distance);
+    for latency in LATENCIES {
+        let mut cluster = start(latency);
         for (name, fault) in FAULTS {
             let mut pauses: Vec<_> =
-                (0..sized(3, 11)).map(|_| pause(&mut cluster, fault)).collect();
+                (0..sized(3, 11)).map(|_| measure_failover(&mut cluster, fault)).collect();
             pauses.sort_unstable();
             let (median, longest) = (pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
             let [apart, median_ms, longest_ms] =
-                [distance, median, longest].map(|it| it.as_millis());
+                [latency, median, longest].map(|it| it.as_millis());
             eprintln!("| {name} | {apart} | {median_ms} | {longest_ms} |");
             assert!(longest < PAUSE_MAX, "{name}: {pauses:?}");
         }
     }
 }
 
-fn start(distance: Duration) -> Cluster {
-    let mut cluster = match distance {
+fn start(latency: Duration) -> Cluster {
+    let mut cluster = match latency {
         Duration::ZERO => Cluster::new(3, options()),
         _ => {
             let cluster = Cluster::new_linked(3, options());
             cluster
                 .numbers()
-                .for_each(|node| cluster.links().set_around(node, Way::Slow(distance)));
+                .for_each(|node| cluster.links().set_links_of(node, LinkState::Slow(latency)));
             cluster
         }
     };
@@ -71,8 +71,8 @@ fn start(distance: Duration) -> Cluster {
     cluster
 }
 
-/// The time from a fault until another node acknowledges a write with `acks=all`.
-fn pause(cluster: &mut Cluster, fault: Fault) -> Duration {
+/// Injects a fault, and returns the time until another node acknowledges a write with `acks=all`.
+fn measure_failover(cluster: &mut Cluster, fault: Fault) -> Duration {
     wait_until_in_sync(cluster, TOPIC, REPLICAS);
     elect_preferred(&mut cluster[cluster.leader()].wire(), TOPIC, ONE_ON_EACH.len());
     let node = if fault.is_controller { cluster.leader() } else { cluster.follower() };

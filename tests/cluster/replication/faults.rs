@@ -1,42 +1,45 @@
 //! Faults that several scenarios inject, and what nodes log about them.
 
-use tidelog_tests::{cluster::Cluster, links::Way};
+use tidelog_tests::{cluster::Cluster, network_faults::LinkState};
 
-/// What is said while an empty directory wants a `node.id` whose old owner may be alive.
-pub const OF_THE_WIPED: [&str; 3] =
+/// Log lines expected while an empty directory claims a `node.id` whose previous owner may be
+/// alive.
+pub const WIPED_NODE_LOGS: [&str; 3] =
     ["a broker is refused", "has no cluster yet", "which has another data directory"];
 
-/// What befalls a node.
+/// A way to isolate a node from its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Silence {
-    /// It stands still.
-    Stopped,
-    /// What it sends is lost.
-    Mute,
-    /// What others send to it is lost.
-    Deaf,
-    /// Both.
-    CutOff,
+pub enum Isolation {
+    /// The node's process is paused.
+    Paused,
+    /// The node's outgoing traffic is dropped.
+    OutboundDropped,
+    /// The node's incoming traffic is dropped.
+    InboundDropped,
+    /// Traffic is dropped in both directions.
+    Partitioned,
 }
 
-pub fn isolate(cluster: &mut Cluster, node: usize, silence: Silence) {
-    match silence {
-        Silence::Stopped => cluster[node].pause(),
-        Silence::Mute => set_one_way(cluster, node, Way::Silent, Way::Open),
-        Silence::Deaf => set_one_way(cluster, node, Way::Open, Way::Silent),
-        Silence::CutOff => cluster.links().set_around(node, Way::Silent),
+pub fn isolate(cluster: &mut Cluster, node: usize, isolation: Isolation) {
+    match isolation {
+        Isolation::Paused => cluster[node].pause(),
+        Isolation::OutboundDropped => {
+            set_one_way(cluster, node, LinkState::Silent, LinkState::Open)
+        }
+        Isolation::InboundDropped => set_one_way(cluster, node, LinkState::Open, LinkState::Silent),
+        Isolation::Partitioned => cluster.links().set_links_of(node, LinkState::Silent),
     }
 }
 
-pub fn heal(cluster: &mut Cluster, node: usize, silence: Silence) {
-    match silence {
-        Silence::Stopped => cluster[node].resume(),
-        _ => cluster.links().set_around(node, Way::Open),
+pub fn heal(cluster: &mut Cluster, node: usize, isolation: Isolation) {
+    match isolation {
+        Isolation::Paused => cluster[node].resume(),
+        _ => cluster.links().set_links_of(node, LinkState::Open),
     }
 }
 
-/// Decides what becomes of what a node sends, and of what others send to it.
-fn set_one_way(cluster: &Cluster, node: usize, sent: Way, received: Way) {
+/// Sets the link behaviour for a node's outgoing and incoming traffic.
+fn set_one_way(cluster: &Cluster, node: usize, sent: LinkState, received: LinkState) {
     for other in cluster.numbers().filter(|other| *other != node) {
         cluster.links().set_one_way(node, other, sent);
         cluster.links().set_one_way(other, node, received);

@@ -10,8 +10,8 @@ use kafka_protocol::messages::{
 };
 use tidelog_tests::{
     batch::Batch,
-    cluster::{Cluster, PATIENCE},
-    programs::wait_until,
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
     topics::{NewTopic, wait_until_in_sync},
     wire::{Wire, fetch_request, text, topic_name},
 };
@@ -28,7 +28,7 @@ const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 const UNKNOWN_LEADER_EPOCH: i16 = 75;
 
 #[test]
-fn a_follower_serves_and_refuses_what_kafkas_does() {
+fn a_follower_serves_and_rejects_what_kafkas_does() {
     let cluster = Cluster::start(3, long_timeouts().set("replica.selector.class", RACK_AWARE));
     NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 2);
@@ -42,7 +42,7 @@ fn a_follower_serves_and_refuses_what_kafkas_does() {
     assert_eq!(delete_records(&mut leader, 2), 0);
     let epoch = leader.leader_epoch(TOPIC).expect("a response");
     let follower = &mut follower;
-    wait_until("the follower serves", PATIENCE, || {
+    wait_until("the follower serves", CLUSTER_TIMEOUT, || {
         fetch(follower, 11, &request(CONSUMER, "rack", NO_EPOCH, 4)) == Ok(true)
     });
 
@@ -84,7 +84,7 @@ fn request(replica_id: i32, rack: &str, epoch: i32, offset: i64) -> FetchRequest
     request.with_replica_id(BrokerId(replica_id)).with_rack_id(text(rack))
 }
 
-/// Whether there are records, or the error code.
+/// Fetches, and returns whether the response has records, or its error code.
 fn fetch(wire: &mut Wire, version: i16, request: &FetchRequest) -> Result<bool, i16> {
     let response = wire.call(request, version).expect("a response");
     let partition = &response.responses[0].partitions[0];
@@ -122,7 +122,7 @@ fn delete_records(wire: &mut Wire, before: i64) -> i16 {
     wire.call(&request, 2).expect("a response").topics[0].partitions[0].error_code
 }
 
-/// The error code, and each producer's id and last sequence.
+/// Sends DescribeProducers, and returns the error code and each producer's id and last sequence.
 fn producers(wire: &mut Wire) -> (i16, Vec<(i64, i32)>) {
     let topic =
         TopicRequest::default().with_name(topic_name(TOPIC)).with_partition_indexes(vec![0]);

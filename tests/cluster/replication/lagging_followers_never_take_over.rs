@@ -1,20 +1,22 @@
-//! Followers that fetch but don't sync leave the ISR, and the leader stays.
+//! Tests that followers that fetch but don't sync leave the ISR, while the leader keeps its
+//! leadership.
 
 use std::time::{Duration, Instant};
 
 use tidelog_tests::{
     batch::Batch,
-    cluster::{Cluster, PATIENCE},
-    disks::hanging_disks,
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
     full_run::check_speed,
-    programs::wait_until,
+    hanging_disks::hanging_disks,
     topics::{NewTopic, partitions, wait_until_in_sync},
 };
 
 use crate::{REPLICAS, long_timeouts};
 
 const TOPIC: &str = "lenient";
-/// `replica.lag.time.max.ms` is 1.5 s. The rest is for a loaded machine.
+/// Time limit for the blocked write. `replica.lag.time.max.ms` is 1.5 s; the rest is margin for a
+/// busy machine.
 const LIMIT: Duration = Duration::from_secs(4);
 
 /// A burst on a busy machine has the same effect as slow disks: all followers lag at once.
@@ -22,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(4);
 fn the_leader_stays_when_all_followers_lag() {
     // Only the lag limit can end the wait of the write.
     let options = long_timeouts().set("replica.lag.time.max.ms", "1500").held();
-    // The metadata log needs no disk but that of node 1.
+    // Make node 1 the only voter, so that the metadata log doesn't depend on the hanging disks.
     let mut cluster = Cluster::new(3, options.set("controller.quorum.voters.max", "1"));
     let disks = hanging_disks(&mut cluster);
     cluster.spawn();
@@ -39,7 +41,7 @@ fn the_leader_stays_when_all_followers_lag() {
     check_speed("the write", began.elapsed(), LIMIT);
     // A broker applies a new ISR to the partition just before Metadata responses show it.
     let state = || partitions(&cluster[1], TOPIC).expect("a response").remove(0);
-    wait_until("the ISR shrinks to one replica", PATIENCE, || state().isr.len() == 1);
+    wait_until("the ISR shrinks to one replica", CLUSTER_TIMEOUT, || state().isr.len() == 1);
     let shrunk = state();
     disks[1..].iter().for_each(|disk| disk.unlock().expect("a locked file"));
     assert_eq!((produced, shrunk.leader, shrunk.isr), ((0, 1), Some(1), vec![1]));

@@ -1,32 +1,35 @@
-//! Topics with three replicas: any node may die, and nothing that was acknowledged is lost.
+//! Tests of topics with three replicas: any node may fail, and no acknowledged record is lost.
 //!
-//! Stock clients write and read while nodes are killed, cut off, wiped and moved. At the end each
-//! acknowledged record is there once and in order, and all replicas are the same.
+//! Stock clients produce and consume while nodes are killed, partitioned off, wiped and replaced.
+//! At the end, each acknowledged record must be present once and in order, and all replicas must be
+//! identical.
 //!
-//! An ordinary run is small. `TIDELOG_TEST_FULL=1` asks for 20 kills and outages of a minute, and
-//! for Java's clients beside librdkafka while nodes are silent, catch up, or are wiped or replaced.
+//! A default run is small. `TIDELOG_TEST_FULL=1` uses 20 kills and one-minute outages, and runs
+//! Java clients alongside librdkafka while nodes are silent, catch up, or are wiped or replaced.
 
-// What the scenarios share. No scenario imports from another.
+// Helpers shared by the scenarios. No scenario imports from another.
+mod cluster_under_load;
 mod faults;
 mod requests;
-mod scene;
 
 // The scenarios, each named after its claim.
-mod a_cancelled_move_loses_nothing;
-mod a_full_disk_keeps_no_node_from_voting;
+mod a_cancelled_reassignment_loses_nothing;
 mod a_full_disk_stops_no_partition;
 mod a_hanging_disk_stops_no_partition;
-mod a_java_service_outlives_any_node;
-mod a_move_is_no_fault;
+mod a_java_service_survives_any_node_failure;
+mod a_leader_unreachable_by_followers_is_replaced;
 mod a_node_is_replaced_under_load;
+mod a_node_on_a_full_disk_still_votes;
+mod a_reassignment_is_not_under_replication;
 mod a_returned_node_leads_again;
 mod a_slow_follower_slows_producers;
-mod a_wiped_node_refills;
+mod a_wiped_node_replicates_everything_again;
 mod a_wrong_clock_deletes_nothing;
 mod absent_nodes_catch_up;
-mod admin_calls_outlive_the_controller;
-mod an_unfollowed_leader_is_replaced;
-mod bench_verify_finds_nothing;
+mod admin_calls_survive_controller_shutdown;
+mod bench_verify_passes_under_faults;
+mod committed_offsets_belong_to_a_topic_id;
+mod committed_offsets_survive_the_first_node;
 mod consumers_read_in_their_rack;
 mod damaged_replicas_are_repaired;
 mod deleted_keys_stay_deleted;
@@ -36,38 +39,38 @@ mod either_dead_replica_may_lead_again;
 mod failover_times;
 mod followers_respond_as_kafkas_do;
 mod group_lag_covers_all_partitions;
-mod groups_outlive_any_node;
-mod kafka_tools_describe_and_move;
+mod groups_survive_coordinator_failure;
+mod isolated_leaders_lose_nothing;
+mod kafka_tools_describe_and_reassign;
 mod kills_lose_nothing;
 mod lagging_followers_never_take_over;
 mod many_partitions_change_together;
-mod moves_keep_to_their_throttle;
-mod new_leaders_find_times;
-mod offsets_belong_to_a_topic_id;
-mod offsets_outlive_the_first_node;
-mod one_way_cuts_stop_no_partition;
-mod partitions_need_no_metadata_leader;
+mod new_leaders_serve_timestamp_lookups;
+mod one_way_link_failures_stop_no_partition;
+mod partitions_need_no_controller;
 mod power_loss_loses_nothing;
+mod reassignments_obey_their_throttle;
 mod rolling_restarts_lose_nothing;
 mod short_pauses_change_no_leader;
-mod silence_loses_nothing;
-mod stopping_nodes_wait_for_nobody;
-mod the_best_log_leads;
-mod waiting_clients_hear_of_the_new_leader;
-mod writing_goes_on_soon_after_a_failure;
+mod simultaneous_shutdowns_do_not_block;
+mod the_most_complete_log_is_elected;
+mod waiting_fetches_are_redirected_to_the_new_leader;
+mod writes_resume_soon_after_a_failure;
 
 use tidelog_tests::{full_run::sized, node::Options};
 
-/// Of each partition.
+/// The replication factor of the test topics.
 const REPLICAS: usize = 3;
 
-/// Nodes that acknowledge what two of them have, and expect others to be gone at times.
+/// Returns options with `min.insync.replicas=2` that tolerate log lines about torn tails and absent
+/// nodes.
 fn options() -> Options {
     let options = Options::default().set("min.insync.replicas", "2");
-    options.set("group.initial.rebalance.delay.ms", "0").expect_torn_tails().expect_absences()
+    options.set("group.initial.rebalance.delay.ms", "0").expect_torn_tails().expect_node_failures()
 }
 
-/// As [`options`], and nodes notice soon that one of them sends no heartbeats.
+/// Returns [`options`] with a short broker session timeout, so that a silent node is fenced
+/// quickly.
 fn short_sessions() -> Options {
     options().set("broker.session.timeout.ms", "1500").set("broker.heartbeat.interval.ms", "300")
 }

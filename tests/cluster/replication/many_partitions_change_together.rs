@@ -1,5 +1,5 @@
-//! The death and the return of a node take a few entries of the metadata log, not some for each of
-//! its partitions.
+//! Tests that a node's failure and return take a few metadata log entries, not several per
+//! partition.
 
 use tidelog_tests::{
     cluster::Cluster,
@@ -10,10 +10,12 @@ use crate::{REPLICAS, long_timeouts};
 
 const TOPIC: &str = "many";
 const PARTITIONS: usize = 300;
-/// The change itself, and room for an election and a new set of voters.
-const ENTRIES_OF_A_DEATH_MAX: f64 = 10.0;
-/// Partitions get in sync as their follower opens them, so a leader asks several times.
-const ENTRIES_OF_A_RETURN_MAX: f64 = 100.0;
+/// Entries allowed for a node failure: the change itself, plus margin for an election and a voter
+/// change.
+const FAILURE_ENTRIES_MAX: f64 = 10.0;
+/// Entries allowed for a node's return. Partitions catch up as the follower opens them, so each
+/// leader proposes ISR changes several times.
+const RETURN_ENTRIES_MAX: f64 = 100.0;
 
 #[test]
 fn a_death_and_a_return_take_few_entries_of_the_metadata_log() {
@@ -32,5 +34,5 @@ fn a_death_and_a_return_take_few_entries_of_the_metadata_log() {
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     let (of_death, of_return) = (dead - before, entries(&cluster) - dead);
     eprintln!("entries: {of_death} for the death, {of_return} for the return");
-    assert!(of_death <= ENTRIES_OF_A_DEATH_MAX && of_return <= ENTRIES_OF_A_RETURN_MAX);
+    assert!(of_death <= FAILURE_ENTRIES_MAX && of_return <= RETURN_ENTRIES_MAX);
 }

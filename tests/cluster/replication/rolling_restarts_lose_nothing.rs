@@ -1,30 +1,30 @@
-//! One node after the other is restarted, each as soon as the last one says that it is ready.
+//! Tests a rolling restart, in which each node restarts as soon as the previous one reports ready.
 
 use tidelog_tests::{cluster::Cluster, full_run::pause_limit, topics::partitions};
 
 use crate::{
-    options,
-    scene::{Scene, TOPIC},
-    sized,
+    cluster_under_load::{Scenario, TOPIC},
+    options, sized,
 };
 
-/// Others lead at once, but librdkafka asks only once a second who that is, and sometimes twice.
+/// The longest pause in writes, in seconds. Leadership moves at once, but librdkafka refreshes
+/// metadata only once a second, and sometimes needs two refreshes.
 const PAUSE_MAX: &str = "4";
 
 #[test]
 fn a_rolling_restart_that_waits_for_readiness_fails_no_write() {
-    let mut scene = Scene::start(Cluster::start(3, options()), &pause_limit(PAUSE_MAX));
+    let mut scenario = Scenario::start(Cluster::start(3, options()), &pause_limit(PAUSE_MAX));
     for _ in 0..sized(1, 2) {
-        for node in scene.cluster.numbers() {
-            assert!(scene.cluster[node].terminate().success());
-            scene.cluster[node].restart();
-            let known = partitions(&scene.cluster[node], TOPIC).expect("an answer");
+        for node in scenario.cluster.numbers() {
+            assert!(scenario.cluster[node].terminate().success());
+            scenario.cluster[node].restart();
+            let known = partitions(&scenario.cluster[node], TOPIC).expect("an answer");
             assert!(
                 known.iter().all(|partition| partition.isr.contains(&node)),
                 "node {node} is ready and not in sync: {known:?}"
             );
         }
     }
-    scene.load.wait_for_each(10);
-    scene.finish(&[]);
+    scenario.load.wait_for_each(10);
+    scenario.finish(&[]);
 }

@@ -36,9 +36,10 @@ fn pause_a_follower_and_the_controller(options: Options, pause: Duration) {
     let mut wires: Vec<_> = cluster.numbers().map(|node| cluster[node].wire()).collect();
     for paused in [cluster.follower(), cluster.leader()] {
         cluster[paused].pause();
-        thread::sleep(pause); // the fault itself
+        thread::sleep(pause); // the injected fault
         cluster[paused].resume();
-        // A change of metadata is committed after any fencing that the pause caused.
+        // This metadata change commits after any fencing that the pause caused, so it acts as a
+        // barrier.
         NewTopic::new(&format!("after-{paused}"), 1, 1).create(&cluster[paused]);
         let known = partitions(&cluster[paused], TOPIC).expect("a response");
         let epochs: Vec<_> = known.iter().map(|partition| partition.leader_epoch).collect();

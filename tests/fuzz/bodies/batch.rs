@@ -47,7 +47,7 @@ pub fn run(data: &[u8]) {
     let bound = if may_open { OPENED_MEMORY_MAX } else { JUDGE_MEMORY_MAX };
     assert!(peak <= bound, "{peak} bytes to judge a batch: {judged:?}");
     if let Ok(entry) = judged {
-        let facts = entry.facts();
+        let facts = entry.batch_header();
         assert_eq!(entry.len() as i64, facts.batch_bytes());
         assert_eq!(record_batch::crc(&entry.header, &entry.records), facts.crc);
         walk(&entry);
@@ -76,7 +76,7 @@ fn walk(entry: &Entry) {
     assert!(peak <= OPENED_MEMORY_MAX, "{peak} bytes to open {}", entry.len());
     let Ok(records) = opened else { return };
     let count = records.take_while(Result::is_ok).count();
-    assert!(count <= entry.facts().records_count.max(0) as usize, "{count} records");
+    assert!(count <= entry.batch_header().records_count.max(0) as usize, "{count} records");
     let answers = peak_of(|| {
         let first = first_at_or_after(entry, Offset::ZERO, NOW_MS, OPENED_BYTES_MAX);
         (first, with_max_timestamp(entry, Offset::ZERO, OPENED_BYTES_MAX))

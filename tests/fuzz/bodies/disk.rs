@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tidelog_journal::{
     checksum::crc32c,
-    env::{Caching, FileSystem as _, Open, mem::MemFileSystem, write_all_at},
+    env::{Caching, FileSystem as _, OpenMode, mem::MemFileSystem, write_all_at},
 };
 
 use super::input::Input;
@@ -32,7 +32,7 @@ pub fn spoil(fs: &MemFileSystem, input: &mut Input<'_>) {
         }
         change(fs, kind % 8, &files, &mut bytes, place, input);
         if kind & 8 != 0 {
-            seal(path, &mut bytes, place);
+            update_crc(path, &mut bytes, place);
         }
         replace(fs, path, &bytes);
     }
@@ -86,14 +86,14 @@ fn overwrite(bytes: &mut Vec<u8>, place: usize, with: &[u8]) {
 }
 
 fn replace(fs: &MemFileSystem, path: &Path, bytes: &[u8]) {
-    let file = fs.open(path, Open::Write, Caching::Buffered).expect("a file that was listed");
+    let file = fs.open(path, OpenMode::Write, Caching::Buffered).expect("a file that was listed");
     file.set_len(bytes.len() as u64).expect("a disk with room");
     write_all_at(&*file, &mut [std::io::IoSlice::new(bytes)], 0).expect("a disk with room");
     file.sync().expect("a disk that works");
 }
 
 /// Makes the checksums right of whatever the format has at this place.
-fn seal(path: &Path, bytes: &mut [u8], place: usize) {
+fn update_crc(path: &Path, bytes: &mut [u8], place: usize) {
     let extension = path.extension().and_then(|extension| extension.to_str());
     match extension {
         Some("wal") if place < BLOCK => {

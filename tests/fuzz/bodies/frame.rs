@@ -28,7 +28,7 @@ pub fn run(data: &[u8]) {
             let Ok(frame) = decoder.decode(&mut piece) else { return };
             assert!(piece.len() < before, "a decoder takes what it is given, or refuses it");
             let arrived = FRAME_BYTES_MAX.min(data.len());
-            assert!(decoder.held_bytes() <= EAGER_BYTES.max(2 * arrived));
+            assert!(decoder.allocated_bytes() <= EAGER_BYTES.max(2 * arrived));
             if let Some(frame) = frame {
                 handle(frame);
             }

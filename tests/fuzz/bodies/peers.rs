@@ -4,15 +4,15 @@
 mod input;
 
 use input::Input;
-use tidelog_peers::test_frames::{Listener, Speech};
+use tidelog_peers::fuzz_decoder::{StreamDecoder, StreamKind};
 
-pub const SPEECHES: [Speech; 6] = [
-    Speech::Hello,
-    Speech::Welcome,
-    Speech::Raft,
-    Speech::Questions,
-    Speech::Replies,
-    Speech::Records,
+pub const SPEECHES: [StreamKind; 6] = [
+    StreamKind::Hello,
+    StreamKind::Welcome,
+    StreamKind::Raft,
+    StreamKind::Requests,
+    StreamKind::Responses,
+    StreamKind::Records,
 ];
 /// Room that a connection may have for nothing.
 const EAGER_BYTES: usize = 64 << 10;
@@ -20,14 +20,14 @@ const EAGER_BYTES: usize = 64 << 10;
 /// The first byte says what comes, the second in pieces of which size.
 pub fn run(data: &[u8]) {
     let mut input = Input(data);
-    let speech = SPEECHES[usize::from(input.byte()) % SPEECHES.len()];
+    let kind = SPEECHES[usize::from(input.byte()) % SPEECHES.len()];
     let piece = usize::from(input.byte()) + 1;
-    let mut listener = Listener::new(speech);
+    let mut decoder = StreamDecoder::new(kind);
     for piece in input.rest().chunks(piece) {
-        if let Err(why) = listener.hear(piece) {
+        if let Err(why) = decoder.feed(piece) {
             assert!(!why.is_empty());
             return;
         }
-        assert!(listener.held_bytes() <= EAGER_BYTES.max(2 * data.len()));
+        assert!(decoder.buffer_capacity() <= EAGER_BYTES.max(2 * data.len()));
     }
 }

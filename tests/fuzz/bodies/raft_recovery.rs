@@ -15,7 +15,7 @@ use crossbeam::channel::{Receiver, bounded};
 use input::Input;
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_raft::{
-    Event, NoTransport, RaftConfig, RaftError, RaftMetrics, Role, Step, SteppedNode,
+    NoTransport, RaftConfig, RaftError, RaftEvent, RaftMetrics, Role, StepOutcome, SteppedNode,
 };
 
 /// Turns of a node's parts that are enough for any start.
@@ -59,7 +59,7 @@ fn survey(fs: &MemFileSystem) -> Option<Told> {
 
 struct Node {
     parts: SteppedNode,
-    events: Receiver<Event>,
+    events: Receiver<RaftEvent>,
     told: Told,
     leads: bool,
 }
@@ -86,23 +86,23 @@ impl Node {
 
     fn turn(&mut self) -> bool {
         let mut worked = self.parts.step_raft(Instant::now());
-        worked |= self.parts.step_log().expect("a disk that works") == Step::Worked;
+        worked |= self.parts.step_log().expect("a disk that works") == StepOutcome::Worked;
         worked |= self.parts.step_cold().expect("a disk that works");
         for event in self.events.try_iter() {
             worked = true;
             match event {
-                Event::Leader { .. } => self.leads = true,
-                Event::Committed { index, data, .. } => {
+                RaftEvent::Leader { .. } => self.leads = true,
+                RaftEvent::Committed { index, data, .. } => {
                     self.told.committed.push((index, data));
                     self.parts.handle().applied(index);
                 }
-                Event::Restore { index, data, .. } => {
+                RaftEvent::Restore { index, data, .. } => {
                     assert!(self.told.committed.is_empty(), "a start restores first");
                     self.told.restored = Some((index, data));
                     self.parts.handle().applied(index);
                 }
-                Event::Follower { .. } | Event::SnapshotWanted { .. } => {}
-                Event::ProposalDropped { tickets } => panic!("dropped {tickets:?}"),
+                RaftEvent::Follower { .. } | RaftEvent::SnapshotRequested { .. } => {}
+                RaftEvent::ProposalDropped { tickets } => panic!("dropped {tickets:?}"),
             }
         }
         worked

@@ -136,7 +136,7 @@ fn read(stepped: &mut SteppedWal, log: &Log, from: Offset) -> Result<Vec<u8>, Re
         ReadOutcome::Cold(wanted) => {
             let (done, answer) = mpsc::sync_channel(1);
             log.read_cold(wanted, Box::new(move |read| done.send(read).expect("a reader")))?;
-            stepped.rest().expect("a disk that works");
+            stepped.run_until_idle().expect("a disk that works");
             answer.try_recv().expect("an answer")?.concat()
         }
     };
@@ -202,7 +202,7 @@ pub fn image(end: usize) -> MemFileSystem {
         append(&mut stepped, &logs[round % 2], 2, 300 + 40 * round);
     }
     logs[0].advance_log_start(Offset(2), Box::new(|| {}));
-    stepped.rest().expect("a disk that works");
+    stepped.run_until_idle().expect("a disk that works");
     for round in 0..6 {
         append(&mut stepped, &logs[round % 3], 3, 200);
     }
@@ -211,7 +211,7 @@ pub fn image(end: usize) -> MemFileSystem {
     logs[2].reset(EPOCH, Offset(100)).expect("an open log");
     append(&mut stepped, &logs[2], 1, 50);
     match end {
-        0 => stepped.rest().expect("a disk that works"),
+        0 => stepped.run_until_idle().expect("a disk that works"),
         // Nothing says that the last group was synced.
         1 => {}
         2 => {
@@ -226,7 +226,7 @@ pub fn image(end: usize) -> MemFileSystem {
             let id = recovered.partitions[0].id;
             let log = again.wal().open_log(id, settings(), Watermark::new(Offset(0)));
             append(&mut again, &log.expect("a log that recovery kept"), 2, 700);
-            again.rest().expect("a disk that works");
+            again.run_until_idle().expect("a disk that works");
         }
     }
     fs.kill();

@@ -1,4 +1,5 @@
-//! One connection and the client loops on it: requests in flight, answers in order, latencies.
+//! One connection shared by client loops: pipelines their requests, matches responses in order, and
+//! records latencies.
 
 use std::{
     cell::RefCell,
@@ -15,94 +16,102 @@ use anyhow::{Context as _, Result, ensure};
 use tidelog_client::Wire;
 use tokio::time::{Sleep, sleep};
 
-use super::{codec::correlation_id, pacer::Schedule};
+use super::{pacer::Schedule, response_parser::correlation_id};
 use crate::{
-    measure::stats::{Stats, Volume, Window},
+    measure::thread_stats::{Stats, Volume, Window},
     report::Operation,
-    stop,
+    shutdown_signal,
 };
 
-/// Rounds before other connections get their turn.
+/// The maximum number of send and receive rounds before the connection yields to other tasks.
 const ROUNDS_MAX: usize = 8;
-/// Rest of a connection after an error that its client would only ask for again.
-const ERROR_PAUSE: Duration = Duration::from_millis(20);
+/// The backoff after an error response to a non-pipelining client, which would otherwise retry at
+/// once.
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
-/// One independent client loop: what it asks, and what it makes of the answers.
-pub(crate) trait Client: Send {
-    /// What it is that it does.
+/// One independent client loop, which builds requests and handles their responses.
+pub(crate) trait ClientLoop: Send {
+    /// Returns the operation that this client performs.
     fn operation(&self) -> Operation;
 
-    /// Whether it has anything to ask, now that the time is up or not.
-    fn goes_on(&self, time_is_up: bool) -> bool;
+    /// Returns whether the client has more requests to send, given whether the run's time is up.
+    fn has_more_requests(&self, time_is_up: bool) -> bool;
 
-    /// Whether it asks again before it has its answer.
+    /// Returns whether the client sends further requests before the previous response arrives.
     fn pipelines(&self) -> bool;
 
-    /// Sends a request; gives its ticket, which comes back with the answer.
-    fn ask(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64>;
+    /// Sends a request, and returns a ticket that is passed back with the response.
+    fn send_request(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64>;
 
-    /// Takes an answer. Error codes are noted; what makes no sense is an error and ends the
-    /// connection.
-    fn take(&mut self, answer: Answer<'_>, stats: &mut Stats) -> Result<Outcome>;
+    /// Handles a response. Error codes are counted in `stats`; a malformed or inconsistent response
+    /// returns an error, which closes the connection.
+    fn on_response(
+        &mut self,
+        response: TimedResponse<'_>,
+        stats: &mut Stats,
+    ) -> Result<ResponseOutcome>;
 
-    /// Learns that a request will have no answer.
-    fn give_up(&mut self, ticket: u64, stats: &mut Stats);
+    /// Notifies the client that the request with this ticket will never get a response.
+    fn on_abandoned(&mut self, ticket: u64, stats: &mut Stats);
 
-    /// What is timed beyond the answers, and never ends where one is missing.
-    fn leads_to(&self) -> Option<Operation> {
+    /// Returns the operation, such as a round trip, that is also timed for each request and never
+    /// completes if the response is missing.
+    fn dependent_operation(&self) -> Option<Operation> {
         None
     }
 
-    /// Notes what it leaves undone.
-    fn leave(&self, _: &mut Stats) {}
+    /// Records the client's unfinished work when its connection closes.
+    fn on_close(&self, _: &mut Stats) {}
 }
 
-/// What has come of a request.
+/// A response, with the ticket and timing of its request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Answer<'a> {
+pub(crate) struct TimedResponse<'a> {
     pub ticket: u64,
-    /// When the request was meant to be sent.
+    /// The scheduled send time of the request.
     pub intended: Instant,
     pub now: Instant,
-    /// The response, whose correlation id is right; `None` where none was asked for.
+    /// The response frame, whose correlation id is already validated. `None` with `acks=0`.
     pub frame: Option<&'a [u8]>,
 }
 
-/// What an answer comes to.
+/// How a response is counted in the statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// It counts.
+pub(crate) enum ResponseOutcome {
+    /// The request succeeded and counts towards throughput and latency.
     Done(Volume),
-    /// There was nothing to be had yet: how long that took says nothing of the broker.
-    Nothing,
-    /// It carries an error code.
-    Refused,
+    /// The response had no records, so its latency says nothing about the broker and is not
+    /// counted.
+    Empty,
+    /// The response carries an error code.
+    Rejected,
 }
 
-/// How a connection is used.
+/// The pipelining limit and response mode of a connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Terms {
+pub(crate) struct ConnectionOptions {
     pub in_flight_max: usize,
-    /// Whether the broker answers at all.
-    pub answered: bool,
+    /// Whether the broker sends responses. False with `acks=0`.
+    pub expects_responses: bool,
 }
 
-/// A connection that works until the window ends.
+/// A future that drives one connection until the measurement window ends.
 pub(crate) struct Connection {
     wire: Wire,
-    clients: Vec<Box<dyn Client>>,
-    /// Clients that may ask, in the order of their turns.
+    clients: Vec<Box<dyn ClientLoop>>,
+    /// The indexes of the clients that may send a request, in round-robin order.
     ready: VecDeque<usize>,
-    terms: Terms,
+    options: ConnectionOptions,
     schedule: Schedule,
     window: Window,
     stats: Rc<RefCell<Stats>>,
     in_flight: VecDeque<InFlight>,
     next_correlation_id: i32,
-    /// Since when there has been room for another request in flight, and a client to send it.
-    room_since: Instant,
-    rest: Option<Pin<Box<Sleep>>>,
-    /// Whether it has ended before its time.
+    /// The time since which the connection has had both a free in-flight slot and a client ready to
+    /// send.
+    sendable_since: Instant,
+    backoff: Option<Pin<Box<Sleep>>>,
+    /// Whether the connection failed before the end of the run.
     is_lost: bool,
 }
 
@@ -116,8 +125,8 @@ struct InFlight {
 impl Connection {
     pub fn new(
         wire: Wire,
-        clients: Vec<Box<dyn Client>>,
-        terms: Terms,
+        clients: Vec<Box<dyn ClientLoop>>,
+        options: ConnectionOptions,
         schedule: Schedule,
         window: Window,
         stats: Rc<RefCell<Stats>>,
@@ -126,34 +135,34 @@ impl Connection {
             wire,
             ready: (0..clients.len()).collect(),
             clients,
-            terms,
+            options,
             schedule,
             window,
             stats,
             in_flight: VecDeque::new(),
             next_correlation_id: 0,
-            room_since: window.begin,
-            rest: None,
+            sendable_since: window.begin,
+            backoff: None,
             is_lost: false,
         }
     }
 
-    /// Sends what may be sent and takes the answers that have come.
+    /// Sends the requests that are due and handles the responses that have arrived.
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>> {
         self.schedule.register(cx);
         for _ in 0..ROUNDS_MAX {
             let now = Instant::now();
-            if !self.rests(cx) {
-                self.ask(now)?;
+            if !self.is_backing_off(cx) {
+                self.send_due(now)?;
             }
-            let flushed = self.wire.poll_flush(cx).map_err(gone)?.is_ready();
-            if !self.terms.answered && flushed && !self.in_flight.is_empty() {
-                self.take_for_granted()?;
+            let flushed = self.wire.poll_flush(cx).map_err(connection_lost)?.is_ready();
+            if !self.options.expects_responses && flushed && !self.in_flight.is_empty() {
+                self.complete_without_acks()?;
                 continue;
             }
             let all_sent = self.schedule.is_over() && self.schedule.has_passed(now);
-            let nothing_to_ask = self.ready.is_empty() || all_sent;
-            if self.in_flight.is_empty() && nothing_to_ask {
+            let nothing_to_send = self.ready.is_empty() || all_sent;
+            if self.in_flight.is_empty() && nothing_to_send {
                 return Ok(Poll::Ready(()));
             }
             if !self.receive(cx)? {
@@ -164,93 +173,98 @@ impl Connection {
         Ok(Poll::Pending)
     }
 
-    fn rests(&mut self, cx: &mut Context<'_>) -> bool {
-        let Some(rest) = &mut self.rest else { return false };
-        if rest.as_mut().poll(cx).is_pending() {
+    fn is_backing_off(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(backoff) = &mut self.backoff else { return false };
+        if backoff.as_mut().poll(cx).is_pending() {
             return true;
         }
-        (self.rest, self.room_since) = (None, Instant::now());
+        (self.backoff, self.sendable_since) = (None, Instant::now());
         false
     }
 
-    /// Deals the free places in flight to the clients in turn.
-    fn ask(&mut self, now: Instant) -> Result<()> {
-        while self.in_flight.len() < self.terms.in_flight_max
+    /// Fills the free in-flight slots with due requests, taking the clients round-robin.
+    fn send_due(&mut self, now: Instant) -> Result<()> {
+        while self.in_flight.len() < self.options.in_flight_max
             && let Some(&client) = self.ready.front()
             && let Some(intended) = self.schedule.due(now)
         {
             self.ready.pop_front();
-            let asking = &mut self.clients[client];
-            if !asking.goes_on(intended >= self.window.end || stop::is_asked()) {
+            let sender = &mut self.clients[client];
+            if !sender
+                .has_more_requests(intended >= self.window.end || shutdown_signal::is_requested())
+            {
                 continue;
             }
             let correlation_id = self.next_correlation_id;
             self.next_correlation_id = correlation_id.wrapping_add(1);
-            let ticket = asking.ask(correlation_id, &mut self.wire)?;
-            if asking.pipelines() {
+            let ticket = sender.send_request(correlation_id, &mut self.wire)?;
+            if sender.pipelines() {
                 self.ready.push_back(client);
             }
             if self.schedule.advance() {
-                let late = now.saturating_duration_since(intended.max(self.room_since));
-                self.stats.borrow_mut().late(intended, late);
+                let late = now.saturating_duration_since(intended.max(self.sendable_since));
+                self.stats.borrow_mut().record_send_delay(intended, late);
             }
             self.in_flight.push_back(InFlight { correlation_id, client, ticket, intended });
         }
         Ok(())
     }
 
-    /// Says whether anything was there to be received.
+    /// Handles the available responses, and returns whether anything was received.
     fn receive(&mut self, cx: &mut Context<'_>) -> Result<bool> {
-        let was_blocked = self.in_flight.len() >= self.terms.in_flight_max || self.ready.is_empty();
+        let was_blocked =
+            self.in_flight.len() >= self.options.in_flight_max || self.ready.is_empty();
         let Connection { wire, clients, ready, in_flight, stats, .. } = self;
         let mut stats = stats.borrow_mut();
-        let (mut outcome, mut refused, mut received) = (Ok(()), false, None);
+        let (mut outcome, mut rejected, mut received) = (Ok(()), false, None);
         let polled = wire.poll_frames(cx, |frame| {
             if outcome.is_ok() {
                 let now = *received.get_or_insert_with(Instant::now);
-                outcome = take_answer(frame, now, clients, in_flight, &mut stats).map(|taken| {
-                    if !clients[taken.client].pipelines() {
-                        ready.push_back(taken.client);
-                        refused |= taken.refused;
-                    }
-                });
+                outcome =
+                    handle_response(frame, now, clients, in_flight, &mut stats).map(|handled| {
+                        if !clients[handled.client].pipelines() {
+                            ready.push_back(handled.client);
+                            rejected |= handled.rejected;
+                        }
+                    });
             }
         });
         outcome?;
         if was_blocked && let Some(received) = received {
-            self.room_since = received;
+            self.sendable_since = received;
         }
-        if refused {
-            self.rest = Some(Box::pin(sleep(ERROR_PAUSE)));
+        if rejected {
+            self.backoff = Some(Box::pin(sleep(ERROR_BACKOFF)));
         }
         match polled {
             Poll::Pending => Ok(false),
             Poll::Ready(Ok(_)) => Ok(true),
-            Poll::Ready(Err(error)) => Err(gone(error)),
+            Poll::Ready(Err(error)) => Err(connection_lost(error)),
         }
     }
 
-    /// Without acknowledgements a request is done once the kernel has it.
-    fn take_for_granted(&mut self) -> Result<()> {
+    /// Completes the in-flight requests for `acks=0`, where a request is done once it is written to
+    /// the socket.
+    fn complete_without_acks(&mut self) -> Result<()> {
         let now = Instant::now();
         let mut stats = self.stats.borrow_mut();
         for sent in self.in_flight.drain(..) {
             let client = &mut self.clients[sent.client];
             let InFlight { ticket, intended, .. } = sent;
-            let answer = Answer { ticket, intended, now, frame: None };
-            if let Outcome::Done(volume) = client.take(answer, &mut stats)? {
-                stats.answered(client.operation(), sent.intended, now, volume);
+            let response = TimedResponse { ticket, intended, now, frame: None };
+            if let ResponseOutcome::Done(volume) = client.on_response(response, &mut stats)? {
+                stats.record_success(client.operation(), sent.intended, now, volume);
             }
         }
         Ok(())
     }
 
-    /// Counts what will have no answer.
-    fn give_up(&mut self) {
+    /// Counts all in-flight requests as unanswered.
+    fn abandon_in_flight(&mut self) {
         let (now, mut stats) = (Instant::now(), self.stats.borrow_mut());
         for InFlight { client, ticket, intended, .. } in self.in_flight.drain(..) {
             let client = &mut self.clients[client];
-            client.give_up(ticket, &mut stats);
+            client.on_abandoned(ticket, &mut stats);
             count_unanswered(&**client, "NO_ANSWER", intended, now, &mut stats);
         }
     }
@@ -261,41 +275,42 @@ impl Connection {
 }
 
 fn count_unanswered(
-    client: &dyn Client,
+    client: &dyn ClientLoop,
     name: &str,
     intended: Instant,
     now: Instant,
     stats: &mut Stats,
 ) {
     stats.unanswered(client.operation(), name, intended, now);
-    if let Some(operation) = client.leads_to() {
-        stats.waited(operation, intended, now);
+    if let Some(operation) = client.dependent_operation() {
+        stats.record_latency(operation, intended, now);
     }
 }
 
-struct Taken {
+struct HandledResponse {
     client: usize,
-    refused: bool,
+    rejected: bool,
 }
 
-fn take_answer(
+fn handle_response(
     frame: &[u8],
     now: Instant,
-    clients: &mut [Box<dyn Client>],
+    clients: &mut [Box<dyn ClientLoop>],
     in_flight: &mut VecDeque<InFlight>,
     stats: &mut Stats,
-) -> Result<Taken> {
+) -> Result<HandledResponse> {
     let id = correlation_id(frame)?;
-    let asked = in_flight.pop_front().context("an answer nobody asked for")?;
-    let expected = asked.correlation_id;
+    let request = in_flight.pop_front().context("an answer nobody asked for")?;
+    let expected = request.correlation_id;
     ensure!(id == expected, "an answer to request {id} where {expected} was next");
-    let client = &mut clients[asked.client];
-    let InFlight { ticket, intended, .. } = asked;
-    let outcome = client.take(Answer { ticket, intended, now, frame: Some(frame) }, stats)?;
-    if let Outcome::Done(volume) = outcome {
-        stats.answered(client.operation(), asked.intended, now, volume);
+    let client = &mut clients[request.client];
+    let InFlight { ticket, intended, .. } = request;
+    let outcome =
+        client.on_response(TimedResponse { ticket, intended, now, frame: Some(frame) }, stats)?;
+    if let ResponseOutcome::Done(volume) = outcome {
+        stats.record_success(client.operation(), request.intended, now, volume);
     }
-    Ok(Taken { client: asked.client, refused: outcome == Outcome::Refused })
+    Ok(HandledResponse { client: request.client, rejected: outcome == ResponseOutcome::Rejected })
 }
 
 impl Future for Connection {
@@ -310,11 +325,12 @@ impl Future for Connection {
                     connection.is_lost = true;
                     let name = format!("{error:#}");
                     connection.stats.borrow_mut().failed_by(connection.operation(), name);
-                    connection.give_up();
+                    connection.abandon_in_flight();
                 }
             }
         }
-        // What it was still to send waits until the end, as whoever wanted to send it would.
+        // After a failure, the unsent requests stay pending until the run ends, so that their
+        // latency reflects what a real client would see.
         connection.schedule.register(cx);
         if connection.schedule.has_passed(Instant::now()) { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -322,19 +338,24 @@ impl Future for Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.give_up();
-        self.clients.iter().for_each(|client| client.leave(&mut self.stats.borrow_mut()));
-        // Clients that have all they wanted leave the rest of the schedule to nobody.
-        if !self.clients.iter().any(|client| client.goes_on(stop::is_asked())) {
+        self.abandon_in_flight();
+        self.clients.iter().for_each(|client| client.on_close(&mut self.stats.borrow_mut()));
+        // If all clients have finished their work, the remaining scheduled requests do not count as
+        // unsent.
+        if !self
+            .clients
+            .iter()
+            .any(|client| client.has_more_requests(shutdown_signal::is_requested()))
+        {
             return;
         }
         let (now, mut stats) = (Instant::now(), self.stats.borrow_mut());
-        for intended in self.schedule.left(now) {
+        for intended in self.schedule.unsent(now) {
             count_unanswered(&*self.clients[0], "NOT_SENT", intended, now, &mut stats);
         }
     }
 }
 
-fn gone(error: io::Error) -> anyhow::Error {
+fn connection_lost(error: io::Error) -> anyhow::Error {
     anyhow::Error::new(error).context("the connection to the broker is gone")
 }

@@ -9,47 +9,49 @@ use tidelog_client::{Wire, decode_response, encode_request};
 use tidelog_types::ErrorCode;
 
 use super::{
-    codec::{Checks, FetchedPartition, fetch_answer, walk_batches},
-    connection::{Answer, Client, Outcome},
-    topic::SETTLE_TIME,
-    written::Written,
+    connection::{ClientLoop, ResponseOutcome, TimedResponse},
+    produce_progress::ProduceProgress,
+    response_parser::{BatchChecks, FetchedPartition, parse_fetch_response, walk_batches},
+    topic::CATCH_UP_TIMEOUT,
 };
 use crate::{
     args::LoadArgs,
-    measure::stats::{Batch, Stats, Volume},
+    measure::thread_stats::{Stats, TimedBatch, Volume},
     report::Operation,
-    requests::{self, FETCH_VERSION, LIST_OFFSETS_VERSION, Place},
+    requests::{self, FETCH_VERSION, LIST_OFFSETS_VERSION, OffsetSpec},
 };
 
 const CLIENT_ID: &str = "tidelog-bench";
-/// The tickets of what a consumer asks: a fetch,
+/// The ticket of an ordinary fetch.
 const FETCH: u64 = 0;
-/// one after whose asking nobody writes any more, so that nothing comes after nothing,
-const LAST_CALL: u64 = 1;
-/// and where partitions start.
-const STARTS: u64 = 2;
+/// The ticket of a fetch sent after all producers have finished, so that an empty response means
+/// that no more records are being written.
+const FINAL_FETCH: u64 = 1;
+/// The ticket of a ListOffsets request for log start offsets.
+const LIST_START_OFFSETS: u64 = 2;
 
 /// An independent consumer.
 pub(crate) struct Consumer {
     pub args: Arc<LoadArgs>,
     pub topic: TopicName,
-    /// Where it reads next, by partition; empty once it has read everything.
+    /// The next fetch offset of each partition. Empty once the consumer has finished.
     pub positions: BTreeMap<i32, i64>,
-    pub until: Until,
-    /// Whether offsets may hold nothing, as compaction leaves them.
+    pub until: StopCondition,
+    /// Whether the topic is compacted, so that offset gaps are allowed.
     pub compacted: bool,
-    /// Partitions that do not have its position any more: it asks where they start now.
-    pub lost: Vec<i32>,
+    /// The partitions whose fetch offset was out of range. The consumer looks up their log start
+    /// offsets next.
+    pub out_of_range: Vec<i32>,
 }
 
-/// How far a consumer reads.
-pub(crate) enum Until {
-    /// From the partitions' starts to where they ended.
-    Ends { starts: BTreeMap<i32, i64>, ends: Arc<BTreeMap<i32, i64>> },
-    /// Along with producers, until they are gone and nothing of theirs is left.
-    Quiet {
-        written: Written,
-        /// When a record last came, or could still be written.
+/// The condition on which a consumer stops reading.
+pub(crate) enum StopCondition {
+    /// Reads from the start offsets to the end offsets that the partitions had before the run.
+    EndOffsets { starts: BTreeMap<i32, i64>, ends: Arc<BTreeMap<i32, i64>> },
+    /// Tails the partitions until the producers have finished and all their records are read.
+    ProducersDone {
+        written: ProduceProgress,
+        /// The last time at which a record arrived or a producer was still running.
         quiet_since: Instant,
         is_timed: bool,
     },
@@ -61,8 +63,8 @@ impl Consumer {
         requests::fetch(self.topic.clone(), positions, self.args.fetch_bytes)
     }
 
-    /// Moves one position on.
-    fn take_partition(
+    /// Validates one partition's fetched batches and advances its fetch offset.
+    fn handle_partition(
         &mut self,
         fetched: FetchedPartition<'_>,
         now: Instant,
@@ -71,15 +73,16 @@ impl Consumer {
         let partition = fetched.partition;
         let unasked = || format!("an answer for partition {partition}, not asked for");
         let position = self.positions.get_mut(&partition).with_context(unasked)?;
-        let is_timed = matches!(self.until, Until::Quiet { is_timed: true, .. });
+        let is_timed = matches!(self.until, StopCondition::ProducersDone { is_timed: true, .. });
         let on_batch = |base_offset, volume| {
             if is_timed {
-                stats.arrived(Batch { partition, base_offset, time: now, volume });
+                stats.arrived(TimedBatch { partition, base_offset, time: now, volume });
             }
         };
-        let checks = Checks { crcs: self.args.check_crcs, gaps: self.compacted };
+        let checks = BatchChecks { crcs: self.args.check_crcs, gaps: self.compacted };
         let batches = walk_batches(fetched.records, *position, checks, on_batch)?;
-        // The high watermark proves nothing: Kafka may tell one that is older than the records.
+        // The offsets are not checked against the high watermark: Kafka may report one that is
+        // older than the records.
         let passed = u64::try_from(batches.next_offset - *position)?;
         *position = batches.next_offset;
         stats.read(partition, batches.volume.records);
@@ -87,14 +90,15 @@ impl Consumer {
         Ok(batches.volume)
     }
 
-    /// Goes on where partitions start now whose records were deleted before it came to them.
-    fn take_starts(&mut self, frame: &[u8], stats: &mut Stats) -> Result<Outcome> {
+    /// Handles a ListOffsets response: moves each out-of-range partition, whose records were
+    /// deleted unread, to its log start offset.
+    fn handle_start_offsets(&mut self, frame: &[u8], stats: &mut Stats) -> Result<ResponseOutcome> {
         let frame = Bytes::copy_from_slice(frame);
         let response = decode_response::<ListOffsetsRequest>(frame, LIST_OFFSETS_VERSION)?;
         for started in response.topics.iter().flat_map(|topic| &topic.partitions) {
             if started.error_code != 0 {
                 stats.failed(Operation::Fetch, started.error_code);
-                return Ok(Outcome::Refused);
+                return Ok(ResponseOutcome::Rejected);
             }
             let (partition, start) = (started.partition_index, started.offset);
             let position = self.positions.get_mut(&partition).context("an answer not asked for")?;
@@ -105,19 +109,20 @@ impl Consumer {
             );
             stats.skipped(partition, u64::try_from(start - *position)?);
             *position = start;
-            self.lost.retain(|lost| *lost != partition);
-            if let Until::Ends { starts, ends } = &mut self.until {
+            self.out_of_range.retain(|lost| *lost != partition);
+            if let StopCondition::EndOffsets { starts, ends } = &mut self.until {
                 starts.insert(partition, start);
                 starts.retain(|partition, start| *start < ends[partition]);
             }
         }
-        self.leave_ends();
-        Ok(Outcome::Nothing)
+        self.remove_finished_partitions();
+        Ok(ResponseOutcome::Empty)
     }
 
-    /// Leaves what is read to its end.
-    fn leave_ends(&mut self) {
-        if let Until::Ends { starts, ends } = &self.until {
+    /// Removes the partitions that are read to their end offsets. With `--repeat`, starts over once
+    /// all are done.
+    fn remove_finished_partitions(&mut self) {
+        if let StopCondition::EndOffsets { starts, ends } = &self.until {
             self.positions.retain(|partition, position| *position < ends[partition]);
             if self.positions.is_empty() && self.args.repeat {
                 self.positions.clone_from(starts);
@@ -125,25 +130,28 @@ impl Consumer {
         }
     }
 
-    /// Leaves producers that are gone once it has all that they know to be written, or nothing more
-    /// comes: what was acknowledged before it was replicated takes a while.
-    fn leave_producers(&mut self, is_quiet: bool, now: Instant) {
-        let Until::Quiet { written, quiet_since, .. } = &mut self.until else { return };
+    /// Stops a tailing consumer once the producers have finished and it has read all acknowledged
+    /// records, or no record has arrived within a timeout. Records acknowledged before replication
+    /// take time to become visible.
+    fn stop_if_caught_up(&mut self, is_quiet: bool, now: Instant) {
+        let StopCondition::ProducersDone { written, quiet_since, .. } = &mut self.until else {
+            return;
+        };
         if !is_quiet {
             *quiet_since = now;
-        } else if written.is_before(&self.positions) || now > *quiet_since + SETTLE_TIME {
+        } else if written.is_consumed(&self.positions) || now > *quiet_since + CATCH_UP_TIMEOUT {
             self.positions.clear();
         }
     }
 }
 
-impl Client for Consumer {
+impl ClientLoop for Consumer {
     fn operation(&self) -> Operation {
         Operation::Fetch
     }
 
-    fn goes_on(&self, time_is_up: bool) -> bool {
-        let reads_on = matches!(self.until, Until::Quiet { .. });
+    fn has_more_requests(&self, time_is_up: bool) -> bool {
+        let reads_on = matches!(self.until, StopCondition::ProducersDone { .. });
         !self.positions.is_empty() && (reads_on || !time_is_up)
     }
 
@@ -151,55 +159,62 @@ impl Client for Consumer {
         false
     }
 
-    fn ask(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64> {
-        if !self.lost.is_empty() {
-            let lost = self.lost.iter().copied();
-            let request = requests::list_offsets(self.topic.clone(), lost, Place::Start);
+    fn send_request(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64> {
+        if !self.out_of_range.is_empty() {
+            let lost = self.out_of_range.iter().copied();
+            let request = requests::list_offsets(self.topic.clone(), lost, OffsetSpec::Start);
             wire.push(encode_request(&request, LIST_OFFSETS_VERSION, correlation_id, CLIENT_ID)?);
-            return Ok(STARTS);
+            return Ok(LIST_START_OFFSETS);
         }
-        let writers_gone =
-            matches!(&self.until, Until::Quiet { written, .. } if written.is_final());
+        let producers_finished = match &self.until {
+            StopCondition::ProducersDone { written, .. } => written.producers_finished(),
+            _ => false,
+        };
         wire.push(encode_request(&self.request(), FETCH_VERSION, correlation_id, CLIENT_ID)?);
-        Ok(if writers_gone { LAST_CALL } else { FETCH })
+        Ok(if producers_finished { FINAL_FETCH } else { FETCH })
     }
 
-    fn take(&mut self, answer: Answer<'_>, stats: &mut Stats) -> Result<Outcome> {
-        let frame = answer.frame.context("a fetch is always answered")?;
-        if answer.ticket == STARTS {
-            return self.take_starts(frame, stats);
+    fn on_response(
+        &mut self,
+        response: TimedResponse<'_>,
+        stats: &mut Stats,
+    ) -> Result<ResponseOutcome> {
+        let frame = response.frame.context("a fetch is always answered")?;
+        if response.ticket == LIST_START_OFFSETS {
+            return self.handle_start_offsets(frame, stats);
         }
-        let (mut volume, mut refused) = (Volume::default(), false);
-        let code = fetch_answer(frame, |fetched| {
+        let (mut volume, mut rejected) = (Volume::default(), false);
+        let code = parse_fetch_response(frame, |fetched| {
             if fetched.error_code == 0 {
-                volume += self.take_partition(fetched, answer.now, stats)?;
+                volume += self.handle_partition(fetched, response.now, stats)?;
             } else if fetched.error_code == ErrorCode::OffsetOutOfRange.code() {
-                self.lost.push(fetched.partition);
+                self.out_of_range.push(fetched.partition);
             } else {
                 stats.failed(Operation::Fetch, fetched.error_code);
-                refused = true;
+                rejected = true;
             }
             Ok(())
         })?;
         if code != 0 {
             stats.failed(Operation::Fetch, code);
-            refused = true;
+            rejected = true;
         }
-        if refused {
-            return Ok(Outcome::Refused);
+        if rejected {
+            return Ok(ResponseOutcome::Rejected);
         }
-        self.leave_ends();
-        let is_quiet = answer.ticket == LAST_CALL && self.lost.is_empty() && volume.records == 0;
-        self.leave_producers(is_quiet, answer.now);
-        Ok(if volume.records == 0 { Outcome::Nothing } else { Outcome::Done(volume) })
+        self.remove_finished_partitions();
+        let is_quiet =
+            response.ticket == FINAL_FETCH && self.out_of_range.is_empty() && volume.records == 0;
+        self.stop_if_caught_up(is_quiet, response.now);
+        Ok(if volume.records == 0 { ResponseOutcome::Empty } else { ResponseOutcome::Done(volume) })
     }
 
-    fn give_up(&mut self, _: u64, _: &mut Stats) {}
+    fn on_abandoned(&mut self, _: u64, _: &mut Stats) {}
 
-    fn leave(&self, stats: &mut Stats) {
-        if let Until::Ends { ends, .. } = &self.until {
+    fn on_close(&self, stats: &mut Stats) {
+        if let StopCondition::EndOffsets { ends, .. } = &self.until {
             let left = |(partition, position): (&i32, &i64)| ends[partition].abs_diff(*position);
-            stats.left(self.positions.iter().map(left).sum());
+            stats.unread(self.positions.iter().map(left).sum());
         }
     }
 }

@@ -1,30 +1,31 @@
-//! A client loop that asks for a topic's metadata, as clients do that start or lost their leader.
+//! A client loop that sends Metadata requests, as clients do at startup or after losing their
+//! leader.
 
 use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};
 use tidelog_client::Wire;
 
 use super::{
-    codec::{CORRELATION_ID_START, metadata_answer},
-    connection::{Answer, Client, Outcome},
+    connection::{ClientLoop, ResponseOutcome, TimedResponse},
+    response_parser::{CORRELATION_ID_START, parse_metadata_response},
 };
 use crate::{
-    measure::stats::{Stats, Volume},
+    measure::thread_stats::{Stats, Volume},
     report::Operation,
 };
 
-/// An independent client that wants to know where a topic is led.
-pub(crate) struct Asker {
-    /// Its request, of which only the correlation id changes.
+/// An independent client that repeatedly requests a topic's metadata.
+pub(crate) struct MetadataClient {
+    /// The encoded request. Only its correlation id changes between sends.
     pub frame: Bytes,
 }
 
-impl Client for Asker {
+impl ClientLoop for MetadataClient {
     fn operation(&self) -> Operation {
         Operation::Metadata
     }
 
-    fn goes_on(&self, time_is_up: bool) -> bool {
+    fn has_more_requests(&self, time_is_up: bool) -> bool {
         !time_is_up
     }
 
@@ -32,22 +33,26 @@ impl Client for Asker {
         true
     }
 
-    fn ask(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64> {
+    fn send_request(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64> {
         let mut frame = BytesMut::from(&self.frame[..]);
         frame[CORRELATION_ID_START..][..4].copy_from_slice(&correlation_id.to_be_bytes());
         wire.push(frame.freeze());
         Ok(0)
     }
 
-    fn take(&mut self, answer: Answer<'_>, stats: &mut Stats) -> Result<Outcome> {
-        let frame = answer.frame.context("a question is always answered")?;
-        let code = metadata_answer(frame)?;
+    fn on_response(
+        &mut self,
+        response: TimedResponse<'_>,
+        stats: &mut Stats,
+    ) -> Result<ResponseOutcome> {
+        let frame = response.frame.context("a question is always answered")?;
+        let code = parse_metadata_response(frame)?;
         if code != 0 {
             stats.failed(Operation::Metadata, code);
-            return Ok(Outcome::Refused);
+            return Ok(ResponseOutcome::Rejected);
         }
-        Ok(Outcome::Done(Volume { records: 0, bytes: frame.len() as u64 }))
+        Ok(ResponseOutcome::Done(Volume { records: 0, bytes: frame.len() as u64 }))
     }
 
-    fn give_up(&mut self, _: u64, _: &mut Stats) {}
+    fn on_abandoned(&mut self, _: u64, _: &mut Stats) {}
 }

@@ -1,20 +1,21 @@
-//! The loads: each finds its topic, deals its client loops out and judges what came of them.
+//! Runs a workload: prepares the topic, assigns client loops to connections, and validates the
+//! results.
 
-mod batch;
-mod codec;
+mod assignment;
 mod connection;
+mod connection_plan;
 mod consume;
-mod content;
-mod deal;
-mod drive;
+mod load_threads;
 mod metadata;
 mod pacer;
 mod produce;
+mod produce_progress;
+mod produce_template;
 #[cfg(feature = "rdkafka")]
 pub(crate) mod rdkafka;
-mod seats;
+mod record_generator;
+mod response_parser;
 pub(crate) mod topic;
-mod written;
 
 use std::{
     collections::BTreeMap,
@@ -26,24 +27,27 @@ use anyhow::{Result, ensure};
 
 use crate::{
     args::{AcksArg, BrokerArgs, LoadArgs, Mode},
-    measure::{collect::latency, stats::Counts},
-    progress::Progress,
+    durability_probe,
+    measure::{stats_collector::latency, thread_stats::Counts},
+    progress_display::Progress,
     report::{Run, Storage},
-    requests::Place,
+    requests::OffsetSpec,
     run::runtime,
-    stop, storage,
+    shutdown_signal,
 };
-use drive::{Driven, drive};
-use seats::Plan;
-use topic::{SETTLE_TIME, Topic};
+use connection_plan::LoadPlan;
+use load_threads::{LoadResult, drive};
+use topic::{CATCH_UP_TIMEOUT, Topic};
 
-/// Rest before partitions are asked again how far they reach.
-const SETTLE_PAUSE: Duration = Duration::from_millis(50);
-/// A thread that is busier has no time left for a faster broker: percent of one processor.
+/// The interval between ListOffsets polls while waiting for the high watermark to catch up.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The CPU use of a load thread, in percent of one core, above which the tool itself may be the
+/// bottleneck.
 const CPU_PERCENT_MAX: f64 = 90.0;
 const BUSIEST_THREAD: &str = "its busiest thread (--threads)";
 
-/// Runs a load at one concurrency on one topic. Says too how the broker keeps that.
+/// Runs a workload at one concurrency on one topic. Also returns the broker's durability settings
+/// for the topic.
 pub(crate) fn measure(
     args: &LoadArgs,
     concurrency: usize,
@@ -53,7 +57,7 @@ pub(crate) fn measure(
 ) -> Result<(Run, Storage)> {
     args.check(concurrency)?;
     let topic = runtime()?.block_on(topic::open_topic(args, topic))?;
-    // Nobody needs it to go on.
+    // The durability settings are informational, so a failed lookup does not stop the run.
     let storage = runtime()?.block_on(storage_of(args, &topic.name, broker)).unwrap_or_default();
     let mut measured = measure_on(args, concurrency, &topic, broker, progress);
     if topic.first_produce_ms.is_some()
@@ -67,7 +71,8 @@ pub(crate) fn measure(
 }
 
 async fn storage_of(args: &LoadArgs, topic: &str, broker: &BrokerArgs) -> Result<Storage> {
-    storage::ask(&topic::connect(&args.bootstrap_servers).await?, topic, broker.pid).await
+    durability_probe::probe(&topic::connect(&args.bootstrap_servers).await?, topic, broker.pid)
+        .await
 }
 
 fn measure_on(
@@ -78,12 +83,12 @@ fn measure_on(
     progress: Progress,
 ) -> Result<Run> {
     let offsets = |place| runtime()?.block_on(topic::offsets(&topic.leaders, &topic.name, place));
-    let (starts, ends) = (offsets(Place::Start)?, offsets(Place::End)?);
+    let (starts, ends) = (offsets(OffsetSpec::Start)?, offsets(OffsetSpec::End)?);
     let empty = args.mode == Mode::Consume && starts == ends;
     ensure!(!empty, "topic {} is empty: there is nothing to read", topic.name);
-    let plan = Plan { args, topic, concurrency, starts: &starts, ends: &ends };
+    let plan = LoadPlan { args, topic, concurrency, starts: &starts, ends: &ends };
     let (connections, driven) = drive_clients(&plan, broker, progress)?;
-    let mut problems = problems(&plan, &driven, || offsets(Place::End));
+    let mut problems = problems(&plan, &driven, || offsets(OffsetSpec::End));
     let tool_cpu_percent = driven.tool_cpu_percent();
     let notes = notes(args, &driven);
     let broker = driven.broker.unwrap_or_else(|error| {
@@ -112,25 +117,25 @@ fn measure_on(
     })
 }
 
-/// What does not add up.
+/// Returns the inconsistencies found in a run, such as acknowledged records that are missing.
 fn problems(
-    plan: &Plan<'_>,
-    driven: &Driven,
+    plan: &LoadPlan<'_>,
+    result: &LoadResult,
     ends_now: impl Fn() -> Result<BTreeMap<i32, i64>>,
 ) -> Vec<String> {
-    let (args, counts) = (plan.args, driven.collector.totals());
+    let (args, counts) = (plan.args, result.collector.totals());
     let mut problems = Vec::new();
-    if stop::is_asked() {
-        let (measured, meant) = (driven.seconds, args.duration.as_secs_f64());
-        problems.push(format!("stopped after {measured:.1} of {meant:.1} s"));
+    if shutdown_signal::is_requested() {
+        let (measured, planned) = (result.seconds, args.duration.as_secs_f64());
+        problems.push(format!("stopped after {measured:.1} of {planned:.1} s"));
     }
     if args.mode.writes() && args.acks != AcksArg::None {
-        problems.extend(match settled_ends(&counts.acknowledged, plan.ends, ends_now) {
+        problems.extend(match await_end_offsets(&counts.acknowledged, plan.ends, ends_now) {
             Ok(ends_now) => check_offsets(counts, plan.ends, &ends_now),
             Err(error) => vec![format!("what was written could not be checked: {error:#}")],
         });
     }
-    if args.mode.reads_along() {
+    if args.mode.consumes_concurrently() {
         problems.extend(check_read(counts));
     }
     if args.mode == Mode::Consume && counts.read.values().all(|records| *records == 0) {
@@ -139,10 +144,10 @@ fn problems(
     problems
 }
 
-/// What to bear in mind when reading the figures, though nothing is wrong.
-fn notes(args: &LoadArgs, driven: &Driven) -> Vec<String> {
+/// Returns caveats that affect how to read the results but are not errors.
+fn notes(args: &LoadArgs, result: &LoadResult) -> Vec<String> {
     let mut notes = Vec::new();
-    let cpu_percent = driven.tool_cpu_percent();
+    let cpu_percent = result.tool_cpu_percent();
     let (who, processors) = measured_threads(args);
     if cpu_percent > CPU_PERCENT_MAX * processors {
         notes.push(format!(
@@ -150,7 +155,7 @@ fn notes(args: &LoadArgs, driven: &Driven) -> Vec<String> {
              processor"
         ));
     }
-    let (left, seconds) = (driven.collector.totals().left, driven.seconds);
+    let (left, seconds) = (result.collector.totals().unread, result.seconds);
     if args.reads_once() && left > 0 {
         notes.push(format!(
             "the topic was not read to its end: {left} offsets were left after {seconds:.1} s \
@@ -160,7 +165,8 @@ fn notes(args: &LoadArgs, driven: &Driven) -> Vec<String> {
     notes
 }
 
-/// Whose processor time the tool's is, and how many processors they may use.
+/// Returns a description of the threads whose CPU time is measured, and the number of cores that
+/// they can use.
 #[cfg(feature = "rdkafka")]
 fn measured_threads(args: &LoadArgs) -> (&'static str, f64) {
     if args.client.is_own() {
@@ -175,40 +181,41 @@ fn measured_threads(_: &LoadArgs) -> (&'static str, f64) {
     (BUSIEST_THREAD, 1.0)
 }
 
-/// Loads the broker with the client that was asked for; gives the number of its connections too.
+/// Runs the workload with the selected client, and returns the connection count and the result.
 fn drive_clients(
-    plan: &Plan<'_>,
+    plan: &LoadPlan<'_>,
     broker: &BrokerArgs,
     progress: Progress,
-) -> Result<(usize, Driven)> {
+) -> Result<(usize, LoadResult)> {
     #[cfg(feature = "rdkafka")]
     if !plan.args.client.is_own() {
         return rdkafka::drive(plan, broker, progress);
     }
-    let seats = plan.seats()?;
-    Ok((seats.len(), drive(seats, plan.args, broker, progress)?))
+    let specs = plan.connection_specs()?;
+    Ok((specs.len(), drive(specs, plan.args, broker, progress)?))
 }
 
-/// Where partitions end, once that is behind what was acknowledged or time has run out: with
-/// `acks=1` the high watermark follows later.
-fn settled_ends(
+/// Polls the end offsets until they cover all acknowledged records or the timeout expires. With
+/// `acks=1` the high watermark lags behind the acknowledgements.
+fn await_end_offsets(
     acknowledged: &BTreeMap<i32, u64>,
     before: &BTreeMap<i32, i64>,
     ends_now: impl Fn() -> Result<BTreeMap<i32, i64>>,
 ) -> Result<BTreeMap<i32, i64>> {
-    let settled = Instant::now() + SETTLE_TIME;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         let ends = ends_now()?;
         let grown = |partition| ends.get(partition).map_or(0, |end| end - before[partition]);
-        let is_there = |(partition, records): (_, &u64)| grown(partition) >= *records as i64;
-        if acknowledged.iter().all(is_there) || Instant::now() > settled {
+        let is_covered = |(partition, records): (_, &u64)| grown(partition) >= *records as i64;
+        if acknowledged.iter().all(is_covered) || Instant::now() > deadline {
             return Ok(ends);
         }
-        thread::sleep(SETTLE_PAUSE);
+        thread::sleep(CATCH_UP_POLL_INTERVAL);
     }
 }
 
-/// Every acknowledged record has an offset of its own, so partitions grew by at least as many.
+/// Checks that each partition's end offset grew by at least its number of acknowledged records, and
+/// reports unexplained extra records.
 fn check_offsets(
     counts: &Counts,
     before: &BTreeMap<i32, i64>,
@@ -236,7 +243,7 @@ fn check_offsets(
     problems
 }
 
-/// Consumers that read along have read at least what was acknowledged, or have met what was
+/// Checks that the tailing consumers read every acknowledged record, or skipped it because it was
 /// deleted.
 fn check_read(counts: &Counts) -> Vec<String> {
     let of_partition = |(partition, acknowledged): (&i32, &u64)| {

@@ -1,4 +1,4 @@
-//! Sends on schedule: says when each request is due, and wakes its connection then.
+//! Schedules requests at a fixed rate, and wakes each connection when its next request is due.
 
 use std::{
     cell::RefCell,
@@ -17,29 +17,29 @@ use rustix::{
 };
 use tokio::{io::unix::AsyncFd, select};
 
-use crate::{measure::stats::Window, stop};
+use crate::{measure::thread_stats::Window, shutdown_signal};
 
-/// The times at which all connections together send: one after the other, evenly.
+/// A target request rate, spread evenly over the connections in round-robin order.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pace {
-    /// Requests a second of all connections.
+    /// The total requests per second of all connections.
     pub rate: f64,
     pub connections: usize,
 }
 
 impl Pace {
-    /// When a connection sends its `turn`th request.
+    /// Returns the scheduled time of a connection's `turn`th request.
     fn time(&self, window: &Window, connection: usize, turn: u64) -> Instant {
         let before = turn * self.connections as u64 + connection as u64;
         window.begin + Duration::from_secs_f64(before as f64 / self.rate)
     }
 }
 
-/// When one connection may send.
+/// The send schedule of one connection.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     window: Window,
-    /// `None` in a closed loop: whenever there is room.
+    /// `None` in a closed loop, which sends whenever an in-flight slot is free.
     paced: Option<Paced>,
 }
 
@@ -49,35 +49,41 @@ struct Paced {
     connection: usize,
     turn: u64,
     next: Instant,
-    bell: Rc<Bell>,
+    waker: Rc<ConnectionWaker>,
 }
 
-/// Wakes one connection.
+/// The waker with which the pacer wakes one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Bell(RefCell<Option<Waker>>);
+pub(crate) struct ConnectionWaker(RefCell<Option<Waker>>);
 
 impl Schedule {
     pub fn closed_loop(window: Window) -> Schedule {
         Schedule { window, paced: None }
     }
 
-    pub fn open_loop(window: Window, pace: Pace, connection: usize, bell: Rc<Bell>) -> Schedule {
+    pub fn open_loop(
+        window: Window,
+        pace: Pace,
+        connection: usize,
+        waker: Rc<ConnectionWaker>,
+    ) -> Schedule {
         let next = pace.time(&window, connection, 0);
-        Schedule { window, paced: Some(Paced { pace, connection, turn: 0, next, bell }) }
+        Schedule { window, paced: Some(Paced { pace, connection, turn: 0, next, waker }) }
     }
 
-    /// The intended time of the next request, if that may be sent now. What was due within the
-    /// window is sent, however late.
+    /// Returns the scheduled time of the next request if it is due. A request scheduled within the
+    /// window is sent however late it is.
     pub fn due(&self, now: Instant) -> Option<Instant> {
         Some(self.next_time(now)).filter(|next| *next <= now && !self.is_over())
     }
 
-    /// The intended time of the next request: without a schedule, now.
+    /// Returns the scheduled time of the next request, or `now` in a closed loop.
     pub fn next_time(&self, now: Instant) -> Instant {
         self.paced.as_ref().map_or(now, |paced| paced.next)
     }
 
-    /// The request that was due has been sent. Says whether there is a schedule at all.
+    /// Advances to the next request after a send. Returns false in a closed loop, which has no
+    /// schedule.
     pub fn advance(&mut self) -> bool {
         if let Some(paced) = &mut self.paced {
             paced.turn += 1;
@@ -86,13 +92,15 @@ impl Schedule {
         self.paced.is_some()
     }
 
-    /// Whether nothing will ever be due any more.
+    /// Returns whether no more requests will become due.
     pub fn is_over(&self) -> bool {
-        self.paced.as_ref().is_some_and(|paced| paced.next >= self.window.end || stop::is_asked())
+        self.paced
+            .as_ref()
+            .is_some_and(|paced| paced.next >= self.window.end || shutdown_signal::is_requested())
     }
 
-    /// When requests were due that have not been sent by `now`.
-    pub fn left(&self, now: Instant) -> impl Iterator<Item = Instant> {
+    /// Returns the scheduled times of the requests that were due before `now` but not sent.
+    pub fn unsent(&self, now: Instant) -> impl Iterator<Item = Instant> {
         let until = now.min(self.window.end);
         self.paced.iter().flat_map(move |paced| {
             let time = |turn| paced.pace.time(&self.window, paced.connection, turn);
@@ -100,23 +108,24 @@ impl Schedule {
         })
     }
 
-    /// Whether all the time has passed in which anything could be due.
+    /// Returns whether the period in which requests can become due has ended. Always true in a
+    /// closed loop.
     pub fn has_passed(&self, now: Instant) -> bool {
-        self.paced.is_none() || now >= self.window.end || stop::is_asked()
+        self.paced.is_none() || now >= self.window.end || shutdown_signal::is_requested()
     }
 
-    /// Has the connection woken when something is due.
+    /// Registers the connection's waker, so that the pacer wakes it when a request is due.
     pub fn register(&self, cx: &Context<'_>) {
         let Some(paced) = &self.paced else { return };
-        let mut waker = paced.bell.0.borrow_mut();
+        let mut waker = paced.waker.0.borrow_mut();
         if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             *waker = Some(cx.waker().clone());
         }
     }
 }
 
-impl Bell {
-    fn ring(&self) {
+impl ConnectionWaker {
+    fn wake(&self) {
         if let Some(waker) = self.0.borrow().as_ref() {
             waker.wake_by_ref();
         }
@@ -125,44 +134,49 @@ impl Bell {
 
 /// Wakes a thread's connections whenever one of their requests is due, and at the end.
 pub(crate) async fn run_pacer(
-    bells: Vec<(usize, Rc<Bell>)>,
+    wakers: Vec<(usize, Rc<ConnectionWaker>)>,
     pace: Pace,
     window: Window,
 ) -> Result<()> {
     let paced = select! {
-        paced = ring_when_due(&bells, pace, window) => paced,
-        () = stop::asked() => Ok(()),
+        paced = wake_when_due(&wakers, pace, window) => paced,
+        () = shutdown_signal::requested() => Ok(()),
     };
-    bells.iter().for_each(|(_, bell)| bell.ring());
+    wakers.iter().for_each(|(_, waker)| waker.wake());
     paced
 }
 
-/// The runtime's own timer is a millisecond coarse; the kernel's is not.
-async fn ring_when_due(bells: &[(usize, Rc<Bell>)], pace: Pace, window: Window) -> Result<()> {
+/// Wakes each connection at its scheduled times. Uses a timerfd, because tokio's timer has only
+/// millisecond resolution.
+async fn wake_when_due(
+    wakers: &[(usize, Rc<ConnectionWaker>)],
+    pace: Pace,
+    window: Window,
+) -> Result<()> {
     let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
     #[expect(deprecated, reason = "what it could be misused for, an owned descriptor rules out")]
     let timer = AsyncFd::new(timerfd_create(TimerfdClockId::Monotonic, flags)?)?;
     for turn in 0.. {
-        for (connection, bell) in bells {
+        for (connection, waker) in wakers {
             let time = pace.time(&window, *connection, turn);
             if time >= window.end {
                 return wait(&timer, window.end).await;
             }
             wait(&timer, time).await?;
-            bell.ring();
+            waker.wake();
         }
     }
     Ok(())
 }
 
 async fn wait(timer: &AsyncFd<OwnedFd>, until: Instant) -> Result<()> {
-    let pause = until.saturating_duration_since(Instant::now());
-    if pause.is_zero() {
+    let delay = until.saturating_duration_since(Instant::now());
+    if delay.is_zero() {
         return Ok(());
     }
     let it_value = Timespec {
-        tv_sec: i64::try_from(pause.as_secs())?,
-        tv_nsec: i64::from(pause.subsec_nanos()),
+        tv_sec: i64::try_from(delay.as_secs())?,
+        tv_nsec: i64::from(delay.subsec_nanos()),
     };
     let it_interval = Timespec { tv_sec: 0, tv_nsec: 0 };
     let expiry = Itimerspec { it_interval, it_value };

@@ -1,4 +1,4 @@
-//! Produces through librdkafka instead of our own client: a cross-check of its figures.
+//! Produces through librdkafka, to cross-check the results of the built-in client.
 
 use std::{
     collections::BTreeSet,
@@ -23,31 +23,32 @@ use rdkafka::{
 use tidelog_types::ErrorCode;
 
 use super::{
-    content::Text,
-    drive::{ANSWER_TIME, Driven, Line, run_crew},
+    connection_plan::LoadPlan,
+    load_threads::{DRAIN_TIMEOUT, LoadResult, WorkerChannels, run_workers},
     pacer::{Pace, Schedule},
-    seats::Plan,
+    record_generator::TextGenerator,
 };
 use crate::{
     args::{BrokerArgs, KeyDistribution, LoadArgs, Mode},
-    measure::stats::{Stats, Volume, Window},
-    progress::Progress,
+    measure::thread_stats::{Stats, Volume, Window},
+    progress_display::Progress,
     report::Operation,
-    stop,
+    shutdown_signal,
 };
 
-/// How long librdkafka waits for a batch to fill. Ours are handed over full, so it never should.
+/// librdkafka's `linger.ms`. It should never expire, because a full batch is always enqueued at
+/// once.
 const LINGER_MS: u32 = 5;
-/// More than a record takes besides its value, and a request besides its records.
+/// An upper bound on the bytes that a record needs besides its value.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 const REQUEST_OVERHEAD_BYTES: usize = 1024;
-/// What a broker gets to tell a new producer of the topic.
-const METADATA_TIME: Duration = Duration::from_secs(10);
+/// The timeout of a new producer's initial Metadata request.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Refuses what librdkafka is not used for here.
+/// Rejects options that `--client rdkafka` does not support.
 ///
 /// # Errors
-/// Names the flag, and says what would do.
+/// The error names the flag and suggests an alternative.
 pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
     let own = "leave it out, or use --client own";
     ensure!(args.mode == Mode::Produce, "--client rdkafka only produces (--mode produce): {own}");
@@ -62,7 +63,7 @@ pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
     Ok(())
 }
 
-/// The load's flags in librdkafka's words.
+/// Translates the workload options into a librdkafka configuration.
 fn config(args: &LoadArgs) -> ClientConfig {
     let compression = args.compression.to_possible_value().expect("none is hidden");
     let batch_bytes = args.batch_records * (args.message_size + RECORD_OVERHEAD_BYTES);
@@ -79,60 +80,60 @@ fn config(args: &LoadArgs) -> ClientConfig {
         ("batch.size", request_bytes.clone()),
         ("message.max.bytes", request_bytes),
         ("linger.ms", LINGER_MS.to_string()),
-        // What waits is bounded by what is in flight.
+        // No queue limit is needed: the in-flight limit already bounds the queue.
         ("queue.buffering.max.messages", "0".to_owned()),
     ];
     settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// Loads the broker with as many producers as there are client loops. Gives their connections too:
-/// each has one to every leader.
+/// Runs one librdkafka producer per client loop. Also returns the connection count: each producer
+/// connects to every leader.
 pub(super) fn drive(
-    plan: &Plan<'_>,
+    plan: &LoadPlan<'_>,
     broker: &BrokerArgs,
     progress: Progress,
-) -> Result<(usize, Driven)> {
-    let Plan { args, topic, concurrency, .. } = *plan;
-    let mut text = Text::new(1);
-    let load = Arc::new(Load {
+) -> Result<(usize, LoadResult)> {
+    let LoadPlan { args, topic, concurrency, .. } = *plan;
+    let mut text = TextGenerator::new(1);
+    let load = Arc::new(Workload {
         args: args.clone(),
         topic: topic.name.clone(),
         partitions: topic.leaders.iter().map(|leader| leader.partition).collect(),
         values: (0..args.batch_records).map(|_| text.value(args.message_size)).collect(),
     });
     let pace = args.rate.map(|rate| Pace { rate, connections: concurrency });
-    let seat = |place| Seat { load: Arc::clone(&load), pace, place };
-    let seats = (0..concurrency).map(seat).collect();
+    let spec = |index| ProducerSpec { load: Arc::clone(&load), pace, index };
+    let specs = (0..concurrency).map(spec).collect();
     let leaders: BTreeSet<_> = topic.leaders.iter().map(|leader| leader.address).collect();
-    Ok((concurrency * leaders.len(), run_crew(seats, run_producer, args, broker, progress)?))
+    Ok((concurrency * leaders.len(), run_workers(specs, run_producer, args, broker, progress)?))
 }
 
-/// What all producers send, and where.
-struct Load {
+/// The topic, partitions and record values shared by all producers.
+struct Workload {
     args: LoadArgs,
     topic: String,
     partitions: Vec<i32>,
     values: Vec<Vec<u8>>,
 }
 
-/// A producer to be made.
-struct Seat {
-    load: Arc<Load>,
+/// The parameters of a producer to create.
+struct ProducerSpec {
+    load: Arc<Workload>,
     pace: Option<Pace>,
-    place: usize,
+    index: usize,
 }
 
-/// Records that are handed over together, a full batch for one partition, which librdkafka sends as
-/// one request.
+/// One full batch of records for one partition, which librdkafka sends as one request.
 struct Request {
     partition: i32,
     intended: Instant,
-    /// Records without a delivery report.
+    /// The number of records that have no delivery report yet.
     undelivered: AtomicUsize,
     error: OnceLock<RDKafkaErrorCode>,
 }
 
-/// Where librdkafka reports deliveries: requests go on once they are complete, with the time.
+/// Receives librdkafka's delivery reports, and forwards each completed request with its completion
+/// time.
 struct Deliveries(SyncSender<(Arc<Request>, Instant)>);
 
 impl ClientContext for Deliveries {}
@@ -146,7 +147,7 @@ impl ProducerContext for Deliveries {
             request.error.get_or_init(|| code);
         }
         if request.undelivered.fetch_sub(1, Ordering::AcqRel) == 1 {
-            // Nobody listens any more once the load has run out of patience.
+            // The receiver is gone once the drain timeout has expired.
             let _ = self.0.send((request, Instant::now()));
         }
     }
@@ -154,25 +155,25 @@ impl ProducerContext for Deliveries {
 
 /// An independent producer.
 struct Producer {
-    load: Arc<Load>,
+    load: Arc<Workload>,
     client: ThreadedProducer<Deliveries>,
     delivered: Receiver<(Arc<Request>, Instant)>,
-    /// The partition whose turn it is, by its place in the list.
-    turn: usize,
+    /// The index of the next partition to write to.
+    next_partition: usize,
     in_flight: Vec<Arc<Request>>,
-    /// Since when there has been room for another request in flight.
-    room_since: Instant,
+    /// The time since which an in-flight slot has been free.
+    sendable_since: Instant,
 }
 
-fn run_producer(seat: Seat, line: Line) -> Result<()> {
-    let made = Producer::new(&seat);
-    let Some((mut producer, window, mut stats)) = line.begin(made)? else { return Ok(()) };
+fn run_producer(spec: ProducerSpec, channels: WorkerChannels) -> Result<()> {
+    let created = Producer::new(&spec);
+    let Some((mut producer, window, mut stats)) = channels.begin(created)? else { return Ok(()) };
     stats.count_all_threads();
     thread::sleep(window.begin.saturating_duration_since(Instant::now()));
-    producer.room_since = window.begin;
-    let schedule = match seat.pace {
+    producer.sendable_since = window.begin;
+    let schedule = match spec.pace {
         None => Schedule::closed_loop(window),
-        Some(pace) => Schedule::open_loop(window, pace, seat.place, Rc::default()),
+        Some(pace) => Schedule::open_loop(window, pace, spec.index, Rc::default()),
     };
     producer.produce(schedule, window, &mut stats)?;
     stats.finish();
@@ -180,69 +181,75 @@ fn run_producer(seat: Seat, line: Line) -> Result<()> {
 }
 
 impl Producer {
-    /// Connects too, so that the first request need not.
-    fn new(seat: &Seat) -> Result<Producer> {
-        let Seat { load, place, .. } = seat;
+    /// Creates the producer and connects it, so that the first request does not pay for the
+    /// connection.
+    fn new(spec: &ProducerSpec) -> Result<Producer> {
+        let ProducerSpec { load, index, .. } = spec;
         let (sender, delivered) = sync_channel(load.args.inflight);
         let client: ThreadedProducer<_> = config(&load.args)
             .create_with_context(Deliveries(sender))
             .context("librdkafka refuses the load's settings")?;
-        let connected = client.client().fetch_metadata(Some(&load.topic), METADATA_TIME);
+        let connected = client.client().fetch_metadata(Some(&load.topic), METADATA_TIMEOUT);
         connected.context("librdkafka cannot ask for the topic")?;
         Ok(Producer {
             load: Arc::clone(load),
             client,
             delivered,
-            turn: place % load.partitions.len(),
+            next_partition: index % load.partitions.len(),
             in_flight: Vec::new(),
-            room_since: Instant::now(),
+            sendable_since: Instant::now(),
         })
     }
 
-    /// Sends whenever a request is due and has room, until the time is up and all is delivered.
+    /// Sends each request when it is due and an in-flight slot is free, until the time is up and
+    /// all requests are delivered.
     fn produce(&mut self, mut schedule: Schedule, window: Window, stats: &mut Stats) -> Result<()> {
-        let patience = window.end + ANSWER_TIME;
+        let deadline = window.end + DRAIN_TIMEOUT;
         loop {
             let now = Instant::now();
-            stats.turn(now);
+            stats.roll_intervals(now);
             let next = schedule.next_time(now);
-            let all_sent = next >= window.end || stop::is_asked();
+            let all_sent = next >= window.end || shutdown_signal::is_requested();
             let all_done = all_sent && self.in_flight.is_empty() && schedule.has_passed(now);
-            if now >= patience || all_done {
+            if now >= deadline || all_done {
                 break;
             }
             let may_send = !all_sent && self.in_flight.len() < self.load.args.inflight;
             if may_send && next <= now {
                 self.send(next)?;
                 if schedule.advance() {
-                    stats.late(next, now.saturating_duration_since(next.max(self.room_since)));
+                    stats.record_send_delay(
+                        next,
+                        now.saturating_duration_since(next.max(self.sendable_since)),
+                    );
                 }
                 continue;
             }
-            let until = stats.part_end().unwrap_or(patience);
+            let until = stats.interval_end().unwrap_or(deadline);
             let until = if may_send { until.min(next) } else { until };
             if let Ok(delivered) = self.delivered.recv_timeout(until.saturating_duration_since(now))
             {
-                self.take(&delivered, stats);
+                self.on_delivered(&delivered, stats);
             }
         }
-        self.give_up(&schedule, stats);
+        self.count_incomplete(&schedule, stats);
         Ok(())
     }
 
-    /// Counts what has been left undone.
-    fn give_up(&self, schedule: &Schedule, stats: &mut Stats) {
+    /// Counts the requests that were not sent or got no response.
+    fn count_incomplete(&self, schedule: &Schedule, stats: &mut Stats) {
         let now = Instant::now();
         let unanswered = self.in_flight.iter().map(|request| ("NO_ANSWER", request.intended));
-        for (name, intended) in schedule.left(now).map(|time| ("NOT_SENT", time)).chain(unanswered)
+        for (name, intended) in
+            schedule.unsent(now).map(|time| ("NOT_SENT", time)).chain(unanswered)
         {
             stats.unanswered(Operation::Produce, name, intended, now);
         }
     }
 
     fn send(&mut self, intended: Instant) -> Result<()> {
-        let partition = self.load.partitions[self.turn];
-        self.turn = (self.turn + 1) % self.load.partitions.len();
+        let partition = self.load.partitions[self.next_partition];
+        self.next_partition = (self.next_partition + 1) % self.load.partitions.len();
         let undelivered = AtomicUsize::new(self.load.values.len());
         let request = Request { partition, intended, undelivered, error: OnceLock::new() };
         let request = Arc::new(request);
@@ -256,26 +263,26 @@ impl Producer {
         Ok(())
     }
 
-    fn take(&mut self, (request, now): &(Arc<Request>, Instant), stats: &mut Stats) {
+    fn on_delivered(&mut self, (request, now): &(Arc<Request>, Instant), stats: &mut Stats) {
         if self.in_flight.len() == self.load.args.inflight {
-            self.room_since = *now;
+            self.sendable_since = *now;
         }
         self.in_flight.retain(|sent| !Arc::ptr_eq(sent, request));
         if let Some(error) = request.error.get() {
-            stats.failed_by(Operation::Produce, name_of(*error));
+            stats.failed_by(Operation::Produce, error_name(*error));
             return;
         }
         let records = self.load.values.len() as u64;
         let volume = Volume { records, bytes: records * self.load.args.message_size as u64 };
         stats.acknowledged(request.partition, records);
-        stats.answered(Operation::Produce, request.intended, *now, volume);
+        stats.record_success(Operation::Produce, request.intended, *now, volume);
     }
 }
 
-/// Kafka's name of an error that the broker told; librdkafka's of its own.
-fn name_of(error: RDKafkaErrorCode) -> String {
-    let told = i16::try_from(error as i32).ok().and_then(ErrorCode::from_wire);
-    told.map_or_else(|| error.to_string(), ErrorCode::name)
+/// Returns Kafka's name for a broker error, or librdkafka's description for a client-side error.
+fn error_name(error: RDKafkaErrorCode) -> String {
+    let broker_error = i16::try_from(error as i32).ok().and_then(ErrorCode::from_wire);
+    broker_error.map_or_else(|| error.to_string(), ErrorCode::name)
 }
 
 #[cfg(test)]
@@ -311,7 +318,8 @@ mod tests {
             ("--compression lz4", "compression.type", "lz4"),
             ("--compression zstd", "compression.type", "zstd"),
             ("--batch-records 7", "batch.num.messages", "7"),
-            // 20 records of 100,000 bytes, each with 64 about it, and 1,024 about them all.
+            // 20 records of 100,000 bytes, plus 64 bytes of overhead per record and 1,024 per
+            // request.
             ("--batch-records 20 --message-size 100000", "batch.size", "2002304"),
             ("--batch-records 20 --message-size 100000", "message.max.bytes", "2002304"),
         ];
@@ -323,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_librdkafka_is_not_used_for_is_refused() {
+    fn options_unsupported_with_librdkafka_are_rejected() {
         let refused = [
             "--mode consume",
             "--mode metadata",
@@ -341,10 +349,10 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_kafkas_names_where_the_broker_told_them() {
+    fn broker_errors_have_kafkas_names() {
         let told = RDKafkaErrorCode::NotEnoughReplicas;
-        assert_eq!(name_of(told), "NOT_ENOUGH_REPLICAS");
-        let own = name_of(RDKafkaErrorCode::MessageTimedOut);
+        assert_eq!(error_name(told), "NOT_ENOUGH_REPLICAS");
+        let own = error_name(RDKafkaErrorCode::MessageTimedOut);
         assert_eq!(own, "MessageTimedOut (Local: Message timed out)");
     }
 }

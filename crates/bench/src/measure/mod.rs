@@ -1,8 +1,8 @@
 //! Measures a load: latencies and counts, the broker's process and metrics, and the machine.
 
-pub(crate) mod collect;
-pub(crate) mod machine;
-pub(crate) mod process;
-pub(crate) mod scrape;
-pub(crate) mod stats;
-pub(crate) mod watch;
+pub(crate) mod broker_monitor;
+pub(crate) mod machine_info;
+pub(crate) mod process_usage;
+pub(crate) mod prometheus;
+pub(crate) mod stats_collector;
+pub(crate) mod thread_stats;

@@ -1,18 +1,18 @@
-//! Scales of charts: where a value lies, which ticks there are, and how a value is written.
+//! Chart axes: scales, ticks and value formatting.
 
-use super::numbers::{clients, measured, short, whole};
+use super::number_format::{clients, measured, short, whole};
 
-/// The last percentile that is drawn, 99.999%, as the requests for each one that is slower.
+/// The highest percentile that is drawn, 99.999%, expressed as "one in N requests is slower".
 pub(super) const ONE_IN_MAX: f64 = 1e5;
 
-/// One side of a chart.
+/// The x or y axis of a chart.
 #[derive(Debug, Clone)]
 pub(super) struct Axis {
-    /// What it counts, with its unit.
+    /// The axis label, including the unit.
     pub name: String,
-    /// Values that get a tick, with their texts.
+    /// The tick values and their labels.
     pub ticks: Vec<(f64, String)>,
-    /// Writes any value of it, for whoever points at it.
+    /// Formats a value on this axis for the hover tooltip.
     pub text: fn(f64) -> String,
     from: f64,
     to: f64,
@@ -20,7 +20,7 @@ pub(super) struct Axis {
 }
 
 impl Axis {
-    /// From nothing to a little above the largest value.
+    /// Creates a linear axis from zero to slightly above the largest value.
     pub fn linear(name: &str, values: &mut dyn Iterator<Item = f64>) -> Axis {
         let largest = values.fold(0.0, f64::max);
         let step = round_step(if largest > 0.0 { largest / 4.0 } else { 0.25 });
@@ -30,7 +30,7 @@ impl Axis {
         Axis::new(name, ticks, whole, [0.0, count * step], |value| value)
     }
 
-    /// Seconds, up to the last one.
+    /// Creates a time axis from zero to `last` seconds.
     pub fn seconds(last: f64) -> Axis {
         let step = round_step((last / 6.0).max(1.0));
         let ticks = (0..=(last / step) as u32).map(|tick| f64::from(tick) * step);
@@ -39,8 +39,8 @@ impl Axis {
         Axis::new("seconds", ticks, text, [0.0, last.max(1.0)], |value| value)
     }
 
-    /// Each tenfold gets the same room: for latencies, of which the small ones count too.
-    pub fn tenfolds(name: &str, values: &mut dyn Iterator<Item = f64>) -> Axis {
+    /// Creates a logarithmic axis, so that small latencies remain distinguishable.
+    pub fn logarithmic(name: &str, values: &mut dyn Iterator<Item = f64>) -> Axis {
         let positive = values.filter(|value| *value > 0.0);
         let (least, most) = positive
             .fold((f64::MAX, 0.0_f64), |(least, most), value| (least.min(value), most.max(value)));
@@ -57,7 +57,7 @@ impl Axis {
         Axis::new(name, ticks, measured, [steps[0], steps[steps.len() - 1]], f64::log10)
     }
 
-    /// Concurrencies, each doubling as wide as the last, with a tick at each that was measured.
+    /// Creates a log2 axis of client counts, with a tick at each measured concurrency.
     pub fn clients(values: &mut dyn Iterator<Item = f64>) -> Axis {
         let mut values: Vec<f64> = values.collect();
         values.sort_by(f64::total_cmp);
@@ -72,8 +72,8 @@ impl Axis {
         Axis::new("clients", ticks, text, [from, to], f64::log2)
     }
 
-    /// Shares of all requests, as far as the last of `count`; each tenth of the rest gets the same
-    /// room. Values are the requests for each one that is slower: 100 for the 99th percentile.
+    /// Creates a logarithmic percentile axis, up to the highest percentile that `count` samples can
+    /// resolve. A value N means "one in N requests is slower": 100 is the 99th percentile.
     pub fn percentiles(count: u64) -> Axis {
         let ticks = [(2.0, "50%"), (10.0, "90%"), (1e2, "99%"), (1e3, "99.9%"), (1e4, "99.99%")];
         let to = (count as f64).clamp(100.0, ONE_IN_MAX);
@@ -93,21 +93,21 @@ impl Axis {
         Axis { name: name.to_owned(), ticks, text, from, to, curve }
     }
 
-    /// Where a value lies: 0 at the start, 1 at the end.
-    pub fn share(&self, value: f64) -> f64 {
+    /// Returns a value's relative position on the axis: 0 at the start, 1 at the end.
+    pub fn fraction(&self, value: f64) -> f64 {
         let [from, to, value] = [self.from, self.to, value].map(self.curve);
         ((value - from) / (to - from)).clamp(0.0, 1.0)
     }
 }
 
-/// The next larger of 1, 2, 2.5 and 5 times a power of ten.
+/// Rounds up to 1, 2, 2.5 or 5 times a power of ten.
 fn round_step(at_least: f64) -> f64 {
     let power = 10_f64.powf(at_least.log10().floor());
     let digits = [1.0, 2.0, 2.5, 5.0, 10.0];
     power * digits.into_iter().find(|digit| digit * power >= at_least * 0.999).unwrap_or(10.0)
 }
 
-/// Without what binary fractions leave behind.
+/// Rounds to four decimals to remove floating-point noise.
 fn round(value: f64) -> f64 {
     (value * 1e4).round() / 1e4
 }
@@ -125,7 +125,7 @@ mod tests {
         let linear = |largest| Axis::linear("requests/s", &mut [3.0, largest].into_iter());
         assert_eq!(texts(&linear(98_700.0)), ["0", "25k", "50k", "75k", "100k"]);
         assert_eq!(texts(&linear(0.0)), ["0", "1", "2", "3"]);
-        let tenfolds = |values: &[f64]| Axis::tenfolds("ms", &mut values.iter().copied());
+        let tenfolds = |values: &[f64]| Axis::logarithmic("ms", &mut values.iter().copied());
         assert_eq!(texts(&tenfolds(&[0.0, 0.21, 4.4])), ["0.2", "0.5", "1", "2", "5"]);
         assert_eq!(texts(&tenfolds(&[0.21, 944.0])), ["1", "10", "100", "1000"]);
         assert_eq!(texts(&tenfolds(&[])), ["0.1", "0.2", "0.5", "1"]);
@@ -136,11 +136,11 @@ mod tests {
     }
 
     #[test]
-    fn equal_ratios_get_equal_room() {
+    fn equal_ratios_get_equal_distances() {
         let clients = Axis::clients(&mut [1.0, 16.0].into_iter());
-        assert_eq!([1.0, 4.0, 16.0].map(|value| clients.share(value)), [0.0, 0.5, 1.0]);
+        assert_eq!([1.0, 4.0, 16.0].map(|value| clients.fraction(value)), [0.0, 0.5, 1.0]);
         let requests = Axis::linear("requests/s", &mut [100.0].into_iter());
-        assert_eq!([0.0, 25.0, 100.0].map(|value| requests.share(value)), [0.0, 0.25, 1.0]);
+        assert_eq!([0.0, 25.0, 100.0].map(|value| requests.fraction(value)), [0.0, 0.25, 1.0]);
         assert_eq!((requests.text)(98_700.4), "98,700");
         assert_eq!((Axis::percentiles(1_000_000).text)(1e3), "99.9%");
     }

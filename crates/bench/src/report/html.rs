@@ -1,4 +1,5 @@
-//! Reports as one page that needs no network and no script: tables, charts, settings, machine.
+//! Renders reports as one self-contained HTML page, without scripts: tables, charts, settings and
+//! machine details.
 
 use std::{
     collections::BTreeSet,
@@ -9,19 +10,18 @@ use anyhow::Result;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::{
-    Operation, Report,
-    chart::{Chart, HEIGHT, Line, WIDTH},
-    charts,
-    columns::{self, Column},
-    figures::Step,
-    numbers::{clients, measured, whole},
+    Operation, Report, chart_builders,
+    derived_metrics::StepSummary,
+    line_chart::{Chart, HEIGHT, Line, WIDTH},
+    number_format::{clients, measured, whole},
+    table_columns::{self, Column},
 };
 
-/// Colours and lines of charts, also for charts on their own.
+/// The stylesheet for charts, also used by the standalone SVG.
 pub(super) const CHART_CSS: &str = include_str!("chart.css");
 const PAGE_CSS: &str = include_str!("page.css");
 
-/// The page for one report, or for several side by side.
+/// Renders the HTML page for one report, or for several side by side.
 ///
 /// # Errors
 /// When a report is damaged.
@@ -34,7 +34,7 @@ pub fn page(reports: &[Report]) -> Result<String> {
         (DOCTYPE)
         html lang="en" {
             head {
-                // Closed as XML wants it too, so that either kind of parser reads the page.
+                // The tags are self-closed so that both HTML and XML parsers can read the page.
                 (PreEscaped(r#"<meta charset="utf-8"/>"#))
                 (PreEscaped(r#"<meta name="viewport" content="width=device-width"/>"#))
                 title { (title) }
@@ -54,7 +54,8 @@ pub fn page(reports: &[Report]) -> Result<String> {
     Ok(page.into_string())
 }
 
-/// What an acknowledgement meant, when it was measured, and what `bench verify` found.
+/// Renders the page header: the broker's durability guarantee, the time of the run, and any `bench
+/// verify` verdict.
 fn header(reports: &[Report], title: &str) -> Markup {
     html! {
         header {
@@ -80,7 +81,7 @@ fn header(reports: &[Report], title: &str) -> Markup {
     }
 }
 
-/// One table of everything, and what is to be said of it.
+/// Renders the results table, with the sweep analysis and the runs' notes.
 fn results(reports: &[Report]) -> Markup {
     html! {
         section {
@@ -95,12 +96,12 @@ fn results(reports: &[Report]) -> Markup {
                     }
                 }
             }
-            (table(&columns::results(reports)))
+            (table(&table_columns::results(reports)))
         }
     }
 }
 
-/// What a reader must not miss: errors, and whatever does not add up.
+/// Renders a prominent section that lists errors and inconsistencies, if there are any.
 fn wrong(reports: &[Report]) -> Markup {
     let runs = reports.iter().flat_map(|of| of.runs.iter().map(move |run| (of.name(), run)));
     let unclean: Vec<_> = runs.filter(|(_, run)| !run.is_clean()).collect();
@@ -123,9 +124,10 @@ fn wrong(reports: &[Report]) -> Markup {
     }
 }
 
-/// The step with the most throughput of each report, in large type.
+/// Renders each report's highest-throughput step in large type.
 fn highlights(reports: &[Report]) -> Markup {
-    let by_rate = |a: &Step, b: &Step| a.requests_per_second.total_cmp(&b.requests_per_second);
+    let by_rate =
+        |a: &StepSummary, b: &StepSummary| a.requests_per_second.total_cmp(&b.requests_per_second);
     let mut best = Vec::new();
     for (colour, report) in reports.iter().enumerate() {
         for operation in report.operations() {
@@ -150,14 +152,14 @@ fn highlights(reports: &[Report]) -> Markup {
     }
 }
 
-fn highlight(step: &Step) -> Vec<(String, &'static str)> {
+fn highlight(step: &StepSummary) -> Vec<(String, &'static str)> {
     let (rate, unit) = match step.records_per_second {
         0.0 => (step.requests_per_second, "requests/s"),
         rate => (rate, "records/s"),
     };
     let mut all = vec![(whole(rate), unit)];
     let latency = &step.latency_ms;
-    // Whoever verifies a broker times nothing.
+    // A `bench verify` report has no latencies.
     if latency.max > 0.0 {
         all.extend([(measured(latency.p50), "ms p50"), (measured(latency.p99), "ms p99")]);
     }
@@ -165,28 +167,29 @@ fn highlight(step: &Step) -> Vec<(String, &'static str)> {
     all
 }
 
-/// The charts of one operation; those over concurrency only where it varies.
+/// Renders the charts of one operation. Charts by concurrency appear only if there are several
+/// steps.
 fn operation(reports: &[Report], operation: Operation) -> Result<Markup> {
     let mut all = Vec::new();
     if reports.iter().any(|report| report.steps(operation).len() > 1) {
-        all.extend(charts::by_concurrency(reports, operation));
+        all.extend(chart_builders::by_concurrency(reports, operation));
     }
-    all.push(charts::throughput_over_time(reports, operation));
-    all.push(charts::latency_over_time(reports, operation));
-    all.push(charts::percentiles(reports, operation)?);
+    all.push(chart_builders::throughput_over_time(reports, operation));
+    all.push(chart_builders::latency_over_time(reports, operation));
+    all.push(chart_builders::percentiles(reports, operation)?);
     all.retain(|chart| !chart.is_empty());
     Ok(html! { @if !all.is_empty() { section { h2 { (operation) } (figures(&all)) } } })
 }
 
-/// What the broker used for it, where it was watched.
+/// Renders the broker's resource usage, if it was monitored.
 fn broker(reports: &[Report]) -> Markup {
-    let columns = columns::broker(reports);
+    let columns = table_columns::broker(reports);
     html! {
         @if !columns.is_empty() {
             section {
                 h2 { "Broker" }
                 (table(&columns))
-                (figures(&charts::broker_over_time(reports)))
+                (figures(&chart_builders::broker_over_time(reports)))
             }
         }
     }
@@ -237,10 +240,10 @@ fn table(columns: &[Column]) -> Markup {
     }
 }
 
-/// What a report says of its machine or its broker.
+/// A function that formats one detail of a report's machine or broker.
 type Fact = fn(&Report) -> String;
 
-/// What the broker says of its version, by its features and on its metrics page.
+/// Describes the broker's version from its feature levels and its `build_info` metrics.
 fn software(report: &Report) -> String {
     let features = report.features.iter().map(|(name, level)| format!("{name} {level}"));
     let watched = report.runs.iter().filter_map(|run| run.broker.as_ref());
@@ -249,7 +252,8 @@ fn software(report: &Report) -> String {
     features.chain(builds).collect::<Vec<_>>().join(", ")
 }
 
-/// Settings and machines, a column for each report; what differs stands out.
+/// Renders the settings and machine details, with one column per report and differences
+/// highlighted.
 fn settings(reports: &[Report]) -> Markup {
     let names: BTreeSet<&String> = reports.iter().flat_map(|of| of.settings.keys()).collect();
     let setting = |of: &Report, name: &str| of.settings.get(name).cloned().unwrap_or_default();
@@ -266,7 +270,7 @@ fn settings(reports: &[Report]) -> Markup {
     let row = |name: &str, cells: Vec<String>| {
         let differs = cells.iter().any(|cell| *cell != cells[0]);
         html! {
-            // A virtual machine, say, has no governor.
+            // Skip empty rows: a virtual machine, for example, has no CPU governor.
             @if cells.iter().any(|cell| !cell.is_empty()) {
                 tr class=[differs.then_some("differs")] {
                     th scope="row" { (name) }
@@ -297,7 +301,7 @@ fn settings(reports: &[Report]) -> Markup {
     }
 }
 
-/// When the first of them began.
+/// Formats the start time of the earliest report.
 fn started(reports: &[Report]) -> String {
     let first = reports.iter().map(|report| report.started_ms).min().unwrap_or_default();
     let since = Duration::from_millis(first.try_into().unwrap_or_default());

@@ -1,63 +1,63 @@
-//! What a load came to: the one form that is written, read again, compared and drawn.
+//! The benchmark report: the data model that is saved, loaded, compared and charted.
 //!
-//! Whoever measures fills a [`Report`]; whoever shows or judges reads nothing else. It is written
-//! as JSON, and every field is documented here and nowhere else.
+//! Measuring code fills in a [`Report`], and rendering and comparison code reads nothing else. It
+//! is stored as JSON, and this file is the only documentation of its fields.
 
 mod axis;
-mod chart;
-mod charts;
-mod columns;
-pub mod compare;
-mod figures;
-mod findings;
+mod chart_builders;
+pub mod compare_command;
+mod comparison;
+mod derived_metrics;
+mod durability;
 mod html;
-mod latencies;
-mod numbers;
-mod read;
-pub mod show;
-mod storage;
+mod json_reader;
+mod latency_histograms;
+mod line_chart;
+mod number_format;
+pub mod report_command;
 mod svg;
+mod sweep_analysis;
+mod table_columns;
 mod text;
 mod timeline;
-mod verdict;
 
 use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use figures::part_of_second;
-pub use findings::{Findings, Step, findings};
+pub use comparison::{Comparison, MetricComparison, Verdict};
+pub(crate) use derived_metrics::measured_fraction;
+pub use durability::{Durability, Storage};
 pub use html::page;
-pub(crate) use numbers::clients;
-pub use read::read_all;
-pub use storage::{Durability, Storage};
+pub use json_reader::read_all;
+pub(crate) use number_format::clients;
 pub use svg::picture;
+pub use sweep_analysis::{SweepAnalysis, SweepStep, analyze_sweep};
 pub use text::{side_by_side, table};
-pub use verdict::{Comparison, Finding, Verdict};
 
-/// Raised when a field changes its meaning or goes; new fields do not raise it.
+/// The report's schema version. Incremented when a field changes its meaning or is removed, but not
+/// when one is added.
 pub const SCHEMA: u32 = 2;
 
-/// Everything that one call of `tidelog bench` found.
+/// The results of one invocation of `tidelog bench`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// [`SCHEMA`] of whoever wrote this.
+    /// The [`SCHEMA`] version of the tool that wrote the report.
     pub schema: u32,
-    /// What was measured, in the words of whoever measured it: `Tidelog, synced`.
+    /// The user's label for the report, such as `Tidelog, synced`.
     pub label: String,
-    /// What an acknowledgement meant.
+    /// The broker's durability guarantee for acknowledged records.
     #[serde(default)]
     pub storage: Option<Storage>,
     /// The version of the load tool.
     pub version: String,
     /// When measuring began, in milliseconds since 1970.
     pub started_ms: i64,
-    /// The load, as the command line would give it, defaults included: `message-size` → `100`.
+    /// The workload's command-line options, defaults included: `message-size` → `100`.
     pub settings: BTreeMap<String, String>,
-    /// Where the load ran.
+    /// The machine that the load tool ran on.
     pub machine: Machine,
-    /// What the brokers have agreed on, and at which level: `metadata.version` tells Kafka's
-    /// release.
+    /// The cluster's finalized feature levels. `metadata.version` identifies the Kafka release.
     #[serde(default)]
     pub features: BTreeMap<String, i16>,
     /// The runs in their order: one, or one for each step of a sweep.
@@ -67,90 +67,94 @@ pub struct Report {
 /// The machine that the load tool ran on; the broker may run elsewhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// As the processor calls itself.
+    /// The CPU model name.
     pub cpu: String,
     /// Processors that this process may use.
     pub cores: u32,
-    /// Memory in all.
+    /// The total memory.
     pub memory_bytes: u64,
     /// Name and release of the kernel.
     pub kernel: String,
-    /// How the kernel chooses the processor's speed; empty where it does not tell.
+    /// The CPU frequency governor. Empty if the kernel does not expose one.
     #[serde(default)]
     pub governor: String,
 }
 
-/// One load at one concurrency.
+/// The results of one workload at one concurrency.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Run {
-    /// Client loops that were independent of one another.
+    /// The number of independent client loops.
     pub concurrency: u32,
-    /// TCP connections that they shared.
+    /// The number of TCP connections that the client loops shared.
     pub connections: u32,
-    /// Partitions of its topic. A report's settings have them too.
+    /// The partition count of the run's topic. It also appears in the report's settings.
     #[serde(default)]
     pub partitions: u32,
-    /// How long was measured, warm-up excluded.
+    /// The measured duration, excluding the warm-up.
     pub seconds: f64,
-    /// From asking for a fresh topic to its first acknowledged record, where a topic was made.
+    /// The time from requesting a new topic to its first acknowledged record, if the run created
+    /// the topic.
     pub first_produce_ms: Option<f64>,
-    /// How long the client loops waited for their first acknowledgement, all at once, where a topic
-    /// was made.
+    /// The time that the concurrently started client loops waited for their first acknowledgement,
+    /// if the run created the topic.
     #[serde(default)]
     pub first_produce_of_loops_ms: Option<Latency>,
-    /// How late the load tool itself was with requests that were due and had room, where a rate was
-    /// asked for. It is a part of their latency that is no broker's fault.
+    /// With `--rate`, how late the load tool sent requests that were due and had a free in-flight
+    /// slot. The broker is not responsible for this part of their latency.
     #[serde(default)]
     pub late_ms: Option<Latency>,
-    /// Processor time of the busiest of the load tool's threads, in percent of one processor. Close
-    /// to 100 it is the tool that was measured, and not the broker. With librdkafka, whose threads
-    /// are its own, that of all threads together.
+    /// The CPU use of the load tool's busiest thread, in percent of one core. Near 100, the tool is
+    /// the bottleneck rather than the broker. With librdkafka, which runs its own threads, this is
+    /// the total of all threads.
     #[serde(default)]
     pub tool_cpu_percent: Option<f64>,
-    /// What was done, by its kind.
-    pub operations: BTreeMap<Operation, Measured>,
-    /// Offsets that consumers passed over, as their records were deleted or compacted away.
+    /// The results of each operation.
+    pub operations: BTreeMap<Operation, OperationResult>,
+    /// The number of offsets that consumers skipped because the records were deleted or compacted
+    /// away.
     #[serde(default)]
     pub skipped: u64,
-    /// What went wrong, by Kafka's name of the error or ours, at any time.
+    /// Error counts by Kafka's or the tool's error name, including errors outside the measurement
+    /// window.
     pub errors: BTreeMap<String, u64>,
-    /// What does not add up: loss, duplicates, offsets that went back. Empty in a good run.
+    /// Detected inconsistencies: lost records, duplicates, offsets that went backwards. Empty in a
+    /// good run.
     pub problems: Vec<String>,
-    /// What to bear in mind when reading the figures, though nothing is wrong.
+    /// Caveats that affect how to read the results but are not errors.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// What the broker did meanwhile, where it could be asked.
-    pub broker: Option<BrokerSide>,
+    /// The broker's resource usage and metrics during the run, if it was monitored.
+    pub broker: Option<BrokerStats>,
 }
 
-/// What is timed.
+/// A kind of operation whose latency is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Operation {
-    /// From the intended time of a Produce request to its acknowledgement.
+    /// From the scheduled time of a Produce request to its acknowledgement.
     Produce,
-    /// From sending a Fetch request to its answer.
+    /// From sending a Fetch request to its response.
     Fetch,
-    /// From the intended time of a record's Produce request to the record in a consumer's hands.
+    /// From the scheduled time of a record's Produce request until a consumer receives the record.
     RoundTrip,
-    /// From the intended time of a Metadata request to its answer.
+    /// From the scheduled time of a Metadata request to its response.
     Metadata,
 }
 
-/// One kind of operation within the measured time.
+/// The throughput and latency of one operation within the measurement window.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Measured {
-    /// Answered without an error.
+pub struct OperationResult {
+    /// The number of successful requests.
     pub requests: u64,
-    /// Their records.
+    /// The number of records in the successful requests.
     pub records: u64,
-    /// Bytes of their records' keys and values (produce) or of their batches (fetch).
+    /// The size of the records' keys and values (produce), or of the whole batches (fetch).
     pub bytes: u64,
-    /// Over the whole run.
+    /// The latency over the whole run.
     pub latency_ms: Latency,
     /// The whole distribution in microseconds: HdrHistogram's V2 form, deflated, in base64.
     pub histogram: String,
-    /// Second by second.
+    /// The results of each second.
     pub series: Vec<Second>,
 }
 
@@ -161,58 +165,58 @@ pub struct Latency {
     pub mean: f64,
     /// Median.
     pub p50: f64,
-    /// One in twenty is slower.
+    /// The 95th percentile.
     pub p95: f64,
-    /// One in a hundred is slower.
+    /// The 99th percentile.
     pub p99: f64,
-    /// One in a thousand is slower.
+    /// The 99.9th percentile.
     pub p999: f64,
-    /// None is slower.
+    /// The highest latency.
     pub max: f64,
 }
 
-/// One second of one kind of operation.
+/// The results of one operation during one second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Second {
-    /// Requests that were answered in it.
+    /// The number of requests that succeeded in this second.
     pub requests: u64,
-    /// Their records.
+    /// The number of records in the successful requests.
     pub records: u64,
-    /// Their bytes, counted as in [`Measured`].
+    /// The size of the records, counted as in [`OperationResult`].
     pub bytes: u64,
-    /// Median latency; 0 where nothing was answered.
+    /// The median latency, or 0 if there were no responses.
     pub p50_ms: f64,
-    /// One in a hundred was slower; 0 where nothing was answered.
+    /// The 99th percentile of latency, or 0 if there were no responses.
     pub p99_ms: f64,
     /// Requests that failed.
     pub errors: u64,
 }
 
-/// What the broker used and counted between the start and the end of a run.
+/// The broker's resource usage and metrics between the start and the end of a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct BrokerSide {
-    /// What the kernel says of its process, where that was named and is on this machine.
-    pub process: Option<ProcessUse>,
-    /// How far each counter of its metrics page rose, by its name and labels.
+pub struct BrokerStats {
+    /// The resource usage of the broker's process, if `--pid` named a local process.
+    pub process: Option<ProcessUsage>,
+    /// The increase of each Prometheus counter, by name and labels.
     pub counters: BTreeMap<String, f64>,
-    /// Its gauges at the end, by name and labels.
+    /// The value of each Prometheus gauge at the end of the run, by name and labels.
     pub gauges: BTreeMap<String, f64>,
-    /// Values second by second, by what they are: `CPU %`, `resident MiB`, `syncs/s`.
+    /// Per-second values, by series name: `CPU %`, `resident MiB`, `syncs/s`.
     pub series: BTreeMap<String, Vec<f64>>,
 }
 
-/// What a process used of its machine.
+/// The resource usage of a process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct ProcessUse {
+pub struct ProcessUsage {
     /// User and system time.
     pub cpu_seconds: f64,
-    /// Memory at the end.
+    /// The resident memory at the end of the run.
     pub resident_bytes: u64,
-    /// Most memory since it started.
+    /// The peak resident memory since the process started.
     pub resident_bytes_peak: u64,
-    /// Calls that read or write.
+    /// The number of read and write system calls.
     pub read_write_calls: u64,
-    /// Handed to storage.
+    /// The bytes that the process sent to the storage layer.
     pub written_bytes: u64,
 }
 
@@ -228,7 +232,7 @@ impl fmt::Display for Operation {
 }
 
 impl Report {
-    /// What to call it: its label, or the brokers where it has none.
+    /// Returns the report's label, or its bootstrap servers if it has no label.
     #[must_use]
     pub fn name(&self) -> &str {
         match self.settings.get("bootstrap-servers") {
@@ -237,7 +241,7 @@ impl Report {
         }
     }
 
-    /// What `bench verify` found, if that is what it was.
+    /// Returns the pass or fail message if this is a report of `bench verify`.
     #[must_use]
     pub fn verdict(&self) -> Option<&'static str> {
         let verified = self.settings.get("mode").is_some_and(|mode| mode == "verify");
@@ -247,7 +251,7 @@ impl Report {
         })
     }
 
-    /// Whether every run did something, without an error, and everything adds up.
+    /// Returns whether every run completed requests and had no errors or inconsistencies.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         !self.runs.is_empty() && self.runs.iter().all(Run::is_clean)
@@ -255,7 +259,7 @@ impl Report {
 }
 
 impl Run {
-    /// Whether something was done, without an error, and everything adds up.
+    /// Returns whether the run completed requests and had no errors or inconsistencies.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.requests() > 0 && self.errors.is_empty() && self.problems.is_empty()

@@ -1,38 +1,39 @@
-//! One picture for a README: throughput and latency beside each other, a line for each report.
+//! Renders a standalone SVG for a README: throughput and latency charts side by side, with one line
+//! per report.
 
 use maud::{Markup, PreEscaped, html};
 
 use super::{
-    Operation, Report,
-    chart::{HEIGHT, Line, WIDTH},
-    charts,
+    Operation, Report, chart_builders,
     html::CHART_CSS,
+    line_chart::{HEIGHT, Line, WIDTH},
 };
 
-/// Around and between the charts.
+/// The margin around and between the charts.
 const MARGIN: f64 = 20.0;
 const PICTURE_WIDTH: f64 = 2.0 * WIDTH + 3.0 * MARGIN;
-/// Of a line of text.
+/// The height of a line of text.
 const LINE_HEIGHT: f64 = 24.0;
-/// Of a letter, widely: no font is at hand to measure with.
+/// A generous estimate of a character's width, because no font metrics are available.
 const LETTER_WIDTH: f64 = 8.5;
 
-/// The picture: by concurrency where that varies, over time where it does not. Of several kinds of
-/// operation it shows the first.
+/// Renders the SVG, by concurrency for a sweep and over time otherwise. If there are several
+/// operations, only the first is shown.
 #[must_use]
 pub fn picture(reports: &[Report]) -> String {
     let operation = reports.iter().flat_map(Report::operations).min().unwrap_or(Operation::Produce);
     let sweep = reports.iter().any(|report| report.steps(operation).len() > 1);
     let charts = match sweep {
-        true => [charts::throughput_by_clients, charts::latency_by_clients],
-        false => [charts::throughput_over_time, charts::latency_over_time],
+        true => [chart_builders::throughput_by_clients, chart_builders::latency_by_clients],
+        false => [chart_builders::throughput_over_time, chart_builders::latency_over_time],
     };
     let charts = charts.map(|chart| chart(reports, operation));
     let named = match reports {
         [report] if !sweep => Some(report.name()),
         _ => None,
     };
-    // One report's lines are its percentiles, which only the chart on the right has.
+    // With a single report the legend names percentiles, so it goes above the latency chart on the
+    // right.
     let left = if named.is_some() { 2.0 * MARGIN + WIDTH } else { MARGIN };
     let (names, rows) = legend(&charts[1].lines, left);
     let top = MARGIN + LINE_HEIGHT * rows;
@@ -41,7 +42,8 @@ pub fn picture(reports: &[Report]) -> String {
         svg xmlns="http://www.w3.org/2000/svg" role="img" aria-label=(title(reports, operation))
             viewBox={ "0 0 " (PICTURE_WIDTH) " " (height) } {
             style { (PreEscaped(CHART_CSS)) "svg text { font-size: 15px; }" }
-            // A ground of its own: the page around may be light where the reader's system is dark.
+            // Draw an opaque background: the surrounding page may be light while the reader's
+            // system theme is dark.
             rect width=(PICTURE_WIDTH) height=(height) rx="8" style="fill: var(--paper)" {}
             @if let Some(name) = named {
                 text class="name" x=(MARGIN + 4.0) y=(MARGIN + 11.0) { (name) }
@@ -64,7 +66,7 @@ fn title(reports: &[Report], operation: Operation) -> String {
     format!("Throughput and latency of {operation}: {}", names.join(", "))
 }
 
-/// The names of the lines from some place on, and how many rows they take.
+/// Renders the legend starting at x position `from`, and returns it with its number of rows.
 fn legend(lines: &[Line], from: f64) -> (Markup, f64) {
     let (mut left, mut row) = (from, 0.0);
     let mut places = Vec::new();

@@ -1,31 +1,33 @@
-//! A report for a terminal: the line that Kafka's own tool ends with, and a table.
+//! Formats a report for the terminal: a summary line like that of `kafka-producer-perf-test`, and a
+//! table.
 
 use std::fmt::Write as _;
 
 use comfy_table::{CellAlignment, Table, presets::ASCII_MARKDOWN};
 
 use super::{
-    Measured, Operation, Report, Run,
-    columns::{self, Column},
-    numbers::clients,
+    Operation, OperationResult, Report, Run,
+    number_format::clients,
+    table_columns::{self, Column},
 };
-use crate::run::usual_settings;
+use crate::run::default_settings;
 
-/// Settings that are told even where nobody has changed them.
-const MATTERS: &[&str] =
+/// The settings that are printed even if they have their default values.
+const ALWAYS_SHOWN: &[&str] =
     &["mode", "concurrency", "inflight", "acks", "message-size", "batch-records", "duration"];
 
 impl Report {
-    /// The whole report as text: what an acknowledgement meant, what was measured and how, a
-    /// summary line for each operation of a single run, a table, and everything that went wrong.
+    /// Formats the whole report: the durability guarantee, the settings, a summary line per
+    /// operation for a single run, a table, and all errors and inconsistencies.
     #[must_use]
     pub fn to_text(&self) -> String {
-        let usual = usual_settings();
-        let told = self.settings.iter().filter(|(name, value)| {
-            let matters = MATTERS.contains(&name.as_str()) || usual.get(*name) != Some(*value);
+        let defaults = default_settings();
+        let shown = self.settings.iter().filter(|(name, value)| {
+            let matters =
+                ALWAYS_SHOWN.contains(&name.as_str()) || defaults.get(*name) != Some(*value);
             matters && value.as_str() != self.name()
         });
-        let settings: Vec<String> = told.map(|(name, value)| format!("{name}={value}")).collect();
+        let settings: Vec<String> = shown.map(|(name, value)| format!("{name}={value}")).collect();
         let mut text = self.acknowledged().map_or_else(String::new, |line| line + "\n");
         let _ = writeln!(text, "{}: {}", self.name(), settings.join(" "));
         if let Some(verdict) = self.verdict() {
@@ -56,7 +58,7 @@ impl Report {
     }
 }
 
-/// Several reports: what an acknowledgement meant in each, and one table.
+/// Formats several reports: each one's durability guarantee, then a combined table.
 #[must_use]
 pub fn side_by_side(reports: &[Report]) -> String {
     let mut text = String::new();
@@ -69,17 +71,17 @@ pub fn side_by_side(reports: &[Report]) -> String {
     text
 }
 
-/// Results as a table that can also be pasted as Markdown: a row for each step, or a line for each
-/// figure where there is only one step.
+/// Formats the results as a Markdown-compatible table: one row per step, or one row per metric if
+/// there is only one step.
 #[must_use]
 pub fn table(reports: &[Report]) -> String {
-    let results = columns::results(reports);
+    let results = table_columns::results(reports);
     let rows = results.first().map_or(0, |column| column.cells.len());
     let mut table = Table::new();
     table.load_preset(ASCII_MARKDOWN);
     if rows == 1 {
         table.set_header(["", ""]);
-        let broker = columns::broker(reports);
+        let broker = table_columns::broker(reports);
         let more = broker.iter().filter(|column| results.iter().all(|of| of.name != column.name));
         table.add_rows(results.iter().chain(more).map(|column| [column.name, &column.cells[0]]));
     } else {
@@ -94,9 +96,9 @@ pub fn table(reports: &[Report]) -> String {
     table.to_string()
 }
 
-/// The line that `kafka-producer-perf-test` ends with, so that what reads its lines reads ours. It
-/// says MB where it means MiB, and has whole milliseconds where no fraction is expected.
-fn summary(run: &Run, operation: Operation, measured: &Measured) -> String {
+/// Formats a summary line in the format of `kafka-producer-perf-test`, so that existing parsers can
+/// read it. Like that tool, it labels MiB as MB and prints percentiles in whole milliseconds.
+fn summary(run: &Run, operation: Operation, measured: &OperationResult) -> String {
     let (count, noun, verb) = match operation {
         Operation::Produce => (measured.records, "records", "sent"),
         Operation::Fetch => (measured.records, "records", "consumed"),

@@ -1,17 +1,17 @@
-//! Time as the x axis of a chart: the seconds of all runs, one run after another.
+//! The time axis of a chart, which places the seconds of all runs end to end.
 
 use super::{
     Report, Run,
     axis::Axis,
-    chart::{Chart, Line},
+    line_chart::{Chart, Line},
 };
 
-/// More points than this nobody can tell apart in one chart.
+/// The maximum number of points in a line; more would be indistinguishable.
 const POINTS_MAX: usize = 150;
-/// More parts than this have no room for their names.
-const PARTS_MAX: usize = 12;
+/// The maximum number of labelled sections on the time axis; more labels would not fit.
+const SECTIONS_MAX: usize = 12;
 
-/// The seconds of the longest report.
+/// A time axis as long as the longest report.
 pub(super) struct Timeline<'a> {
     reports: &'a [Report],
     seconds: usize,
@@ -26,7 +26,8 @@ impl Timeline<'_> {
         Timeline { reports, seconds, width: seconds.div_ceil(POINTS_MAX).max(1) }
     }
 
-    /// The values of each run, where each second has one; no point covers two runs.
+    /// Converts each run's per-second values to chart points, combining seconds with `merge`. No
+    /// point spans two runs.
     pub fn points(
         &self,
         report: &Report,
@@ -38,8 +39,8 @@ impl Timeline<'_> {
             let mut end = begin;
             for covered in values(run).chunks(self.width) {
                 end += covered.len();
-                let told: Vec<f64> = covered.iter().copied().flatten().collect();
-                points.push((end as f64, (!told.is_empty()).then(|| merge(&told))));
+                let present: Vec<f64> = covered.iter().copied().flatten().collect();
+                points.push((end as f64, (!present.is_empty()).then(|| merge(&present))));
             }
             begin += seconds(run);
             points.push((begin as f64, None));
@@ -53,9 +54,9 @@ impl Timeline<'_> {
         lines: Vec<Line>,
         y: impl Fn(&mut dyn Iterator<Item = f64>) -> Axis,
     ) -> Chart {
-        let parts = self.parts();
+        let sections = self.parts();
         let mut note = Vec::new();
-        if !parts.is_empty() {
+        if !sections.is_empty() {
             note.push("Above each part: its clients.".to_owned());
         }
         if self.width > 1 {
@@ -63,10 +64,11 @@ impl Timeline<'_> {
         }
         let x = Axis::seconds(self.seconds as f64);
         let y = y(&mut lines.iter().flat_map(Line::ys));
-        Chart { title: title.to_owned(), note: note.join(" "), x, y, lines, parts }
+        Chart { title: title.to_owned(), note: note.join(" "), x, y, lines, sections }
     }
 
-    /// Where the runs begin and their concurrency, if there are several and all reports agree.
+    /// Returns the start and concurrency of each run, if there are several runs and all reports
+    /// have the same ones.
     fn parts(&self) -> Vec<(f64, String)> {
         let parts = |report: &Report| -> Vec<(f64, String)> {
             let mut begin = 0;
@@ -78,12 +80,12 @@ impl Timeline<'_> {
         };
         let mut all = self.reports.iter().map(parts);
         let first = all.next().unwrap_or_default();
-        let told = (2..=PARTS_MAX).contains(&first.len()) && all.all(|parts| parts == first);
-        if told { first } else { Vec::new() }
+        let is_shown = (2..=SECTIONS_MAX).contains(&first.len()) && all.all(|parts| parts == first);
+        if is_shown { first } else { Vec::new() }
     }
 }
 
-/// Begun seconds that a run was measured for.
+/// Returns a run's measured duration, rounded up to whole seconds.
 fn seconds(run: &Run) -> usize {
     run.seconds.ceil() as usize
 }

@@ -1,4 +1,4 @@
-//! What can be asked of `bench verify`.
+//! The command-line arguments of `bench verify`.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -63,10 +63,10 @@ pub struct VerifyArgs {
     /// committed, and commits, or aborts one time in five. `--rate` then counts transactions.
     #[arg(long, conflicts_with_all = ["no_idempotence", "inflight"])]
     pub transactions: bool,
-    /// How long the broker may fail to answer before the test fails.
+    /// How long the broker may fail to respond before the test fails.
     #[arg(long, default_value = "1m", value_parser = parse_duration)]
     pub patience: Duration,
-    /// How long to wait for an answer before the connection is closed.
+    /// How long to wait for a response before the connection is closed.
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     pub request_timeout: Duration,
     /// Write a report to this file as JSON.
@@ -80,11 +80,11 @@ pub struct VerifyArgs {
     pub quiet: bool,
 }
 
-/// Batches of a producer that a broker knows again (KIP-98).
+/// The number of recent batches per producer that a broker remembers for deduplication (KIP-98).
 const IDEMPOTENT_IN_FLIGHT_MAX: usize = 5;
 
 impl VerifyArgs {
-    /// Checks what one flag alone cannot tell.
+    /// Validates combinations of flags.
     ///
     /// # Errors
     /// When flags contradict each other.
@@ -118,14 +118,14 @@ impl VerifyArgs {
         Ok(())
     }
 
-    /// Connections of all producers.
+    /// Returns the total number of producer connections.
     pub(super) fn connections(&self) -> u32 {
-        // A transactional one has one for each partition, and one to its coordinator.
+        // A transactional producer has one connection per partition, and one to its coordinator.
         let each = if self.transactions { self.partitions.unsigned_abs() + 1 } else { 1 };
         self.concurrency * each
     }
 
-    /// As the command line would give them.
+    /// Returns the flags and their values in command-line form, for the report.
     pub(super) fn settings(&self) -> BTreeMap<String, String> {
         let seconds = |time: Duration| format!("{}s", time.as_secs_f64());
         let rate = self.rate.map_or_else(|| "none".to_owned(), |rate| rate.to_string());

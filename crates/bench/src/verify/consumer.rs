@@ -1,4 +1,5 @@
-//! Reads a partition from its start, along with the load or once it has ended.
+//! The verifying consumer, which reads a partition from its start, either during the load or after
+//! it.
 
 use std::{cell::Cell, rc::Rc, time::Instant};
 
@@ -8,127 +9,132 @@ use tidelog_client::{Client, check_code};
 use tidelog_types::ErrorCode;
 
 use super::{
-    RETRY_PAUSE, fetched,
-    history::{HighWatermark, Reader, Reading},
-    load::Load,
+    RETRY_BACKOFF, fetched_records,
+    history::{HighWatermark, ReadHistory, Reader},
+    round::RoundContext,
 };
 use crate::{
-    load::topic::SETTLE_TIME,
-    requests::{self, FETCH_VERSION, Place, topic_name},
+    load::topic::CATCH_UP_TIMEOUT,
+    requests::{self, FETCH_VERSION, OffsetSpec, topic_name},
 };
 
 const FETCH_BYTES: i32 = 4 << 20;
 
 /// One reader of one partition.
 pub(super) struct Consumer {
-    load: Rc<Load>,
+    load: Rc<RoundContext>,
     partition: i32,
     position: i64,
-    /// The position, for whoever commits it.
+    /// The fetch position, shared with the offset committer.
     progress: Rc<Cell<i64>>,
-    /// When the position last moved.
-    moved: Instant,
+    /// The time at which the position last advanced.
+    last_progress: Instant,
     connection: u32,
-    reading: Reading,
+    reading: ReadHistory,
 }
 
-/// How far a consumer reads.
+/// The condition on which a consumer stops reading.
 #[derive(Clone, Copy)]
-enum Until {
+enum StopCondition {
     LoadIsOver,
-    /// What is below it is there, so it must come.
+    /// Reads up to this offset. The records below it exist, so the broker must return them.
     Offset(i64),
 }
 
 /// Why a consumer stopped reading.
-enum Stop {
-    Enough,
-    /// The log has become shorter than what was read of it.
+enum StopReason {
+    Finished,
+    /// The log now ends before the consumer's position.
     PastEnd,
 }
 
 impl Consumer {
-    pub fn new(load: Rc<Load>, partition: i32, reader: Reader) -> Consumer {
+    pub fn new(load: Rc<RoundContext>, partition: i32, reader: Reader) -> Consumer {
         Consumer {
             load,
             partition,
             position: 0,
             progress: Rc::default(),
-            moved: Instant::now(),
+            last_progress: Instant::now(),
             connection: 0,
-            reading: Reading::new(reader),
+            reading: ReadHistory::new(reader),
         }
     }
 
-    /// Where the offset stands of which everything before was read.
+    /// Returns the shared position, below which the consumer has read every record.
     pub fn progress(&self) -> Rc<Cell<i64>> {
         Rc::clone(&self.progress)
     }
 
-    /// Reads along until the load is over.
-    pub async fn follow(mut self) -> (i32, Reading) {
+    /// Tails the partition until the load is over.
+    pub async fn follow(mut self) -> (i32, ReadHistory) {
         let load = Rc::clone(&self.load);
         while !load.is_over() {
-            if let Err(error) = self.connect_and_read(Until::LoadIsOver).await {
-                load.trouble(&error);
+            if let Err(error) = self.connect_and_read(StopCondition::LoadIsOver).await {
+                load.record_retry(&error);
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
         (self.partition, self.reading)
     }
 
     /// Reads everything up to the high watermark, which must reach `acknowledged_end`.
-    pub async fn read_all(mut self, acknowledged_end: i64) -> Result<(i32, Reading)> {
+    pub async fn read_all(mut self, acknowledged_end: i64) -> Result<(i32, ReadHistory)> {
         let load = Rc::clone(&self.load);
-        let settled = Instant::now() + SETTLE_TIME;
-        self.moved = Instant::now();
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        self.last_progress = Instant::now();
         loop {
-            let end = load.brokers.offset(&load.topic, self.partition, Place::End).await?;
-            let is_whole = end >= acknowledged_end || Instant::now() > settled;
-            match self.connect_and_read(Until::Offset(end)).await {
-                Ok(Stop::PastEnd) => return Ok((self.partition, self.reading)),
-                Ok(Stop::Enough) if is_whole => return Ok((self.partition, self.reading)),
-                Ok(Stop::Enough) => {}
-                Err(error) if self.moved.elapsed() > load.args.patience => return Err(error),
-                Err(error) => load.trouble(&error),
+            let end = load.brokers.offset(&load.topic, self.partition, OffsetSpec::End).await?;
+            let is_complete = end >= acknowledged_end || Instant::now() > deadline;
+            match self.connect_and_read(StopCondition::Offset(end)).await {
+                Ok(StopReason::PastEnd) => return Ok((self.partition, self.reading)),
+                Ok(StopReason::Finished) if is_complete => {
+                    return Ok((self.partition, self.reading));
+                }
+                Ok(StopReason::Finished) => {}
+                Err(error) if self.last_progress.elapsed() > load.args.patience => {
+                    return Err(error);
+                }
+                Err(error) => load.record_retry(&error),
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 
-    /// Reads over one connection until it is enough.
-    async fn connect_and_read(&mut self, until: Until) -> Result<Stop> {
-        if self.is_enough(until)? {
-            return Ok(Stop::Enough);
+    /// Reads over one connection until the stop condition is met.
+    async fn connect_and_read(&mut self, until: StopCondition) -> Result<StopReason> {
+        if self.should_stop(until)? {
+            return Ok(StopReason::Finished);
         }
         let load = Rc::clone(&self.load);
         let leader = load.brokers.leader(&load.topic, self.partition).await?;
         let client = Client::connect(leader, load.brokers.config.clone()).await?;
         self.connection += 1;
-        while !self.is_enough(until)? {
-            let asked_ns = load.nanoseconds(Instant::now());
+        while !self.should_stop(until)? {
+            let requested_ns = load.nanoseconds(Instant::now());
             let response = client.call(&self.request(), FETCH_VERSION).await?;
             check_code(response.error_code)?;
             for fetched in response.responses.iter().flat_map(|topic| &topic.partitions) {
                 if fetched.error_code != ErrorCode::OffsetOutOfRange.code() {
                     check_code(fetched.error_code)?;
-                    self.take(fetched, asked_ns);
-                } else if !self.skip_what_is_deleted().await? {
-                    return Ok(Stop::PastEnd);
+                    self.handle_partition(fetched, requested_ns);
+                } else if !self.skip_to_log_start().await? {
+                    return Ok(StopReason::PastEnd);
                 }
             }
         }
-        Ok(Stop::Enough)
+        Ok(StopReason::Finished)
     }
 
-    /// An error where the next record is there and does not come.
-    fn is_enough(&self, until: Until) -> Result<bool> {
-        let Until::Offset(end) = until else { return Ok(self.load.is_over()) };
-        let (Consumer { partition, position, .. }, patience) = (self, self.load.args.patience);
+    /// Returns whether the stop condition is met. Fails if the next record exists but has not
+    /// arrived within the retry timeout.
+    fn should_stop(&self, until: StopCondition) -> Result<bool> {
+        let StopCondition::Offset(end) = until else { return Ok(self.load.is_over()) };
+        let (Consumer { partition, position, .. }, timeout) = (self, self.load.args.patience);
         ensure!(
-            *position >= end || self.moved.elapsed() <= patience,
+            *position >= end || self.last_progress.elapsed() <= timeout,
             "partition {partition} reaches to offset {end}, and nothing comes from {position} on, \
-             {patience:?} long"
+             {timeout:?} long"
         );
         Ok(*position >= end)
     }
@@ -139,38 +145,41 @@ impl Consumer {
             .with_isolation_level(i8::from(self.load.args.transactions))
     }
 
-    /// Nothing may be deleted: the checkers will miss it. Says whether anything was.
-    async fn skip_what_is_deleted(&mut self) -> Result<bool> {
+    /// Advances to the log start offset, and returns whether any records were skipped. Nothing
+    /// should be deleted, so the checkers report skipped records as lost.
+    async fn skip_to_log_start(&mut self) -> Result<bool> {
         let load = &self.load;
-        let start = load.brokers.offset(&load.topic, self.partition, Place::Start).await?;
+        let start = load.brokers.offset(&load.topic, self.partition, OffsetSpec::Start).await?;
         let deleted = start > self.position;
         self.position = self.position.max(start);
         Ok(deleted)
     }
 
-    fn take(&mut self, fetched: &PartitionData, asked_ns: u64) {
-        self.take_high_watermark(fetched, asked_ns);
+    fn handle_partition(&mut self, fetched: &PartitionData, requested_ns: u64) {
+        self.record_high_watermark(fetched, requested_ns);
         let reading = &mut self.reading;
-        let next = fetched::read(self.partition, fetched, self.position, |offset, value| {
-            reading.given(offset, value);
-        });
+        let next =
+            fetched_records::read(self.partition, fetched, self.position, |offset, value| {
+                reading.on_record(offset, value);
+            });
         if next > self.position {
-            (self.position, self.moved) = (next, Instant::now());
+            (self.position, self.last_progress) = (next, Instant::now());
         }
         self.progress.set(self.position);
     }
 
-    fn take_high_watermark(&mut self, fetched: &PartitionData, asked_ns: u64) {
+    fn record_high_watermark(&mut self, fetched: &PartitionData, requested_ns: u64) {
         let (connection, mut offset) = (self.connection, fetched.high_watermark);
         if self.load.args.transactions {
             offset = fetched.last_stable_offset;
-            // Apache Kafka may name one below the last, as it looks at the high watermark twice.
-            // What the reader has been given must lie below it all the same.
+            // Apache Kafka may report a last stable offset below the previous one, because it reads
+            // the high watermark twice. Tolerate that, as long as all records received so far are
+            // below it.
             let last = self.reading.high_watermarks.last().map_or(0, |last| last.offset);
             if (self.position..last).contains(&offset) {
                 return;
             }
         }
-        self.reading.high_watermark(HighWatermark { connection, offset, asked_ns });
+        self.reading.high_watermark(HighWatermark { connection, offset, requested_ns });
     }
 }

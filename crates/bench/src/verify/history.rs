@@ -1,55 +1,57 @@
-//! What producers and consumers saw: the facts that the checkers judge.
+//! The history of what producers and consumers observed, which is the input of the checkers.
 //!
 //! Architecture invariant: pure. No clock, socket or task; times are arguments. A history of ten
-//! million batches takes about a gigabyte: neighbouring records are one [`Span`].
+//! million batches takes about a gigabyte, because consecutive records are stored as one [`Span`].
 
 use std::{collections::BTreeMap, fmt, ops::Range};
 
 use tidelog_types::ErrorCode;
 
-/// Keys of each producer; its records take them in turn.
+/// The number of keys per producer. Its records cycle through them.
 pub(crate) const KEYS: i64 = 16;
-/// One would be too many.
-const STRANGERS_MAX: usize = 1_000;
+/// The maximum number of corrupt or foreign records remembered per reader. A single one already
+/// fails the verification.
+const FOREIGN_OFFSETS_MAX: usize = 1_000;
 
-/// A record's identity: the how-manieth it is of its producer in its partition.
+/// A record's identity: its producer, and its number among that producer's records in the
+/// partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Value {
+pub(crate) struct RecordId {
     pub producer: u32,
     pub number: i64,
 }
 
-impl Value {
-    /// The key that its producer gives it.
+impl RecordId {
+    /// Returns the index of the record's key among its producer's keys.
     pub fn key(self) -> i64 {
         self.number % KEYS
     }
 
-    /// Its place among the records of this key, from 0.
+    /// Returns the record's zero-based index among the records with the same key.
     pub fn sequence(self) -> i64 {
         self.number / KEYS
     }
 }
 
-impl fmt::Display for Value {
+impl fmt::Display for RecordId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "key {}-{} number {}", self.producer, self.key(), self.sequence())
     }
 }
 
-/// Successive records of one producer at successive offsets.
+/// Consecutive records of one producer at consecutive offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Span {
     pub offset: i64,
-    /// The first one's number.
+    /// The number of the first record.
     pub number: i64,
     pub producer: u32,
     pub count: u32,
 }
 
 impl Span {
-    pub fn first(&self) -> Value {
-        Value { producer: self.producer, number: self.number }
+    pub fn first(&self) -> RecordId {
+        RecordId { producer: self.producer, number: self.number }
     }
 
     pub fn numbers(&self) -> Range<i64> {
@@ -61,7 +63,7 @@ impl Span {
         self.offset + i64::from(self.count)
     }
 
-    /// The part that holds these of its numbers.
+    /// Returns the sub-span that holds the given record numbers.
     pub fn part(&self, numbers: Range<i64>) -> Span {
         assert!(self.number <= numbers.start && numbers.end <= self.numbers().end, "a part of it");
         let count = u32::try_from(numbers.end - numbers.start).expect("no more than the whole");
@@ -70,25 +72,27 @@ impl Span {
     }
 }
 
-/// What is known of a batch once its producer goes on. Everything hangs on it.
+/// The producer's final knowledge of whether a batch was written. The checkers' results depend on
+/// it being exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// Acknowledged, and its transaction committed if it has one. An old duplicate is acknowledged
-    /// without its offset.
+pub(crate) enum SendOutcome {
+    /// The batch was acknowledged, and its transaction, if any, was committed. An old duplicate is
+    /// acknowledged without an offset.
     Ok { base_offset: Option<i64> },
-    /// The broker has proved that nothing was written, or that its transaction was aborted.
+    /// The batch was definitely not written, or its transaction was aborted.
     Fail,
-    /// It may have been written, or may still be: no answer, or an answer that leaves it open.
+    /// The batch may have been written, or may still be: there was no response, or an inconclusive
+    /// error.
     Unknown,
 }
 
-impl Outcome {
-    /// What an error code proves of one attempt. Codes that a leader also gives to a batch that it
-    /// has appended, and then could not see replicated, prove nothing.
-    pub fn of_error(code: i16) -> Outcome {
+impl SendOutcome {
+    /// Returns what an error code proves about one attempt. A code that a leader can also return
+    /// after appending the batch, when replication is not confirmed, yields `Unknown`.
+    pub fn of_error(code: i16) -> SendOutcome {
         use ErrorCode as E;
         match ErrorCode::from_wire(code) {
-            Some(E::DuplicateSequenceNumber) => Outcome::Ok { base_offset: None },
+            Some(E::DuplicateSequenceNumber) => SendOutcome::Ok { base_offset: None },
             Some(
                 E::ClusterAuthorizationFailed
                 | E::CorruptMessage
@@ -110,111 +114,113 @@ impl Outcome {
                 | E::UnsupportedCompressionType
                 | E::UnsupportedForMessageFormat
                 | E::UnsupportedVersion,
-            ) => Outcome::Fail,
-            _ => Outcome::Unknown,
+            ) => SendOutcome::Fail,
+            _ => SendOutcome::Unknown,
         }
     }
 
-    /// What this and a later attempt to write the same batch come to.
+    /// Combines this outcome with that of a later attempt to write the same batch.
     #[must_use]
-    pub fn then(self, later: Outcome) -> Outcome {
+    pub fn then(self, later: SendOutcome) -> SendOutcome {
         match (self, later) {
-            (Outcome::Ok { .. }, _) => self,
-            (_, Outcome::Ok { .. }) => later,
-            (Outcome::Fail, Outcome::Fail) => Outcome::Fail,
-            _ => Outcome::Unknown,
+            (SendOutcome::Ok { .. }, _) => self,
+            (_, SendOutcome::Ok { .. }) => later,
+            (SendOutcome::Fail, SendOutcome::Fail) => SendOutcome::Fail,
+            _ => SendOutcome::Unknown,
         }
     }
 }
 
-/// One batch with all attempts to write it.
+/// One produced batch, with the combined outcome of all its attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Send {
+pub(crate) struct SentBatch {
     pub producer: u32,
     /// The first record's number.
     pub number: i64,
     pub count: u32,
-    pub outcome: Outcome,
-    /// Whether it was sent more than once.
+    pub outcome: SendOutcome,
+    /// Whether the batch was sent more than once.
     pub is_retried: bool,
-    /// When it was first sent, in nanoseconds since the load began.
+    /// The time of the first attempt, in nanoseconds since the load began.
     pub start_ns: u64,
-    /// When its outcome was known.
+    /// The time at which the outcome became known, in nanoseconds since the load began.
     pub end_ns: u64,
 }
 
-impl Send {
+impl SentBatch {
     pub fn numbers(&self) -> Range<i64> {
         self.number..self.number + i64::from(self.count)
     }
 
-    /// Where its records are, according to the acknowledgement.
+    /// Returns the span that the batch occupies according to its acknowledgement, if that included
+    /// an offset.
     pub fn acknowledged(&self) -> Option<Span> {
-        let Outcome::Ok { base_offset: Some(offset) } = self.outcome else { return None };
-        let Send { number, producer, count, .. } = *self;
+        let SendOutcome::Ok { base_offset: Some(offset) } = self.outcome else { return None };
+        let SentBatch { number, producer, count, .. } = *self;
         Some(Span { offset, number, producer, count })
     }
 }
 
-/// Who reads.
+/// Identifies a client that reads a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reader {
-    /// A consumer that reads along while the load runs.
-    Along(u32),
-    /// A transactional producer, in its transactions.
+    /// A consumer that tails the partition while the load runs.
+    Tailing(u32),
+    /// A transactional producer that reads inside its transactions.
     InTransactions(u32),
-    /// The fresh client that reads everything when the load has ended.
-    Last,
+    /// The new client that rereads everything after the load has ended.
+    Final,
 }
 
 impl fmt::Display for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Reader::Along(number) => write!(f, "consumer {number}"),
+            Reader::Tailing(number) => write!(f, "consumer {number}"),
             Reader::InTransactions(number) => write!(f, "transactional producer {number}"),
-            Reader::Last => f.write_str("the last reader"),
+            Reader::Final => f.write_str("the last reader"),
         }
     }
 }
 
-/// A high watermark as one connection to a leader was told it; the last stable offset for who reads
-/// only what is committed.
+/// A high watermark that a leader reported on one connection. For a `read_committed` reader it is
+/// the last stable offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HighWatermark {
     pub connection: u32,
     pub offset: i64,
-    /// When it was last asked for and still the same, in nanoseconds since the load began.
-    pub asked_ns: u64,
+    /// The send time of the latest fetch that returned this value, in nanoseconds since the load
+    /// began.
+    pub requested_ns: u64,
 }
 
-/// What one reader was given of a partition, in the order in which it came.
+/// Everything that one reader received from a partition, in order of arrival.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Reading {
+pub(crate) struct ReadHistory {
     pub reader: Reader,
     pub spans: Vec<Span>,
-    /// Changes only.
+    /// The observed high watermarks. Consecutive equal values on one connection are stored once.
     pub high_watermarks: Vec<HighWatermark>,
-    /// Offsets of the first damaged records, and of those that no producer of this load can have
-    /// written there.
-    pub strangers: Vec<i64>,
+    /// The offsets of the first records that were corrupt, or that no producer of this load could
+    /// have written to this partition.
+    pub foreign_offsets: Vec<i64>,
 }
 
-impl Reading {
-    pub fn new(reader: Reader) -> Reading {
-        let (spans, high_watermarks, strangers) = (Vec::new(), Vec::new(), Vec::new());
-        Reading { reader, spans, high_watermarks, strangers }
+impl ReadHistory {
+    pub fn new(reader: Reader) -> ReadHistory {
+        let (spans, high_watermarks, foreign_offsets) = (Vec::new(), Vec::new(), Vec::new());
+        ReadHistory { reader, spans, high_watermarks, foreign_offsets }
     }
 
-    /// Notes what was at an offset, `None` where it was damaged or nobody's.
-    pub fn given(&mut self, offset: i64, value: Option<Value>) {
+    /// Records what was read at an offset. `None` stands for a corrupt or foreign record.
+    pub fn on_record(&mut self, offset: i64, value: Option<RecordId>) {
         match value {
             Some(value) => self.record(offset, value),
-            None => self.stranger(offset),
+            None => self.add_foreign(offset),
         }
     }
 
-    /// Notes a record; one that continues the last span takes no memory.
-    pub fn record(&mut self, offset: i64, value: Value) {
+    /// Adds a record. A record that continues the last span takes no extra memory.
+    pub fn record(&mut self, offset: i64, value: RecordId) {
         if let Some(last) = self.spans.last_mut() {
             let continues = last.end() == offset
                 && last.producer == value.producer
@@ -224,64 +230,65 @@ impl Reading {
                 return;
             }
         }
-        let Value { producer, number } = value;
+        let RecordId { producer, number } = value;
         self.spans.push(Span { offset, number, producer, count: 1 });
     }
 
-    fn stranger(&mut self, offset: i64) {
-        if self.strangers.len() < STRANGERS_MAX {
-            self.strangers.push(offset);
+    fn add_foreign(&mut self, offset: i64) {
+        if self.foreign_offsets.len() < FOREIGN_OFFSETS_MAX {
+            self.foreign_offsets.push(offset);
         }
     }
 
-    pub fn high_watermark(&mut self, told: HighWatermark) {
+    pub fn high_watermark(&mut self, observed: HighWatermark) {
         let same = |last: &&mut HighWatermark| {
-            (last.connection, last.offset) == (told.connection, told.offset)
+            (last.connection, last.offset) == (observed.connection, observed.offset)
         };
         match self.high_watermarks.last_mut().filter(same) {
-            Some(last) => last.asked_ns = told.asked_ns,
-            None => self.high_watermarks.push(told),
+            Some(last) => last.requested_ns = observed.requested_ns,
+            None => self.high_watermarks.push(observed),
         }
     }
 }
 
-/// An offset that a group committed, in one attempt.
+/// One OffsetCommit attempt of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OffsetCommit {
     pub offset: i64,
-    /// One that is not may have been kept all the same, or may still be.
+    /// Whether the commit was acknowledged. An unacknowledged commit may still have been stored, or
+    /// be stored later.
     pub is_acknowledged: bool,
-    /// When it was sent, in nanoseconds since the load began.
+    /// The time at which the request was sent, in nanoseconds since the load began.
     pub start_ns: u64,
-    /// When it was answered, or given up.
+    /// The time at which the response arrived or the request failed.
     pub end_ns: u64,
 }
 
-/// The committed offset as a group was told it.
+/// The result of one OffsetFetch request of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OffsetFetch {
-    /// `None` where nothing was committed.
+    /// The committed offset, or `None` if the group has none.
     pub offset: Option<i64>,
-    /// When it was asked for, in nanoseconds since the load began.
+    /// The time at which the request was sent, in nanoseconds since the load began.
     pub start_ns: u64,
     pub end_ns: u64,
 }
 
-/// What one group committed in a partition, and what it was told of that.
+/// One group's offset commits and offset fetches for a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GroupOffsets {
-    /// The consumer that reads for it.
+    /// The consumer whose position the group commits.
     pub reader: Reader,
     pub commits: Vec<OffsetCommit>,
     pub fetches: Vec<OffsetFetch>,
 }
 
-/// How a transaction has ended.
+/// The outcome of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum TransactionOutcome {
     Committed,
     Aborted,
-    /// It was to be committed, and nobody said whether it was.
+    /// A commit was requested, but no response confirmed it.
     Unknown,
 }
 
@@ -289,7 +296,7 @@ pub(crate) enum End {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Write {
     pub partition: i32,
-    pub first: Value,
+    pub first: RecordId,
     pub count: u32,
 }
 
@@ -299,20 +306,21 @@ impl Write {
     }
 }
 
-/// What one transaction wrote, and what its producer was given before it ended. Its batches are
-/// among the [`Send`]s too.
+/// The records that one transaction wrote, and those that its producer read before it ended. Its
+/// batches are also recorded as [`SentBatch`]es.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Transaction {
-    pub end: End,
+    pub end: TransactionOutcome,
     pub writes: Vec<Write>,
-    /// By partition.
+    /// The spans that the transaction read, each with its partition.
     pub reads: Vec<(i32, Span)>,
 }
 
 /// Everything that happened to one topic, from its creation on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct History {
-    /// Whether the broker was to keep retries from being written twice or out of order.
+    /// Whether the producers were idempotent, so that retries must not cause duplicates or
+    /// reordering.
     pub idempotent: bool,
     pub partitions: BTreeMap<i32, PartitionHistory>,
     pub transactions: Vec<Transaction>,
@@ -321,8 +329,8 @@ pub(crate) struct History {
 /// Everything that happened to one partition, in no particular order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct PartitionHistory {
-    pub sends: Vec<Send>,
-    pub readings: Vec<Reading>,
+    pub sends: Vec<SentBatch>,
+    pub readings: Vec<ReadHistory>,
     pub groups: Vec<GroupOffsets>,
 }
 
@@ -330,33 +338,33 @@ pub(crate) struct PartitionHistory {
 mod tests {
     use super::*;
 
-    const ACKED: Outcome = Outcome::Ok { base_offset: Some(7) };
+    const ACKED: SendOutcome = SendOutcome::Ok { base_offset: Some(7) };
 
     #[test]
-    fn only_a_proof_makes_a_batch_a_failure() {
+    fn a_batch_fails_only_on_an_error_that_proves_it_was_not_written() {
         let cases = [
-            (ErrorCode::NotEnoughReplicas, Outcome::Fail),
-            (ErrorCode::MessageTooLarge, Outcome::Fail),
-            (ErrorCode::TopicAuthorizationFailed, Outcome::Fail),
-            (ErrorCode::OutOfOrderSequenceNumber, Outcome::Fail),
-            (ErrorCode::NotEnoughReplicasAfterAppend, Outcome::Unknown),
-            (ErrorCode::RequestTimedOut, Outcome::Unknown),
-            (ErrorCode::UnknownServerError, Outcome::Unknown),
-            // A leader that is one no more says so to batches that it has appended.
-            (ErrorCode::NotLeaderOrFollower, Outcome::Unknown),
-            (ErrorCode::UnknownTopicOrPartition, Outcome::Unknown),
-            (ErrorCode::KafkaStorageError, Outcome::Unknown),
-            (ErrorCode::DuplicateSequenceNumber, Outcome::Ok { base_offset: None }),
+            (ErrorCode::NotEnoughReplicas, SendOutcome::Fail),
+            (ErrorCode::MessageTooLarge, SendOutcome::Fail),
+            (ErrorCode::TopicAuthorizationFailed, SendOutcome::Fail),
+            (ErrorCode::OutOfOrderSequenceNumber, SendOutcome::Fail),
+            (ErrorCode::NotEnoughReplicasAfterAppend, SendOutcome::Unknown),
+            (ErrorCode::RequestTimedOut, SendOutcome::Unknown),
+            (ErrorCode::UnknownServerError, SendOutcome::Unknown),
+            // A former leader also returns this error for batches that it has already appended.
+            (ErrorCode::NotLeaderOrFollower, SendOutcome::Unknown),
+            (ErrorCode::UnknownTopicOrPartition, SendOutcome::Unknown),
+            (ErrorCode::KafkaStorageError, SendOutcome::Unknown),
+            (ErrorCode::DuplicateSequenceNumber, SendOutcome::Ok { base_offset: None }),
         ];
         for (code, outcome) in cases {
-            assert_eq!(Outcome::of_error(code.code()), outcome, "{}", code.name());
+            assert_eq!(SendOutcome::of_error(code.code()), outcome, "{}", code.name());
         }
-        assert_eq!(Outcome::of_error(9_999), Outcome::Unknown);
+        assert_eq!(SendOutcome::of_error(9_999), SendOutcome::Unknown);
     }
 
     #[test]
     fn an_attempt_that_may_have_written_is_never_forgotten() {
-        let (fail, unknown) = (Outcome::Fail, Outcome::Unknown);
+        let (fail, unknown) = (SendOutcome::Fail, SendOutcome::Unknown);
         for (first, second, both) in [
             (fail, fail, fail),
             (fail, unknown, unknown),
@@ -371,9 +379,9 @@ mod tests {
 
     #[test]
     fn records_that_follow_one_another_are_one_span() {
-        let mut reading = Reading::new(Reader::Last);
+        let mut reading = ReadHistory::new(Reader::Final);
         for (offset, producer, number) in [(5, 1, 0), (6, 1, 1), (7, 2, 2), (9, 2, 3), (10, 2, 5)] {
-            reading.record(offset, Value { producer, number });
+            reading.record(offset, RecordId { producer, number });
         }
         let spans: Vec<_> = reading.spans.iter().map(|s| (s.offset, s.number, s.count)).collect();
         assert_eq!(spans, [(5, 0, 2), (7, 2, 1), (9, 3, 1), (10, 5, 1)]);
@@ -381,7 +389,8 @@ mod tests {
 
     #[test]
     fn ten_million_batches_fit_in_a_gigabyte() {
-        // Each is sent once, read along once and read at the end once.
-        assert!(size_of::<Send>() + 2 * size_of::<Span>() <= 104);
+        // Each batch is sent once, read once by a tailing consumer, and read once by the final
+        // reader.
+        assert!(size_of::<SentBatch>() + 2 * size_of::<Span>() <= 104);
     }
 }

@@ -1,18 +1,18 @@
-//! `bench verify`: a load that proves that a broker keeps what it acknowledged.
+//! `bench verify`: a workload that checks that a broker never loses an acknowledged record.
 //!
-//! Producers write numbered records and retry through everything that happens; consumers read
-//! along and commit how far they are; at the end a fresh client reads all of it again. Pure
-//! checkers judge what they saw.
+//! Producers write numbered records and retry through all failures. Consumers tail the partitions
+//! and commit their offsets. At the end a new client rereads everything, and pure checkers validate
+//! the recorded history.
 
 mod args;
 mod checkers;
-mod committer;
 mod consumer;
-mod fetched;
+mod fetched_records;
 mod history;
-mod load;
+mod offset_committer;
 mod producer;
-mod record;
+mod record_format;
+mod round;
 mod transactional_producer;
 mod verdict;
 
@@ -24,25 +24,25 @@ use std::{
 };
 
 use anyhow::Result;
-use tidelog_client::{Brokers, ClientConfig, RetryPolicy};
+use tidelog_client::{ClientConfig, RetryPolicy, RetryingClient};
 
 pub use args::VerifyArgs;
-use load::run_round;
+use round::run_round;
 pub use verdict::Verdict;
 
 use crate::{
-    output,
+    report_output,
     run::{now_ms, runtime},
-    stop,
+    shutdown_signal,
 };
 
-/// Rest before whatever failed is tried again.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
-/// What brokers' logs call us.
+/// The backoff before a failed request is retried.
+const RETRY_BACKOFF: Duration = Duration::from_millis(10);
+/// The client id that the verifier sends, which appears in broker logs.
 const CLIENT_ID: &str = "tidelog-bench-verify";
 
-/// Verifies and prints the verdict. The exit code is 0 only if nothing that was acknowledged is
-/// lost, repeated or out of order.
+/// Runs the verification and prints the verdict. The exit code is 0 only if no acknowledged record
+/// is lost, duplicated or out of order.
 ///
 /// # Errors
 /// When the load could not be run at all.
@@ -56,13 +56,13 @@ pub fn run(args: VerifyArgs) -> Result<ExitCode> {
     Ok(if verdict.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Produces and consumes round after round, each on a topic of its own.
+/// Runs rounds of producing and consuming, each on a new topic, and returns the verdict.
 ///
 /// # Errors
 /// When the load could not be run at all.
 pub fn verify(args: VerifyArgs) -> Result<Verdict> {
     args.check()?;
-    output::check(&[&args.report])?;
+    report_output::check(&[&args.report])?;
     tidelog_net::limits::raise_open_files();
     runtime()?.block_on(run_rounds(&Rc::new(args)))
 }
@@ -75,8 +75,8 @@ async fn run_rounds(args: &Rc<VerifyArgs>) -> Result<Verdict> {
         ..ClientConfig::default()
     };
     let retry =
-        RetryPolicy { timeout: args.patience, backoff: RETRY_PAUSE, is_interruptible: false };
-    let brokers = Brokers::new(args.bootstrap_servers.clone(), config, retry);
+        RetryPolicy { timeout: args.patience, backoff: RETRY_BACKOFF, is_interruptible: false };
+    let brokers = RetryingClient::new(args.bootstrap_servers.clone(), config, retry);
     let started_ms = now_ms();
     let mut verdict = Verdict::new(args, started_ms);
     let end = Instant::now() + args.duration;
@@ -86,26 +86,30 @@ async fn run_rounds(args: &Rc<VerifyArgs>) -> Result<Verdict> {
         let round = match run_round(args, &brokers, topic, duration).await {
             Ok(round) => round,
             Err(error) if number == 1 => return Err(error),
-            // What the rounds before it came to is worth more than the error alone.
+            // Keep the earlier rounds' results instead of returning only the error.
             Err(error) => {
-                verdict.problem(format!("round {number} could not be run: {error:#}"));
+                verdict.record_problem(format!("round {number} could not be run: {error:#}"));
                 break;
             }
         };
         let line = verdict.add(&round);
         if !args.quiet {
-            // Who reads no more still gets an exit code.
+            // Ignore write errors: the exit code still matters if standard output is closed.
             let _ = writeln!(io::stdout().lock(), "round {number}: {line}");
         }
-        // Topics with something wrong are evidence.
+        // Keep a topic with anomalies as evidence.
         if verdict.is_clean_so_far()
             && let Err(error) = brokers.delete_topic(&round.topic).await
         {
-            verdict.leave_behind(format!("{}: {:#}", round.topic, anyhow::Error::new(error)));
+            verdict.record_undeleted_topic(format!(
+                "{}: {:#}",
+                round.topic,
+                anyhow::Error::new(error)
+            ));
         }
-        if stop::is_asked() {
+        if shutdown_signal::is_requested() {
             let left = end.saturating_duration_since(Instant::now());
-            verdict.problem(format!("stopped {:.0} s before its time", left.as_secs_f64()));
+            verdict.record_problem(format!("stopped {:.0} s before its time", left.as_secs_f64()));
         }
         if Instant::now() >= end || !verdict.is_clean_so_far() {
             break;

@@ -1,5 +1,5 @@
-//! A producer that does not rest until each of its batches is acknowledged, however often the
-//! broker or the connection goes away.
+//! The verifying producer, which retries each batch until it is acknowledged, across broker and
+//! connection failures.
 
 use std::{collections::VecDeque, future::poll_fn, rc::Rc, time::Instant};
 
@@ -11,64 +11,64 @@ use tidelog_types::ErrorCode;
 use tokio::{select, time::timeout_at};
 
 use super::{
-    CLIENT_ID, RETRY_PAUSE,
-    history::{Outcome, Send, Value},
-    load::Load,
-    record::{self, BatchPlace},
+    CLIENT_ID, RETRY_BACKOFF,
+    history::{RecordId, SendOutcome, SentBatch},
+    record_format::{self, BatchSpec},
+    round::RoundContext,
 };
 use crate::{
-    requests::{self, Identity, PRODUCE_VERSION, topic_name},
+    requests::{self, PRODUCE_VERSION, ProducerIdAndEpoch, topic_name},
     run::now_ms,
-    stop,
+    shutdown_signal,
 };
 
-/// No answer to a Produce request is longer.
+/// The maximum size of a Produce response.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// One producer, and what became of its batches.
+/// One producer, with the outcomes of its batches.
 pub(super) struct Producer {
-    load: Rc<Load>,
+    load: Rc<RoundContext>,
     number: u32,
     partition: i32,
-    /// `None` until there is one.
-    identity: Option<Identity>,
+    /// The producer id and epoch, or `None` until they are allocated.
+    identity: Option<ProducerIdAndEpoch>,
     next_sequence: i32,
     next_number: i64,
     next_due: Instant,
-    /// In the order of their sequences.
-    pending: VecDeque<Pending>,
-    sends: Vec<Send>,
+    /// The unacknowledged batches, in sequence order.
+    pending: VecDeque<PendingBatch>,
+    sends: Vec<SentBatch>,
     last_progress: Instant,
 }
 
 /// A batch that is not acknowledged yet.
-struct Pending {
-    first: Value,
+struct PendingBatch {
+    first: RecordId,
     batch: Bytes,
     is_retried: bool,
     start: Instant,
-    /// What the attempts so far come to.
-    outcome: Outcome,
+    /// The combined outcome of all attempts so far.
+    outcome: SendOutcome,
 }
 
-/// A request without an answer.
-struct Unanswered {
+/// A Produce request that is awaiting its response.
+struct InFlightRequest {
     correlation_id: i32,
-    first: Value,
+    first: RecordId,
     deadline: Instant,
 }
 
-/// One connection's requests.
-struct Session {
+/// One connection to the leader, with its in-flight requests.
+struct LeaderConnection {
     wire: Wire,
-    unanswered: VecDeque<Unanswered>,
+    in_flight: VecDeque<InFlightRequest>,
     next_correlation_id: i32,
-    /// The first refusal. After it nothing more is sent here.
-    refused: Option<i16>,
+    /// The first error code received. After it, no more requests are sent on this connection.
+    first_error: Option<i16>,
 }
 
 impl Producer {
-    pub fn new(load: Rc<Load>, number: u32) -> Producer {
+    pub fn new(load: Rc<RoundContext>, number: u32) -> Producer {
         let partition = i32::try_from(number).unwrap_or(0) % load.args.partitions;
         let (next_due, last_progress) = (load.first_due(number), load.start);
         Producer {
@@ -86,24 +86,25 @@ impl Producer {
     }
 
     /// Produces until the load ends and everything is acknowledged.
-    pub async fn run(mut self) -> (i32, Vec<Send>) {
+    pub async fn run(mut self) -> (i32, Vec<SentBatch>) {
         while !self.is_done() {
             let began = Instant::now();
             let Err(error) = self.connect_and_send().await else { break };
-            self.load.trouble(&error);
+            self.load.record_retry(&error);
             let waited = self.waiting_since().elapsed();
             if waited > self.load.args.patience {
                 let (number, partition, waited) =
                     (self.number, self.partition, waited.as_secs_f64());
-                self.load.problem(format!(
+                self.load.record_problem(format!(
                     "producer {number} gave up: nothing was acknowledged in partition {partition} \
                      for {waited:.1} s: {error:#}"
                 ));
                 break;
             }
-            // A leader that was at work until now has mostly got a successor.
+            // Back off only if this attempt made no progress. A leader that was working until just
+            // now usually has a successor already.
             if self.last_progress < began {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
         }
         self.abandon();
@@ -114,48 +115,53 @@ impl Producer {
         self.pending.is_empty() && self.load.is_ending()
     }
 
-    /// Since when there has been something to acknowledge: at a low rate there mostly is nothing.
+    /// Returns the time since which the producer has been waiting for an acknowledgement. Idle
+    /// time, which is common at a low rate, does not count.
     fn waiting_since(&self) -> Instant {
         let oldest = self.pending.front().map_or(self.next_due, |pending| pending.start);
         self.last_progress.max(oldest)
     }
 
-    /// Sends over one connection, first what had no good answer on the last one. `Ok` once there is
-    /// nothing more to do.
+    /// Connects to the leader, resends the pending batches, and then sends new ones. Returns `Ok`
+    /// once the producer is done.
     async fn connect_and_send(&mut self) -> Result<()> {
         let load = Rc::clone(&self.load);
         if self.identity.is_none() {
             let idempotent = !load.args.no_idempotence;
-            let identity =
-                if idempotent { load.brokers.new_identity().await? } else { Identity::NONE };
+            let identity = if idempotent {
+                load.brokers.new_identity().await?
+            } else {
+                ProducerIdAndEpoch::NONE
+            };
             (self.identity, self.next_sequence) = (Some(identity), 0);
         }
         let leader = load.brokers.leader(&load.topic, self.partition).await?;
         let connecting = Wire::connect(leader, RESPONSE_BYTES_MAX);
         let deadline = Instant::now() + load.args.request_timeout;
         let wire = timeout_at(deadline.into(), connecting).await.context(TIMED_OUT)??;
-        let unanswered = VecDeque::new();
-        let mut session = Session { wire, unanswered, next_correlation_id: 0, refused: None };
+        let in_flight = VecDeque::new();
+        let mut session =
+            LeaderConnection { wire, in_flight, next_correlation_id: 0, first_error: None };
         for pending in &mut self.pending {
             pending.is_retried = true;
             session.send(&load, self.partition, pending)?;
         }
         let ended = self.send_and_receive(&mut session).await;
-        for lost in session.unanswered {
-            self.pending_mut(lost.first)?.attempted(Outcome::Unknown);
+        for lost in session.in_flight {
+            self.pending_mut(lost.first)?.attempted(SendOutcome::Unknown);
         }
         ended?;
-        self.judge_refusal(session.refused)
+        self.handle_rejection(session.first_error)
     }
 
-    async fn send_and_receive(&mut self, session: &mut Session) -> Result<()> {
+    async fn send_and_receive(&mut self, session: &mut LeaderConnection) -> Result<()> {
         loop {
             let until = self.send_due(session)?;
-            let Some(oldest) = session.unanswered.front() else {
-                match until.filter(|_| session.refused.is_none()) {
+            let Some(oldest) = session.in_flight.front() else {
+                match until.filter(|_| session.first_error.is_none()) {
                     Some(due) => select! {
                         () = tokio::time::sleep_until(due.into()) => {}
-                        () = stop::asked() => {}
+                        () = shutdown_signal::requested() => {}
                     },
                     None => return Ok(()),
                 }
@@ -166,7 +172,7 @@ impl Producer {
             match timeout_at(until.into(), session.receive()).await {
                 Ok(frames) => {
                     for frame in frames.context("the connection is lost")? {
-                        self.take_answer(session, frame)?;
+                        self.handle_response(session, frame)?;
                     }
                 }
                 Err(_) => ensure!(Instant::now() < deadline, TIMED_OUT),
@@ -174,11 +180,11 @@ impl Producer {
         }
     }
 
-    /// Sends new batches as far as the load allows. Says when the next one is due, `None` where
-    /// nothing more will be until there are answers.
-    fn send_due(&mut self, session: &mut Session) -> Result<Option<Instant>> {
+    /// Sends the new batches that the rate and the in-flight limit allow. Returns when the next
+    /// batch is due, or `None` if nothing more can be sent for now.
+    fn send_due(&mut self, session: &mut LeaderConnection) -> Result<Option<Instant>> {
         let load = Rc::clone(&self.load);
-        while self.pending.len() < load.args.inflight && session.refused.is_none() {
+        while self.pending.len() < load.args.inflight && session.first_error.is_none() {
             let now = Instant::now();
             if load.is_ending() {
                 return Ok(None);
@@ -195,53 +201,55 @@ impl Producer {
         Ok(None)
     }
 
-    fn next_batch(&mut self, now: Instant) -> Pending {
+    fn next_batch(&mut self, now: Instant) -> PendingBatch {
         let args = &self.load.args;
         let identity = self.identity.expect("a connection comes after an identity");
-        let sequence = if identity == Identity::NONE { -1 } else { self.next_sequence };
-        let first = Value { producer: self.number, number: self.next_number };
+        let sequence = if identity == ProducerIdAndEpoch::NONE { -1 } else { self.next_sequence };
+        let first = RecordId { producer: self.number, number: self.next_number };
         let (partition, is_transactional) = (self.partition, false);
-        let place = BatchPlace { partition, identity, sequence, first, is_transactional };
-        let batch = record::batch(&place, args.batch_records, args.message_size, now_ms());
+        let spec = BatchSpec { partition, identity, sequence, first, is_transactional };
+        let batch = record_format::batch(&spec, args.batch_records, args.message_size, now_ms());
         self.next_number += i64::from(args.batch_records);
-        // Sequences wrap from the greatest to 0.
+        // Sequence numbers wrap from `i32::MAX` to 0.
         let next = i64::from(self.next_sequence) + i64::from(args.batch_records);
         self.next_sequence = (next & i64::from(i32::MAX)) as i32;
-        Pending { first, batch, is_retried: false, start: now, outcome: Outcome::Fail }
+        PendingBatch { first, batch, is_retried: false, start: now, outcome: SendOutcome::Fail }
     }
 
-    fn take_answer(&mut self, session: &mut Session, frame: Bytes) -> Result<()> {
-        let asked = session.unanswered.pop_front().context("an answer that nobody asked for")?;
-        // Whatever the answer says, as long as it cannot be read the batch may be written.
-        let read = read_answer(frame, asked.correlation_id);
+    fn handle_response(&mut self, session: &mut LeaderConnection, frame: Bytes) -> Result<()> {
+        let request = session.in_flight.pop_front().context("an answer that nobody asked for")?;
+        // If the response cannot be parsed, the batch may have been written, so the request stays
+        // in flight.
+        let read = parse_response(frame, request.correlation_id);
         let (code, base_offset) = match read {
             Ok(read) => read,
             Err(error) => {
-                session.unanswered.push_front(asked);
+                session.in_flight.push_front(request);
                 return Err(error);
             }
         };
         let outcome = match code {
-            0 => Outcome::Ok { base_offset: (base_offset >= 0).then_some(base_offset) },
-            _ => Outcome::of_error(code),
+            0 => SendOutcome::Ok { base_offset: (base_offset >= 0).then_some(base_offset) },
+            _ => SendOutcome::of_error(code),
         };
-        self.pending_mut(asked.first)?.attempted(outcome);
-        if let Outcome::Ok { .. } = outcome {
+        self.pending_mut(request.first)?.attempted(outcome);
+        if let SendOutcome::Ok { .. } = outcome {
             self.last_progress = Instant::now();
-            let place = self.pending.iter().position(|pending| pending.first == asked.first);
-            let pending = place.and_then(|place| self.pending.remove(place));
+            let index = self.pending.iter().position(|pending| pending.first == request.first);
+            let pending = index.and_then(|index| self.pending.remove(index));
             self.finish(&pending.expect("it was there a line ago"));
-        } else if session.refused.is_none() {
-            session.refused = Some(code);
+        } else if session.first_error.is_none() {
+            session.first_error = Some(code);
         }
         Ok(())
     }
 
-    /// What a retriable error refused goes out again on the next connection. Else the producer
-    /// begins anew: a gap in its sequences would stop it for ever. It does so by another name, as
-    /// what it leaves may still be written, behind what it sends from now on.
-    fn judge_refusal(&mut self, refused: Option<i16>) -> Result<()> {
-        let Some(code) = refused else { return Ok(()) };
+    /// Handles a rejected batch. After a retriable error, the batch is resent on the next
+    /// connection. Otherwise the producer restarts with a new producer id, because a sequence gap
+    /// would block it forever. It also takes a new producer number, because its abandoned batches
+    /// may still be written after the new ones.
+    fn handle_rejection(&mut self, error_code: Option<i16>) -> Result<()> {
+        let Some(code) = error_code else { return Ok(()) };
         let known = ErrorCode::from_wire(code);
         if !known.is_some_and(ErrorCode::is_retriable) {
             self.abandon();
@@ -251,15 +259,15 @@ impl Producer {
         Err(anyhow!(known.map_or_else(|| format!("error code {code}"), ErrorCode::name)))
     }
 
-    /// Leaves what is pending as it is.
+    /// Records all pending batches with their current outcomes, and stops retrying them.
     fn abandon(&mut self) {
         for pending in std::mem::take(&mut self.pending) {
             self.finish(&pending);
         }
     }
 
-    fn finish(&mut self, pending: &Pending) {
-        self.sends.push(Send {
+    fn finish(&mut self, pending: &PendingBatch) {
+        self.sends.push(SentBatch {
             producer: self.number,
             number: pending.first.number,
             count: self.load.args.batch_records,
@@ -270,7 +278,7 @@ impl Producer {
         });
     }
 
-    fn pending_mut(&mut self, first: Value) -> Result<&mut Pending> {
+    fn pending_mut(&mut self, first: RecordId) -> Result<&mut PendingBatch> {
         let mut pending = self.pending.iter_mut();
         pending.find(|pending| pending.first == first).context("a batch that is answered twice")
     }
@@ -278,14 +286,14 @@ impl Producer {
 
 const TIMED_OUT: &str = "no answer in time";
 
-impl Pending {
-    fn attempted(&mut self, outcome: Outcome) {
+impl PendingBatch {
+    fn attempted(&mut self, outcome: SendOutcome) {
         self.outcome = self.outcome.then(outcome);
     }
 }
 
-impl Session {
-    fn send(&mut self, load: &Load, partition: i32, pending: &Pending) -> Result<()> {
+impl LeaderConnection {
+    fn send(&mut self, load: &RoundContext, partition: i32, pending: &PendingBatch) -> Result<()> {
         let request = requests::produce(
             topic_name(&load.topic),
             partition,
@@ -297,11 +305,15 @@ impl Session {
         self.next_correlation_id = correlation_id.wrapping_add(1);
         self.wire.push(encode_request(&request, PRODUCE_VERSION, correlation_id, CLIENT_ID)?);
         let deadline = Instant::now() + load.args.request_timeout;
-        self.unanswered.push_back(Unanswered { correlation_id, first: pending.first, deadline });
+        self.in_flight.push_back(InFlightRequest {
+            correlation_id,
+            first: pending.first,
+            deadline,
+        });
         Ok(())
     }
 
-    /// Sends what waits and gives the next answers. Loses nothing when it is dropped.
+    /// Flushes the queued requests and returns the next responses. Cancel-safe.
     async fn receive(&mut self) -> std::io::Result<Vec<Bytes>> {
         poll_fn(|cx| {
             let mut frames = Vec::new();
@@ -316,12 +328,12 @@ impl Session {
     }
 }
 
-/// Error code and base offset.
-fn read_answer(frame: Bytes, expected: i32) -> Result<(i16, i64)> {
+/// Parses a Produce response, and returns its error code and base offset.
+fn parse_response(frame: Bytes, expected: i32) -> Result<(i16, i64)> {
     let correlation_id = frame.first_chunk().map(|id| i32::from_be_bytes(*id));
     ensure!(correlation_id == Some(expected), "an answer is missing");
-    let answer = decode_response::<ProduceRequest>(frame, PRODUCE_VERSION)?;
-    let partition = answer.responses.first().and_then(|topic| topic.partition_responses.first());
+    let response = decode_response::<ProduceRequest>(frame, PRODUCE_VERSION)?;
+    let partition = response.responses.first().and_then(|topic| topic.partition_responses.first());
     let partition = partition.context("Produce answers for no partition")?;
     Ok((partition.error_code, partition.base_offset))
 }

@@ -1,5 +1,5 @@
-//! A producer that writes to all partitions at once or to none, and reads what others commit
-//! meanwhile.
+//! A transactional producer that writes to all partitions atomically, and reads what other
+//! producers commit.
 
 use std::{
     rc::Rc,
@@ -16,69 +16,74 @@ use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 use tokio::select;
 
 use super::{
-    RETRY_PAUSE, fetched,
-    history::{End, Outcome, Reader, Reading, Send, Span, Transaction, Value, Write},
-    load::Load,
-    record::{self, BatchPlace},
+    RETRY_BACKOFF, fetched_records,
+    history::{
+        ReadHistory, Reader, RecordId, SendOutcome, SentBatch, Span, Transaction,
+        TransactionOutcome, Write,
+    },
+    record_format::{self, BatchSpec},
+    round::RoundContext,
 };
 use crate::{
     requests::{
-        self, ADD_PARTITIONS_TO_TXN_VERSION, Coordinated, END_TXN_VERSION, FETCH_VERSION,
-        INIT_PRODUCER_ID_VERSION, Identity, PRODUCE_VERSION, topic_name,
+        self, ADD_PARTITIONS_TO_TXN_VERSION, CoordinatorType, END_TXN_VERSION, FETCH_VERSION,
+        INIT_PRODUCER_ID_VERSION, PRODUCE_VERSION, ProducerIdAndEpoch, topic_name,
     },
     run::now_ms,
-    stop,
+    shutdown_signal,
 };
 
-/// One transaction in so many is aborted.
+/// Every nth transaction is aborted on purpose.
 const ABORTED_EVERY: usize = 5;
 const FETCH_BYTES: i32 = 1 << 20;
-/// While the last transaction is still being written down.
-const CONCURRENT_PAUSE: Duration = Duration::from_millis(2);
+/// The backoff after `CONCURRENT_TRANSACTIONS`, while the coordinator is still completing the
+/// previous transaction.
+const CONCURRENT_TXN_BACKOFF: Duration = Duration::from_millis(2);
 
 /// One producer with its transactional id.
 pub(super) struct TransactionalProducer {
-    load: Rc<Load>,
+    load: Rc<RoundContext>,
     number: u32,
     transactional_id: String,
     coordinator: Option<Client>,
-    /// `None` until there is one, and once a transaction went wrong.
-    session: Option<Session>,
-    /// Of the next transaction's first record, the same in each partition.
+    /// The state of the current producer epoch. `None` before the first transaction and after a
+    /// failed one.
+    session: Option<EpochSession>,
+    /// The number of the next transaction's first record, which is the same in every partition.
     next_number: i64,
     next_due: Instant,
-    /// How far it has read, by partition.
+    /// The fetch position of each partition.
     positions: Vec<i64>,
-    /// A transaction went wrong, and none was committed since.
-    owes_one: bool,
-    seen: Seen,
+    /// Whether a transaction has failed and none has committed since.
+    needs_commit: bool,
+    seen: ProducerHistory,
 }
 
-/// What one epoch of a producer id needs.
-struct Session {
-    identity: Identity,
-    /// Of the next batch, the same in each partition.
+/// The sequence number and leader connections of one producer epoch.
+struct EpochSession {
+    identity: ProducerIdAndEpoch,
+    /// The base sequence of the next batch, which is the same in every partition.
     next_sequence: i32,
-    /// By partition.
+    /// The connection to each partition's leader, indexed by partition.
     leaders: Vec<Client>,
-    /// A request to end a transaction may still be on its way, and would end the next one of this
-    /// epoch.
-    is_spent: bool,
+    /// Whether the epoch must not be reused: a retried EndTxn request may still be in flight, and
+    /// would end the epoch's next transaction.
+    needs_new_epoch: bool,
 }
 
-/// What became of a producer's transactions, and what it was given in them.
-pub(super) struct Seen {
-    /// By partition.
-    pub sends: Vec<(i32, Send)>,
-    /// One for each partition.
-    pub readings: Vec<Reading>,
+/// The outcomes of one producer's transactions, and the records that it read in them.
+pub(super) struct ProducerHistory {
+    /// The sent batches, each with its partition.
+    pub sends: Vec<(i32, SentBatch)>,
+    /// The records read, indexed by partition.
+    pub readings: Vec<ReadHistory>,
     pub transactions: Vec<Transaction>,
 }
 
 impl TransactionalProducer {
-    pub fn new(load: Rc<Load>, number: u32) -> TransactionalProducer {
+    pub fn new(load: Rc<RoundContext>, number: u32) -> TransactionalProducer {
         let partitions = usize::try_from(load.args.partitions).unwrap_or(0);
-        let readings = vec![Reading::new(Reader::InTransactions(number)); partitions];
+        let readings = vec![ReadHistory::new(Reader::InTransactions(number)); partitions];
         TransactionalProducer {
             number,
             transactional_id: format!("{}-{number}", load.topic),
@@ -87,32 +92,33 @@ impl TransactionalProducer {
             next_number: 0,
             next_due: load.first_due(number),
             positions: vec![0; partitions],
-            owes_one: false,
-            seen: Seen { sends: Vec::new(), readings, transactions: Vec::new() },
+            needs_commit: false,
+            seen: ProducerHistory { sends: Vec::new(), readings, transactions: Vec::new() },
             load,
         }
     }
 
-    /// Writes one transaction after the other until the load ends, and the last one is committed or
-    /// was to be aborted.
-    pub async fn run(mut self) -> Seen {
+    /// Runs transactions one after another until the load ends. After a failure, continues until a
+    /// transaction commits.
+    pub async fn run(mut self) -> ProducerHistory {
         let mut last_end = self.load.start;
-        while self.owes_one || !self.load.is_ending() {
+        while self.needs_commit || !self.load.is_ending() {
             let waiting_since = last_end.max(self.next_due);
             let Err(error) = self.wait_and_transact().await else {
                 last_end = Instant::now();
                 continue;
             };
-            self.owes_one = true;
-            self.load.trouble(&error);
+            self.needs_commit = true;
+            self.load.record_retry(&error);
             let waited = waiting_since.elapsed();
             if waited > self.load.args.patience {
                 self.give_up(&error.context(format!("no transaction ended for {waited:.1?}")));
                 return self.seen;
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
-        // One that is left open would hide from the last reader what comes after it.
+        // Bump the epoch to abort any open transaction, which would hide later records from the
+        // final reader.
         if self.session.is_none()
             && let Err(error) = self.new_identity().await
         {
@@ -122,15 +128,18 @@ impl TransactionalProducer {
     }
 
     fn give_up(&self, error: &anyhow::Error) {
-        self.load.problem(format!("transactional id {} gave up: {error:#}", self.transactional_id));
+        self.load.record_problem(format!(
+            "transactional id {} gave up: {error:#}",
+            self.transactional_id
+        ));
     }
 
     async fn wait_and_transact(&mut self) -> Result<()> {
         select! {
             () = tokio::time::sleep_until(self.next_due.min(self.load.end).into()) => {}
-            () = stop::asked() => {}
+            () = shutdown_signal::requested() => {}
         }
-        if self.load.is_ending() && !self.owes_one {
+        if self.load.is_ending() && !self.needs_commit {
             return Ok(());
         }
         let mut session = match self.session.take() {
@@ -139,62 +148,64 @@ impl TransactionalProducer {
         };
         self.next_due = self.load.due_after(self.next_due);
         self.transact(&mut session).await?;
-        self.session = Some(session).filter(|session| !session.is_spent);
+        self.session = Some(session).filter(|session| !session.needs_new_epoch);
         Ok(())
     }
 
-    async fn begin_session(&mut self) -> Result<Session> {
+    async fn begin_session(&mut self) -> Result<EpochSession> {
         let identity = self.new_identity().await?;
         let (load, mut leaders) = (Rc::clone(&self.load), Vec::new());
         for partition in 0..load.args.partitions {
             let leader = load.brokers.leader(&load.topic, partition).await?;
             leaders.push(Client::connect(leader, load.brokers.config.clone()).await?);
         }
-        Ok(Session { identity, next_sequence: 0, leaders, is_spent: false })
+        Ok(EpochSession { identity, next_sequence: 0, leaders, needs_new_epoch: false })
     }
 
-    /// The next epoch: what the last one has left open is aborted.
-    async fn new_identity(&mut self) -> Result<Identity> {
+    /// Bumps the producer epoch with InitProducerId, which aborts any transaction that the previous
+    /// epoch left open.
+    async fn new_identity(&mut self) -> Result<ProducerIdAndEpoch> {
         let timeout_ms = self.load.brokers.config.timeout_ms();
         let request = requests::init_producer_id(Some(&self.transactional_id), timeout_ms);
-        let code = |given: &InitProducerIdResponse| given.error_code;
-        let (given, _) = self.ask_coordinator(&request, INIT_PRODUCER_ID_VERSION, code).await?;
-        let producer_id = ProducerId(given.producer_id.0);
-        Ok(Identity { producer_id, epoch: ProducerEpoch(given.producer_epoch) })
+        let code = |response: &InitProducerIdResponse| response.error_code;
+        let (response, _) = self.call_coordinator(&request, INIT_PRODUCER_ID_VERSION, code).await?;
+        let producer_id = ProducerId(response.producer_id.0);
+        Ok(ProducerIdAndEpoch { producer_id, epoch: ProducerEpoch(response.producer_epoch) })
     }
 
-    /// One transaction, and what became of it.
-    async fn transact(&mut self, session: &mut Session) -> Result<()> {
+    /// Runs one transaction and records its outcome.
+    async fn transact(&mut self, session: &mut EpochSession) -> Result<()> {
         let (start, mut offsets, mut reads) = (Instant::now(), Vec::new(), Vec::new());
         let written = self.write_and_read(session, &mut offsets, &mut reads).await;
         let (end, outcome) = match written {
             Ok(()) => self.end(session).await,
-            // Nobody has asked for its end, so nobody can have committed it.
-            Err(error) => (End::Aborted, Err(error)),
+            // No EndTxn request was sent, so the transaction cannot have been committed.
+            Err(error) => (TransactionOutcome::Aborted, Err(error)),
         };
-        self.note(end, start, &offsets, reads);
+        self.record_transaction(end, start, &offsets, reads);
         outcome
     }
 
-    /// Reads only once it has written everywhere, so that it would be given its own records if
-    /// anybody were.
+    /// Writes to all partitions and only then reads, so that a broker that exposes uncommitted
+    /// records would return this transaction's own.
     async fn write_and_read(
         &mut self,
-        session: &mut Session,
+        session: &mut EpochSession,
         offsets: &mut Vec<i64>,
         reads: &mut Vec<(i32, Span)>,
     ) -> Result<()> {
         let (load, topic) = (Rc::clone(&self.load), topic_name(&self.load.topic));
         let who = (self.transactional_id.as_str(), session.identity);
         let request = requests::add_partitions_to_txn(who, topic, load.args.partitions);
-        self.ask_coordinator(&request, ADD_PARTITIONS_TO_TXN_VERSION, first_error).await?;
+        self.call_coordinator(&request, ADD_PARTITIONS_TO_TXN_VERSION, first_error).await?;
         for partition in 0..load.args.partitions {
             offsets.push(self.write(session, partition).await?);
         }
-        // No session lasts for two billion records.
+        // No overflow: an epoch never lasts for two billion records.
         session.next_sequence += i32::try_from(load.args.batch_records)?;
         for (partition, written) in (0..).zip(offsets.iter()) {
-            // Until nothing comes, or what must not.
+            // Read until a fetch is empty or passes this transaction's own uncommitted records,
+            // which is an anomaly.
             while self.read(session, partition, reads).await?
                 && self.positions[partition as usize] <= *written
             {}
@@ -202,30 +213,31 @@ impl TransactionalProducer {
         Ok(())
     }
 
-    /// Returns the offset of the first record.
-    async fn write(&self, session: &Session, partition: i32) -> Result<i64> {
+    /// Writes one batch to a partition, and returns its base offset.
+    async fn write(&self, session: &EpochSession, partition: i32) -> Result<i64> {
         let (load, topic) = (&self.load, topic_name(&self.load.topic));
-        let Session { identity, next_sequence: sequence, .. } = *session;
-        let first = Value { producer: self.number, number: self.next_number };
-        let place = BatchPlace { partition, identity, sequence, first, is_transactional: true };
+        let EpochSession { identity, next_sequence: sequence, .. } = *session;
+        let first = RecordId { producer: self.number, number: self.next_number };
+        let spec = BatchSpec { partition, identity, sequence, first, is_transactional: true };
         let batch =
-            record::batch(&place, load.args.batch_records, load.args.message_size, now_ms());
+            record_format::batch(&spec, load.args.batch_records, load.args.message_size, now_ms());
         load.count_batch();
         let timeout_ms = load.brokers.config.timeout_ms();
         let request = requests::produce(topic, partition, batch, load.args.acks.wire(), timeout_ms)
             .with_transactional_id(Some(requests::transactional_id(&self.transactional_id)));
         let leader = &session.leaders[partition as usize];
-        let answer = leader.call(&request, PRODUCE_VERSION).await?;
-        let answer = answer.responses.first().and_then(|topic| topic.partition_responses.first());
-        let answer = answer.context("Produce answers for no partition")?;
-        check_code(answer.error_code)?;
-        Ok(answer.base_offset)
+        let response = leader.call(&request, PRODUCE_VERSION).await?;
+        let response =
+            response.responses.first().and_then(|topic| topic.partition_responses.first());
+        let response = response.context("Produce answers for no partition")?;
+        check_code(response.error_code)?;
+        Ok(response.base_offset)
     }
 
-    /// Reads what others have committed since. Says whether there was anything.
+    /// Fetches newly committed records from a partition, and returns whether the position advanced.
     async fn read(
         &mut self,
-        session: &Session,
+        session: &EpochSession,
         partition: i32,
         reads: &mut Vec<(i32, Span)>,
     ) -> Result<bool> {
@@ -235,64 +247,70 @@ impl TransactionalProducer {
         let request = requests::fetch(topic, [(partition, *position)], FETCH_BYTES)
             .with_isolation_level(1)
             .with_max_wait_ms(0);
-        let answer = session.leaders[partition as usize].call(&request, FETCH_VERSION).await?;
-        check_code(answer.error_code)?;
+        let response = session.leaders[partition as usize].call(&request, FETCH_VERSION).await?;
+        check_code(response.error_code)?;
         let reading = &mut self.seen.readings[partition as usize];
         let known = reading.spans.len();
-        for fetched in answer.responses.iter().flat_map(|topic| &topic.partitions) {
+        for fetched in response.responses.iter().flat_map(|topic| &topic.partitions) {
             check_code(fetched.error_code)?;
-            *position = fetched::read(partition, fetched, *position, |offset, value| {
-                reading.given(offset, value);
+            *position = fetched_records::read(partition, fetched, *position, |offset, value| {
+                reading.on_record(offset, value);
             });
         }
-        let given = &reading.spans[known..];
-        given.iter().for_each(|_| load.count_batch());
-        reads.extend(given.iter().map(|span| (partition, *span)));
+        let received = &reading.spans[known..];
+        received.iter().for_each(|_| load.count_batch());
+        reads.extend(received.iter().map(|span| (partition, *span)));
         Ok(*position > before)
     }
 
-    /// Commits, or aborts now and then.
-    async fn end(&mut self, session: &mut Session) -> (End, Result<()>) {
+    /// Ends the transaction: commits it, or aborts it if it is one of every `ABORTED_EVERY`.
+    async fn end(&mut self, session: &mut EpochSession) -> (TransactionOutcome, Result<()>) {
         let commits = !(self.seen.transactions.len() + 1).is_multiple_of(ABORTED_EVERY);
         let who = (self.transactional_id.as_str(), session.identity);
         let request = requests::end_txn(who, commits);
-        let code = |answer: &EndTxnResponse| answer.error_code;
-        let outcome = self.ask_coordinator(&request, END_TXN_VERSION, code).await;
-        let outcome = outcome.map(|(_, is_repeated)| session.is_spent = is_repeated);
+        let code = |response: &EndTxnResponse| response.error_code;
+        let outcome = self.call_coordinator(&request, END_TXN_VERSION, code).await;
+        let outcome = outcome.map(|(_, is_repeated)| session.needs_new_epoch = is_repeated);
         let end = match (commits, &outcome) {
-            (false, _) => End::Aborted,
-            (true, Ok(())) => End::Committed,
-            (true, Err(_)) => End::Unknown,
+            (false, _) => TransactionOutcome::Aborted,
+            (true, Ok(())) => TransactionOutcome::Committed,
+            (true, Err(_)) => TransactionOutcome::Unknown,
         };
-        self.owes_one &= end != End::Committed;
+        self.needs_commit &= end != TransactionOutcome::Committed;
         (end, outcome)
     }
 
-    fn note(&mut self, end: End, start: Instant, offsets: &[i64], reads: Vec<(i32, Span)>) {
+    fn record_transaction(
+        &mut self,
+        end: TransactionOutcome,
+        start: Instant,
+        offsets: &[i64],
+        reads: Vec<(i32, Span)>,
+    ) {
         let (number, count) = (self.next_number, self.load.args.batch_records);
         self.next_number += i64::from(count);
-        let first = Value { producer: self.number, number };
+        let first = RecordId { producer: self.number, number };
         let [start_ns, end_ns] = [start, Instant::now()].map(|time| self.load.nanoseconds(time));
         let mut writes = Vec::new();
         for partition in 0..self.load.args.partitions {
             let outcome = match end {
-                End::Committed => {
-                    Outcome::Ok { base_offset: offsets.get(partition as usize).copied() }
+                TransactionOutcome::Committed => {
+                    SendOutcome::Ok { base_offset: offsets.get(partition as usize).copied() }
                 }
-                End::Aborted => Outcome::Fail,
-                End::Unknown => Outcome::Unknown,
+                TransactionOutcome::Aborted => SendOutcome::Fail,
+                TransactionOutcome::Unknown => SendOutcome::Unknown,
             };
             let (producer, is_retried) = (self.number, false);
-            let send = Send { producer, number, count, outcome, is_retried, start_ns, end_ns };
+            let send = SentBatch { producer, number, count, outcome, is_retried, start_ns, end_ns };
             self.seen.sends.push((partition, send));
             writes.push(Write { partition, first, count });
         }
         self.seen.transactions.push(Transaction { end, writes, reads });
     }
 
-    /// Asks until there is an answer that does not pass. Each of these requests may come twice;
-    /// says whether it may have.
-    async fn ask_coordinator<R: Request>(
+    /// Sends a request to the transaction coordinator, and retries on retriable errors. The request
+    /// must be safe to repeat. Also returns whether it may have been delivered more than once.
+    async fn call_coordinator<R: Request>(
         &mut self,
         request: &R,
         version: i16,
@@ -300,27 +318,27 @@ impl TransactionalProducer {
     ) -> Result<(R::Response, bool)> {
         let (load, start, mut is_repeated) = (Rc::clone(&self.load), Instant::now(), false);
         loop {
-            let answer = self.ask_once(request, version).await?;
-            let code = answer.as_ref().map_or(0, &code);
-            let error = match check_code(code).and_then(|()| Ok(answer?)) {
-                Ok(answer) => return Ok((answer, is_repeated)),
+            let response = self.call_coordinator_once(request, version).await?;
+            let code = response.as_ref().map_or(0, &code);
+            let error = match check_code(code).and_then(|()| Ok(response?)) {
+                Ok(response) => return Ok((response, is_repeated)),
                 Err(error) => error,
             };
             if !error.is_retriable() || start.elapsed() > load.args.patience {
                 return Err(error.into());
             }
             if code == ErrorCode::ConcurrentTransactions.code() {
-                tokio::time::sleep(CONCURRENT_PAUSE).await;
+                tokio::time::sleep(CONCURRENT_TXN_BACKOFF).await;
                 continue;
             }
-            load.trouble(&error.into());
+            load.record_retry(&error.into());
             (self.coordinator, is_repeated) = (None, true);
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 
     /// The outer error means that the coordinator lookup failed, after its own retries.
-    async fn ask_once<R: Request>(
+    async fn call_coordinator_once<R: Request>(
         &mut self,
         request: &R,
         version: i16,
@@ -330,7 +348,7 @@ impl TransactionalProducer {
             Some(coordinator) => coordinator,
             None => {
                 let found =
-                    brokers.coordinator(Coordinated::TransactionalId, &self.transactional_id);
+                    brokers.coordinator(CoordinatorType::TransactionalId, &self.transactional_id);
                 match Client::connect(found.await?, brokers.config.clone()).await {
                     Ok(client) => self.coordinator.insert(client),
                     Err(error) => return Ok(Err(error)),
@@ -341,9 +359,9 @@ impl TransactionalProducer {
     }
 }
 
-/// Each partition has an answer of its own.
-fn first_error(answer: &AddPartitionsToTxnResponse) -> i16 {
-    let topics = answer.results_by_topic_v3_and_below.iter();
+/// Returns the first per-partition error code of the response, or 0 if there is none.
+fn first_error(response: &AddPartitionsToTxnResponse) -> i16 {
+    let topics = response.results_by_topic_v3_and_below.iter();
     let mut codes = topics.flat_map(|topic| &topic.results_by_partition);
     codes.find(|of| of.partition_error_code != 0).map_or(0, |of| of.partition_error_code)
 }

@@ -1,4 +1,4 @@
-//! What verifying came to, for people and as a [`Report`].
+//! The overall result of `bench verify`, as text and as a [`Report`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,59 +11,59 @@ use anyhow::{Context as _, Result};
 
 use super::{
     args::VerifyArgs,
-    checkers::{AckGap, Findings, Found, Kind, check, longest_ack_gap, longest_lag},
-    history::{End, Outcome, Send},
-    load::Round,
+    checkers::{AckGap, AnomalyKind, Findings, Occurrences, check, longest_ack_gap, longest_lag},
+    history::{SendOutcome, SentBatch, TransactionOutcome},
+    round::Round,
 };
 use crate::{
-    measure::machine,
-    report::{Measured, Operation, Report, Run, SCHEMA, Storage},
+    measure::machine_info,
+    report::{Operation, OperationResult, Report, Run, SCHEMA, Storage},
 };
 
-/// What is known once everything was read again.
+/// The accumulated result of all verification rounds.
 #[derive(Debug)]
 pub struct Verdict {
     args: VerifyArgs,
     started_ms: i64,
-    /// Of the first round.
+    /// The broker's durability settings, as seen in the first round.
     storage: Option<Storage>,
-    /// From each round's beginning to its last answer.
+    /// The total time spent producing: from each round's start to its last response.
     sending: Duration,
     counts: Counts,
     findings: Findings,
-    /// What kept the load from coming to its end.
+    /// The errors that kept the load from completing.
     problems: Vec<String>,
-    /// What was overcome by trying again.
-    troubles: BTreeMap<String, u64>,
-    /// Topics that could not be deleted, and why: no fault in what was verified.
+    /// The errors that were retried, counted by message.
+    retried_errors: BTreeMap<String, u64>,
+    /// The topics that could not be deleted, with the reasons. These do not fail the verification.
     left_behind: Vec<String>,
     /// Whether groups could commit offsets in every round.
     serves_offset_commits: bool,
-    /// Partitions that something was sent to.
+    /// The partitions to which at least one batch was sent.
     tried: BTreeSet<i32>,
     longest_gap: AckGap,
-    /// The longest time that a reader did not hear of an acknowledged record.
+    /// The longest time that an acknowledged record stayed invisible to a reader.
     longest_lag: Duration,
 }
 
-/// What became of the batches.
+/// Counts of batches, records, offset commits and transactions, by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Counts {
     acknowledged_batches: u64,
     acknowledged_records: u64,
-    /// Those of aborted transactions too.
+    /// Rejected records, including those of aborted transactions.
     refused_records: u64,
     unknown_records: u64,
-    /// Offsets that groups committed, acknowledged.
+    /// The number of acknowledged offset commits.
     offset_commits: u64,
-    /// How often groups were told their offsets.
+    /// The number of successful OffsetFetch requests.
     offset_fetches: u64,
-    transactions: Transactions,
+    transactions: TransactionCounts,
 }
 
-/// How many have ended how.
+/// Transaction counts, by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Transactions {
+struct TransactionCounts {
     committed: u64,
     aborted: u64,
     unknown: u64,
@@ -79,7 +79,7 @@ impl Verdict {
             counts: Counts::default(),
             findings: Findings::default(),
             problems: Vec::new(),
-            troubles: BTreeMap::new(),
+            retried_errors: BTreeMap::new(),
             left_behind: Vec::new(),
             serves_offset_commits: true,
             tried: BTreeSet::new(),
@@ -88,12 +88,12 @@ impl Verdict {
         }
     }
 
-    /// Judges a round, and says in a line what it came to.
+    /// Checks a round's history, merges in the result, and returns a one-line summary.
     pub(super) fn add(&mut self, round: &Round) -> String {
         let counts = Counts::of(round);
         let gap = longest_ack_gap(&round.history);
         let findings = check(&round.history);
-        let silent = self.silent(round);
+        let silent = self.unacknowledged_partitions(round);
         let anomalies = findings.anomalies.len() + round.problems.len() + silent.len();
         self.problems.extend(silent);
         self.serves_offset_commits &= round.serves_offset_commits;
@@ -102,41 +102,42 @@ impl Verdict {
         self.counts.merge(counts);
         self.findings.merge(findings);
         self.problems.extend(round.problems.iter().cloned());
-        for (trouble, count) in &round.troubles {
-            *self.troubles.entry(trouble.clone()).or_default() += count;
+        for (trouble, count) in &round.retried_errors {
+            *self.retried_errors.entry(trouble.clone()).or_default() += count;
         }
         self.longest_lag = self.longest_lag.max(longest_lag(&round.history));
         if gap.length > self.longest_gap.length {
             self.longest_gap = gap;
         }
-        let troubles: u64 = round.troubles.values().sum();
+        let retried_errors: u64 = round.retried_errors.values().sum();
         let outcome = match anomalies {
             0 => "all there, once and in order".to_owned(),
             _ => format!("NOT AS ACKNOWLEDGED, see topic {}", round.topic),
         };
         format!(
-            "{} records acknowledged, {troubles} interruptions, longest time without an \
+            "{} records acknowledged, {retried_errors} interruptions, longest time without an \
              acknowledgement {}: {outcome}",
             counts.acknowledged_records,
             seconds(gap.length)
         )
     }
 
-    /// Notes what keeps the load from coming to its end.
-    pub(super) fn problem(&mut self, problem: String) {
+    /// Records an error that keeps the load from completing.
+    pub(super) fn record_problem(&mut self, problem: String) {
         self.problems.push(problem);
     }
 
-    /// Notes a topic that could not be deleted, and why.
-    pub(super) fn leave_behind(&mut self, topic: String) {
+    /// Records a topic that could not be deleted, with the reason.
+    pub(super) fn record_undeleted_topic(&mut self, topic: String) {
         self.left_behind.push(topic);
     }
 
-    /// Partitions that acknowledged nothing of what was sent to them: there was nothing to verify.
-    fn silent(&mut self, round: &Round) -> Vec<String> {
+    /// Returns a problem for each partition that was sent batches but acknowledged none, which
+    /// leaves nothing to verify.
+    fn unacknowledged_partitions(&mut self, round: &Round) -> Vec<String> {
         let mut silent = Vec::new();
         for (partition, seen) in &round.history.partitions {
-            let acknowledged = |send: &Send| matches!(send.outcome, Outcome::Ok { .. });
+            let acknowledged = |send: &SentBatch| matches!(send.outcome, SendOutcome::Ok { .. });
             if !seen.sends.is_empty() {
                 self.tried.insert(*partition);
                 if !seen.sends.iter().any(acknowledged) {
@@ -156,30 +157,32 @@ impl Verdict {
         partitions.map(|partition| partition.to_string()).collect()
     }
 
-    /// Whether everything acknowledged is there, once and in order, and the load came to its end.
+    /// Returns whether every acknowledged record was found exactly once and in order, and the load
+    /// completed.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.is_clean_so_far() && self.untried().is_empty()
     }
 
-    /// The same, whatever later rounds are still to try.
+    /// Returns whether no anomaly or problem has been found yet. Unlike `is_clean`, ignores
+    /// partitions that have not been written to.
     pub(super) fn is_clean_so_far(&self) -> bool {
         self.findings.anomalies.is_empty() && self.problems.is_empty()
     }
 
-    /// Records that the broker acknowledged.
+    /// Returns the number of records that the broker acknowledged.
     #[must_use]
     pub fn acknowledged_records(&self) -> u64 {
         self.counts.acknowledged_records
     }
 
-    /// Connections lost, requests refused and answers missed, all of them overcome.
+    /// Returns the number of retried failures: lost connections, rejected requests and timeouts.
     #[must_use]
     pub fn interruptions(&self) -> u64 {
-        self.troubles.values().sum()
+        self.retried_errors.values().sum()
     }
 
-    /// What is wrong, one line each: how many of each kind, and the first few in full.
+    /// Lists all problems, one per line, with each anomaly's count and its first few examples.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
         let mut problems = self.problems.clone();
@@ -192,12 +195,12 @@ impl Verdict {
         }
         for (kind, found) in &self.findings.anomalies {
             problems.push(count_of(*kind, found));
-            problems.extend(found.told.iter().map(|told| format!("  {told}")));
+            problems.extend(found.examples.iter().map(|example| format!("  {example}")));
         }
         problems
     }
 
-    /// What was seen of committed offsets, or why nothing was.
+    /// Summarizes the offset commit checks, or explains why none were made.
     fn offset_commits(&self) -> String {
         let Counts { offset_commits, offset_fetches, .. } = self.counts;
         let why = match (self.serves_offset_commits, self.args.consumers) {
@@ -226,11 +229,11 @@ impl Verdict {
     fn report(&self) -> Report {
         let Counts { acknowledged_batches, acknowledged_records, .. } = self.counts;
         let bytes = acknowledged_records * self.args.message_size as u64;
-        let produced = Measured {
+        let produced = OperationResult {
             requests: acknowledged_batches,
             records: acknowledged_records,
             bytes,
-            ..Measured::default()
+            ..OperationResult::default()
         };
         let run = Run {
             concurrency: self.args.concurrency,
@@ -247,7 +250,7 @@ impl Verdict {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             started_ms: self.started_ms,
             settings: self.args.settings(),
-            machine: machine::this(),
+            machine: machine_info::describe(),
             features: BTreeMap::new(),
             runs: vec![run],
         }
@@ -257,7 +260,7 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Counts { acknowledged_records, refused_records, unknown_records, .. } = self.counts;
-        let Transactions { committed, aborted, unknown } = self.counts.transactions;
+        let TransactionCounts { committed, aborted, unknown } = self.counts.transactions;
         if let Some(storage) = &self.storage {
             writeln!(f, "{storage}.")?;
         }
@@ -273,7 +276,7 @@ impl fmt::Display for Verdict {
                  answer; the records of those that were aborted count as refused"
             )?;
         }
-        for (trouble, count) in &self.troubles {
+        for (trouble, count) in &self.retried_errors {
             writeln!(f, "overcome {count} times: {trouble}")?;
         }
         let AckGap { partition, after, length } = self.longest_gap;
@@ -290,7 +293,7 @@ impl fmt::Display for Verdict {
         for topic in &self.left_behind {
             writeln!(f, "could not delete topic {topic}")?;
         }
-        for (kind, found) in &self.findings.lawful {
+        for (kind, found) in &self.findings.permitted {
             writeln!(f, "{}, as may happen without idempotence", count_of(*kind, found))?;
         }
         if self.is_clean() {
@@ -305,11 +308,11 @@ impl Counts {
     fn of(round: &Round) -> Counts {
         let mut counts = Counts::default();
         for transaction in &round.history.transactions {
-            let Transactions { committed, aborted, unknown } = &mut counts.transactions;
+            let TransactionCounts { committed, aborted, unknown } = &mut counts.transactions;
             *match transaction.end {
-                End::Committed => committed,
-                End::Aborted => aborted,
-                End::Unknown => unknown,
+                TransactionOutcome::Committed => committed,
+                TransactionOutcome::Aborted => aborted,
+                TransactionOutcome::Unknown => unknown,
             } += 1;
         }
         for partition in round.history.partitions.values() {
@@ -323,15 +326,15 @@ impl Counts {
         counts
     }
 
-    fn add(&mut self, send: &Send) {
+    fn add(&mut self, send: &SentBatch) {
         let records = u64::from(send.count);
         match send.outcome {
-            Outcome::Ok { .. } => {
+            SendOutcome::Ok { .. } => {
                 self.acknowledged_batches += 1;
                 self.acknowledged_records += records;
             }
-            Outcome::Fail => self.refused_records += records,
-            Outcome::Unknown => self.unknown_records += records,
+            SendOutcome::Fail => self.refused_records += records,
+            SendOutcome::Unknown => self.unknown_records += records,
         }
     }
 
@@ -353,7 +356,7 @@ fn sending_time(round: &Round) -> Duration {
     Duration::from_nanos(sends.map(|send| send.end_ns).max().unwrap_or(0))
 }
 
-fn count_of(kind: Kind, found: &Found) -> String {
+fn count_of(kind: AnomalyKind, found: &Occurrences) -> String {
     format!("{}: {}", kind.name(), found.count)
 }
 

@@ -1,11 +1,11 @@
 //! The load tool against a mock broker in this process.
 
-mod loads;
+mod interrupt;
+mod load_runs;
 mod mock;
-mod progress;
+mod progress_output;
 mod proxy;
 mod reports;
-mod stop;
 mod verify;
 
 /// Calls `run` with a time scale of 1, 2, 4 and so on, until the result `is_enough`.

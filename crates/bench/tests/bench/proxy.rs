@@ -1,4 +1,4 @@
-//! Stands between clients and a broker, and loses what it should pass on.
+//! A TCP proxy between clients and a broker that drops requests or responses.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -7,58 +7,60 @@ use std::{
     time::Duration,
 };
 
-/// What is lost on each connection, once it has carried some kilobytes.
+/// The data that the proxy drops on each connection, after forwarding a few kilobytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
-    /// The connection, in the middle of a request.
+    /// Closes the connection in the middle of a request.
     Requests,
-    /// Answers, and then the connection: the broker has done what nobody hears of.
-    Answers,
-    /// Answers only: the connection stays, and is silent.
+    /// Drops responses and then closes the connection: the broker has handled requests without the
+    /// client knowing.
+    Responses,
+    /// Drops one chunk of response bytes but keeps the connection open.
     Silence,
 }
 
-/// Connections that lose something. Those that come after them are whole, so that an answer of any
-/// size gets through in the end.
+/// The number of connections that lose data. Later connections are reliable, so that a response of
+/// any size eventually gets through.
 const LOSSES: usize = 100;
-/// Longer than any test.
+/// The read timeout, chosen to be longer than any test.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// Starts a proxy for the broker at `upstream`; gives its address.
+/// Starts a proxy for the broker at `upstream`, and returns its address.
 pub fn start(upstream: SocketAddr, loss: Loss) -> SocketAddr {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     let address = listener.local_addr().expect("bound");
     thread::spawn(move || {
-        // Each connection carries another amount, the same in each run.
+        // The byte limit differs per connection, but is the same in every run.
         for (client, number) in listener.incoming().zip(0..) {
             let client = client.expect("a connection");
             let broker = TcpStream::connect(upstream).expect("the broker listens");
             let bytes =
                 if number < LOSSES { 2_000 + number * 7_919 % 20_000 } else { usize::MAX / 20 };
-            thread::spawn(move || carry(&client, &broker, loss, bytes));
+            thread::spawn(move || forward(&client, &broker, loss, bytes));
         }
     });
     address
 }
 
-fn carry(client: &TcpStream, broker: &TcpStream, loss: Loss, bytes: usize) {
-    let (requests_max, answers_max) =
+fn forward(client: &TcpStream, broker: &TcpStream, loss: Loss, bytes: usize) {
+    let (requests_max, responses_max) =
         if loss == Loss::Requests { (bytes * 20, usize::MAX) } else { (usize::MAX, bytes) };
     thread::scope(|scope| {
         scope.spawn(|| {
-            // Half a request arrives.
+            // Forward only half of the last chunk, so the broker gets a partial request.
             let _ = copy(client, broker, requests_max, |piece| &piece[..piece.len() / 2]);
-            cut(client, broker);
+            close_both(client, broker);
         });
-        let lost = copy(broker, client, answers_max, |_| &[]);
+        let lost = copy(broker, client, responses_max, |_| &[]);
         if loss == Loss::Silence && lost.is_ok() {
             let _ = copy(broker, client, usize::MAX, |piece| piece);
         }
-        cut(client, broker);
+        close_both(client, broker);
     });
 }
 
-/// Passes bytes on; the piece that goes beyond `bytes_max` is passed on as `last` makes it.
+/// Copies bytes until `bytes_max` is exceeded. The chunk that exceeds it is passed through `last`
+/// before it is written.
 fn copy(
     mut from: &TcpStream,
     mut to: &TcpStream,
@@ -80,8 +82,8 @@ fn copy(
     }
 }
 
-fn cut(client: &TcpStream, broker: &TcpStream) {
-    // Whichever is closed already needs no closing.
+fn close_both(client: &TcpStream, broker: &TcpStream) {
+    // Ignore errors: either socket may already be closed.
     let _ = client.shutdown(Shutdown::Both);
     let _ = broker.shutdown(Shutdown::Both);
 }

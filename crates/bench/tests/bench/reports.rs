@@ -1,4 +1,4 @@
-//! Reports as people and programs get them: text, page, picture, table, comparison.
+//! Tests of the report formats: text, HTML page, SVG picture, table and comparison.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use hdrhistogram::{
 };
 use roxmltree::{Document, Node, ParsingOptions};
 use tidelog_bench::report::{
-    BrokerSide, Comparison, Durability, Latency, Machine, Measured, Operation, ProcessUse, Report,
-    Run, SCHEMA, Second, Storage, Verdict, page, picture, table,
+    BrokerStats, Comparison, Durability, Latency, Machine, Operation, OperationResult,
+    ProcessUsage, Report, Run, SCHEMA, Second, Storage, Verdict, page, picture, table,
 };
 
-/// A run of two seconds, 100 records of 100 bytes in each request.
+/// Builds a two-second run in which each request has 100 records of 100 bytes.
 fn run(concurrency: u32, requests: u64, p99: f64) -> Run {
     let mut latencies = Histogram::<u64>::new(3).expect("lawful bounds");
     latencies.record_n((p99 * 500.0) as u64, requests - requests / 50).expect("in bounds");
@@ -27,7 +27,7 @@ fn run(concurrency: u32, requests: u64, p99: f64) -> Run {
         p99_ms: p99,
         errors: 0,
     };
-    let measured = Measured {
+    let measured = OperationResult {
         requests,
         records: requests * 100,
         bytes: requests * 10_000,
@@ -42,18 +42,18 @@ fn run(concurrency: u32, requests: u64, p99: f64) -> Run {
         histogram: base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes),
         series: vec![second, second],
     };
-    let process = ProcessUse {
+    let process = ProcessUsage {
         cpu_seconds: requests as f64 * 10e-6,
         resident_bytes: 64 << 20,
         resident_bytes_peak: 96 << 20,
         read_write_calls: requests / 2,
         written_bytes: requests << 14,
     };
-    let broker = BrokerSide {
+    let broker = BrokerStats {
         process: Some(process),
         counters: BTreeMap::from([("tidelog_wal_groups_total".to_owned(), requests as f64 / 4.0)]),
         series: BTreeMap::from([("CPU %".to_owned(), vec![requests as f64 * 5e-4; 2])]),
-        ..BrokerSide::default()
+        ..BrokerStats::default()
     };
     Run {
         concurrency,
@@ -85,7 +85,7 @@ fn sweep(label: &str) -> Report {
 }
 
 #[test]
-fn one_run_is_told_in_kafkas_words_and_in_a_table() {
+fn one_run_is_printed_in_kafkas_perf_test_format_and_as_a_table() {
     let expected = "\
 one: acks=all batch-records=100 topic=t
 2000000 records sent, 1000000.000000 records/sec (95.37 MB/sec), 1.02 ms avg latency, \
@@ -143,14 +143,14 @@ error, 64 clients: 3 × NOT_ENOUGH_REPLICAS
 }
 
 #[test]
-fn what_a_run_had_as_a_whole_is_told_once_however_many_operations_it_had() {
+fn per_run_figures_appear_once_however_many_operations_ran() {
     let mut both = run(8, 60_000, 2.0);
     let fetched = run(8, 20_000, 1.0).operations.remove(&Operation::Produce).unwrap();
     both.operations.insert(Operation::Fetch, fetched);
     both.errors.insert("NOT_LEADER_OR_FOLLOWER".to_owned(), 2);
     let table = table(&[report("both", vec![both])]).replace(' ', "");
     let rows: Vec<&str> = table.lines().skip(2).collect();
-    // The last two columns: errors, and the broker's processor time.
+    // The last two columns are the errors and the broker's CPU time.
     let expected = [
         "|produce|8|30,000|3,000,000|286|1.00|2.00|2.00|2|7.50|",
         "|fetch|8|10,000|1,000,000|95.4|0.500|1.00|1.00|||",
@@ -158,7 +158,7 @@ fn what_a_run_had_as_a_whole_is_told_once_however_many_operations_it_had() {
     assert_eq!(rows, expected);
 }
 
-/// Reads a page or picture as strictly as XML is read.
+/// Parses an HTML page or SVG picture as strict XML.
 fn parse(text: &str) -> Document<'_> {
     let options = ParsingOptions { allow_dtd: true, ..ParsingOptions::default() };
     Document::parse_with_options(text, options).expect("a well-formed document")
@@ -183,7 +183,7 @@ fn results(page: &Document) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn a_page_has_the_numbers_and_needs_nothing_else() {
+fn a_page_has_the_numbers_and_is_self_contained() {
     let reports = [sweep("A & <b>"), sweep("B")];
     let html = page(&reports).unwrap();
     for foreign in ["<script", "http", "url(", "@import"] {
@@ -217,7 +217,7 @@ B|64|25,000|2,500,000|238|12.8|12.5|12.5|25.0|25.0|25.0|0|10.0";
 }
 
 #[test]
-fn whoever_points_at_a_chart_sees_its_values() {
+fn hovering_over_a_chart_shows_its_values() {
     let html = page(&[sweep("A")]).unwrap();
     let page = parse(&html);
     let values = with_class(page.root(), "at").into_iter().map(text);
@@ -226,7 +226,7 @@ fn whoever_points_at_a_chart_sees_its_values() {
 }
 
 #[test]
-fn a_second_that_was_cut_short_is_drawn_at_its_rate() {
+fn a_partial_last_second_is_drawn_at_its_rate() {
     let html = page(&[report("one", vec![Run { seconds: 1.5, ..run(4, 20_000, 2.0) }])]).unwrap();
     let page = parse(&html);
     let values = with_class(page.root(), "at").into_iter().map(text);
@@ -238,14 +238,14 @@ fn a_second_that_was_cut_short_is_drawn_at_its_rate() {
 fn a_picture_has_a_mark_for_each_step_of_each_report() {
     let svg = picture(&[sweep("A"), sweep("B & C")]);
     let picture = parse(&svg);
-    // In two charts, and one in each name's key.
+    // One mark per step and report in each of two charts, plus one per legend entry.
     assert_eq!(with_class(picture.root(), "mark").len(), 2 * 2 * 3 + 2);
     let names: Vec<String> = with_class(picture.root(), "name").into_iter().map(text).collect();
     assert_eq!(names, ["A", "B & C"]);
 }
 
 #[test]
-fn a_picture_of_one_run_shows_how_it_went() {
+fn a_picture_of_one_run_shows_its_time_series() {
     let svg = picture(&[report("one", vec![run(4, 20_000, 2.0)])]);
     let titles: Vec<String> =
         with_class(parse(&svg).root(), "title").into_iter().map(text).collect();
@@ -254,7 +254,7 @@ fn a_picture_of_one_run_shows_how_it_went() {
     assert_eq!(names, ["one", "p99", "p50"]);
 }
 
-/// Rounds at one concurrency, by their requests.
+/// Builds a report with one round per request count, all at the same concurrency.
 fn rounds(requests: &[u64]) -> Report {
     report("rounds", requests.iter().map(|requests| run(8, *requests, 2.0)).collect())
 }
@@ -263,12 +263,12 @@ fn rounds(requests: &[u64]) -> Report {
 fn a_difference_counts_only_beyond_the_noise_and_fails_only_beyond_the_limit() {
     let base = [60_000, 61_000, 62_000];
     let cases = [
-        // The median by less than the rounds span: nothing.
+        // The median changes by less than the spread of the rounds, so it is within noise.
         ([59_500, 59_600, 59_700], Verdict::WithinNoise, false),
-        // A noisy series is no excuse for itself,
+        // Noise in the new rounds doesn't excuse a regression.
         ([30_000, 50_000, 61_000], Verdict::Worse, true),
         ([10_000, 30_000, 50_000], Verdict::Worse, true),
-        // and no proof of anything better.
+        // Noisy new rounds don't prove an improvement either.
         ([50_000, 64_000, 90_000], Verdict::WithinNoise, false),
         ([57_000, 57_500, 58_000], Verdict::Worse, false),
         ([52_000, 53_000, 54_000], Verdict::Worse, true),
@@ -298,7 +298,7 @@ fn a_run_that_decays_is_worse_however_much_its_thirds_differ() {
 }
 
 #[test]
-fn different_durability_is_told_and_old_reports_say_nothing_of_it() {
+fn a_durability_difference_is_noted_unless_a_report_lacks_the_data() {
     let with = |storage| Report { storage, ..rounds(&[60_000, 61_000]) };
     let synced = Storage {
         durability: Durability::Synced,
@@ -313,9 +313,13 @@ fn different_durability_is_told_and_old_reports_say_nothing_of_it() {
     };
     let expected = "Acknowledged: synced (flush.messages=1). File system: ext4. \
                     Broker: Apache Kafka metadata.version 27.\nrounds: acks=all";
-    let told = with(Some(synced.clone()));
-    assert!(told.to_text().starts_with(expected), "{}", told.to_text());
-    assert!(page(&[told]).expect("a page").contains("Acknowledged: synced (flush.messages=1)."));
+    let synced_report = with(Some(synced.clone()));
+    assert!(synced_report.to_text().starts_with(expected), "{}", synced_report.to_text());
+    assert!(
+        page(&[synced_report])
+            .expect("a page")
+            .contains("Acknowledged: synced (flush.messages=1).")
+    );
     let notes = |base, new| {
         let comparison = Comparison::of(&with(base), &with(new)).expect("the same load");
         assert!(!comparison.fails(0.1));
@@ -353,7 +357,7 @@ note: where a step was run once, its noise is that of the run's thirds: several 
 }
 
 #[test]
-fn reading_is_judged_by_its_bytes_and_not_by_how_many_fetches_they_take() {
+fn fetching_is_compared_by_bytes_not_by_request_count() {
     let reading = |requests: u64| {
         let mut run = run(8, 60_000, 2.0);
         let mut read = run.operations.remove(&Operation::Produce).expect("it produces");
@@ -369,7 +373,7 @@ fn reading_is_judged_by_its_bytes_and_not_by_how_many_fetches_they_take() {
 }
 
 #[test]
-fn a_last_second_that_was_cut_short_is_no_noise() {
+fn a_partial_last_second_does_not_count_as_noise() {
     let base = |seconds: f64| {
         let mut run = run(8, 60_000, 2.0);
         let measured = run.operations.get_mut(&Operation::Produce).expect("it produces");
@@ -424,7 +428,7 @@ fn a_step_that_the_new_report_lacks_fails() {
 }
 
 #[test]
-fn a_round_trip_is_no_request_of_its_own() {
+fn a_round_trip_does_not_count_as_a_separate_request() {
     let mut run = run(4, 20_000, 2.0);
     let produced = run.operations[&Operation::Produce].clone();
     run.operations.insert(Operation::RoundTrip, produced);
@@ -447,7 +451,7 @@ fn loads_that_differ_are_not_compared() {
         ),
     ];
     for (new, expected) in cases {
-        let refused = Comparison::of(&rounds(&[60_000]), &new).unwrap_err();
-        assert_eq!(refused.to_string(), expected);
+        let error = Comparison::of(&rounds(&[60_000]), &new).unwrap_err();
+        assert_eq!(error.to_string(), expected);
     }
 }

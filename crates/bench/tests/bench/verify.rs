@@ -1,4 +1,4 @@
-//! `bench verify` against brokers that err, and against right ones behind bad networks.
+//! Tests of `bench verify` against faulty brokers, and against correct brokers on lossy networks.
 
 use std::{
     fmt::Display,
@@ -70,7 +70,7 @@ fn run_for(servers: impl Display, flags: &str) -> Verdict {
 }
 
 #[test]
-fn a_broker_that_keeps_everything_passes() {
+fn a_correct_broker_passes() {
     for flags in ["", "--no-idempotence --acks 1 --inflight 20", "--rate 200 --batch-records 1"] {
         let (_, verdict) =
             run_until(|| broker(Fault::None), flags, |mock, _| mock.has_received(11));
@@ -82,17 +82,17 @@ fn a_broker_that_keeps_everything_passes() {
 #[test]
 fn every_planted_fault_is_found_and_named() {
     for (fault, expected) in [
-        (Fault::Forgets, "lost"),
+        (Fault::DropsAcked, "lost"),
         (Fault::Skips, "lost"),
         (Fault::StoresTwice, "written twice"),
         (Fault::Swaps, "acknowledged at another offset"),
-        (Fault::AcksElsewhere, "acknowledged at another offset"),
+        (Fault::AcksWrongOffset, "acknowledged at another offset"),
         (Fault::LosesTail, "lost"),
-        (Fault::ServesRefused, "refused or aborted, and yet read"),
+        (Fault::ServesRejected, "refused or aborted, and yet read"),
     ] {
         let verdict = match fault {
             // Only a consumer that is at the high watermark just then receives the batch.
-            Fault::ServesRefused => run_until_found(fault, "", expected),
+            Fault::ServesRejected => run_until_found(fault, "", expected),
             _ => run(fault, ""),
         };
         let problems = verdict.problems();
@@ -104,13 +104,13 @@ fn every_planted_fault_is_found_and_named() {
 }
 
 #[test]
-fn transactions_that_are_kept_pass() {
+fn correct_transactions_pass() {
     let (_, verdict) =
         run_until(|| broker(Fault::None), "--transactions", |mock, _| mock.has_received(100));
     assert!(verdict.is_clean() && verdict.interruptions() == 0, "{verdict}");
     assert!(verdict.acknowledged_records() > 1_000, "{verdict}");
-    let said = verdict.to_string();
-    assert!(!said.contains(" 0 aborted") && said.contains(", 0 without a final answer;"), "{said}");
+    let text = verdict.to_string();
+    assert!(!text.contains(" 0 aborted") && text.contains(", 0 without a final answer;"), "{text}");
     let attempt = |scale| {
         let (mock, address) = broker(Fault::None);
         let (rate, ms) = (50.0 / f64::from(scale), 500 * scale);
@@ -122,7 +122,7 @@ fn transactions_that_are_kept_pass() {
 }
 
 #[test]
-fn transactions_that_are_not_kept_are_found() {
+fn broken_transaction_guarantees_are_found() {
     for (fault, expected) in [
         (Fault::ServesUncommitted, "refused or aborted, and yet read"),
         (Fault::ServesUncommitted, "read by its own transaction"),
@@ -134,24 +134,27 @@ fn transactions_that_are_not_kept_are_found() {
         let problems = verdict.problems();
         assert!(problems.iter().any(|line| line.starts_with(expected)), "{fault:?}: {verdict}");
     }
-    // What is read in transactions is judged as all else is.
+    // Reads inside transactions are checked like all other reads.
     let expected = "given to transactional producer";
     let verdict = run_until_found(Fault::ServesTwice, "--transactions --consumers 0", expected);
     assert!(verdict.to_string().contains(expected), "{verdict}");
 }
 
 #[test]
-fn a_broker_that_ends_no_transaction_is_not_waited_for_for_ever() {
+fn verify_gives_up_if_no_transaction_ever_ends() {
     let flags = "--transactions --patience 300ms --consumers 0";
-    let verdict = run_until_found(Fault::TakesNothing, flags, "gave up");
+    let verdict = run_until_found(Fault::AcceptsNothing, flags, "gave up");
     let problems = verdict.problems().join("\n");
     assert!(problems.contains("gave up: no transaction ended for"), "{verdict}");
 }
 
 #[test]
 fn no_late_request_can_end_another_transaction() {
-    let (mock, verdict) =
-        run_until(|| broker(Fault::LosesEnds), "--transactions", |mock, _| mock.has_received(20));
+    let (mock, verdict) = run_until(
+        || broker(Fault::LosesEndTxnResponses),
+        "--transactions",
+        |mock, _| mock.has_received(20),
+    );
     assert!(verdict.is_clean() && verdict.interruptions() > 0, "{verdict}");
     assert_eq!(mock.spent_epochs_used(), 0);
 }
@@ -165,7 +168,7 @@ fn a_transaction_waits_for_all_replicas() {
 }
 
 #[test]
-fn transactions_are_asked_for_only_where_there_are_any() {
+fn the_transactions_flag_fails_if_the_broker_lacks_support() {
     let (mock, address) = broker(Fault::NoTransactions);
     let arguments = format!("verify --bootstrap-servers {address} --transactions");
     let arguments = Cli::parse_from(arguments.split_whitespace()).verify;
@@ -183,7 +186,7 @@ fn without_idempotence_only_a_retry_may_write_twice() {
 }
 
 #[test]
-fn a_record_that_never_comes_ends_the_wait_for_it() {
+fn verify_gives_up_on_a_record_that_never_arrives() {
     let verdict = run_until(
         || broker(Fault::ServesNothing),
         "--patience 300ms",
@@ -195,7 +198,7 @@ fn a_record_that_never_comes_ends_the_wait_for_it() {
 }
 
 #[test]
-fn a_batch_that_a_consumer_is_given_again_is_seen() {
+fn a_batch_delivered_twice_is_found() {
     let verdict = run(Fault::ServesTwice, "");
     let problems = verdict.problems();
     let again = problems.iter().any(|line| line.starts_with("given to a consumer again: "));
@@ -214,7 +217,7 @@ fn a_committed_offset_that_is_lost_is_found() {
 }
 
 #[test]
-fn committed_offsets_that_cannot_be_checked_are_told_and_no_fault() {
+fn unchecked_committed_offsets_are_a_note_not_an_error() {
     let cases = [
         (Fault::NoGroups, "", "the broker serves no consumer groups"),
         (Fault::None, "--consumers 0", "there are no consumers"),
@@ -230,11 +233,11 @@ fn committed_offsets_that_cannot_be_checked_are_told_and_no_fault() {
 #[test]
 fn a_partition_that_acknowledges_nothing_is_named() {
     let has_records = |_: &Mock, verdict: &Verdict| verdict.acknowledged_records() > 100;
-    let (_, verdict) = run_until(|| broker(Fault::RefusesOne), "", has_records);
+    let (_, verdict) = run_until(|| broker(Fault::RejectsOnePartition), "", has_records);
     let problems = verdict.problems();
     let named = |line: &String| line.starts_with("nothing was acknowledged in partition 1 of ");
     assert!(problems.len() == 1 && problems.iter().all(named), "{verdict}");
-    // At this rate, only producer 0 has its turn.
+    // At this rate, only producer 0 gets to send.
     let has_record = |_: &Mock, verdict: &Verdict| verdict.acknowledged_records() > 0;
     let (_, verdict) = run_until(|| broker(Fault::None), "--rate 0.01", has_record);
     let expected = "nothing was sent to partition 1: the rate or the duration is too low";
@@ -242,28 +245,29 @@ fn a_partition_that_acknowledges_nothing_is_named() {
 }
 
 #[test]
-fn a_seldom_producer_has_as_much_patience_as_a_busy_one() {
-    // A batch a second each: the last acknowledgement is always longer ago than patience lasts.
+fn a_low_rate_producer_gets_the_full_retry_timeout() {
+    // Each producer sends one batch per second, so its last acknowledgement is always older than
+    // `--patience`.
     let attempt = |scale| {
         let (rate, seconds, ms) = (4.0 / f64::from(scale), 6 * scale, 500 * scale);
         let load =
             format!("--rate {rate} --batch-records 1 --duration {seconds}s --patience {ms}ms");
-        run_for(broker(Fault::HangsUp).1, &load)
+        run_for(broker(Fault::Disconnects).1, &load)
     };
     let verdict = stretch(attempt, |verdict| verdict.is_clean() && verdict.interruptions() > 0);
     assert!(verdict.is_clean() && verdict.interruptions() > 0, "{verdict}");
 }
 
 #[test]
-fn a_topic_that_cannot_be_deleted_costs_no_verdict() {
+fn a_failed_topic_deletion_keeps_the_verdict() {
     let verdict = run(Fault::KeepsTopics, "");
     assert!(verdict.is_clean(), "{verdict}");
     assert!(verdict.to_string().contains("could not delete topic bench-verify-"), "{verdict}");
 }
 
 #[test]
-fn a_bad_network_is_no_fault_of_an_idempotent_broker() {
-    for loss in [Loss::Requests, Loss::Answers, Loss::Silence] {
+fn an_idempotent_broker_passes_on_a_lossy_network() {
+    for loss in [Loss::Requests, Loss::Responses, Loss::Silence] {
         for flags in ["", "--transactions --message-size 2000"] {
             let flags = format!("--request-timeout 300ms {flags}");
             let is_enough = |mock: &Mock, verdict: &Verdict| {
@@ -277,8 +281,8 @@ fn a_bad_network_is_no_fault_of_an_idempotent_broker() {
 }
 
 #[test]
-fn a_broker_that_writes_retries_again_is_found_unless_nothing_else_was_asked() {
-    let start = || behind_proxy(Fault::KnowsNoRetries, Loss::Answers);
+fn duplicated_retries_fail_unless_idempotence_is_off() {
+    let start = || behind_proxy(Fault::NoDeduplication, Loss::Responses);
     let has_duplicates =
         |_: &Mock, verdict: &Verdict| verdict.to_string().contains("written twice");
     let (_, verdict) = run_until(start, "", has_duplicates);
@@ -295,7 +299,7 @@ fn a_broker_that_writes_retries_again_is_found_unless_nothing_else_was_asked() {
 }
 
 #[test]
-fn a_server_that_never_answers_is_asked_once() {
+fn an_unresponsive_bootstrap_server_is_tried_once() {
     let attempt = |scale| {
         let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let (mock, address) = broker(Fault::None);
@@ -313,7 +317,7 @@ fn a_server_that_never_answers_is_asked_once() {
 }
 
 #[test]
-fn a_broker_that_is_not_there_is_said_so() {
+fn an_unreachable_broker_is_reported() {
     let arguments = "verify --bootstrap-servers 127.0.0.1:1 --patience 100ms";
     let arguments = Cli::parse_from(arguments.split_whitespace()).verify;
     let failure = format!("{:#}", verify(arguments).expect_err("nobody listens"));
@@ -321,8 +325,8 @@ fn a_broker_that_is_not_there_is_said_so() {
 }
 
 #[test]
-fn a_page_of_a_verified_broker_has_the_verdict_and_no_latency_that_nobody_measured() {
-    for (fault, expected) in [(Fault::None, "PASSED: "), (Fault::Forgets, "FAILED: ")] {
+fn a_verify_page_has_the_verdict_and_no_unmeasured_latency() {
+    for (fault, expected) in [(Fault::None, "PASSED: "), (Fault::DropsAcked, "FAILED: ")] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("report.json");
         run(fault, "").write_report(&path).expect("a writable file");

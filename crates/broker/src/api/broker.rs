@@ -24,7 +24,7 @@ use tidelog_wal::Wal;
 
 use super::{
     fetch_sessions::FetchSessions, recompressor::Recompressor, record_walker::RecordWalker,
-    request_context::RequestContext, unsupported_features::Absent,
+    request_context::RequestContext, unsupported_features::UnsupportedFeatureLog,
 };
 use crate::{
     config::{NodeSettings, dynamic_config},
@@ -47,13 +47,13 @@ pub struct Broker {
     pub(crate) replicas: Arc<ReplicaManager>,
     pub(crate) wal: Wal,
     pub(crate) controller: ControllerHandle,
-    /// The cluster around this broker; `None` where it is alone.
+    /// The cluster state. `None` on a standalone node.
     pub(crate) cluster: Option<Arc<Cluster>>,
     /// `None` on a single node.
     pub(crate) replication: Option<Arc<Replication>>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Arc<BrokerMetrics>,
-    pub(crate) absent: Absent,
+    pub(crate) unsupported: UnsupportedFeatureLog,
     pub(crate) walker: RecordWalker,
     pub(crate) raft: RaftHandle,
     pub(crate) fetch_sessions: FetchSessions,
@@ -61,38 +61,38 @@ pub struct Broker {
     pub(crate) groups: GroupCoordinator,
     pub(crate) _retention: RetentionTimer,
     pub(crate) _compaction: CompactionTimer,
-    /// Whether all replicas here were in sync at some moment since the start.
+    /// Whether all local replicas have been in sync at some point since startup.
     pub(crate) has_caught_up: AtomicBool,
     /// The metadata thread.
     pub(crate) thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// Who a broker is.
+/// The ids and endpoints that identify a broker.
 #[derive(Debug, Clone)]
 pub struct BrokerIdentity {
-    /// Its cluster.
+    /// The cluster id.
     pub cluster_id: Uuid,
-    /// Its `node.id`.
+    /// The broker's `node.id`.
     pub node_id: BrokerId,
-    /// Its data directory.
+    /// The id of the data directory.
     pub directory_id: Uuid,
-    /// This process: another one at every start.
+    /// The id of this process, which changes at every start.
     pub incarnation_id: Uuid,
-    /// Where clients reach it, by listener, and in a cluster other nodes too.
+    /// The advertised endpoint of each listener. In a cluster, it includes the controller listener.
     pub endpoints: Vec<Endpoint>,
 }
 
 impl Broker {
-    /// Says goodbye to the cluster: others lead the metadata and the partitions, and clients are
-    /// sent to them. Blocks for ten seconds at most.
-    pub fn leave(&self) {
+    /// Performs a controlled shutdown: hands Raft and partition leadership to other nodes, and
+    /// redirects clients to them. Blocks for at most twelve seconds.
+    pub fn controlled_shutdown(&self) {
         if let Some(cluster) = &self.cluster {
-            cluster.leave();
+            cluster.controlled_shutdown();
         }
     }
 
     /// Calls `on_change` with the number of registered brokers, now and whenever it changes.
-    /// Returns at once on a node that is alone.
+    /// Returns immediately on a standalone node.
     pub async fn watch_broker_count(&self, on_change: impl Fn(usize)) {
         let Some(cluster) = &self.cluster else { return };
         let (mut published, mut known) = (cluster.published.subscribe(), None);
@@ -107,17 +107,17 @@ impl Broker {
         }
     }
 
-    /// The way to the metadata thread for a request.
+    /// Returns the controller handle to use for this request.
     pub(crate) fn controller_for(&self, context: &RequestContext) -> Cow<'_, ControllerHandle> {
-        match (context.refusal, &context.failure_slot) {
+        match (context.forward_error, &context.failure_slot) {
             (None, None) => Cow::Borrowed(&self.controller),
             (None, Some(slot)) => Cow::Owned(self.controller.reporting_to(slot)),
-            (Some(code), _) => Cow::Owned(self.controller.refusing(code)),
+            (Some(code), _) => Cow::Owned(self.controller.failing_with(code)),
         }
     }
 
-    /// Why this broker should not be counted on yet: since its start it has not been in sync
-    /// everywhere. Whoever restarts brokers one after the other waits for that.
+    /// Returns why this broker is not ready, if its replicas have not all been in sync since
+    /// startup. A rolling restart waits until this returns `None`.
     #[must_use]
     pub fn catching_up(&self) -> Option<String> {
         if self.cluster.is_none() || self.has_caught_up.load(Ordering::Relaxed) {
@@ -143,8 +143,9 @@ impl Broker {
         Some(format!("copying what it missed: {behind} replicas are not in sync yet"))
     }
 
-    /// Partitions that refuse requests now because of damage. Brings their gauges up to date, and
-    /// that of partitions without a leader: counting them at each change would cost more.
+    /// Returns the partitions that reject requests because their log is damaged. Also updates their
+    /// gauges and the gauge of leaderless partitions, which is cheaper than recounting on every
+    /// change.
     #[must_use]
     pub fn damaged_partitions(&self) -> DamagedPartitions {
         let image = self.image.load();
@@ -156,13 +157,14 @@ impl Broker {
         self.replicas.damaged_partitions()
     }
 
-    /// Stops the group coordinator: whoever waits there is told to look for another one.
+    /// Stops the group coordinator. Clients with pending requests get an error that makes them find
+    /// a new coordinator.
     pub fn stop_groups(&self) {
         self.groups.stop();
     }
 
-    /// Waits for the coordinator, and for the metadata thread, which ends when its Raft node has
-    /// stopped.
+    /// Joins the coordinator thread and the metadata thread. The metadata thread exits once the
+    /// Raft node has stopped.
     pub fn join(&self) {
         self.stop_groups();
         if let Some(replication) = &self.replication {
@@ -170,24 +172,25 @@ impl Broker {
         }
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
-            process::abort(); // it panicked: what it knew is lost
+            process::abort(); // the thread panicked, so its state is lost
         }
     }
 
-    /// The cluster's id as clients are told.
+    /// Returns the cluster id in the form that responses use.
     pub(crate) fn cluster_id(&self) -> StrBytes {
         StrBytes::from_string(self.identity.cluster_id.to_string())
     }
 
-    /// What holds now: what it was started with, and what was changed since.
-    pub(crate) fn settings_now(&self, image: &MetadataImage) -> Cow<'_, NodeSettings> {
+    /// Returns the effective settings: the static configuration with dynamic changes applied.
+    pub(crate) fn effective_settings(&self, image: &MetadataImage) -> Cow<'_, NodeSettings> {
         dynamic_config::effective(&self.settings, image, self.identity.node_id)
     }
 
-    /// Why clients should not rely on what this broker says, if that is so.
+    /// Returns a message for the operator if this broker's session has expired, so its metadata may
+    /// be stale.
     #[must_use]
-    pub fn out_of_touch(&self) -> Option<String> {
-        let lost_for = self.cluster.as_ref()?.touch.lost_for()?;
+    pub fn expired_session_message(&self) -> Option<String> {
+        let lost_for = self.cluster.as_ref()?.lease.session_expired_for()?;
         Some(format!(
             "out of touch: for {} s no metadata leader has taken this node for alive. Its log says \
              what is in the way",
@@ -195,24 +198,31 @@ impl Broker {
         ))
     }
 
-    /// Whether others may lead some partition of these topics that this broker takes for its own.
-    pub(crate) fn may_mislead<'a>(&self, topics: impl IntoIterator<Item = &'a str>) -> bool {
+    /// Returns whether another broker may lead a partition of these topics that this broker's
+    /// metadata assigns to it.
+    pub(crate) fn may_have_stale_leaders<'a>(
+        &self,
+        topics: impl IntoIterator<Item = &'a str>,
+    ) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        cluster.touch.may_mislead(self.identity.node_id, &self.image, topics)
+        cluster.lease.may_have_stale_leaders(self.identity.node_id, &self.image, topics)
     }
 
-    /// Whether another broker may lead a partition that this broker's metadata assigns to it: the
-    /// lease has expired, and a replica that can be elected has stopped fetching. Call this before
+    /// Returns whether another broker may lead a partition that this broker's metadata assigns to
+    /// it: the lease has expired, and an electable replica has stopped fetching. Call this before
     /// reading the state that a response reports.
     pub(crate) fn may_be_deposed(&self, id: TopicIdPartition) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        cluster.touch.may_be_deposed(self.identity.node_id, &self.image, id)
+        cluster.lease.may_be_deposed(self.identity.node_id, &self.image, id)
     }
 
-    /// Refuses clients wherever others may have begun to lead, and calls `send_away` each time that
-    /// this begins. Runs until it is dropped.
-    pub async fn watch_touch(&self, send_away: impl Fn()) -> Infallible {
+    /// Rejects client requests for topics in which another broker may have taken over a leadership.
+    /// Calls `disconnect_clients` each time this begins. Runs until it is dropped.
+    pub async fn watch_lease(&self, disconnect_clients: impl Fn()) -> Infallible {
         let Some(cluster) = &self.cluster else { return pending().await };
-        cluster.touch.watch(self.identity.node_id, &self.image, &self.replicas, send_away).await
+        cluster
+            .lease
+            .watch(self.identity.node_id, &self.image, &self.replicas, disconnect_clients)
+            .await
     }
 }

@@ -1,4 +1,4 @@
-//! Resources that have settings, as requests name them.
+//! Config resource types, and the code that AlterConfigs and IncrementalAlterConfigs share.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,34 +9,38 @@ use tidelog_types::{BrokerId, ErrorCode};
 
 use super::{
     broker::Broker,
-    pending_reply::{PATIENCE, park},
+    pending_reply::{DEFAULT_TIMEOUT, park},
     request_context::{RequestContext, message},
 };
 
-/// A topic's settings.
+/// The resource type of a topic's settings.
 pub(crate) const TOPIC: i8 = 2;
-/// A broker's settings; with no name, what holds for every broker.
+/// The resource type of a broker's settings. An empty name means the cluster-wide defaults.
 pub(crate) const BROKER: i8 = 4;
-/// How much each part of a broker logs. Refused: one setting of the broker holds for all parts.
+/// The resource type of per-logger levels. Rejected, because a broker has only one log level.
 pub(crate) const BROKER_LOGGER: i8 = 8;
-/// Which metrics clients are asked for (KIP-714).
+/// The resource type of client metrics subscriptions (KIP-714).
 pub(crate) const CLIENT_METRICS: i8 = 16;
-/// A group's settings (KIP-848). Those of classic groups are their members' own.
+/// The resource type of a group's settings (KIP-848). In classic groups, the members supply them.
 pub(crate) const GROUP: i8 = 32;
 
-/// Why a request about a resource is refused: the code, and in which words.
-pub(crate) type Refusal = (ErrorCode, String);
+/// The error code and message with which a request for a resource is rejected.
+pub(crate) type ResourceError = (ErrorCode, String);
 
-/// A resource as a request names it, and what the request wants of it.
-pub(crate) struct Named<T> {
+/// A resource as named in a request, with the requested change or the error for it.
+pub(crate) struct NamedResource<T> {
     pub kind: i8,
     pub name: StrBytes,
-    pub wanted: Result<T, Refusal>,
+    pub change: Result<T, ResourceError>,
 }
 
-/// The resource of this type and name, if this broker knows its settings. Of brokers it knows only
-/// its own: others may have been started with anything.
-pub(crate) fn known_here(me: BrokerId, kind: i8, name: &str) -> Result<ConfigResource, Refusal> {
+/// Parses a resource that this broker can describe. Other brokers are rejected, because this broker
+/// doesn't know their static settings.
+pub(crate) fn local_resource(
+    me: BrokerId,
+    kind: i8,
+    name: &str,
+) -> Result<ConfigResource, ResourceError> {
     match resource(kind, name)? {
         ConfigResource::Broker(Some(other)) if other != me => {
             let text = format!("Unexpected broker id, expected {me}, but received {name}");
@@ -46,27 +50,28 @@ pub(crate) fn known_here(me: BrokerId, kind: i8, name: &str) -> Result<ConfigRes
     }
 }
 
-/// The resource of this type and name.
-fn resource(kind: i8, name: &str) -> Result<ConfigResource, Refusal> {
-    let refuse = |text: String| Err((ErrorCode::InvalidRequest, text));
+/// Parses a resource type and name.
+fn resource(kind: i8, name: &str) -> Result<ConfigResource, ResourceError> {
+    let reject = |text: String| Err((ErrorCode::InvalidRequest, text));
     match kind {
         TOPIC => Ok(ConfigResource::Topic(name.to_owned())),
         BROKER if name.is_empty() => Ok(ConfigResource::Broker(None)),
-        // One spelling: two resources of one request must not turn out to be the same.
+        // Accept only the canonical spelling, so that two names in one request can't mean the same
+        // broker.
         BROKER => match name.parse::<i32>() {
             Ok(id) if id.to_string() == name => Ok(ConfigResource::Broker(Some(BrokerId(id)))),
-            _ => refuse(format!("Node id must be an integer, but it is: {name}")),
+            _ => reject(format!("Node id must be an integer, but it is: {name}")),
         },
-        BROKER_LOGGER => refuse(
+        BROKER_LOGGER => reject(
             "loggers have no levels of their own: set logging.level of the broker".to_owned(),
         ),
-        CLIENT_METRICS => refuse("client metrics are not collected yet".to_owned()),
-        GROUP => refuse("groups have no settings of their own yet".to_owned()),
-        other => refuse(format!("Unknown resource type {other}")),
+        CLIENT_METRICS => reject("client metrics are not collected yet".to_owned()),
+        GROUP => reject("groups have no settings of their own yet".to_owned()),
+        other => reject(format!("Unknown resource type {other}")),
     }
 }
 
-/// What becomes of one resource that a request wants altered.
+/// The result of altering one resource.
 pub(crate) struct AlterOutcome {
     pub kind: i8,
     pub name: StrBytes,
@@ -74,74 +79,76 @@ pub(crate) struct AlterOutcome {
     pub error_message: Option<StrBytes>,
 }
 
-/// Has the controller alter what can be altered, and answers for each resource in the order of the
-/// request.
+/// Sends the valid alterations to the controller, and responds for each resource in request order.
 pub(crate) fn alter<R: Encodable + 'static>(
     broker: &Arc<Broker>,
     context: RequestContext,
-    asked: Vec<Named<Alteration>>,
+    resources: Vec<NamedResource<Alteration>>,
     validate_only: bool,
     respond: fn(Vec<AlterOutcome>) -> R,
 ) -> Handled {
-    let (alterations, mut outcomes) = split(asked);
+    let (alterations, mut outcomes) = split(resources);
     let receiver = broker.controller_for(&context).alter_configs(alterations, validate_only);
     let broker = Arc::clone(broker);
-    park(receiver, Some(PATIENCE), move |altered| {
-        settle(&mut outcomes, altered.settled());
-        let tell = |outcome: Named<()>| {
-            let refused = outcome.wanted.err();
-            let code = refused.as_ref().map_or(ErrorCode::None, |(code, _)| *code);
+    park(receiver, Some(DEFAULT_TIMEOUT), move |altered| {
+        merge_results(&mut outcomes, altered.into_result());
+        let to_outcome = |outcome: NamedResource<()>| {
+            let error = outcome.change.err();
+            let code = error.as_ref().map_or(ErrorCode::None, |(code, _)| *code);
             AlterOutcome {
                 kind: outcome.kind,
                 name: outcome.name,
                 error_code: context.error(&broker.metrics, code),
-                error_message: refused.map(|(_, text)| message(text)),
+                error_message: error.map(|(_, text)| message(text)),
             }
         };
-        let response = respond(outcomes.into_iter().map(tell).collect());
+        let response = respond(outcomes.into_iter().map(to_outcome).collect());
         context.encode(&broker.metrics, &response)
     })
 }
 
-/// What the controller is asked, and what is known without it: why the others are refused.
+/// Returns the alterations to send to the controller, and one outcome per resource with any
+/// validation error.
 ///
-/// Clients ask a broker to alter its own settings. It forwards that, so here may be any broker's.
-fn split(asked: Vec<Named<Alteration>>) -> (Vec<AlterConfigs>, Vec<Named<()>>) {
-    let mut times: BTreeMap<(i8, StrBytes), usize> = BTreeMap::new();
-    asked.iter().for_each(|named| *times.entry((named.kind, named.name.clone())).or_insert(0) += 1);
+/// A broker forwards requests for its own settings. So the resources here may belong to any broker.
+fn split(resources: Vec<NamedResource<Alteration>>) -> (Vec<AlterConfigs>, Vec<NamedResource<()>>) {
+    let mut counts: BTreeMap<(i8, StrBytes), usize> = BTreeMap::new();
+    resources
+        .iter()
+        .for_each(|named| *counts.entry((named.kind, named.name.clone())).or_insert(0) += 1);
     let mut alterations = Vec::new();
-    let outcome = |Named { kind, name, wanted }: Named<Alteration>| {
-        let is_named_once = times.get(&(kind, name.clone())) == Some(&1);
+    let outcome = |NamedResource { kind, name, change }: NamedResource<Alteration>| {
+        let is_named_once = counts.get(&(kind, name.clone())) == Some(&1);
         let checked = match is_named_once {
-            true => wanted.and_then(|wanted| Ok((resource(kind, &name)?, wanted))),
+            true => change.and_then(|change| Ok((resource(kind, &name)?, change))),
             false => {
                 let text = "Each resource must appear at most once.".to_owned();
                 Err((ErrorCode::InvalidRequest, text))
             }
         };
-        let wanted = checked.map(|(resource, alteration)| {
+        let change = checked.map(|(resource, alteration)| {
             alterations.push(AlterConfigs { resource, alteration });
         });
-        Named { kind, name, wanted }
+        NamedResource { kind, name, change }
     };
-    let outcomes = asked.into_iter().map(outcome).collect();
+    let outcomes = resources.into_iter().map(outcome).collect();
     (alterations, outcomes)
 }
 
-/// Adds what the controller said of those that it was asked about, in their order.
-fn settle(
-    outcomes: &mut [Named<()>],
+/// Copies the controller's results, in order, into the outcomes that passed validation.
+fn merge_results(
+    outcomes: &mut [NamedResource<()>],
     altered: Result<Vec<Result<(), ControllerError>>, ErrorCode>,
 ) {
-    let asked = outcomes.iter_mut().filter(|outcome| outcome.wanted.is_ok());
+    let sent = outcomes.iter_mut().filter(|outcome| outcome.change.is_ok());
     match altered {
         Ok(altered) => {
-            for (outcome, altered) in asked.zip(altered) {
-                outcome.wanted = altered.map_err(|error| (error.error_code(), error.to_string()));
+            for (outcome, altered) in sent.zip(altered) {
+                outcome.change = altered.map_err(|error| (error.error_code(), error.to_string()));
             }
         }
         Err(code) => {
-            asked.for_each(|outcome| outcome.wanted = Err((code, code.text().to_owned())));
+            sent.for_each(|outcome| outcome.change = Err((code, code.text().to_owned())));
         }
     }
 }
@@ -151,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn topics_and_brokers_have_settings_and_a_broker_knows_its_own() {
+    fn topic_and_broker_resources_parse_and_only_this_broker_is_local() {
         let topic = || Some(ConfigResource::Topic("t".to_owned()));
         let broker = |id| Some(ConfigResource::Broker(id));
         let (one, other) = (Some(BrokerId(1)), Some(BrokerId(2)));
@@ -169,7 +176,7 @@ mod tests {
             (0, "", None, false),
             (-1, "t", None, false),
         ] {
-            let known = known_here(BrokerId(1), kind, name).ok();
+            let known = local_resource(BrokerId(1), kind, name).ok();
             assert_eq!(known, expected.clone().filter(|_| is_known), "{kind} {name:?}");
             assert_eq!(resource(kind, name).ok(), expected, "{kind} {name:?}");
         }

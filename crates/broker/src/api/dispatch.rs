@@ -1,4 +1,4 @@
-//! From a frame to the handler of its API: one exhaustive match.
+//! Decodes a request header and dispatches the request to the handler of its API.
 
 use std::{
     net::SocketAddr,
@@ -13,7 +13,7 @@ use tracing::debug;
 
 use super::{
     broker::Broker,
-    forwarding::{self, Original},
+    forwarding::{self, RawRequest},
     handlers::{
         acls, alter_configs, alter_replica_log_dirs, api_versions, authentication, client_quotas,
         create_partitions, create_topics, delete_groups, delete_records, delete_topics,
@@ -26,22 +26,22 @@ use super::{
     },
     request_context::{ClientConnection, Origin, RequestContext, close_reason},
 };
-use crate::{metadata::controller_handle::FailureSlot, partition::rejected_batches::Refusals};
+use crate::{metadata::controller_handle::FailureSlot, partition::rejected_batches::Rejections};
 
 /// The signature of every handler. The last argument is the request's body.
 type Handler = fn(&Arc<Broker>, RequestContext, Bytes) -> Result<Handled, RequestError>;
 
-/// A broker as a listener's connections see it.
+/// The broker's implementation of the network `Service`.
 pub struct BrokerService(pub Arc<Broker>);
 
 impl Service for BrokerService {
-    type Notes = Refusals;
+    type ConnectionState = Rejections;
 
     fn cost(&self, frame: &Bytes) -> u64 {
         request::cost(frame)
     }
 
-    fn spent(&self, api_key: i16, phase: Phase, time: Duration) {
+    fn record_phase(&self, api_key: i16, phase: Phase, time: Duration) {
         if let Some(api_key) = ApiKey::from_wire(api_key) {
             self.0.metrics.api(api_key).spent(phase, time);
         }
@@ -54,12 +54,12 @@ impl Service for BrokerService {
     fn handle(
         &self,
         connection: &Arc<ConnectionInfo>,
-        refusals: &Arc<Refusals>,
+        rejections: &Arc<Rejections>,
         frame: Bytes,
         now: Instant,
     ) -> Handled {
-        let (info, refusals) = (Arc::clone(connection), Arc::clone(refusals));
-        match dispatch(&self.0, ClientConnection { info, refusals }, frame, now) {
+        let (info, rejections) = (Arc::clone(connection), Arc::clone(rejections));
+        match dispatch(&self.0, ClientConnection { info, refusals: rejections }, frame, now) {
             Ok(handled) => handled,
             Err(error) => {
                 debug!(peer = %connection.peer, %error, "closing a connection");
@@ -76,21 +76,21 @@ fn dispatch(
     now: Instant,
 ) -> Result<Handled, RequestError> {
     let bytes = frame.len();
-    let original = Original::keep(broker, &frame);
+    let original = RawRequest::keep(broker, &frame);
     let (header, body) = decode_request_header(frame)?;
     let api_key = header.api_key;
     broker.metrics.api(api_key).received(bytes);
     let mut context = RequestContext::new(header, Origin::Connection(connection), now);
     match original {
-        Some(original) if forwarding::is_for_leader(api_key) => {
+        Some(original) if forwarding::is_controller_only(api_key) => {
             return forwarding::to_controller(broker, context, original);
         }
-        original => context.original = original,
+        original => context.raw_request = original,
     }
     handle(broker, context, body)
 }
 
-/// Handles a request that came to another broker, whose client is at `client`.
+/// Handles a request that another broker forwarded for the client at `client`.
 pub(crate) fn handle_forwarded(
     broker: &Arc<Broker>,
     frame: Bytes,

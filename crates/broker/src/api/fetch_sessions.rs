@@ -1,8 +1,8 @@
-//! The fetch sessions of this broker's clients: the cores behind short locks, and what tells them
-//! which of their partitions to look at.
+//! Clients' incremental fetch sessions (KIP-227), and the watches that mark their changed
+//! partitions.
 //!
-//! Lock order is session, then partition; the cache's lock is taken with neither held, nor is a
-//! session let go of under it.
+//! The lock order is session, then partition. The cache's lock is taken with neither held, and no
+//! session is dropped under it.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use tidelog_protocol::{
 };
 use tidelog_replica::{
     FetchSession, FetchSessionCache, SessionError, SessionId,
-    fetch_session::{CacheLimits, Look, SessionEpoch, Slot},
+    fetch_session::{CacheLimits, ReadSummary, SessionEpoch, Slot},
 };
 use tidelog_types::{Clock, TopicIdPartition};
 
@@ -34,7 +34,7 @@ use crate::{
     },
 };
 
-/// All sessions of this broker's clients.
+/// The fetch sessions of all clients of this broker.
 pub(crate) struct FetchSessions {
     cache: Mutex<Cache>,
     clock: Arc<dyn Clock>,
@@ -43,7 +43,7 @@ pub(crate) struct FetchSessions {
 
 type Cache = FetchSessionCache<Arc<Session>>;
 
-/// One session, as long as a client or a request of its has it.
+/// One fetch session, shared by the cache and by any request in flight.
 struct Session {
     state: Mutex<WatchedSession>,
     wait: Arc<FetchWait>,
@@ -51,49 +51,50 @@ struct Session {
 
 struct WatchedSession {
     core: FetchSession<PartitionKey, FetchPartition>,
-    /// Of those partitions that could be watched when they were looked at last.
+    /// The watch on each partition that could be watched when it was last read.
     watches: BTreeMap<Slot, (TopicIdPartition, Watch)>,
 }
 
-/// A partition as a client names it.
+/// A partition as a Fetch request identifies it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct PartitionKey {
     topic: TopicRef,
     partition: i32,
 }
 
-/// What opens a session, if there is room for it: the first answer.
-pub(crate) struct Opening {
+/// A session that is being built from the response to a full fetch. It is cached if there is
+/// capacity.
+pub(crate) struct NewSession {
     core: FetchSession<PartitionKey, FetchPartition>,
-    found: Vec<(Slot, Look)>,
+    results: Vec<(Slot, ReadSummary)>,
 }
 
-/// A request in a session.
+/// An incremental fetch request within a session.
 pub(crate) struct SessionFetch {
     id: SessionId,
-    /// What the session's epoch is until the client's next request.
-    begun: SessionEpoch,
+    /// The session's epoch until the client's next request.
+    epoch: SessionEpoch,
     session: Arc<Session>,
 }
 
-/// A partition that a session's request has to look at.
-pub(crate) struct Unsettled {
-    /// Its place in the session.
+/// A session partition that may have changed, so the request must read it.
+pub(crate) struct DirtyPartition {
+    /// The partition's slot in the session.
     pub(crate) slot: Slot,
-    /// As the client named it.
+    /// The topic as the client identified it.
     pub(crate) topic: TopicRef,
-    /// What the client wants of it.
+    /// The client's fetch parameters for the partition.
     pub(crate) request: FetchPartition,
-    /// Where it is; watched from before it is looked at.
+    /// The local partition. It is watched before it is read, so that no change is missed.
     pub(crate) partition: Result<Arc<Partition>, LookupError>,
 }
 
-/// Another request of the session's client came meanwhile.
+/// A newer request of the same session has arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Overtaken;
+pub(crate) struct Superseded;
 
 impl FetchSessions {
-    /// No sessions yet.
+    /// Creates an empty session cache.
     pub(crate) fn new(
         settings: &BrokerSettings,
         clock: Arc<dyn Clock>,
@@ -103,14 +104,14 @@ impl FetchSessions {
         FetchSessions { cache, clock, metrics }
     }
 
-    /// Whether a session of so many partitions would be taken in.
-    pub(crate) fn takes(&self, is_follower: bool, partitions: usize) -> bool {
-        self.cache().takes(is_follower, partitions, self.clock.elapsed())
+    /// Returns whether the cache would admit a session with this many partitions.
+    pub(crate) fn would_admit(&self, is_follower: bool, partitions: usize) -> bool {
+        self.cache().would_admit(is_follower, partitions, self.clock.elapsed())
     }
 
-    /// Takes a session in. [`SessionId::NONE`] where there is no room after all.
-    pub(crate) fn create(&self, opening: Opening, is_follower: bool) -> SessionId {
-        let core = opening.finish();
+    /// Adds a session to the cache. Returns [`SessionId::NONE`] if there is no capacity after all.
+    pub(crate) fn create(&self, new_session: NewSession, is_follower: bool) -> SessionId {
+        let core = new_session.finish();
         let partitions = core.len();
         let state = Mutex::new(WatchedSession { core, watches: BTreeMap::new() });
         let session = Arc::new(Session { state, wait: Arc::default() });
@@ -118,30 +119,31 @@ impl FetchSessions {
         let random = u64::from_be_bytes(*random.first_chunk().expect("sixteen bytes"));
         let mut cache = self.cache();
         let created = cache.create(session, is_follower, partitions, now, random);
-        self.count(&cache);
+        self.update_gauges(&cache);
         drop(cache);
         let Some(created) = created else { return SessionId::NONE };
         self.metrics.fetch.session_evictions.inc_by(created.evicted.len() as u64);
         created.id
     }
 
-    /// Ends a session, if there is one.
+    /// Removes a session, if it exists.
     pub(crate) fn remove(&self, id: SessionId) {
         if id == SessionId::NONE {
             return;
         }
         let mut cache = self.cache();
         let removed = cache.remove(id);
-        self.count(&cache);
+        self.update_gauges(&cache);
         drop(cache);
         drop(removed);
     }
 
-    /// Takes a request in a session: what it changes, and what it forgets. `None` where nothing is
-    /// left of the session, which ends it.
+    /// Starts an incremental fetch: applies its updated and forgotten partitions to the session. If
+    /// no partition is left, closes the session and returns `None`.
     ///
     /// # Errors
-    /// When it cannot go on.
+    /// Fails if the session is unknown or evicted, or if the request's epoch or use of topic ids
+    /// doesn't match.
     pub(crate) fn begin(
         &self,
         id: SessionId,
@@ -155,7 +157,7 @@ impl FetchSessions {
         state.update(request);
         let partitions = state.core.len();
         drop(state);
-        // A request that still waits in the session has been overtaken.
+        // Wake any earlier request that still waits in this session: it is now superseded.
         session.wait.interrupt();
         if partitions == 0 {
             self.remove(id);
@@ -163,153 +165,154 @@ impl FetchSessions {
         }
         let mut cache = self.cache();
         let stays = cache.touch(id, partitions, self.clock.elapsed());
-        self.count(&cache);
+        self.update_gauges(&cache);
         drop(cache);
         if !stays {
             self.remove(id);
             return Err(SessionError::NotFound { id });
         }
-        Ok(Some(SessionFetch { id, begun, session }))
+        Ok(Some(SessionFetch { id, epoch: begun, session }))
     }
 
-    fn count(&self, cache: &Cache) {
+    fn update_gauges(&self, cache: &Cache) {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.metrics.fetch.sessions.set(gauge(cache.len()));
         self.metrics.fetch.session_partitions.set(gauge(cache.partitions()));
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
-        // Only an assertion of ours panics under this lock.
+        // Only a failed assertion can panic under this lock.
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Opening {
-    /// Nothing was answered yet.
-    pub(crate) fn new(uses_topic_ids: bool) -> Opening {
-        Opening { core: FetchSession::new(uses_topic_ids), found: Vec::new() }
+impl NewSession {
+    /// Creates a session without partitions.
+    pub(crate) fn new(uses_topic_ids: bool) -> NewSession {
+        NewSession { core: FetchSession::new(uses_topic_ids), results: Vec::new() }
     }
 
-    /// Remembers what the client wants of a topic's partitions, and what each look found. A
-    /// partition that was named before keeps what was said of it first.
-    pub(crate) fn answer<'a>(
+    /// Adds a topic's partitions with their fetch parameters and read results. If a partition
+    /// appears twice, the first entry wins.
+    pub(crate) fn add_partitions<'a>(
         &mut self,
         topic: &TopicRef,
-        partitions: impl Iterator<Item = (&'a FetchPartition, Look)>,
+        partitions: impl Iterator<Item = (&'a FetchPartition, ReadSummary)>,
     ) {
         let topic = owned(topic);
-        for (request, look) in partitions {
+        for (request, result) in partitions {
             let key = PartitionKey { topic: topic.clone(), partition: request.partition };
             if !self.core.contains(&key) {
-                self.found.push((self.core.add(key, *request), look));
+                self.results.push((self.core.add(key, *request), result));
             }
         }
     }
 
     fn finish(mut self) -> FetchSession<PartitionKey, FetchPartition> {
-        for (slot, look) in &self.found {
-            self.core.answer(*slot, look);
+        for (slot, result) in &self.results {
+            self.core.on_response(*slot, result);
         }
-        // Nobody has watched them: whatever came since is for the first request to find.
-        self.found.iter().for_each(|(slot, _)| self.core.mark(*slot));
+        // The partitions were not watched yet, so the first incremental fetch must read them all.
+        self.results.iter().for_each(|(slot, _)| self.core.mark_dirty(*slot));
         self.core
     }
 }
 
 impl SessionFetch {
-    /// The session's id.
+    /// Returns the session id.
     pub(crate) fn id(&self) -> SessionId {
         self.id
     }
 
-    /// `bytes` more are worth another look.
+    /// Requests a wake-up once `bytes` more bytes are readable.
     pub(crate) fn wait_for(&self, bytes: u64) {
         self.session.wait.wait_for(bytes);
     }
 
-    /// Ready once another look is worth it. A request that was overtaken has nothing to wait for,
-    /// and leaves the wait to the other one.
+    /// Returns `Ready` once the partitions are worth reading again. A superseded request is ready
+    /// immediately, and leaves the waiter to the newer request.
     pub(crate) fn poll(&self, context: &mut Context<'_>) -> Poll<()> {
         match self.current() {
             Ok(_current) => self.session.wait.poll(context),
-            Err(Overtaken) => Poll::Ready(()),
+            Err(Superseded) => Poll::Ready(()),
         }
     }
 
-    /// About how many partitions the first look will be at.
-    pub(crate) fn unsettled_len(&self) -> usize {
-        self.session.state().core.unsettled_len()
+    /// Returns roughly how many partitions the first read will cover.
+    pub(crate) fn dirty_len(&self) -> usize {
+        self.session.state().core.dirty_len()
     }
 
-    /// How many partitions the session has.
+    /// Returns the number of partitions in the session.
     pub(crate) fn partitions(&self) -> usize {
         self.session.state().core.len()
     }
 
-    /// The partitions to look at, in the order in which their records are to be read.
+    /// Returns the partitions to read, in the order in which to read them.
     ///
     /// # Errors
-    /// When this request is of no interest any more.
-    pub(crate) fn begin_look(&self, topics: &Topics) -> Result<Vec<Unsettled>, Overtaken> {
+    /// Fails if a newer request has superseded this one.
+    pub(crate) fn begin_read(&self, topics: &Topics) -> Result<Vec<DirtyPartition>, Superseded> {
         let mut state = self.current()?;
-        for slot in self.session.wait.begin_look() {
-            state.core.mark(slot);
+        for slot in self.session.wait.begin_read() {
+            state.core.mark_dirty(slot);
         }
         let WatchedSession { core, watches } = &mut *state;
-        let look = |(slot, key, request): (Slot, &PartitionKey, &FetchPartition)| {
+        let to_dirty = |(slot, key, request): (Slot, &PartitionKey, &FetchPartition)| {
             let topic = topics.find(&key.topic);
             let partition =
                 topic.and_then(|topic| replica_selector::readable(topic, key.partition)).cloned();
             watch(watches, slot, partition.as_deref().ok(), &self.session.wait);
-            Unsettled { slot, topic: key.topic.clone(), request: *request, partition }
+            DirtyPartition { slot, topic: key.topic.clone(), request: *request, partition }
         };
-        Ok(core.unsettled().map(look).collect())
+        Ok(core.dirty().map(to_dirty).collect())
     }
 
-    /// The request waits for more than its look found.
+    /// Records the read results of a request that keeps waiting for more data.
     ///
     /// # Errors
-    /// When this request is of no interest any more.
-    pub(crate) fn settle(
+    /// Fails if a newer request has superseded this one.
+    pub(crate) fn record_results(
         &self,
-        found: impl Iterator<Item = (Slot, Look)>,
-    ) -> Result<(), Overtaken> {
+        results: impl Iterator<Item = (Slot, ReadSummary)>,
+    ) -> Result<(), Superseded> {
         let mut state = self.current()?;
-        found.for_each(|(slot, look)| state.core.settle(slot, &look));
+        results.for_each(|(slot, result)| state.core.mark_idle_if_unchanged(slot, &result));
         Ok(())
     }
 
-    /// The request is answered: for each partition, whether the answer has to hold it.
+    /// Records the final read results. Returns, for each partition, whether the response must
+    /// include it.
     ///
     /// # Errors
-    /// When this request is of no interest any more.
-    pub(crate) fn answer(
+    /// Fails if a newer request has superseded this one.
+    pub(crate) fn complete(
         &self,
-        found: impl Iterator<Item = (Slot, Look)>,
-    ) -> Result<Vec<bool>, Overtaken> {
+        results: impl Iterator<Item = (Slot, ReadSummary)>,
+    ) -> Result<Vec<bool>, Superseded> {
         let mut state = self.current()?;
-        Ok(found.map(|(slot, look)| state.core.answer(slot, &look)).collect())
+        Ok(results.map(|(slot, result)| state.core.on_response(slot, &result)).collect())
     }
 
-    fn current(&self) -> Result<MutexGuard<'_, WatchedSession>, Overtaken> {
+    fn current(&self) -> Result<MutexGuard<'_, WatchedSession>, Superseded> {
         let state = self.session.state();
-        if state.core.is_current(self.begun) { Ok(state) } else { Err(Overtaken) }
+        if state.core.is_current(self.epoch) { Ok(state) } else { Err(Superseded) }
     }
 }
 
 impl Drop for SessionFetch {
-    /// Answered, or its connection is gone: partitions need not tell until the client's next
-    /// request, which may never come.
+    /// The request has completed or its connection has closed. Partitions can stop notifying the
+    /// session until the client's next request, which may never come.
     fn drop(&mut self) {
         if let Ok(_current) = self.current() {
-            self.session.wait.rest();
+            self.session.wait.set_idle();
         }
     }
 }
 
 impl Session {
     fn state(&self) -> MutexGuard<'_, WatchedSession> {
-        // Only an assertion of ours panics under this lock.
+        // Only a failed assertion can panic under this lock.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -328,7 +331,7 @@ impl WatchedSession {
         }
         for (topic, partitions) in request.forgotten_topics() {
             for &partition in partitions {
-                let forgotten = self.core.forget(&PartitionKey { topic: topic.clone(), partition });
+                let forgotten = self.core.remove(&PartitionKey { topic: topic.clone(), partition });
                 forgotten.map(|slot| self.watches.remove(&slot));
             }
         }
@@ -347,7 +350,7 @@ impl BrokerSettings {
     }
 }
 
-/// Watches the partition of a slot, if it does not already, or none.
+/// Makes the slot's watch refer to `partition`, or removes the watch if that is `None`.
 fn watch(
     watches: &mut BTreeMap<Slot, (TopicIdPartition, Watch)>,
     slot: Slot,
@@ -355,10 +358,10 @@ fn watch(
     wait: &Arc<FetchWait>,
 ) {
     let watched = watches.get(&slot);
-    let holds = |partition: &&Partition| {
-        watched.is_some_and(|(id, watch)| *id == partition.id() && watch.holds())
+    let is_watched = |partition: &&Partition| {
+        watched.is_some_and(|(id, watch)| *id == partition.id() && watch.is_active())
     };
-    if partition.as_ref().is_some_and(holds) {
+    if partition.as_ref().is_some_and(is_watched) {
         return;
     }
     watches.remove(&slot);
@@ -368,7 +371,7 @@ fn watch(
     }
 }
 
-/// A name of its own: what a request says lies in its frame, and would keep all of it.
+/// Copies a topic name. A slice of the request would keep its whole frame in memory.
 fn owned(topic: &TopicRef) -> TopicRef {
     match topic {
         TopicRef::Name(name) => TopicRef::Name(StrBytes::from_string(name.to_string())),
@@ -379,10 +382,10 @@ fn owned(topic: &TopicRef) -> TopicRef {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::partition::purgatory::Heard;
+    use crate::partition::purgatory::WatchAction;
 
     #[test]
-    fn a_client_that_is_killed_while_it_waits_is_not_told_for_ever() {
+    fn partitions_stop_notifying_a_session_whose_client_disconnected() {
         let core = FetchSession::new(false);
         let state = Mutex::new(WatchedSession { core, watches: BTreeMap::new() });
         let session = Arc::new(Session { state, wait: Arc::default() });
@@ -390,17 +393,17 @@ mod tests {
             let id = SessionId(7);
             let begun =
                 session.state().core.begin(id, SessionEpoch(epoch), false).expect("its turn");
-            SessionFetch { id, begun, session: Arc::clone(&session) }
+            SessionFetch { id, epoch: begun, session: Arc::clone(&session) }
         };
         let waiter = FetchWaiter { wait: Arc::clone(&session.wait), slot: Slot(0) };
-        let hear = || [waiter.on_readable(1), waiter.on_readable(1)][1];
+        let notify = || [waiter.on_readable(1), waiter.on_readable(1)][1];
 
-        let overtaken = begin(1);
+        let superseded = begin(1);
         let waiting = begin(2);
         waiting.wait_for(100);
-        drop(overtaken);
-        assert_eq!(hear(), Heard::TooLittle, "the newer request waits");
+        drop(superseded);
+        assert_eq!(notify(), WatchAction::KeepWaiting, "the newer request waits");
         drop(waiting);
-        assert_eq!(hear(), Heard::Leaves);
+        assert_eq!(notify(), WatchAction::Unwatch);
     }
 }

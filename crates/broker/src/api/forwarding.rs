@@ -1,5 +1,7 @@
-//! Has the metadata leader answer a client's request, and answers the client once this broker knows
-//! what it led to: a topic that was created can be used here at once.
+//! Forwards client requests to the active controller.
+//!
+//! The client gets the response once this broker's image has the result. So a new topic can be used
+//! here immediately.
 
 use std::{
     sync::Arc,
@@ -8,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_net::service::{CloseReason, Handled};
-use tidelog_peers::{Answer, AskError, Request};
+use tidelog_peers::{Request, Response, RpcError};
 use tidelog_protocol::{ApiKey, Outgoing, RequestError, api_versions::Route};
 use tidelog_types::ErrorCode;
 use tokio::{sync::oneshot, time::timeout_at};
@@ -18,7 +20,7 @@ use super::{
     broker::Broker,
     dispatch,
     peer_service::complete,
-    pending_reply::{self, PATIENCE, park},
+    pending_reply::{self, DEFAULT_TIMEOUT, park},
     request_context::{Origin, RequestContext, close_reason},
 };
 use crate::{
@@ -26,25 +28,25 @@ use crate::{
     metadata::controller_handle::{FailureSlot, PlanFailure},
 };
 
-/// How long an election takes, and more.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+/// A timeout that comfortably covers one controller election.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request as it came, for as long as it may have to be forwarded.
+/// The raw bytes of a client request, kept in case it must be forwarded.
 #[derive(Debug, Clone)]
-pub(crate) struct Original {
+pub(crate) struct RawRequest {
     frame: Bytes,
 }
 
-impl Original {
-    /// Keeps a request that the metadata leader may have to answer; `None` for others.
-    pub fn keep(broker: &Broker, frame: &Bytes) -> Option<Original> {
+impl RawRequest {
+    /// Keeps a request that may have to be forwarded to the controller. Returns `None` for others.
+    pub fn keep(broker: &Broker, frame: &Bytes) -> Option<RawRequest> {
         let cluster = broker.cluster.as_ref()?;
         let is_kept = match api_key_of(frame)?.api().route {
-            Route::Forward => true, // this node may lose the leadership before it has planned
-            Route::ForwardToCreate => !cluster.leads(),
+            Route::Forward => true, // this node may stop being the controller first
+            Route::ForwardToCreate => !cluster.is_active_controller(),
             Route::Local => false,
         };
-        is_kept.then(|| Original { frame: frame.clone() })
+        is_kept.then(|| RawRequest { frame: frame.clone() })
     }
 }
 
@@ -52,28 +54,28 @@ fn api_key_of(frame: &Bytes) -> Option<ApiKey> {
     ApiKey::from_wire(i16::from_be_bytes(*frame.first_chunk()?))
 }
 
-/// Whether the request in `frame` failed only because the controller changed, and can safely go to
-/// the next one.
+/// Returns whether the request in `frame` failed only because the controller changed, and can
+/// safely be retried on the next controller.
 pub(crate) fn is_for_next_controller(frame: &Bytes, failure_slot: &FailureSlot) -> bool {
     match failure_slot.get() {
         Some(PlanFailure::NotProposed(code)) => *code == ErrorCode::NotController,
-        Some(PlanFailure::LeadershipLost) => api_key_of(frame).is_some_and(is_repeatable),
+        Some(PlanFailure::LeadershipLost) => api_key_of(frame).is_some_and(is_idempotent),
         Some(PlanFailure::ElectionsPending) | None => false,
     }
 }
 
-/// Whether only the metadata leader can answer requests of this kind.
-pub(crate) fn is_for_leader(api_key: ApiKey) -> bool {
+/// Returns whether only the active controller can handle this API.
+pub(crate) fn is_controller_only(api_key: ApiKey) -> bool {
     api_key.api().route == Route::Forward
 }
 
-/// Whether another broker may send a client's request of this kind here.
+/// Returns whether another broker may forward requests of this API.
 pub(crate) fn is_forwarded(api_key: ApiKey) -> bool {
     api_key.api().route != Route::Local
 }
 
-/// Whether a request can be carried out twice and say the same.
-fn is_repeatable(api_key: ApiKey) -> bool {
+/// Returns whether handling a request twice gives the same response.
+fn is_idempotent(api_key: ApiKey) -> bool {
     matches!(
         api_key,
         ApiKey::AlterConfigs
@@ -84,24 +86,25 @@ fn is_repeatable(api_key: ApiKey) -> bool {
     )
 }
 
-/// How long a metadata leader may take. Other requests of the same connection wait behind this one,
-/// and those that this broker can answer by itself wait for an election at most.
-fn patience(api_key: ApiKey) -> Duration {
+/// Returns the timeout for a forwarded request. Later requests on the same connection wait behind
+/// it. So a request that this broker can also handle locally waits for one election at most.
+fn forward_timeout(api_key: ApiKey) -> Duration {
     match api_key.api().route {
-        _ if api_key == ApiKey::DescribeQuorum => ELECTION_PATIENCE,
-        Route::ForwardToCreate => ELECTION_PATIENCE,
-        Route::Forward | Route::Local => PATIENCE,
+        _ if api_key == ApiKey::DescribeQuorum => ELECTION_TIMEOUT,
+        Route::ForwardToCreate => ELECTION_TIMEOUT,
+        Route::Forward | Route::Local => DEFAULT_TIMEOUT,
     }
 }
 
-/// Has the controller answer a request: the one on this node, as long as it leads, or another.
+/// Sends a request to the active controller: the local one while this node is active, else a remote
+/// one.
 pub(crate) fn to_controller(
     broker: &Arc<Broker>,
     context: RequestContext,
-    original: Original,
+    original: RawRequest,
 ) -> Result<Handled, RequestError> {
     let cluster = broker.cluster.as_ref().expect("a single node forwards nothing");
-    if !cluster.leads() {
+    if !cluster.is_active_controller() {
         return Ok(forward(broker, context, original));
     }
     let (mut local, failure_slot) = (context.clone(), FailureSlot::default());
@@ -111,83 +114,87 @@ pub(crate) fn to_controller(
     Ok(respond_later(cluster, async move {
         let response = complete(handled).await;
         match is_for_next_controller(&original.frame, &failure_slot) {
-            true => answer(&broker, context, original).await,
+            true => forward_and_respond(&broker, context, original).await,
             false => response,
         }
     }))
 }
 
-/// Forwards a request. The metadata leader knows the listener too, and names addresses of it.
+/// Forwards a request. The controller also gets the listener name, so that its response has that
+/// listener's endpoints.
 pub(crate) fn forward(
     broker: &Arc<Broker>,
     context: RequestContext,
-    original: Original,
+    original: RawRequest,
 ) -> Handled {
     let cluster = broker.cluster.as_ref().expect("a single node forwards nothing");
     let broker = Arc::clone(broker);
-    respond_later(cluster, async move { answer(&broker, context, original).await })
+    respond_later(cluster, async move { forward_and_respond(&broker, context, original).await })
 }
 
 fn respond_later(
     cluster: &Cluster,
     response: impl Future<Output = Result<Outgoing, CloseReason>> + Send + 'static,
 ) -> Handled {
-    let (mut reply, answered) = oneshot::channel();
+    let (mut reply, result) = oneshot::channel();
     cluster.runtime.spawn(async move {
-        let answered = tokio::select! {
-            answered = response => answered,
-            () = reply.closed() => return, // the client has gone, and its request need not stay
+        let result = tokio::select! {
+            result = response => result,
+            () = reply.closed() => return, // the client disconnected, so drop its request
         };
-        let _ = reply.send(answered);
+        let _ = reply.send(result);
     });
-    park(answered, None, |answer| match answer {
-        pending_reply::Answer::Got(answer) => answer,
-        pending_reply::Answer::TimedOut | pending_reply::Answer::Lost => Err(CloseReason::Shutdown),
+    park(result, None, |outcome| match outcome {
+        pending_reply::WaitOutcome::Received(outcome) => outcome,
+        pending_reply::WaitOutcome::TimedOut | pending_reply::WaitOutcome::Dropped => {
+            Err(CloseReason::Shutdown)
+        }
     })
 }
 
-async fn answer(
+async fn forward_and_respond(
     broker: &Arc<Broker>,
     mut context: RequestContext,
-    original: Original,
+    original: RawRequest,
 ) -> Result<Outgoing, CloseReason> {
     let cluster = broker.cluster.as_ref().expect("whoever is alone forwards nothing");
-    match ask(cluster, &context, &original).await {
-        Ok(response) => Ok(context.finish(&broker.metrics, Outgoing::from_other_node(&response))),
-        // Its own handler knows how to say so.
+    match send_to_controller(cluster, &context, &original).await {
+        Ok(response) => Ok(context.finish(&broker.metrics, Outgoing::from_forwarded(&response))),
+        // The API's own handler builds the error response.
         Err(code) => {
-            context.refusal = Some(code);
+            context.forward_error = Some(code);
             // Like the controller's response, this one doesn't depend on the connection's state.
             let (listener, client) = (Arc::clone(context.listener()), context.client_address());
             context.origin = Origin::Forwarded { listener, client };
-            let refused = dispatch::handle_again(broker, context, original.frame);
-            complete(refused.map_err(|error| close_reason(&error))?).await
+            let rejected = dispatch::handle_again(broker, context, original.frame);
+            complete(rejected.map_err(|error| close_reason(&error))?).await
         }
     }
 }
 
-async fn ask(
+async fn send_to_controller(
     cluster: &Cluster,
     context: &RequestContext,
-    original: &Original,
+    original: &RawRequest,
 ) -> Result<Bytes, ErrorCode> {
     let api_key = context.header.api_key;
-    let deadline = Instant::now() + patience(api_key);
+    let deadline = Instant::now() + forward_timeout(api_key);
     loop {
         let request = Request::Forward {
             frame: original.frame.clone(),
             listener: context.listener().to_string(),
             client: context.client_address(),
         };
-        match cluster.peers.ask_leader(request, deadline).await {
-            Ok(Answer::Forwarded { frame, index }) => {
+        match cluster.peers.send_to_controller(request, deadline).await {
+            Ok(Response::Forwarded { frame, index }) => {
                 let mut published = cluster.published.subscribe();
-                let follows = published.wait_for(|published| *published >= index);
-                // What is true is told, even where this broker does not get there in time.
-                let _ = timeout_at(deadline.into(), follows).await;
+                let caught_up = published.wait_for(|published| *published >= index);
+                // Return the controller's response even if this broker's image doesn't catch up in
+                // time.
+                let _ = timeout_at(deadline.into(), caught_up).await;
                 return Ok(frame);
             }
-            Ok(Answer::Refused { code, message }) => {
+            Ok(Response::Rejected { code, message }) => {
                 debug!(api = api_key.name(), message, "the metadata leader refused a request");
                 return Err(code);
             }
@@ -198,11 +205,11 @@ async fn ask(
             Err(error) => {
                 debug!(api = api_key.name(), %error, "a request was not forwarded");
                 match error {
-                    AskError::NotAsked { .. } => return Err(ErrorCode::NotController),
-                    AskError::Unsupported { .. } => return Err(ErrorCode::UnsupportedVersion),
-                    AskError::NoAnswer { .. }
-                        if is_repeatable(api_key) && Instant::now() < deadline => {}
-                    AskError::NoAnswer { .. } => return Err(ErrorCode::RequestTimedOut),
+                    RpcError::NotSent { .. } => return Err(ErrorCode::NotController),
+                    RpcError::Unsupported { .. } => return Err(ErrorCode::UnsupportedVersion),
+                    RpcError::NoResponse { .. }
+                        if is_idempotent(api_key) && Instant::now() < deadline => {}
+                    RpcError::NoResponse { .. } => return Err(ErrorCode::RequestTimedOut),
                 }
             }
         }

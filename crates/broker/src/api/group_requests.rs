@@ -1,4 +1,5 @@
-//! An answer that one or many group shards have their say in.
+//! Sends a client's request to one or more group shards, and builds the response from their
+//! results.
 
 use std::{
     future::Future as _,
@@ -18,120 +19,120 @@ use super::{
     broker::Broker,
     offsets_topic::{self, partition_of},
 };
-use crate::coordinator::runtime::commands::{Ask, Asked, ReplyTo};
+use crate::coordinator::runtime::commands::{ReplyTo, ResponseReceiver, ShardRequest};
 
-/// How long the log may take to make an answer safe. Joins and syncs wait for others besides, and
-/// have no such bound: the shard's own timers end them.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for a request's records to be committed. JoinGroup and SyncGroup also wait for other
+/// members, so the shard's own timers end them instead.
+pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a shard said, or why it said nothing.
-pub(crate) type Said = Result<GroupResponse, ErrorCode>;
+/// A shard's response, or the error code that replaces it.
+pub(crate) type ShardResult = Result<GroupResponse, ErrorCode>;
 
-/// One thing to ask, or the answer to it if it need not be asked.
-pub(crate) enum Question {
-    /// For the shard of this group.
-    Of(String, GroupRequest),
-    /// For this shard.
-    At(i32, GroupRequest),
-    /// Answered already.
-    Known(ErrorCode),
+/// One part of a client's request: a request for a shard, or an error that is already known.
+pub(crate) enum GroupCall {
+    /// A request for the shard that owns this group.
+    ForGroup(String, GroupRequest),
+    /// A request for the shard with this partition index.
+    ForPartition(i32, GroupRequest),
+    /// The request has already failed with this error.
+    Failed(ErrorCode),
 }
 
-/// Asks, and answers with all that was said, in the order of the questions. `patience` is how long
-/// that may take; `None` leaves it to the shards.
-pub(crate) fn ask<F>(
+/// Sends the calls to their shards, and passes the results to `finish` in the same order. With a
+/// `timeout` of `None`, only the shards' own timers apply.
+pub(crate) fn call_shards<F>(
     broker: &Arc<Broker>,
-    questions: Vec<Question>,
-    patience: Option<Duration>,
+    calls: Vec<GroupCall>,
+    timeout: Option<Duration>,
     finish: F,
 ) -> Handled
 where
-    F: FnOnce(Vec<Said>) -> Result<Outgoing, CloseReason> + Send + Unpin + 'static,
+    F: FnOnce(Vec<ShardResult>) -> Result<Outgoing, CloseReason> + Send + Unpin + 'static,
 {
-    // The image that FindCoordinator answers from, or a newer one.
+    // This image is at least as new as the one that FindCoordinator responded from.
     let image = broker.image.load();
     let topic_id = offsets_topic::find(&image);
-    let mut asks = Vec::with_capacity(questions.len());
-    let answers = questions.into_iter().map(|question| {
-        let (partition, request) = match question {
-            Question::Known(code) => return Answer::Known(Err(code)),
-            Question::At(partition, request) => (partition, request),
-            Question::Of(group_id, request) => match partition_of(&image, &group_id) {
+    let mut requests = Vec::with_capacity(calls.len());
+    let results = calls.into_iter().map(|call| {
+        let (partition, request) = match call {
+            GroupCall::Failed(code) => return PendingResult::Ready(Err(code)),
+            GroupCall::ForPartition(partition, request) => (partition, request),
+            GroupCall::ForGroup(group_id, request) => match partition_of(&image, &group_id) {
                 Some(partition) => (partition, request),
-                // The client looks for the coordinator, which makes the topic.
-                None => return Answer::Known(Err(ErrorCode::NotCoordinator)),
+                // The client then sends FindCoordinator, which creates the topic.
+                None => return PendingResult::Ready(Err(ErrorCode::NotCoordinator)),
             },
         };
         // Another coordinator may have newer offsets and generations.
         let shard = topic_id.map(|topic_id| TopicIdPartition { topic_id, partition });
         if shard.is_some_and(|shard| broker.may_be_deposed(shard)) {
-            return Answer::Known(Err(ErrorCode::NotCoordinator));
+            return PendingResult::Ready(Err(ErrorCode::NotCoordinator));
         }
         let (sender, receiver) = oneshot::channel();
-        asks.push(Ask { partition, request, reply: ReplyTo(sender) });
-        Answer::Awaited(receiver)
+        requests.push(ShardRequest { partition, request, reply: ReplyTo(sender) });
+        PendingResult::Waiting(receiver)
     });
-    let answers = answers.collect();
-    let deadline = patience.and_then(|patience| Instant::now().checked_add(patience));
-    let reply = GroupReply { answers, known: 0, deadline, finish: Some(finish) };
+    let results = results.collect();
+    let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+    let reply = GroupReply { results, ready_count: 0, deadline, finish: Some(finish) };
     let pending = |reply| Handled::Reply(Reply::Pending(Box::new(reply)));
-    if asks.is_empty() {
+    if requests.is_empty() {
         return pending(reply);
     }
-    match broker.groups.handle.try_ask(asks) {
+    match broker.groups.handle.try_send(requests) {
         Ok(()) => pending(reply),
-        Err(asks) => {
+        Err(requests) => {
             let handle = broker.groups.handle.clone();
             Handled::Wait(Box::pin(async move {
-                handle.ask(asks).await;
+                handle.send(requests).await;
                 pending(reply)
             }))
         }
     }
 }
 
-enum Answer {
-    Known(Said),
-    Awaited(Asked<GroupResponse>),
+enum PendingResult {
+    Ready(ShardResult),
+    Waiting(ResponseReceiver<GroupResponse>),
 }
 
 struct GroupReply<F> {
-    answers: Vec<Answer>,
-    /// Answers at the front that are known.
-    known: usize,
+    results: Vec<PendingResult>,
+    /// The number of leading results that are ready.
+    ready_count: usize,
     deadline: Option<Instant>,
     finish: Option<F>,
 }
 
 impl<F> GroupReply<F>
 where
-    F: FnOnce(Vec<Said>) -> Result<Outgoing, CloseReason>,
+    F: FnOnce(Vec<ShardResult>) -> Result<Outgoing, CloseReason>,
 {
-    /// Answers; what no shard has said until now is told as `silence`.
-    fn finish(&mut self, silence: ErrorCode) -> Poll<Result<Outgoing, CloseReason>> {
-        let said = self.answers.drain(..).map(|answer| match answer {
-            Answer::Known(said) => said,
-            Answer::Awaited(_) => Err(silence),
+    /// Builds the response. Results that are still pending get the error code `pending_code`.
+    fn finish(&mut self, pending_code: ErrorCode) -> Poll<Result<Outgoing, CloseReason>> {
+        let result = self.results.drain(..).map(|slot| match slot {
+            PendingResult::Ready(result) => result,
+            PendingResult::Waiting(_) => Err(pending_code),
         });
         let finish = self.finish.take().expect("a reply is polled until it is ready, once");
-        Poll::Ready(finish(said.collect()))
+        Poll::Ready(finish(result.collect()))
     }
 }
 
 impl<F> PendingReply for GroupReply<F>
 where
-    F: FnOnce(Vec<Said>) -> Result<Outgoing, CloseReason> + Send + Unpin,
+    F: FnOnce(Vec<ShardResult>) -> Result<Outgoing, CloseReason> + Send + Unpin,
 {
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
-        while let Some(answer) = self.answers.get_mut(self.known) {
-            if let Answer::Awaited(receiver) = answer {
-                let Poll::Ready(said) = Pin::new(receiver).poll(context) else {
+        while let Some(slot) = self.results.get_mut(self.ready_count) {
+            if let PendingResult::Waiting(receiver) = slot {
+                let Poll::Ready(result) = Pin::new(receiver).poll(context) else {
                     return Poll::Pending;
                 };
-                // A loop that went away ended with the broker.
-                *answer = Answer::Known(said.unwrap_or(Err(ErrorCode::NotCoordinator)));
+                // A closed channel means that the loop stopped with the broker.
+                *slot = PendingResult::Ready(result.unwrap_or(Err(ErrorCode::NotCoordinator)));
             }
-            self.known += 1;
+            self.ready_count += 1;
         }
         self.finish(ErrorCode::NotCoordinator)
     }
@@ -144,8 +145,8 @@ where
         self.finish(ErrorCode::CoordinatorNotAvailable)
     }
 
-    /// A member that waits for others must not keep the process from stopping.
-    fn hurry(&mut self) {
+    /// A member that is waiting for a rebalance must not delay shutdown.
+    fn on_shutdown(&mut self) {
         self.deadline = Some(Instant::now());
     }
 }

@@ -1,8 +1,8 @@
-//! What clients are told right after a leader's death.
+//! Adjusts Metadata responses right after a partition leader has died.
 //!
-//! They notice it as soon as this node does, and ask at once who leads. If they hear of the dead
-//! one again, many of them wait a second before they ask another time. So the answer waits for the
-//! successor, which the others elect in a moment.
+//! Clients notice the death as soon as this node does, and request metadata immediately. If the
+//! response names the dead leader again, many clients back off for a second. So the response waits
+//! for the new leader, whose election takes only a moment.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,21 +16,21 @@ use tokio::{
 use super::broker::Broker;
 use crate::lifecycle::fenced_brokers::LISTED_FOR;
 
-/// How much later this node may notice a death than a client does. Whoever asks for metadata of
-/// partitions that others lead pays it, and so does what was asked behind it on that connection.
-const MOMENT: Duration = Duration::from_millis(5);
-/// How long an answer waits for a successor.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How much later than a client this node may detect a death. Every Metadata request for partitions
+/// with a remote leader is delayed by this much, and so are later requests on its connection.
+const DETECTION_DELAY: Duration = Duration::from_millis(5);
+/// How long a Metadata response waits for a new leader to be elected.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// Brokers that are gone and that clients of a listener are to hear of all the same.
-    pub(crate) fn departed<'a>(
+    /// Returns the recently fenced brokers that responses on this listener should still list.
+    pub(crate) fn recently_fenced<'a>(
         &self,
         image: &'a MetadataImage,
         listener: &str,
     ) -> Vec<(&'a BrokerRegistration, &'a Endpoint)> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
-        let departed = cluster.departed.within(LISTED_FOR);
+        let departed = cluster.recently_fenced.within(LISTED_FOR);
         let known = departed.into_iter().filter_map(|id| {
             let broker = image.cluster().broker(id).filter(|broker| broker.fenced)?;
             Some((&**broker, broker.endpoint(listener)?))
@@ -38,9 +38,9 @@ impl Broker {
         known.collect()
     }
 
-    /// Tells once nobody who is dead leads a partition of these topics, or nobody else can. `None`
-    /// where that is clear at once, because no other node leads any.
-    pub(crate) fn await_successors(
+    /// Returns a receiver that fires once no dead broker leads a partition of these topics, or
+    /// after a timeout. Returns `None` if no other broker leads any of them.
+    pub(crate) fn await_new_leaders(
         self: &Arc<Self>,
         topics: impl FnOnce() -> Vec<TopicId>,
     ) -> Option<oneshot::Receiver<()>> {
@@ -50,26 +50,26 @@ impl Broker {
         if !self.are_led_by(&topics, |leader| leader != me) {
             return None;
         }
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let broker = Arc::clone(self);
         cluster.runtime.spawn(async move {
-            sleep(MOMENT).await;
+            sleep(DETECTION_DELAY).await;
             let cluster = broker.cluster.as_ref().expect("it was there a moment ago");
-            let has_successors = |_: &u64| {
+            let has_new_leaders = |_: &u64| {
                 let dead = cluster.peers.dead();
                 dead.is_empty() || !broker.are_led_by(&topics, |leader| dead.contains(&leader))
             };
             let mut published = cluster.published.subscribe();
-            let _ = timeout(PATIENCE, published.wait_for(has_successors)).await;
-            let _ = tell.send(()); // the client may be gone
+            let _ = timeout(ELECTION_TIMEOUT, published.wait_for(has_new_leaders)).await;
+            let _ = sender.send(()); // the client may have disconnected
         });
-        Some(told)
+        Some(receiver)
     }
 
-    fn are_led_by(&self, topics: &[TopicId], is_meant: impl Fn(BrokerId) -> bool) -> bool {
+    fn are_led_by(&self, topics: &[TopicId], matches_leader: impl Fn(BrokerId) -> bool) -> bool {
         let image = self.image.load();
         let topics = topics.iter().filter_map(|id| image.topics().get_by_id(*id));
         let mut partitions = topics.flat_map(|topic| topic.partitions());
-        partitions.any(|(_, partition)| partition.leader.is_some_and(&is_meant))
+        partitions.any(|(_, partition)| partition.leader.is_some_and(&matches_leader))
     }
 }

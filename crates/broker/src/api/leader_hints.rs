@@ -1,4 +1,5 @@
-//! Tells producers and consumers who leads instead, so that they need not ask (KIP-951).
+//! Adds the current leader to Produce and Fetch error responses, which saves clients a Metadata
+//! request (KIP-951).
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -14,11 +15,11 @@ use tidelog_types::{BrokerId, ErrorCode};
 
 use super::{broker::Broker, request_context::RequestContext};
 
-/// First versions with hints.
+/// The first versions with leader hints.
 const PRODUCE_FROM: i16 = 10;
 const FETCH_FROM: i16 = 16;
 
-/// Adds the leaders of partitions that a producer asked the wrong broker for.
+/// Adds the current leader of each partition for which a producer contacted the wrong broker.
 pub(crate) fn hint_produce(
     broker: &Broker,
     context: &RequestContext,
@@ -39,7 +40,7 @@ pub(crate) fn hint_produce(
     response.node_endpoints = hints.endpoints(broker, context);
 }
 
-/// Adds the leaders of partitions that a consumer asked the wrong broker for.
+/// Adds the current leader of each partition for which a consumer contacted the wrong broker.
 pub(crate) fn hint_fetch(broker: &Broker, context: &RequestContext, response: &mut FetchResponse) {
     if context.version() < FETCH_FROM {
         return;
@@ -56,14 +57,14 @@ pub(crate) fn hint_fetch(broker: &Broker, context: &RequestContext, response: &m
     response.node_endpoints = hints.endpoints(broker, context);
 }
 
-/// Leaders that a response has named.
+/// The leaders that a response refers to, collected so that their endpoints can be added.
 #[derive(Default)]
 struct Hints {
     leaders: BTreeSet<BrokerId>,
 }
 
 impl Hints {
-    /// The leader, if the client can be sent there.
+    /// Returns a partition's current leader, if it is another broker that the client can reach.
     fn leader(
         &mut self,
         broker: &Broker,
@@ -73,7 +74,8 @@ impl Hints {
     ) -> Option<CurrentLeader> {
         let image = newest_image(broker);
         let registration = topic_of(&image, topic)?.partition(index)?;
-        // Whoever refuses as this broker does doesn't know who leads.
+        // If the image still names this broker, which has just rejected the request, the real
+        // leader is unknown.
         let leader_id = registration.leader.filter(|id| *id != broker.identity.node_id)?;
         image.cluster().endpoint(leader_id, context.listener())?;
         self.leaders.insert(leader_id);
@@ -95,9 +97,10 @@ impl Hints {
     }
 }
 
-/// Whoever waited for a leader that is one no more is answered before handlers see who leads.
+/// Returns the image that is about to be published. Requests that waited on a deposed leader fail
+/// before handlers see the new leader.
 fn newest_image(broker: &Broker) -> Guard<Arc<MetadataImage>> {
-    broker.cluster.as_ref().map_or_else(|| broker.image.load(), |cluster| cluster.coming.load())
+    broker.cluster.as_ref().map_or_else(|| broker.image.load(), |cluster| cluster.next_image.load())
 }
 
 fn topic_of<'a>(image: &'a MetadataImage, topic: &TopicRef) -> Option<&'a TopicImage> {

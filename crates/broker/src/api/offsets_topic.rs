@@ -1,4 +1,4 @@
-//! The topic that groups and their offsets live in: created when the first client needs it.
+//! Finds and creates `__consumer_offsets`, which is created when the first client needs it.
 
 use tidelog_coordinator::partition_for;
 use tidelog_metadata::{CreateTopic, CreateTopicResult, MetadataImage};
@@ -6,39 +6,39 @@ use tidelog_types::TopicId;
 use tracing::{info, warn};
 
 use super::broker::Broker;
-use crate::metadata::controller_handle::{Asked, ControllerHandle};
+use crate::metadata::controller_handle::{ControllerHandle, ResponseReceiver};
 
-/// Kafka's name for it.
+/// Kafka's name for the offsets topic.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 const REPLICATION_FACTOR: &str = "offsets.topic.replication.factor";
 
-/// The topic, if it is there.
+/// Returns the offsets topic's id, if the topic exists.
 pub(crate) fn find(image: &MetadataImage) -> Option<TopicId> {
     image.topics().get(OFFSETS_TOPIC).map(|topic| topic.topic_id())
 }
 
-/// How many partitions it has; `None` while it is not there.
+/// Returns the offsets topic's partition count, or `None` if the topic doesn't exist.
 pub(crate) fn partition_count(image: &MetadataImage) -> Option<i32> {
     image.topics().get(OFFSETS_TOPIC).map(|topic| topic.partition_count())
 }
 
-/// The partition that looks after a group; `None` while there is no topic.
+/// Returns the partition that stores a group, or `None` if the offsets topic doesn't exist.
 pub(crate) fn partition_of(image: &MetadataImage, group_id: &str) -> Option<i32> {
     partition_count(image).map(|partitions| partition_for(group_id, partitions))
 }
 
-/// Has the topic created. It may be there by the time that is done: others ask too.
+/// Requests creation of the offsets topic. A concurrent request may create it first.
 pub(crate) fn create(
     broker: &Broker,
     controller: &ControllerHandle,
-) -> Asked<Vec<CreateTopicResult>> {
+) -> ResponseReceiver<Vec<CreateTopicResult>> {
     let settings = &broker.settings.broker;
     let alive = broker.image.load().cluster().alive().count();
     let wanted = settings.offsets_topic_replication_factor;
     let replication_factor = replication_factor(wanted, alive);
     if replication_factor < wanted {
         let is_explicit = broker.settings.is_explicit(REPLICATION_FACTOR);
-        tell(is_explicit, wanted, replication_factor);
+        log_reduced_factor(is_explicit, wanted, replication_factor);
     }
     let config = |key: &str, value: String| (key.to_owned(), Some(value));
     let topic = CreateTopic {
@@ -58,13 +58,13 @@ pub(crate) fn create(
     controller.create_topics(vec![topic], false)
 }
 
-/// As many replicas as asked for, if there are so many brokers.
+/// Caps the configured replication factor at the number of live brokers.
 fn replication_factor(wanted: i32, alive: usize) -> i32 {
     wanted.min(i32::try_from(alive).unwrap_or(i32::MAX)).max(1)
 }
 
-/// One that the operator asked for is missed; the default is no more than a wish.
-fn tell(is_explicit: bool, wanted: i32, replication_factor: i32) {
+/// Logs that the replication factor was reduced: as a warning if the operator set it explicitly.
+fn log_reduced_factor(is_explicit: bool, wanted: i32, replication_factor: i32) {
     let topic = OFFSETS_TOPIC;
     match is_explicit {
         true => warn!(

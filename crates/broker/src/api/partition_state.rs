@@ -1,4 +1,4 @@
-//! What clients are told of a partition's leader and replicas.
+//! A partition's leader and offline replicas, as Metadata responses report them.
 
 use kafka_protocol::messages::BrokerId as WireBrokerId;
 use tidelog_metadata::{MetadataImage, record::PartitionRegistration};
@@ -6,11 +6,11 @@ use tidelog_types::{BrokerId, ErrorCode};
 
 use super::reachable_brokers::ReachableBrokers;
 
-/// A partition as a client on one listener can use it.
+/// A partition's state as seen by a client on one listener.
 pub(crate) struct PartitionState {
-    /// Whether the leader can be reached.
+    /// The partition's error code, which is set if the leader is unreachable.
     pub code: ErrorCode,
-    /// Who leads; -1 for nobody whom the client can reach.
+    /// The leader, or -1 if there is none that the client can reach.
     pub leader: WireBrokerId,
     /// Replicas that the client cannot reach.
     pub offline: Vec<WireBrokerId>,
@@ -34,7 +34,7 @@ impl PartitionState {
     }
 }
 
-/// Brokers as the codec names them.
+/// Converts broker ids to their wire type.
 pub(crate) fn wire_ids(ids: &[BrokerId]) -> Vec<WireBrokerId> {
     ids.iter().map(|id| WireBrokerId(id.0)).collect()
 }

@@ -1,4 +1,5 @@
-//! Answers other brokers: what the metadata thread plans for them, and what their clients ask.
+//! Handles requests from other brokers: controller requests, replica fetches and forwarded client
+//! requests.
 
 use std::{
     future::{Future, poll_fn},
@@ -11,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use tidelog_metadata::{RegisterBrokerRequest, decode_registration};
 use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
-use tidelog_peers::{Answer, Introduction, OffsetsQuery, PeerService, Request};
+use tidelog_peers::{NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
 use tidelog_types::ErrorCode;
 use tokio::{sync::oneshot, time::timeout_at};
@@ -19,37 +20,37 @@ use tokio::{sync::oneshot, time::timeout_at};
 use super::{broker::Broker, dispatch, forwarding::is_for_next_controller};
 use crate::{
     coordinator::group::log_offsets::look_up,
-    lifecycle::{BrokerRequest, Cluster, Registering},
+    lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
-    replication::{Replication, Surroundings},
+    replication::{Replication, ReplicationContext},
 };
 
-/// This broker as others see it.
+/// The service that handles requests from other nodes.
 #[derive(Clone)]
 pub(crate) struct ClusterService {
     cluster: Arc<Cluster>,
-    /// Carries records between this broker and the others; set while the broker starts.
+    /// Replicates records between this broker and the others. Set during startup.
     replication: Arc<OnceLock<Arc<Replication>>>,
-    /// Set once the broker serves.
+    /// Set once the broker serves requests.
     broker: Arc<OnceLock<Weak<Broker>>>,
 }
 
 impl ClusterService {
     /// Starts to serve other nodes, and to register this broker with the controller.
-    pub fn join(cluster: &Arc<Cluster>, registering: Registering) -> ClusterService {
+    pub fn join(cluster: &Arc<Cluster>, registering: LifecycleManager) -> ClusterService {
         let (replication, broker) = (Arc::default(), Arc::default());
         let service = ClusterService { cluster: Arc::clone(cluster), replication, broker };
         cluster.join(registering, Arc::new(service.clone()));
         service
     }
 
-    /// Begins to copy what this broker follows, and to answer its followers.
-    pub fn replicate(&self, around: Surroundings) {
-        let replication = Replication::start(around, &self.cluster.runtime);
+    /// Starts fetching from leaders and serving followers.
+    pub fn replicate(&self, context: ReplicationContext) {
+        let replication = Replication::start(context, &self.cluster.runtime);
         assert!(self.replication.set(replication).is_ok(), "a broker starts once");
     }
 
-    /// From now on requests of clients may come from other brokers.
+    /// Starts accepting client requests that other brokers forward.
     pub fn serve(&self, broker: &Arc<Broker>) {
         let first = self.broker.set(Arc::downgrade(broker));
         assert!(first.is_ok(), "a cluster has one broker here");
@@ -67,78 +68,83 @@ impl ClusterService {
 }
 
 impl PeerService for ClusterService {
-    fn answer(
+    fn handle(
         &self,
-        from: &Introduction,
+        from: &NodeInfo,
         request: Request,
-    ) -> Pin<Box<dyn Future<Output = Answer> + Send>> {
+    ) -> Pin<Box<dyn Future<Output = Response> + Send>> {
         let (service, from) = (self.clone(), from.clone());
-        Box::pin(async move { answer(&service, &from, request).await })
+        Box::pin(async move { handle_peer_request(&service, &from, request).await })
     }
 }
 
-async fn answer(service: &ClusterService, from: &Introduction, request: Request) -> Answer {
+async fn handle_peer_request(
+    service: &ClusterService,
+    from: &NodeInfo,
+    request: Request,
+) -> Response {
     let cluster = &service.cluster;
-    cluster.touch.hear(from.node_id, &request);
+    cluster.lease.on_peer_request(from.node_id, &request);
     let followers = service.replication().map(|replication| &replication.followers);
     match (request, followers) {
-        (Request::Fetch(_) | Request::Held { .. }, None) => {
-            refused(ErrorCode::NotLeaderOrFollower, "the broker is about to start".to_owned())
+        (Request::Fetch(_) | Request::DurableOffsets { .. }, None) => {
+            rejection(ErrorCode::NotLeaderOrFollower, "the broker is about to start".to_owned())
         }
         (Request::Fetch(request), Some(followers)) => followers.fetch(from.node_id, request).await,
-        (Request::Held { broker_epoch, held }, Some(followers)) => {
-            followers.held(from.node_id, broker_epoch, &held)
+        (Request::DurableOffsets { broker_epoch, partitions: offsets }, Some(followers)) => {
+            followers.on_durable_offsets(from.node_id, broker_epoch, &offsets)
         }
-        (Request::Time, _) => Answer::Time { wall_ms: cluster.clock.machine_wall_ms() },
+        (Request::Time, _) => Response::Time { wall_ms: cluster.clock.machine_wall_ms() },
         (Request::LogOffsets(queries), _) => log_offsets(service, queries).await,
         (Request::DescribeLogs { metadata_index, partitions }, _) => {
             let Some(replication) = service.replication() else {
                 let message = "the broker has not opened its logs yet".to_owned();
-                return refused(ErrorCode::NotLeaderOrFollower, message);
+                return rejection(ErrorCode::NotLeaderOrFollower, message);
             };
             replication.describe_logs(metadata_index, &partitions).await
         }
-        _ if !cluster.leads() => cluster.not_leader(),
+        _ if !cluster.is_active_controller() => cluster.not_leader(),
         (Request::Forward { frame, listener, client }, _) => {
-            // Whoever answers here carries Raft's messages too.
-            let handling = handle(service.clone(), frame, listener, client);
+            // Handle the request on the client runtime, because this one also carries Raft
+            // messages.
+            let handling = handle_forwarded(service.clone(), frame, listener, client);
             let handled = cluster.runtime.spawn(handling).await;
-            handled.unwrap_or_else(|_| cluster.not_leader()) // the node stops
+            handled.unwrap_or_else(|_| cluster.not_leader()) // the node is stopping
         }
-        (request, _) => plan(cluster, from, request).await,
+        (request, _) => send_to_metadata_thread(cluster, from, request).await,
     }
 }
 
-/// Runs on the clients' runtime, since this one carries Raft's messages.
-async fn log_offsets(service: &ClusterService, queries: Vec<OffsetsQuery>) -> Answer {
+/// Looks up log offsets on the client runtime, because the peer runtime carries Raft messages.
+async fn log_offsets(service: &ClusterService, queries: Vec<OffsetsQuery>) -> Response {
     let unavailable =
-        || refused(ErrorCode::NotLeaderOrFollower, "the broker starts or stops".into());
+        || rejection(ErrorCode::NotLeaderOrFollower, "the broker starts or stops".into());
     let Some(broker) = service.broker() else { return unavailable() };
     let replicas = Arc::clone(&broker.replicas);
     let offsets = service.cluster.runtime.spawn(async move { look_up(&replicas, &queries).await });
-    offsets.await.map_or_else(|_| unavailable(), Answer::LogOffsets)
+    offsets.await.map_or_else(|_| unavailable(), Response::LogOffsets)
 }
 
-/// Has the metadata thread answer a broker.
-async fn plan(cluster: &Cluster, from: &Introduction, request: Request) -> Answer {
-    let (reply, answered) = oneshot::channel();
+/// Passes a broker's request to the metadata thread and waits for the response.
+async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Request) -> Response {
+    let (reply, response) = oneshot::channel();
     let request = match request {
         Request::Register(bytes) => match read_registration(&bytes, from) {
             Ok(registration) => BrokerRequest::Register { registration, reply },
-            Err(why) => return refused(ErrorCode::InvalidRequest, why),
+            Err(why) => return rejection(ErrorCode::InvalidRequest, why),
         },
         Request::Heartbeat(heartbeat) => BrokerRequest::Heartbeat(heartbeat, reply),
         Request::ProducerIds { broker_id, broker_epoch } => {
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply }
         }
-        Request::AlterIsr { broker_id, broker_epoch, wishes, silent } => {
-            BrokerRequest::AlterIsr { broker_id, broker_epoch, wishes, silent, reply }
+        Request::AlterIsr { broker_id, broker_epoch, proposals, silent } => {
+            BrokerRequest::AlterIsr { broker_id, broker_epoch, proposals, silent, reply }
         }
         Request::ReportLogConflicts { broker_id, broker_epoch, conflicts } => {
             BrokerRequest::ReportLogConflicts { broker_id, broker_epoch, conflicts, reply }
         }
         Request::Fetch(_)
-        | Request::Held { .. }
+        | Request::DurableOffsets { .. }
         | Request::Forward { .. }
         | Request::Time
         | Request::LogOffsets(_)
@@ -146,18 +152,15 @@ async fn plan(cluster: &Cluster, from: &Introduction, request: Request) -> Answe
             unreachable!("the metadata thread isn't asked")
         }
     };
-    if !cluster.try_tell(request) {
+    if !cluster.try_send(request) {
         let text = "too many requests wait for the metadata leader; ask again".to_owned();
-        return refused(ErrorCode::RequestTimedOut, text);
+        return rejection(ErrorCode::RequestTimedOut, text);
     }
-    // Whoever was not answered asked a leader that is none any more.
-    answered.await.unwrap_or_else(|_| cluster.not_leader())
+    // The reply channel is dropped when this node stops being the active controller.
+    response.await.unwrap_or_else(|_| cluster.not_leader())
 }
 
-fn read_registration(
-    bytes: &Bytes,
-    from: &Introduction,
-) -> Result<Box<RegisterBrokerRequest>, String> {
+fn read_registration(bytes: &Bytes, from: &NodeInfo) -> Result<Box<RegisterBrokerRequest>, String> {
     let registration = decode_registration(bytes).map_err(|error| error.to_string())?;
     match (registration.broker_id, registration.raft_id) == (from.node_id, from.raft_id) {
         true => Ok(Box::new(registration)),
@@ -165,34 +168,34 @@ fn read_registration(
     }
 }
 
-/// Handles the request of another broker's client as if it had come here.
-async fn handle(
+/// Handles a forwarded client request as if the client had sent it to this broker.
+async fn handle_forwarded(
     service: ClusterService,
     frame: Bytes,
     listener: String,
     client: SocketAddr,
-) -> Answer {
+) -> Response {
     let cluster = &service.cluster;
     let Some(broker) = service.broker() else {
-        return cluster.not_leader(); // it is about to serve
+        return cluster.not_leader(); // the broker is still starting
     };
     let Some(_in_flight) = cluster.forwarded.admit() else {
-        return cluster.not_leader(); // it is about to hand over
+        return cluster.not_leader(); // this controller is about to resign
     };
     let failure_slot = FailureSlot::default();
     let handled =
         dispatch::handle_forwarded(&broker, frame.clone(), &listener, client, &failure_slot);
     let handled = match handled {
         Ok(handled) => handled,
-        Err(error) => return refused(ErrorCode::InvalidRequest, error.to_string()),
+        Err(error) => return rejection(ErrorCode::InvalidRequest, error.to_string()),
     };
     match complete(handled).await {
         _ if is_for_next_controller(&frame, &failure_slot) => cluster.not_leader(),
         Ok(outgoing) => {
             let index = broker.image.load().index();
-            Answer::Forwarded { frame: outgoing.for_other_node(), index }
+            Response::Forwarded { frame: outgoing.to_forwarded(), index }
         }
-        Err(reason) => refused(ErrorCode::InvalidRequest, reason.to_string()),
+        Err(reason) => rejection(ErrorCode::InvalidRequest, reason.to_string()),
     }
 }
 
@@ -221,6 +224,6 @@ async fn await_reply(mut pending: Box<dyn PendingReply>) -> Result<Outgoing, Clo
     poll_fn(|context| pending.poll_reply(context)).await
 }
 
-fn refused(code: ErrorCode, message: String) -> Answer {
-    Answer::Refused { code, message }
+fn rejection(code: ErrorCode, message: String) -> Response {
+    Response::Rejected { code, message }
 }

@@ -1,4 +1,4 @@
-//! Answers that need something from another thread.
+//! Pending replies, which wait for a result from another thread.
 
 use std::{
     future::Future as _,
@@ -12,39 +12,39 @@ use tidelog_protocol::Outgoing;
 use tidelog_types::ErrorCode;
 use tokio::sync::oneshot;
 
-/// How long an administrator's request may take that does not say.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for an admin request that has no timeout field.
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What came of asking another thread.
+/// The outcome of waiting for another thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Answer<T> {
-    /// It answered.
-    Got(T),
-    /// It did not answer in time, and may still do what it was asked.
+pub(crate) enum WaitOutcome<T> {
+    /// The thread responded.
+    Received(T),
+    /// The thread didn't respond in time, but may still execute the request.
     TimedOut,
-    /// It went away without an answer.
-    Lost,
+    /// The thread dropped the request without responding.
+    Dropped,
 }
 
-impl<T> Answer<Result<T, ErrorCode>> {
-    /// What the controller answered, or what its silence means to the client.
-    pub fn settled(self) -> Result<T, ErrorCode> {
+impl<T> WaitOutcome<Result<T, ErrorCode>> {
+    /// Returns the controller's result, or the client's error code for a missing one.
+    pub fn into_result(self) -> Result<T, ErrorCode> {
         match self {
-            Answer::Got(answer) => answer,
-            Answer::TimedOut => Err(ErrorCode::RequestTimedOut),
-            Answer::Lost => Err(ErrorCode::NotController),
+            WaitOutcome::Received(result) => result,
+            WaitOutcome::TimedOut => Err(ErrorCode::RequestTimedOut),
+            WaitOutcome::Dropped => Err(ErrorCode::NotController),
         }
     }
 }
 
-/// A reply that is encoded once another thread has answered.
-pub(crate) struct Awaited<T, F> {
+/// A reply that is encoded once another thread has responded.
+pub(crate) struct ParkedReply<T, F> {
     receiver: oneshot::Receiver<T>,
     deadline: Option<Instant>,
     finish: Option<F>,
 }
 
-/// Parks a reply until `receiver` answers or `timeout` passes.
+/// Parks a reply until `receiver` yields a value or `timeout` passes.
 pub(crate) fn park<T, F>(
     receiver: oneshot::Receiver<T>,
     timeout: Option<Duration>,
@@ -52,38 +52,38 @@ pub(crate) fn park<T, F>(
 ) -> Handled
 where
     T: Send + 'static,
-    F: FnOnce(Answer<T>) -> Result<Outgoing, CloseReason> + Send + Unpin + 'static,
+    F: FnOnce(WaitOutcome<T>) -> Result<Outgoing, CloseReason> + Send + Unpin + 'static,
 {
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-    let awaited = Awaited { receiver, deadline, finish: Some(finish) };
+    let awaited = ParkedReply { receiver, deadline, finish: Some(finish) };
     Handled::Reply(Reply::Pending(Box::new(awaited)))
 }
 
-/// A request's `timeout_ms`; a negative one is none at all.
+/// Converts a request's `timeout_ms`. A negative value becomes zero.
 pub(crate) fn timeout(milliseconds: i32) -> Duration {
     Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))
 }
 
-impl<T, F> Awaited<T, F>
+impl<T, F> ParkedReply<T, F>
 where
-    F: FnOnce(Answer<T>) -> Result<Outgoing, CloseReason>,
+    F: FnOnce(WaitOutcome<T>) -> Result<Outgoing, CloseReason>,
 {
-    fn finish(&mut self, answer: Answer<T>) -> Poll<Result<Outgoing, CloseReason>> {
+    fn finish(&mut self, outcome: WaitOutcome<T>) -> Poll<Result<Outgoing, CloseReason>> {
         let finish = self.finish.take().expect("a reply is polled until it is ready, once");
-        Poll::Ready(finish(answer))
+        Poll::Ready(finish(outcome))
     }
 }
 
-impl<T, F> PendingReply for Awaited<T, F>
+impl<T, F> PendingReply for ParkedReply<T, F>
 where
     T: Send,
-    F: FnOnce(Answer<T>) -> Result<Outgoing, CloseReason> + Send + Unpin,
+    F: FnOnce(WaitOutcome<T>) -> Result<Outgoing, CloseReason> + Send + Unpin,
 {
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
         match Pin::new(&mut self.receiver).poll(context) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Ok(value)) => self.finish(Answer::Got(value)),
-            Poll::Ready(Err(_)) => self.finish(Answer::Lost),
+            Poll::Ready(Ok(value)) => self.finish(WaitOutcome::Received(value)),
+            Poll::Ready(Err(_)) => self.finish(WaitOutcome::Dropped),
         }
     }
 
@@ -92,6 +92,6 @@ where
     }
 
     fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>> {
-        self.finish(Answer::TimedOut)
+        self.finish(WaitOutcome::TimedOut)
     }
 }

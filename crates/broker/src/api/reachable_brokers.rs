@@ -1,13 +1,13 @@
-//! The brokers that clients of one listener can be sent to.
+//! The brokers that are reachable for the clients of one listener.
 
 use kafka_protocol::messages::BrokerId as WireBrokerId;
 use tidelog_metadata::{MetadataImage, image::BrokerRegistration, record::Endpoint};
 use tidelog_types::BrokerId;
 
-/// Living brokers with an address on one listener. Found once for an answer, which may ask about
-/// thousands of partitions.
+/// The unfenced brokers that have an endpoint on one listener. Computed once per response, which
+/// may cover thousands of partitions.
 pub(crate) struct ReachableBrokers<'a> {
-    /// By id.
+    /// The brokers and their endpoints, sorted by id.
     brokers: Vec<(&'a BrokerRegistration, &'a Endpoint)>,
 }
 
@@ -20,7 +20,7 @@ impl<'a> ReachableBrokers<'a> {
         ReachableBrokers { brokers: image.cluster().alive().filter_map(reachable).collect() }
     }
 
-    /// Each with its address, by id.
+    /// Returns each broker with its endpoint, in id order.
     pub fn iter(&self) -> impl Iterator<Item = (&'a BrokerRegistration, &'a Endpoint)> {
         self.brokers.iter().copied()
     }
@@ -29,7 +29,8 @@ impl<'a> ReachableBrokers<'a> {
         self.brokers.binary_search_by_key(&id, |(broker, _)| broker.broker_id).is_ok()
     }
 
-    /// A broker to send administrators to: any will do, and `me` if it can; -1 for none.
+    /// Returns the broker to report as the controller, or -1 if there is none. Any broker accepts
+    /// admin requests; `me` is preferred.
     pub fn some_controller(&self, me: BrokerId) -> WireBrokerId {
         let any = self.brokers.first().map(|(broker, _)| broker.broker_id);
         let chosen = if self.has(me) { Some(me) } else { any };

@@ -1,5 +1,5 @@
-//! Recompresses batches on threads of its own: that is work for the processor, which no connection
-//! that shares a thread with this one shall wait for.
+//! A thread pool that decompresses and recompresses batches, so that this CPU work doesn't stall
+//! other connections.
 
 use std::{
     io,
@@ -11,58 +11,59 @@ use std::{
 use crossbeam::channel::{Receiver, Sender, bounded};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// Requests for each thread that hold recompressed batches: one is worked on, one waits for room
-/// in the log. Others wait in line, and their connections read nothing meanwhile.
-const TURNS_A_THREAD: usize = 2;
+/// The number of requests per thread that may hold recompressed batches: one in progress, and one
+/// waiting for WAL memory. Further requests queue, and their connections read nothing meanwhile.
+const PERMITS_PER_THREAD: usize = 2;
 
 type Work = Box<dyn FnOnce() + Send>;
 
-/// The way to the threads, which end with the last of these.
+/// A handle to the pool. Its threads exit when the last handle is dropped.
 #[derive(Clone)]
 pub(crate) struct Recompressor {
-    turns: Arc<Semaphore>,
-    works: Sender<Work>,
+    permits: Arc<Semaphore>,
+    jobs: Sender<Work>,
 }
 
-/// Held for as long as recompressed batches are in memory and not counted elsewhere.
-pub(crate) struct Turn {
+/// Held while recompressed batches are in memory that no other limit accounts for.
+pub(crate) struct RecompressPermit {
     _permit: OwnedSemaphorePermit,
 }
 
 impl Recompressor {
-    /// Starts a thread for every two processors: the others serve whoever needs none of this.
+    /// Starts one thread per two CPUs, which leaves the rest for requests that need no
+    /// recompression.
     ///
     /// # Errors
-    /// When the system gives none.
+    /// Fails if a thread can't be spawned.
     pub fn start() -> io::Result<Recompressor> {
         let threads = available_parallelism().map_or(1, NonZero::get).div_ceil(2);
-        let turns = threads * TURNS_A_THREAD;
-        let (works, queue): (Sender<Work>, Receiver<Work>) = bounded(turns);
+        let permits = threads * PERMITS_PER_THREAD;
+        let (jobs, queue): (Sender<Work>, Receiver<Work>) = bounded(permits);
         for number in 0..threads {
             let queue = queue.clone();
             let run = move || queue.into_iter().for_each(|work| work());
             thread::Builder::new().name(format!("recompressor-{number}")).spawn(run)?;
         }
-        Ok(Recompressor { turns: Arc::new(Semaphore::new(turns)), works })
+        Ok(Recompressor { permits: Arc::new(Semaphore::new(permits)), jobs })
     }
 
-    /// Waits for a turn, first come first served, then for the work's outcome. `None` where a
-    /// thread is gone, which only a panic makes it.
+    /// Waits for a permit in FIFO order, and then runs `work` on the pool. Returns `None` if a pool
+    /// thread has panicked.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<(T, Turn)> {
-        let permit = Arc::clone(&self.turns).acquire_owned().await.ok()?;
+    ) -> Option<(T, RecompressPermit)> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         let (done, outcome) = oneshot::channel();
         let work = move || {
-            // A client that has gone needs no outcome. Its turn ends here, no earlier: what was
-            // queued for it takes a place.
+            // Skip the work if the client has disconnected. The permit is released only here,
+            // because the job occupied a queue slot until now.
             if !done.is_closed() {
-                let _ = done.send((work(), Turn { _permit: permit }));
+                let _ = done.send((work(), RecompressPermit { _permit: permit }));
             }
         };
-        // Those with a turn are no more than the queue holds, so this never waits.
-        self.works.try_send(Box::new(work)).ok()?;
+        // The queue has one slot per permit, so it is never full.
+        self.jobs.try_send(Box::new(work)).ok()?;
         outcome.await.ok()
     }
 }
@@ -85,14 +86,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_that_have_gone_take_no_turn_and_nobody_elses() {
+    fn jobs_of_disconnected_clients_are_skipped_and_release_their_permits() {
         let recompressor = Recompressor::start().expect("threads");
-        let turns = recompressor.turns.available_permits();
+        let permits = recompressor.permits.available_permits();
         let mut context = Context::from_waker(Waker::noop());
         let (go, wait) = mpsc::sync_channel::<()>(1);
         let wait = Arc::new(Mutex::new(wait));
         let worked = Arc::new(AtomicUsize::new(0));
-        for _ in 0..4 * turns {
+        for _ in 0..4 * permits {
             let (wait, worked) = (Arc::clone(&wait), Arc::clone(&worked));
             let gone = pin!(recompressor.run(move || {
                 let _ = wait.lock().expect("no panic").recv();
@@ -112,25 +113,25 @@ mod tests {
         };
         assert_eq!(outcome, Some(7));
         let worked = worked.load(Ordering::SeqCst);
-        assert!(worked < turns, "{worked} works were done for nobody");
+        assert!(worked < permits, "{worked} works were done for nobody");
     }
 
     #[test]
-    fn who_has_no_turn_waits_until_another_is_over() {
+    fn a_job_without_a_permit_waits_until_one_is_released() {
         let runtime = Builder::new_current_thread().build().expect("a runtime");
         let recompressor = Recompressor::start().expect("threads");
-        let turns = recompressor.works.capacity().expect("a bounded queue");
+        let permits = recompressor.jobs.capacity().expect("a bounded queue");
         runtime.block_on(async {
             let mut held = Vec::new();
-            for number in 0..turns {
-                let (outcome, turn) = recompressor.run(move || number).await.expect("a thread");
+            for number in 0..permits {
+                let (outcome, permit) = recompressor.run(move || number).await.expect("a thread");
                 assert_eq!(outcome, number);
-                held.push(turn);
+                held.push(permit);
             }
             let mut late = pin!(recompressor.run(|| "late"));
-            let looked = poll_fn(|context| Poll::Ready(late.as_mut().poll(context))).await;
-            assert!(looked.is_pending(), "what has become of earlier work is in memory still");
-            assert_eq!(recompressor.turns.available_permits(), 0);
+            let polled = poll_fn(|context| Poll::Ready(late.as_mut().poll(context))).await;
+            assert!(polled.is_pending(), "what has become of earlier work is in memory still");
+            assert_eq!(recompressor.permits.available_permits(), 0);
             held.pop();
             assert!(late.await.is_some_and(|(outcome, _)| outcome == "late"));
         });

@@ -1,57 +1,57 @@
-//! Opens batches on a thread of its own: a small one may take milliseconds, which no connection
-//! and no other reader of the log shall wait for.
+//! A thread that decompresses and scans batches for timestamp lookups. Even a small batch can take
+//! milliseconds, which must not stall connections or other log readers.
 
 use std::{io, sync::Arc, thread};
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Bytes of all batches that are on their way from the disk, wait to be opened or are.
-const ROOM_BYTES: usize = 64 << 20;
-/// Bytes that room is given in.
-const SHARE_BYTES: usize = 64 << 10;
-/// Searches that may have room: each has a share at least.
-const SHARES: usize = ROOM_BYTES / SHARE_BYTES;
+/// The memory limit for all batches that are being read, queued or scanned.
+const MEMORY_BYTES: usize = 64 << 20;
+/// The memory that one permit stands for.
+const PERMIT_BYTES: usize = 64 << 10;
+/// The total number of permits. It also limits concurrent searches, since each takes at least one.
+const PERMITS: usize = MEMORY_BYTES / PERMIT_BYTES;
 
-type Walk = (Box<dyn FnOnce() + Send>, WalkerRoom);
+type Walk = (Box<dyn FnOnce() + Send>, WalkerPermit);
 
-/// The way to the thread, which ends with the last of these.
+/// A handle to the walker thread, which exits when the last handle is dropped.
 #[derive(Clone)]
 pub(crate) struct RecordWalker {
     walks: Sender<Walk>,
-    room: Arc<Semaphore>,
+    memory: Arc<Semaphore>,
 }
 
-/// Held for as long as there are batches in memory to be opened.
-pub(crate) struct WalkerRoom {
+/// A memory reservation, held while batches wait to be scanned.
+pub(crate) struct WalkerPermit {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl RecordWalker {
-    /// Starts the thread.
+    /// Starts the walker thread.
     ///
     /// # Errors
-    /// When the system gives none.
+    /// Fails if the thread can't be spawned.
     pub fn start() -> io::Result<RecordWalker> {
-        let (walks, queue): (Sender<Walk>, Receiver<Walk>) = bounded(SHARES);
-        let run = move || queue.into_iter().for_each(|(walk, _room)| walk());
+        let (walks, queue): (Sender<Walk>, Receiver<Walk>) = bounded(PERMITS);
+        let run = move || queue.into_iter().for_each(|(walk, _permit)| walk());
         thread::Builder::new().name("record-walker".to_owned()).spawn(run)?;
-        Ok(RecordWalker { walks, room: Arc::new(Semaphore::new(SHARES)) })
+        Ok(RecordWalker { walks, memory: Arc::new(Semaphore::new(PERMITS)) })
     }
 
-    /// Waits for room for so many bytes, first come first served. Batches that need more than there
-    /// is have it alone.
-    pub async fn enter(&self, bytes: usize) -> WalkerRoom {
-        let shares = bytes.div_ceil(SHARE_BYTES).clamp(1, SHARES);
-        let shares = u32::try_from(shares).expect("a thousand");
-        // Nobody closes it.
-        WalkerRoom { _permit: Arc::clone(&self.room).acquire_many_owned(shares).await.ok() }
+    /// Waits for `bytes` of memory, in FIFO order. A request above the limit takes all of the
+    /// memory.
+    pub async fn reserve(&self, bytes: usize) -> WalkerPermit {
+        let permits = bytes.div_ceil(PERMIT_BYTES).clamp(1, PERMITS);
+        let permits = u32::try_from(permits).expect("a thousand");
+        // The semaphore is never closed.
+        WalkerPermit { _permit: Arc::clone(&self.memory).acquire_many_owned(permits).await.ok() }
     }
 
-    /// Has `walk` called on the thread. Never waits.
-    pub fn queue(&self, room: WalkerRoom, walk: impl FnOnce() + Send + 'static) {
-        // Those with room are no more than the queue holds.
-        let _ = self.walks.try_send((Box::new(walk), room));
+    /// Queues `walk` to run on the walker thread. Never waits.
+    pub fn queue(&self, permit: WalkerPermit, walk: impl FnOnce() + Send + 'static) {
+        // The queue has one slot per permit, so it is never full.
+        let _ = self.walks.try_send((Box::new(walk), permit));
     }
 }
 
@@ -67,27 +67,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_finds_no_room_waits_until_others_are_done() {
+    fn a_search_without_memory_waits_until_others_are_done() {
         let walker = RecordWalker::start().expect("a thread");
         let mut context = Context::from_waker(Waker::noop());
-        let mut enter = |bytes| match pin!(walker.enter(bytes)).poll(&mut context) {
-            Poll::Ready(room) => Some(room),
+        let mut enter = |bytes| match pin!(walker.reserve(bytes)).poll(&mut context) {
+            Poll::Ready(permit) => Some(permit),
             Poll::Pending => None,
         };
         let (go, wait) = mpsc::sync_channel::<()>(1);
-        let most = enter(ROOM_BYTES - SHARE_BYTES).expect("there is room");
+        let most = enter(MEMORY_BYTES - PERMIT_BYTES).expect("there is room");
         walker.queue(most, move || {
             let _ = wait.recv();
         });
         let last = enter(1).expect("there is room");
         assert!(enter(1).is_none());
-        let (told, heard) = mpsc::sync_channel(1);
-        walker.queue(last, move || told.send("opened").expect("it is heard"));
+        let (sender, receiver) = mpsc::sync_channel(1);
+        walker.queue(last, move || sender.send("opened").expect("it is heard"));
         drop(go);
-        assert_eq!(heard.recv(), Ok("opened"));
+        assert_eq!(receiver.recv(), Ok("opened"));
         let alone = loop {
-            match enter(10 * ROOM_BYTES) {
-                Some(room) => break room,
+            match enter(10 * MEMORY_BYTES) {
+                Some(permit) => break permit,
                 None => thread::yield_now(),
             }
         };

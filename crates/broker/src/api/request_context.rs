@@ -1,4 +1,5 @@
-//! What a handler knows of the request it answers, and how it answers.
+//! The context of a request: its header and listener, and helpers that encode and count the
+//! response.
 
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
@@ -8,29 +9,31 @@ use tidelog_protocol::{Outgoing, RequestError, RequestHeader, response};
 use tidelog_types::ErrorCode;
 use tracing::error;
 
-use super::forwarding::Original;
+use super::forwarding::RawRequest;
 use crate::{
     metadata::controller_handle::FailureSlot, metrics::BrokerMetrics,
-    partition::rejected_batches::Refusals,
+    partition::rejected_batches::Rejections,
 };
 
-/// Topics, partitions or other things that one request decoded by the codec may be about.
+/// The maximum number of topics, partitions or other items in a request that the generic codec
+/// decodes.
 const ITEMS_MAX: usize = 100_000;
-/// Bytes of the longest text that explains an error.
+/// The maximum length of an error message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// One request on its way to an answer.
+/// The context of one request while it is handled.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestContext {
-    /// Which API, in which version, and the client's number for it.
+    /// The request header: API key, version, correlation id and client id.
     pub header: RequestHeader,
     /// The client's connection, or what a forwarding broker reported about it.
     pub origin: Origin,
-    /// Kept for as long as the metadata leader may have to answer it.
-    pub original: Option<Original>,
-    /// Why nothing can be changed for this request: the metadata leader did not answer it.
-    pub refusal: Option<ErrorCode>,
-    /// Receives why the controller on this node failed the request, if the next one may get it.
+    /// The raw request, kept in case it must be forwarded to the controller.
+    pub raw_request: Option<RawRequest>,
+    /// Set if forwarding failed. Controller operations then fail with this error code.
+    pub forward_error: Option<ErrorCode>,
+    /// Receives the reason why the local controller failed the request, so that it can be retried
+    /// on the next one.
     pub failure_slot: Option<FailureSlot>,
     started: Instant,
 }
@@ -48,23 +51,23 @@ pub(crate) enum Origin {
 #[derive(Debug, Clone)]
 pub(crate) struct ClientConnection {
     pub info: Arc<ConnectionInfo>,
-    pub refusals: Arc<Refusals>,
+    pub refusals: Arc<Rejections>,
 }
 
 impl RequestContext {
-    /// A request that was taken from its connection at `started`.
+    /// Creates the context for a request that was read from its connection at `started`.
     pub fn new(header: RequestHeader, origin: Origin, started: Instant) -> RequestContext {
         RequestContext {
             header,
             origin,
-            original: None,
-            refusal: None,
+            raw_request: None,
+            forward_error: None,
             failure_slot: None,
             started,
         }
     }
 
-    /// The listener it came in by, which decides what addresses the client is told.
+    /// The listener on which the request arrived. It determines the addresses in the response.
     pub fn listener(&self) -> &Arc<str> {
         match &self.origin {
             Origin::Connection(connection) => &connection.info.listener,
@@ -96,29 +99,29 @@ impl RequestContext {
         }
     }
 
-    /// As [`Refusals::note_cut_off`]. A forwarded request has no connection to close.
+    /// As [`Rejections::on_stale_request`]. A forwarded request has no connection to close.
     pub fn note_cut_off(&self) -> Result<(), CloseReason> {
         match &self.origin {
-            Origin::Connection(connection) => connection.refusals.note_cut_off(),
+            Origin::Connection(connection) => connection.refusals.on_stale_request(),
             Origin::Forwarded { .. } => Ok(()),
         }
     }
 
-    /// The request's version.
+    /// Returns the request's API version.
     pub fn version(&self) -> i16 {
         self.header.api_version
     }
 
-    /// When its handling began.
+    /// Returns when handling of the request began.
     pub fn started(&self) -> Instant {
         self.started
     }
 
-    /// Refuses a request about more things than one request may be: each costs an answer, which
-    /// is a hundred times as large as the few bytes that ask for it.
+    /// Rejects a request with too many items. Each item's result can be a hundred times as large as
+    /// its part of the request.
     ///
     /// # Errors
-    /// The connection is to be closed.
+    /// Fails above the limit. The connection must then be closed.
     pub fn check_items(&self, items: usize) -> Result<(), RequestError> {
         if items <= ITEMS_MAX {
             return Ok(());
@@ -127,15 +130,15 @@ impl RequestContext {
         Err(RequestError::TooMany { api, items, items_max: ITEMS_MAX })
     }
 
-    /// Encodes an answer that is known now.
-    pub fn answer<R: Encodable>(&self, metrics: &BrokerMetrics, response: &R) -> Handled {
+    /// Encodes a response that is ready now.
+    pub fn respond<R: Encodable>(&self, metrics: &BrokerMetrics, response: &R) -> Handled {
         match self.encode(metrics, response) {
             Ok(outgoing) => Handled::Reply(Reply::Ready(outgoing)),
             Err(reason) => Handled::Close(reason),
         }
     }
 
-    /// Encodes an answer and counts it.
+    /// Encodes a response and records its metrics.
     pub fn encode<R: Encodable>(
         &self,
         metrics: &BrokerMetrics,
@@ -150,21 +153,21 @@ impl RequestContext {
         }
     }
 
-    /// Counts an answer that is on its way.
+    /// Records the metrics of an encoded response.
     pub fn finish(&self, metrics: &BrokerMetrics, outgoing: Outgoing) -> Outgoing {
         let bytes = outgoing.remaining();
-        metrics.api(self.header.api_key).answered(bytes, self.started.elapsed());
+        metrics.api(self.header.api_key).responded(bytes, self.started.elapsed());
         outgoing
     }
 
-    /// Counts an error of the answer, and gives its number on the wire.
+    /// Counts an error code in the response, and returns its wire value.
     pub fn error(&self, metrics: &BrokerMetrics, code: ErrorCode) -> i16 {
         metrics.api(self.header.api_key).error(code);
         code.code()
     }
 }
 
-/// Why a request that gets no answer ends its connection.
+/// Maps a request error to the reason for closing the connection.
 pub(crate) fn close_reason(error: &RequestError) -> CloseReason {
     match error {
         RequestError::NotServed { .. } => CloseReason::Unsupported,
@@ -175,8 +178,7 @@ pub(crate) fn close_reason(error: &RequestError) -> CloseReason {
     }
 }
 
-/// The words that explain an error, cut off where they get long: they may quote what the client
-/// sent, and a string on the wire has an end.
+/// Truncates an error message. It may quote client input, and wire strings have a maximum length.
 pub(crate) fn message(mut text: String) -> StrBytes {
     text.truncate(text.floor_char_boundary(MESSAGE_BYTES_MAX));
     StrBytes::from_string(text)

@@ -1,4 +1,4 @@
-//! Tells the operator, once, what clients ask for that is not there yet.
+//! Logs when clients use features that Tidelog doesn't support: transactions and SASL.
 
 use std::{
     net::SocketAddr,
@@ -11,40 +11,43 @@ use tracing::{field, info};
 
 use super::request_context::{RequestContext, message};
 
-/// What was told of already.
+/// Tracks which uses of unsupported features were already logged.
 #[derive(Debug, Default)]
-pub(crate) struct Absent {
+pub(crate) struct UnsupportedFeatureLog {
     transactions: AtomicBool,
     logins: ClientLog<()>,
 }
 
-impl Absent {
-    /// A client asks for a transaction, and is refused.
-    pub fn transactions_asked_for(&self, peer: SocketAddr) {
+impl UnsupportedFeatureLog {
+    /// Logs the first rejected transactional request.
+    pub fn on_transactional_request(&self, peer: SocketAddr) {
         if is_first(&self.transactions) {
             info!(%peer, "refused a client that asks for transactions: there are none");
         }
     }
 
-    /// A client is set to log in, which it cannot do here.
-    pub fn login_asked_for(&self, context: &RequestContext, how: &str) {
+    /// Logs that a client attempted SASL authentication, which is unsupported. Rate-limited per
+    /// client.
+    pub fn on_sasl_request(&self, context: &RequestContext, mechanism: &str) {
         let peer = context.client_address();
-        let Some(suppressed) = self.logins.may_tell(peer.ip(), (), Instant::now()) else { return };
-        // In quotes, because a client may say anything.
+        let Some(suppressed) = self.logins.should_log(peer.ip(), (), Instant::now()) else {
+            return;
+        };
+        // Quoted, because the client controls these strings.
         let quoted = |text: &str| field::debug(message(text.to_owned()).to_string());
         let client_id = context.header.client_id.as_ref().map(|id| quoted(id));
         let software = context.client_software();
         info!(
-            %peer, client_id, software, mechanism = quoted(how), suppressed,
+            %peer, client_id, software, mechanism = quoted(mechanism), suppressed,
             "a client logs in with SASL, and this listener has no logins: set the client's \
              security.protocol to PLAINTEXT"
         );
     }
 }
 
-fn is_first(told: &AtomicBool) -> bool {
-    // Read first: once told, nobody writes to what every request looks at.
-    !told.load(Ordering::Relaxed) && !told.swap(true, Ordering::Relaxed)
+fn is_first(logged: &AtomicBool) -> bool {
+    // Load first: once the flag is set, requests no longer write to this shared cache line.
+    !logged.load(Ordering::Relaxed) && !logged.swap(true, Ordering::Relaxed)
 }
 
 #[cfg(test)]
@@ -52,8 +55,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_is_told_of() {
-        let told = AtomicBool::new(false);
-        assert_eq!([is_first(&told), is_first(&told), is_first(&told)], [true, false, false]);
+    fn is_first_is_true_only_once() {
+        let logged = AtomicBool::new(false);
+        assert_eq!([is_first(&logged), is_first(&logged), is_first(&logged)], [true, false, false]);
     }
 }

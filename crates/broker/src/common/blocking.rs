@@ -1,7 +1,7 @@
-//! What a task must not do itself: wait for a disk, and end the process.
+//! Blocking disk work and process exit, in a form that also works in the simulator.
 //!
-//! A simulation has one thread for many nodes. There such work is done at once, and a process that
-//! ends is a task that panics.
+//! The simulator runs many nodes on one thread. There, blocking work runs on that thread, and a
+//! process exit becomes a task panic.
 
 use std::{
     process,
@@ -10,25 +10,25 @@ use std::{
 
 use tokio::task::{self, JoinHandle};
 
-static HAS_ONE_THREAD: AtomicBool = AtomicBool::new(false);
+static IS_SINGLE_THREADED: AtomicBool = AtomicBool::new(false);
 
-/// From now on there is one thread in this process.
-pub(crate) fn have_one_thread() {
-    HAS_ONE_THREAD.store(true, Ordering::Relaxed);
+/// Switches the process to single-threaded mode, for the simulator.
+pub(crate) fn set_single_threaded() {
+    IS_SINGLE_THREADED.store(true, Ordering::Relaxed);
 }
 
-/// Does on another thread what may wait for a disk.
+/// Runs `work`, which may block on the disk, on the blocking thread pool.
 pub(crate) fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    match HAS_ONE_THREAD.load(Ordering::Relaxed) {
+    match IS_SINGLE_THREADED.load(Ordering::Relaxed) {
         true => tokio::spawn(async move { work() }),
         false => task::spawn_blocking(work),
     }
 }
 
-/// Ends the process as one whose disk has failed: whoever starts it again tries anew.
+/// Exits with the exit code for a disk failure, so that a supervisor restarts the process.
 pub(crate) fn exit() -> ! {
-    assert!(!HAS_ONE_THREAD.load(Ordering::Relaxed), "the process ends");
+    assert!(!IS_SINGLE_THREADED.load(Ordering::Relaxed), "the process ends");
     process::exit(tidelog_journal::error::EXIT_CODE)
 }

@@ -1,4 +1,4 @@
-//! The one place where this broker reads the time.
+//! The system clock behind `Clock`, and a cluster clock that checks it against the voters' clocks.
 
 use std::{
     sync::{
@@ -17,10 +17,10 @@ use crate::common::cluster_time::{ClusterTime, SKEW_MAX_MS, TimeSource, VoterClo
 
 /// Longest time for which [`ClusterClock`] uses one reading of the machine's clock as a limit.
 const UPDATE_INTERVAL_MS: i64 = 1000;
-/// An offset that puts any time before 1970.
+/// An offset that puts any time before 1970. Stands for "no offset is known".
 const NO_OFFSET: i64 = i64::MIN;
 
-/// The machine's clocks.
+/// The machine's wall clock and monotonic clock.
 #[derive(Debug)]
 pub struct SystemClock {
     started: Instant,
@@ -34,7 +34,7 @@ impl Default for SystemClock {
 
 impl Clock for SystemClock {
     fn wall_ms(&self) -> i64 {
-        // A clock set before 1970 is stamped 0: wrong, and plainly so.
+        // A clock set before 1970 reads as 0, which is obviously wrong to an operator.
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
     }
@@ -44,10 +44,10 @@ impl Clock for SystemClock {
     }
 }
 
-/// The machine's clock, checked against the voters' clocks. All parts of a broker read this one.
+/// The machine's clock, checked against the voters' clocks. All parts of a broker share it.
 ///
-/// Timestamps use the later of the machine's time and the majority's, and expiry the earlier. So
-/// one wrong clock can only make data live longer.
+/// Timestamps use the later of the machine's time and the majority's time. Expiry uses the earlier.
+/// So one wrong clock can only make data live longer.
 pub(crate) struct ClusterClock {
     machine: Arc<dyn Clock>,
     time: Mutex<ClusterTime>,
@@ -55,16 +55,20 @@ pub(crate) struct ClusterClock {
     timestamp_offset_ms: AtomicI64,
     /// Added to the monotonic clock: the latest time by which data may expire.
     expiry_offset_ms: AtomicI64,
-    /// When both offsets are computed again, on the monotonic clock.
+    /// The monotonic time at which both offsets are recomputed.
     next_update_ms: AtomicI64,
     is_skewed: AtomicBool,
     skew_seconds: IntGauge,
 }
 
 impl ClusterClock {
-    pub fn new(machine: Arc<dyn Clock>, is_alone: bool, skew_seconds: IntGauge) -> ClusterClock {
+    pub fn new(
+        machine: Arc<dyn Clock>,
+        is_standalone: bool,
+        skew_seconds: IntGauge,
+    ) -> ClusterClock {
         let elapsed = machine.elapsed();
-        let time = ClusterTime::new(is_alone, offset_ms(machine.wall_ms(), elapsed));
+        let time = ClusterTime::new(is_standalone, offset_ms(machine.wall_ms(), elapsed));
         ClusterClock {
             machine,
             time: Mutex::new(time),
@@ -76,7 +80,7 @@ impl ClusterClock {
         }
     }
 
-    /// The clock of a broker whose test does not depend on the time of day.
+    /// Returns a clock for tests that don't depend on the time of day.
     #[cfg(test)]
     pub fn for_test() -> Arc<ClusterClock> {
         let skew_seconds = IntGauge::new("skew", "unused").expect("a valid name");
@@ -88,7 +92,7 @@ impl ClusterClock {
         self.machine.wall_ms()
     }
 
-    /// Whether there is a time by which data may expire.
+    /// Returns whether a trusted time for expiring data is known.
     pub fn is_known(&self) -> bool {
         self.expiry_offset_ms.load(Ordering::Relaxed) != NO_OFFSET
     }
@@ -123,7 +127,7 @@ impl ClusterClock {
         self.report_skew(source, expiry.map_or(0, |expiry| own.saturating_sub(expiry)));
     }
 
-    /// Logs once when the clock goes wrong, and once when that ends.
+    /// Logs once when the clock becomes skewed, and once when it recovers.
     fn report_skew(&self, source: TimeSource, skew_ms: i64) {
         let (skew_seconds, is_skewed) = (skew_ms / 1000, skew_ms.saturating_abs() > SKEW_MAX_MS);
         self.skew_seconds.set(skew_seconds);
@@ -181,10 +185,10 @@ mod tests {
     const NOW_MS: i64 = 1_800_000_000_000;
     const MONTH_MS: i64 = 30 * 86_400_000;
 
-    /// A machine whose monotonic clock stands still.
-    struct Stopped(i64);
+    /// A clock that never advances.
+    struct FrozenClock(i64);
 
-    impl Clock for Stopped {
+    impl Clock for FrozenClock {
         fn wall_ms(&self) -> i64 {
             self.0
         }
@@ -202,13 +206,14 @@ mod tests {
             (-MONTH_MS, NOW_MS, NOW_MS - MONTH_MS),
         ] {
             let skew = IntGauge::new("skew", "skew").unwrap();
-            let clock = ClusterClock::new(Arc::new(Stopped(NOW_MS + skew_ms)), false, skew.clone());
+            let clock =
+                ClusterClock::new(Arc::new(FrozenClock(NOW_MS + skew_ms)), false, skew.clone());
             clock.set_voters(1, &[1, 2, 3]);
             assert_eq!((clock.wall_ms(), clock.expiry_ms()), (NOW_MS + skew_ms, 0));
             clock.on_voter_time(2, Some(NOW_MS));
             clock.on_voter_time(3, Some(NOW_MS));
-            let found = (clock.wall_ms(), clock.expiry_ms(), skew.get());
-            assert_eq!(found, (timestamp_ms, expiry_ms, skew_ms / 1000));
+            let actual = (clock.wall_ms(), clock.expiry_ms(), skew.get());
+            assert_eq!(actual, (timestamp_ms, expiry_ms, skew_ms / 1000));
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Which time of day a node may delete by, given its own clock and the clocks of the voters.
+//! Computes the time of day that a node may delete data by, from its own clock and the voters'
+//! clocks.
 //!
-//! Architecture invariant: pure. Each clock is kept as its offset from this node's monotonic clock,
-//! so a reading stays valid while its voter is unreachable, and no local jump changes it.
+//! Architecture invariant: pure. Each clock is kept as its offset from this node's monotonic clock.
+//! So a reading stays valid while its voter is unreachable, and no local clock jump changes it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,15 +25,15 @@ pub(crate) struct ClusterTime {
 /// The last response of a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VoterClock {
-    /// It has not responded since this node started.
+    /// The voter has not responded since this node started.
     Unknown,
-    /// Its wall clock minus this node's monotonic clock, in milliseconds.
+    /// The voter's wall clock minus this node's monotonic clock, in milliseconds.
     Offset(i64),
-    /// It runs a release that does not report its time.
+    /// The voter runs a release that doesn't report its time.
     Unsupported,
 }
 
-/// What limits the time by which this node deletes.
+/// The clock that limits the time by which this node deletes data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TimeSource {
     /// No majority of voters has reported a time, so nothing expires.
@@ -50,13 +51,19 @@ struct ForwardJump {
 }
 
 impl ClusterTime {
-    /// A node that is alone is its only voter. A node of a cluster knows no voters yet.
-    pub fn new(is_alone: bool, own_offset_ms: i64) -> ClusterTime {
+    /// Creates the state. A standalone node is its own only voter. A cluster node knows no voters
+    /// yet.
+    pub fn new(is_standalone: bool, own_offset_ms: i64) -> ClusterTime {
         let voters = BTreeMap::new();
-        ClusterTime { is_voter: is_alone, voters, trusted_offset_ms: own_offset_ms, jump: None }
+        ClusterTime {
+            is_voter: is_standalone,
+            voters,
+            trusted_offset_ms: own_offset_ms,
+            jump: None,
+        }
     }
 
-    /// Sets the voters by Raft id, and forgets the clocks of former voters.
+    /// Sets the voters by Raft id, and drops the readings of former voters.
     pub fn set_voters(&mut self, me: u64, voters: &[u64]) {
         let known = |id: &u64| (*id, self.voters.get(id).copied().unwrap_or(VoterClock::Unknown));
         self.voters = voters.iter().filter(|id| **id != me).map(known).collect();
@@ -68,7 +75,7 @@ impl ClusterTime {
         self.voters.entry(voter).and_modify(|known| *known = clock);
     }
 
-    /// Takes a reading of this node's own clock, and returns what limits deletions from now on.
+    /// Records a reading of this node's own clock, and returns the clock that now limits deletions.
     pub fn update(&mut self, own_offset_ms: i64, elapsed: Duration) -> TimeSource {
         self.track_jump(own_offset_ms, elapsed);
         let voters = self.voters.len() + usize::from(self.is_voter);
@@ -89,7 +96,7 @@ impl ClusterTime {
 
     fn track_jump(&mut self, offset_ms: i64, elapsed: Duration) {
         let is_beyond = |from_ms: i64| offset_ms.saturating_sub(from_ms) > SKEW_MAX_MS;
-        // A further jump starts the hour again.
+        // A further jump restarts the hour during which jumps are ignored.
         let jump = self.jump.filter(|jump| !is_beyond(jump.offset_ms));
         let jump = jump.unwrap_or(ForwardJump { offset_ms, since: elapsed });
         let is_recent = elapsed.saturating_sub(jump.since) < JUMP_IGNORED_FOR;
@@ -164,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_alone_ignores_a_forward_jump_for_an_hour() {
+    fn a_standalone_node_ignores_a_forward_jump_for_an_hour() {
         let mut time = ClusterTime::new(true, 0);
         for (seconds, own, trusted) in [
             (1, SKEW_MAX_MS, SKEW_MAX_MS), // a small step

@@ -7,7 +7,8 @@ pub(crate) mod decompression_limits;
 
 use tidelog_types::Uuid;
 
-/// Sixteen random bytes (UUID version 4) whose text does not look like a command line's option.
+/// Returns a random version 4 UUID whose text form doesn't start with `-`, like a command-line
+/// flag.
 #[must_use]
 pub fn random_uuid() -> Uuid {
     loop {

@@ -1,4 +1,4 @@
-//! The generated part of `docs/configuration.md`.
+//! Generates the settings tables of `docs/configuration.md`.
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use tidelog_types::{
 
 use crate::config::{NodeSettings, topic_config::broker_synonyms};
 
-/// A node's settings and a topic's, as Markdown tables.
+/// Returns the node settings and the topic settings as Markdown tables.
 #[must_use]
 pub fn tables() -> String {
     let mut text = "## A node's settings\n\n\

@@ -1,4 +1,5 @@
-//! Settings that were changed while brokers run: what holds for this one now (KIP-226).
+//! Dynamic broker configuration (KIP-226): computes this broker's effective settings and logs
+//! changes.
 
 use std::{
     borrow::Cow,
@@ -11,13 +12,13 @@ use tracing::{info, warn};
 
 use crate::config::NodeSettings;
 
-/// Where a broker's setting was changed, the nearest first.
+/// Returns the resources that can override a broker's setting, highest precedence first.
 pub(crate) fn resources(me: BrokerId) -> [ConfigResource; 2] {
     [ConfigResource::Broker(Some(me)), ConfigResource::Broker(None)]
 }
 
-/// What a resource gives a broker's setting, if that is one of those that may be changed.
-pub(crate) fn changed<'a>(
+/// Returns a resource's value for a broker setting, if the setting is dynamic.
+pub(crate) fn dynamic_value<'a>(
     image: &'a MetadataImage,
     resource: &ConfigResource,
     key: &str,
@@ -27,17 +28,17 @@ pub(crate) fn changed<'a>(
     set.get(key).map(String::as_str)
 }
 
-/// What a setting was changed to for this broker, `None` where it was not.
-pub(crate) fn changed_here<'a>(
+/// Returns the dynamic value that applies to this broker, or `None` if there is none.
+pub(crate) fn dynamic_override<'a>(
     image: &'a MetadataImage,
     me: BrokerId,
     key: &str,
 ) -> Option<&'a str> {
-    resources(me).iter().find_map(|resource| changed(image, resource, key))
+    resources(me).iter().find_map(|resource| dynamic_value(image, resource, key))
 }
 
-/// What this broker was started with, and on top of it what was changed since: for all brokers,
-/// then for this one.
+/// Returns the static settings, overridden first by the cluster-wide dynamic defaults and then by
+/// this broker's dynamic settings.
 pub(crate) fn effective<'a>(
     started_with: &'a NodeSettings,
     image: &MetadataImage,
@@ -47,8 +48,9 @@ pub(crate) fn effective<'a>(
     for resource in resources(me).iter().rev() {
         let set = image.configs().get(resource);
         for (key, value) in set.into_iter().flat_map(|set| set.iter()) {
-            if changed(image, resource, key).is_some() {
-                // Another release may have stored what this one refuses: it has no effect here.
+            if dynamic_value(image, resource, key).is_some() {
+                // Another release may have stored a value that this one rejects. Such a value is
+                // ignored.
                 let _ = settings.to_mut().set(key, value);
             }
         }
@@ -56,50 +58,52 @@ pub(crate) fn effective<'a>(
     settings
 }
 
-/// Broker settings that the metadata stores, by key, as they hold for one broker. All were changed
-/// by request, except a cluster's `min.insync.replicas`, which is stored when the cluster forms.
+/// The broker settings in the metadata that apply to one broker, by key. All were set by request,
+/// except `min.insync.replicas`, which is stored when a cluster forms.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Changes(BTreeMap<String, Change>);
+pub(crate) struct DynamicOverrides(BTreeMap<String, Override>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Change {
+struct Override {
     value: String,
     resource: ConfigResource,
 }
 
-/// A setting, and its value before and after.
-type Step<'a> = (&'a str, String, String);
+/// A setting's key, with its old and new value.
+type ValueChange<'a> = (&'a str, String, String);
 
-impl Changes {
-    pub fn of(image: &MetadataImage, me: BrokerId) -> Changes {
+impl DynamicOverrides {
+    pub fn of(image: &MetadataImage, me: BrokerId) -> DynamicOverrides {
         let mut changes = BTreeMap::new();
         if let Some(defaults) = image.configs().cluster_defaults() {
             let (minimum, factor) = (defaults.min_insync_replicas, defaults.replication_factor);
             let value = format!("{minimum} (1 for partitions with fewer than {factor} replicas)");
             let resource = ConfigResource::Broker(None);
-            changes.insert(MIN_INSYNC.to_owned(), Change { value, resource });
+            changes.insert(MIN_INSYNC.to_owned(), Override { value, resource });
         }
         for resource in resources(me).into_iter().rev() {
             let set = image.configs().get(&resource);
             for key in set.into_iter().flat_map(|set| set.keys()) {
                 let mut settings = NodeSettings::default();
-                let taken = changed(image, &resource, key).map(|value| settings.set(key, value));
-                // In the words in which the settings have it: 010 is 10.
-                if let (Some(Ok(())), Some(value)) = (taken, settings.get(key)) {
+                let applied =
+                    dynamic_value(image, &resource, key).map(|value| settings.set(key, value));
+                // Store the normalized value, so that 010 equals 10.
+                if let (Some(Ok(())), Some(value)) = (applied, settings.get(key)) {
                     let resource = resource.clone();
-                    changes.insert(key.clone(), Change { value, resource });
+                    changes.insert(key.clone(), Override { value, resource });
                 }
             }
         }
-        Changes(changes)
+        DynamicOverrides(changes)
     }
 
-    /// The stored `min.insync.replicas`, as text.
+    /// Returns the stored `min.insync.replicas`, as text.
     pub fn min_insync(&self) -> Option<&str> {
         self.0.get(MIN_INSYNC).map(|change| change.value.as_str())
     }
 
-    /// Says which settings of a start have no effect, and how to give them back theirs.
+    /// Logs the static settings that dynamic ones override, with the command that removes each
+    /// override.
     pub fn log_overridden(&self, settings: &NodeSettings, is_cluster: bool) {
         for (key, change, started_with) in self.overridden(settings) {
             if is_cluster && key == MIN_INSYNC {
@@ -122,25 +126,29 @@ impl Changes {
         }
     }
 
-    fn overridden(&self, started_with: &NodeSettings) -> Vec<(&str, &Change, String)> {
+    fn overridden(&self, started_with: &NodeSettings) -> Vec<(&str, &Override, String)> {
         let with_start = |(key, change)| Some((key, change, started_with.get(key)?));
         let changes = self.0.iter().map(|(key, change)| (key.as_str(), change));
         let changes = changes.filter_map(with_start);
         changes.filter(|(_, change, started_with)| change.value != *started_with).collect()
     }
 
-    /// Says what was changed since.
-    pub fn log_since(&self, before: &Changes, started_with: &NodeSettings) {
+    /// Logs the settings that have changed since `before`.
+    pub fn log_since(&self, before: &DynamicOverrides, started_with: &NodeSettings) {
         for (setting, from, to) in self.since(before, started_with) {
             info!(setting, from, to, "a setting was changed by request");
         }
     }
 
-    /// Settings whose value is another now, with both. When a second node joins, metadata takes
-    /// over what the first one was started with: nothing changes by that.
-    fn since<'a>(&'a self, before: &'a Changes, started_with: &NodeSettings) -> Vec<Step<'a>> {
+    /// Returns the settings whose effective value has changed since `before`. When a second node
+    /// joins, the metadata stores the first node's static values; that doesn't count as a change.
+    fn since<'a>(
+        &'a self,
+        before: &'a DynamicOverrides,
+        started_with: &NodeSettings,
+    ) -> Vec<ValueChange<'a>> {
         let keys: BTreeSet<&String> = before.0.keys().chain(self.0.keys()).collect();
-        let value = |changes: &Changes, key: &str| {
+        let value = |changes: &DynamicOverrides, key: &str| {
             let changed = changes.0.get(key).map(|change| change.value.clone());
             changed.or_else(|| started_with.get(key)).unwrap_or_default()
         };
@@ -183,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_place_that_sets_a_value_wins() {
+    fn the_most_specific_resource_that_sets_a_value_wins() {
         let mut started_with = NodeSettings::default();
         started_with.set("message.max.bytes", "100").expect("lawful");
         let key = "message.max.bytes";
@@ -204,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_overrides_a_start_where_it_has_another_value() {
+    fn a_dynamic_value_overrides_a_static_one_only_if_it_differs() {
         let mut started_with = NodeSettings::default();
         started_with.set("max.connections", "10").expect("lawful");
         for (set, expected) in [
@@ -218,10 +226,10 @@ mod tests {
                 Some(("16", Some(BrokerId(1)))),
             ),
         ] {
-            let changes = Changes::of(&image(set), BrokerId(1));
+            let changes = DynamicOverrides::of(&image(set), BrokerId(1));
             let expected = expected.map(|(value, id)| {
                 let change =
-                    Change { value: value.to_owned(), resource: ConfigResource::Broker(id) };
+                    Override { value: value.to_owned(), resource: ConfigResource::Broker(id) };
                 ("max.connections", change, "10".to_owned())
             });
             let found = changes.overridden(&started_with);
@@ -231,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_value_that_is_another_now_counts_as_changed() {
+    fn only_a_different_effective_value_counts_as_a_change() {
         let mut started_with = NodeSettings::default();
         for (key, value) in [("max.connections", "9"), ("min.insync.replicas", "2")] {
             started_with.set(key, value).expect("lawful");
@@ -245,7 +253,8 @@ mod tests {
             (&[(None, "max.connections", "8")], &[], &[("max.connections", "8", "9")]),
             (&[], &[(None, "min.insync.replicas", "2")], &[]),
         ] {
-            let [before, now] = [before, now].map(|set| Changes::of(&image(set), BrokerId(1)));
+            let [before, now] =
+                [before, now].map(|set| DynamicOverrides::of(&image(set), BrokerId(1)));
             let found = now.since(&before, &started_with);
             let found = found.iter().map(|(key, from, to)| (*key, from.as_str(), to.as_str()));
             assert_eq!(found.collect::<Vec<_>>(), expected, "{before:?} {now:?}");

@@ -1,6 +1,6 @@
-//! Kafka's settings on listeners, read into the addresses that a broker opens and tells clients.
+//! Parses Kafka's listener settings into the addresses that a broker binds and advertises.
 //!
-//! Every problem is found, not only the first: whoever brings a file mends it once.
+//! All problems are reported, not only the first, so that the operator can fix them in one go.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -12,53 +12,53 @@ const LISTENERS: &str = "listeners";
 const ADVERTISED: &str = "advertised.listeners";
 const PROTOCOLS: &str = "listener.security.protocol.map";
 const CONTROLLERS: &str = "controller.listener.names";
-/// What the listener for other nodes is called where nobody says.
+/// The default name of the controller listener.
 pub const CONTROLLER: &str = "CONTROLLER";
 const FORM: &str = "expected NAME://HOST:PORT, such as PLAINTEXT://localhost:9092";
 
-/// Every listener of a broker.
+/// All listeners of a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listeners {
-    /// Where clients connect, in the order of `listeners`. There is at least one.
+    /// The client listeners, in the order of `listeners`. There is at least one.
     pub clients: Vec<ListenerConfig>,
-    /// Those in `controller.listener.names`, in its order. A node alone has nobody to talk to there
-    /// and opens none of them; in a cluster the first one is where other nodes connect.
+    /// The listeners in `controller.listener.names`, in that order. A standalone node opens none of
+    /// them. In a cluster, other nodes connect to the first.
     pub controllers: Vec<ListenerConfig>,
 }
 
-/// One listener.
+/// The configuration of one listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenerConfig {
-    /// Its name in capitals.
+    /// The listener name, in upper case.
     pub name: String,
-    /// Where it listens.
+    /// The bind address.
     pub address: Endpoint,
     /// Whether IPv4 on the same port belongs to another listener.
     pub ipv6_only: bool,
-    /// How to talk there.
+    /// The listener's security protocol.
     pub security_protocol: SecurityProtocol,
-    /// Where others find it; port 0 stands for the port that it really listens on. `None` where
-    /// `advertised.listeners` leaves it out: clients that connect there are told of no broker.
+    /// The advertised address, in which port 0 stands for the bound port. `None` if
+    /// `advertised.listeners` omits the listener: its clients then get an empty broker list.
     pub advertised: Option<Endpoint>,
 }
 
-/// One thing that is wrong with the settings on listeners.
+/// One problem in the listener settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key} = {value:?}: {problem}")]
 pub struct ListenerProblem {
-    /// The setting.
+    /// The setting's key.
     pub key: &'static str,
-    /// The part of its value that is wrong.
+    /// The part of the value that is invalid.
     pub value: String,
-    /// Why, and what would be right.
+    /// A description of the problem and of the expected value.
     pub problem: String,
 }
 
 impl Listeners {
-    /// Reads the settings on listeners, as Kafka understands them.
+    /// Parses the listener settings with Kafka's semantics.
     ///
     /// # Errors
-    /// Every problem that there is, in the order of the settings' parts.
+    /// Returns all problems, in the order in which they appear in the settings.
     pub fn read(settings: &BrokerSettings) -> Result<Listeners, Vec<ListenerProblem>> {
         let mut problems = Vec::new();
         let mut controller_names: Vec<String> =
@@ -67,11 +67,11 @@ impl Listeners {
             controller_names.push(CONTROLLER.to_owned());
         }
         let protocols = protocols(settings, &controller_names, &mut problems);
-        let opened = named_endpoints(LISTENERS, &settings.listeners, &mut problems);
-        check_ports(&opened, &mut problems);
-        let mut advertised = advertised(settings, &opened, &controller_names, &mut problems);
+        let declared = named_endpoints(LISTENERS, &settings.listeners, &mut problems);
+        check_ports(&declared, &mut problems);
+        let mut advertised = advertised(settings, &declared, &controller_names, &mut problems);
         let (mut clients, mut controllers) = (Vec::new(), Vec::new());
-        for listener in &opened {
+        for listener in &declared {
             let protocol = protocol_of(listener, &protocols, &mut problems);
             let (Some(address), Some(security_protocol)) = (&listener.endpoint, protocol) else {
                 continue;
@@ -81,7 +81,8 @@ impl Listeners {
             listeners.push(ListenerConfig {
                 name: listener.name.clone(),
                 address: address.clone(),
-                ipv6_only: is_ipv6(address) && opened.iter().any(|o| o.has_ipv4_port(address.port)),
+                ipv6_only: is_ipv6(address)
+                    && declared.iter().any(|o| o.has_ipv4_port(address.port)),
                 security_protocol,
                 advertised: match &mut advertised {
                     Some(advertised) => advertised.remove(&listener.name),
@@ -95,16 +96,16 @@ impl Listeners {
             let problem = format!("{CONTROLLERS} leaves no listener for clients");
             problems.push(ListenerProblem::new(LISTENERS, &settings.listeners, problem));
         }
-        // The first name is where other nodes connect, whatever the order of `listeners`.
+        // Other nodes connect to the first name, whatever the order of `listeners`.
         controllers.sort_by_key(|it| controller_names.iter().position(|name| *name == it.name));
         if problems.is_empty() { Ok(Listeners { clients, controllers }) } else { Err(problems) }
     }
 }
 
 impl ListenerConfig {
-    /// What clients are told, given the port that is really listened on.
+    /// Returns the advertised address, given the port that was actually bound.
     #[must_use]
-    pub fn told(&self, listening_port: u16) -> Option<Endpoint> {
+    pub fn advertised_endpoint(&self, listening_port: u16) -> Option<Endpoint> {
         let Endpoint { host, port } = self.advertised.clone()?;
         Some(Endpoint { host, port: if port == 0 { listening_port } else { port } })
     }
@@ -120,10 +121,10 @@ impl ListenerProblem {
     }
 }
 
-/// One part of a list of listeners. Its name is known even where its address cannot be read, so
-/// that one mistake is told once.
+/// One entry in a list of listeners. It keeps its name even if its address is invalid, so that one
+/// mistake is reported only once.
 struct NamedEndpoint<'a> {
-    /// As written.
+    /// The entry as the operator wrote it.
     text: &'a str,
     name: String,
     endpoint: Option<Endpoint>,
@@ -137,38 +138,38 @@ impl NamedEndpoint<'_> {
     }
 }
 
-/// The parts of a list, without the blanks around them.
+/// Splits a comma-separated list and trims its entries.
 pub(super) fn parts(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|part| !part.is_empty())
 }
 
-/// Listeners as `NAME://HOST:PORT`, each name once.
+/// Parses a list of `NAME://HOST:PORT` entries with unique names.
 fn named_endpoints<'a>(
     key: &'static str,
     list: &'a str,
     problems: &mut Vec<ListenerProblem>,
 ) -> Vec<NamedEndpoint<'a>> {
-    let mut found: Vec<NamedEndpoint<'_>> = Vec::new();
+    let mut endpoints: Vec<NamedEndpoint<'_>> = Vec::new();
     for text in parts(list) {
-        let mut refuse = |problem: String| problems.push(ListenerProblem::new(key, text, problem));
-        let named = text.split_once("://").filter(|(name, _)| is_lawful_name(name));
+        let mut reject = |problem: String| problems.push(ListenerProblem::new(key, text, problem));
+        let named = text.split_once("://").filter(|(name, _)| is_valid_name(name));
         let Some((name, address)) = named else {
-            refuse(FORM.to_owned());
+            reject(FORM.to_owned());
             continue;
         };
         let name = name.to_ascii_uppercase();
-        if found.iter().any(|other| other.name == name) {
-            refuse(format!("{name} is there twice: each listener has a name of its own"));
+        if endpoints.iter().any(|other| other.name == name) {
+            reject(format!("{name} is there twice: each listener has a name of its own"));
             continue;
         }
-        let endpoint = endpoint(address).map_err(|expected| refuse(format!("expected {expected}")));
-        found.push(NamedEndpoint { text, name, endpoint: endpoint.ok() });
+        let endpoint = endpoint(address).map_err(|expected| reject(format!("expected {expected}")));
+        endpoints.push(NamedEndpoint { text, name, endpoint: endpoint.ok() });
     }
-    found
+    endpoints
 }
 
-/// Names end up in the keys of settings, and as labels of metrics.
-fn is_lawful_name(name: &str) -> bool {
+/// Checks a listener name. Names appear in setting keys and in metric labels.
+fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
@@ -185,44 +186,44 @@ fn endpoint(text: &str) -> Result<Endpoint, &'static str> {
     host_and_port(text).ok_or("a name or an address as the host")
 }
 
-/// The protocol of every name; `None` for one whose part of the setting is wrong.
+/// Returns the protocol of each listener name, or `None` for a name whose entry is invalid.
 fn protocols(
     settings: &BrokerSettings,
     controller_names: &[String],
     problems: &mut Vec<ListenerProblem>,
 ) -> BTreeMap<String, Option<SecurityProtocol>> {
     let map = &settings.listener_security_protocol_map;
-    let mut found: BTreeMap<String, Option<SecurityProtocol>> = BTreeMap::new();
+    let mut by_name: BTreeMap<String, Option<SecurityProtocol>> = BTreeMap::new();
     for text in parts(map) {
-        let mut refuse =
+        let mut reject =
             |problem: String| problems.push(ListenerProblem::new(PROTOCOLS, text, problem));
         let (name, protocol) = text.rsplit_once(':').unwrap_or((text, ""));
         let name = name.trim().to_ascii_uppercase();
         let protocol = SecurityProtocol::from_name(protocol.trim());
         if protocol.is_none() {
-            refuse(
+            reject(
                 "expected NAME:PROTOCOL, the protocol being PLAINTEXT, SSL, SASL_PLAINTEXT or \
                  SASL_SSL"
                     .to_owned(),
             );
         }
-        if found.get(&name).is_some_and(|other| *other != protocol) {
-            refuse(format!("{name} is there twice: each listener has one protocol"));
+        if by_name.get(&name).is_some_and(|other| *other != protocol) {
+            reject(format!("{name} is there twice: each listener has one protocol"));
         }
-        found.insert(name, protocol);
+        by_name.insert(name, protocol);
     }
     for protocol in SecurityProtocol::ALL {
-        found.entry(protocol.name().to_owned()).or_insert(Some(protocol));
+        by_name.entry(protocol.name().to_owned()).or_insert(Some(protocol));
     }
     if *map == BrokerSettings::default().listener_security_protocol_map {
         for name in controller_names {
-            found.entry(name.clone()).or_insert(Some(SecurityProtocol::Plaintext));
+            by_name.entry(name.clone()).or_insert(Some(SecurityProtocol::Plaintext));
         }
     }
-    found
+    by_name
 }
 
-/// The listener's protocol, if it can be spoken.
+/// Returns the listener's protocol if it is supported.
 fn protocol_of(
     listener: &NamedEndpoint<'_>,
     protocols: &BTreeMap<String, Option<SecurityProtocol>>,
@@ -231,7 +232,7 @@ fn protocol_of(
     let name = &listener.name;
     let problem = match protocols.get(name) {
         Some(Some(SecurityProtocol::Plaintext)) => return Some(SecurityProtocol::Plaintext),
-        Some(None) => return None, // told where it is written
+        Some(None) => return None, // already reported for the protocol map
         Some(Some(protocol)) => {
             let protocol = protocol.name();
             format!("its protocol is {protocol}; TLS and SASL are not supported: use PLAINTEXT")
@@ -242,10 +243,10 @@ fn protocol_of(
     None
 }
 
-/// Two listeners have one port only as one address of IPv4 and one of IPv6.
-fn check_ports(opened: &[NamedEndpoint<'_>], problems: &mut Vec<ListenerProblem>) {
+/// Checks for duplicate ports. Only one IPv4 and one IPv6 listener may share a port.
+fn check_ports(declared: &[NamedEndpoint<'_>], problems: &mut Vec<ListenerProblem>) {
     let mut by_port: BTreeMap<u16, Vec<&NamedEndpoint<'_>>> = BTreeMap::new();
-    for listener in opened {
+    for listener in declared {
         let port = listener.endpoint.as_ref().map_or(0, |endpoint| endpoint.port);
         if port != 0 {
             by_port.entry(port).or_default().push(listener);
@@ -269,51 +270,51 @@ fn is_ipv6(endpoint: &Endpoint) -> bool {
     matches!(endpoint.host.parse(), Ok(IpAddr::V6(_)))
 }
 
-/// What `advertised.listeners` says, by name; `None` where it says nothing.
+/// Parses `advertised.listeners` into a map by name. Returns `None` if the setting is empty.
 fn advertised(
     settings: &BrokerSettings,
-    opened: &[NamedEndpoint<'_>],
+    declared: &[NamedEndpoint<'_>],
     controller_names: &[String],
     problems: &mut Vec<ListenerProblem>,
 ) -> Option<BTreeMap<String, Endpoint>> {
     let list = &settings.advertised_listeners;
     parts(list).next()?;
-    let mut found = BTreeMap::new();
+    let mut by_name = BTreeMap::new();
     for NamedEndpoint { text, name, endpoint } in named_endpoints(ADVERTISED, list, problems) {
-        let is_known = |name| opened.iter().any(|listener| listener.name == name);
-        // Kafka's brokers may name the controllers' listener without having it.
-        if !opened.is_empty() && !is_known(name.as_str()) && !controller_names.contains(&name) {
-            let names: Vec<&str> = opened.iter().map(|listener| listener.name.as_str()).collect();
+        let is_known = |name| declared.iter().any(|listener| listener.name == name);
+        // Kafka brokers may advertise the controller listener without having it in `listeners`.
+        if !declared.is_empty() && !is_known(name.as_str()) && !controller_names.contains(&name) {
+            let names: Vec<&str> = declared.iter().map(|listener| listener.name.as_str()).collect();
             let names = names.join(", ");
             let problem = format!("{LISTENERS} does not have {name}, only {names}");
             problems.push(ListenerProblem::new(ADVERTISED, text, problem));
         }
         let Some(endpoint) = endpoint else { continue };
-        if is_every_address(&endpoint.host) {
+        if is_wildcard(&endpoint.host) {
             let problem = "expected a host that clients can reach";
             problems.push(ListenerProblem::new(ADVERTISED, text, problem));
         }
-        found.insert(name, endpoint);
+        by_name.insert(name, endpoint);
     }
-    Some(found)
+    Some(by_name)
 }
 
-/// Where `advertised.listeners` has one listener, be it in `listeners` or not.
+/// Returns a listener's address from `advertised.listeners`, even if `listeners` doesn't have it.
 pub(super) fn advertised_as(settings: &BrokerSettings, name: &str) -> Option<Endpoint> {
-    let told = named_endpoints(ADVERTISED, &settings.advertised_listeners, &mut Vec::new());
-    told.into_iter().find(|told| told.name == name)?.endpoint
+    let advertised = named_endpoints(ADVERTISED, &settings.advertised_listeners, &mut Vec::new());
+    advertised.into_iter().find(|advertised| advertised.name == name)?.endpoint
 }
 
-/// What is told of a listener where nobody says. One on every address is told as `localhost`: right
-/// for the machine itself, and others must be told by name.
+/// Derives a listener's default advertised address. A wildcard address is advertised as
+/// `localhost`. That works for local clients; remote clients need an explicit name.
 fn derived(address: &Endpoint) -> Endpoint {
-    let everywhere = is_every_address(&address.host);
+    let everywhere = is_wildcard(&address.host);
     let host = if everywhere { "localhost".to_owned() } else { address.host.clone() };
     Endpoint { host, port: address.port }
 }
 
-/// Whether one can listen on this host and not connect to it.
-pub(super) fn is_every_address(host: &str) -> bool {
+/// Returns whether `host` is a wildcard address, which can be bound but not connected to.
+pub(super) fn is_wildcard(host: &str) -> bool {
     host.is_empty() || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
 }
 
@@ -321,7 +322,7 @@ pub(super) fn is_every_address(host: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// What is set of `listeners`, `advertised.listeners`, `listener.security.protocol.map` and
+    /// The values of `listeners`, `advertised.listeners`, `listener.security.protocol.map` and
     /// `controller.listener.names`. An empty map stands for the default.
     type Given = [&'static str; 4];
 
@@ -339,14 +340,16 @@ mod tests {
         Listeners::read(&settings).map_err(problems)
     }
 
-    /// `NAME listens told`, each listener in a line.
-    fn shown(listeners: &[ListenerConfig]) -> Vec<String> {
+    /// Formats each listener as `NAME bind-address advertised-address`.
+    fn format_listeners(listeners: &[ListenerConfig]) -> Vec<String> {
         let show = |listener: &ListenerConfig| {
             let Endpoint { host, port } = &listener.address;
             let only = if listener.ipv6_only { " (IPv6 only)" } else { "" };
-            let told = listener.told(49152).map(|told| format!("{}:{}", told.host, told.port));
-            let told = told.as_deref().unwrap_or("nothing");
-            format!("{} {host}:{port}{only} {told}", listener.name)
+            let advertised = listener
+                .advertised_endpoint(49152)
+                .map(|advertised| format!("{}:{}", advertised.host, advertised.port));
+            let advertised = advertised.as_deref().unwrap_or("nothing");
+            format!("{} {host}:{port}{only} {advertised}", listener.name)
         };
         listeners.iter().map(show).collect()
     }
@@ -362,11 +365,11 @@ mod tests {
                 &["PLAINTEXT 10.0.0.1:9092 10.0.0.1:9092"],
                 &[],
             ),
-            // The port that the system chooses is told, whoever names the host.
+            // With port 0, the bound port is advertised, whichever setting names the host.
             (["PLAINTEXT://a:0", "", "", ""], &["PLAINTEXT a:0 a:49152"], &[]),
             (["PLAINTEXT://:0", "PLAINTEXT://b:0", "", ""], &["PLAINTEXT :0 b:49152"], &[]),
             (["PLAINTEXT://:0", "PLAINTEXT://b:1", "", ""], &["PLAINTEXT :0 b:1"], &[]),
-            // Names and protocols in any letters, and blanks around commas.
+            // Names and protocols are case-insensitive, and spaces around commas are ignored.
             (
                 [
                     " plaintext://:1 , Out://:2,",
@@ -377,7 +380,7 @@ mod tests {
                 &["PLAINTEXT :1 a:1", "OUT :2 b:2"],
                 &[],
             ),
-            // Kafka's server.properties.
+            // The listeners of Kafka's default `server.properties`.
             (
                 [
                     "PLAINTEXT://:9092,CONTROLLER://:9093",
@@ -388,7 +391,7 @@ mod tests {
                 &["PLAINTEXT :9092 localhost:9092"],
                 &["CONTROLLER :9093 localhost:9093"],
             ),
-            // The example for one node of Apache's image.
+            // The single-node example of the Apache Kafka Docker image.
             (
                 [
                     "CONTROLLER://:29093,PLAINTEXT_HOST://:9092,PLAINTEXT://:19092",
@@ -399,13 +402,14 @@ mod tests {
                 &["PLAINTEXT_HOST :9092 localhost:9092", "PLAINTEXT :19092 broker:19092"],
                 &["CONTROLLER :29093 nothing"],
             ),
-            // A controllers' listener needs no protocol where the map is the default.
+            // With the default protocol map, a controller listener needs no entry.
             (
                 ["PLAINTEXT://:1,RAFT://:2", "", "", "raft"],
                 &["PLAINTEXT :1 localhost:1"],
                 &["RAFT :2 localhost:2"],
             ),
-            // Kafka's brokers name it without having it, and may advertise it too.
+            // Kafka brokers name the controller listener without opening it, and may also advertise
+            // it.
             (
                 ["PLAINTEXT://:1", "PLAINTEXT://a:1,CONTROLLER://a:2", "", "CONTROLLER"],
                 &["PLAINTEXT :1 a:1"],
@@ -416,7 +420,7 @@ mod tests {
                 &["PLAINTEXT :1 a:1", "PLAINTEXT_HOST :2 nothing"],
                 &[],
             ),
-            // One advertised port for two listeners: a load balancer stands before them.
+            // Two listeners behind a load balancer advertise the same port.
             (
                 [
                     "PLAINTEXT://:1,PLAINTEXT_HOST://:2",
@@ -442,8 +446,8 @@ mod tests {
         ];
         for (given, clients, controllers) in cases {
             let read = read(given).unwrap_or_else(|problems| panic!("{given:?}: {problems:?}"));
-            assert_eq!(shown(&read.clients), clients, "{given:?}");
-            assert_eq!(shown(&read.controllers), controllers, "{given:?}");
+            assert_eq!(format_listeners(&read.clients), clients, "{given:?}");
+            assert_eq!(format_listeners(&read.controllers), controllers, "{given:?}");
         }
     }
 
@@ -538,7 +542,7 @@ mod tests {
                 &["listeners = \"CONTROLLER://:1\": controller.listener.names leaves no listener \
                    for clients"],
             ),
-            // With a map of one's own, the controllers' listener has to be in it.
+            // A custom protocol map must include the controller listener.
             (
                 ["PLAINTEXT://:1,CONTROLLER://:2", "", "PLAINTEXT:PLAINTEXT", "CONTROLLER"],
                 &["listeners = \"CONTROLLER://:2\": listener.security.protocol.map does not name \

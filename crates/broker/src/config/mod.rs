@@ -1,6 +1,6 @@
-//! The broker's settings: one table, from which help, checks and `DescribeConfigs` come.
+//! The broker's settings, in one table that generates the help, validation and `DescribeConfigs`.
 //!
-//! Every key here is read somewhere. A setting that does nothing yet is not in the table.
+//! Every key here is used. A setting that isn't implemented yet is not in the table.
 
 pub mod config_doc;
 pub(crate) mod dynamic_config;
@@ -19,16 +19,16 @@ use tidelog_types::{
     settings,
 };
 
-/// The value of `replica.selector.class` that sends consumers to a replica near them.
+/// The value of `replica.selector.class` that sends consumers to a replica in their rack.
 pub(crate) const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
-/// The one that has all of them read from leaders.
+/// The value of `replica.selector.class` that makes all consumers read from leaders.
 const LEADERS_ONLY: &str = "org.apache.kafka.common.replica.LeaderSelector";
 
-/// Greatest value of a Kafka `int`.
+/// The maximum value of a Kafka `int`.
 const INT_MAX: i64 = i32::MAX as i64;
 
 settings! {
-    /// What a broker is started with. Kafka's key where Kafka has one.
+    /// The static settings of a broker. Each uses Kafka's key if Kafka has one.
     pub struct BrokerSettings {
         /// This node's number. Each node of a cluster needs its own.
         node_id: i32 = "node.id", Kind::Int { min: 0, max: INT_MAX }, "1";
@@ -63,7 +63,7 @@ settings! {
         /// milliseconds. If not set, it is at least `broker.silence.timeout.ms`.
         broker_session_timeout_ms: i32 = "broker.session.timeout.ms",
             Kind::Int { min: 100, max: INT_MAX }, "3000";
-        /// Time between two heartbeats that a node sends to the metadata leader, in milliseconds.
+        /// Time between two heartbeats that a node sends to the active controller, in milliseconds.
         broker_heartbeat_interval_ms: i32 = "broker.heartbeat.interval.ms",
             Kind::Int { min: 10, max: INT_MAX }, "500";
         /// How long a replica may lag behind its leader and still count as in sync, in
@@ -241,7 +241,7 @@ settings! {
         /// refused; check the producer's clock.
         log_message_timestamp_after_max_ms: i64 = "log.message.timestamp.after.max.ms",
             Kind::Long { min: 0, max: i64::MAX }, "3600000", dynamic;
-        /// Most bytes of records in one answer to a consumer, even if it asks for more.
+        /// Most bytes of records in one response to a consumer, even if it asks for more.
         fetch_max_bytes: i32 = "fetch.max.bytes", Kind::Int { min: 1024, max: INT_MAX }, "57671680";
         /// Fetch sessions that are kept. With a session a consumer names only what changed, not
         /// every partition in every request. Raise it if `tidelog_fetch_session_evictions_total`
@@ -336,27 +336,27 @@ settings! {
     }
 }
 
-/// Everything a node is started with.
+/// All settings that a node is started with.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct NodeSettings {
-    /// Keys that the operator set, to the default or not.
+    /// The keys that the operator set explicitly, even if to the default value.
     explicit: BTreeSet<String>,
-    /// The broker's.
+    /// The broker settings.
     pub broker: BrokerSettings,
-    /// The listeners'.
+    /// The listener and connection settings.
     pub net: NetConfig,
-    /// The metadata log's.
+    /// The settings of the metadata log.
     pub raft: RaftSettings,
 }
 
 impl NodeSettings {
-    /// Every setting of a node.
+    /// Returns the definitions of all node settings.
     pub fn properties() -> impl Iterator<Item = &'static Property> {
         let tables = [BrokerSettings::PROPERTIES, NetConfig::PROPERTIES, RaftSettings::PROPERTIES];
         tables.into_iter().flatten()
     }
 
-    /// The setting of this key.
+    /// Returns the definition of the setting with this key.
     #[must_use]
     pub fn property(key: &str) -> Option<&'static Property> {
         NodeSettings::properties().find(|property| property.key == key)
@@ -384,83 +384,87 @@ impl NodeSettings {
         Ok(())
     }
 
-    /// Whether the operator set this key.
+    /// Returns whether the operator set this key explicitly.
     #[must_use]
     pub fn is_explicit(&self, key: &str) -> bool {
         self.explicit.contains(key)
     }
 
-    /// One value as text, `None` for an unknown key.
+    /// Returns one value as text, or `None` for an unknown key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<String> {
         self.broker.get(key).or_else(|| self.net.get(key)).or_else(|| self.raft.get(key))
     }
 }
 
-/// Why a set of settings cannot be used.
+/// An invalid node configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// One setting is wrong by itself.
+    /// A single setting has an unknown key or an invalid value.
     #[error(transparent)]
     Property(#[from] PropertyError),
-    /// An address is not of the form that can be served, or a directory is none.
+    /// An address or a directory has an invalid format.
     #[error("{key} = {value:?}: expected {expected}")]
-    Place {
-        /// The setting.
+    InvalidLocation {
+        /// The setting's key.
         key: &'static str,
-        /// As written.
+        /// The value as the operator wrote it.
         value: String,
-        /// What would have been right.
+        /// A description of the expected format.
         expected: &'static str,
     },
 }
 
 impl ConfigError {
-    /// The setting that is wrong, as far as it exists.
+    /// Returns the key of the invalid setting, which may be an unknown key.
     #[must_use]
     pub fn key(&self) -> &str {
         match self {
             ConfigError::Property(PropertyError::Unknown { key, .. }) => key,
             ConfigError::Property(PropertyError::Invalid { key, .. })
-            | ConfigError::Place { key, .. } => key,
+            | ConfigError::InvalidLocation { key, .. } => key,
         }
     }
 }
 
-/// A host and a port. An empty host, where one listens, is every address.
+/// A host and a port. In a bind address, an empty host means all interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Name or address, IPv6 without brackets.
+    /// The host name or IP address. IPv6 addresses have no brackets.
     pub host: String,
-    /// TCP port; 0 lets the system choose where one listens.
+    /// The TCP port. In a bind address, 0 lets the operating system choose.
     pub port: u16,
 }
 
 impl BrokerSettings {
-    /// The directory that holds everything.
+    /// Returns the data directory.
     ///
     /// # Errors
-    /// For none, and for Kafka's list of several.
+    /// Fails if `log.dirs` is empty or lists several directories.
     pub fn data_dir(&self) -> Result<PathBuf, ConfigError> {
         let expected = match self.log_dirs.as_str() {
             dir if dir.trim().is_empty() => "a directory",
             dir if dir.contains(',') => "one directory: several are not supported",
             dir => return Ok(PathBuf::from(dir)),
         };
-        Err(ConfigError::Place { key: "log.dirs", value: self.log_dirs.clone(), expected })
+        Err(ConfigError::InvalidLocation {
+            key: "log.dirs",
+            value: self.log_dirs.clone(),
+            expected,
+        })
     }
 
-    /// Where metrics and health are served, if anywhere.
+    /// Returns the address of the metrics and health pages, or `None` if they are disabled.
     ///
     /// # Errors
-    /// For anything but nothing or `host:port`.
+    /// Fails unless `admin.listener` is empty or `host:port`.
     pub fn admin(&self) -> Result<Option<Endpoint>, ConfigError> {
         if self.admin_listener.is_empty() {
             return Ok(None);
         }
         let value = self.admin_listener.clone();
         let expected = "host:port, such as 127.0.0.1:9644";
-        let error = ConfigError::Place { key: "admin.listener", value, expected };
+        let error = ConfigError::InvalidLocation { key: "admin.listener", value, expected };
         host_and_port(&self.admin_listener).map(Some).ok_or(error)
     }
 }
@@ -497,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_one_directory() {
+    fn log_dirs_must_name_exactly_one_directory() {
         for (log_dirs, expected) in [("/a", true), ("", false), (" ", false), ("/a,/b", false)] {
             let settings = BrokerSettings { log_dirs: log_dirs.to_owned(), ..Default::default() };
             assert_eq!(settings.data_dir().is_ok(), expected, "{log_dirs:?}");

@@ -1,71 +1,73 @@
-//! Where the other nodes of a cluster connect to this one, and which settings must fit together.
+//! Derives the controller listener, and validates the settings that a cluster depends on.
 
 use tidelog_metadata::record::SecurityProtocol;
 
 use super::{
     BrokerSettings, Endpoint,
     listeners::{
-        CONTROLLER, ListenerConfig, ListenerProblem, Listeners, advertised_as, is_every_address,
-        parts,
+        CONTROLLER, ListenerConfig, ListenerProblem, Listeners, advertised_as, is_wildcard, parts,
     },
     seeds::{Seed, is_loopback},
     timeouts::HEARTBEATS_PER_TIMEOUT,
 };
 
-/// The port for other nodes where nobody chooses one.
+/// The default port of the controller listener.
 const PORT: u16 = 9093;
 
 impl Listeners {
-    /// Where other nodes connect. If `listeners` does not have it, it listens where clients find
-    /// this node, and never on every address.
+    /// Returns the listener that other nodes connect to. If `listeners` doesn't have one, it binds
+    /// to the host that is advertised to clients, never to a wildcard address.
     #[must_use]
-    pub fn for_nodes(&self, settings: &BrokerSettings) -> ListenerConfig {
-        let opened = self.controllers.first();
+    pub fn controller_listener(&self, settings: &BrokerSettings) -> ListenerConfig {
+        let declared = self.controllers.first();
         let named = parts(&settings.controller_listener_names).next().unwrap_or(CONTROLLER);
-        let name = opened.map_or_else(|| named.to_ascii_uppercase(), |opened| opened.name.clone());
+        let name =
+            declared.map_or_else(|| named.to_ascii_uppercase(), |declared| declared.name.clone());
         let clients = self.clients.iter().find_map(|client| client.advertised.as_ref());
-        let client_host = clients.map_or_else(|| "localhost".to_owned(), |told| told.host.clone());
-        let told = advertised_as(settings, &name).or_else(|| own_seed(settings));
-        let address = opened.map(|opened| opened.address.clone()).unwrap_or_else(|| {
-            let port = told.as_ref().map_or(PORT, |told| told.port);
+        let client_host =
+            clients.map_or_else(|| "localhost".to_owned(), |advertised| advertised.host.clone());
+        let advertised = advertised_as(settings, &name).or_else(|| own_seed(settings));
+        let address = declared.map(|declared| declared.address.clone()).unwrap_or_else(|| {
+            let port = advertised.as_ref().map_or(PORT, |advertised| advertised.port);
             Endpoint { host: client_host.clone(), port }
         });
-        let told = told.unwrap_or_else(|| {
-            let is_vague = is_every_address(&address.host);
-            let host = if is_vague { client_host } else { address.host.clone() };
+        let advertised = advertised.unwrap_or_else(|| {
+            let is_unspecified = is_wildcard(&address.host);
+            let host = if is_unspecified { client_host } else { address.host.clone() };
             Endpoint { host, port: address.port }
         });
         ListenerConfig {
             name,
             address,
-            ipv6_only: opened.is_some_and(|opened| opened.ipv6_only),
+            ipv6_only: declared.is_some_and(|declared| declared.ipv6_only),
             security_protocol: SecurityProtocol::Plaintext,
-            advertised: Some(told),
+            advertised: Some(advertised),
         }
     }
 }
 
 impl BrokerSettings {
-    /// Whether this node has no others to find.
+    /// Returns whether this node is standalone: it has no seeds, or is its own only seed.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
+    pub fn is_standalone(&self) -> bool {
         self.seeds().is_ok_and(|seeds| seeds.is_empty()) || self.is_only_seed()
     }
 
-    /// What keeps this node from working with those of `cluster.seeds`. Nothing where it is alone.
+    /// Returns the problems that keep this node from forming a cluster with `cluster.seeds`. A
+    /// standalone node has none.
     #[must_use]
     pub fn cluster_problems(&self) -> Vec<ListenerProblem> {
         let seeds = match self.seeds() {
-            Ok(_) if self.is_alone() => return Vec::new(),
+            Ok(_) if self.is_standalone() => return Vec::new(),
             Ok(seeds) => seeds,
             Err(problems) => return problems,
         };
         let mut problems = Vec::new();
         if let Ok(listeners) = Listeners::read(self) {
-            let own = listeners.for_nodes(self);
-            let told = own.advertised.as_ref().expect("other nodes are always told");
-            problems.extend(self.namesake(&seeds, told));
-            // One seed alone may be this machine under another name.
+            let own = listeners.controller_listener(self);
+            let advertised = own.advertised.as_ref().expect("other nodes are always told");
+            problems.extend(self.seed_id_mismatch(&seeds, advertised));
+            // A single seed may be this machine under another name.
             if seeds.len() > 1 {
                 problems.extend(self.unreachable(&seeds, &own));
             }
@@ -87,42 +89,43 @@ impl BrokerSettings {
         problems
     }
 
-    /// The listener for other nodes, where it listens on every address of this machine: whoever
-    /// reaches its port can speak there.
+    /// Returns the controller listener if it binds to a wildcard address. Any host that can reach
+    /// its port can then act as a peer.
     #[must_use]
-    pub fn open_to_all(&self) -> Option<ListenerConfig> {
-        let seeds = self.seeds().ok().filter(|_| !self.is_alone())?;
-        let own = Listeners::read(self).ok()?.for_nodes(self);
-        let is_opened = self.unreachable(&seeds, &own).is_none();
-        (is_opened && is_every_address(&own.address.host)).then_some(own)
+    pub fn exposed_controller_listener(&self) -> Option<ListenerConfig> {
+        let seeds = self.seeds().ok().filter(|_| !self.is_standalone())?;
+        let own = Listeners::read(self).ok()?.controller_listener(self);
+        let is_reachable = self.unreachable(&seeds, &own).is_none();
+        (is_reachable && is_wildcard(&own.address.host)).then_some(own)
     }
 
-    /// Other machines would look for this node on themselves.
+    /// Returns a problem if this node advertises a loopback address although a seed is remote.
     #[must_use]
     pub fn unreachable(&self, seeds: &[Seed], own: &ListenerConfig) -> Option<ListenerProblem> {
-        let told = own.advertised.as_ref()?;
+        let advertised = own.advertised.as_ref()?;
         let other = seeds.iter().find(|seed| !is_loopback(&seed.address.host))?;
-        is_loopback(&told.host).then(|| {
-            let (name, port) = (&own.name, told.port);
+        is_loopback(&advertised.host).then(|| {
+            let (name, port) = (&own.name, advertised.port);
             let problem = format!(
-                "other machines can't reach this node at {told}: set advertised.listeners to a \
-                 name that they know, as in PLAINTEXT://HOST:9092,{name}://HOST:{port}"
+                "other machines can't reach this node at {advertised}: set advertised.listeners to \
+                 a name that they know, as in PLAINTEXT://HOST:9092,{name}://HOST:{port}"
             );
             ListenerProblem::new("cluster.seeds", &other.address.to_string(), problem)
         })
     }
 
-    /// This node's own address with the number of another one.
-    fn namesake(&self, seeds: &[Seed], told: &Endpoint) -> Option<ListenerProblem> {
-        let own = seeds.iter().find(|seed| seed.address == *told)?;
+    /// Returns a problem if a seed has this node's address but another node id.
+    fn seed_id_mismatch(&self, seeds: &[Seed], advertised: &Endpoint) -> Option<ListenerProblem> {
+        let own = seeds.iter().find(|seed| seed.address == *advertised)?;
         let number = own.node_id.filter(|number| number.0 != self.node_id)?;
         let problem =
             format!("this is node {}: set node.id to {number}, or mend the list", { self.node_id });
-        Some(ListenerProblem::new("cluster.seeds", &format!("{number}@{told}"), problem))
+        Some(ListenerProblem::new("cluster.seeds", &format!("{number}@{advertised}"), problem))
     }
 }
 
-/// Where a list with numbers, as in Kafka's `controller.quorum.voters`, has this node.
+/// Returns this node's address from a seed list with node ids, like Kafka's
+/// `controller.quorum.voters`.
 fn own_seed(settings: &BrokerSettings) -> Option<Endpoint> {
     let seeds = settings.seeds().ok()?;
     let own = |seed: &Seed| seed.node_id.is_some_and(|number| number.0 == settings.node_id);
@@ -133,7 +136,7 @@ fn own_seed(settings: &BrokerSettings) -> Option<Endpoint> {
 mod tests {
     use super::*;
 
-    /// `listeners`, `advertised.listeners` and `cluster.seeds` of node 1.
+    /// Builds the settings of node 1 from `listeners`, `advertised.listeners` and `cluster.seeds`.
     fn settings([listeners, advertised, seeds]: [&str; 3]) -> BrokerSettings {
         BrokerSettings {
             listeners: listeners.to_owned(),
@@ -144,31 +147,32 @@ mod tests {
     }
 
     #[test]
-    fn other_nodes_find_this_one_where_clients_do_unless_told_otherwise() {
+    fn the_controller_listener_uses_the_advertised_client_host_by_default() {
         const SEEDS: &str = "a:9093,b:9093";
         const BOTH: &str = "PLAINTEXT://:9092,CONTROLLER://:19093";
-        for (given, listens, told) in [
+        for (given, listens, expected_advertised) in [
             (["PLAINTEXT://:9092", "", SEEDS], "localhost:9093", "localhost:9093"),
             (["PLAINTEXT://:9092", "PLAINTEXT://a:9092", SEEDS], "a:9093", "a:9093"),
             (["PLAINTEXT://10.0.0.1:1", "", SEEDS], "10.0.0.1:9093", "10.0.0.1:9093"),
             ([BOTH, "PLAINTEXT://a:9092", SEEDS], ":19093", "a:19093"),
             ([BOTH, "PLAINTEXT://a:9092,CONTROLLER://b:1", SEEDS], ":19093", "b:1"),
             (["PLAINTEXT://:9092,CONTROLLER://b:1", "PLAINTEXT://a:1", SEEDS], "b:1", "b:1"),
-            // Kafka's list of voters says where each of them is.
+            // A seed list with node ids, as in Kafka, gives this node's advertised address.
             ([BOTH, "PLAINTEXT://a:9092", "1@c:5,2@d:5"], ":19093", "c:5"),
             (["PLAINTEXT://:9092", "PLAINTEXT://a:9092", "1@c:5,2@d:5"], "a:5", "c:5"),
         ] {
             let settings = settings(given);
             let listeners = Listeners::read(&settings).expect("lawful listeners");
-            let found = listeners.for_nodes(&settings);
+            let found = listeners.controller_listener(&settings);
             let advertised = found.advertised.expect("an address").to_string();
-            let expected = ("CONTROLLER".to_owned(), listens.to_owned(), told.to_owned());
+            let expected =
+                ("CONTROLLER".to_owned(), listens.to_owned(), expected_advertised.to_owned());
             assert_eq!((found.name, found.address.to_string(), advertised), expected, "{given:?}");
         }
     }
 
     #[test]
-    fn what_keeps_nodes_from_working_together_is_told_before_a_start() {
+    fn invalid_cluster_settings_are_reported_before_startup() {
         let heartbeat = BrokerSettings {
             broker_heartbeat_interval_ms: 1001,
             ..settings(["PLAINTEXT://:1", "", "localhost:9093,localhost:9094"])

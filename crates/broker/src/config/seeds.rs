@@ -1,4 +1,4 @@
-//! `cluster.seeds`: where the nodes of a cluster find each other, and which of them this one is.
+//! Parses `cluster.seeds`, the addresses at which the nodes of a cluster find each other.
 
 use std::{fmt, net::IpAddr};
 
@@ -6,18 +6,18 @@ use tidelog_types::BrokerId;
 
 use super::{
     BrokerSettings, Endpoint, host_and_port,
-    listeners::{ListenerProblem, Listeners, is_every_address, parts},
+    listeners::{ListenerProblem, Listeners, is_wildcard, parts},
 };
 
 const SEEDS: &str = "cluster.seeds";
 const FORM: &str = "expected HOST:PORT of a controller listener, such as kafka-1:9093";
 
-/// One part of `cluster.seeds`.
+/// One entry of `cluster.seeds`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seed {
-    /// Whose address it is, where Kafka's `controller.quorum.voters` says so.
+    /// The node id, if the entry has the `id@host:port` form of Kafka's `controller.quorum.voters`.
     pub node_id: Option<BrokerId>,
-    /// Of its controller listener.
+    /// The address of the node's controller listener.
     pub address: Endpoint,
 }
 
@@ -31,25 +31,25 @@ impl fmt::Display for Endpoint {
 }
 
 impl BrokerSettings {
-    /// The nodes of `cluster.seeds`; none where this node is alone.
+    /// Parses `cluster.seeds`. The list is empty on a standalone node.
     ///
     /// # Errors
-    /// Every part that is no address, or that is there twice.
+    /// Returns every entry that is not a valid address or is a duplicate.
     pub fn seeds(&self) -> Result<Vec<Seed>, Vec<ListenerProblem>> {
         let (mut seeds, mut problems): (Vec<Seed>, _) = (Vec::new(), Vec::new());
         for text in parts(&self.cluster_seeds) {
-            let mut refuse =
+            let mut reject =
                 |problem: &str| problems.push(ListenerProblem::new(SEEDS, text, problem));
             match seed(text) {
-                None => refuse(FORM),
+                None => reject(FORM),
                 Some(seed) if seeds.iter().any(|other| other.address == seed.address) => {
-                    refuse("it is there twice: name each node once");
+                    reject("it is there twice: name each node once");
                 }
                 Some(seed)
                     if seed.node_id.is_some()
                         && seeds.iter().any(|other| other.node_id == seed.node_id) =>
                 {
-                    refuse("two nodes have this number: each needs its own");
+                    reject("two nodes have this number: each needs its own");
                 }
                 Some(seed) => seeds.push(seed),
             }
@@ -57,7 +57,8 @@ impl BrokerSettings {
         if problems.is_empty() { Ok(seeds) } else { Err(problems) }
     }
 
-    /// Whether the only seed is certainly this node itself, as in Kafka's own file for one node.
+    /// Returns whether the only seed is certainly this node, as in Kafka's single-node
+    /// configuration.
     #[must_use]
     pub fn is_only_seed(&self) -> bool {
         let Ok(seeds) = self.seeds() else { return false };
@@ -66,7 +67,7 @@ impl BrokerSettings {
             return node_id.0 == self.node_id;
         }
         let Ok(listeners) = Listeners::read(self) else { return false };
-        let own = listeners.for_nodes(self);
+        let own = listeners.controller_listener(self);
         let is_own_port = own.address.port == address.port;
         own.advertised.as_ref() == Some(address) || is_own_port && is_loopback(&address.host)
     }
@@ -78,11 +79,11 @@ fn seed(text: &str) -> Option<Seed> {
         None => (None, text),
     };
     let address = host_and_port(address)?;
-    let is_lawful = address.port != 0 && !is_every_address(&address.host);
-    is_lawful.then_some(Seed { node_id, address })
+    let is_valid = address.port != 0 && !is_wildcard(&address.host);
+    is_valid.then_some(Seed { node_id, address })
 }
 
-/// Whether only this machine finds itself under this name.
+/// Returns whether `host` is `localhost` or a loopback address.
 pub(super) fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_are_read_in_kafkas_spellings_and_every_mistake_is_named() {
+    fn seeds_are_parsed_in_kafkas_formats_and_every_error_is_reported() {
         for (text, expected) in [
             ("", Ok(vec![])),
             ("a:1, [::1]:2,", Ok(vec!["a:1", "[::1]:2"])),
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_only_seed_is_itself_is_known() {
+    fn a_node_detects_that_it_is_its_own_only_seed() {
         let both = "PLAINTEXT://:9092,CONTROLLER://:9093";
         for (seeds, listeners, expected) in [
             ("localhost:9093", both, true),

@@ -1,5 +1,4 @@
-//! The heartbeat interval and the two fencing timeouts: those that are not set follow those that
-//! are.
+//! Derives the heartbeat interval and the two fencing timeouts from those that the operator set.
 
 use super::NodeSettings;
 
@@ -7,7 +6,7 @@ const HEARTBEAT: &str = "broker.heartbeat.interval.ms";
 const SESSION: &str = "broker.session.timeout.ms";
 const SILENCE: &str = "broker.silence.timeout.ms";
 
-/// Heartbeat intervals that fit into each timeout, at least.
+/// The minimum number of heartbeat intervals in each timeout.
 pub(crate) const HEARTBEATS_PER_TIMEOUT: u16 = 3;
 
 impl NodeSettings {
@@ -41,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_that_are_not_set_follow_those_that_are() {
+    fn unset_timeouts_are_derived_from_explicit_ones() {
         for (given, expected) in [
             (&[][..], [500, 1500, 3000]),
             (&[(SESSION, "9000")], [500, 9000, 9000]),

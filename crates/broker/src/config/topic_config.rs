@@ -1,16 +1,16 @@
-//! A topic's settings: its own where it was given some, else the broker's, else the defaults.
+//! Derives topic defaults from the broker settings that are their synonyms.
 
 use tidelog_types::topic_settings::TopicSettings;
 
 use crate::config::NodeSettings;
 
-/// A broker's setting that a topic's default comes from.
+/// A broker setting that supplies the default of a topic setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Synonym {
-    /// The broker's key.
+    /// The key of the broker setting.
     pub key: &'static str,
-    /// How many of the topic setting's units one of the broker's is; 1 where they are the same,
-    /// and where the setting is no number.
+    /// The factor from the broker setting's unit to the topic setting's. It is 1 if the units are
+    /// equal or the setting isn't numeric.
     factor: i64,
 }
 
@@ -26,7 +26,8 @@ const fn hours(key: &'static str) -> Synonym {
     Synonym { key, factor: 3_600_000 }
 }
 
-/// Topic settings whose defaults are settings of the broker. The first that the operator set holds.
+/// The topic settings whose defaults come from broker settings. The first synonym that is set
+/// explicitly wins.
 const SYNONYMS: &[(&str, &[Synonym])] = &[
     ("cleanup.policy", &[same("log.cleanup.policy")]),
     ("compression.gzip.level", &[same("compression.gzip.level")]),
@@ -56,7 +57,7 @@ const SYNONYMS: &[(&str, &[Synonym])] = &[
     ("segment.ms", &[same("log.roll.ms"), hours("log.roll.hours")]),
 ];
 
-/// The broker's settings that a topic's default comes from, the one that wins first; none where it
+/// Returns the broker synonyms of a topic setting, highest precedence first. Empty if its default
 /// is a constant.
 #[must_use]
 pub fn broker_synonyms(topic_key: &str) -> &'static [Synonym] {
@@ -64,7 +65,7 @@ pub fn broker_synonyms(topic_key: &str) -> &'static [Synonym] {
     found.map_or(&[], |(_, synonyms)| synonyms)
 }
 
-/// What holds for a topic that was given no settings.
+/// Returns the settings of a topic without overrides.
 #[must_use]
 pub fn topic_defaults(settings: &NodeSettings) -> TopicSettings {
     let mut defaults = TopicSettings::default();
@@ -79,8 +80,8 @@ pub fn topic_defaults(settings: &NodeSettings) -> TopicSettings {
 }
 
 impl Synonym {
-    /// The broker's value as the topic's setting has it. What is negative means the same in every
-    /// unit.
+    /// Converts the broker setting's value to the topic setting's unit. Negative values mean the
+    /// same in every unit.
     fn in_topic_units(self, value: &str) -> String {
         match value.parse::<i64>() {
             Ok(number) if number > 0 => number.saturating_mul(self.factor).to_string(),
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_that_is_set_wins_in_its_own_unit() {
+    fn the_first_synonym_that_is_set_wins_in_its_own_unit() {
         for (set, retention_ms) in [
             (&[][..], 604_800_000),
             (&[("log.retention.hours", "2")], 7_200_000),

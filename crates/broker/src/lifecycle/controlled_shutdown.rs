@@ -1,4 +1,4 @@
-//! A broker that stops says so: nobody has to find out.
+//! Controlled shutdown: a stopping broker hands over its leaderships before it exits.
 
 use std::{sync::PoisonError, time::Duration};
 
@@ -11,13 +11,13 @@ use tracing::{debug, info};
 
 use super::Cluster;
 
-/// How long another node may take to lead the metadata.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// How long others may take over what this node leads.
-const HANDOVER_PATIENCE: Duration = Duration::from_secs(10);
-/// Time between two looks at who leads.
-const LOOK_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a controller that stops waits for the forwarded requests in flight.
+/// Timeout for transferring Raft leadership to another node.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for moving this broker's partition leaderships to other brokers.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between checks whether this node is still the Raft leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a controller that is shutting down waits for in-flight forwarded requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The requests that other brokers have forwarded to this controller and that are in flight.
@@ -25,7 +25,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct ForwardedRequests(Semaphore);
 
 impl ForwardedRequests {
-    /// More than the peer connections admit.
+    /// More permits than the peer connections can have requests in flight.
     const PERMITS: u32 = 1 << 20;
 
     pub fn new() -> ForwardedRequests {
@@ -40,42 +40,43 @@ impl ForwardedRequests {
     /// Admits no more requests, and waits for those in flight. The outcome of a request that is
     /// proposed but not committed during a leadership transfer is unknown, so it can't be retried.
     pub async fn drain(&self) {
-        // A waiter takes all free permits at once.
+        // A pending `acquire_many` takes all free permits immediately, so `admit` fails from here
+        // on.
         let _all = timeout(DRAIN_TIMEOUT, self.0.acquire_many(Self::PERMITS)).await;
         self.0.close();
     }
 }
 
 impl Cluster {
-    /// Lets others lead the metadata and the partitions. Blocks for ten seconds at most; for two
-    /// where nobody answers, because all nodes stop together.
-    pub fn leave(&self) {
-        let leads = || self.raft.status().role == Role::Leader;
+    /// Hands Raft and partition leadership to other nodes. Blocks for at most twelve seconds, or
+    /// about two if no node responds because all are stopping together.
+    pub fn controlled_shutdown(&self) {
+        let is_raft_leader = || self.raft.status().role == Role::Leader;
         let runtime = self.peers.runtime();
-        if leads() {
-            let Some(heir) = heir(&self.raft.group()) else { return };
+        if is_raft_leader() {
+            let Some(heir) = best_successor(&self.raft.group()) else { return };
             info!(heir, "another node is to lead the metadata");
             runtime.block_on(self.forwarded.drain());
             self.raft.transfer_leadership(heir);
             let handed_over = async {
-                while leads() {
-                    sleep(LOOK_INTERVAL).await;
+                while is_raft_leader() {
+                    sleep(POLL_INTERVAL).await;
                 }
             };
-            // Where nobody takes over in time, the others elect a leader.
-            let _ = runtime.block_on(async { timeout(PATIENCE, handed_over).await });
+            // If the transfer times out, the other nodes elect a leader.
+            let _ = runtime.block_on(async { timeout(TRANSFER_TIMEOUT, handed_over).await });
         }
-        self.leaving.send_replace(true);
-        let task = self.registering.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(task) = task.filter(|_| !leads()) else { return };
-        if runtime.block_on(async { timeout(HANDOVER_PATIENCE, task).await }).is_err() {
+        self.shutting_down.send_replace(true);
+        let task = self.lifecycle_task.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(task) = task.filter(|_| !is_raft_leader()) else { return };
+        if runtime.block_on(async { timeout(HANDOVER_TIMEOUT, task).await }).is_err() {
             debug!("others did not take over in time what this broker leads");
         }
     }
 }
 
-/// The voter that has most of the metadata log.
-fn heir(group: &GroupStatus) -> Option<u64> {
+/// Returns the active voter with the longest metadata log.
+fn best_successor(group: &GroupStatus) -> Option<u64> {
     let voters = group.peers.iter().filter(|peer| group.voters.contains(&peer.raft_id));
     let alive = voters.filter(|peer| peer.is_active);
     alive.max_by_key(|peer| peer.last_index).map(|peer| peer.raft_id)
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_living_voter_that_has_most_inherits() {
+    fn the_active_voter_with_the_longest_log_is_the_successor() {
         let peer = |raft_id, last_index, is_active| PeerStatus {
             raft_id,
             last_index,
@@ -105,9 +106,9 @@ mod tests {
             peers: vec![peer(2, 7, true), peer(3, 8, true), peer(4, 9, false), peer(5, 9, true)],
             ..GroupStatus::default()
         };
-        assert_eq!(heir(&group), Some(3));
+        assert_eq!(best_successor(&group), Some(3));
         group.peers.clear();
-        assert_eq!(heir(&group), None, "a node alone has nobody to hand over to");
+        assert_eq!(best_successor(&group), None, "a node alone has nobody to hand over to");
     }
 
     #[tokio::test]

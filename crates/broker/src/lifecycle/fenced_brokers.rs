@@ -12,40 +12,40 @@ use tidelog_types::BrokerId;
 /// How long librdkafka may take to move its partitions away from a fenced broker.
 pub(crate) const LISTED_FOR: Duration = Duration::from_secs(3);
 
-/// Brokers that were alive and are fenced.
+/// Tracks the brokers that were fenced recently.
 ///
-/// Responses to librdkafka list them for [`LISTED_FOR`] more. An answer without a broker makes
-/// stock librdkafka end that broker's thread, and the thread takes back the partitions' new leaders
-/// that the same answer named.
+/// Responses to librdkafka keep listing them for [`LISTED_FOR`]. If a response omits a broker,
+/// stock librdkafka ends that broker's thread. That thread then discards the new partition leaders
+/// that the same response named.
 #[derive(Debug, Default)]
-pub(crate) struct Departed(Mutex<Standings>);
+pub(crate) struct RecentlyFenced(Mutex<BrokerStates>);
 
 #[derive(Debug, Default)]
-struct Standings {
+struct BrokerStates {
     alive: BTreeSet<BrokerId>,
-    departed: BTreeMap<BrokerId, Instant>,
+    fenced_at: BTreeMap<BrokerId, Instant>,
 }
 
-impl Departed {
-    /// Takes the next image.
-    pub fn follow(&self, image: &MetadataImage, delta: &MetadataDelta) {
-        let mut standings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Standings { alive, departed } = &mut *standings;
+impl RecentlyFenced {
+    /// Applies a metadata change.
+    pub fn apply_delta(&self, image: &MetadataImage, delta: &MetadataDelta) {
+        let mut states = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let BrokerStates { alive, fenced_at } = &mut *states;
         for id in &delta.brokers {
             let known = image.cluster().broker(*id);
             if known.is_some_and(|broker| !broker.fenced) {
                 alive.insert(*id);
-                departed.remove(id);
+                fenced_at.remove(id);
             } else if alive.remove(id) {
-                departed.insert(*id, Instant::now());
+                fenced_at.insert(*id, Instant::now());
             }
         }
-        departed.retain(|id, _| image.cluster().broker(*id).is_some());
+        fenced_at.retain(|id, _| image.cluster().broker(*id).is_some());
     }
 
     pub fn within(&self, time: Duration) -> Vec<BrokerId> {
-        let standings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let lately = standings.departed.iter().filter(|(_, at)| at.elapsed() < time);
-        lately.map(|(id, _)| *id).collect()
+        let states = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = states.fenced_at.iter().filter(|(_, fenced_at)| fenced_at.elapsed() < time);
+        recent.map(|(id, _)| *id).collect()
     }
 }

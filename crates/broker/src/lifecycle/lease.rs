@@ -1,9 +1,10 @@
-//! Whether the metadata leader still takes this broker for alive, and what clients are told if not.
+//! The broker's lease, which keeps it from serving clients as a stale partition leader.
 //!
-//! Each heartbeat that counts gives this broker a lease. Once that has lapsed, it can't know who
-//! leads by now. Where a replica that is in sync no longer asks it for records, that one may lead.
-//! Clients must not hear that this broker does, so they are sent away and ask another. What nobody
-//! else could lead goes on here, and so does everything while only the metadata has no leader.
+//! Each acknowledged heartbeat renews the lease. After the lease expires, this broker can't know
+//! who leads its partitions. An in-sync replica that has stopped fetching may be the new leader.
+//! Clients of such a partition are disconnected, so that they get metadata from another broker.
+//! Partitions that no other replica could lead stay available. So do all partitions if only the
+//! controller is missing.
 
 use std::{
     collections::BTreeMap,
@@ -24,56 +25,59 @@ use tracing::warn;
 
 use crate::partition::replica_manager::ReplicaManager;
 
-/// Time between two looks at who may lead.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// Checks in a row that must find rivals before client connections are closed. After a short pause
-/// of this process, the next heartbeat renews the lease sooner than that.
+/// Interval between checks for partitions that another broker may lead.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How many consecutive checks must find a possible new leader before client connections are
+/// closed. After a short process pause, the next heartbeat renews the lease sooner than that.
 const CHECKS_BEFORE_CLOSING: u32 = 5;
-/// Requests that arrive within this time after a silence may have waited in a socket all along.
+/// Requests that arrive within this time after a follower's silence may be old ones from a socket
+/// buffer.
 const BACKLOG_MAX: Duration = Duration::from_millis(250);
 
-/// What an acknowledged heartbeat grants.
+/// The lease terms that an acknowledged heartbeat grants.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Grant {
+pub(crate) struct LeaseGrant {
     /// When this broker sent the heartbeat.
     pub sent_at: Instant,
     /// How long before its response a majority of voters last confirmed the controller. A deposed
     /// controller keeps responding until it notices, and must not extend leases meanwhile.
     pub quorum_age: Duration,
-    /// How long the controller lets a broker be silent.
+    /// The controller's `broker.silence.timeout.ms`.
     pub silence: Duration,
 }
 
-/// What this broker has heard of others lately.
+/// This broker's lease from the controller, and the times at which its followers last fetched.
 #[derive(Debug)]
-pub(crate) struct Touch {
-    began: Instant,
+pub(crate) struct BrokerLease {
+    started_at: Instant,
     lease_ms: AtomicU64,
-    /// `broker.session.timeout.ms`, once a heartbeat has counted; 0 before.
+    /// `broker.session.timeout.ms`, or 0 before the first acknowledged heartbeat.
     session_ms: AtomicU64,
-    /// When the last heartbeat that counted was sent, in milliseconds since this broker began.
-    counted_ms: AtomicU64,
-    /// A heartbeat response showed that others may lead, and no later one has renewed the lease.
+    /// When the last acknowledged heartbeat was sent, in milliseconds since `started_at`.
+    renewed_ms: AtomicU64,
+    /// Whether a heartbeat response showed that other brokers may lead, with no renewal since.
     is_revoked: AtomicBool,
-    /// When each broker last asked for records.
-    asked_at: Mutex<BTreeMap<BrokerId, Instant>>,
-    /// The same without keepalives, which a follower also sends while it can't store records.
+    /// When each follower last sent a fetch, durable offsets or a keepalive.
+    fetched_at: Mutex<BTreeMap<BrokerId, Instant>>,
+    /// Like `fetched_at`, but without keepalives, which a follower also sends while it can't store
+    /// records.
     replicated_at: Mutex<BTreeMap<BrokerId, Instant>>,
-    /// When each began to ask again after a silence, until it has kept asking for a while.
+    /// When each follower resumed fetching after a silence. Removed after `BACKLOG_MAX` of
+    /// fetching.
     resumed_at: Mutex<BTreeMap<BrokerId, Instant>>,
-    /// When each was found dead that hasn't asked since.
+    /// When each broker was detected as dead. Removed when it fetches again.
     died_at: Mutex<BTreeMap<BrokerId, Instant>>,
 }
 
-impl Default for Touch {
-    fn default() -> Touch {
-        Touch {
-            began: Instant::now(),
+impl Default for BrokerLease {
+    fn default() -> BrokerLease {
+        BrokerLease {
+            started_at: Instant::now(),
             lease_ms: AtomicU64::new(0),
             session_ms: AtomicU64::new(0),
-            counted_ms: AtomicU64::new(0),
+            renewed_ms: AtomicU64::new(0),
             is_revoked: AtomicBool::new(false),
-            asked_at: Mutex::default(),
+            fetched_at: Mutex::default(),
             replicated_at: Mutex::default(),
             resumed_at: Mutex::default(),
             died_at: Mutex::default(),
@@ -81,32 +85,34 @@ impl Default for Touch {
     }
 }
 
-impl Touch {
-    /// The controller has acknowledged a heartbeat and has not fenced this broker.
+impl BrokerLease {
+    /// Renews the lease after the controller has acknowledged a heartbeat without fencing this
+    /// broker.
     ///
     /// The lease is five sixths of the silence timeout. So it ends before the broker is fenced, and
     /// lasts at least two and a half heartbeat intervals.
-    pub fn renew(&self, grant: Grant, session: Duration) {
-        let sent_at = grant.sent_at.saturating_duration_since(self.began);
+    pub fn renew(&self, grant: LeaseGrant, session: Duration) {
+        let sent_at = grant.sent_at.saturating_duration_since(self.started_at);
         let confirmed_at = sent_at.saturating_sub(grant.quorum_age);
-        self.counted_ms.fetch_max(milliseconds(confirmed_at), Ordering::Relaxed);
+        self.renewed_ms.fetch_max(milliseconds(confirmed_at), Ordering::Relaxed);
         self.lease_ms.store(milliseconds(grant.silence / 6 * 5), Ordering::Relaxed);
         self.session_ms.store(milliseconds(session), Ordering::Relaxed);
         self.is_revoked.store(false, Ordering::Relaxed);
     }
 
-    /// The controller has fenced this broker, or knows that its disk hangs or is slow. This
-    /// broker's own metadata may never name its successors.
+    /// Revokes the lease, because the controller has fenced this broker or knows that its disk is
+    /// hung or slow. This broker's own metadata may never show the new leaders.
     pub fn revoke(&self) {
         let had_lease = self.session_ms.load(Ordering::Relaxed) > 0;
         self.is_revoked.store(had_lease, Ordering::Relaxed);
     }
 
-    /// Another broker asks something: a follower asks for records as long as it follows.
-    pub fn hear(&self, from: BrokerId, request: &Request) {
+    /// Records a request from another broker. A follower keeps fetching for as long as it follows
+    /// this broker.
+    pub fn on_peer_request(&self, from: BrokerId, request: &Request) {
         let is_keepalive = match request {
             Request::Fetch(_) => false,
-            Request::Held { held, .. } => held.is_empty(),
+            Request::DurableOffsets { partitions: offsets, .. } => offsets.is_empty(),
             _ => return,
         };
         let now = Instant::now();
@@ -117,71 +123,76 @@ impl Touch {
     }
 
     fn on_fetch(&self, from: BrokerId, now: Instant) {
-        let before = lock(&self.asked_at).insert(from, now);
+        let before = lock(&self.fetched_at).insert(from, now);
         let has_restarted = lock(&self.died_at).remove(&from).is_some();
-        let lease = Duration::from_millis(self.lease());
+        let lease = Duration::from_millis(self.duration_ms());
         let mut resumed_at = lock(&self.resumed_at);
         if !has_restarted && before.is_some_and(|before| now - before > lease) {
             resumed_at.insert(from, now);
-        } else if resumed_at.get(&from).is_some_and(|at| now - *at >= BACKLOG_MAX) {
+        } else if resumed_at.get(&from).is_some_and(|resumed| now - *resumed >= BACKLOG_MAX) {
             resumed_at.remove(&from);
         }
     }
 
-    /// A broker's process has ended, or nobody can reach it from here.
-    pub fn hear_of_death(&self, broker_id: BrokerId) {
+    /// Records that a broker's process has exited, or that it is unreachable from this node.
+    pub fn on_broker_death(&self, broker_id: BrokerId) {
         lock(&self.died_at).entry(broker_id).or_insert_with(Instant::now);
     }
 
-    /// For how long no metadata leader has taken this broker for alive; `None` while one does.
-    pub fn lost_for(&self) -> Option<Duration> {
+    /// Returns how long ago this broker's session with the controller expired, or `None` while it
+    /// is valid.
+    pub fn session_expired_for(&self) -> Option<Duration> {
         self.overdue(self.session_ms.load(Ordering::Relaxed))
     }
 
-    /// Whether others may have taken this broker for dead.
-    pub fn has_lapsed(&self) -> bool {
-        self.is_revoked.load(Ordering::Relaxed) || self.overdue(self.lease()).is_some()
+    /// Returns whether the lease has expired or was revoked, so that the controller may have fenced
+    /// this broker.
+    pub fn is_expired(&self) -> bool {
+        self.is_revoked.load(Ordering::Relaxed) || self.overdue(self.duration_ms()).is_some()
     }
 
-    /// For how long a heartbeat should have counted, if one has to within this time.
+    /// Returns by how much the last renewal is older than `within_ms`, if it is.
     fn overdue(&self, within_ms: u64) -> Option<Duration> {
-        let until = self.counted_ms.load(Ordering::Relaxed).saturating_add(within_ms);
-        let overdue = self.began.elapsed().checked_sub(Duration::from_millis(until))?;
+        let until = self.renewed_ms.load(Ordering::Relaxed).saturating_add(within_ms);
+        let overdue = self.started_at.elapsed().checked_sub(Duration::from_millis(until))?;
         (self.session_ms.load(Ordering::Relaxed) > 0).then_some(overdue)
     }
 
-    fn lease(&self) -> u64 {
+    fn duration_ms(&self) -> u64 {
         self.lease_ms.load(Ordering::Relaxed)
     }
 
-    /// Whether a follower has fetched, or reported synced records, within this time.
+    /// Returns whether a follower has fetched, or reported synced records, within this time.
     pub fn has_replicated(&self, follower: BrokerId, within: Duration) -> bool {
         lock(&self.replicated_at).get(&follower).is_some_and(|at| at.elapsed() <= within)
     }
 
-    /// Whether a broker has asked for records, or sent a keepalive, within this time.
-    pub fn has_asked(&self, follower: BrokerId, within: Duration) -> bool {
-        lock(&self.asked_at).get(&follower).is_some_and(|asked_at| asked_at.elapsed() <= within)
+    /// Returns whether a follower has fetched, or sent a keepalive, within this time.
+    pub fn has_fetched(&self, follower: BrokerId, within: Duration) -> bool {
+        lock(&self.fetched_at)
+            .get(&follower)
+            .is_some_and(|fetched_at| fetched_at.elapsed() <= within)
     }
 
-    /// Whether a broker has followed nothing here for as long as a lease lasts. Whoever has died
-    /// has a session to come back: until then it leads nothing. But it may only be cut off.
+    /// Returns whether a follower has not fetched for a whole lease duration. A broker that was
+    /// detected as dead leads nothing, so it doesn't count as silent for one session. After that it
+    /// does, because it may only be partitioned from this node.
     fn is_silent(&self, follower: BrokerId) -> bool {
         let session = Duration::from_millis(self.session_ms.load(Ordering::Relaxed));
         let died_at = lock(&self.died_at).get(&follower).copied();
         let is_resuming = lock(&self.resumed_at).contains_key(&follower);
-        (is_resuming || !self.has_asked(follower, Duration::from_millis(self.lease())))
+        (is_resuming || !self.has_fetched(follower, Duration::from_millis(self.duration_ms())))
             && died_at.is_none_or(|died_at| died_at.elapsed() > session)
     }
 
     /// Whether another broker may lead a partition of these topics that `image` assigns to `me`.
-    pub fn may_mislead<'a>(
+    pub fn may_have_stale_leaders<'a>(
         &self,
         me: BrokerId,
         image: &ArcSwap<MetadataImage>,
         topics: impl IntoIterator<Item = &'a str>,
     ) -> bool {
-        if !self.has_lapsed() {
+        if !self.is_expired() {
             return false;
         }
         let image = image.load();
@@ -196,7 +207,7 @@ impl Touch {
         image: &ArcSwap<MetadataImage>,
         id: TopicIdPartition,
     ) -> bool {
-        self.has_lapsed()
+        self.is_expired()
             && image.load().topics().partition(id).is_some_and(|state| self.has_rival(me, state))
     }
 
@@ -209,27 +220,28 @@ impl Touch {
         state.leader == Some(me) && electable.any(|id| *id != me && self.may_have_taken_over(*id))
     }
 
-    /// Whether an electable replica may lead instead of this broker, whose lease has expired.
+    /// Returns whether an electable replica may have replaced this broker, whose lease has expired,
+    /// as leader.
     fn may_have_taken_over(&self, replica: BrokerId) -> bool {
         self.is_revoked.load(Ordering::Relaxed) || self.is_silent(replica)
     }
 
     /// Rejects clients of topics where another broker may have replaced `me` as a leader, and calls
-    /// `send_away` each time that this begins.
+    /// `disconnect_clients` each time that this begins.
     pub async fn watch(
         &self,
         me: BrokerId,
         image: &ArcSwap<MetadataImage>,
         replicas: &ReplicaManager,
-        send_away: impl Fn(),
+        disconnect_clients: impl Fn(),
     ) -> Infallible {
         let mut checks_with_rivals: u32 = 0;
         loop {
-            sleep(LOOK_INTERVAL).await;
-            if !self.has_lapsed() && checks_with_rivals == 0 {
+            sleep(CHECK_INTERVAL).await;
+            if !self.is_expired() && checks_with_rivals == 0 {
                 continue;
             }
-            checks_with_rivals = match self.look_for_rivals(me, &image.load(), replicas) {
+            checks_with_rivals = match self.mark_rivals(me, &image.load(), replicas) {
                 true => checks_with_rivals.saturating_add(1),
                 false => 0,
             };
@@ -237,21 +249,17 @@ impl Touch {
                 warn!(
                     "out of touch with the cluster: others may lead by now; sending clients away"
                 );
-                send_away();
+                disconnect_clients();
             }
         }
     }
 
-    /// Notes for each topic whether others may lead; true if they may lead some.
-    fn look_for_rivals(
-        &self,
-        me: BrokerId,
-        image: &MetadataImage,
-        replicas: &ReplicaManager,
-    ) -> bool {
-        let (has_lapsed, mut found) = (self.has_lapsed(), false);
+    /// Marks each topic in which another broker may have taken over a leadership. Returns whether
+    /// there is any.
+    fn mark_rivals(&self, me: BrokerId, image: &MetadataImage, replicas: &ReplicaManager) -> bool {
+        let (is_expired, mut found) = (self.is_expired(), false);
         for topic in replicas.topics().iter() {
-            let known = image.topics().get_by_id(topic.id).filter(|_| has_lapsed);
+            let known = image.topics().get_by_id(topic.id).filter(|_| is_expired);
             let has_rivals = known.is_some_and(|known| self.has_rivals(me, known));
             topic.set_has_rivals(has_rivals);
             found |= has_rivals;
@@ -264,7 +272,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A duration as the peer protocol and the lease keep it.
+/// Converts a duration to milliseconds, the unit of the peer protocol and the lease.
 pub(crate) fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -277,71 +285,79 @@ mod tests {
 
     const SESSION: Duration = Duration::from_secs(90);
 
-    fn grant(sent_at: Instant, silence_ms: u64) -> Grant {
-        Grant { sent_at, quorum_age: Duration::ZERO, silence: Duration::from_millis(silence_ms) }
+    fn grant(sent_at: Instant, silence_ms: u64) -> LeaseGrant {
+        LeaseGrant {
+            sent_at,
+            quorum_age: Duration::ZERO,
+            silence: Duration::from_millis(silence_ms),
+        }
     }
 
-    /// A broker that started two minutes ago, and whose last heartbeat was acknowledged with a
-    /// silence timeout of one minute.
-    fn after_heartbeat(sent_seconds_ago: u64, quorum_age_seconds: u64) -> Touch {
-        let mut touch = Touch::default();
-        touch.began -= Duration::from_secs(120);
+    /// Returns the lease of a broker that started two minutes ago. Its last heartbeat was
+    /// acknowledged with a silence timeout of one minute.
+    fn after_heartbeat(sent_seconds_ago: u64, quorum_age_seconds: u64) -> BrokerLease {
+        let mut lease = BrokerLease::default();
+        lease.started_at -= Duration::from_secs(120);
         let sent_at = Instant::now() - Duration::from_secs(sent_seconds_ago);
         let quorum_age = Duration::from_secs(quorum_age_seconds);
-        touch.renew(Grant { quorum_age, ..grant(sent_at, 60_000) }, SESSION);
-        touch
+        lease.renew(LeaseGrant { quorum_age, ..grant(sent_at, 60_000) }, SESSION);
+        lease
     }
 
     #[test]
-    fn a_broker_is_out_of_touch_a_session_after_the_last_heartbeat_that_counted() {
-        assert_eq!(Touch::default().lost_for(), None, "it has yet to be let in");
-        assert_eq!(after_heartbeat(80, 0).lost_for(), None);
-        let touch = after_heartbeat(91, 0);
-        assert!(touch.lost_for().is_some());
-        touch.renew(grant(Instant::now(), 60_000), SESSION);
-        assert_eq!(touch.lost_for(), None, "it comes back by itself");
+    fn a_session_expires_one_timeout_after_the_last_acknowledged_heartbeat() {
+        assert_eq!(BrokerLease::default().session_expired_for(), None, "it has yet to be let in");
+        assert_eq!(after_heartbeat(80, 0).session_expired_for(), None);
+        let lease = after_heartbeat(91, 0);
+        assert!(lease.session_expired_for().is_some());
+        lease.renew(grant(Instant::now(), 60_000), SESSION);
+        assert_eq!(lease.session_expired_for(), None, "it comes back by itself");
     }
 
     #[test]
     fn a_lease_outlasts_two_heartbeats_and_ends_before_the_controllers_timeout() {
-        assert!(!Touch::default().has_lapsed(), "it has yet to be let in");
+        assert!(!BrokerLease::default().is_expired(), "it has yet to be let in");
         for (sent_seconds_ago, quorum_age_seconds, has_lapsed) in
             [(40, 0, false), (51, 0, true), (40, 11, true)]
         {
-            let touch = after_heartbeat(sent_seconds_ago, quorum_age_seconds);
-            assert_eq!(touch.has_lapsed(), has_lapsed, "{sent_seconds_ago}, {quorum_age_seconds}");
+            let lease = after_heartbeat(sent_seconds_ago, quorum_age_seconds);
+            assert_eq!(lease.is_expired(), has_lapsed, "{sent_seconds_ago}, {quorum_age_seconds}");
         }
     }
 
     #[test]
     fn a_lease_ends_at_once_when_the_controller_responds_that_the_broker_is_fenced() {
-        let touch = after_heartbeat(0, 0);
-        touch.revoke();
-        assert!(touch.has_lapsed());
-        touch.renew(grant(Instant::now(), 60_000), SESSION);
-        assert!(!touch.has_lapsed());
+        let lease = after_heartbeat(0, 0);
+        lease.revoke();
+        assert!(lease.is_expired());
+        lease.renew(grant(Instant::now(), 60_000), SESSION);
+        assert!(!lease.is_expired());
     }
 
     #[test]
     fn requests_that_waited_in_a_socket_do_not_end_a_followers_silence() {
-        let (touch, follower, now) = (after_heartbeat(0, 0), BrokerId(2), Instant::now());
-        touch.on_fetch(follower, touch.began);
+        let (lease, follower, now) = (after_heartbeat(0, 0), BrokerId(2), Instant::now());
+        lease.on_fetch(follower, lease.started_at);
         for (after_ms, is_silent) in [(0, true), (10, true), (250, false)] {
-            touch.on_fetch(follower, now + Duration::from_millis(after_ms));
-            assert_eq!(touch.is_silent(follower), is_silent, "after {after_ms} ms");
+            lease.on_fetch(follower, now + Duration::from_millis(after_ms));
+            assert_eq!(lease.is_silent(follower), is_silent, "after {after_ms} ms");
         }
     }
 
     #[test]
-    fn only_a_follower_that_asks_for_records_is_no_rival() {
-        let touch = Touch::default();
-        touch.renew(grant(Instant::now(), 60_000), Duration::from_secs(60));
+    fn only_a_follower_that_fetches_is_not_silent() {
+        let lease = BrokerLease::default();
+        lease.renew(grant(Instant::now(), 60_000), Duration::from_secs(60));
         let (follower, other) = (BrokerId(2), BrokerId(3));
-        let held = Request::Held { broker_epoch: BrokerEpoch(1), held: Vec::new() };
-        touch.hear(follower, &held);
-        touch.hear(other, &Request::ProducerIds { broker_id: other, broker_epoch: BrokerEpoch(1) });
-        assert_eq!([follower, other].map(|id| touch.is_silent(id)), [false, true]);
-        touch.hear_of_death(other);
-        assert!(!touch.is_silent(other), "its next process has to be let in first");
+        let keepalive =
+            Request::DurableOffsets { broker_epoch: BrokerEpoch(1), partitions: Vec::new() };
+        lease.on_peer_request(follower, &keepalive);
+        lease.on_peer_request(
+            other,
+            &Request::ProducerIds { broker_id: other, broker_epoch: BrokerEpoch(1) },
+        );
+        assert_eq!([follower, other].map(|id| lease.is_silent(id)), [false, true]);
+        lease.on_broker_death(other);
+        assert!(!lease.is_silent(other), "its next process has to be let in first");
     }
 }

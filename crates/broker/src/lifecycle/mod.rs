@@ -1,7 +1,6 @@
-//! A broker among others: it registers, tells that it is alive, and has the metadata leader plan
-//! what only that one can.
+//! A broker's cluster membership: registration, heartbeats, and requests to the active controller.
 //!
-//! A node that is alone has none of this.
+//! A standalone node uses none of this.
 
 mod controlled_shutdown;
 pub(crate) mod fenced_brokers;
@@ -21,7 +20,7 @@ use std::{
 use arc_swap::ArcSwap;
 use crossbeam::channel::{Sender, TrySendError};
 use tidelog_metadata::{MetadataImage, ProducerIdBlock, RegisterBrokerRequest};
-use tidelog_peers::{Answer, AskError, Heartbeat, PeerService, Peers};
+use tidelog_peers::{Heartbeat, PeerService, Peers, Response, RpcError};
 use tidelog_raft::{RaftHandle, Role};
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode,
@@ -34,165 +33,168 @@ use tokio::{
 };
 
 use self::{
-    controlled_shutdown::ForwardedRequests, fenced_brokers::Departed, lease::Touch,
+    controlled_shutdown::ForwardedRequests, fenced_brokers::RecentlyFenced, lease::BrokerLease,
     registration::keep_registered, voter_clocks::poll_voter_clocks,
 };
-pub(crate) use self::{lease::milliseconds, registration::Registering};
+pub(crate) use self::{lease::milliseconds, registration::LifecycleManager};
 use crate::common::clock::ClusterClock;
 
-/// Requests of brokers that may wait for the metadata thread; more are told to ask again.
+/// Capacity of the metadata thread's queue of broker requests. Further requests get a retriable
+/// error.
 pub(crate) const REQUESTS_MAX: usize = 1024;
-/// Time until a full queue is tried again.
-const QUEUE_PAUSE: Duration = Duration::from_millis(10);
+/// Backoff before retrying a send to a full queue.
+const QUEUE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// What it takes to be one of several.
-pub struct Joining {
-    /// The other nodes.
+/// The parts that a broker needs only in a cluster.
+pub struct ClusterParts {
+    /// The connections to the other nodes.
     pub peers: Peers,
-    /// Where requests of clients are handled, those of other nodes' clients too.
+    /// The runtime that handles client requests, including those forwarded by other brokers.
     pub runtime: Handle,
 }
 
-/// What a broker asks of the metadata thread, this one or another.
+/// A request to the metadata thread from this broker or another one.
 pub(crate) enum BrokerRequest {
-    /// It registers.
-    Register { registration: Box<RegisterBrokerRequest>, reply: oneshot::Sender<Answer> },
-    /// It is alive.
-    Heartbeat(Heartbeat, oneshot::Sender<Answer>),
-    /// It wants a block of producer ids.
-    ProducerIds { broker_id: BrokerId, broker_epoch: BrokerEpoch, reply: oneshot::Sender<Answer> },
-    /// A leader wants other in-sync replicas.
+    /// A broker registers.
+    Register { registration: Box<RegisterBrokerRequest>, reply: oneshot::Sender<Response> },
+    /// A broker sends a heartbeat.
+    Heartbeat(Heartbeat, oneshot::Sender<Response>),
+    /// A broker requests a block of producer ids.
+    ProducerIds { broker_id: BrokerId, broker_epoch: BrokerEpoch, reply: oneshot::Sender<Response> },
+    /// A partition leader proposes ISR changes.
     AlterIsr {
         broker_id: BrokerId,
         broker_epoch: BrokerEpoch,
-        wishes: Vec<IsrRequest>,
+        proposals: Vec<IsrRequest>,
         silent: Vec<BrokerId>,
-        reply: oneshot::Sender<Answer>,
+        reply: oneshot::Sender<Response>,
     },
-    /// A replica asks for elections by best log.
+    /// A replica reports log conflicts, which request best-log elections.
     ReportLogConflicts {
         broker_id: BrokerId,
         broker_epoch: BrokerEpoch,
         conflicts: Vec<LogConflict>,
-        reply: oneshot::Sender<Answer>,
+        reply: oneshot::Sender<Response>,
     },
     /// A replica's response to the DescribeLogs request that this controller sent in `term`.
-    LogsDescribed { term: u64, replica: BrokerId, response: Result<Answer, AskError> },
-    /// A broker's process has ended, as far as this node can see.
+    LogsDescribed { term: u64, replica: BrokerId, response: Result<Response, RpcError> },
+    /// This node has detected that a broker's process has exited.
     Died(BrokerId),
-    /// The block that this broker asked the metadata leader for, or none.
+    /// The controller's response to this broker's own request for a block of producer ids.
     OwnProducerIds(Result<ProducerIdBlock, ErrorCode>),
 }
 
-/// What the threads and handlers of a broker share about the cluster around it.
+/// The cluster state that a broker's threads and handlers share.
 pub(crate) struct Cluster {
     pub peers: Peers,
-    /// Where requests of clients are handled.
+    /// The runtime that handles client requests.
     pub runtime: Handle,
     raft: RaftHandle,
     pub clock: Arc<ClusterClock>,
-    /// The term in which the metadata thread plans; 0 while it does not.
-    leading_term: AtomicU64,
-    /// Index of the newest image that the metadata thread has made.
-    pub followed: watch::Sender<u64>,
-    /// The image that handlers see next. Whoever is sent away by a change of leaders hears from
-    /// here who leads instead.
-    pub coming: ArcSwap<MetadataImage>,
-    /// Index of the newest image that handlers see.
+    /// The Raft term in which this node is the active controller, or 0 if it isn't.
+    active_term: AtomicU64,
+    /// The index of the newest image that the metadata thread has built.
+    pub applied: watch::Sender<u64>,
+    /// The image that is about to be published. Clients that a leader change redirects get the new
+    /// leader from this image.
+    pub next_image: ArcSwap<MetadataImage>,
+    /// The index of the newest image that is published to handlers.
     pub published: watch::Sender<u64>,
-    /// Whether this broker is about to stop.
-    pub leaving: watch::Sender<bool>,
-    /// Whether the metadata leader takes this broker for alive.
-    pub touch: Touch,
-    /// Brokers that were alive a moment ago.
-    pub departed: Departed,
-    /// This broker is fenced, or the controller is new: it sends a heartbeat at once.
-    pub is_missed: Notify,
+    /// Whether a controlled shutdown has begun.
+    pub shutting_down: watch::Sender<bool>,
+    /// The lease that acknowledged heartbeats grant this broker.
+    pub lease: BrokerLease,
+    /// The brokers that were fenced recently.
+    pub recently_fenced: RecentlyFenced,
+    /// Triggers an immediate heartbeat, when this broker is fenced or the controller has changed.
+    pub heartbeat_now: Notify,
     requests: Sender<BrokerRequest>,
     pub forwarded: ForwardedRequests,
-    /// Keeps this broker registered.
-    registering: Mutex<Option<JoinHandle<()>>>,
+    /// The task that keeps this broker registered.
+    lifecycle_task: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Cluster {
     pub fn new(
-        joining: Joining,
+        joining: ClusterParts,
         raft: RaftHandle,
         clock: Arc<ClusterClock>,
         requests: Sender<BrokerRequest>,
     ) -> Cluster {
-        let Joining { peers, runtime } = joining;
+        let ClusterParts { peers, runtime } = joining;
         Cluster {
             peers,
             runtime,
             raft,
             clock,
-            leading_term: AtomicU64::new(0),
-            followed: watch::Sender::new(0),
-            coming: ArcSwap::default(),
+            active_term: AtomicU64::new(0),
+            applied: watch::Sender::new(0),
+            next_image: ArcSwap::default(),
             published: watch::Sender::new(0),
-            leaving: watch::Sender::new(false),
-            touch: Touch::default(),
-            departed: Departed::default(),
-            is_missed: Notify::new(),
+            shutting_down: watch::Sender::new(false),
+            lease: BrokerLease::default(),
+            recently_fenced: RecentlyFenced::default(),
+            heartbeat_now: Notify::new(),
             requests,
             forwarded: ForwardedRequests::new(),
-            registering: Mutex::new(None),
+            lifecycle_task: Mutex::new(None),
         }
     }
 
-    /// Begins to talk with other brokers, and to live in their cluster.
-    pub fn join(self: &Arc<Self>, registering: Registering, service: Arc<dyn PeerService>) {
+    /// Starts serving other brokers, and spawns the tasks that register this broker and monitor its
+    /// peers.
+    pub fn join(self: &Arc<Self>, lifecycle: LifecycleManager, service: Arc<dyn PeerService>) {
         self.peers.attach(self.raft.clone(), service, self.runtime.clone());
         self.peers.runtime().spawn(watch_deaths(Arc::clone(self)));
         self.peers.runtime().spawn(poll_voter_clocks(Arc::clone(self)));
-        let task = self.peers.runtime().spawn(keep_registered(registering));
-        *self.registering.lock().unwrap_or_else(PoisonError::into_inner) = Some(task);
+        let task = self.peers.runtime().spawn(keep_registered(lifecycle));
+        *self.lifecycle_task.lock().unwrap_or_else(PoisonError::into_inner) = Some(task);
     }
 
-    /// The metadata thread plans in `term`, or, with 0, not any more.
-    pub fn set_leading(&self, term: u64) {
-        self.leading_term.store(term, Ordering::Release);
+    /// Records that this node is the active controller in `term`, or, with 0, that it has resigned.
+    pub fn set_active_term(&self, term: u64) {
+        self.active_term.store(term, Ordering::Release);
     }
 
-    /// Whether this broker plans changes of the metadata.
-    pub fn leads(&self) -> bool {
+    /// Returns whether this node is the active controller.
+    pub fn is_active_controller(&self) -> bool {
         let status = self.raft.status();
-        status.role == Role::Leader && status.term == self.leading_term.load(Ordering::Acquire)
+        status.role == Role::Leader && status.term == self.active_term.load(Ordering::Acquire)
     }
 
-    /// Who leads the metadata instead, as far as Raft knows.
-    pub fn not_leader(&self) -> Answer {
+    /// Builds a `NotLeader` response that names the Raft leader, if one is known.
+    pub fn not_leader(&self) -> Response {
         let status = self.raft.status();
-        // This node may lead and not plan yet: then there is nobody else to ask.
-        Answer::NotLeader { leader: status.leader.filter(|leader| *leader != status.raft_id) }
+        // This node may be the Raft leader but not yet the active controller. Then there is no
+        // other node to name.
+        Response::NotLeader { leader: status.leader.filter(|leader| *leader != status.raft_id) }
     }
 
-    /// A broker's process has ended, as far as this node can see. It is told again while that
-    /// lasts.
-    pub fn hear_of_death(&self, broker_id: BrokerId) {
-        self.touch.hear_of_death(broker_id);
-        self.try_tell(BrokerRequest::Died(broker_id));
+    /// Handles the detection that a broker's process has exited. Called repeatedly while the broker
+    /// stays down.
+    pub fn on_broker_death(&self, broker_id: BrokerId) {
+        self.lease.on_broker_death(broker_id);
+        self.try_send(BrokerRequest::Died(broker_id));
     }
 
-    /// Gives the metadata thread a request; false where its queue is full.
-    pub fn try_tell(&self, request: BrokerRequest) -> bool {
+    /// Sends a request to the metadata thread. Returns false if its queue is full.
+    pub fn try_send(&self, request: BrokerRequest) -> bool {
         self.requests.try_send(request).is_ok()
     }
 
-    /// Gives the metadata thread what must not be lost, waiting for room.
-    pub async fn tell(&self, mut request: BrokerRequest) {
+    /// Sends the metadata thread a request that must not be dropped, waiting for queue capacity.
+    pub async fn send(&self, mut request: BrokerRequest) {
         while let Err(TrySendError::Full(again)) = self.requests.try_send(request) {
             request = again;
-            tokio::time::sleep(QUEUE_PAUSE).await;
+            tokio::time::sleep(QUEUE_BACKOFF).await;
         }
     }
 }
 
-/// Hands on what connections tell of others' deaths. Ends with the node.
+/// Reports the broker deaths that the peer connections detect. Runs until the node stops.
 async fn watch_deaths(cluster: Arc<Cluster>) {
     loop {
-        cluster.peers.death().await;
-        cluster.peers.dead().into_iter().for_each(|broker_id| cluster.hear_of_death(broker_id));
+        cluster.peers.wait_for_death().await;
+        cluster.peers.dead().into_iter().for_each(|broker_id| cluster.on_broker_death(broker_id));
     }
 }

@@ -1,5 +1,5 @@
-//! A broker's life in its cluster: it registers, tells that it is alive, and registers again where
-//! the cluster has forgotten it.
+//! A broker's lifecycle: it registers, sends heartbeats, and registers again if the controller has
+//! dropped its registration.
 
 use std::{
     sync::Arc,
@@ -8,42 +8,43 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_metadata::{RegisterBrokerRequest, encode_registration};
-use tidelog_peers::{Answer, AskError, Heartbeat, Request};
+use tidelog_peers::{Heartbeat, Request, Response, RpcError};
 use tidelog_types::{BrokerEpoch, ErrorCode, replication::BrokenLinks};
 use tidelog_wal::{StorageError, Wal};
 use tokio::time::{sleep, sleep_until, timeout};
 use tracing::{error, info, warn};
 
-use super::{Cluster, lease::Grant};
+use super::{Cluster, lease::LeaseGrant};
 use crate::{
     common::blocking,
     config::timeouts::HEARTBEATS_PER_TIMEOUT,
-    lifecycle::startup_signal::{MetadataLoopError, Starter},
+    lifecycle::startup_signal::{MetadataLoopError, StartupSignal},
 };
 
-/// How long a metadata leader is looked for before the log says so.
-const ASK_PATIENCE: Duration = Duration::from_secs(10);
-/// Time until a refused registration is tried again.
-const REFUSED_PAUSE: Duration = Duration::from_millis(200);
-/// Time between two heartbeats of a broker that waits to be let in.
-const FENCED_PAUSE: Duration = Duration::from_millis(50);
-/// Time between two looks at who leads the metadata.
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+/// How long registration tries to reach a controller before it logs a warning.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Backoff before retrying a rejected registration.
+const REGISTER_BACKOFF: Duration = Duration::from_millis(200);
+/// The heartbeat interval of a broker that waits to be unfenced.
+const FENCED_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between checks whether the Raft leader has changed.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time between two checks whether a link to another broker has gone down or up.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long the renewal of an expired lease waits for metadata. Then the next heartbeat tries.
+/// How long the renewal of an expired lease waits for the metadata to catch up. After that, the
+/// next heartbeat retries.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a broker that stops looks for somebody to tell: all may stop together.
-const GOODBYE_PATIENCE: Duration = Duration::from_secs(1);
-/// Sessions after which a refusal counts that could have ended by itself: the broker in the way has
-/// been heard of since.
-const REFUSED_SESSIONS: u32 = 4;
+/// The heartbeat timeout during shutdown. It is short because all nodes may be stopping together.
+const SHUTDOWN_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of session timeouts after which a retriable rejection becomes fatal. By then a
+/// conflicting registration would have expired, so its broker must be alive.
+const REJECTED_SESSIONS_MAX: u32 = 4;
 
-/// What a broker needs to live in its cluster.
-pub(crate) struct Registering {
+/// Registers this broker with the controller and sends its heartbeats.
+pub(crate) struct LifecycleManager {
     pub cluster: Arc<Cluster>,
     pub registration: RegisterBrokerRequest,
-    pub starter: Arc<Starter>,
+    pub startup: Arc<StartupSignal>,
     pub wal: Wal,
     pub heartbeat_interval: Duration,
     pub session: Duration,
@@ -52,73 +53,75 @@ pub(crate) struct Registering {
     pub sync_timeout: Duration,
 }
 
-/// Runs until the broker leaves its cluster.
-pub(crate) async fn keep_registered(given: Registering) {
-    let registration = encode_registration(&given.registration);
-    while let Some(broker_epoch) = given.register(&registration).await {
-        if given.stay(broker_epoch).await == Stay::Left {
+/// Registers the broker and sends heartbeats until it shuts down.
+pub(crate) async fn keep_registered(manager: LifecycleManager) {
+    let registration = encode_registration(&manager.registration);
+    while let Some(broker_epoch) = manager.register(&registration).await {
+        if manager.run_heartbeats(broker_epoch).await == SessionEnd::ShutDown {
             return;
         }
     }
 }
 
-/// How a stay in the cluster ended.
+/// The reason why the heartbeat loop ended.
 #[derive(Debug, PartialEq, Eq)]
-enum Stay {
-    /// This broker has said goodbye.
-    Left,
-    /// The cluster does not know this registration any more.
-    Forgotten,
+enum SessionEnd {
+    /// This broker has shut down.
+    ShutDown,
+    /// The controller no longer has this registration.
+    Unregistered,
 }
 
-impl Registering {
-    /// Registers, whatever it takes. `None` where the cluster will not have this broker.
+impl LifecycleManager {
+    /// Registers this broker, with retries. Returns `None` if the controller rejects it for good.
     async fn register(&self, registration: &Bytes) -> Option<BrokerEpoch> {
-        let mut complaints = Complaints::default();
+        let mut failures = FailureLog::default();
         loop {
             let request = Request::Register(registration.clone());
-            let deadline = Instant::now() + ASK_PATIENCE;
-            let Some(answer) = self.ask_leader(request, deadline).await else { continue };
-            match answer {
-                Ok(Answer::Registered { broker_epoch, .. }) => return Some(broker_epoch),
-                Ok(Answer::Refused { code, message }) => {
-                    if is_final(code) || self.is_too_late(&mut complaints) {
+            let deadline = Instant::now() + REGISTER_TIMEOUT;
+            let Some(response) = self.send_to_controller(request, deadline).await else { continue };
+            match response {
+                Ok(Response::Registered { broker_epoch, .. }) => return Some(broker_epoch),
+                Ok(Response::Rejected { code, message }) => {
+                    if is_fatal(code) || self.is_rejected_too_long(&mut failures) {
                         self.give_up(message);
                         return None;
                     }
-                    complaints.tell("not registered with the cluster yet", message);
+                    failures.log("not registered with the cluster yet", message);
                 }
                 other => {
-                    complaints.refused_since = None;
-                    complaints.tell("not registered with the cluster yet", explain(other));
+                    failures.rejected_since = None;
+                    failures.log("not registered with the cluster yet", explain(other));
                 }
             }
-            sleep(REFUSED_PAUSE).await;
+            sleep(REGISTER_BACKOFF).await;
         }
     }
 
-    /// Whether a refusal has lasted for longer than what could have ended it.
-    fn is_too_late(&self, complaints: &mut Complaints) -> bool {
-        let since = complaints.refused_since.get_or_insert_with(Instant::now);
-        since.elapsed() > self.session * REFUSED_SESSIONS
+    /// Returns whether the controller has rejected this broker for longer than a stale registration
+    /// could explain.
+    fn is_rejected_too_long(&self, failures: &mut FailureLog) -> bool {
+        let since = failures.rejected_since.get_or_insert_with(Instant::now);
+        since.elapsed() > self.session * REJECTED_SESSIONS_MAX
     }
 
-    /// A broker that another one has replaced must not go on, and one that starts never will.
+    /// Fails the startup, or exits if the broker is already running. A broker whose id another
+    /// process has taken must not continue.
     fn give_up(&self, message: String) {
-        if let Err(error) = self.starter.tell(Err(MetadataLoopError::Refused(message))) {
+        if let Err(error) = self.startup.send(Err(MetadataLoopError::Rejected(message))) {
             error!(%error, "the cluster has given this broker's place away; exiting");
             blocking::exit();
         }
     }
 
     fn is_disk_full(&self) -> bool {
-        matches!(self.wal.refusal(), Some(StorageError::DiskFull { .. }))
+        matches!(self.wal.append_error(), Some(StorageError::DiskFull { .. }))
     }
 
-    /// Whether the disk takes longer for a write than it ever should. New metadata is not heard of
-    /// until it goes on.
-    fn does_disk_hang(&self) -> bool {
-        self.wal.writing_for().is_some_and(|taken| taken > self.sync_timeout)
+    /// Returns whether a disk write has exceeded the sync timeout. This broker receives no new
+    /// metadata until the write completes.
+    fn is_disk_hung(&self) -> bool {
+        self.wal.write_in_flight_for().is_some_and(|taken| taken > self.sync_timeout)
             || self.cluster.raft.status().is_sync_overdue
     }
 
@@ -126,55 +129,62 @@ impl Registering {
         self.wal.is_disk_slow(self.sync_timeout)
     }
 
-    async fn stay(&self, broker_epoch: BrokerEpoch) -> Stay {
-        let mut leaving = self.cluster.leaving.subscribe();
-        let mut standing = Standing { is_fenced: true, complaints: Complaints::default() };
+    async fn run_heartbeats(&self, broker_epoch: BrokerEpoch) -> SessionEnd {
+        let mut leaving = self.cluster.shutting_down.subscribe();
+        let mut state = HeartbeatState { is_fenced: true, failures: FailureLog::default() };
         loop {
-            let began = Instant::now();
+            let sent_at = Instant::now();
             let wants_shutdown = *leaving.borrow_and_update();
-            let (hangs, broken_links) = (self.does_disk_hang(), self.cluster.peers.broken_links());
+            let (hangs, broken_links) = (self.is_disk_hung(), self.cluster.peers.broken_links());
             let heartbeat = Request::Heartbeat(Heartbeat {
                 broker_id: self.registration.broker_id,
                 broker_epoch,
-                metadata_index: *self.cluster.followed.borrow(),
+                metadata_index: *self.cluster.applied.borrow(),
                 wants_shutdown,
                 is_disk_slow: self.is_disk_slow(),
                 cannot_write: hangs || self.is_disk_full(),
                 damaged: self.wal.damaged_logs(),
                 broken_links: Some(broken_links.clone()),
             });
-            // Half a session: whoever leads by then must hear of this broker in time.
-            let patience = if wants_shutdown { GOODBYE_PATIENCE } else { self.session / 2 };
-            let Some(answer) = self.ask_leader(heartbeat, began + patience).await else { continue };
-            // It may go once nobody else can take over more of what it leads.
-            if wants_shutdown && !matches!(answer, Ok(Answer::Heartbeat { is_fenced: false, .. })) {
-                return Stay::Left;
+            // Use half a session, so that a new controller still gets a heartbeat in time.
+            let request_timeout =
+                if wants_shutdown { SHUTDOWN_HEARTBEAT_TIMEOUT } else { self.session / 2 };
+            let Some(response) =
+                self.send_to_controller(heartbeat, sent_at + request_timeout).await
+            else {
+                continue;
+            };
+            // The broker may stop once no more of its leaderships can be moved.
+            if wants_shutdown
+                && !matches!(response, Ok(Response::Heartbeat { is_fenced: false, .. }))
+            {
+                return SessionEnd::ShutDown;
             }
-            let interval = self.renew_lease(&answer, began, hangs).await;
-            if let Some(ended) = self.heed(answer, &mut standing) {
+            let interval = self.renew_lease(&response, sent_at, hangs).await;
+            if let Some(ended) = self.on_heartbeat_response(response, &mut state) {
                 return ended;
             }
-            let waits = wants_shutdown || standing.is_fenced;
-            let pause = if waits { FENCED_PAUSE.min(interval) } else { interval };
+            let waits = wants_shutdown || state.is_fenced;
+            let delay = if waits { FENCED_INTERVAL.min(interval) } else { interval };
             tokio::select! {
                 biased;
-                () = sleep_until((began + pause).into()) => {}
-                () = self.cluster.is_missed.notified() => {}
+                () = sleep_until((sent_at + delay).into()) => {}
+                () = self.cluster.heartbeat_now.notified() => {}
                 _ = leaving.changed() => {}
                 () = self.links_change(&broken_links) => {}
             }
         }
     }
 
-    /// Renews or ends the lease, as the response to a heartbeat says. Returns the time from that
-    /// heartbeat to the next.
+    /// Renews or revokes the lease according to a heartbeat response. Returns the interval until
+    /// the next heartbeat.
     async fn renew_lease(
         &self,
-        response: &Result<Answer, AskError>,
+        response: &Result<Response, RpcError>,
         sent_at: Instant,
         disk_hangs: bool,
     ) -> Duration {
-        let Ok(Answer::Heartbeat { is_fenced, silence_timeout_ms, quorum_age_ms, index }) =
+        let Ok(Response::Heartbeat { is_fenced, silence_timeout_ms, quorum_age_ms, index }) =
             *response
         else {
             return self.heartbeat_interval;
@@ -184,31 +194,32 @@ impl Registering {
             _ => Duration::from_millis(silence_timeout_ms),
         };
         let quorum_age = Duration::from_millis(quorum_age_ms);
-        // With such a disk the controller moves leadership, and this broker learns of it late. Its
-        // successors may keep fetching other partitions here, so it can't wait for their silence.
-        let is_behind = self.is_disk_slow() && *self.cluster.followed.borrow() < index;
-        if is_fenced || disk_hangs || is_behind && self.cluster.touch.has_lapsed() {
-            self.cluster.touch.revoke();
+        // The controller moves leadership away from a slow disk, and this broker learns of it late.
+        // The new leaders may keep fetching other partitions from here, so this broker can't wait
+        // for them to go silent.
+        let is_behind = self.is_disk_slow() && *self.cluster.applied.borrow() < index;
+        if is_fenced || disk_hangs || is_behind && self.cluster.lease.is_expired() {
+            self.cluster.lease.revoke();
         } else if !is_behind && self.may_renew(index).await {
-            self.cluster.touch.renew(Grant { sent_at, quorum_age, silence }, self.session);
+            self.cluster.lease.renew(LeaseGrant { sent_at, quorum_age, silence }, self.session);
         }
         // The controller's timeout may be shorter than this broker's own settings expect.
-        let longest = (silence / HEARTBEATS_PER_TIMEOUT.into()).max(LOOK_INTERVAL);
+        let longest = (silence / HEARTBEATS_PER_TIMEOUT.into()).max(POLL_INTERVAL);
         self.heartbeat_interval.min(longest)
     }
 
-    /// Whether a lease may be renewed by a controller whose image has this index. After an expired
-    /// lease, handlers must first see who has taken over meanwhile.
+    /// Returns whether a controller whose image has this index may renew the lease. After a lease
+    /// has expired, handlers must first see any leader changes that happened meanwhile.
     async fn may_renew(&self, index: u64) -> bool {
-        if !self.cluster.touch.has_lapsed() {
+        if !self.cluster.lease.is_expired() {
             return true;
         }
-        let index = index.max(*self.cluster.followed.borrow());
+        let index = index.max(*self.cluster.applied.borrow());
         let mut published = self.cluster.published.subscribe();
         timeout(CATCH_UP_TIMEOUT, published.wait_for(|it| *it >= index)).await.is_ok()
     }
 
-    /// Waits until other links are down than those that the controller knows of.
+    /// Waits until the set of broken links differs from the set last reported to the controller.
     async fn links_change(&self, reported: &BrokenLinks) {
         loop {
             sleep(LINK_CHECK_INTERVAL).await;
@@ -218,93 +229,98 @@ impl Registering {
         }
     }
 
-    /// What a heartbeat's answer means for this broker's place in the cluster. `None`: it keeps it.
-    fn heed(&self, answer: Result<Answer, AskError>, standing: &mut Standing) -> Option<Stay> {
-        let Standing { is_fenced: was_fenced, complaints } = standing;
-        match answer {
-            Ok(Answer::Heartbeat { is_fenced, .. }) => {
+    /// Handles a heartbeat response. Returns `None` if the registration is still valid.
+    fn on_heartbeat_response(
+        &self,
+        response: Result<Response, RpcError>,
+        state: &mut HeartbeatState,
+    ) -> Option<SessionEnd> {
+        let HeartbeatState { is_fenced: was_fenced, failures } = state;
+        match response {
+            Ok(Response::Heartbeat { is_fenced, .. }) => {
                 if is_fenced && !*was_fenced {
                     warn!("the cluster had not heard of this broker for too long");
                 }
-                *standing = Standing { is_fenced, complaints: Complaints::default() };
+                *state = HeartbeatState { is_fenced, failures: FailureLog::default() };
             }
-            Ok(Answer::Refused { code: ErrorCode::BrokerIdNotRegistered, message }) => {
+            Ok(Response::Rejected { code: ErrorCode::BrokerIdNotRegistered, message }) => {
                 info!(why = message, "registering again");
-                return Some(Stay::Forgotten);
+                return Some(SessionEnd::Unregistered);
             }
-            // A process keeps its epoch, so another one has the id.
-            Ok(Answer::Refused { code: ErrorCode::StaleBrokerEpoch, message }) => {
+            // A process keeps its broker epoch, so another process has registered with this id.
+            Ok(Response::Rejected { code: ErrorCode::StaleBrokerEpoch, message }) => {
                 self.give_up(message);
-                return Some(Stay::Left);
+                return Some(SessionEnd::ShutDown);
             }
-            Ok(Answer::Refused { message, .. }) => {
-                if *was_fenced && self.is_too_late(complaints) {
+            Ok(Response::Rejected { message, .. }) => {
+                if *was_fenced && self.is_rejected_too_long(failures) {
                     self.give_up(message);
-                    return Some(Stay::Left);
+                    return Some(SessionEnd::ShutDown);
                 }
-                complaints.tell("the metadata leader refuses this broker", message);
+                failures.log("the metadata leader refuses this broker", message);
             }
             other => {
-                complaints.refused_since = None;
-                complaints.tell("the metadata leader does not hear this broker", explain(other));
+                failures.rejected_since = None;
+                failures.log("the metadata leader does not hear this broker", explain(other));
             }
         }
         None
     }
 
-    /// Asks the metadata leader. `None` once another node leads: the one before may never answer.
-    async fn ask_leader(
+    /// Sends a request to the controller. Returns `None` if the controller changes meanwhile,
+    /// because the old one may never respond.
+    async fn send_to_controller(
         &self,
         request: Request,
         deadline: Instant,
-    ) -> Option<Result<Answer, AskError>> {
+    ) -> Option<Result<Response, RpcError>> {
         tokio::select! {
             biased;
-            answer = self.cluster.peers.ask_leader(request, deadline) => Some(answer),
-            () = another_leads(|| self.cluster.raft.status().leader) => None,
+            response = self.cluster.peers.send_to_controller(request, deadline) => Some(response),
+            () = wait_for_leader_change(|| self.cluster.raft.status().leader) => None,
         }
     }
 }
 
-/// Waits until another node leads than the one that did a moment ago.
-async fn another_leads(leader: impl Fn() -> Option<u64>) {
+/// Waits until the Raft leader is a different node than at the time of the call.
+async fn wait_for_leader_change(leader: impl Fn() -> Option<u64>) {
     let before = leader();
     while leader().is_none_or(|leader| Some(leader) == before) {
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// What the metadata leader last thought of this broker.
-struct Standing {
+/// This broker's state according to the last heartbeat response.
+struct HeartbeatState {
     is_fenced: bool,
-    complaints: Complaints,
+    failures: FailureLog,
 }
 
-/// What is in this broker's way, told once for as long as it stays the same.
+/// Logs why registration or heartbeats fail, once for each change of the reason.
 #[derive(Default)]
-struct Complaints {
-    told: Option<String>,
-    refused_since: Option<Instant>,
+struct FailureLog {
+    last_reason: Option<String>,
+    rejected_since: Option<Instant>,
 }
 
-impl Complaints {
-    fn tell(&mut self, what: &str, why: String) {
-        if self.told.as_ref() != Some(&why) {
+impl FailureLog {
+    fn log(&mut self, what: &str, why: String) {
+        if self.last_reason.as_ref() != Some(&why) {
             warn!(why, "{what}; trying again");
-            self.told = Some(why);
+            self.last_reason = Some(why);
         }
     }
 }
 
-fn explain(answer: Result<Answer, AskError>) -> String {
-    match answer {
+fn explain(response: Result<Response, RpcError>) -> String {
+    match response {
         Ok(other) => format!("the answer was {other:?}"),
         Err(error) => error.to_string(),
     }
 }
 
-/// Whether no time will change the metadata leader's mind.
-fn is_final(code: ErrorCode) -> bool {
+/// Returns whether an error code means that retrying can't succeed.
+fn is_fatal(code: ErrorCode) -> bool {
     matches!(
         code,
         ErrorCode::InconsistentClusterId
@@ -320,18 +336,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_leader_is_waited_for_until_another_one_is_known() {
+    async fn waiting_for_a_leader_change_ends_only_when_another_leader_is_known() {
         let ends = [
-            // Each look finds another answer.
+            // Each poll returns the next leader in the list.
             (vec![Some(1), None, Some(1), Some(2)], true),
             (vec![None, None, Some(1)], true),
             (vec![Some(1), None, Some(1)], false),
         ];
         for (found, is_over) in ends {
             let last = *found.last().expect("some");
-            let looks = Mutex::new(found.clone().into_iter().chain(repeat(last)));
-            let leader = || looks.lock().expect("nobody panics").next().expect("no end");
-            let waited = tokio::time::timeout(LOOK_INTERVAL * 20, another_leads(leader)).await;
+            let polls = Mutex::new(found.clone().into_iter().chain(repeat(last)));
+            let leader = || polls.lock().expect("nobody panics").next().expect("no end");
+            let waited =
+                tokio::time::timeout(POLL_INTERVAL * 20, wait_for_leader_change(leader)).await;
             assert_eq!(waited.is_ok(), is_over, "{found:?}");
         }
     }

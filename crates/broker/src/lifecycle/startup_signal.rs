@@ -1,66 +1,67 @@
-//! Whoever waits for this broker to start, and is told once how that went.
+//! A one-shot signal that reports the result of the broker's startup.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 use tidelog_metadata::{ControllerError, DecodeError};
 
-/// Why the metadata thread cannot go on. Whoever starts the process again reads the log anew.
+/// A fatal error of the metadata thread. A restarted process replays the log from scratch.
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataLoopError {
-    /// An entry or a snapshot is not what this release writes.
+    /// A log entry or snapshot has a format that this release can't decode.
     #[error("the metadata log cannot be read at index {index}: {source}")]
     Undecodable {
-        /// Where.
+        /// The Raft index of the entry or snapshot.
         index: u64,
-        /// Why.
+        /// The decoding error.
         source: DecodeError,
     },
-    /// There are logs, but the metadata that names them is gone: a new cluster would remove them.
+    /// Partition logs exist, but the metadata log is empty. Creating a new cluster would remove
+    /// them.
     #[error(
         "{count} partitions are on disk, but the metadata log is empty; refusing to start over"
     )]
     LogsWithoutMetadata {
-        /// How many.
+        /// The number of partition logs on disk.
         count: usize,
     },
-    /// The cluster will not have this broker.
+    /// The local controller rejected this broker's registration.
     #[error("this broker cannot register: {0}")]
     Registration(#[from] ControllerError),
-    /// The metadata leader will not have this broker, now or later.
+    /// The active controller has permanently rejected this broker.
     #[error("this broker cannot join the cluster: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The Raft node stopped before this broker was registered.
     #[error("the metadata log stopped")]
     Stopped,
 }
 
-/// Tells whoever starts this broker that it is registered and leads its partitions, or why it never
-/// will.
-pub(crate) struct Starter {
+/// Reports to the starting thread that this broker is registered and leads its partitions, or why
+/// it failed.
+pub(crate) struct StartupSignal {
     ready: Sender<Result<(), MetadataLoopError>>,
-    is_told: AtomicBool,
+    is_sent: AtomicBool,
 }
 
-impl Starter {
-    /// With the place where the news will be.
-    pub fn new() -> (Starter, Receiver<Result<(), MetadataLoopError>>) {
-        let (ready, told) = bounded(1);
-        (Starter { ready, is_told: AtomicBool::new(false) }, told)
+impl StartupSignal {
+    /// Creates the signal and the receiver for the startup result.
+    pub fn new() -> (StartupSignal, Receiver<Result<(), MetadataLoopError>>) {
+        let (ready, receiver) = bounded(1);
+        (StartupSignal { ready, is_sent: AtomicBool::new(false) }, receiver)
     }
 
-    /// Whether the start is over.
-    pub fn is_told(&self) -> bool {
-        self.is_told.load(Ordering::Acquire)
+    /// Returns whether the startup result was already sent.
+    pub fn is_sent(&self) -> bool {
+        self.is_sent.load(Ordering::Acquire)
     }
 
-    /// Tells the first news. An error comes back when nobody waits for it: once the start is over,
-    /// nobody may go on without metadata.
-    pub fn tell(&self, news: Result<(), MetadataLoopError>) -> Result<(), MetadataLoopError> {
-        if self.is_told.swap(true, Ordering::AcqRel) {
-            return news;
+    /// Sends the startup result. If a result was already sent or nothing waits for it, an error is
+    /// returned to the caller, because a running broker must not continue without metadata.
+    pub fn send(&self, result: Result<(), MetadataLoopError>) -> Result<(), MetadataLoopError> {
+        if self.is_sent.swap(true, Ordering::AcqRel) {
+            return result;
         }
-        // Whoever started this broker may have given up.
-        self.ready.try_send(news).or_else(|unheard| unheard.into_inner())
+        // The starting thread may have stopped waiting.
+        self.ready.try_send(result).or_else(|error| error.into_inner())
     }
 }

@@ -5,19 +5,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_peers::{Answer, AskError, Request};
+use tidelog_peers::{Request, Response, RpcError};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::Cluster;
 
 /// Time between two rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while no majority of voters has responded.
+/// Time between two rounds while no majority of voters has responded.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// A reading lags by the time that its response took, so a slower response is dropped.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs until the node stops.
+/// Polls the voters' clocks until the node stops.
 pub(super) async fn poll_voter_clocks(cluster: Arc<Cluster>) {
     let me = cluster.raft.status().raft_id;
     loop {
@@ -31,15 +31,15 @@ pub(super) async fn poll_voter_clocks(cluster: Arc<Cluster>) {
     }
 }
 
-/// A voter that does not respond keeps its last reading.
+/// Requests one voter's time. A voter that doesn't respond keeps its last reading.
 async fn request_time(cluster: Arc<Cluster>, voter: u64) {
     let Some(node) = cluster.peers.node_id(voter) else { return };
     let deadline = Instant::now() + REQUEST_TIMEOUT;
-    match cluster.peers.ask(node, Request::Time, deadline).await {
-        Ok(Answer::Time { wall_ms }) if Instant::now() <= deadline => {
+    match cluster.peers.send(node, Request::Time, deadline).await {
+        Ok(Response::Time { wall_ms }) if Instant::now() <= deadline => {
             cluster.clock.on_voter_time(voter, Some(wall_ms));
         }
-        Err(AskError::Unsupported { .. }) => cluster.clock.on_voter_time(voter, None),
+        Err(RpcError::Unsupported { .. }) => cluster.clock.on_voter_time(voter, None),
         Ok(_) | Err(_) => {}
     }
 }

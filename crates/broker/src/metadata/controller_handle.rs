@@ -1,4 +1,4 @@
-//! How a handler asks the metadata thread: one bounded queue, one answer each.
+//! The handle through which handlers send requests to the controller on the metadata thread.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,62 +13,64 @@ use tokio::sync::oneshot;
 
 use crate::{
     common::random_uuid,
-    metadata::queue_limit::{Place, WaitingRoom},
+    metadata::queue_limit::{QueueLimiter, QueuePermit},
 };
 
-/// Requests that may wait for the metadata thread; more are told to ask again.
+/// Capacity of the metadata thread's command queue. Further requests get a retriable error.
 pub(crate) const COMMANDS_MAX: usize = 1024;
-/// Topics, settings and other things that they may be about together: a client that has gone leaves
-/// what it asked for, and comes again.
+/// The maximum number of topics, settings and other items in all queued requests. A client that
+/// disconnects leaves its request in the queue, and may reconnect and send more.
 const ITEMS_MAX: usize = 200_000;
 
-/// Where an answer goes. An error is of the request as a whole.
+/// The sender for a response. An error applies to the whole request.
 pub(crate) type ReplyTo<T> = oneshot::Sender<Result<T, ErrorCode>>;
 
-/// Answers, if the client has not gone.
-pub(crate) fn tell<T>(reply: ReplyTo<T>, answer: Result<T, ErrorCode>) {
-    let _ = reply.send(answer);
+/// Sends a response, unless the client has disconnected.
+pub(crate) fn send_reply<T>(reply: ReplyTo<T>, response: Result<T, ErrorCode>) {
+    let _ = reply.send(response);
 }
 
-/// What a handler asks of the metadata thread.
+/// A command from a handler to the metadata thread.
 pub(crate) enum Command {
-    Plan(Box<dyn Planning>),
+    Plan(Box<dyn ControllerOperation>),
     /// A plan whose response waits until the partitions that it changes have leaders.
-    ElectBestLogs(Box<dyn Planning>),
+    ElectBestLogs(Box<dyn ControllerOperation>),
     NextProducerId {
         reply: ReplyTo<ProducerId>,
     },
 }
 
-/// A request that the controller plans, whatever its answer is made of.
-pub(crate) trait Planning: Send {
-    /// The records to propose, and who is to be told what became of them.
-    fn plan(self: Box<Self>, controller: &Controller) -> (Vec<MetadataRecord>, Settle);
+/// A request that the controller plans, with its response type erased.
+pub(crate) trait ControllerOperation: Send {
+    /// Returns the records to propose, and the callback that receives the outcome of the proposal.
+    fn plan(self: Box<Self>, controller: &Controller) -> (Vec<MetadataRecord>, Completion);
 
-    /// Answers without planning.
-    fn refuse(self: Box<Self>, code: ErrorCode);
+    /// Fails the request without planning it.
+    fn reject(self: Box<Self>, code: ErrorCode);
 }
 
-/// Answers a plan: as planned once its records are committed, else with the error.
-pub(crate) type Settle = Box<dyn FnOnce(Result<(), PlanFailure>) + Send>;
+/// Completes a request: with the planned response once its records are committed, else with the
+/// error.
+pub(crate) type Completion = Box<dyn FnOnce(Result<(), PlanFailure>) + Send>;
 
-/// Why a request is not answered as planned.
+/// The reason why a request doesn't get its planned response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PlanFailure {
-    /// Its records never reached the metadata log.
+    /// The request's records never reached the metadata log.
     NotProposed(ErrorCode),
-    /// The controller stepped down after proposing them. The next one may still commit them.
+    /// The controller stepped down after proposing the records. The next controller may still
+    /// commit them.
     LeadershipLost,
-    /// The elections that the plan started have not ended yet. They go on.
+    /// The elections that the plan started have not finished yet. They continue.
     ElectionsPending,
 }
 
-/// Receives the failure of a request's plan. The handler's response is opaque to the code that
-/// decides about a retry.
+/// Receives the failure of a request's plan. The code that decides on a retry needs it, because it
+/// can't inspect the handler's encoded response.
 pub(crate) type FailureSlot = Arc<OnceLock<PlanFailure>>;
 
 impl PlanFailure {
-    /// What the client gets if the request is not retried.
+    /// Returns the error code that the client gets if the request is not retried.
     pub fn error_code(self) -> ErrorCode {
         match self {
             PlanFailure::NotProposed(code) => code,
@@ -85,78 +87,85 @@ impl PlanFailure {
     }
 }
 
-/// One request: how it is planned, and where its answer goes.
-struct Asking<T, P> {
+/// A queued request: its planning function and its reply channel.
+struct QueuedOperation<T, P> {
     plan: P,
     reply: ReplyTo<T>,
     failure_slot: Option<FailureSlot>,
-    _place: Option<Place>,
+    _permit: Option<QueuePermit>,
 }
 
-impl<T, P> Planning for Asking<T, P>
+impl<T, P> ControllerOperation for QueuedOperation<T, P>
 where
     T: Send + 'static,
     P: FnOnce(&Controller) -> ControllerResult<T> + Send,
 {
-    fn plan(self: Box<Self>, controller: &Controller) -> (Vec<MetadataRecord>, Settle) {
-        let Asking { plan, reply, failure_slot, _place } = *self;
+    fn plan(self: Box<Self>, controller: &Controller) -> (Vec<MetadataRecord>, Completion) {
+        let QueuedOperation { plan, reply, failure_slot, _permit } = *self;
         let ControllerResult { records, response } = plan(controller);
         let report = move |failure: PlanFailure| failure.report(failure_slot.as_ref());
-        (records, Box::new(move |settled| tell(reply, settled.map(|()| response).map_err(report))))
+        (
+            records,
+            Box::new(move |outcome| send_reply(reply, outcome.map(|()| response).map_err(report))),
+        )
     }
 
-    fn refuse(self: Box<Self>, code: ErrorCode) {
-        tell(self.reply, Err(PlanFailure::NotProposed(code).report(self.failure_slot.as_ref())));
+    fn reject(self: Box<Self>, code: ErrorCode) {
+        send_reply(
+            self.reply,
+            Err(PlanFailure::NotProposed(code).report(self.failure_slot.as_ref())),
+        );
     }
 }
 
 impl Command {
-    /// Answers without doing it.
-    pub fn refuse(self, code: ErrorCode) {
+    /// Fails the command without executing it.
+    pub fn reject(self, code: ErrorCode) {
         match self {
-            Command::Plan(planning) | Command::ElectBestLogs(planning) => planning.refuse(code),
-            Command::NextProducerId { reply } => tell(reply, Err(code)),
+            Command::Plan(operation) | Command::ElectBestLogs(operation) => operation.reject(code),
+            Command::NextProducerId { reply } => send_reply(reply, Err(code)),
         }
     }
 }
 
-/// The way to the metadata thread.
+/// A handle for sending commands to the metadata thread.
 #[derive(Clone)]
 pub(crate) struct ControllerHandle {
     commands: Sender<Command>,
-    room: Arc<WaitingRoom>,
-    /// What every request is told instead of being carried out.
-    refusal: Option<ErrorCode>,
+    limiter: Arc<QueueLimiter>,
+    /// If set, every request fails with this error code instead of being executed.
+    forced_error: Option<ErrorCode>,
     failure_slot: Option<FailureSlot>,
 }
 
-/// What became of a partition that was to get another leader.
+/// The result of a leader election for one partition.
 #[derive(Debug)]
-pub(crate) struct Elected {
+pub(crate) struct ElectionResult {
     pub topic: String,
     pub partition: i32,
     pub result: Result<(), ControllerError>,
 }
 
-/// What [`ControllerHandle`] gives back at once.
-pub(crate) type Asked<T> = oneshot::Receiver<Result<T, ErrorCode>>;
+/// The receiver for the response to a [`ControllerHandle`] request.
+pub(crate) type ResponseReceiver<T> = oneshot::Receiver<Result<T, ErrorCode>>;
 
 impl ControllerHandle {
     pub fn new(commands: Sender<Command>) -> ControllerHandle {
         ControllerHandle {
             commands,
-            room: WaitingRoom::new(ITEMS_MAX),
-            refusal: None,
+            limiter: QueueLimiter::new(ITEMS_MAX),
+            forced_error: None,
             failure_slot: None,
         }
     }
 
-    /// A handle that refuses everything with a code, so that a handler says so in its API's words.
-    pub fn refusing(&self, code: ErrorCode) -> ControllerHandle {
-        ControllerHandle { refusal: Some(code), ..self.clone() }
+    /// Returns a handle that fails every request with `code`, so that a handler builds its API's
+    /// own error response.
+    pub fn failing_with(&self, code: ErrorCode) -> ControllerHandle {
+        ControllerHandle { forced_error: Some(code), ..self.clone() }
     }
 
-    /// A handle for one request, which reports in `slot` why its plan failed.
+    /// Returns a handle for one request, which reports in `slot` why its plan failed.
     pub fn reporting_to(&self, slot: &FailureSlot) -> ControllerHandle {
         ControllerHandle { failure_slot: Some(Arc::clone(slot)), ..self.clone() }
     }
@@ -165,7 +174,7 @@ impl ControllerHandle {
         &self,
         topics: Vec<CreateTopic>,
         validate_only: bool,
-    ) -> Asked<Vec<CreateTopicResult>> {
+    ) -> ResponseReceiver<Vec<CreateTopicResult>> {
         let items =
             topics.iter().map(|topic| 1 + topic.assignments.len() + topic.configs.len()).sum();
         self.plan(items, move |controller| {
@@ -173,7 +182,10 @@ impl ControllerHandle {
         })
     }
 
-    pub fn delete_topics(&self, references: Vec<TopicReference>) -> Asked<Vec<DeleteTopicResult>> {
+    pub fn delete_topics(
+        &self,
+        references: Vec<TopicReference>,
+    ) -> ResponseReceiver<Vec<DeleteTopicResult>> {
         let items = references.len();
         self.plan(items, move |controller| controller.delete_topics(&references))
     }
@@ -182,29 +194,30 @@ impl ControllerHandle {
         &self,
         topics: Vec<CreatePartitions>,
         validate_only: bool,
-    ) -> Asked<Vec<CreatePartitionsResult>> {
+    ) -> ResponseReceiver<Vec<CreatePartitionsResult>> {
         let items = topics.iter().map(|t| 1 + t.assignments.as_ref().map_or(0, Vec::len)).sum();
         self.plan(items, move |controller| controller.create_partitions(&topics, validate_only))
     }
 
-    /// Has partitions move to other brokers.
+    /// Starts or cancels partition reassignments.
     pub fn alter_reassignments(
         &self,
-        wanted: Vec<Reassignment>,
+        reassignments: Vec<Reassignment>,
         may_change_factor: bool,
-    ) -> Asked<Vec<Result<(), ControllerError>>> {
-        let items = wanted.iter().map(|it| 1 + it.replicas.as_ref().map_or(0, Vec::len)).sum();
+    ) -> ResponseReceiver<Vec<Result<(), ControllerError>>> {
+        let items =
+            reassignments.iter().map(|it| 1 + it.replicas.as_ref().map_or(0, Vec::len)).sum();
         self.plan(items, move |controller| {
-            controller.alter_reassignments(&wanted, may_change_factor)
+            controller.alter_reassignments(&reassignments, may_change_factor)
         })
     }
 
-    /// Has other replicas lead: of these partitions, or of all.
+    /// Elects leaders for the given partitions, or for all partitions if `None`.
     pub fn elect_leaders(
         &self,
         partitions: Option<Vec<(String, i32)>>,
         election: Election,
-    ) -> Asked<Vec<Elected>> {
+    ) -> ResponseReceiver<Vec<ElectionResult>> {
         let items = partitions.as_ref().map_or(1, Vec::len);
         let command = match election {
             Election::Preferred => Command::Plan,
@@ -221,108 +234,114 @@ impl ControllerHandle {
             let ControllerResult { records, response } =
                 controller.elect_leaders(&partitions, election);
             let elected = partitions.into_iter().zip(response);
-            let elected =
-                elected.map(|((topic, partition), result)| Elected { topic, partition, result });
+            let elected = elected.map(|((topic, partition), result)| ElectionResult {
+                topic,
+                partition,
+                result,
+            });
             ControllerResult { records, response: elected.collect() }
         })
     }
 
     pub fn alter_configs(
         &self,
-        wanted: Vec<AlterConfigs>,
+        alterations: Vec<AlterConfigs>,
         validate_only: bool,
-    ) -> Asked<Vec<Result<(), ControllerError>>> {
-        let items = wanted.iter().map(|wanted| 1 + wanted.alteration.len()).sum();
-        self.plan(items, move |controller| controller.alter_configs(&wanted, validate_only))
+    ) -> ResponseReceiver<Vec<Result<(), ControllerError>>> {
+        let items = alterations.iter().map(|alterations| 1 + alterations.alteration.len()).sum();
+        self.plan(items, move |controller| controller.alter_configs(&alterations, validate_only))
     }
 
     pub fn update_features(
         &self,
         updates: Vec<FeatureUpdate>,
         validate_only: bool,
-    ) -> Asked<Result<(), ControllerError>> {
+    ) -> ResponseReceiver<Result<(), ControllerError>> {
         let items = updates.len();
         self.plan(items, move |controller| controller.update_features(&updates, validate_only))
     }
 
-    /// Forgets a broker that will not come back.
-    pub fn unregister_broker(&self, broker_id: BrokerId) -> Asked<Result<(), ControllerError>> {
+    /// Removes the registration of a broker that is permanently gone.
+    pub fn unregister_broker(
+        &self,
+        broker_id: BrokerId,
+    ) -> ResponseReceiver<Result<(), ControllerError>> {
         self.plan(1, move |controller| controller.unregister_broker(broker_id))
     }
 
-    /// Lets a broker's node vote on the metadata, or keeps it from it.
+    /// Adds a broker's node to the metadata voters, or removes it.
     pub fn set_voter(
         &self,
         broker_id: BrokerId,
         directory_id: Uuid,
         may_vote: bool,
-    ) -> Asked<Result<(), ControllerError>> {
+    ) -> ResponseReceiver<Result<(), ControllerError>> {
         self.plan(1, move |controller| match may_vote {
             true => controller.add_voter(broker_id, directory_id),
             false => controller.remove_voter(broker_id, directory_id),
         })
     }
 
-    pub fn next_producer_id(&self) -> Asked<ProducerId> {
-        let (reply, asked) = oneshot::channel();
+    pub fn next_producer_id(&self) -> ResponseReceiver<ProducerId> {
+        let (reply, receiver) = oneshot::channel();
         self.send(Command::NextProducerId { reply });
-        asked
+        receiver
     }
 
-    /// Asks for a plan that is about so many things.
+    /// Queues a request to be planned. `items` is its size for the queue limit.
     fn plan<T: Send + 'static>(
         &self,
         items: usize,
         planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
-    ) -> Asked<T> {
+    ) -> ResponseReceiver<T> {
         self.plan_as(Command::Plan, items, planning)
     }
 
     fn plan_as<T: Send + 'static>(
         &self,
-        command: fn(Box<dyn Planning>) -> Command,
+        command: fn(Box<dyn ControllerOperation>) -> Command,
         items: usize,
         planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
-    ) -> Asked<T> {
-        let place = self.room.enter(items);
-        let is_let_in = place.is_some();
-        let (planning, asked) = asking(planning, place, self.failure_slot.clone());
+    ) -> ResponseReceiver<T> {
+        let permit = self.limiter.try_acquire(items);
+        let is_admitted = permit.is_some();
+        let (planning, receiver) = new_operation(planning, permit, self.failure_slot.clone());
         let command = command(planning);
-        match is_let_in {
+        match is_admitted {
             true => self.send(command),
-            false => command.refuse(ErrorCode::RequestTimedOut),
+            false => command.reject(ErrorCode::RequestTimedOut),
         }
-        asked
+        receiver
     }
 
     fn send(&self, command: Command) {
-        if let Some(code) = self.refusal {
-            return command.refuse(code);
+        if let Some(code) = self.forced_error {
+            return command.reject(code);
         }
         match self.commands.try_send(command) {
             Ok(()) => {}
-            Err(TrySendError::Full(command)) => command.refuse(ErrorCode::RequestTimedOut),
-            Err(TrySendError::Disconnected(command)) => command.refuse(ErrorCode::NotController),
+            Err(TrySendError::Full(command)) => command.reject(ErrorCode::RequestTimedOut),
+            Err(TrySendError::Disconnected(command)) => command.reject(ErrorCode::NotController),
         }
     }
 }
 
-/// The command that has the controller plan something, and where the answer will be.
+/// Creates a planning command and the receiver for its response.
 #[cfg(test)]
 pub(crate) fn plan<T: Send + 'static>(
     plan: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
-) -> (Command, Asked<T>) {
-    let (planning, asked) = asking(plan, None, None);
-    (Command::Plan(planning), asked)
+) -> (Command, ResponseReceiver<T>) {
+    let (planning, receiver) = new_operation(plan, None, None);
+    (Command::Plan(planning), receiver)
 }
 
-fn asking<T: Send + 'static>(
+fn new_operation<T: Send + 'static>(
     plan: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
-    place: Option<Place>,
+    permit: Option<QueuePermit>,
     failure_slot: Option<FailureSlot>,
-) -> (Box<dyn Planning>, Asked<T>) {
-    let (reply, asked) = oneshot::channel();
-    (Box::new(Asking { plan, reply, failure_slot, _place: place }), asked)
+) -> (Box<dyn ControllerOperation>, ResponseReceiver<T>) {
+    let (reply, receiver) = oneshot::channel();
+    (Box::new(QueuedOperation { plan, reply, failure_slot, _permit: permit }), receiver)
 }
 
 #[cfg(test)]
@@ -332,19 +351,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_clients_that_have_gone_left_behind_is_bounded() {
+    fn queued_requests_of_disconnected_clients_are_bounded() {
         let (commands, queue) = bounded(COMMANDS_MAX);
         let handle = ControllerHandle::new(commands);
-        let ask = |count| {
+        let send = |count| {
             let topics = vec![CreateTopic::with_defaults("t"); count];
-            let mut asked = handle.create_topics(topics, true);
-            asked.try_recv().map(|answer| answer.map(|_| ()))
+            let mut receiver = handle.create_topics(topics, true);
+            receiver.try_recv().map(|response| response.map(|_| ()))
         };
-        // Each of these clients has gone before it is answered.
-        assert!(ask(100_000).is_err() && ask(100_000).is_err(), "they wait");
-        assert_eq!(ask(1), Ok(Err(ErrorCode::RequestTimedOut)));
-        queue.recv().expect("a command").refuse(ErrorCode::NotController);
-        assert!(ask(100_000).is_err(), "there is room again");
+        // Each of these clients disconnects before it gets a response.
+        assert!(send(100_000).is_err() && send(100_000).is_err(), "they wait");
+        assert_eq!(send(1), Ok(Err(ErrorCode::RequestTimedOut)));
+        queue.recv().expect("a command").reject(ErrorCode::NotController);
+        assert!(send(100_000).is_err(), "there is room again");
         assert_eq!(queue.len(), 2);
     }
 }

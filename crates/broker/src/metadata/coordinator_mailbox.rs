@@ -4,47 +4,48 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-/// What the loop and the metadata thread share.
+/// The state that the coordinator loop shares with the metadata thread.
 #[derive(Debug, Default)]
 pub(crate) struct CoordinatorMailbox {
-    /// Rung when metadata has changed, or the loop is to stop.
+    /// Notified when the metadata has changed or the loop must stop.
     pub bell: Notify,
-    news: Mutex<News>,
+    news: Mutex<MailboxState>,
 }
 
-/// What the metadata thread has to say.
+/// The notifications that the coordinator loop has not handled yet.
 #[derive(Debug, Default)]
-struct News {
-    /// Where metadata has changed since the loop last looked, whether topics were deleted.
+struct MailboxState {
+    /// `Some` if the metadata has changed since the loop last checked; true if topics were deleted.
     change: Option<bool>,
     is_stopping: bool,
 }
 
 impl CoordinatorMailbox {
-    /// Metadata has changed. Call this before any client can see the change.
+    /// Notifies the loop of a metadata change. Call this before any client can see the change.
     pub fn published(&self, has_deletions: bool) {
-        self.news(|news| *news.change.get_or_insert_default() |= has_deletions);
+        self.news(|state| *state.change.get_or_insert_default() |= has_deletions);
         self.bell.notify_one();
     }
 
-    /// Whether topics were deleted since the last call; `None` where metadata has not changed.
+    /// Returns whether topics were deleted since the last call, or `None` if the metadata has not
+    /// changed.
     pub fn take_change(&self) -> Option<bool> {
-        self.news(|news| news.change.take())
+        self.news(|state| state.change.take())
     }
 
-    /// Has the loop end: whoever waits is told to look for another coordinator.
+    /// Stops the loop. Pending requests fail with `NOT_COORDINATOR`.
     pub fn stop(&self) {
-        self.news(|news| news.is_stopping = true);
+        self.news(|state| state.is_stopping = true);
         self.bell.notify_one();
     }
 
-    /// Whether the loop is to end.
+    /// Returns whether the loop must stop.
     pub fn is_stopping(&self) -> bool {
-        self.news(|news| news.is_stopping)
+        self.news(|state| state.is_stopping)
     }
 
-    fn news<T>(&self, look: impl FnOnce(&mut News) -> T) -> T {
+    fn news<T>(&self, access: impl FnOnce(&mut MailboxState) -> T) -> T {
         // Nothing panics under this lock.
-        look(&mut self.news.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.news.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -1,45 +1,46 @@
-//! Bounds what waits for a thread by what it takes: a line of so many places says nothing of it.
+//! Limits a queue by the size of its requests, not their number.
 
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering},
 };
 
-/// How much may wait, and how much does.
+/// The maximum and the current total size of the queued requests.
 #[derive(Debug)]
-pub(crate) struct WaitingRoom {
-    share_max: usize,
-    taken: AtomicUsize,
+pub(crate) struct QueueLimiter {
+    size_max: usize,
+    used: AtomicUsize,
 }
 
-/// A share of the room; leaving it is dropping it.
+/// One request's share of the limit. Dropping it releases the share.
 #[derive(Debug)]
-pub(crate) struct Place {
-    room: Arc<WaitingRoom>,
-    share: usize,
+pub(crate) struct QueuePermit {
+    limiter: Arc<QueueLimiter>,
+    size: usize,
 }
 
-impl WaitingRoom {
-    /// Room for shares of so much together.
-    pub fn new(share_max: usize) -> Arc<WaitingRoom> {
-        Arc::new(WaitingRoom { share_max, taken: AtomicUsize::new(0) })
+impl QueueLimiter {
+    /// Creates a limiter for a total size of `size_max`.
+    pub fn new(size_max: usize) -> Arc<QueueLimiter> {
+        Arc::new(QueueLimiter { size_max, used: AtomicUsize::new(0) })
     }
 
-    /// Takes a share; `None` where there is no room. One larger than the room takes it alone.
-    pub fn enter(self: &Arc<Self>, share: usize) -> Option<Place> {
-        let add = |taken: usize| {
-            let after = taken.checked_add(share)?;
-            (taken == 0 || after <= self.share_max).then_some(after)
+    /// Reserves `size`, or returns `None` if it doesn't fit. A request above the limit is admitted
+    /// only to an empty queue.
+    pub fn try_acquire(self: &Arc<Self>, size: usize) -> Option<QueuePermit> {
+        let add = |used: usize| {
+            let after = used.checked_add(size)?;
+            (used == 0 || after <= self.size_max).then_some(after)
         };
-        self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Place { room: Arc::clone(self), share })
+        self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(QueuePermit { limiter: Arc::clone(self), size })
     }
 }
 
-impl Drop for Place {
+impl Drop for QueuePermit {
     fn drop(&mut self) {
-        let before = self.room.taken.fetch_sub(self.share, Ordering::Relaxed);
-        assert!(before >= self.share, "who leaves had entered");
+        let before = self.limiter.used.fetch_sub(self.size, Ordering::Relaxed);
+        assert!(before >= self.size, "who leaves had entered");
     }
 }
 
@@ -48,16 +49,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_fit_the_room_and_one_larger_than_it_takes_it_alone() {
-        let room = WaitingRoom::new(10);
-        let (six, four) = (room.enter(6), room.enter(4));
-        assert!(six.is_some() && four.is_some() && room.enter(1).is_none());
+    fn requests_fit_the_limit_and_an_oversized_one_is_admitted_alone() {
+        let limiter = QueueLimiter::new(10);
+        let (six, four) = (limiter.try_acquire(6), limiter.try_acquire(4));
+        assert!(six.is_some() && four.is_some() && limiter.try_acquire(1).is_none());
         drop(four);
-        assert!(room.enter(5).is_none() && room.enter(4).is_some());
+        assert!(limiter.try_acquire(5).is_none() && limiter.try_acquire(4).is_some());
         drop(six);
-        let huge = room.enter(11);
-        assert!(huge.is_some() && room.enter(1).is_none() && room.enter(usize::MAX).is_none());
+        let huge = limiter.try_acquire(11);
+        assert!(
+            huge.is_some()
+                && limiter.try_acquire(1).is_none()
+                && limiter.try_acquire(usize::MAX).is_none()
+        );
         drop(huge);
-        assert!(room.enter(10).is_some());
+        assert!(limiter.try_acquire(10).is_some());
     }
 }

@@ -5,22 +5,22 @@ use prometheus::{Histogram, IntCounter, IntGauge};
 /// Metrics of one coordinator's shards and their logs.
 #[derive(Debug)]
 pub struct CoordinatorMetrics {
-    /// Shards that this broker looks after.
+    /// The number of shards that this broker owns.
     pub shards: IntGauge,
-    /// Those of them that cannot answer yet.
+    /// The number of owned shards that can't serve requests yet.
     pub shards_loading: IntGauge,
-    /// Shards that were loaded.
+    /// The number of completed shard loads.
     pub loads: IntCounter,
-    /// How long that took.
+    /// The duration of shard loads.
     pub load_seconds: Histogram,
-    /// Records that were passed over.
+    /// The number of unreadable records that loads skipped.
     pub unreadable_records: IntCounter,
-    /// Records appended.
+    /// The number of records appended.
     pub records: IntCounter,
-    /// Batches they were appended in.
+    /// The number of batches appended.
     pub batches: IntCounter,
-    /// Shards that were loaded again, because their log did not take what they planned.
+    /// The number of shard reloads after a failed append.
     pub lost: IntCounter,
-    /// Requests that there was no room in memory for.
+    /// The number of requests rejected for lack of memory.
     pub memory_refusals: IntCounter,
 }

@@ -10,7 +10,7 @@ use tidelog_coordinator::RebalanceCause;
 
 use super::coordinator::CoordinatorMetrics;
 
-/// Upper bounds of loading a shard, in seconds.
+/// Histogram buckets for the time to load a shard, in seconds.
 const LOAD_SECONDS: &[f64] = &[0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 30.0, 120.0];
 
 /// Metrics of groups, their members and their offsets.
@@ -18,19 +18,19 @@ const LOAD_SECONDS: &[f64] = &[0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 30.0, 120.0];
 pub struct GroupMetrics {
     /// The set that the coordinator runtime updates.
     pub runtime: Arc<CoordinatorMetrics>,
-    /// Bytes of memory that all groups take, near enough.
+    /// The estimated memory use of all groups.
     pub memory_bytes: IntGauge,
-    /// Offsets that were committed.
+    /// The number of committed offsets.
     pub offset_commits: IntCounter,
-    /// Members of all groups.
+    /// The number of members in all groups.
     pub members: IntGauge,
-    /// Records to come, by group, topic and partition.
+    /// The number of unread records, by group, topic and partition.
     pub lag_records: IntGaugeVec,
-    /// Seconds since the first record to come was written, by group, topic and partition.
+    /// The age of the first unread record, by group, topic and partition.
     pub lag_seconds: GaugeVec,
-    /// In the order of [`STATES`].
+    /// The number of groups in each state, in the order of [`STATES`].
     groups: Vec<IntGauge>,
-    /// In the order of [`RebalanceCause::ALL`].
+    /// The number of rebalances by cause, in the order of [`RebalanceCause::ALL`].
     rebalances: Vec<IntCounter>,
 }
 
@@ -69,15 +69,15 @@ impl GroupMetrics {
         })
     }
 
-    /// How many groups there are in each state, in the order of [`STATES`].
+    /// Sets the number of groups in each state, in the order of [`STATES`].
     pub fn set_groups(&self, counts: &[i64; STATES.len()]) {
         self.groups.iter().zip(counts).for_each(|(gauge, count)| gauge.set(*count));
     }
 
-    /// Counts a rebalance that begins.
+    /// Counts the start of a rebalance.
     pub fn count_rebalance(&self, cause: RebalanceCause) {
-        let place = RebalanceCause::ALL.iter().position(|known| *known == cause);
-        self.rebalances[place.expect("all causes are in the list")].inc();
+        let index = RebalanceCause::ALL.iter().position(|known| *known == cause);
+        self.rebalances[index.expect("all causes are in the list")].inc();
     }
 }
 

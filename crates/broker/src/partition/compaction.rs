@@ -1,60 +1,62 @@
-//! Has logs compacted now and then, and tells the log what their records say.
+//! Triggers log compaction periodically, and decodes record batches for the log cleaner.
 //!
-//! Which logs are due and what stays of them is the log's to decide: here are the time, and the
-//! records' keys.
+//! The WAL decides which logs are due and which records stay. This module supplies the time and the
+//! record keys.
 
 use std::{io, sync::Arc, thread, time::Duration};
 
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use tidelog_protocol::compaction::{self, RecordPlace};
+use tidelog_protocol::compaction::{self, RecordSpan};
 use tidelog_types::{Clock, Entry};
-use tidelog_wal::{BatchRewriter, CleanerConfig, CompactionTime, OpenedBatch, OpenedRecord, Wal};
+use tidelog_wal::{
+    BatchRewriter, CleanerConfig, CompactionTime, DecompressedBatch, DecompressedRecord, Wal,
+};
 
-use crate::{common::decompression_limits::OPENED_BYTES_MAX, config::BrokerSettings};
+use crate::{common::decompression_limits::DECOMPRESSED_BYTES_MAX, config::BrokerSettings};
 
-/// Reads batches as Kafka's clients write them.
+/// Decodes and rewrites Kafka record batches for the log cleaner.
 pub struct Rewriter;
 
 impl BatchRewriter for Rewriter {
-    fn open(&self, batch: &Entry, opened: &mut OpenedBatch) -> bool {
+    fn decompress(&self, batch: &Entry, opened: &mut DecompressedBatch) -> bool {
         let records = &mut opened.records;
         records.clear();
-        let place = |place: RecordPlace| records.push(opened_record(&place));
-        match compaction::open(batch, OPENED_BYTES_MAX, place) {
+        let on_record = |on_record: RecordSpan| records.push(to_cleaner_record(&on_record));
+        match compaction::scan_records(batch, DECOMPRESSED_BYTES_MAX, on_record) {
             Ok(bytes) => {
                 opened.bytes = bytes;
                 true
             }
-            Err(_) => false, // whoever reads the batch finds it as it is
+            Err(_) => false, // an undecodable batch is left unchanged
         }
     }
 
     fn rewrite(
         &self,
         batch: &Entry,
-        opened: &OpenedBatch,
+        opened: &DecompressedBatch,
         keeps: &[bool],
         delete_horizon_ms: Option<i64>,
     ) -> Entry {
         let kept = opened.records.iter().zip(keeps).filter(|(_, keeps)| **keeps);
-        let kept = kept.map(|(record, _)| record_place(record));
+        let kept = kept.map(|(record, _)| to_record_location(record));
         compaction::rewrite(batch, &opened.bytes, kept, delete_horizon_ms)
     }
 
     fn empty(&self, batch: &Entry) -> Entry {
-        compaction::emptied(&batch.facts())
+        compaction::emptied(&batch.batch_header())
     }
 }
 
-/// Ends the searches when it is dropped.
+/// Stops the compaction timer thread when it is dropped.
 pub(crate) struct CompactionTimer {
     _running: Sender<()>,
 }
 
-/// Starts the log's cleaner, and a thread that has it look for work. `log.cleaner.backoff.ms`
+/// Starts the log cleaner, and a thread that triggers it every `log.cleaner.backoff.ms`.
 ///
 /// # Errors
-/// When the system gives no thread.
+/// Fails if a thread can't be spawned.
 pub(crate) fn start(
     wal: &Wal,
     clock: Arc<dyn Clock>,
@@ -66,16 +68,17 @@ pub(crate) fn start(
         replica_wait_ms: settings.log_cleaner_replica_wait_max_ms,
     };
     wal.start_cleaner(Arc::new(Rewriter), config)?;
-    let pause = Duration::from_millis(u64::try_from(settings.log_cleaner_backoff_ms).unwrap_or(1));
+    let backoff =
+        Duration::from_millis(u64::try_from(settings.log_cleaner_backoff_ms).unwrap_or(1));
     let (running, stopped) = bounded(0);
     let wal = wal.clone();
-    let run = move || run(&wal, &*clock, pause, &stopped);
+    let run = move || run(&wal, &*clock, backoff, &stopped);
     thread::Builder::new().name("compaction".to_owned()).spawn(run)?;
     Ok(CompactionTimer { _running: running })
 }
 
-fn run(wal: &Wal, clock: &dyn Clock, pause: Duration, stopped: &Receiver<()>) {
-    while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(pause) {
+fn run(wal: &Wal, clock: &dyn Clock, backoff: Duration, stopped: &Receiver<()>) {
+    while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(backoff) {
         search(wal, clock);
     }
 }
@@ -85,21 +88,21 @@ pub(crate) fn search(wal: &Wal, clock: &dyn Clock) {
     wal.run_compaction(CompactionTime { wall_ms: clock.wall_ms(), expiry_ms: clock.expiry_ms() });
 }
 
-/// Opened batches are far smaller than 4 GiB.
-fn opened_record(place: &RecordPlace) -> OpenedRecord {
+/// Converts a record's location to 32-bit ranges. Decompressed batches are far smaller than 4 GiB.
+fn to_cleaner_record(location: &RecordSpan) -> DecompressedRecord {
     let narrow = |range: &std::ops::Range<usize>| (range.start as u32, range.end as u32);
-    OpenedRecord {
-        offset_delta: place.offset_delta,
-        bytes: narrow(&place.bytes),
-        key: place.key.as_ref().map(narrow),
-        has_value: place.has_value,
-        timestamp_ms: place.timestamp_ms,
+    DecompressedRecord {
+        offset_delta: location.offset_delta,
+        bytes: narrow(&location.bytes),
+        key: location.key.as_ref().map(narrow),
+        has_value: location.has_value,
+        timestamp_ms: location.timestamp_ms,
     }
 }
 
-fn record_place(record: &OpenedRecord) -> RecordPlace {
+fn to_record_location(record: &DecompressedRecord) -> RecordSpan {
     let wide = |(start, end): (u32, u32)| start as usize..end as usize;
-    RecordPlace {
+    RecordSpan {
         offset_delta: record.offset_delta,
         timestamp_ms: record.timestamp_ms,
         bytes: wide(record.bytes),

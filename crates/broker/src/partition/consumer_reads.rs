@@ -1,51 +1,51 @@
-//! A partition as consumers may read it here, whoever leads it.
+//! A partition's state for consumer reads, on the leader or on a follower.
 
 use std::ops::RangeInclusive;
 
 use tidelog_replica::EpochError;
 use tidelog_types::{BrokerId, LeaderEpoch, Offset};
 
-use super::{LeaderError, Partition, View};
+use super::{LeaderError, OffsetSnapshot, Partition};
 
 impl Partition {
-    /// Whether this broker leads it.
+    /// Returns whether this broker leads the partition.
     #[must_use]
-    pub fn is_led(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.shared.lock().replica.leader().is_some()
     }
 
-    /// The other replicas that can be read in full, each from its log start to its log end; none
-    /// where this broker doesn't lead.
+    /// Returns the undamaged followers, each with its range from log start to log end. Empty unless
+    /// this broker is the leader.
     #[must_use]
-    pub fn whole_followers(&self) -> Vec<(BrokerId, RangeInclusive<Offset>)> {
+    pub fn readable_followers(&self) -> Vec<(BrokerId, RangeInclusive<Offset>)> {
         let state = self.shared.lock();
-        state.replica.leader().into_iter().flat_map(|leader| leader.whole_followers()).collect()
+        state.replica.leader().into_iter().flat_map(|leader| leader.readable_followers()).collect()
     }
 
-    /// Whether records may be missing at the end of the log. A consumer that was told where it ends
-    /// would take that for a truncation, and skip or repeat records.
+    /// Returns whether records may be missing at the end of the log. A consumer that got this log's
+    /// end offset would assume a truncation, and skip or repeat records.
     #[must_use]
     pub fn is_end_unknown(&self) -> bool {
         self.log.damage().is_some_and(|damage| damage.is_suspect)
     }
 
-    /// As [`Partition::view`], and also where this broker follows: then up to its own high
-    /// watermark, which is never told as the latest offset.
+    /// Like [`Partition::offsets`], but also on a follower. A follower returns its own high
+    /// watermark, which is never reported as the latest offset.
     ///
     /// # Errors
-    /// Where the client or this broker is behind, or this broker neither leads nor follows.
-    pub fn view_here(&self, client_epoch: LeaderEpoch) -> Result<View, LeaderError> {
+    /// Fails if the epochs differ, or if this broker neither leads nor follows.
+    pub fn local_offsets(&self, client_epoch: LeaderEpoch) -> Result<OffsetSnapshot, LeaderError> {
         let state = self.shared.lock();
         let replica = &state.replica;
         let leader_epoch = replica.serving_epoch().ok_or(LeaderError::NotLeader)?;
         EpochError::check(client_epoch, leader_epoch)?;
-        Ok(View {
+        Ok(OffsetSnapshot {
             leader_epoch,
             log_start_offset: self.log.log_start_offset(),
             high_watermark: replica.high_watermark(),
             last_stable_offset: replica.last_stable_offset(),
             log_end_offset: replica.log_end_offset(),
-            is_settled: replica.is_high_watermark_settled(),
+            is_high_watermark_current: replica.is_high_watermark_current(),
         })
     }
 }

@@ -1,32 +1,33 @@
-//! Which partitions refuse requests because their log is damaged: what clients see, for operators.
+//! A report for operators of the partitions that reject requests because their log is damaged.
 
 use std::fmt;
 
-/// Partitions that are named at most; all are counted.
+/// The maximum number of partitions that are listed by name. All are counted.
 const NAMED_MAX: usize = 10;
 
-/// The partitions of this node, and those that do not serve all that they should.
+/// The number of partitions on this node, and which of them are damaged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DamagedPartitions {
-    /// All partitions that this node hosts.
+    /// The number of partitions that this node hosts.
     pub hosted: usize,
-    /// Those that refuse every read and write: records may be missing, or the log cannot be opened.
+    /// Partitions that reject all reads and writes, because records may be missing or the log can't
+    /// be opened.
     pub unavailable: PartitionNames,
-    /// Those that refuse reads of damaged records and serve everything else.
+    /// Partitions that reject reads of damaged records and serve everything else.
     pub damaged: PartitionNames,
 }
 
-/// Partitions, some of them by name.
+/// A count of partitions, with the names of the first few.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PartitionNames {
-    /// How many there are.
+    /// The number of partitions.
     pub count: usize,
-    /// The first of them, as `topic-partition`.
+    /// The names of the first partitions, as `topic-partition`.
     named: Vec<String>,
 }
 
 impl PartitionNames {
-    /// Adds one.
+    /// Counts a partition, and keeps its name unless the list is full.
     pub fn add(&mut self, topic: &str, partition: i32) {
         self.count += 1;
         if self.named.len() < NAMED_MAX {
@@ -43,13 +44,13 @@ impl fmt::Display for PartitionNames {
 }
 
 impl DamagedPartitions {
-    /// Whether there is nothing that this node can serve, though it should.
+    /// Returns whether this node hosts partitions and can serve none of them.
     #[must_use]
     pub fn are_all_unavailable(&self) -> bool {
         self.hosted > 0 && self.unavailable.count == self.hosted
     }
 
-    /// One sentence for each kind of damage.
+    /// Returns one sentence for each kind of damage.
     pub fn sentences(&self) -> impl Iterator<Item = String> {
         let DamagedPartitions { hosted, unavailable, damaged } = self;
         let kinds = [
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_partitions_lacks_none() {
+    fn a_node_without_partitions_is_not_unavailable() {
         let mut found = DamagedPartitions::default();
         assert!(!found.are_all_unavailable());
         found.unavailable.add("a", 0);

@@ -1,61 +1,61 @@
-//! Why a partition does not do what it is asked.
+//! The errors of partition operations.
 
-use tidelog_replica::{AppendRefusal, CopyError, EpochError, ProducerError};
+use tidelog_replica::{AppendRejection, EpochError, FollowerAppendError, ProducerError};
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset};
 use tidelog_wal::StorageError;
 
-/// Why a batch is not appended.
+/// The reason why a leader rejects a batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
     /// This broker does not lead the partition.
     #[error("this broker does not lead the partition")]
     NotLeader,
-    /// Fewer replicas are in sync than acks=all asks for.
+    /// The ISR is too small for a write with `acks=all`.
     #[error("fewer replicas are in sync than min.insync.replicas")]
     NotEnoughReplicas,
     /// The leader has restarted and has not compared its log with the followers' logs yet.
     #[error("the leader has restarted and is comparing its log with the other replicas")]
     CheckingLog,
-    /// The batch does not follow what its producer sent before.
+    /// The batch's sequence or epoch doesn't follow the producer's previous batch.
     #[error(transparent)]
     Producer(#[from] ProducerError),
-    /// The log cannot take it.
+    /// The log rejected the batch.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-impl From<AppendRefusal> for AppendError {
-    fn from(refusal: AppendRefusal) -> AppendError {
+impl From<AppendRejection> for AppendError {
+    fn from(refusal: AppendRejection) -> AppendError {
         match refusal {
-            AppendRefusal::NotLeader => AppendError::NotLeader,
-            AppendRefusal::NotEnoughReplicas => AppendError::NotEnoughReplicas,
-            AppendRefusal::Producer(error) => AppendError::Producer(error),
+            AppendRejection::NotLeader => AppendError::NotLeader,
+            AppendRejection::NotEnoughReplicas => AppendError::NotEnoughReplicas,
+            AppendRejection::Producer(error) => AppendError::Producer(error),
         }
     }
 }
 
-/// Why a leader's news is not carried out.
+/// The reason why a follower can't apply a fetch response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TakeError {
-    /// The leader sends nothing for now: it leads no longer, or cannot read its log.
+pub enum ApplyError {
+    /// The leader returned an error: it is no longer the leader, or can't read its log.
     #[error("the leader sends no records: {}", .0.text())]
-    Refused(ErrorCode),
-    /// Bytes that are no whole batch came with the batches.
+    Rejected(ErrorCode),
+    /// The response contains bytes that are not a whole batch.
     #[error("the leader sent {bytes} bytes that are no batch")]
     NotABatch {
-        /// How many.
+        /// The number of trailing bytes.
         bytes: usize,
     },
-    /// A batch was damaged on its way, or before.
+    /// A batch has a wrong checksum: it was corrupted in transit or on the leader.
     #[error(
         "the batch at {base_offset} came with CRC {stated:#010x}, its bytes give {computed:#010x}"
     )]
     Crc {
         /// The batch's first offset.
         base_offset: Offset,
-        /// As the batch says.
+        /// The checksum in the batch header.
         stated: u32,
-        /// Of its bytes.
+        /// The checksum computed from the batch's bytes.
         computed: u32,
     },
     /// Following the leader would truncate acknowledged records.
@@ -71,35 +71,35 @@ pub enum TakeError {
         /// This replica's high watermark.
         high_watermark: Offset,
     },
-    /// The batches cannot follow this log.
+    /// The batches don't continue this log.
     #[error(transparent)]
-    Copy(#[from] CopyError),
-    /// The log cannot take them, or cannot be cut.
+    Copy(#[from] FollowerAppendError),
+    /// The log rejected the append or the truncation.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-/// Why nothing can be said of a partition's offsets.
+/// The reason why a partition's offsets can't be returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LeaderError {
     /// This broker does not lead the partition.
     #[error("this broker does not lead the partition")]
     NotLeader,
-    /// The client's leader epoch is not this leader's.
+    /// The client's leader epoch differs from this broker's.
     #[error(transparent)]
     Epoch(#[from] EpochError),
 }
 
-/// Why records are not deleted.
+/// The reason why a DeleteRecords operation is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DeleteRecordsError {
     /// This broker does not lead the partition.
     #[error("this broker does not lead the partition")]
     NotLeader,
-    /// Only what every replica has can be deleted.
+    /// The offset is negative or above the high watermark.
     #[error("offset {offset} is not from 0 to the high watermark {high_watermark}")]
     OffsetOutOfRange {
-        /// As asked.
+        /// The requested offset.
         offset: Offset,
         /// The first offset that cannot be deleted.
         high_watermark: Offset,

@@ -1,4 +1,4 @@
-//! What a client is told of an error of ours: one exhaustive match for each boundary.
+//! Maps internal errors to Kafka error codes, with one exhaustive match per boundary.
 
 use tidelog_types::ErrorCode;
 use tidelog_wal::{ReadError, StorageError};
@@ -6,7 +6,7 @@ use tidelog_wal::{ReadError, StorageError};
 use crate::partition::{AppendError, DeleteRecordsError, LeaderError};
 
 impl AppendError {
-    /// What a producer is told.
+    /// Returns the error code for a Produce response.
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         match self {
@@ -21,7 +21,7 @@ impl AppendError {
 }
 
 impl DeleteRecordsError {
-    /// What an administrator is told.
+    /// Returns the error code for a DeleteRecords response.
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         match self {
@@ -32,7 +32,7 @@ impl DeleteRecordsError {
 }
 
 impl LeaderError {
-    /// What a client is told.
+    /// Returns the error code for the client.
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         match self {
@@ -42,23 +42,24 @@ impl LeaderError {
     }
 }
 
-/// What a producer is told when the log cannot take a batch.
+/// Returns the error code for a producer whose batch the log rejected.
 pub(crate) fn storage(error: &StorageError) -> ErrorCode {
     match error {
         StorageError::DiskFull { .. } | StorageError::Suspect | StorageError::Damaged => {
             ErrorCode::KafkaStorageError
         }
         StorageError::TooLarge { .. } => ErrorCode::MessageTooLarge,
-        // Only a follower's log is given batches that are placed already.
+        // Only a follower appends batches whose offsets are already assigned.
         StorageError::OutOfOrder { .. } => ErrorCode::UnknownServerError,
         StorageError::Busy => ErrorCode::RequestTimedOut,
-        // The topic is being deleted, or the broker stops: look for the leader again.
+        // The topic is being deleted or the broker is stopping, so the client should refresh its
+        // metadata.
         StorageError::Closed => ErrorCode::NotLeaderOrFollower,
     }
 }
 
-/// What a client of a coordinator is told when the log does not take what it asks for. It asks
-/// again, wherever the coordinator is by then.
+/// Returns the error code for a coordinator request whose records the log rejected. The client
+/// retries, if necessary on a new coordinator.
 pub(crate) fn coordinator(error: &AppendError) -> ErrorCode {
     match error {
         AppendError::NotLeader | AppendError::Storage(StorageError::Closed) => {
@@ -72,7 +73,8 @@ pub(crate) fn coordinator(error: &AppendError) -> ErrorCode {
             | StorageError::Damaged
             | StorageError::Busy,
         ) => ErrorCode::CoordinatorNotAvailable,
-        // Mistakes of ours: records are no producer's, and fit their batches.
+        // These indicate a bug: coordinator records have no producer id and always fit their
+        // batches.
         AppendError::Producer(_)
         | AppendError::Storage(StorageError::TooLarge { .. } | StorageError::OutOfOrder { .. }) => {
             ErrorCode::UnknownServerError
@@ -80,14 +82,15 @@ pub(crate) fn coordinator(error: &AppendError) -> ErrorCode {
     }
 }
 
-/// What a consumer is told when the log cannot be read.
+/// Returns the error code for a consumer whose read failed.
 pub(crate) fn read(error: &ReadError) -> ErrorCode {
     match error {
         ReadError::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
         ReadError::Damaged { .. }
         | ReadError::Suspect
         | ReadError::TooManyOpenFiles
-        // Clients ask again; REQUEST_TIMED_OUT is none of a fetch's, and Kafka's consumer throws.
+        // Clients retry this code. `REQUEST_TIMED_OUT` isn't valid in a Fetch response, and makes
+        // Kafka's consumer throw.
         | ReadError::Busy
         | ReadError::Io { .. } => ErrorCode::KafkaStorageError,
         ReadError::Closed => ErrorCode::NotLeaderOrFollower,
@@ -98,9 +101,9 @@ pub(crate) fn read(error: &ReadError) -> ErrorCode {
 mod tests {
     use super::*;
 
-    /// A consumer throws on any code that is none of a fetch's.
+    /// A consumer throws on any error code that isn't valid in a Fetch response.
     #[test]
-    fn a_read_that_may_be_tried_again_is_told_in_a_code_that_consumers_try_again() {
+    fn a_retriable_read_error_maps_to_a_code_that_consumers_retry() {
         for error in [ReadError::Busy, ReadError::TooManyOpenFiles] {
             assert_eq!(read(&error), ErrorCode::KafkaStorageError, "{error}");
         }

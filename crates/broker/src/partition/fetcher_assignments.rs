@@ -1,6 +1,6 @@
-//! Which partitions this broker follows, by the broker that leads them.
+//! The partitions that this broker follows, grouped by leader.
 //!
-//! Whoever publishes the metadata says so; one fetcher for each leader heeds it.
+//! The metadata publisher updates them, and one fetcher per leader reads them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,142 +10,145 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_types::{BrokerId, TopicIdPartition, replication::Held};
+use tidelog_types::{BrokerId, TopicIdPartition, replication::DurableOffsets};
 use tokio::sync::Notify;
 
 use crate::partition::Partition;
 
-/// All partitions that this broker follows.
+/// All partitions that this broker follows, grouped by leader.
 #[derive(Default)]
-pub(crate) struct Followed {
-    /// In the order in which they became leaders.
-    leaders: Mutex<Vec<Arc<AtLeader>>>,
-    /// Rung when there is a leader that was none before.
-    pub bell: Notify,
+pub(crate) struct FetcherAssignments {
+    /// One entry per leader, in the order in which they first appeared.
+    leaders: Mutex<Vec<Arc<LeaderAssignment>>>,
+    /// Notified when a new leader is added.
+    pub leader_added: Notify,
 }
 
-/// What this broker follows at one leader.
-pub(crate) struct AtLeader {
-    /// Who leads.
+/// The partitions that this broker follows at one leader.
+pub(crate) struct LeaderAssignment {
+    /// The leader's broker id.
     pub leader: BrokerId,
-    news: Mutex<News>,
+    state: Mutex<AssignmentState>,
     /// When the leader last responded to a fetch.
     responded_at: Mutex<Option<Instant>>,
-    /// Rung when partitions are to be followed, or not any more.
-    pub bell: Notify,
-    /// Rung when there is more on disk than the leader was told.
-    pub held_bell: Notify,
+    /// Notified when partitions are added or removed.
+    pub changed: Notify,
+    /// Notified when there are new durable offsets to report to the leader.
+    pub report_due: Notify,
 }
 
-/// What the fetcher has not heard of.
+/// The followed partitions, and the updates that the fetcher and the offset reporter have not taken
+/// yet.
 #[derive(Default)]
-struct News {
-    /// What is followed there now.
+struct AssignmentState {
+    /// The partitions that are currently followed at this leader.
     followed: BTreeMap<TopicIdPartition, Arc<Partition>>,
-    changes: Changes,
-    /// Of which the leader is to hear what is on disk. Not what was: a cut may come between.
-    unheard: BTreeSet<TopicIdPartition>,
+    changes: AssignmentChanges,
+    /// The partitions whose durable offsets must be reported. The offsets are read only when sent,
+    /// because a truncation may happen in between.
+    unreported: BTreeSet<TopicIdPartition>,
     /// The last partition of the previous report. The next one starts after it, so that busy
     /// partitions with low ids can't starve the others.
     reported_last: TopicIdPartition,
 }
 
-/// Partitions to be followed from now on, or in another epoch; `None` for those that are not any
-/// more.
-pub(crate) type Changes = BTreeMap<TopicIdPartition, Option<Arc<Partition>>>;
+/// The partitions that were added or got a new leader epoch, and `None` for those that were
+/// removed.
+pub(crate) type AssignmentChanges = BTreeMap<TopicIdPartition, Option<Arc<Partition>>>;
 
-impl Followed {
-    /// What is followed at this leader.
-    pub fn at(&self, leader: BrokerId) -> Arc<AtLeader> {
+impl FetcherAssignments {
+    /// Returns the assignment for this leader, creating it if necessary.
+    pub fn for_leader(&self, leader: BrokerId) -> Arc<LeaderAssignment> {
         let mut leaders = lock(&self.leaders);
         if let Some(known) = leaders.iter().find(|at| at.leader == leader) {
             return Arc::clone(known);
         }
-        let at = Arc::new(AtLeader {
+        let at = Arc::new(LeaderAssignment {
             leader,
-            news: Mutex::default(),
+            state: Mutex::default(),
             responded_at: Mutex::default(),
-            bell: Notify::new(),
-            held_bell: Notify::new(),
+            changed: Notify::new(),
+            report_due: Notify::new(),
         });
         leaders.push(Arc::clone(&at));
-        self.bell.notify_one();
+        self.leader_added.notify_one();
         at
     }
 
-    /// Every broker that ever led something that this one followed, the newest last.
-    pub fn all(&self) -> Vec<Arc<AtLeader>> {
+    /// Returns the assignment of every leader that this broker has ever followed, newest last.
+    pub fn all(&self) -> Vec<Arc<LeaderAssignment>> {
         lock(&self.leaders).clone()
     }
 }
 
-impl AtLeader {
-    /// The partition is followed, from its present position on.
-    pub fn join(&self, partition: &Arc<Partition>) {
-        lock(&self.news).followed.insert(partition.id(), Arc::clone(partition));
-        self.tell(partition.id(), Some(Arc::clone(partition)));
-        self.held_bell.notify_one(); // starts the keepalives
+impl LeaderAssignment {
+    /// Starts following a partition from its current position.
+    pub fn add(&self, partition: &Arc<Partition>) {
+        lock(&self.state).followed.insert(partition.id(), Arc::clone(partition));
+        self.push_change(partition.id(), Some(Arc::clone(partition)));
+        self.report_due.notify_one(); // starts the keepalives
     }
 
-    /// Whether this broker follows any partition at this leader.
+    /// Returns whether this broker follows any partition at this leader.
     pub fn is_following(&self) -> bool {
-        !lock(&self.news).followed.is_empty()
+        !lock(&self.state).followed.is_empty()
     }
 
-    /// The partition isn't followed any more.
-    pub fn leave(&self, id: TopicIdPartition) {
+    /// Stops following a partition.
+    pub fn remove(&self, id: TopicIdPartition) {
         {
-            let mut news = lock(&self.news);
-            news.followed.remove(&id);
-            news.unheard.remove(&id);
+            let mut state = lock(&self.state);
+            state.followed.remove(&id);
+            state.unreported.remove(&id);
         }
-        self.tell(id, None);
+        self.push_change(id, None);
     }
 
-    /// More of these partitions is on disk, or the leader has not heard how much.
-    pub fn hold(&self, ids: impl IntoIterator<Item = TopicIdPartition>) {
-        let mut news = lock(&self.news);
-        let News { followed, unheard, .. } = &mut *news;
-        unheard.extend(ids.into_iter().filter(|id| followed.contains_key(id)));
-        drop(news);
-        self.held_bell.notify_one();
+    /// Schedules a report of these partitions' durable offsets to the leader.
+    pub fn mark_unreported(&self, ids: impl IntoIterator<Item = TopicIdPartition>) {
+        let mut state = lock(&self.state);
+        let AssignmentState { followed, unreported, .. } = &mut *state;
+        unreported.extend(ids.into_iter().filter(|id| followed.contains_key(id)));
+        drop(state);
+        self.report_due.notify_one();
     }
 
-    /// The leader has responded to a fetch.
+    /// Records that the leader has responded to a fetch.
     pub fn on_response(&self) {
         *lock(&self.responded_at) = Some(Instant::now());
     }
 
-    /// Whether the leader has responded to a fetch within this time.
+    /// Returns whether the leader has responded to a fetch within this time.
     pub fn has_responded(&self, within: Duration) -> bool {
         lock(&self.responded_at).is_some_and(|responded_at| responded_at.elapsed() <= within)
     }
 
-    /// What has changed since the last call.
-    pub fn take_changes(&self) -> Changes {
-        mem::take(&mut lock(&self.news).changes)
+    /// Takes the assignment changes since the last call.
+    pub fn take_changes(&self) -> AssignmentChanges {
+        mem::take(&mut lock(&self.state).changes)
     }
 
-    /// What is on disk at this moment and the leader is to hear of, `most` partitions at most.
-    pub fn take_held(&self, most: usize) -> Vec<Held> {
+    /// Takes the current durable offsets of up to `limit` unreported partitions.
+    pub fn take_durable_offsets(&self, limit: usize) -> Vec<DurableOffsets> {
         let partitions: Vec<Arc<Partition>> = {
-            let News { followed, unheard, reported_last, .. } = &mut *lock(&self.news);
-            let later = unheard.range((Bound::Excluded(*reported_last), Bound::Unbounded));
-            let taken = later.chain(unheard.range(..=*reported_last)).take(most);
+            let AssignmentState { followed, unreported, reported_last, .. } =
+                &mut *lock(&self.state);
+            let later = unreported.range((Bound::Excluded(*reported_last), Bound::Unbounded));
+            let taken = later.chain(unreported.range(..=*reported_last)).take(limit);
             let taken: Vec<_> = taken.copied().collect();
             for id in &taken {
-                unheard.remove(id);
+                unreported.remove(id);
             }
             *reported_last =
-                taken.last().copied().filter(|_| !unheard.is_empty()).unwrap_or_default();
+                taken.last().copied().filter(|_| !unreported.is_empty()).unwrap_or_default();
             taken.iter().filter_map(|id| followed.get(id).cloned()).collect()
         };
-        partitions.iter().filter_map(|partition| partition.held()).collect()
+        partitions.iter().filter_map(|partition| partition.durable_offsets()).collect()
     }
 
-    fn tell(&self, id: TopicIdPartition, partition: Option<Arc<Partition>>) {
-        lock(&self.news).changes.insert(id, partition);
-        self.bell.notify_one();
+    fn push_change(&self, id: TopicIdPartition, partition: Option<Arc<Partition>>) {
+        lock(&self.state).changes.insert(id, partition);
+        self.changed.notify_one();
     }
 }
 

@@ -1,252 +1,265 @@
-//! A partition that follows: it copies what its leader sends, and cuts what its leader never had.
+//! A partition's follower side: appends the leader's records and truncates where the logs diverge.
 
 use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 use tidelog_protocol::record_batch;
-use tidelog_replica::{Copies, Replica, Restored, Step, replica::may_cut};
+use tidelog_replica::{
+    FollowerAppendPlan, FollowerStep, RecoveredLog, Replica, replica::may_truncate,
+};
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset,
-    replication::{Fetched, Held, News, Position},
+    replication::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition},
 };
 use tidelog_wal::Reservation;
 use tracing::{info, warn};
 
 use super::{
-    LockedReplica, Partition, TakeError,
+    ApplyError, LockedReplica, Partition,
     open::{replay, restore},
-    tell,
+    wake_all,
 };
 use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
 
-/// What became of a leader's news.
+/// The result of applying a fetch response to a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Taken {
-    /// The leader knows where to read on: behind what it sent.
-    On,
-    /// The leader is to be told where to read on.
-    From(Position),
-    /// This broker doesn't follow in the epoch of the news.
+pub enum ApplyOutcome {
+    /// The records were appended. The leader continues after them.
+    Appended,
+    /// The follower must send this fetch position to the leader.
+    FetchFrom(FetchPosition),
+    /// This broker doesn't follow the partition in the response's leader epoch.
     Ignored,
 }
 
 impl Partition {
-    /// Follows the leader of this epoch. Whatever waited fails. `on_held` is called, with no lock
-    /// held, whenever more of the log is on disk and the leader may count it.
-    pub fn follow(&self, leader_epoch: LeaderEpoch, on_held: Arc<dyn Fn(Held) + Send + Sync>) {
-        let _alone = self.shared.changes();
+    /// Becomes a follower in this epoch, and fails all waiting requests. `on_durable` is called,
+    /// with no lock held, whenever there are new durable offsets to report to the leader.
+    pub fn follow(
+        &self,
+        leader_epoch: LeaderEpoch,
+        on_durable: Arc<dyn Fn(DurableOffsets) + Send + Sync>,
+    ) {
+        let _guard = self.shared.lock_role();
         let mut state = self.shared.lock();
         let failed = state.replica.follow(leader_epoch);
         if state.replica.leader_epoch() == leader_epoch {
-            state.on_held = Some(on_held);
+            state.on_durable = Some(on_durable);
         }
         drop(state);
-        tell(failed);
+        wake_all(failed);
     }
 
-    /// Where it reads on; `None` unless it follows.
+    /// Returns the fetch position, or `None` unless this broker is a follower.
     #[must_use]
-    pub fn position(&self) -> Option<Position> {
-        self.shared.lock().replica.position(self.id())
+    pub fn position(&self) -> Option<FetchPosition> {
+        self.shared.lock().replica.fetch_position(self.id())
     }
 
-    /// What is on disk here, for a leader that may not have heard of it. `None` unless it follows
-    /// and the leader has answered to its position.
+    /// Returns the durable offsets to report to the leader. Returns `None` unless this broker is a
+    /// follower whose fetch position the leader has accepted.
     #[must_use]
-    pub fn held(&self) -> Option<Held> {
-        let held = self.shared.lock().replica.held(self.id())?;
-        Some(Held { is_damaged: self.log.damage().is_some(), ..held })
+    pub fn durable_offsets(&self) -> Option<DurableOffsets> {
+        let held = self.shared.lock().replica.durable_offsets(self.id())?;
+        Some(DurableOffsets { is_damaged: self.log.damage().is_some(), ..held })
     }
 
-    /// Has the leader told again what is here: some of it can't be read back.
-    pub fn tell_damage(&self) {
+    /// Triggers a new report of the durable offsets, so that the leader learns that this log is
+    /// damaged.
+    pub fn report_damage(&self) {
         let state = self.shared.lock();
-        let told = state.on_held.clone().zip(state.replica.held(self.id()));
+        let report = state.on_durable.clone().zip(state.replica.durable_offsets(self.id()));
         drop(state);
-        if let Some((on_held, held)) = told {
-            on_held(held);
+        if let Some((on_durable, offsets)) = report {
+            on_durable(offsets);
         }
     }
 
-    /// How many records it lacks that consumers can read at its leader.
+    /// Returns by how many records this follower is behind its leader's high watermark.
     #[must_use]
     pub fn lag(&self) -> i64 {
         self.shared.lock().replica.lag()
     }
 
-    /// Whether [`Partition::take`] may read the disk to carry this out, or wait for whoever does:
-    /// then it is not for a task.
+    /// Returns whether [`Partition::apply_fetch`] may read the disk for this outcome, or wait for a
+    /// thread that does. It must then not run on an async task.
     #[must_use]
-    pub fn needs_disk(&self, news: &News) -> bool {
-        may_cut(news) || self.is_busy()
+    pub fn needs_disk(&self, outcome: &FetchOutcome) -> bool {
+        may_truncate(outcome) || self.is_busy()
     }
 
-    /// Whether a leader's earlier news is still being carried out.
+    /// Returns whether an earlier fetch response is still being applied.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        self.shared.news.try_lock().is_err()
+        self.shared.apply_lock.try_lock().is_err()
     }
 
-    /// Carries out a leader's news: appends, cuts, begins anew, takes over high watermark and log
-    /// start. News is taken in the order in which it was sent, and none that was asked for before
-    /// the last answer but [`Taken::On`].
+    /// Applies a fetch response: appends or truncates, and adopts the leader's high watermark and
+    /// log start offset. Apply responses in the order sent. After any result other than
+    /// [`ApplyOutcome::Appended`], discard the responses to earlier requests.
     ///
     /// # Errors
-    /// As [`TakeError`] says. Nothing was appended; the leader is to be told the position again.
-    pub fn take(
+    /// See [`ApplyError`]. Nothing was appended, and the follower must send its fetch position
+    /// again.
+    pub fn apply_fetch(
         &self,
-        fetched: Fetched,
+        fetched: FetchedPartition,
         reservation: &mut Reservation,
-    ) -> Result<Taken, TakeError> {
-        let entries = match &fetched.news {
-            News::Records { batches, .. } => read_batches(batches)?,
-            News::Diverging { .. } | News::OutOfRange { .. } | News::Refused(_) => Vec::new(),
+    ) -> Result<ApplyOutcome, ApplyError> {
+        let entries = match &fetched.outcome {
+            FetchOutcome::Records { batches, .. } => read_batches(batches)?,
+            FetchOutcome::Diverging { .. }
+            | FetchOutcome::OutOfRange { .. }
+            | FetchOutcome::Rejected(_) => Vec::new(),
         };
-        let _in_order = self.shared.news();
-        if may_cut(&fetched.news) && !self.keep_truncated(&fetched)? {
-            return Ok(Taken::Ignored);
+        let _in_order = self.shared.lock_apply();
+        if may_truncate(&fetched.outcome) && !self.keep_truncated(&fetched)? {
+            return Ok(ApplyOutcome::Ignored);
         }
-        let alone = self.shared.changes();
+        let role_guard = self.shared.lock_role();
         let mut state = self.shared.lock();
         let leader_epoch = fetched.leader_epoch;
         match state.replica.plan(&fetched, self.log.log_start_offset()) {
-            Step::Ignore => return Ok(Taken::Ignored),
-            Step::Refused(code) => return Err(TakeError::Refused(code)),
-            Step::Conflict { from, high_watermark } => {
-                return Err(TakeError::LeaderLacksRecords { leader_epoch, from, high_watermark });
+            FollowerStep::Ignore => return Ok(ApplyOutcome::Ignored),
+            FollowerStep::Rejected(code) => return Err(ApplyError::Rejected(code)),
+            FollowerStep::Conflict { from, high_watermark } => {
+                return Err(ApplyError::LeaderLacksRecords { leader_epoch, from, high_watermark });
             }
-            Step::AskAgain => drop(state),
-            Step::Copy => {
-                self.copy(state, entries, &fetched, reservation)?;
-                return Ok(Taken::On);
+            FollowerStep::Retry => drop(state),
+            FollowerStep::Append => {
+                self.append_fetched(state, entries, &fetched, reservation)?;
+                return Ok(ApplyOutcome::Appended);
             }
-            Step::Cut(to) => {
+            FollowerStep::TruncateTo(to) => {
                 drop(state);
-                let lacks_batches = self.cut(leader_epoch, to)?;
-                drop(alone);
+                let lacks_batches = self.truncate(leader_epoch, to)?;
+                drop(role_guard);
                 if lacks_batches {
-                    self.read_back();
+                    self.rebuild_state();
                 }
             }
-            Step::Discard => {
-                self.begin_anew_at(&mut state, leader_epoch, Offset::ZERO)?;
+            FollowerStep::Discard => {
+                self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
                 drop(state);
                 info!(
                     partition = self.log.name(),
                     "discarded a replica that may have missed tombstones that its leader removed"
                 );
             }
-            Step::BeginAnew(at) => {
-                self.begin_anew_at(&mut state, leader_epoch, at)?;
+            FollowerStep::TruncateFully(offset) => {
+                self.truncate_fully(&mut state, leader_epoch, offset)?;
                 drop(state);
             }
         }
-        Ok(self.position().map_or(Taken::Ignored, Taken::From))
+        Ok(self.position().map_or(ApplyOutcome::Ignored, ApplyOutcome::FetchFrom))
     }
 
-    /// Takes everything back and copies the whole log of this epoch's leader, for a log that is
-    /// damaged. Only for a replica that is not in sync: what it has may be the last there is.
+    /// Truncates a damaged log fully, so that it is replicated again from this epoch's leader. Only
+    /// for a replica that is not in sync: an in-sync replica may have the last copy of its records.
     ///
     /// # Errors
-    /// Where the log is closed.
-    pub fn copy_anew(&self, leader_epoch: LeaderEpoch) -> Result<Taken, TakeError> {
-        let _alone = (self.shared.news(), self.shared.changes());
+    /// Fails if the log is closed.
+    pub fn discard_log(&self, leader_epoch: LeaderEpoch) -> Result<ApplyOutcome, ApplyError> {
+        let _guards = (self.shared.lock_apply(), self.shared.lock_role());
         let mut state = self.shared.lock();
-        let position = state.replica.position(self.id());
+        let position = state.replica.fetch_position(self.id());
         if position.is_none_or(|position| position.leader_epoch != leader_epoch) {
-            return Ok(Taken::Ignored);
+            return Ok(ApplyOutcome::Ignored);
         }
-        self.begin_anew_at(&mut state, leader_epoch, Offset::ZERO)?;
+        self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
         drop(state);
-        Ok(self.position().map_or(Taken::Ignored, Taken::From))
+        Ok(self.position().map_or(ApplyOutcome::Ignored, ApplyOutcome::FetchFrom))
     }
 
-    fn copy(
+    fn append_fetched(
         &self,
         mut state: MutexGuard<'_, LockedReplica>,
         mut entries: Vec<Entry>,
-        fetched: &Fetched,
+        fetched: &FetchedPartition,
         reservation: &mut Reservation,
-    ) -> Result<(), TakeError> {
-        let News::Records { high_watermark, log_start_offset, min_replica_offset, .. } =
-            fetched.news
+    ) -> Result<(), ApplyError> {
+        let FetchOutcome::Records { high_watermark, log_start_offset, min_replica_offset, .. } =
+            fetched.outcome
         else {
             return Ok(());
         };
-        let headers: Vec<BatchHeader> = entries.iter().map(Entry::facts).collect();
+        let headers: Vec<BatchHeader> = entries.iter().map(Entry::batch_header).collect();
         let log_start = self.log.log_start_offset();
-        let planned = state.replica.plan_copies(&headers, log_start, log_start_offset);
-        let Copies { skip, begin_at } = planned?;
-        if let Some(at) = begin_at {
-            self.begin_anew_at(&mut state, fetched.leader_epoch, at)?;
+        let planned = state.replica.plan_follower_append(&headers, log_start, log_start_offset);
+        let FollowerAppendPlan { skip, restart_at } = planned?;
+        if let Some(offset) = restart_at {
+            self.truncate_fully(&mut state, fetched.leader_epoch, offset)?;
         }
         if skip < entries.len() {
-            self.log.append_copies(entries.split_off(skip), reservation)?;
+            self.log.append_as_follower(entries.split_off(skip), reservation)?;
         }
         let replica = &mut state.replica;
         let now_ms = self.shared.clock.wall_ms();
-        headers[skip..].iter().for_each(|batch| replica.on_copy(batch, now_ms));
-        let is_news = replica.on_copied(high_watermark);
-        let readers = replica.follow_fetches();
-        let held = replica.held(self.id()).filter(|_| is_news);
+        headers[skip..].iter().for_each(|batch| replica.on_follower_append(batch, now_ms));
+        let must_report = replica.on_fetch_applied(high_watermark);
+        let readers = replica.wake_consumer_fetches();
+        let offsets = replica.durable_offsets(self.id()).filter(|_| must_report);
         replica.on_min_replica_offset(min_replica_offset);
-        replica.on_leaders_log_start(log_start_offset);
+        replica.on_leader_log_start(log_start_offset);
         let leaders_start = replica.log_start_to_follow();
-        let held = state.on_held.clone().zip(held);
+        let offsets = state.on_durable.clone().zip(offsets);
         drop(state);
         readers.iter().for_each(FetchWaiter::wake);
         if leaders_start > log_start {
             self.log.advance_log_start(leaders_start, Box::new(|| {}));
         }
-        if let Some((on_held, held)) = held {
-            on_held(held);
+        if let Some((on_durable, offsets)) = offsets {
+            on_durable(offsets);
         }
         Ok(())
     }
 
-    /// Only queues the frame that says so, so that it may be done under the lock.
-    fn begin_anew_at(
+    /// Empties the log and restarts it at the given offset. This only queues a WAL frame, so it may
+    /// run under the lock.
+    fn truncate_fully(
         &self,
         state: &mut LockedReplica,
         leader_epoch: LeaderEpoch,
         at: Offset,
-    ) -> Result<(), TakeError> {
+    ) -> Result<(), ApplyError> {
         let before = state.replica.log_end_offset();
-        state.replica.expect_cut(at);
+        state.replica.prepare_truncation(at);
         self.log.reset(leader_epoch, at)?;
         state.replica.on_reset(at, self.log.durable_end_offset());
         info!(id = %self.id(), %before, %at, "copying the leader's log from its start");
         Ok(())
     }
 
-    /// Returns whether the log has to be read back.
-    fn cut(&self, leader_epoch: LeaderEpoch, to: Offset) -> Result<bool, TakeError> {
+    /// Truncates the log to `to`. Returns whether the producer state must be rebuilt from the log.
+    fn truncate(&self, leader_epoch: LeaderEpoch, to: Offset) -> Result<bool, ApplyError> {
         let before = self.log.log_end_offset();
         self.log.truncate(leader_epoch, to)?;
         let mut state = self.shared.lock();
         let (end, durable_end) = (self.log.log_end_offset(), self.log.durable_end_offset());
-        let lacks_batches = state.replica.on_cut(end, durable_end);
+        let lacks_batches = state.replica.on_truncated(end, durable_end);
         drop(state);
         info!(id = %self.id(), %before, %end, "took back records that the leader doesn't have");
         Ok(lacks_batches)
     }
 
-    /// Where batches couldn't be read back, be it for want of descriptors, tries again before this
-    /// broker begins to lead: it would refuse whoever has another log for as long as it leads.
-    pub(super) fn read_back_for(&self, leader_epoch: LeaderEpoch) {
+    /// Retries a failed rebuild of the replica state, such as one that ran out of file descriptors,
+    /// before this broker becomes the leader. Otherwise it would reject diverging followers for as
+    /// long as it leads.
+    pub(super) fn rebuild_before_leading(&self, leader_epoch: LeaderEpoch) {
         let mut state = self.shared.lock();
-        if !state.replica.lacks_batches() || state.replica.leader_epoch() >= leader_epoch {
+        if !state.replica.needs_state_rebuild() || state.replica.leader_epoch() >= leader_epoch {
             return;
         }
-        let failed = state.replica.rest(); // nobody may append meanwhile
+        let failed = state.replica.resign(); // block appends during the rebuild
         drop(state);
-        tell(failed);
-        self.read_back();
+        wake_all(failed);
+        self.rebuild_state();
     }
 
-    /// The last batches of some producers were cut, and the ones before are only in the log. Nobody
-    /// changes that meanwhile: neither a leader's news nor an election comes between.
-    fn read_back(&self) {
+    /// Rebuilds the producer state from the log, after a truncation has removed some producers'
+    /// latest batches. The log can't change meanwhile: the apply lock excludes fetch responses and
+    /// becoming the leader.
+    fn rebuild_state(&self) {
         let (now_ms, expiry_ms) = (self.shared.clock.wall_ms(), self.shared.clock.expiry_ms());
         let mut found: Replica<ProduceWaiter, FetchWaiter> = match self.log.describe() {
             Ok(recovered) => restore(&recovered, expiry_ms),
@@ -254,31 +267,32 @@ impl Partition {
                 warn!(partition = self.log.name(), %error, "reading the log, not a snapshot");
                 let (log_start_offset, log_end_offset) =
                     (self.log.log_start_offset(), self.log.log_end_offset());
-                let found = Restored { log_start_offset, log_end_offset, ..Restored::default() };
+                let found =
+                    RecoveredLog { log_start_offset, log_end_offset, ..RecoveredLog::default() };
                 Replica::restore(found, expiry_ms)
             }
         };
         replay(&mut found, &self.log, now_ms);
-        self.shared.lock().replica.recollect(found);
+        self.shared.lock().replica.adopt_rebuilt_state(found);
     }
 }
 
-/// The batches of a leader's answer, each with its right checksum.
-fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, TakeError> {
+/// Splits the leader's bytes into batches and verifies their checksums.
+fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, ApplyError> {
     let mut entries = Vec::new();
     for piece in pieces {
         let before = entries.len();
         entries.extend(record_batch::split(piece.clone()));
         let bytes: usize = entries[before..].iter().map(Entry::len).sum();
         if bytes != piece.len() {
-            return Err(TakeError::NotABatch { bytes: piece.len() - bytes });
+            return Err(ApplyError::NotABatch { bytes: piece.len() - bytes });
         }
     }
     for entry in &entries {
-        let BatchHeader { base_offset, crc: stated, .. } = entry.facts();
+        let BatchHeader { base_offset, crc: stated, .. } = entry.batch_header();
         let computed = record_batch::crc(&entry.header, &entry.records);
         if computed != stated {
-            return Err(TakeError::Crc { base_offset, stated, computed });
+            return Err(ApplyError::Crc { base_offset, stated, computed });
         }
     }
     Ok(entries)

@@ -1,48 +1,48 @@
-//! A partition that leads, as its followers and the controller see it.
+//! A partition's leader side: serves followers, tracks their progress and proposes ISR changes.
 
 use std::time::Duration;
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset,
-    replication::{Held, IsrAnswer, IsrRequest, News, Position},
+    replication::{DurableOffsets, FetchOutcome, FetchPosition, IsrRequest, IsrResponse},
 };
 use tidelog_wal::{ReadError, ReadOutcome};
 
-use super::{Partition, tell};
+use super::{Partition, wake_all};
 
-/// How well a partition that is led here is replicated.
+/// The replication status of a partition that this broker leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Replication {
-    /// How many replicas are in sync, this one included.
+pub struct ReplicationStatus {
+    /// The size of the ISR, including the leader.
     pub in_sync: usize,
-    /// Too few are in sync for `acks=all`.
+    /// Whether the ISR is too small for writes with `acks=all`.
     pub is_under_min_isr: bool,
-    /// Each other replica, and how many records it has yet to put on its disk.
+    /// Each follower, with the number of records that it has not synced yet.
     pub lags: Vec<(BrokerId, i64)>,
 }
 
-/// What the leader's periodic ISR check needs to know of a partition.
+/// The state of a partition that the leader's periodic ISR check needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IsrStatus {
     /// The longest lag among the followers that the high watermark waits for.
     pub lag: Duration,
-    /// Too few replicas are in sync for `acks=all`.
+    /// Whether the ISR is too small for writes with `acks=all`.
     pub is_under_min_isr: bool,
 }
 
-/// How soon a leader serves a follower's fetch of one partition.
+/// The priority with which a leader serves a follower's fetch of one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FetchPriority {
     /// Producers wait for the follower, or there are no records to send.
     Immediate,
-    /// The follower is catching up, and writes are refused until a replica has.
+    /// The follower is catching up, and writes are rejected until a replica has caught up.
     UnderMinIsr,
     /// The follower is catching up, and no producer waits for it.
     CatchUp,
 }
 
 impl Partition {
-    /// How soon to serve a follower that fetches from `fetch_offset`.
+    /// Returns the priority for a follower that fetches from `fetch_offset`.
     #[must_use]
     pub fn fetch_priority(&self, follower: BrokerId, fetch_offset: Offset) -> FetchPriority {
         let state = self.shared.lock();
@@ -54,26 +54,27 @@ impl Partition {
         }
     }
 
-    /// Compares a follower's log with this one, by where it reads on.
+    /// Validates a follower's fetch position against this log.
     ///
     /// # Errors
-    /// What the follower is to be told instead of records.
+    /// Returns the outcome to send to the follower instead of records.
     pub fn check_position(
         &self,
         follower: BrokerId,
         broker_epoch: BrokerEpoch,
-        position: &Position,
-    ) -> Result<(), News> {
+        position: &FetchPosition,
+    ) -> Result<(), FetchOutcome> {
         let now = self.shared.clock.elapsed();
         let mut state = self.shared.lock();
         let log_start = self.log.log_start_offset();
         state.replica.check_position(follower, broker_epoch, position, log_start, now)
     }
 
-    /// Whole batches from the one that holds `from` up to the log's end, synced or not.
+    /// Reads whole batches, from the one that contains `from` to the log end, whether synced or
+    /// not.
     ///
     /// # Errors
-    /// As the log says.
+    /// Returns the log's read error.
     pub fn read_for_follower(
         &self,
         from: Offset,
@@ -91,7 +92,7 @@ impl Partition {
         &self,
         follower: BrokerId,
         fetch_offset: Offset,
-    ) -> Result<Offset, News> {
+    ) -> Result<Offset, FetchOutcome> {
         let removed_below = self.log.tombstones_removed_below();
         let state = self.shared.lock();
         let (replica, now) = (&state.replica, self.shared.clock.elapsed());
@@ -99,61 +100,64 @@ impl Partition {
             return Ok(replica.min_replica_offset());
         }
         Err(match (replica.leader(), self.log.damage()) {
-            (None, _) => News::Refused(ErrorCode::NotLeaderOrFollower),
+            (None, _) => FetchOutcome::Rejected(ErrorCode::NotLeaderOrFollower),
             // The follower may have the last good copy of the damaged records.
-            (Some(_), Some(_)) => News::Refused(ErrorCode::KafkaStorageError),
-            (Some(_), None) => News::DISCARD_LOG,
+            (Some(_), Some(_)) => FetchOutcome::Rejected(ErrorCode::KafkaStorageError),
+            (Some(_), None) => FetchOutcome::DISCARD_LOG,
         })
     }
 
-    /// High watermark, log start and log end, for a follower of this leader epoch.
+    /// Returns the high watermark, log start offset and log end offset for a follower in this
+    /// leader epoch.
     ///
     /// # Errors
-    /// What the follower is to be told where this broker doesn't lead in that epoch.
-    pub fn follower_view(
+    /// Returns the error code for the follower if this broker doesn't lead in that epoch.
+    pub fn offsets_for_follower(
         &self,
         leader_epoch: LeaderEpoch,
     ) -> Result<(Offset, Offset, Offset), ErrorCode> {
-        let view = self.view(leader_epoch).map_err(|error| error.error_code())?;
-        Ok((view.high_watermark, view.log_start_offset, view.log_end_offset))
+        let offsets = self.offsets(leader_epoch).map_err(|error| error.error_code())?;
+        Ok((offsets.high_watermark, offsets.log_start_offset, offsets.log_end_offset))
     }
 
-    /// A follower says what it has on disk. Returns the high watermark.
+    /// Handles a follower's report of its durable offsets. Returns the high watermark.
     ///
     /// # Errors
-    /// What the follower is to be told. FETCH_SESSION_ID_NOT_FOUND: its position was never checked
-    /// in this leader epoch.
-    pub fn on_held(
+    /// Returns the error code for the follower. `FETCH_SESSION_ID_NOT_FOUND` means that its fetch
+    /// position was never validated in this leader epoch.
+    pub fn on_durable_offsets(
         &self,
         follower: BrokerId,
         broker_epoch: BrokerEpoch,
-        held: &Held,
+        offsets: &DurableOffsets,
     ) -> Result<Offset, ErrorCode> {
         let now = self.shared.clock.elapsed();
         let mut state = self.shared.lock();
-        let told = state.replica.on_held(follower, broker_epoch, held, now);
+        let wakes = state.replica.on_durable_offsets(follower, broker_epoch, offsets, now);
         let high_watermark = state.replica.high_watermark();
         drop(state);
-        tell(told.map_err(|error| error.error_code())?);
+        wake_all(wakes.map_err(|error| error.error_code())?);
         Ok(high_watermark)
     }
 
-    /// What the controller is to be asked for now, if anything. `eligible` gives the registration
-    /// of whoever may be in sync. Not to be called while an earlier wish is under way.
-    pub fn isr_wish(
+    /// Returns the ISR change to propose to the controller, if any. `eligible` returns the broker
+    /// epoch of a broker that may be in the ISR. Don't call this while an earlier proposal is in
+    /// flight.
+    pub fn propose_isr_change(
         &self,
         now: Duration,
         lag_max: Duration,
         eligible: &dyn Fn(BrokerId) -> Option<BrokerEpoch>,
     ) -> Option<IsrRequest> {
         let mut state = self.shared.lock();
-        let (wish, wakes) = state.replica.isr_wish(self.id(), (now, lag_max), eligible);
+        let (request, wakes) =
+            state.replica.propose_isr_change(self.id(), (now, lag_max), eligible);
         drop(state);
-        tell(wakes);
-        wish
+        wake_all(wakes);
+        request
     }
 
-    /// The state of the ISR; `None` unless this broker leads.
+    /// Returns the state of the ISR, or `None` unless this broker is the leader.
     #[must_use]
     pub fn isr_status(&self, now: Duration) -> Option<IsrStatus> {
         let state = self.shared.lock();
@@ -161,43 +165,43 @@ impl Partition {
         Some(IsrStatus { lag: state.replica.isr_lag(now)?, is_under_min_isr })
     }
 
-    /// Whether a follower could join the in-sync replicas, if the controller were asked at once.
+    /// Returns whether a follower has caught up and could join the ISR now.
     #[must_use]
-    pub fn has_joiner(&self) -> bool {
-        self.shared.lock().replica.has_joiner()
+    pub fn can_expand_isr(&self) -> bool {
+        self.shared.lock().replica.can_expand_isr()
     }
 
-    /// The controller's answer to the last wish.
-    pub fn on_isr_answer(&self, answer: &IsrAnswer) {
+    /// Handles the controller's response to an ISR change.
+    pub fn on_isr_response(&self, response: &IsrResponse) {
         let now = self.shared.clock.elapsed();
-        let wakes = self.shared.lock().replica.on_isr_answer(answer, now);
-        tell(wakes);
+        let wakes = self.shared.lock().replica.on_isr_response(response, now);
+        wake_all(wakes);
     }
 
-    /// Nobody knows what became of the last wish. It is wished for again, until it is answered or
-    /// metadata says more.
-    pub fn on_isr_unanswered(&self) {
-        self.shared.lock().replica.on_isr_unanswered();
+    /// Handles an ISR change whose outcome is unknown. It is proposed again until the controller
+    /// responds or newer metadata arrives.
+    pub fn on_isr_request_failed(&self) {
+        self.shared.lock().replica.on_isr_response_lost();
     }
 
-    /// How well it is replicated; `None` where this broker does not lead.
+    /// Returns the replication status, or `None` unless this broker is the leader.
     #[must_use]
-    pub fn replication(&self) -> Option<Replication> {
+    pub fn replication_status(&self) -> Option<ReplicationStatus> {
         let state = self.shared.lock();
         let leader = state.replica.leader()?;
         let log_end_offset = state.replica.log_end_offset();
-        let lag = |held: Offset| (log_end_offset.0 - held.0).max(0);
-        Some(Replication {
+        let lag = |durable_end: Offset| (log_end_offset.0 - durable_end.0).max(0);
+        Some(ReplicationStatus {
             in_sync: leader.isr().confirmed().len(),
             is_under_min_isr: leader.is_under_min_isr(),
-            lags: leader.followers().map(|(id, held)| (id, lag(held))).collect(),
+            lags: leader.followers().map(|(id, durable_end)| (id, lag(durable_end))).collect(),
         })
     }
 
-    /// Everybody who must have a record on disk before it is acknowledged; `None` where nothing is
-    /// acknowledged, for this broker doesn't lead or too few are in sync.
+    /// Returns the maximal ISR: the replicas that must sync a record before it is acknowledged.
+    /// Returns `None` if this broker isn't the leader or the ISR is too small.
     #[must_use]
-    pub fn waits_for(&self) -> Option<Vec<BrokerId>> {
+    pub fn maximal_isr(&self) -> Option<Vec<BrokerId>> {
         let state = self.shared.lock();
         let leader = state.replica.leader().filter(|leader| !leader.is_under_min_isr())?;
         let isr = leader.isr();

@@ -1,12 +1,12 @@
-//! A partition whose log is compared with those of the other replicas.
+//! A partition's part in comparing replica logs: the startup check and best-log elections.
 
 use std::time::Duration;
 
 use tidelog_types::{
     LeaderEpoch,
-    replication::{Fetched, LogSummary},
+    replication::{FetchedPartition, LogSummary},
 };
-use tidelog_wal::{KeepError, StorageError, TruncatedRecords};
+use tidelog_wal::{SaveTruncatedError, StorageError, TruncatedRecords};
 use tracing::warn;
 
 use super::Partition;
@@ -17,13 +17,13 @@ impl Partition {
         self.shared.lock().replica.begin_startup_check(deadline);
     }
 
-    /// Whether the startup check forbids appends.
+    /// Returns whether the startup check still blocks appends.
     #[must_use]
     pub fn is_checking_log(&self) -> bool {
         self.shared.lock().replica.is_checking_log(|| self.shared.clock.elapsed())
     }
 
-    /// The epoch in which this broker leads, if a follower has a longer log.
+    /// Returns this leader's epoch if a follower has a longer log than the leader.
     #[must_use]
     pub fn epoch_with_follower_ahead(&self) -> Option<LeaderEpoch> {
         let state = self.shared.lock();
@@ -41,7 +41,7 @@ impl Partition {
         self.shared.lock().replica.accept_loss(leader_epoch);
     }
 
-    /// Describes the log for an election by best log.
+    /// Describes the log for a best-log election.
     #[must_use]
     pub fn describe_for_election(&self) -> LogSummary {
         let mut summary = self.shared.lock().replica.describe_for_election();
@@ -49,11 +49,11 @@ impl Partition {
         summary
     }
 
-    /// Keeps a copy of what this response truncates after an election with loss. Blocks on the
-    /// disk. Returns false if the leader epoch has ended meanwhile.
+    /// Saves a copy of the records that this fetch response truncates after an election with loss.
+    /// Blocks on the disk. Returns false if the leader epoch has ended meanwhile.
     ///
-    /// A replica without room for the copy truncates all the same, so that it can rejoin the ISR.
-    pub(super) fn keep_truncated(&self, fetched: &Fetched) -> Result<bool, StorageError> {
+    /// A replica without disk space for the copy truncates anyway, so that it can rejoin the ISR.
+    pub(super) fn keep_truncated(&self, fetched: &FetchedPartition) -> Result<bool, StorageError> {
         let offsets =
             self.shared.lock().replica.offsets_to_keep(fetched, self.log.log_start_offset());
         let Some(offsets) = offsets else { return Ok(true) };
@@ -64,15 +64,16 @@ impl Partition {
             offsets,
             truncated_ms: self.shared.clock.wall_ms(),
         };
-        let is_following =
-            || self.position().is_some_and(|at| at.leader_epoch == fetched.leader_epoch);
-        match self.log.keep_truncated(&records, &is_following) {
+        let is_following = || {
+            self.position().is_some_and(|position| position.leader_epoch == fetched.leader_epoch)
+        };
+        match self.log.save_truncated(&records, &is_following) {
             Ok(path) => warn!(
                 partition = self.log.name(), first_offset, last_offset, file = %path.display(),
                 "truncated records after an election with loss; they are kept for 7 days, and \
                  `tidelog wal truncated` reads them"
             ),
-            Err(KeepError::Cancelled) => return Ok(false),
+            Err(SaveTruncatedError::Cancelled) => return Ok(false),
             Err(error) if error.is_transient() => return Err(StorageError::Busy),
             Err(error) => warn!(
                 partition = self.log.name(), first_offset, last_offset, %error,

@@ -8,7 +8,7 @@ use std::{
 use tidelog_types::{LeaderEpoch, TopicIdPartition, replication::LogConflict};
 use tokio::sync::Notify;
 
-/// Most partitions in one report.
+/// The maximum number of partitions in one report.
 const CONFLICTS_PER_REQUEST_MAX: usize = 1000;
 
 /// The conflicts that the controller has not acknowledged; at most one for each partition.

@@ -1,35 +1,36 @@
-//! What the log's threads tell a partition, and ask it.
+//! The callbacks through which the WAL's threads notify and query a partition.
 
 use std::collections::BTreeSet;
 
 use tidelog_types::{ErrorCode, Offset};
 use tidelog_wal::{LogObserver, ReplicaProgress, Snapshot};
 
-use super::{PartitionInner, tell};
+use super::{PartitionInner, wake_all};
 use crate::partition::purgatory::FetchWaiter;
 
 impl LogObserver for PartitionInner {
-    /// What is on disk is asked anew: since the sync, the log may have been cut and written again.
+    /// Rereads the durable end offset, because the log may have been truncated and rewritten since
+    /// the sync.
     fn on_durable(&self, _: Offset) {
         let Some(log) = self.log() else { return };
         let mut state = self.lock();
         let wakes = state.replica.on_durable(log.durable_end_offset());
-        let held = state.on_held.clone().zip(state.replica.held(self.id));
-        let readers = state.replica.follow_fetches();
+        let offsets = state.on_durable.clone().zip(state.replica.durable_offsets(self.id));
+        let readers = state.replica.wake_consumer_fetches();
         let leaders_start = state.replica.log_start_to_follow();
         drop(state);
         if leaders_start > log.log_start_offset() {
             log.advance_log_start(leaders_start, Box::new(|| {}));
         }
-        tell(wakes);
+        wake_all(wakes);
         readers.iter().for_each(FetchWaiter::wake);
-        if let Some((on_held, held)) = held {
-            on_held(held);
+        if let Some((report, offsets)) = offsets {
+            report(offsets);
         }
     }
 
-    fn on_no_room(&self) {
-        let given_up = self.lock().replica.give_up_unwritten();
+    fn on_disk_full(&self) {
+        let given_up = self.lock().replica.abort_unsynced_produces();
         given_up.into_iter().for_each(|waiter| waiter.complete(ErrorCode::KafkaStorageError));
     }
 
@@ -39,8 +40,8 @@ impl LogObserver for PartitionInner {
 
     fn snapshot(&self) -> Option<Snapshot> {
         let expiry_ms = self.clock.expiry_ms();
-        let (tag, bytes) = self.lock().replica.snapshot(expiry_ms)?;
-        Some(Snapshot { tag, bytes })
+        let (end_offset, bytes) = self.lock().replica.snapshot(expiry_ms)?;
+        Some(Snapshot { end_offset, bytes })
     }
 
     fn is_leader(&self) -> bool {
@@ -53,11 +54,11 @@ impl LogObserver for PartitionInner {
 
     fn replica_progress(&self) -> ReplicaProgress {
         let state = self.lock();
-        // Read under the lock, so that a copy that counts as stalled here does so for good.
+        // Read under the lock, so that a full copy that counts as stalled here stays stalled.
         let full_copy = state.replica.min_full_copy_offset(self.clock.elapsed());
         ReplicaProgress {
             replicated_below: state.replica.min_replica_offset(),
-            copied_below: full_copy.unwrap_or(ReplicaProgress::ALONE.copied_below),
+            copied_below: full_copy.unwrap_or(ReplicaProgress::NO_OTHER_REPLICAS.copied_below),
         }
     }
 
@@ -70,14 +71,14 @@ impl LogObserver for PartitionInner {
         let mut state = self.lock();
         let log_start_offset = log.log_start_offset();
         let wakes = state.replica.on_log_start(log_start_offset);
-        // It may have begun anew since, further below.
+        // The log may since have been fully truncated to a lower offset.
         let deleted = state.replica.on_durable_log_start(on_disk.min(log_start_offset));
-        let held = state.on_held.clone().zip(state.replica.held(self.id));
+        let offsets = state.on_durable.clone().zip(state.replica.durable_offsets(self.id));
         drop(state);
-        tell(wakes);
-        tell(deleted);
-        if let Some((on_held, held)) = held {
-            on_held(held);
+        wake_all(wakes);
+        wake_all(deleted);
+        if let Some((report, offsets)) = offsets {
+            report(offsets);
         }
     }
 }

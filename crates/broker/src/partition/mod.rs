@@ -1,8 +1,8 @@
-//! One partition that this broker hosts: the pure replica behind one short lock, and the log.
+//! A partition on this broker: its log, and its pure replica state behind a short-lived lock.
 //!
-//! Under the lock nothing waits, nothing is written and nobody is woken: whoever is to be told is
-//! collected there and told afterwards. Lock order is the leader's news, the change of role,
-//! partition, then log; a fetch's list of what changed comes last.
+//! Nothing waits, writes or wakes a task under that lock. Waiters are collected under it and woken
+//! afterwards. The lock order is `apply_lock`, `role_lock`, the replica state, the log, and last a
+//! fetch's set of changed partitions.
 
 pub mod compaction;
 mod consumer_reads;
@@ -28,17 +28,17 @@ mod watch;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 pub use tidelog_replica::Leadership;
-use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Verdict, Wakes};
+use tidelog_replica::{ActiveProducer, AppendVerdict, EpochEnd, Replica, Wakes};
 use tidelog_types::{
     Acks, BatchHeader, BrokerId, Clock, Entry, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
-    replication::Held,
+    replication::DurableOffsets,
 };
 use tidelog_wal::{Log, ReadError, ReadOutcome, Reservation};
 
 pub use self::{
-    error::{AppendError, DeleteRecordsError, LeaderError, TakeError},
-    follower::Taken,
-    leader::{FetchPriority, Replication},
+    error::{AppendError, ApplyError, DeleteRecordsError, LeaderError},
+    follower::ApplyOutcome,
+    leader::{FetchPriority, ReplicationStatus},
     watch::Watch,
 };
 use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
@@ -49,25 +49,25 @@ pub struct Partition {
     shared: Arc<PartitionInner>,
 }
 
-/// Where an appended batch is.
+/// The result of appending a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Placed {
-    /// Offset of its first record.
+pub struct AppendInfo {
+    /// The offset of the batch's first record.
     pub base_offset: Offset,
     /// The broker's timestamp if the topic is LogAppendTime, else -1.
     pub log_append_time_ms: i64,
-    /// First offset still readable.
+    /// The partition's log start offset.
     pub log_start_offset: Offset,
-    /// Whether it had been appended before.
+    /// Whether the batch is a duplicate of one that was already appended.
     pub duplicate: bool,
 }
 
-/// A leader's offsets at one moment.
+/// A snapshot of a partition's offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct View {
-    /// The epoch it leads in.
+pub struct OffsetSnapshot {
+    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// First offset still readable.
+    /// The first offset that can still be read.
     pub log_start_offset: Offset,
     /// First offset not yet on all in-sync replicas.
     pub high_watermark: Offset,
@@ -75,73 +75,74 @@ pub struct View {
     pub last_stable_offset: Offset,
     /// The offset that the next record gets.
     pub log_end_offset: Offset,
-    /// Whether the high watermark may be told as the latest offset.
-    pub is_settled: bool,
+    /// Whether the high watermark may be reported as the latest offset. False until a new leader's
+    /// has caught up (KIP-207).
+    pub is_high_watermark_current: bool,
 }
 
-/// What the log's threads and the connections share.
+/// The partition state that the WAL's threads and the connections share.
 struct PartitionInner {
     id: TopicIdPartition,
     clock: Arc<dyn Clock>,
-    /// The log knows this as its observer, so that neither may keep the other.
+    /// A weak reference, because the log holds this struct as its observer.
     log: OnceLock<Weak<Log>>,
-    /// Held by whoever takes a leader's news, until all of it is done: after a cut the log may have
-    /// to be read back. Only who leads waits for that.
-    news: Mutex<()>,
-    /// Held by whoever changes the role or the log of a follower.
-    changes: Mutex<()>,
+    /// Held while a fetch response is applied, including the replay of the log that may follow a
+    /// truncation. Of the role changes, only becoming the leader waits for it.
+    apply_lock: Mutex<()>,
+    /// Held while the partition's role changes, or a follower's log does.
+    role_lock: Mutex<()>,
     state: Mutex<LockedReplica>,
 }
 
-/// Told what is on disk, as a follower's leader is to hear it.
-type OnHeld = Arc<dyn Fn(Held) + Send + Sync>;
+/// A callback that receives a follower's durable offsets, to be reported to its leader.
+type OnDurable = Arc<dyn Fn(DurableOffsets) + Send + Sync>;
 
 #[derive(Default)]
 struct LockedReplica {
     replica: Replica<ProduceWaiter, FetchWaiter>,
-    /// Called while this broker follows.
-    on_held: Option<OnHeld>,
+    /// Set while this broker is a follower.
+    on_durable: Option<OnDurable>,
 }
 
 impl Partition {
-    /// The partition.
+    /// Returns the partition's id.
     #[must_use]
     pub fn id(&self) -> TopicIdPartition {
         self.shared.id
     }
 
-    /// Leads in this epoch, or takes over what changed inside it: settings, replicas, the in-sync
-    /// ones. Whatever waited in another epoch fails.
+    /// Becomes the leader in this epoch, or applies changes of settings, replicas or ISR within it.
+    /// Requests that waited in an earlier epoch fail.
     pub fn lead(&self, me: BrokerId, leadership: &Leadership) {
-        let _alone = (self.shared.news(), self.shared.changes());
-        self.read_back_for(leadership.leader_epoch);
+        let _guards = (self.shared.lock_apply(), self.shared.lock_role());
+        self.rebuild_before_leading(leadership.leader_epoch);
         let now = self.shared.clock.elapsed();
         let wakes = self.shared.lock().replica.lead(me, leadership, now);
-        tell(wakes);
+        wake_all(wakes);
     }
 
-    /// Neither leads nor follows. Whatever waits fails.
+    /// Stops leading or following. All waiting requests fail.
     pub fn resign(&self) {
-        let _alone = self.shared.changes();
+        let _guard = self.shared.lock_role();
         let mut state = self.shared.lock();
-        state.on_held = None;
-        let failed = state.replica.rest();
+        state.on_durable = None;
+        let failed = state.replica.resign();
         drop(state);
-        tell(failed);
+        wake_all(failed);
     }
 
-    /// Appends one validated batch, or finds it appended already. The waiter is completed once
-    /// the batch is as safe as `acks` asks for; on an error it is given up unanswered.
+    /// Appends one validated batch, unless it is a duplicate. Completes the waiter once `acks` is
+    /// satisfied. On an error, the waiter is dropped without being completed.
     ///
     /// # Errors
-    /// As [`AppendError`] says; nothing has changed then.
+    /// See [`AppendError`]. The partition is then unchanged.
     pub fn append(
         &self,
         entry: Entry,
         acks: Acks,
         waiter: Option<ProduceWaiter>,
         reservation: &mut Reservation,
-    ) -> Result<Placed, AppendError> {
+    ) -> Result<AppendInfo, AppendError> {
         self.append_in_epoch(LeaderEpoch::NONE, entry, acks, waiter, reservation)
     }
 
@@ -157,10 +158,10 @@ impl Partition {
         acks: Acks,
         waiter: Option<ProduceWaiter>,
         reservation: &mut Reservation,
-    ) -> Result<Placed, AppendError> {
+    ) -> Result<AppendInfo, AppendError> {
         let (now_ms, expiry_ms) = (self.shared.clock.wall_ms(), self.shared.clock.expiry_ms());
         let now = self.shared.clock.elapsed();
-        let mut batch = entry.facts();
+        let mut batch = entry.batch_header();
         let bytes = entry.len() as u64;
         let mut state = self.shared.lock();
         if !state.leads_in(expected_epoch) {
@@ -173,17 +174,17 @@ impl Partition {
         let (leader_epoch, verdict) = replica.check_append(&batch, acks, expiry_ms)?;
         let mut followers = Vec::new();
         let base_offset = match verdict {
-            Verdict::Append => replica.log_end_offset(),
-            Verdict::Duplicate { base_offset, .. } => base_offset,
+            AppendVerdict::Append => replica.log_end_offset(),
+            AppendVerdict::Duplicate { base_offset, .. } => base_offset,
         };
-        if verdict == Verdict::Append {
-            entry.place(base_offset, leader_epoch);
+        if verdict == AppendVerdict::Append {
+            entry.assign_offset_and_epoch(base_offset, leader_epoch);
             batch.base_offset = base_offset;
             batch.leader_epoch = leader_epoch;
             self.log.append(leader_epoch, [entry], reservation)?;
             followers = replica.on_append(&batch, bytes, now_ms, now);
         }
-        let placed = placed(verdict, &batch, self.log.log_start_offset());
+        let info = append_info(verdict, &batch, self.log.log_start_offset());
         let end_offset = base_offset.plus(i64::from(batch.last_offset_delta) + 1);
         let done = waiter.and_then(|waiter| replica.wait(acks, end_offset, waiter));
         drop(state);
@@ -191,12 +192,12 @@ impl Partition {
             waiter.complete(ErrorCode::None);
         }
         followers.iter().for_each(FetchWaiter::wake);
-        Ok(placed)
+        Ok(info)
     }
 
-    /// Completes the waiter once everything that the log holds now is on all in-sync replicas, or
-    /// this broker does not lead in `expected_epoch` any more. [`LeaderEpoch::NONE`] accepts any.
-    pub fn await_safe(&self, expected_epoch: LeaderEpoch, waiter: ProduceWaiter) {
+    /// Completes the waiter once all records now in the log are on all in-sync replicas, or once
+    /// this broker no longer leads in `expected_epoch`. [`LeaderEpoch::NONE`] accepts any epoch.
+    pub fn await_committed(&self, expected_epoch: LeaderEpoch, waiter: ProduceWaiter) {
         let mut state = self.shared.lock();
         let (end_offset, leads) = (state.replica.log_end_offset(), state.leads_in(expected_epoch));
         let (done, code) = match leads {
@@ -207,31 +208,31 @@ impl Partition {
         done.into_iter().for_each(|waiter| waiter.complete(code));
     }
 
-    /// The leader's offsets, for a client that believes the leader epoch to be `client_epoch`.
+    /// Returns the leader's offsets, after validating the client's leader epoch.
     ///
     /// # Errors
-    /// Where the client or this broker is behind, or this broker does not lead.
-    pub fn view(&self, client_epoch: LeaderEpoch) -> Result<View, LeaderError> {
+    /// Fails if the epochs differ, or if this broker is not the leader.
+    pub fn offsets(&self, client_epoch: LeaderEpoch) -> Result<OffsetSnapshot, LeaderError> {
         let state = self.shared.lock();
         let replica = &state.replica;
         let leader = replica.leader().ok_or(LeaderError::NotLeader)?;
         leader.check_leader_epoch(client_epoch)?;
-        Ok(View {
+        Ok(OffsetSnapshot {
             leader_epoch: leader.leader_epoch(),
             log_start_offset: self.log.log_start_offset(),
             high_watermark: replica.high_watermark(),
             last_stable_offset: replica.last_stable_offset(),
             log_end_offset: replica.log_end_offset(),
-            is_settled: replica.is_high_watermark_settled(),
+            is_high_watermark_current: replica.is_high_watermark_current(),
         })
     }
 
-    /// Deletes the records below `before`, or all that the high watermark allows where it is
-    /// `None` (KIP-107). The waiter is completed once they are on the disk of no in-sync replica;
-    /// on an error it is given up unanswered.
+    /// Deletes the records below `before`, or below the high watermark if it is `None` (KIP-107).
+    /// Completes the waiter once all in-sync replicas have the deletion on disk. On an error, the
+    /// waiter is dropped without being completed.
     ///
     /// # Errors
-    /// As [`DeleteRecordsError`] says; nothing has changed then.
+    /// See [`DeleteRecordsError`]. The partition is then unchanged.
     pub fn delete_records(
         &self,
         before: Option<Offset>,
@@ -251,27 +252,27 @@ impl Partition {
         let wakes = state.replica.on_log_start(log_start_offset);
         let done = state.replica.wait_until_deleted(log_start_offset, waiter);
         drop(state);
-        tell(wakes);
+        wake_all(wakes);
         done.into_iter().for_each(|waiter| waiter.complete(ErrorCode::None));
         Ok(())
     }
 
-    /// The producers that are remembered, by id.
+    /// Returns the active idempotent producers, ordered by id.
     #[must_use]
     pub fn producers(&self) -> Vec<ActiveProducer> {
         let expiry_ms = self.shared.clock.expiry_ms();
         self.shared.lock().replica.producers().active(expiry_ms).collect()
     }
 
-    /// Whether a batch needs no protection from what was refused before it: nothing is missing
-    /// before it, or this broker doesn't lead and refuses it too.
+    /// Returns whether a batch can be handled regardless of earlier rejections: no sequence is
+    /// missing before it, or this broker isn't the leader and rejects it anyway.
     #[must_use]
-    pub fn may_judge(&self, batch: &BatchHeader) -> bool {
+    pub fn ignores_earlier_rejection(&self, batch: &BatchHeader) -> bool {
         let state = self.shared.lock();
-        state.replica.leader().is_none() || state.replica.producers().misses_nothing_before(batch)
+        state.replica.leader().is_none() || state.replica.producers().has_no_sequence_gap(batch)
     }
 
-    /// How far a leader epoch reaches in this log.
+    /// Returns the end offset of a leader epoch in this log.
     #[must_use]
     pub fn epoch_end(&self, requested: LeaderEpoch) -> EpochEnd {
         let state = self.shared.lock();
@@ -279,17 +280,17 @@ impl Partition {
         state.replica.leader_epochs().end_offset_for(requested, log_end_offset)
     }
 
-    /// The leader epoch that the record at `offset` was written in.
+    /// Returns the leader epoch in which the record at `offset` was written.
     #[must_use]
     pub fn epoch_of(&self, offset: Offset) -> LeaderEpoch {
         let state = self.shared.lock();
         state.replica.leader_epochs().epoch_of(offset).unwrap_or(LeaderEpoch::NONE)
     }
 
-    /// Whole batches of `range`; see [`Log::read`].
+    /// Reads whole batches from `from` up to `upper`; see [`Log::read`].
     ///
     /// # Errors
-    /// As the log says.
+    /// Returns the log's read error.
     pub fn read(
         &self,
         from: Offset,
@@ -300,15 +301,15 @@ impl Partition {
         self.log.read(from, upper, max_bytes, at_least_one)
     }
 
-    /// Bytes of the batches that consumers may read. In the first moments after a start less, as
-    /// with [`Log::size_bytes`].
+    /// Returns the size of the batches that consumers may read. Like [`Log::size_bytes`], it is too
+    /// low just after startup.
     #[must_use]
     pub fn readable_bytes(&self) -> u64 {
-        let unreadable = self.shared.lock().replica.unreadable_bytes();
+        let unreadable = self.shared.lock().replica.uncommitted_bytes();
         self.log.size_bytes().saturating_sub(unreadable)
     }
 
-    /// The log, for what needs the disk.
+    /// Returns the partition's log.
     #[must_use]
     pub fn log(&self) -> &Log {
         &self.log
@@ -324,37 +325,41 @@ impl LockedReplica {
 
 impl PartitionInner {
     fn lock(&self) -> MutexGuard<'_, LockedReplica> {
-        // Only an assertion of ours panics under this lock, and that ends the process.
+        // Only a failed assertion can panic under this lock, and that ends the process.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn news(&self) -> MutexGuard<'_, ()> {
-        self.news.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_apply(&self) -> MutexGuard<'_, ()> {
+        self.apply_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn changes(&self) -> MutexGuard<'_, ()> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_role(&self) -> MutexGuard<'_, ()> {
+        self.role_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None` once nobody has the partition any more.
+    /// Returns the log, or `None` once the partition has been dropped.
     fn log(&self) -> Option<Arc<Log>> {
         self.log.get()?.upgrade()
     }
 }
 
-/// Tells everybody. Call with no lock on the partition held.
-fn tell(wakes: Wakes<ProduceWaiter, FetchWaiter>) {
+/// Completes and wakes the given waiters. Call with no lock on the partition held.
+fn wake_all(wakes: Wakes<ProduceWaiter, FetchWaiter>) {
     let Wakes { outcome, produces, fetches } = wakes;
     produces.into_iter().for_each(|waiter| waiter.complete(outcome));
     fetches.iter().for_each(FetchWaiter::wake);
 }
 
-fn placed(verdict: Verdict, batch: &BatchHeader, log_start_offset: Offset) -> Placed {
+fn append_info(
+    verdict: AppendVerdict,
+    batch: &BatchHeader,
+    log_start_offset: Offset,
+) -> AppendInfo {
     let is_log_append_time = batch.is_log_append_time();
     let (base_offset, timestamp, duplicate) = match verdict {
-        Verdict::Append => (batch.base_offset, batch.max_timestamp, false),
-        Verdict::Duplicate { base_offset, timestamp, .. } => (base_offset, timestamp, true),
+        AppendVerdict::Append => (batch.base_offset, batch.max_timestamp, false),
+        AppendVerdict::Duplicate { base_offset, timestamp, .. } => (base_offset, timestamp, true),
     };
     let log_append_time_ms = if is_log_append_time { timestamp } else { -1 };
-    Placed { base_offset, log_append_time_ms, log_start_offset, duplicate }
+    AppendInfo { base_offset, log_append_time_ms, log_start_offset, duplicate }
 }

@@ -1,8 +1,8 @@
-//! Opens a partition's log and brings what is known of it up to the log's end.
+//! Opens a partition: opens its log and rebuilds its replica state from a snapshot and the log.
 
 use std::sync::{Arc, Mutex, OnceLock};
 
-use tidelog_replica::{PartitionSnapshot, ReadBack, Replica, Restored};
+use tidelog_replica::{PartitionSnapshot, RecoveredLog, Replica, ScannedBatches};
 use tidelog_types::{Clock, Offset, TopicIdPartition};
 use tidelog_wal::{Log, LogObserver, LogSettings, RecoveredPartition, Wal, WalError};
 use tracing::{debug, warn};
@@ -10,11 +10,11 @@ use tracing::{debug, warn};
 use super::{LockedReplica, Partition, PartitionInner};
 
 impl Partition {
-    /// Opens a partition's log and brings its state up to the log's end. It neither leads nor
-    /// follows yet.
+    /// Opens a partition's log and rebuilds its state up to the log end. The partition is neither
+    /// leader nor follower yet.
     ///
     /// # Errors
-    /// As the log says.
+    /// Fails if the WAL can't open the log.
     pub fn open(
         wal: &Wal,
         id: TopicIdPartition,
@@ -28,9 +28,9 @@ impl Partition {
             id,
             clock,
             log: OnceLock::new(),
-            news: Mutex::default(),
-            changes: Mutex::default(),
-            state: Mutex::new(LockedReplica { replica, on_held: None }),
+            apply_lock: Mutex::default(),
+            role_lock: Mutex::default(),
+            state: Mutex::new(LockedReplica { replica, on_durable: None }),
         });
         let observer: Arc<dyn LogObserver> = Arc::clone(&shared) as Arc<dyn LogObserver>;
         let log = Arc::new(wal.open_log(id, settings, observer)?);
@@ -40,12 +40,12 @@ impl Partition {
     }
 }
 
-/// What the newest snapshot knows; what follows it is replayed later.
+/// Restores the replica state from the newest snapshot. The batches after it are replayed later.
 pub(super) fn restore<P, F>(recovered: &RecoveredPartition, expiry_ms: i64) -> Replica<P, F> {
     let snapshot =
         recovered.snapshot.as_ref().and_then(|snapshot| {
             match PartitionSnapshot::decode(&snapshot.bytes) {
-                Ok(decoded) => Some((snapshot.tag, decoded)),
+                Ok(decoded) => Some((snapshot.end_offset, decoded)),
                 Err(error) => {
                     warn!(id = %recovered.id, %error, "reading the log instead of a snapshot");
                     None
@@ -53,20 +53,20 @@ pub(super) fn restore<P, F>(recovered: &RecoveredPartition, expiry_ms: i64) -> R
             }
         });
     let RecoveredPartition { log_start_offset, log_end_offset, high_watermark, .. } = *recovered;
-    let found = Restored { log_start_offset, log_end_offset, high_watermark, snapshot };
+    let found = RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot };
     Replica::restore(found, expiry_ms)
 }
 
-/// Takes in the batches behind the snapshot. Where some cannot be read, producers whose last
-/// batches may be among them have to start over, and no follower cuts its log for want of them.
+/// Replays the batches after the snapshot. If some are unreadable, producers whose latest batches
+/// may be among them must start over, and no follower truncates its log because of them.
 pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) {
     if let Some(damage) = log.damage() {
         if damage.is_suspect {
-            return replica.doubt(Some(Offset(i64::MAX)));
+            return replica.mark_damaged_below(Some(Offset(i64::MAX)));
         }
-        replica.doubt(damage.ranges.last().map(|range| range.end));
+        replica.mark_damaged_below(damage.ranges.last().map(|range| range.end));
     }
-    let from = replica.included_end_offset().max(log.log_start_offset());
+    let from = replica.replayed_end_offset().max(log.log_start_offset());
     let log_end_offset = replica.log_end_offset();
     if from >= log_end_offset {
         return;
@@ -75,7 +75,7 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
         Ok(found) => {
             let batches = found.headers.len();
             debug!(id = %log.id(), batches, "read batches behind a snapshot");
-            let found = ReadBack {
+            let found = ScannedBatches {
                 batches: &found.headers,
                 holes_below: found.holes_below,
                 damaged_below: found.damaged_below,
@@ -84,13 +84,13 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
         }
         Err(error) => {
             warn!(partition = log.name(), %error, "producers could not be read back");
-            replica.fail_to_replay();
+            replica.on_replay_failed();
             Some(log_end_offset)
         }
     };
     if let Some(below) = lost {
         let partition = log.name();
         warn!(partition, %from, %below, "idempotent producers must start over");
-        replica.lose_producers(below, now_ms);
+        replica.mark_producer_history_lost(below, now_ms);
     }
 }

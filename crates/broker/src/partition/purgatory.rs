@@ -1,7 +1,7 @@
-//! What a request waits on: a counter that reaches zero, and the connection to wake when it does.
+//! The waits of delayed Produce and Fetch requests: a counter, and the waker of the connection.
 //!
-//! One allocation a request, or two, no channel, no timer, no task. Whoever completes a wait holds
-//! no lock while it wakes the connection.
+//! A wait costs one or two allocations, and no channel, timer or task. No lock is held while a
+//! connection is woken.
 
 use std::{
     collections::BTreeSet,
@@ -15,73 +15,79 @@ use std::{
 
 use atomic_waker::AtomicWaker;
 use smallvec::SmallVec;
-pub use tidelog_replica::Heard;
-use tidelog_replica::{fetch_session::Slot, waiting};
+pub use tidelog_replica::WatchAction;
+use tidelog_replica::{delayed_requests, fetch_session::Slot};
 use tidelog_types::ErrorCode;
 
-use crate::partition::rejected_batches::{Refusals, Sent};
+use crate::partition::rejected_batches::{BatchSequence, Rejections};
 
 /// One Produce request that waits for its partitions.
 #[derive(Debug)]
 pub struct ProduceWait {
-    /// Partitions that have not answered.
+    /// The number of partitions that have not completed.
     missing: AtomicUsize,
-    /// A Kafka error code for each partition, [`UNANSWERED`] until it is known.
+    /// The Kafka error code of each partition, or [`PENDING`] until it completes.
     outcomes: SmallVec<[AtomicI16; 4]>,
     waker: AtomicWaker,
-    /// Rather waits for room on a full disk than hears that there is none.
-    is_patient: bool,
+    /// Whether to keep waiting while the disk is full, instead of failing.
+    survives_full_disk: bool,
     ordered: Option<OrderedBatches>,
 }
 
-/// Batches whose producers keep an order. A refused one is noted at once: what follows it may come
-/// long before the request is answered.
+/// The batches of idempotent producers in a request. A rejection is recorded immediately, because
+/// later batches may arrive long before the response is sent.
 #[derive(Debug)]
 pub(crate) struct OrderedBatches {
-    pub refusals: Arc<Refusals>,
-    /// For each partition.
-    pub sent: Box<[Option<Sent>]>,
+    pub rejections: Arc<Rejections>,
+    /// Each partition's batch sequence, if its producer is idempotent.
+    pub sent: Box<[Option<BatchSequence>]>,
 }
 
-/// No Kafka code: the partition has not answered yet.
-const UNANSWERED: i16 = i16::MIN;
+/// A placeholder outcome, not a Kafka code, for a partition that has not completed.
+const PENDING: i16 = i16::MIN;
 
 /// One partition's share of a [`ProduceWait`].
 #[derive(Debug)]
 pub struct ProduceWaiter {
-    /// The request.
+    /// The request's wait.
     pub wait: Arc<ProduceWait>,
-    /// The partition's place in it.
+    /// The partition's index in the wait.
     pub slot: usize,
 }
 
 impl ProduceWait {
-    /// A wait for so many partitions, each of which is completed exactly once.
+    /// Creates a wait for this many partitions. Each must be completed exactly once.
     #[must_use]
     pub fn new(partitions: usize) -> Arc<ProduceWait> {
-        Arc::new(ProduceWait::with_patience(partitions, false))
+        Arc::new(ProduceWait::build(partitions, false))
     }
 
-    /// The same for batches some of which keep an order.
+    /// Creates a wait for a request with batches from idempotent producers.
     pub(crate) fn ordered(batches: OrderedBatches) -> Arc<ProduceWait> {
-        let wait = ProduceWait::with_patience(batches.sent.len(), false);
+        let wait = ProduceWait::build(batches.sent.len(), false);
         Arc::new(ProduceWait { ordered: Some(batches), ..wait })
     }
 
-    /// The same for who has built on what is appended, and would have to begin anew without it: a
-    /// full disk is waited for.
+    /// Creates a wait that doesn't fail while the disk is full. It is for a coordinator, which has
+    /// already applied its records and would have to reload.
     #[must_use]
-    pub fn patient(partitions: usize) -> Arc<ProduceWait> {
-        Arc::new(ProduceWait::with_patience(partitions, true))
+    pub fn surviving_full_disk(partitions: usize) -> Arc<ProduceWait> {
+        Arc::new(ProduceWait::build(partitions, true))
     }
 
-    fn with_patience(partitions: usize, is_patient: bool) -> ProduceWait {
-        let outcomes = (0..partitions).map(|_| AtomicI16::new(UNANSWERED)).collect();
+    fn build(partitions: usize, survives_full_disk: bool) -> ProduceWait {
+        let outcomes = (0..partitions).map(|_| AtomicI16::new(PENDING)).collect();
         let missing = AtomicUsize::new(partitions);
-        ProduceWait { missing, outcomes, waker: AtomicWaker::new(), is_patient, ordered: None }
+        ProduceWait {
+            missing,
+            outcomes,
+            waker: AtomicWaker::new(),
+            survives_full_disk,
+            ordered: None,
+        }
     }
 
-    /// Ready once every partition has answered.
+    /// Returns `Ready` once every partition has completed.
     pub fn poll(&self, context: &mut Context<'_>) -> Poll<()> {
         if self.is_complete() {
             return Poll::Ready(());
@@ -90,29 +96,29 @@ impl ProduceWait {
         if self.is_complete() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Whether every partition has answered.
+    /// Returns whether every partition has completed.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.missing.load(Ordering::Acquire) == 0
     }
 
-    /// What one partition answered; REQUEST_TIMED_OUT while it has not.
+    /// Returns one partition's outcome, or `REQUEST_TIMED_OUT` if it has not completed.
     #[must_use]
     pub fn outcome(&self, slot: usize) -> ErrorCode {
         match self.outcomes[slot].load(Ordering::Acquire) {
-            UNANSWERED => ErrorCode::RequestTimedOut,
+            PENDING => ErrorCode::RequestTimedOut,
             code => ErrorCode::from_wire(code).expect("only codes of ours are stored"),
         }
     }
 
     fn complete(&self, slot: usize, outcome: ErrorCode) {
-        if let Some(OrderedBatches { refusals, sent }) = &self.ordered
+        if let Some(OrderedBatches { rejections, sent }) = &self.ordered
             && let Some(sent) = sent[slot].filter(|_| outcome != ErrorCode::None)
         {
-            refusals.note(&sent, outcome);
+            rejections.record(&sent, outcome);
         }
         let before = self.outcomes[slot].swap(outcome.code(), Ordering::AcqRel);
-        assert_eq!(before, UNANSWERED, "a partition answers once");
+        assert_eq!(before, PENDING, "a partition answers once");
         if self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.waker.wake();
         }
@@ -120,43 +126,43 @@ impl ProduceWait {
 }
 
 impl ProduceWaiter {
-    /// Whether it wants to hear that nobody knows when there will be room for its batch.
+    /// Returns whether the waiter should fail when a full disk delays its batch indefinitely.
     #[must_use]
     pub fn gives_up(&self) -> bool {
-        !self.wait.is_patient
+        !self.wait.survives_full_disk
     }
 
-    /// Tells the request what became of this partition, and wakes it if this was the last.
-    /// Call with no lock held.
+    /// Stores this partition's outcome, and wakes the request if it was the last. Call with no lock
+    /// held.
     pub fn complete(self, outcome: ErrorCode) {
         self.wait.complete(self.slot, outcome);
     }
 }
 
-/// What a fetch waits on, or the fetches of one session: told of whatever happens at partitions.
+/// The wait of a fetch or of a fetch session. Partitions notify it of their changes.
 #[derive(Debug)]
 pub struct FetchWait {
-    /// Bytes that became readable since the last look.
+    /// The bytes that became readable since the last read.
     readable_bytes: AtomicU64,
-    /// With so many it is worth looking again.
+    /// The number of readable bytes that ends the wait.
     enough_bytes: AtomicU64,
-    /// Something else happened that the client may have to hear of at once.
+    /// Whether a change other than new records requires an immediate read.
     is_urgent: AtomicBool,
-    /// Where anything happened since the last look.
+    /// The slots of the partitions that changed since the last read.
     changed: Mutex<BTreeSet<Slot>>,
     waker: AtomicWaker,
 }
 
-/// Between the requests of a session no number of bytes is worth a look.
-const NEVER: u64 = u64::MAX;
-/// While a request looks, it may be worth one later.
-const LOOKING: u64 = u64::MAX - 1;
+/// The value of `enough_bytes` between a session's requests, when no number of bytes ends a wait.
+const IDLE: u64 = u64::MAX;
+/// The value of `enough_bytes` while a request is reading and may wait afterwards.
+const READING: u64 = u64::MAX - 1;
 
 impl Default for FetchWait {
     fn default() -> Self {
         FetchWait {
             readable_bytes: AtomicU64::new(0),
-            enough_bytes: AtomicU64::new(LOOKING),
+            enough_bytes: AtomicU64::new(READING),
             is_urgent: AtomicBool::new(false),
             changed: Mutex::default(),
             waker: AtomicWaker::new(),
@@ -165,27 +171,27 @@ impl Default for FetchWait {
 }
 
 impl FetchWait {
-    /// Begins a look at the partitions, and tells where anything happened since the last one.
-    /// Whatever happens from now on counts for the wait that may follow.
-    pub fn begin_look(&self) -> BTreeSet<Slot> {
-        self.enough_bytes.store(LOOKING, Ordering::SeqCst);
+    /// Starts a read, and returns the partitions that changed since the last one. Later changes
+    /// count towards the wait that may follow.
+    pub fn begin_read(&self) -> BTreeSet<Slot> {
+        self.enough_bytes.store(READING, Ordering::SeqCst);
         self.readable_bytes.store(0, Ordering::SeqCst);
         self.is_urgent.store(false, Ordering::SeqCst);
         mem::take(&mut *self.changed())
     }
 
-    /// The look found too little: `bytes` more are worth another one.
+    /// Starts waiting for `bytes` more bytes, after a read found too few.
     pub fn wait_for(&self, bytes: u64) {
         self.enough_bytes.store(bytes, Ordering::SeqCst);
     }
 
-    /// The request is over, or its client has gone. Until the next look begins, partitions may
-    /// leave.
-    pub fn rest(&self) {
-        self.enough_bytes.store(NEVER, Ordering::SeqCst);
+    /// Marks the request as finished or its client as disconnected. Until the next read, partitions
+    /// may drop their watches.
+    pub fn set_idle(&self) {
+        self.enough_bytes.store(IDLE, Ordering::SeqCst);
     }
 
-    /// Ready once enough became readable, or something happened that the client must hear of.
+    /// Returns `Ready` once enough bytes are readable or an urgent change has happened.
     pub fn poll(&self, context: &mut Context<'_>) -> Poll<()> {
         if self.is_over() {
             return Poll::Ready(());
@@ -215,45 +221,47 @@ impl FetchWait {
 /// One partition's share of a [`FetchWait`].
 #[derive(Debug, Clone)]
 pub struct FetchWaiter {
-    /// The fetch, or the session.
+    /// The wait of the fetch or session.
     pub wait: Arc<FetchWait>,
-    /// The partition's place in it.
+    /// The partition's slot in the fetch or session.
     pub slot: Slot,
 }
 
 impl FetchWaiter {
-    /// So many bytes more are readable. Whoever looks from now on finds them.
+    /// Records that `bytes` more are readable. Any later read sees them.
     #[must_use]
-    pub fn on_readable(&self, bytes: u64) -> Heard {
+    pub fn on_readable(&self, bytes: u64) -> WatchAction {
         let is_known = !self.wait.changed().insert(self.slot);
         self.wait.readable_bytes.fetch_add(bytes, Ordering::SeqCst);
-        // Whoever begins to look after this was read finds the slot among what has changed.
-        if is_known && self.wait.enough_bytes.load(Ordering::SeqCst) == NEVER {
-            return Heard::Leaves;
+        // A read that starts after this check finds the slot in the changed set, so the watch can
+        // be dropped.
+        if is_known && self.wait.enough_bytes.load(Ordering::SeqCst) == IDLE {
+            return WatchAction::Unwatch;
         }
-        if self.wait.is_over() { Heard::Enough } else { Heard::TooLittle }
+        if self.wait.is_over() { WatchAction::Wake } else { WatchAction::KeepWaiting }
     }
 
-    /// The partition's leader or its log start is another. The fetch is to be woken.
+    /// Records a change of the partition's leader or log start offset. The caller must then wake
+    /// the fetch.
     pub fn on_change(&self) {
         self.wait.changed().insert(self.slot);
         self.wait.is_urgent.store(true, Ordering::SeqCst);
     }
 
-    /// Has the fetch look again, if it waits. Call with no lock held.
+    /// Wakes the fetch if it is waiting. Call with no lock held.
     pub fn wake(&self) {
         self.wait.waker.wake();
     }
 }
 
-impl waiting::Produce for ProduceWaiter {
-    fn gives_up(&self) -> bool {
+impl delayed_requests::DelayedProduce for ProduceWaiter {
+    fn is_abortable(&self) -> bool {
         ProduceWaiter::gives_up(self)
     }
 }
 
-impl waiting::Fetch for FetchWaiter {
-    fn on_readable(&self, bytes: u64) -> Heard {
+impl delayed_requests::FetchWatcher for FetchWaiter {
+    fn on_readable(&self, bytes: u64) -> WatchAction {
         FetchWaiter::on_readable(self, bytes)
     }
 
@@ -298,21 +306,21 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_batch_is_noted_before_its_request_is_answered() {
-        let refusals = Arc::new(Refusals::default());
+    fn a_rejected_batch_is_recorded_before_its_request_completes() {
+        let rejections = Arc::new(Rejections::default());
         let batch = BatchHeader {
             producer_id: ProducerId(7),
             ..BatchHeader::decode(&[0; BATCH_HEADER_LEN])
         };
-        let sent = |base_sequence| Sent::new(0, &BatchHeader { base_sequence, ..batch });
+        let sent = |base_sequence| BatchSequence::new(0, &BatchHeader { base_sequence, ..batch });
         let batches =
-            OrderedBatches { refusals: Arc::clone(&refusals), sent: [None, sent(10)].into() };
+            OrderedBatches { rejections: Arc::clone(&rejections), sent: [None, sent(10)].into() };
         let wait = ProduceWait::ordered(batches);
         let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 1 };
         waiter.complete(ErrorCode::NotLeaderOrFollower);
         assert!(!wait.is_complete(), "the other partition has not answered");
         let next = sent(11).expect("a producer that keeps an order");
-        assert_eq!(refusals.refusal(&next, || false), Some(ErrorCode::NotLeaderOrFollower));
+        assert_eq!(rejections.check(&next, || false), Some(ErrorCode::NotLeaderOrFollower));
     }
 
     #[test]
@@ -324,14 +332,14 @@ mod tests {
         let waiter = |slot| FetchWaiter { wait: Arc::clone(&wait), slot: Slot(slot) };
 
         let on_readable = |slot: u32, bytes| {
-            let is_enough = waiter(slot).on_readable(bytes) == Heard::Enough;
+            let is_enough = waiter(slot).on_readable(bytes) == WatchAction::Wake;
             if is_enough {
                 waiter(slot).wake();
             }
             is_enough
         };
         assert!(!on_readable(4, 100), "before the look, which finds it");
-        assert_eq!(wait.begin_look(), BTreeSet::from([Slot(4)]));
+        assert_eq!(wait.begin_read(), BTreeSet::from([Slot(4)]));
         assert!(!on_readable(0, 30), "while it looks elsewhere");
         wait.wait_for(100);
         assert_eq!(wait.poll(&mut context), Poll::Pending);
@@ -339,27 +347,31 @@ mod tests {
         assert!(on_readable(1, 1));
         assert_eq!(counting.0.load(Ordering::SeqCst), 1);
         assert_eq!(wait.poll(&mut context), Poll::Ready(()));
-        assert_eq!(wait.begin_look(), BTreeSet::from([Slot(0), Slot(1)]));
+        assert_eq!(wait.begin_read(), BTreeSet::from([Slot(0), Slot(1)]));
         assert_eq!(wait.poll(&mut context), Poll::Pending, "nothing is enough while one looks");
     }
 
     #[test]
-    fn a_partition_stops_telling_between_requests_and_is_looked_at_by_the_next() {
+    fn a_partition_stops_notifying_between_requests_and_is_read_by_the_next() {
         let wait = Arc::new(FetchWait::default());
         let waiter = FetchWaiter { wait: Arc::clone(&wait), slot: Slot(3) };
-        wait.rest();
-        let heard = [waiter.on_readable(1), waiter.on_readable(1)];
-        assert_eq!(heard, [Heard::TooLittle, Heard::Leaves]);
+        wait.set_idle();
+        let actions = [waiter.on_readable(1), waiter.on_readable(1)];
+        assert_eq!(actions, [WatchAction::KeepWaiting, WatchAction::Unwatch]);
 
-        assert_eq!(wait.begin_look(), BTreeSet::from([Slot(3)]));
-        let heard = [waiter.on_readable(10), waiter.on_readable(10)];
-        assert_eq!(heard, [Heard::TooLittle, Heard::TooLittle], "while a request looks");
+        assert_eq!(wait.begin_read(), BTreeSet::from([Slot(3)]));
+        let actions = [waiter.on_readable(10), waiter.on_readable(10)];
+        assert_eq!(
+            actions,
+            [WatchAction::KeepWaiting, WatchAction::KeepWaiting],
+            "while a request looks"
+        );
         wait.wait_for(100);
-        let heard = [waiter.on_readable(79), waiter.on_readable(1)];
-        assert_eq!(heard, [Heard::TooLittle, Heard::Enough], "while it waits");
+        let actions = [waiter.on_readable(79), waiter.on_readable(1)];
+        assert_eq!(actions, [WatchAction::KeepWaiting, WatchAction::Wake], "while it waits");
 
-        wait.rest(); // its client is killed
-        assert_eq!(waiter.on_readable(1), Heard::Leaves);
+        wait.set_idle(); // the client disconnects
+        assert_eq!(waiter.on_readable(1), WatchAction::Unwatch);
     }
 
     #[test]
@@ -370,13 +382,13 @@ mod tests {
         let wait = Arc::new(FetchWait::default());
         let waiter = FetchWaiter { wait: Arc::clone(&wait), slot: Slot(2) };
         let events: [fn(&FetchWaiter); 2] =
-            [FetchWaiter::on_change, |waiter| assert_eq!(waiter.on_readable(1), Heard::Enough)];
+            [FetchWaiter::on_change, |waiter| assert_eq!(waiter.on_readable(1), WatchAction::Wake)];
         for happens in events {
-            wait.begin_look();
+            wait.begin_read();
             waiter.on_change();
             wait.wait_for(1);
             assert_eq!(wait.poll(&mut context), Poll::Ready(()));
-            assert_eq!(wait.begin_look(), BTreeSet::from([Slot(2)]));
+            assert_eq!(wait.begin_read(), BTreeSet::from([Slot(2)]));
             wait.wait_for(1);
             assert_eq!(wait.poll(&mut context), Poll::Pending);
             let before = counting.0.load(Ordering::SeqCst);

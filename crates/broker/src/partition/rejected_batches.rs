@@ -1,11 +1,11 @@
-//! Keeps an idempotent producer's batches in order where one of them is refused.
+//! Keeps an idempotent producer's batches in order when one of them is rejected.
 //!
-//! A client has several batches on their way, and hears of a refusal only after it has sent what
-//! follows. By then this broker may be able to append. If it took what follows, stock librdkafka
-//! would count the refused batch as stored; and if it answered that a batch is missing, librdkafka
-//! would begin a new producer epoch and store again whatever is stored and unanswered. So what
-//! follows a refused batch is refused too, until that batch comes again, or the log misses nothing:
-//! the client has been elsewhere meanwhile.
+//! A client has several batches in flight, and learns of a rejection only after it has sent the
+//! next ones. By then this broker may be able to append. If it accepted those batches, stock
+//! librdkafka would count the rejected batch as stored. If it reported a sequence gap, librdkafka
+//! would bump the producer epoch and write all stored but unacknowledged batches again. So the
+//! batches after a rejected one are rejected too. That ends when the rejected batch is resent, or
+//! when the log has no gap because the client used another broker meanwhile.
 
 use std::{
     collections::HashMap,
@@ -21,146 +21,157 @@ use tidelog_protocol::TopicRef;
 use tidelog_replica::producer_state::BATCHES_PER_PRODUCER;
 use tidelog_types::{BatchHeader, ErrorCode, ProducerEpoch, ProducerId};
 
-/// Batches that may be on their way behind a refused one.
-const FOLLOWERS_MAX: usize = BATCHES_PER_PRODUCER - 1;
-/// Refused batches that are remembered, in half a megabyte. At the limit the older half is
-/// forgotten: what was on its way behind them has come long ago.
-const REFUSED_MAX: usize = 10_000;
+/// The maximum number of batches in flight after a rejected one.
+const SUCCESSORS_MAX: usize = BATCHES_PER_PRODUCER - 1;
+/// The maximum number of rejected batches to track, which takes half a megabyte. At the limit the
+/// older half is evicted; their successors arrived long ago.
+const REJECTED_MAX: usize = 10_000;
 
-/// The refused batches of one connection: a client sends all of a partition's over the same one.
+/// The rejected batches of one connection. A client sends all batches of a partition over the same
+/// connection.
 #[derive(Debug, Default)]
-pub struct RefusedBatches {
-    by_source: HashMap<Source, Refused>,
-    /// How many were ever noted.
-    noted: usize,
+pub struct RejectedBatches {
+    by_source: HashMap<ProducerPartition, RejectedBatch>,
+    /// The total number of rejections recorded so far.
+    recorded: usize,
 }
 
-/// Where a batch belongs among those of its producer.
+/// A batch's position in its producer's sequence for one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sent {
-    source: Source,
+pub struct BatchSequence {
+    source: ProducerPartition,
     epoch: ProducerEpoch,
     sequence: i32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Source {
+struct ProducerPartition {
     partition: u64,
     producer_id: ProducerId,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Refused {
+struct RejectedBatch {
     epoch: ProducerEpoch,
     sequence: i32,
     code: ErrorCode,
-    /// How many were noted before it.
+    /// The number of rejections recorded before this one.
     number: usize,
-    /// So many more may have been sent before the client heard of it.
-    followers_left: usize,
+    /// How many more batches the client may have sent before it learned of the rejection.
+    successors_left: usize,
 }
 
-impl RefusedBatches {
-    /// What a batch is to be answered because one before it was refused. Asked once for each batch,
-    /// before it is appended. `may_judge`: the log misses nothing before it, or won't take it.
-    pub fn refusal(&mut self, sent: &Sent, may_judge: impl FnOnce() -> bool) -> Option<ErrorCode> {
+impl RejectedBatches {
+    /// Returns the error code for a batch that follows a rejected one. Call it once per batch,
+    /// before the append. `is_independent` returns whether the log has no gap before the batch, or
+    /// rejects it anyway.
+    pub fn check(
+        &mut self,
+        sent: &BatchSequence,
+        is_independent: impl FnOnce() -> bool,
+    ) -> Option<ErrorCode> {
         let before = self.by_source.get_mut(&sent.source)?;
-        if before.is_followed_by(sent) && before.followers_left > 0 && !may_judge() {
-            before.followers_left -= 1;
+        if before.is_followed_by(sent) && before.successors_left > 0 && !is_independent() {
+            before.successors_left -= 1;
             return Some(before.code);
         }
         self.by_source.remove(&sent.source);
         None
     }
 
-    /// A batch was refused. It counts if its client sends it again after this code.
-    pub fn note(&mut self, sent: &Sent, code: ErrorCode) {
+    /// Records a rejected batch, if `code` is retriable so that the client will resend it.
+    pub fn record(&mut self, sent: &BatchSequence, code: ErrorCode) {
         let before = self.by_source.get(&sent.source);
         if !code.is_retriable() || before.is_some_and(|before| before.is_followed_by(sent)) {
             return;
         }
-        if self.by_source.len() >= REFUSED_MAX {
-            let kept_from = self.noted - REFUSED_MAX / 2;
-            self.by_source.retain(|_, refused| refused.number >= kept_from);
+        if self.by_source.len() >= REJECTED_MAX {
+            let kept_from = self.recorded - REJECTED_MAX / 2;
+            self.by_source.retain(|_, rejected| rejected.number >= kept_from);
         }
-        let Sent { source, epoch, sequence } = *sent;
-        let (number, followers_left) = (self.noted, FOLLOWERS_MAX);
-        self.by_source.insert(source, Refused { epoch, sequence, code, number, followers_left });
-        self.noted += 1;
+        let BatchSequence { source, epoch, sequence } = *sent;
+        let (number, successors_left) = (self.recorded, SUCCESSORS_MAX);
+        self.by_source
+            .insert(source, RejectedBatch { epoch, sequence, code, number, successors_left });
+        self.recorded += 1;
     }
 }
 
-impl Sent {
-    /// `None` if the batch's producer keeps no order. `partition` is any number that stands for the
-    /// partition; that two have the same costs a retry.
+impl BatchSequence {
+    /// Returns `None` if the batch's producer isn't idempotent. `partition` is any number that
+    /// identifies the partition; a collision only costs a retry.
     #[must_use]
-    pub fn new(partition: u64, batch: &BatchHeader) -> Option<Sent> {
+    pub fn new(partition: u64, batch: &BatchHeader) -> Option<BatchSequence> {
         let BatchHeader { producer_id, producer_epoch: epoch, base_sequence: sequence, .. } =
             *batch;
-        let source = Source { partition, producer_id };
-        (producer_id.0 >= 0).then_some(Sent { source, epoch, sequence })
+        let source = ProducerPartition { partition, producer_id };
+        (producer_id.0 >= 0).then_some(BatchSequence { source, epoch, sequence })
     }
 }
 
-impl Refused {
-    fn is_followed_by(&self, sent: &Sent) -> bool {
-        // Sequences begin again at 0 behind the greatest.
+impl RejectedBatch {
+    fn is_followed_by(&self, sent: &BatchSequence) -> bool {
+        // Sequence numbers wrap around to 0 after `i32::MAX`.
         let distance = sent.sequence.wrapping_sub(self.sequence) & i32::MAX;
         sent.epoch == self.epoch && (1..=i32::MAX / 2).contains(&distance)
     }
 }
 
-/// The refused batches of one connection: a client sends all of a partition's over the same one.
+/// The rejected batches of one connection. A client sends all batches of a partition over the same
+/// connection.
 #[derive(Debug, Default)]
-pub struct Refusals {
-    refused: Mutex<RefusedBatches>,
-    /// Partitions are remembered by a hash: names could take any memory.
+pub struct Rejections {
+    batches: Mutex<RejectedBatches>,
+    /// Partitions are identified by a hash, because topic names could take unbounded memory.
     partitions: RandomState,
-    /// The connection has had a response that this broker gave while it was cut off.
-    has_cut_off_response: AtomicBool,
+    /// Whether this connection already got a response while the broker's lease or session was
+    /// expired.
+    has_stale_response: AtomicBool,
 }
 
-impl Refusals {
-    /// Where a batch belongs; `None` if its producer keeps no order.
-    pub(crate) fn place(
+impl Rejections {
+    /// Returns a batch's position in its producer's sequence, or `None` if the producer isn't
+    /// idempotent.
+    pub(crate) fn sequence_of(
         &self,
         topic: &TopicRef,
         partition: i32,
         batch: &BatchHeader,
-    ) -> Option<Sent> {
-        Sent::new(self.partitions.hash_one((topic, partition)), batch)
+    ) -> Option<BatchSequence> {
+        BatchSequence::new(self.partitions.hash_one((topic, partition)), batch)
     }
 
-    /// As [`RefusedBatches::refusal`].
-    pub(crate) fn refusal(
+    /// See [`RejectedBatches::check`].
+    pub(crate) fn check(
         &self,
-        sent: &Sent,
-        may_judge: impl FnOnce() -> bool,
+        sent: &BatchSequence,
+        is_independent: impl FnOnce() -> bool,
     ) -> Option<ErrorCode> {
-        self.lock().refusal(sent, may_judge)
+        self.lock().check(sent, is_independent)
     }
 
-    /// As [`RefusedBatches::note`].
-    pub(crate) fn note(&self, sent: &Sent, code: ErrorCode) {
-        self.lock().note(sent, code);
+    /// See [`RejectedBatches::record`].
+    pub(crate) fn record(&self, sent: &BatchSequence, code: ErrorCode) {
+        self.lock().record(sent, code);
     }
 
-    /// Notes a request that a broker which is cut off can't serve. The first gets a response with a
-    /// retriable error: franz-go takes a connection that closes before its first response for a
-    /// wrong SASL setup, and fails all buffered records.
+    /// Records a request that this broker can't serve because it has lost contact with the
+    /// controller. The first one gets a retriable error. If a connection closes before its first
+    /// response, franz-go assumes a wrong SASL setup and fails all buffered records.
     ///
     /// # Errors
-    /// The next one closes the connection, because clients keep asking a broker that responds.
-    pub(crate) fn note_cut_off(&self) -> Result<(), CloseReason> {
-        match self.has_cut_off_response.swap(true, Ordering::Relaxed) {
+    /// Any further request closes the connection, because clients keep using a broker that
+    /// responds.
+    pub(crate) fn on_stale_request(&self) -> Result<(), CloseReason> {
+        match self.has_stale_response.swap(true, Ordering::Relaxed) {
             true => Err(CloseReason::Shutdown),
             false => Ok(()),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, RefusedBatches> {
+    fn lock(&self) -> MutexGuard<'_, RejectedBatches> {
         // Nothing panics under this lock.
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
+        self.batches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -170,68 +181,68 @@ mod tests {
 
     use super::*;
 
-    fn sent(partition: u64, epoch: i16, sequence: i32) -> Sent {
+    fn sent(partition: u64, epoch: i16, sequence: i32) -> BatchSequence {
         let batch = BatchHeader {
             producer_id: ProducerId(7),
             producer_epoch: ProducerEpoch(epoch),
             base_sequence: sequence,
             ..BatchHeader::decode(&[0; BATCH_HEADER_LEN])
         };
-        Sent::new(partition, &batch).expect("it has a producer")
+        BatchSequence::new(partition, &batch).expect("it has a producer")
     }
 
     #[test]
-    fn what_follows_a_refused_batch_is_refused_until_that_batch_comes_again() {
+    fn batches_after_a_rejected_one_are_rejected_until_it_is_resent() {
         let code = ErrorCode::NotEnoughReplicas;
-        for (next, answer) in [
+        for (next, expected) in [
             (sent(0, 0, 11), Some(code)),
             (sent(0, 0, 10), None),
             (sent(0, 0, 5), None),
             (sent(0, 1, 0), None),
             (sent(1, 0, 11), None),
         ] {
-            let mut refused = RefusedBatches::default();
-            refused.note(&sent(0, 0, 10), code);
-            assert_eq!(refused.refusal(&next, || false), answer, "{next:?}");
+            let mut rejected = RejectedBatches::default();
+            rejected.record(&sent(0, 0, 10), code);
+            assert_eq!(rejected.check(&next, || false), expected, "{next:?}");
         }
     }
 
     #[test]
-    fn a_batch_that_misses_nothing_in_the_log_is_judged_by_itself() {
-        let mut refused = RefusedBatches::default();
-        refused.note(&sent(0, 0, 10), ErrorCode::NotLeaderOrFollower);
-        assert_eq!(refused.refusal(&sent(0, 0, 101), || true), None);
-        assert!(refused.by_source.is_empty());
+    fn a_batch_without_a_gap_in_the_log_ignores_earlier_rejections() {
+        let mut rejected = RejectedBatches::default();
+        rejected.record(&sent(0, 0, 10), ErrorCode::NotLeaderOrFollower);
+        assert_eq!(rejected.check(&sent(0, 0, 101), || true), None);
+        assert!(rejected.by_source.is_empty());
     }
 
     #[test]
-    fn a_new_refusal_is_remembered_however_many_there_were() {
-        let mut refused = RefusedBatches::default();
+    fn a_new_rejection_is_tracked_however_many_came_before() {
+        let mut rejected = RejectedBatches::default();
         let code = ErrorCode::NotLeaderOrFollower;
-        for partition in 0..3 * REFUSED_MAX as u64 {
-            refused.note(&sent(partition, 0, 10), code);
-            assert_eq!(refused.refusal(&sent(partition, 0, 11), || false), Some(code));
-            assert!(refused.by_source.len() <= REFUSED_MAX);
+        for partition in 0..3 * REJECTED_MAX as u64 {
+            rejected.record(&sent(partition, 0, 10), code);
+            assert_eq!(rejected.check(&sent(partition, 0, 11), || false), Some(code));
+            assert!(rejected.by_source.len() <= REJECTED_MAX);
         }
     }
 
     #[test]
-    fn no_more_are_refused_than_can_be_on_their_way() {
-        let (mut refused, code) = (RefusedBatches::default(), ErrorCode::NotLeaderOrFollower);
-        refused.note(&sent(0, 0, i32::MAX), code);
+    fn no_more_batches_are_rejected_than_can_be_in_flight() {
+        let (mut rejected, code) = (RejectedBatches::default(), ErrorCode::NotLeaderOrFollower);
+        rejected.record(&sent(0, 0, i32::MAX), code);
         for sequence in 0..4 {
             let next = sent(0, 0, sequence);
-            assert_eq!(refused.refusal(&next, || false), Some(code), "{sequence}");
-            refused.note(&next, code);
+            assert_eq!(rejected.check(&next, || false), Some(code), "{sequence}");
+            rejected.record(&next, code);
         }
-        assert_eq!(refused.refusal(&sent(0, 0, 4), || false), None);
-        assert!(refused.by_source.is_empty());
+        assert_eq!(rejected.check(&sent(0, 0, 4), || false), None);
+        assert!(rejected.by_source.is_empty());
     }
 
     #[test]
-    fn a_batch_that_its_client_gives_up_holds_nothing_up() {
-        let mut refused = RefusedBatches::default();
-        refused.note(&sent(0, 0, 10), ErrorCode::MessageTooLarge);
-        assert!(refused.by_source.is_empty());
+    fn a_non_retriable_rejection_blocks_no_later_batch() {
+        let mut rejected = RejectedBatches::default();
+        rejected.record(&sent(0, 0, 10), ErrorCode::MessageTooLarge);
+        assert!(rejected.by_source.is_empty());
     }
 }

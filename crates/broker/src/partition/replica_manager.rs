@@ -1,6 +1,7 @@
-//! The partitions that this broker hosts, found without a lock.
+//! The replica manager, which opens, updates and removes the partitions that this broker hosts.
 //!
-//! One writer, who publishes the metadata; readers load an immutable, structurally shared map.
+//! Only the metadata publisher writes. Readers load an immutable, structurally shared map without a
+//! lock.
 
 mod topics;
 
@@ -17,63 +18,63 @@ use tidelog_types::{
     BrokerId, Clock, TopicId, TopicIdPartition, replication::LogSummary,
     topic_settings::TopicSettings,
 };
-use tidelog_wal::{Compaction, LogSettings, RecoveredPartition, Wal, WalError};
+use tidelog_wal::{CompactionConfig, LogSettings, RecoveredPartition, Wal, WalError};
 use tracing::{error, info, warn};
 
-use self::topics::Hosted;
-pub use self::topics::{Following, LookupError, Topic, Topics};
+use self::topics::HostedPartition;
+pub use self::topics::{LeaderAndEpoch, LookupError, Topic, Topics};
 use crate::{
     metrics::BrokerMetrics,
     partition::{
         Leadership, Partition, damaged_partitions::DamagedPartitions,
-        fetcher_assignments::Followed, log_conflicts::LogConflicts,
+        fetcher_assignments::FetcherAssignments, log_conflicts::LogConflicts,
         replication_throttle::Throttles,
     },
 };
 
-/// How long after a start a leader refuses appends while a follower has not shown its log.
+/// How long after startup a leader rejects appends while a follower has not reported its log.
 const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time that followers still get if the broker's registration was slow, as it is during a
 /// controller failover. They cannot fetch before the registration.
 const STARTUP_CHECK_TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 
-/// What metadata says of one topic.
+/// The desired state of one topic, according to the metadata.
 pub struct TopicSpec {
-    /// Its identity.
+    /// The topic id.
     pub id: TopicId,
-    /// Its name.
+    /// The topic name.
     pub name: Arc<str>,
-    /// What holds for it.
+    /// The topic's effective settings.
     pub settings: TopicSettings,
-    /// What this broker is to each partition, by number.
+    /// This broker's role for each partition, by partition index.
     pub partitions: Vec<Role>,
 }
 
-/// What a broker is to a partition.
+/// A broker's role for a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
-    /// It leads.
-    Leads(Leadership),
-    /// It copies what another broker leads.
-    Follows(Following),
-    /// It has a replica, and nobody leads.
-    Rests,
-    /// It has no replica.
+    /// The broker is the leader.
+    Leader(Leadership),
+    /// The broker is a follower.
+    Follower(LeaderAndEpoch),
+    /// The broker has a replica, but the partition has no leader.
+    Leaderless,
+    /// The broker has no replica.
     Absent,
 }
 
-/// What of a topic's settings the log itself honours.
+/// Extracts the topic settings that the log itself applies.
 fn log_settings(settings: &TopicSettings) -> LogSettings {
     let milliseconds = |ms: i64| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
-    let compaction = settings.is_compacted().then_some(Compaction {
+    let compaction = settings.is_compacted().then_some(CompactionConfig {
         min_dirty_ratio: settings.min_cleanable_dirty_ratio,
         min_lag_ms: settings.min_compaction_lag_ms,
         max_lag_ms: settings.max_compaction_lag_ms,
         delete_retention_ms: settings.delete_retention_ms,
     });
-    // What is written to cannot be compacted: a segment ends in time for its oldest record.
+    // The active segment can't be compacted, so it must roll within the maximum compaction lag.
     let segment_ms_max = compaction.map_or(i64::MAX, |compaction| compaction.max_lag_ms);
-    let (retention_ms, retention_bytes) = match settings.is_deleted() {
+    let (retention_ms, retention_bytes) = match settings.has_delete_policy() {
         true => (settings.retention_ms, settings.retention_bytes),
         false => (-1, -1),
     };
@@ -93,18 +94,18 @@ fn startup_check_deadline(started_at: Duration, registered_at: Duration) -> Dura
     (started_at + STARTUP_CHECK_TIMEOUT).max(registered_at + STARTUP_CHECK_TIMEOUT_MIN)
 }
 
-/// Opens, leads and removes partitions as metadata says.
+/// Opens partitions, changes their roles and removes them as the metadata requires.
 pub struct ReplicaManager {
     me: BrokerId,
     wal: Wal,
     clock: Arc<dyn Clock>,
     metrics: Arc<BrokerMetrics>,
     topics: ArcSwap<Topics>,
-    /// Heeded by those who fetch.
-    followed: Arc<Followed>,
+    /// The followed partitions by leader, which the fetchers read.
+    assignments: Arc<FetcherAssignments>,
     throttles: Throttles,
-    /// Topics with a replica that comes back while its old log is still going.
-    returning: Mutex<BTreeSet<TopicId>>,
+    /// The topics with a replica that was reassigned here while its old log is still being deleted.
+    pending_reopen: Mutex<BTreeSet<TopicId>>,
     conflicts: LogConflicts,
     /// The topics that existed at the start, and the deadline of their startup checks. A restored
     /// disk can lack such a topic's log altogether.
@@ -113,7 +114,7 @@ pub struct ReplicaManager {
 }
 
 impl ReplicaManager {
-    /// Hosts nothing yet.
+    /// Creates a manager without partitions.
     #[must_use]
     pub fn new(
         me: BrokerId,
@@ -129,43 +130,43 @@ impl ReplicaManager {
             clock,
             metrics,
             topics,
-            followed: Arc::default(),
+            assignments: Arc::default(),
             throttles: Throttles::default(),
-            returning: Mutex::default(),
+            pending_reopen: Mutex::default(),
             conflicts: LogConflicts::default(),
             at_startup: OnceLock::new(),
         }
     }
 
-    /// All topics, as of now.
+    /// Returns a snapshot of all topics.
     pub fn topics(&self) -> Guard<Arc<Topics>> {
         self.topics.load()
     }
 
-    /// What this broker follows.
-    pub(crate) fn followed(&self) -> &Arc<Followed> {
-        &self.followed
+    /// Returns the partitions that this broker follows, by leader.
+    pub(crate) fn fetcher_assignments(&self) -> &Arc<FetcherAssignments> {
+        &self.assignments
     }
 
-    /// Makes the logs of these topics check themselves against the other replicas before they take
+    /// Makes the logs of these topics compare themselves with the other replicas before they accept
     /// appends. Called once, before the first log is opened.
     pub(crate) fn begin_startup_checks(&self, topics: BTreeSet<TopicId>) {
         let deadline = startup_check_deadline(self.started_at, self.clock.elapsed());
         assert!(self.at_startup.set((topics, deadline)).is_ok(), "a broker starts once");
     }
 
-    /// The partitions for which the controller is to elect the best log.
+    /// Returns the queue of partitions that need a best-log election.
     pub(crate) fn conflicts(&self) -> &LogConflicts {
         &self.conflicts
     }
 
-    /// How many replicas here wait for a startup check or for an election by best log.
+    /// Counts the local replicas that wait for a startup check or a best-log election.
     pub(crate) fn count_comparing(&self, image: &MetadataImage) -> usize {
         let states = image.topics().iter().flat_map(|topic| topic.partitions());
         let electing =
             states.filter(|(_, it)| it.awaits_best_log() && it.replicas.contains(&self.me));
         let topics = self.topics();
-        let led = topics.iter().flat_map(|topic| topic.hosted_here());
+        let led = topics.iter().flat_map(|topic| topic.led_partitions());
         electing.count() + led.filter(|partition| partition.is_checking_log()).count()
     }
 
@@ -174,8 +175,8 @@ impl ReplicaManager {
         let topics = self.topics();
         let describe = |id: &TopicIdPartition| {
             let hosted = topics.with_id(id.topic_id).and_then(|topic| topic.hosted(id.partition));
-            let is_suspect = matches!(hosted, Some(Hosted::Failed));
-            match hosted.and_then(Hosted::log) {
+            let is_suspect = matches!(hosted, Some(HostedPartition::Failed));
+            match hosted.and_then(HostedPartition::log) {
                 Some(partition) => partition.describe_for_election(),
                 None => LogSummary { is_suspect, ..LogSummary::EMPTY },
             }
@@ -183,20 +184,19 @@ impl ReplicaManager {
         ids.iter().map(describe).collect()
     }
 
-    /// How fast records may go between brokers.
+    /// Returns the replication throttles.
     pub(crate) fn throttles(&self) -> &Throttles {
         &self.throttles
     }
 
-    /// Counts the partitions led here that lack replicas in sync, and how far each follower is
-    /// behind.
+    /// Updates the gauges of under-replicated partitions and of follower lag.
     pub(crate) fn measure_replication(&self, image: &MetadataImage) {
         let (mut under_replicated, mut under_min_isr) = (0, 0);
         let mut lags: BTreeMap<BrokerId, i64> = BTreeMap::new();
         let topics = self.topics();
-        let led = topics.iter().flat_map(|topic| topic.hosted_here());
+        let led = topics.iter().flat_map(|topic| topic.led_partitions());
         for partition in led {
-            let Some(replication) = partition.replication() else { continue };
+            let Some(replication) = partition.replication_status() else { continue };
             let state = image.topics().partition(partition.id());
             under_replicated += i64::from(state.is_some_and(|state| state.is_under_replicated()));
             under_min_isr += i64::from(replication.is_under_min_isr);
@@ -208,15 +208,15 @@ impl ReplicaManager {
         let metrics = &self.metrics.replication;
         metrics.under_replicated.set(under_replicated);
         metrics.under_min_isr.set(under_min_isr);
-        // Those that follow nothing here any more must not stay.
+        // Remove the series of brokers that no longer follow any partition here.
         metrics.lag.reset();
         for (follower, lag) in lags {
             metrics.lag.with_label_values(&[&follower.to_string()]).set(lag);
         }
     }
 
-    /// Partitions that refuse requests now because of damage, in order of their names. Brings the
-    /// gauges of them up to date.
+    /// Returns the partitions that reject requests because of damage, sorted by name, and updates
+    /// their gauges.
     #[must_use]
     pub fn damaged_partitions(&self) -> DamagedPartitions {
         let topics = self.topics();
@@ -230,8 +230,9 @@ impl ReplicaManager {
         found
     }
 
-    /// Opens and leads what metadata says, and gives up what it no longer has. For whoever
-    /// publishes alone. `recovered` tells what is on disk; what is opened is taken out of it.
+    /// Applies topic changes: opens partitions, sets their roles and removes deleted topics. Only
+    /// the publisher may call this. `recovered` hands over a partition's recovered state when its
+    /// log is opened.
     pub fn apply(
         &self,
         specs: Vec<TopicSpec>,
@@ -241,25 +242,26 @@ impl ReplicaManager {
         let mut topics = Topics::clone(&self.topics.load());
         for id in removed {
             if let Some(topic) = topics.remove(*id) {
-                self.retire(&topic);
+                self.remove_topic(&topic);
             }
         }
         for spec in specs {
             let before = topics.with_id(spec.id).cloned();
-            topics.insert(Arc::new(self.host(spec, before.as_deref(), recovered)));
+            topics.insert(Arc::new(self.apply_topic(spec, before.as_deref(), recovered)));
         }
         self.metrics.logs.topics.set(i64::try_from(topics.len()).unwrap_or(i64::MAX));
         self.topics.store(Arc::new(topics));
     }
 
-    /// Topics to be applied again: a replica could not be opened, for its old log was not gone.
-    pub fn take_returning(&self) -> BTreeSet<TopicId> {
-        mem::take(&mut *self.returning())
+    /// Takes the topics to apply again, because a replica couldn't be opened before its old log was
+    /// deleted.
+    pub fn take_pending_reopen(&self) -> BTreeSet<TopicId> {
+        mem::take(&mut *self.lock_pending_reopen())
     }
 
-    fn returning(&self) -> MutexGuard<'_, BTreeSet<TopicId>> {
+    fn lock_pending_reopen(&self) -> MutexGuard<'_, BTreeSet<TopicId>> {
         // Nothing panics under this lock.
-        self.returning.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending_reopen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Removes a log whose topic was deleted.
@@ -270,14 +272,14 @@ impl ReplicaManager {
         }
     }
 
-    /// Sets aside a log that metadata does not know, and never did as far as it tells.
+    /// Sets aside a log whose topic the metadata neither has nor records as deleted.
     pub fn set_stray_aside(&self, id: TopicIdPartition) {
-        if let Err(error) = self.wal.set_log_aside(id) {
+        if let Err(error) = self.wal.mark_log_stray(id) {
             error!(%id, %error, "a log that metadata does not know could not be set aside");
         }
     }
 
-    fn host(
+    fn apply_topic(
         &self,
         spec: TopicSpec,
         before: Option<&Topic>,
@@ -288,49 +290,51 @@ impl ReplicaManager {
         let mut hosted = Vec::with_capacity(partitions.len());
         for (partition, role) in (0..).zip(partitions) {
             let before = before.and_then(|topic| topic.hosted(partition));
-            let place = Place {
+            let change = RoleChange {
                 id: TopicIdPartition { topic_id, partition },
                 settings: log_settings,
-                before: before.unwrap_or(&Hosted::Elsewhere),
+                before: before.unwrap_or(&HostedPartition::Elsewhere),
             };
-            let played = self.play(&place, role, recovered);
-            let now = played.unwrap_or_else(|error| match error {
+            let applied = self.apply_role(&change, role, recovered);
+            let now = applied.unwrap_or_else(|error| match error {
                 WalError::Removing { .. } => {
-                    self.returning().insert(topic_id);
-                    Hosted::Elsewhere
+                    self.lock_pending_reopen().insert(topic_id);
+                    HostedPartition::Elsewhere
                 }
                 error => {
                     error!(
                         topic = &*name, partition, %error,
                         "a partition refuses all reads and writes: its log could not be opened"
                     );
-                    Hosted::Failed
+                    HostedPartition::Failed
                 }
             });
-            self.count_led(place.before, &now);
+            self.count_led(change.before, &now);
             hosted.push(now);
         }
         let has_rivals = Default::default();
         Topic { id: topic_id, name, settings, partitions: hosted, has_rivals }
     }
 
-    /// Takes a role. Whoever follows another leader from now on leaves the present one first.
-    fn play(
+    /// Gives a partition its new role. A follower is first removed from its previous leader's
+    /// fetcher.
+    fn apply_role(
         &self,
-        place: &Place<'_>,
+        change: &RoleChange<'_>,
         role: Role,
         recovered: &mut dyn FnMut(TopicIdPartition) -> Option<RecoveredPartition>,
-    ) -> Result<Hosted, WalError> {
-        if let (Hosted::Followed(_, present), Role::Follows(following)) = (place.before, &role)
-            && present == following
+    ) -> Result<HostedPartition, WalError> {
+        if let (HostedPartition::Follower(_, current), Role::Follower(following)) =
+            (change.before, &role)
+            && current == following
         {
-            self.wal.update_settings(place.id, place.settings);
-            return Ok(place.before.clone());
+            self.wal.update_settings(change.id, change.settings);
+            return Ok(change.before.clone());
         }
-        self.stop_following(place.id, place.before);
+        self.stop_following(change.id, change.before);
         match role {
-            Role::Leads(leadership) => {
-                let partition = self.open(place, recovered(place.id))?;
+            Role::Leader(leadership) => {
+                let partition = self.open(change, recovered(change.id))?;
                 let leader_epoch = leadership.leader_epoch;
                 if partition.is_ahead_of_metadata(leader_epoch) {
                     warn!(
@@ -338,86 +342,93 @@ impl ReplicaManager {
                         "the log has a later leader epoch than the metadata; asking the controller \
                          to elect the best log"
                     );
-                    self.conflicts.report(place.id, leader_epoch);
+                    self.conflicts.report(change.id, leader_epoch);
                     partition.resign();
-                    return Ok(Hosted::Resting(partition));
+                    return Ok(HostedPartition::Leaderless(partition));
                 }
                 partition.lead(self.me, &leadership);
-                Ok(Hosted::Led(partition, leadership.leader_epoch))
+                Ok(HostedPartition::Leader(partition, leadership.leader_epoch))
             }
-            Role::Follows(following) => {
-                let partition = self.open(place, recovered(place.id))?;
-                let at = self.followed.at(following.leader);
-                let told = Arc::clone(&at);
-                partition
-                    .follow(following.leader_epoch, Arc::new(move |held| told.hold([held.id])));
-                at.join(&partition);
-                Ok(Hosted::Followed(partition, following))
+            Role::Follower(following) => {
+                let partition = self.open(change, recovered(change.id))?;
+                let assignment = self.assignments.for_leader(following.leader);
+                let reporter = Arc::clone(&assignment);
+                partition.follow(
+                    following.leader_epoch,
+                    Arc::new(move |offsets| reporter.mark_unreported([offsets.id])),
+                );
+                assignment.add(&partition);
+                Ok(HostedPartition::Follower(partition, following))
             }
-            Role::Rests => self.rest(place, recovered(place.id)),
+            Role::Leaderless => self.make_leaderless(change, recovered(change.id)),
             Role::Absent => {
-                self.give_up(place, recovered(place.id).is_some());
-                Ok(Hosted::Elsewhere)
+                self.remove_replica(change, recovered(change.id).is_some());
+                Ok(HostedPartition::Elsewhere)
             }
         }
     }
 
-    /// The partition with its log open, as it is.
+    /// Returns the partition, opening its log if necessary. Its role is unchanged.
     fn open(
         &self,
-        place: &Place<'_>,
+        change: &RoleChange<'_>,
         recovered: Option<RecoveredPartition>,
     ) -> Result<Arc<Partition>, WalError> {
-        if let Some(partition) = place.before.log() {
-            self.wal.update_settings(place.id, place.settings);
+        if let Some(partition) = change.before.log() {
+            self.wal.update_settings(change.id, change.settings);
             return Ok(Arc::clone(partition));
         }
         let (recovered, clock) = (recovered.as_ref(), Arc::clone(&self.clock));
-        let partition = Partition::open(&self.wal, place.id, recovered, place.settings, clock)?;
+        let partition = Partition::open(&self.wal, change.id, recovered, change.settings, clock)?;
         if let Some((topics, deadline)) = self.at_startup.get()
-            && topics.contains(&place.id.topic_id)
+            && topics.contains(&change.id.topic_id)
         {
             partition.begin_startup_check(*deadline);
         }
         Ok(Arc::new(partition))
     }
 
-    /// Neither leads nor follows. The log stays open: whoever leads it again goes on at its real
-    /// end, and knows its producers. None is begun.
-    fn rest(
+    /// Makes a partition leaderless. An existing log stays open, so that a later leadership
+    /// continues at its true end with its producer state. No new log is created.
+    fn make_leaderless(
         &self,
-        place: &Place<'_>,
+        change: &RoleChange<'_>,
         recovered: Option<RecoveredPartition>,
-    ) -> Result<Hosted, WalError> {
-        if place.before.log().is_none() && recovered.is_none() {
-            return Ok(place.before.clone());
+    ) -> Result<HostedPartition, WalError> {
+        if change.before.log().is_none() && recovered.is_none() {
+            return Ok(change.before.clone());
         }
-        let partition = self.open(place, recovered)?;
+        let partition = self.open(change, recovered)?;
         partition.resign();
-        Ok(Hosted::Resting(partition))
+        Ok(HostedPartition::Leaderless(partition))
     }
 
-    /// The replica is none any more, and its log goes.
-    fn give_up(&self, place: &Place<'_>, is_unopened: bool) {
-        if let Some(partition) = place.before.log() {
+    /// Removes a replica that is no longer assigned to this broker, and deletes its log.
+    fn remove_replica(&self, change: &RoleChange<'_>, is_unopened: bool) {
+        if let Some(partition) = change.before.log() {
             partition.resign();
         } else if !is_unopened {
             return;
         }
-        match self.wal.remove_log(place.id) {
-            Ok(()) => info!(id = %place.id, "removing a log: the replica is on another broker now"),
-            Err(error) => error!(id = %place.id, %error, "a log could not be removed"),
+        match self.wal.remove_log(change.id) {
+            Ok(()) => {
+                info!(id = %change.id, "removing a log: the replica is on another broker now")
+            }
+            Err(error) => error!(id = %change.id, %error, "a log could not be removed"),
         }
     }
 
-    fn stop_following(&self, id: TopicIdPartition, before: &Hosted) {
-        if let Hosted::Followed(_, following) = before {
-            self.followed.at(following.leader).leave(id);
+    fn stop_following(&self, id: TopicIdPartition, before: &HostedPartition) {
+        if let HostedPartition::Follower(_, following) = before {
+            self.assignments.for_leader(following.leader).remove(id);
         }
     }
 
-    fn count_led(&self, before: &Hosted, now: &Hosted) {
-        match (matches!(before, Hosted::Led(..)), matches!(now, Hosted::Led(..))) {
+    fn count_led(&self, before: &HostedPartition, now: &HostedPartition) {
+        match (
+            matches!(before, HostedPartition::Leader(..)),
+            matches!(now, HostedPartition::Leader(..)),
+        ) {
             (false, true) => {
                 self.metrics.logs.partitions.inc();
                 self.metrics.replication.elections.inc();
@@ -427,10 +438,10 @@ impl ReplicaManager {
         }
     }
 
-    /// Gives up a topic that was deleted: its waits fail, then its logs go.
-    fn retire(&self, topic: &Topic) {
+    /// Removes a deleted topic: fails its waiting requests, then deletes its logs.
+    fn remove_topic(&self, topic: &Topic) {
         for hosted in &topic.partitions {
-            self.count_led(hosted, &Hosted::Elsewhere);
+            self.count_led(hosted, &HostedPartition::Elsewhere);
             let Some(partition) = hosted.log() else { continue };
             self.stop_following(partition.id(), hosted);
             partition.resign();
@@ -441,11 +452,11 @@ impl ReplicaManager {
     }
 }
 
-/// A partition as it is before it gets another role.
-struct Place<'a> {
+/// A partition whose role is about to change, with its previous state.
+struct RoleChange<'a> {
     id: TopicIdPartition,
     settings: LogSettings,
-    before: &'a Hosted,
+    before: &'a HostedPartition,
 }
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! How fast records go between brokers where an administrator limits it, so that a reassignment
-//! leaves room for clients (KIP-73).
+//! Replication throttles, which keep reassignments from starving clients of bandwidth (KIP-73).
 
 use std::{
     sync::{
@@ -11,32 +10,32 @@ use std::{
 
 use crate::config::BrokerSettings;
 
-/// What was not used for so long is not saved up.
-const SAVED: Duration = Duration::from_secs(1);
+/// The longest idle time whose unused quota can be spent as a burst.
+const BURST_MAX: Duration = Duration::from_secs(1);
 
-/// Both directions.
+/// The throttles for outgoing and incoming replication.
 #[derive(Debug, Default)]
 pub(crate) struct Throttles {
-    /// What followers copy from this broker. `leader.replication.throttled.rate`
+    /// Limits what followers fetch from this broker. `leader.replication.throttled.rate`
     pub leader: Throttle,
-    /// What this broker copies. `follower.replication.throttled.rate`
+    /// Limits what this broker fetches from leaders. `follower.replication.throttled.rate`
     pub follower: Throttle,
 }
 
 impl Throttles {
-    /// Takes over what the operator allows.
-    pub fn follow(&self, settings: &BrokerSettings) {
+    /// Applies the configured rates.
+    pub fn configure(&self, settings: &BrokerSettings) {
         self.leader.set(settings.leader_replication_throttled_rate);
         self.follower.set(settings.follower_replication_throttled_rate);
     }
 }
 
-/// Bytes a second for the replicas that topics name.
+/// A byte rate limit for the replicas that topics list as throttled.
 #[derive(Debug)]
 pub(crate) struct Throttle {
-    /// `u64::MAX`: no limit.
+    /// The rate in bytes per second, or `u64::MAX` for no limit.
     rate: AtomicU64,
-    /// When what has gone is paid for. Time is that of the broker's clock.
+    /// The time, on the broker's clock, at which the bytes sent so far are within the rate.
     free_at: Mutex<Duration>,
 }
 
@@ -47,15 +46,15 @@ impl Default for Throttle {
 }
 
 impl Throttle {
-    /// So many bytes a second from now on. The greatest value is none.
+    /// Sets the rate in bytes per second. `i64::MAX` means no limit.
     pub fn set(&self, rate: i64) {
         let rate = if rate == i64::MAX { u64::MAX } else { rate.unsigned_abs().max(1) };
         self.rate.store(rate, Ordering::Relaxed);
         *self.free_at.lock().unwrap_or_else(PoisonError::into_inner) = Duration::ZERO;
     }
 
-    /// When more may go, if not now.
-    pub fn closed_until(&self, now: Duration) -> Option<Duration> {
+    /// Returns when more bytes may be sent, or `None` if they may be sent now.
+    pub fn blocked_until(&self, now: Duration) -> Option<Duration> {
         if !self.is_limited() {
             return None;
         }
@@ -63,7 +62,7 @@ impl Throttle {
         (free_at > now).then_some(free_at)
     }
 
-    /// So much has gone.
+    /// Charges `bytes` to the throttle.
     pub fn spend(&self, bytes: usize, now: Duration) {
         if !self.is_limited() {
             return;
@@ -71,17 +70,17 @@ impl Throttle {
         let rate = self.rate.load(Ordering::Relaxed);
         let takes = Duration::from_secs_f64(bytes as f64 / rate as f64);
         let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
-        *free_at = (*free_at).max(now.saturating_sub(SAVED)) + takes;
+        *free_at = (*free_at).max(now.saturating_sub(BURST_MAX)) + takes;
     }
 
-    /// Whether there is a limit at all.
+    /// Returns whether a rate limit is set.
     pub fn is_limited(&self) -> bool {
         self.rate.load(Ordering::Relaxed) != u64::MAX
     }
 }
 
-/// Whether a topic's `…replication.throttled.replicas` names a replica.
-pub(crate) fn names(list: &str, partition: i32, broker: i32) -> bool {
+/// Returns whether a topic's `…replication.throttled.replicas` list includes a replica.
+pub(crate) fn lists_replica(list: &str, partition: i32, broker: i32) -> bool {
     let is_named = |item: &str| {
         let named = item.split_once(':');
         let named = named.map(|(partition, broker)| (partition.parse(), broker.parse()));
@@ -95,16 +94,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_goes_takes_as_long_as_the_rate_says() {
+    fn sent_bytes_block_the_throttle_according_to_its_rate() {
         let (throttle, second) = (Throttle::default(), Duration::from_secs(1));
         throttle.spend(1 << 40, second);
-        assert_eq!(throttle.closed_until(second), None, "there is no limit");
+        assert_eq!(throttle.blocked_until(second), None, "there is no limit");
         throttle.set(1000);
-        throttle.spend(3000, 10 * second); // a second's worth was saved
-        assert_eq!(throttle.closed_until(10 * second), Some(12 * second));
-        assert_eq!(throttle.closed_until(12 * second), None);
+        throttle.spend(3000, 10 * second); // one second's quota is available as a burst
+        assert_eq!(throttle.blocked_until(10 * second), Some(12 * second));
+        assert_eq!(throttle.blocked_until(12 * second), None);
         throttle.set(i64::MAX);
-        assert_eq!(throttle.closed_until(10 * second), None);
+        assert_eq!(throttle.blocked_until(10 * second), None);
     }
 
     #[test]
@@ -112,7 +111,7 @@ mod tests {
         for (list, expected) in
             [("", false), ("*", true), ("0:1,3:2", true), ("3:1", false), ("x, 3:2", true)]
         {
-            assert_eq!(names(list, 3, 2), expected, "{list:?}");
+            assert_eq!(lists_replica(list, 3, 2), expected, "{list:?}");
         }
     }
 }

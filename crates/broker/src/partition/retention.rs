@@ -1,6 +1,6 @@
-//! Now and then has all logs searched for records that need not be kept, and measures them.
+//! Triggers log retention periodically, and updates the log size metrics.
 //!
-//! What goes is the log's to decide and to do: here is only the time.
+//! The WAL decides what to delete and deletes it. This module only supplies the time.
 
 use std::{cmp::Reverse, io, sync::Arc, thread, time::Duration};
 
@@ -10,12 +10,12 @@ use tidelog_wal::Wal;
 
 use crate::{metrics::BrokerMetrics, partition::replica_manager::ReplicaManager};
 
-/// The first search comes no later after the start than this, as in Kafka.
-const FIRST_AFTER: Duration = Duration::from_secs(30);
-/// Logs that are measured one by one; all others count in the sum.
+/// The maximum delay from startup to the first retention check, as in Kafka.
+const INITIAL_DELAY: Duration = Duration::from_secs(30);
+/// The number of largest logs that get their own size series. The others count only in the total.
 const LARGEST_LOGS: usize = 50;
 
-/// What a search needs.
+/// The inputs of a retention check.
 pub(crate) struct Retention {
     pub wal: Wal,
     pub replicas: Arc<ReplicaManager>,
@@ -23,16 +23,16 @@ pub(crate) struct Retention {
     pub metrics: Arc<BrokerMetrics>,
 }
 
-/// Ends the searches when it is dropped.
+/// Stops the retention thread when it is dropped.
 pub(crate) struct RetentionTimer {
     _running: Sender<()>,
 }
 
 impl Retention {
-    /// Starts a thread that searches every `interval_ms`. `log.retention.check.interval.ms`
+    /// Starts a thread that checks retention every `interval_ms`. `log.retention.check.interval.ms`
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// Fails if the thread can't be spawned.
     pub fn start(self, interval_ms: i64) -> io::Result<RetentionTimer> {
         let interval = Duration::from_millis(u64::try_from(interval_ms).unwrap_or(1));
         let (running, stopped) = bounded(0);
@@ -42,15 +42,15 @@ impl Retention {
     }
 
     fn run(&self, interval: Duration, stopped: &Receiver<()>) {
-        let mut pause = interval.min(FIRST_AFTER);
-        while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(pause) {
-            self.search();
-            pause = interval;
+        let mut delay = interval.min(INITIAL_DELAY);
+        while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(delay) {
+            self.check();
+            delay = interval;
         }
     }
 
-    /// One round of the thread.
-    pub fn search(&self) {
+    /// Runs one retention check.
+    pub fn check(&self) {
         self.wal.run_retention(self.clock.expiry_ms());
         self.wal.delete_truncated(|records| records.is_expired(self.clock.expiry_ms()));
         self.measure();
@@ -58,9 +58,9 @@ impl Retention {
 
     fn measure(&self) {
         let topics = self.replicas.topics();
-        let partitions = topics
-            .iter()
-            .flat_map(|topic| topic.hosted_here().map(move |partition| (&topic.name, partition)));
+        let partitions = topics.iter().flat_map(|topic| {
+            topic.led_partitions().map(move |partition| (&topic.name, partition))
+        });
         let mut logs: Vec<_> = partitions
             .map(|(name, partition)| (partition.log().size_bytes(), name, partition.id().partition))
             .collect();
@@ -68,7 +68,7 @@ impl Retention {
         self.metrics.logs.size.set(gauge(all));
         logs.retain(|(bytes, ..)| *bytes > 0);
         logs.sort_unstable_by_key(|(bytes, name, partition)| (Reverse(*bytes), *name, *partition));
-        // Those that are not among the largest any more must not stay.
+        // Remove the series of logs that are no longer among the largest.
         self.metrics.logs.largest.reset();
         for (bytes, name, partition) in logs.into_iter().take(LARGEST_LOGS) {
             let labels = [&**name, &partition.to_string()];

@@ -1,4 +1,4 @@
-//! A leader and a follower over real logs, whose threads are stepped by hand.
+//! Tests of a leader and a follower partition on real logs whose threads are stepped by hand.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,18 +6,18 @@ use bytes::Bytes;
 use prometheus::Registry;
 use tidelog_journal::env::{
     FileSystem,
-    fault::{Call, Fault, FaultFileSystem},
+    fault_injection::{Call, Fault, FaultFileSystem},
     mem::MemFileSystem,
 };
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::{
     Acks, BrokerEpoch, BrokerId, Clock, Entry, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
     ProducerEpoch, ProducerId, TopicIdPartition,
-    replication::{Fetched, Held, News},
+    replication::{DurableOffsets, FetchOutcome, FetchedPartition},
 };
 use tidelog_wal::{LogObserver, LogSettings, ReadOutcome, SteppedWal, WalConfig, WalMetrics};
 
-use super::{AppendError, Leadership, Partition, Placed, TakeError, Taken};
+use super::{AppendError, AppendInfo, ApplyError, ApplyOutcome, Leadership, Partition};
 use crate::{
     common::clock::SystemClock,
     partition::purgatory::{ProduceWait, ProduceWaiter},
@@ -27,13 +27,13 @@ const ONE: BrokerId = BrokerId(1);
 const TWO: BrokerId = BrokerId(2);
 const REGISTERED: BrokerEpoch = BrokerEpoch(7);
 
-/// A broker's log with one partition.
+/// A test broker: a WAL with one partition.
 struct TestBroker {
     me: BrokerId,
     wal: SteppedWal,
     partition: Partition,
-    /// What a follower would tell its leader, newest last.
-    held: Arc<Mutex<Vec<Held>>>,
+    /// The durable offsets that a follower would report to its leader, newest last.
+    reports: Arc<Mutex<Vec<DurableOffsets>>>,
 }
 
 impl TestBroker {
@@ -41,7 +41,8 @@ impl TestBroker {
         TestBroker::start(me, Arc::new(MemFileSystem::new()), || ())
     }
 
-    /// Opens what is on disk; `before_partition` is called once the log is open, and nothing else.
+    /// Opens the broker's disk. `before_partition` runs after the WAL is open and before the
+    /// partition is.
     fn start(me: BrokerId, fs: Arc<dyn FileSystem>, before_partition: impl FnOnce()) -> TestBroker {
         let mut config = WalConfig::new("/data");
         (config.file_bytes, config.first_file_bytes) = (1 << 20, 1 << 20);
@@ -51,7 +52,7 @@ impl TestBroker {
         let (id, found) = (TopicIdPartition::default(), recovered.partitions.first());
         before_partition();
         let partition = Partition::open(wal.wal(), id, found, LogSettings::default(), clock);
-        TestBroker { me, wal, partition: partition.expect("a log"), held: Arc::default() }
+        TestBroker { me, wal, partition: partition.expect("a log"), reports: Arc::default() }
     }
 
     fn lead(&self, leader_epoch: i32) {
@@ -66,47 +67,51 @@ impl TestBroker {
     }
 
     fn follow(&self, leader_epoch: i32) {
-        let held = Arc::clone(&self.held);
-        let on_held = Arc::new(move |news| held.lock().expect("no panic").push(news));
-        self.partition.follow(LeaderEpoch(leader_epoch), on_held);
+        let reports = Arc::clone(&self.reports);
+        let on_durable = Arc::new(move |offsets| reports.lock().expect("no panic").push(offsets));
+        self.partition.follow(LeaderEpoch(leader_epoch), on_durable);
     }
 
-    fn append(&self, entry: Entry, waiter: Option<ProduceWaiter>) -> Result<Placed, AppendError> {
+    fn append(
+        &self,
+        entry: Entry,
+        waiter: Option<ProduceWaiter>,
+    ) -> Result<AppendInfo, AppendError> {
         let reserved = self.wal.wal().try_reserve(entry.memory_bytes()).expect("an open log");
         self.partition.append(entry, Acks::All, waiter, &mut reserved.expect("there is room"))
     }
 
-    fn take(&self, news: News, leader_epoch: i32) -> Result<Taken, TakeError> {
+    fn apply(&self, outcome: FetchOutcome, leader_epoch: i32) -> Result<ApplyOutcome, ApplyError> {
         let reserved = self.wal.wal().try_reserve(1 << 10).expect("an open log");
         let leader_epoch = LeaderEpoch(leader_epoch);
-        let fetched = Fetched { id: TopicIdPartition::default(), leader_epoch, news };
-        self.partition.take(fetched, &mut reserved.expect("there is room"))
+        let fetched = FetchedPartition { id: TopicIdPartition::default(), leader_epoch, outcome };
+        self.partition.apply_fetch(fetched, &mut reserved.expect("there is room"))
     }
 
-    /// What this leader has to say to a follower that reads on there.
-    fn answer(&self, follower: &TestBroker) -> News {
+    /// Returns this leader's response to a fetch from the follower's current position.
+    fn answer(&self, follower: &TestBroker) -> FetchOutcome {
         let position = follower.partition.position().expect("it follows");
         let leader_epoch = position.leader_epoch;
-        if let Err(news) = self.partition.check_position(follower.me, REGISTERED, &position) {
-            return news;
+        if let Err(outcome) = self.partition.check_position(follower.me, REGISTERED, &position) {
+            return outcome;
         }
         let (high_watermark, log_start_offset, _) =
-            self.partition.follower_view(leader_epoch).expect("it leads");
+            self.partition.offsets_for_follower(leader_epoch).expect("it leads");
         let read = self.partition.read_for_follower(position.fetch_offset, 1 << 20);
         let ReadOutcome::Entries(entries) = read.expect("a whole log") else {
             panic!("it is in memory")
         };
         let batches = entries.iter().map(bytes_of).collect();
         let min_replica_offset = Offset::ZERO;
-        News::Records { high_watermark, log_start_offset, min_replica_offset, batches }
+        FetchOutcome::Records { high_watermark, log_start_offset, min_replica_offset, batches }
     }
 
-    /// Takes a leader's answers until it has everything; returns how many there were.
+    /// Applies the leader's responses until this follower has caught up. Returns how many it took.
     fn catch_up(&self, leader: &TestBroker, leader_epoch: i32) -> usize {
-        for answers in 1..10 {
-            let taken = self.take(leader.answer(self), leader_epoch).expect("a lawful leader");
-            if taken == Taken::On {
-                return answers;
+        for responses in 1..10 {
+            let outcome = self.apply(leader.answer(self), leader_epoch).expect("a lawful leader");
+            if outcome == ApplyOutcome::Appended {
+                return responses;
             }
         }
         panic!("the follower doesn't catch up")
@@ -116,11 +121,11 @@ impl TestBroker {
         self.wal.write().expect("a healthy disk");
     }
 
-    fn newest_held(&self) -> Option<i64> {
-        Some(self.held.lock().expect("no panic").last()?.durable_end_offset.0)
+    fn last_reported_offset(&self) -> Option<i64> {
+        Some(self.reports.lock().expect("no panic").last()?.durable_end_offset.0)
     }
 
-    /// Everything that the log holds.
+    /// Returns all batches in the log.
     fn bytes(&self) -> Vec<Bytes> {
         match self.partition.read_for_follower(Offset::ZERO, 1 << 20).expect("a whole log") {
             ReadOutcome::Entries(entries) => entries.iter().map(bytes_of).collect(),
@@ -133,7 +138,7 @@ fn bytes_of(entry: &Entry) -> Bytes {
     [&entry.header[..], &entry.records].concat().into()
 }
 
-/// One record of the only producer.
+/// Returns a one-record batch from the test's only producer.
 fn batch(sequence: i32) -> Entry {
     let value = sequence.to_string();
     BatchBuilder::new(1000)
@@ -143,27 +148,27 @@ fn batch(sequence: i32) -> Entry {
 }
 
 #[test]
-fn a_record_is_safe_once_it_is_on_both_disks() {
+fn a_record_is_committed_once_it_is_on_both_disks() {
     let (mut leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
     leader.lead(3);
     follower.follow(3);
     let wait = ProduceWait::new(1);
     leader.append(batch(0), Some(ProduceWaiter { wait: Arc::clone(&wait), slot: 0 })).unwrap();
     assert_eq!(follower.catch_up(&leader, 3), 1, "it reads what isn't synced yet");
-    assert_eq!(follower.newest_held(), Some(0));
+    assert_eq!(follower.last_reported_offset(), Some(0));
     leader.sync();
     assert!(!wait.is_complete(), "the follower has it in memory only");
     follower.sync();
-    let held = follower.partition.held().expect("it follows");
-    assert_eq!(follower.newest_held(), Some(1));
-    assert_eq!(leader.partition.on_held(TWO, REGISTERED, &held), Ok(Offset(1)));
+    let held = follower.partition.durable_offsets().expect("it follows");
+    assert_eq!(follower.last_reported_offset(), Some(1));
+    assert_eq!(leader.partition.on_durable_offsets(TWO, REGISTERED, &held), Ok(Offset(1)));
     assert!(wait.is_complete());
     assert_eq!(wait.outcome(0), ErrorCode::None);
     assert_eq!(follower.bytes(), leader.bytes());
 }
 
 #[test]
-fn a_former_leader_takes_back_what_only_it_had_and_knows_its_producers() {
+fn a_former_leader_truncates_its_diverging_records_and_keeps_its_producer_state() {
     let (mut old, mut new) = (TestBroker::new(ONE), TestBroker::new(TWO));
     old.lead(0);
     new.follow(0);
@@ -172,18 +177,22 @@ fn a_former_leader_takes_back_what_only_it_had_and_knows_its_producers() {
     }
     new.catch_up(&old, 0);
     for sequence in 3..9 {
-        old.append(batch(sequence), None).unwrap(); // more than is remembered of a producer
+        old.append(batch(sequence), None).unwrap(); // more batches than the producer state keeps
     }
     old.sync();
     new.sync();
     new.lead(1);
     new.append(batch(3), None).unwrap();
     old.follow(1);
-    assert_eq!(old.partition.held(), None, "nobody knows yet whether it is the new leader's log");
+    assert_eq!(
+        old.partition.durable_offsets(),
+        None,
+        "nobody knows yet whether it is the new leader's log"
+    );
     assert_eq!(old.catch_up(&new, 1), 2);
     old.sync();
     assert_eq!(old.bytes(), new.bytes());
-    assert_eq!(old.newest_held(), Some(4));
+    assert_eq!(old.last_reported_offset(), Some(4));
 
     old.lead(2);
     let retried = [2, 3].map(|sequence| old.append(batch(sequence), None).unwrap());
@@ -195,7 +204,7 @@ fn a_former_leader_takes_back_what_only_it_had_and_knows_its_producers() {
 }
 
 #[test]
-fn news_of_a_sync_from_before_a_cut_is_not_taken_for_what_came_after_it() {
+fn a_stale_sync_notification_does_not_advance_the_durable_end_offset() {
     let mut leader = TestBroker::new(ONE);
     leader.lead(0);
     leader.append(batch(0), None).unwrap();
@@ -206,95 +215,95 @@ fn news_of_a_sync_from_before_a_cut_is_not_taken_for_what_came_after_it() {
 }
 
 #[test]
-fn what_is_damaged_on_its_way_is_not_appended() {
+fn a_batch_corrupted_in_transit_is_not_appended() {
     let (leader, follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
     leader.lead(0);
     leader.append(batch(0), None).unwrap();
     follower.follow(0);
     let records = |change: &dyn Fn(&mut Vec<u8>)| {
-        let mut news = leader.answer(&follower);
-        let News::Records { batches, .. } = &mut news else { panic!("it has records") };
+        let mut outcome = leader.answer(&follower);
+        let FetchOutcome::Records { batches, .. } = &mut outcome else { panic!("it has records") };
         let mut bytes = batches[0].to_vec();
         change(&mut bytes);
         batches[0] = bytes.into();
-        news
+        outcome
     };
-    let flipped = follower.take(records(&|bytes| bytes[65] ^= 1), 0);
-    assert!(matches!(flipped, Err(TakeError::Crc { .. })), "{flipped:?}");
-    let cut = follower.take(records(&|bytes| bytes.truncate(64)), 0);
-    assert_eq!(cut, Err(TakeError::NotABatch { bytes: 64 }));
-    let newer = follower.take(records(&|bytes| bytes[15] = 9), 0);
-    assert!(matches!(newer, Err(TakeError::Copy(_))), "{newer:?}");
-    assert_eq!(follower.take(leader.answer(&follower), 1), Ok(Taken::Ignored));
+    let flipped = follower.apply(records(&|bytes| bytes[65] ^= 1), 0);
+    assert!(matches!(flipped, Err(ApplyError::Crc { .. })), "{flipped:?}");
+    let truncated = follower.apply(records(&|bytes| bytes.truncate(64)), 0);
+    assert_eq!(truncated, Err(ApplyError::NotABatch { bytes: 64 }));
+    let newer = follower.apply(records(&|bytes| bytes[15] = 9), 0);
+    assert!(matches!(newer, Err(ApplyError::Copy(_))), "{newer:?}");
+    assert_eq!(follower.apply(leader.answer(&follower), 1), Ok(ApplyOutcome::Ignored));
     assert_eq!(follower.bytes(), [] as [Bytes; 0]);
-    assert_eq!(follower.take(records(&|_| ()), 0), Ok(Taken::On));
+    assert_eq!(follower.apply(records(&|_| ()), 0), Ok(ApplyOutcome::Appended));
 }
 
 #[test]
-fn a_damaged_copy_is_fetched_anew() {
+fn a_damaged_replica_is_fetched_again_from_the_start() {
     let (leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
     leader.lead(0);
     for sequence in 0..3 {
         leader.append(batch(sequence), None).unwrap();
     }
-    let copy_anew = |of: &TestBroker, epoch| of.partition.copy_anew(LeaderEpoch(epoch));
-    assert_eq!(copy_anew(&follower, 0), Ok(Taken::Ignored), "it follows nobody");
+    let discard = |of: &TestBroker, epoch| of.partition.discard_log(LeaderEpoch(epoch));
+    assert_eq!(discard(&follower, 0), Ok(ApplyOutcome::Ignored), "it follows nobody");
     follower.follow(0);
     follower.catch_up(&leader, 0);
     follower.sync();
-    assert_eq!(follower.newest_held(), Some(3));
-    assert_eq!(copy_anew(&follower, 1), Ok(Taken::Ignored), "it follows another leader");
-    let Ok(Taken::From(position)) = copy_anew(&follower, 0) else { panic!("it follows") };
+    assert_eq!(follower.last_reported_offset(), Some(3));
+    assert_eq!(discard(&follower, 1), Ok(ApplyOutcome::Ignored), "it follows another leader");
+    let Ok(ApplyOutcome::FetchFrom(position)) = discard(&follower, 0) else { panic!("it follows") };
     assert_eq!(position.fetch_offset, Offset::ZERO);
-    assert_eq!(follower.partition.held(), None);
+    assert_eq!(follower.partition.durable_offsets(), None);
     follower.catch_up(&leader, 0);
-    assert_eq!(follower.newest_held(), Some(0), "it isn't on disk again");
+    assert_eq!(follower.last_reported_offset(), Some(0), "it isn't on disk again");
     follower.sync();
-    assert_eq!((follower.newest_held(), follower.bytes()), (Some(3), leader.bytes()));
+    assert_eq!((follower.last_reported_offset(), follower.bytes()), (Some(3), leader.bytes()));
 }
 
 #[test]
-fn a_deletion_is_answered_once_both_disks_are_rid_of_the_records() {
+fn delete_records_completes_once_both_replicas_have_the_deletion_on_disk() {
     let (mut leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
     leader.lead(0);
     follower.follow(0);
     for sequence in 0..3 {
         leader.append(batch(sequence), None).unwrap();
     }
-    assert_eq!(follower.take(leader.answer(&follower), 0), Ok(Taken::On));
-    let tell = |leader: &mut TestBroker, follower: &mut TestBroker| {
-        leader.wal.rest().expect("a healthy disk");
-        follower.wal.rest().expect("a healthy disk");
-        let held = follower.partition.held().expect("it follows");
-        leader.partition.on_held(TWO, REGISTERED, &held).expect("it leads");
+    assert_eq!(follower.apply(leader.answer(&follower), 0), Ok(ApplyOutcome::Appended));
+    let report = |leader: &mut TestBroker, follower: &mut TestBroker| {
+        leader.wal.run_until_idle().expect("a healthy disk");
+        follower.wal.run_until_idle().expect("a healthy disk");
+        let held = follower.partition.durable_offsets().expect("it follows");
+        leader.partition.on_durable_offsets(TWO, REGISTERED, &held).expect("it leads");
         held.log_start_offset
     };
-    assert_eq!(tell(&mut leader, &mut follower), Offset(0));
+    assert_eq!(report(&mut leader, &mut follower), Offset(0));
     let wait = ProduceWait::new(1);
     let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
     leader.partition.delete_records(Some(Offset(2)), waiter).expect("it leads");
-    assert_eq!((tell(&mut leader, &mut follower), wait.is_complete()), (Offset(0), false));
-    assert_eq!(follower.take(leader.answer(&follower), 0), Ok(Taken::On));
-    assert_eq!((tell(&mut leader, &mut follower), wait.is_complete()), (Offset(2), true));
+    assert_eq!((report(&mut leader, &mut follower), wait.is_complete()), (Offset(0), false));
+    assert_eq!(follower.apply(leader.answer(&follower), 0), Ok(ApplyOutcome::Appended));
+    assert_eq!((report(&mut leader, &mut follower), wait.is_complete()), (Offset(2), true));
     assert_eq!(wait.outcome(0), ErrorCode::None);
 }
 
 #[test]
-fn a_follower_that_is_out_of_its_leaders_range_begins_where_the_leader_does() {
+fn a_follower_out_of_range_restarts_at_the_leaders_log_start() {
     let follower = TestBroker::new(TWO);
     follower.follow(0);
     let (log_start_offset, log_end_offset) = (Offset(5), Offset(9));
-    let out_of_range = || News::OutOfRange { log_start_offset, log_end_offset };
-    // The second time it is in range, and has to ask again.
+    let out_of_range = || FetchOutcome::OutOfRange { log_start_offset, log_end_offset };
+    // The second time, the follower is in range and only resends its position.
     for _ in 0..2 {
-        let taken = follower.take(out_of_range(), 0).expect("a lawful leader");
-        let Taken::From(position) = taken else { panic!("{taken:?}") };
+        let taken = follower.apply(out_of_range(), 0).expect("a lawful leader");
+        let ApplyOutcome::FetchFrom(position) = taken else { panic!("{taken:?}") };
         assert_eq!(position.fetch_offset, Offset(5));
     }
 }
 
 #[test]
-fn what_a_start_could_not_read_back_is_read_before_the_partition_is_led() {
+fn state_that_failed_to_load_at_startup_is_rebuilt_before_leading() {
     let mem = MemFileSystem::new();
     let faults = FaultFileSystem::new(Arc::new(mem.clone()));
     let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
@@ -304,7 +313,7 @@ fn what_a_start_could_not_read_back_is_read_before_the_partition_is_led() {
         leader.append(batch(sequence), None).unwrap();
     }
     for _ in 0..10 {
-        leader.wal.rest().expect("a healthy disk"); // until all of it is in segments
+        leader.wal.run_until_idle().expect("a healthy disk"); // until all records are in segments
     }
     drop(leader);
     mem.kill();
@@ -320,9 +329,9 @@ fn what_a_start_could_not_read_back_is_read_before_the_partition_is_led() {
         follower.append(batch(sequence), None).unwrap();
     }
     follower.follow(1);
-    let news = leader.answer(&follower);
+    let outcome = leader.answer(&follower);
     let (epoch, end_offset) = (LeaderEpoch(0), Offset(3));
-    assert_eq!(news, News::Diverging { epoch, end_offset }, "it is not refused");
+    assert_eq!(outcome, FetchOutcome::Diverging { epoch, end_offset }, "it is not refused");
 }
 
 #[test]
@@ -337,13 +346,13 @@ fn a_follower_deletes_by_size_but_only_a_leader_by_time() {
         follower.catch_up(&leader, 1);
         leader.sync();
         follower.sync();
-        let held = follower.partition.held().expect("its log matches");
-        leader.partition.on_held(TWO, REGISTERED, &held).expect("it leads");
+        let held = follower.partition.durable_offsets().expect("its log matches");
+        leader.partition.on_durable_offsets(TWO, REGISTERED, &held).expect("it leads");
         follower.catch_up(&leader, 1);
         let log_starts = [leader, follower].map(|mut broker| {
             broker.wal.wal().update_settings(broker.partition.id(), settings);
             broker.wal.wal().run_retention(1_000_000);
-            broker.wal.rest().expect("a healthy disk");
+            broker.wal.run_until_idle().expect("a healthy disk");
             broker.partition.log().log_start_offset().0
         });
         assert_eq!(log_starts, expected, "{settings:?}");
@@ -361,18 +370,18 @@ fn a_follower_on_a_full_disk_deletes_by_time() {
     follower.catch_up(&leader, 1);
     leader.sync();
     follower.sync();
-    let held = follower.partition.held().expect("its log matches");
-    leader.partition.on_held(TWO, REGISTERED, &held).expect("it leads");
+    let held = follower.partition.durable_offsets().expect("its log matches");
+    leader.partition.on_durable_offsets(TWO, REGISTERED, &held).expect("it leads");
     follower.catch_up(&leader, 1);
-    follower.wal.rest().expect("a healthy disk");
+    follower.wal.run_until_idle().expect("a healthy disk");
     faults.inject(Fault::enospc(Call::Write));
-    // The writer finds the disk full, with a frame that changes no record.
+    // Make the writer hit the full disk, with a frame that changes no record.
     let other = TopicIdPartition { partition: 1, ..follower.partition.id() };
     let clock = Arc::new(SystemClock::default());
     let other = Partition::open(follower.wal.wal(), other, None, LogSettings::default(), clock);
     other.expect("a log").log().reset(LeaderEpoch(1), Offset(5)).expect("an open log");
     follower.sync();
-    assert!(follower.wal.wal().refusal().is_some(), "it fetches nothing from now on");
+    assert!(follower.wal.wal().append_error().is_some(), "it fetches nothing from now on");
     let by_time = LogSettings { retention_ms: 1, ..LogSettings::default() };
     follower.wal.wal().update_settings(follower.partition.id(), by_time);
     follower.wal.wal().run_retention(1_000_000);

@@ -1,4 +1,4 @@
-//! A place among those who are told of what happens to a partition.
+//! Watches, which register a fetch in a partition's purgatory to be notified of changes.
 
 use std::sync::{Arc, Weak};
 
@@ -8,59 +8,61 @@ use tidelog_types::{LeaderEpoch, Offset};
 use super::{Partition, PartitionInner};
 use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
 
-/// A place among those who are told of what happens to the partition; leaving it is dropping it.
+/// A fetch's registration in a partition's purgatory. Dropping it unregisters the fetch.
 pub struct Watch {
-    /// A session may watch a partition long after it is gone.
+    /// A weak reference, because a session may outlive the partition.
     shared: Weak<PartitionInner>,
     ticket: Ticket,
-    among: Among,
-    /// The epoch in which it holds.
+    list: WatcherList,
+    /// The leader epoch in which the watch is valid.
     pub leader_epoch: LeaderEpoch,
-    /// Where records became readable when it was made: what was before must be looked for.
+    /// The high watermark at registration. The watch reports only later changes, so the caller must
+    /// check for earlier ones.
     pub high_watermark: Offset,
-    /// The same for followers.
+    /// The log end offset at registration, which plays the same role for followers.
     pub log_end_offset: Offset,
 }
 
-/// Those who are told of the same things.
-type Among = fn(&mut Purgatory<ProduceWaiter, FetchWaiter>) -> &mut Watchers<FetchWaiter>;
+/// Selects one of a purgatory's watcher lists: that of consumers or that of followers.
+type WatcherList = fn(&mut Purgatory<ProduceWaiter, FetchWaiter>) -> &mut Watchers<FetchWaiter>;
 
 impl Partition {
-    /// Has a fetch, or a session, told of whatever becomes readable, of any change of leadership,
-    /// which ends the watch, and of any change of the log start. `None` if this broker neither
-    /// leads nor follows: there is nothing to wait for.
+    /// Registers a fetch or session to be notified of newly readable records, log start changes and
+    /// leadership changes. A leadership change ends the watch. Returns `None` if this broker
+    /// neither leads nor follows.
     #[must_use]
     pub fn watch(&self, waiter: FetchWaiter) -> Option<Watch> {
-        self.watch_among(|purgatory| &mut purgatory.fetches, waiter)
+        self.add_watch(|purgatory| &mut purgatory.fetches, waiter)
     }
 
-    /// The same for followers, who are told of each append. Only leaders tell them.
+    /// Registers a follower's session to be notified of every append. Returns `None` unless this
+    /// broker is the leader.
     #[must_use]
     pub fn watch_log_end(&self, waiter: FetchWaiter) -> Option<Watch> {
         self.shared.lock().replica.leader()?;
-        self.watch_among(|purgatory| &mut purgatory.copies, waiter)
+        self.add_watch(|purgatory| &mut purgatory.follower_fetches, waiter)
     }
 
-    fn watch_among(&self, among: Among, waiter: FetchWaiter) -> Option<Watch> {
+    fn add_watch(&self, list: WatcherList, waiter: FetchWaiter) -> Option<Watch> {
         let mut state = self.shared.lock();
         let replica = &mut state.replica;
         let leader_epoch = replica.serving_epoch()?;
-        let ticket = among(replica.purgatory_mut()).add(waiter);
+        let ticket = list(replica.purgatory_mut()).add(waiter);
         let shared = Arc::downgrade(&self.shared);
         let (high_watermark, log_end_offset) = (replica.high_watermark(), replica.log_end_offset());
-        Some(Watch { shared, ticket, among, leader_epoch, high_watermark, log_end_offset })
+        Some(Watch { shared, ticket, list, leader_epoch, high_watermark, log_end_offset })
     }
 }
 
 impl Watch {
-    /// Whether it goes on: the partition is still in the epoch of the watch, and nobody has
-    /// taken it out as one that need not be told.
+    /// Returns whether the watch is still active: the leader epoch is unchanged, and the purgatory
+    /// has not removed it as idle.
     #[must_use]
-    pub fn holds(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.shared.upgrade().is_some_and(|shared| {
             let mut state = shared.lock();
             let leader_epoch = state.replica.serving_epoch();
-            (self.among)(state.replica.purgatory_mut()).contains(self.ticket)
+            (self.list)(state.replica.purgatory_mut()).contains(self.ticket)
                 && leader_epoch == Some(self.leader_epoch)
         })
     }
@@ -69,7 +71,7 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         if let Some(shared) = self.shared.upgrade() {
-            (self.among)(shared.lock().replica.purgatory_mut()).remove(self.ticket);
+            (self.list)(shared.lock().replica.purgatory_mut()).remove(self.ticket);
         }
     }
 }

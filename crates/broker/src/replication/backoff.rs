@@ -1,35 +1,35 @@
-//! Pauses that grow while something fails.
+//! Exponential backoff for retries.
 
 use std::time::{Duration, Instant};
 
-/// The first pause.
+/// The initial backoff.
 const SHORTEST: Duration = Duration::from_millis(10);
-/// The longest.
+/// The maximum backoff.
 const LONGEST: Duration = Duration::from_secs(1);
 
-/// When to try again.
+/// An exponential backoff.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pause {
+pub(super) struct Backoff {
     length: Duration,
     at: Instant,
 }
 
-impl Default for Pause {
-    fn default() -> Pause {
-        Pause { length: SHORTEST, at: Instant::now() }
+impl Default for Backoff {
+    fn default() -> Backoff {
+        Backoff { length: SHORTEST, at: Instant::now() }
     }
 }
 
-impl Pause {
-    /// It failed again: when to try next.
+impl Backoff {
+    /// Records a failure, and returns the time of the next attempt.
     pub fn next(&mut self) -> Instant {
         self.at = Instant::now() + self.length;
         self.length = (self.length * 2).min(LONGEST);
         self.at
     }
 
-    /// It worked.
-    pub fn end(&mut self) {
+    /// Resets the backoff after a success.
+    pub fn reset(&mut self) {
         self.length = SHORTEST;
     }
 }

@@ -1,9 +1,10 @@
-//! How records come from a partition's leader to its followers.
+//! Replication of records from partition leaders to their followers.
 //!
 //! Architecture invariants:
-//! * A node that is alone runs none of this.
-//! * No rule of replication is decided here: partitions decide, this carries.
-//! * A task waits for a disk or another node, and never blocks.
+//! * A standalone node runs none of this.
+//! * This module decides no replication rule. The partitions decide, and this module moves the
+//!   data.
+//! * A task may await the disk or another node, but never blocks.
 
 mod backoff;
 mod conflict_reports;
@@ -24,26 +25,27 @@ use tidelog_types::{BrokerEpoch, BrokerId, Clock};
 use tidelog_wal::Wal;
 use tokio::{runtime::Handle, task::JoinSet};
 
-pub(crate) use self::leader::fetch_handler::Followers;
+pub(crate) use self::leader::fetch_handler::FollowerService;
 use self::{
     follower::{durable_offsets, fetcher},
-    leader::alter_isr::{self, Candidates},
+    leader::alter_isr::{self, ExpansionCandidates},
 };
 use crate::{
     lifecycle::Cluster, metrics::BrokerMetrics, partition::replica_manager::ReplicaManager,
 };
 
-/// Memory for the fetch responses from all leaders, and as much for those to all followers.
+/// The memory limit for fetch responses from all leaders. Responses to all followers have the same
+/// limit.
 const FETCH_MEMORY_MAX: usize = 64 << 20;
-/// Fetch requests in flight between one follower and one leader.
+/// The maximum number of fetch requests in flight from one follower to one leader.
 const FETCHES_IN_FLIGHT_MAX: usize = 2;
 
-/// What replication works with.
-pub(crate) struct Surroundings {
+/// The broker components that the replication tasks share.
+pub(crate) struct ReplicationContext {
     pub me: BrokerId,
     pub cluster: Arc<Cluster>,
     pub replicas: Arc<ReplicaManager>,
-    /// What this broker knows of the cluster.
+    /// The published metadata image.
     pub image: Arc<ArcSwap<MetadataImage>>,
     pub wal: Wal,
     pub clock: Arc<dyn Clock>,
@@ -54,63 +56,67 @@ pub(crate) struct Surroundings {
     pub lag_max: Duration,
 }
 
-/// Carries records between this broker and the others, until it is stopped.
+/// The running replication tasks of this broker.
 pub(crate) struct Replication {
-    /// What others fetch here.
-    pub followers: Followers,
-    around: Arc<Surroundings>,
+    /// The service that handles followers' requests.
+    pub followers: FollowerService,
+    context: Arc<ReplicationContext>,
     tasks: Mutex<JoinSet<()>>,
 }
 
 impl Replication {
-    /// Begins to fetch whatever is followed.
-    pub fn start(around: Surroundings, runtime: &Handle) -> Arc<Replication> {
-        let around = Arc::new(around);
-        let candidates = Arc::new(Candidates::default());
-        let followers = Followers::new(
-            Arc::clone(&around.replicas),
+    /// Starts the tasks that fetch from leaders, maintain ISRs and report log conflicts.
+    pub fn start(context: ReplicationContext, runtime: &Handle) -> Arc<Replication> {
+        let context = Arc::new(context);
+        let candidates = Arc::new(ExpansionCandidates::default());
+        let followers = FollowerService::new(
+            Arc::clone(&context.replicas),
             Arc::clone(&candidates),
-            Arc::clone(&around.metrics),
-            Arc::clone(&around.image),
-            Arc::clone(&around.clock),
+            Arc::clone(&context.metrics),
+            Arc::clone(&context.image),
+            Arc::clone(&context.clock),
         );
         let mut tasks = JoinSet::new();
-        tasks.spawn_on(alter_isr::keep_in_sync(Arc::clone(&around), candidates), runtime);
-        tasks.spawn_on(conflict_reports::keep_reporting(Arc::clone(&around)), runtime);
-        tasks.spawn_on(follow(Arc::clone(&around)), runtime);
-        Arc::new(Replication { followers, around, tasks: Mutex::new(tasks) })
+        tasks.spawn_on(alter_isr::run_isr_manager(Arc::clone(&context), candidates), runtime);
+        tasks.spawn_on(conflict_reports::run_conflict_reporter(Arc::clone(&context)), runtime);
+        tasks.spawn_on(run_fetcher_manager(Arc::clone(&context)), runtime);
+        Arc::new(Replication { followers, context, tasks: Mutex::new(tasks) })
     }
 
-    /// Ends all fetches: the log is about to close.
+    /// Aborts all replication tasks, because the log is about to close.
     pub fn stop(&self) {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
     }
 }
 
-/// Has everything fetched that this broker follows. The fetchers end with this task.
-async fn follow(around: Arc<Surroundings>) {
-    let followed = Arc::clone(around.replicas.followed());
+/// Spawns a fetcher and an offset reporter for each new leader. They are aborted along with this
+/// task.
+async fn run_fetcher_manager(context: Arc<ReplicationContext>) {
+    let assignments = Arc::clone(context.replicas.fetcher_assignments());
     let (mut fetchers, mut known) = (JoinSet::new(), 0);
     loop {
-        let leaders = followed.all();
-        for at in leaders.iter().skip(known) {
-            fetchers.spawn(fetcher::keep_fetching(Arc::clone(&around), Arc::clone(at)));
-            fetchers.spawn(durable_offsets::keep_telling(Arc::clone(&around), Arc::clone(at)));
+        let leaders = assignments.all();
+        for assignment in leaders.iter().skip(known) {
+            fetchers.spawn(fetcher::run_fetcher(Arc::clone(&context), Arc::clone(assignment)));
+            fetchers.spawn(durable_offsets::run_offset_reporter(
+                Arc::clone(&context),
+                Arc::clone(assignment),
+            ));
         }
         known = leaders.len();
-        followed.bell.notified().await;
+        assignments.leader_added.notified().await;
     }
 }
 
-impl Surroundings {
-    /// This broker's registration.
+impl ReplicationContext {
+    /// Returns this broker's epoch, if it is registered.
     fn broker_epoch(&self) -> Option<BrokerEpoch> {
         self.image.load().cluster().broker(self.me).map(|broker| broker.broker_epoch)
     }
 }
 
-/// The largest fetch response between this broker and one of `peers` others. The last batch may
-/// exceed it.
+/// Returns the size limit of a fetch response, when this broker replicates with `peers` others. The
+/// last batch may exceed it.
 fn response_bytes_max(peers: usize) -> usize {
     (FETCH_MEMORY_MAX / (FETCHES_IN_FLIGHT_MAX * peers.max(1))).min(FETCH_BYTES_MAX)
 }

@@ -1,17 +1,17 @@
-//! A leader's partitions as a follower reads them, without a network.
+//! Tests of a leader serving a follower's fetches, without a network.
 
-mod carried;
-mod silence;
+mod scripted_peers;
+mod silent_followers;
 
 use std::time::Instant;
 
 use prometheus::Registry;
 use tidelog_journal::env::mem::MemFileSystem;
-use tidelog_peers::Answer;
+use tidelog_peers::Response;
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::{
     Acks, ErrorCode, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
-    replication::{FetchRecords, Fetched, Held, News, Position},
+    replication::{DurableOffsets, FetchOutcome, FetchPosition, FetchRecords, FetchedPartition},
     topic_settings::TopicSettings,
 };
 use tidelog_wal::WalConfig;
@@ -20,8 +20,8 @@ use super::*;
 use crate::{
     common::clock::SystemClock,
     partition::{
-        Leadership, Partition, Taken,
-        replica_manager::{Following, Role, TopicSpec},
+        ApplyOutcome, Leadership, Partition,
+        replica_manager::{LeaderAndEpoch, Role, TopicSpec},
     },
 };
 
@@ -29,10 +29,10 @@ const LEADER: BrokerId = BrokerId(1);
 const FOLLOWER: BrokerId = BrokerId(2);
 const TOPIC: Uuid = Uuid([7; 16]);
 const BROKER_EPOCH: BrokerEpoch = BrokerEpoch(5);
-/// What a test waits for that nothing should end.
-const LONG: u32 = 10_000;
+/// A fetch wait, in milliseconds, that no test should reach.
+const LONG_WAIT_MS: u32 = 10_000;
 
-/// One broker's partitions.
+/// A test broker's WAL and partitions.
 struct Node {
     wal: Wal,
     replicas: Arc<ReplicaManager>,
@@ -40,12 +40,12 @@ struct Node {
 }
 
 impl Node {
-    /// Hosts a topic of so many partitions, and is this to each of them.
+    /// Creates a broker with one topic, and the same role in each of its partitions.
     fn new(me: BrokerId, partitions: usize, role: &Role) -> Node {
         Node::open(&MemFileSystem::new(), me, partitions, role)
     }
 
-    /// The same on a disk that may have something of it.
+    /// Like `new`, on a disk that may already hold data.
     fn open(disk: &MemFileSystem, me: BrokerId, partitions: usize, role: &Role) -> Node {
         let registry = Registry::new();
         let metrics = tidelog_wal::WalMetrics::register(&registry).expect("new names");
@@ -58,8 +58,8 @@ impl Node {
         let replicas = ReplicaManager::new(me, wal.clone(), clock, Arc::clone(&metrics));
         let mut recovered = recovered.partitions;
         replicas.apply(vec![topic(partitions, role, &[])], &[], &mut |id| {
-            let place = recovered.iter().position(|found| found.id == id)?;
-            Some(recovered.swap_remove(place))
+            let index = recovered.iter().position(|found| found.id == id)?;
+            Some(recovered.swap_remove(index))
         });
         Node { wal, replicas: Arc::new(replicas), metrics }
     }
@@ -68,7 +68,7 @@ impl Node {
         Node::new(
             LEADER,
             partitions,
-            &Role::Leads(Leadership {
+            &Role::Leader(Leadership {
                 leader_epoch: LeaderEpoch(3),
                 partition_epoch: PartitionEpoch(0),
                 isr: vec![LEADER, FOLLOWER],
@@ -83,25 +83,25 @@ impl Node {
     }
 
     fn follower_on(disk: &MemFileSystem, partitions: usize) -> Node {
-        let following = Following { leader: LEADER, leader_epoch: LeaderEpoch(3) };
-        Node::open(disk, FOLLOWER, partitions, &Role::Follows(following))
+        let following = LeaderAndEpoch { leader: LEADER, leader_epoch: LeaderEpoch(3) };
+        Node::open(disk, FOLLOWER, partitions, &Role::Follower(following))
     }
 
-    fn followers(&self) -> Followers {
-        self.followers_by(MetadataImage::default())
+    fn followers(&self) -> FollowerService {
+        self.followers_with_image(MetadataImage::default())
     }
 
-    /// The same, by what metadata says.
-    fn followers_by(&self, image: MetadataImage) -> Followers {
+    /// Returns the leader's service for followers, with this metadata image.
+    fn followers_with_image(&self, image: MetadataImage) -> FollowerService {
         let (replicas, metrics) = (Arc::clone(&self.replicas), Arc::clone(&self.metrics));
         let (image, clock) = (ArcSwap::from_pointee(image), SystemClock::default());
-        Followers::new(replicas, Arc::default(), metrics, Arc::new(image), Arc::new(clock))
+        FollowerService::new(replicas, Arc::default(), metrics, Arc::new(image), Arc::new(clock))
     }
 
     fn partition(&self, index: usize) -> Arc<Partition> {
         let topics = self.replicas.topics();
         let topic = topics.with_id(TOPIC).expect("there is one");
-        Arc::clone(topic.logs_here().nth(index).expect("a partition"))
+        Arc::clone(topic.local_partitions().nth(index).expect("a partition"))
     }
 
     /// Appends one record of so many bytes, and waits until it is on disk.
@@ -121,15 +121,15 @@ impl Node {
         }
     }
 
-    /// Has a follower's partition take what its leader sent.
-    fn take(&self, fetched: Fetched) -> Taken {
+    /// Applies a leader's response to this follower's partition.
+    fn apply(&self, fetched: FetchedPartition) -> ApplyOutcome {
         let partition = self.partition(usize::try_from(fetched.id.partition).expect("a number"));
         let reserved = self.wal.try_reserve(fetched.bytes() as u64).expect("an open log");
-        partition.take(fetched, &mut reserved.expect("there is room")).expect("lawful news")
+        partition.apply_fetch(fetched, &mut reserved.expect("there is room")).expect("lawful news")
     }
 }
 
-/// A topic of so many partitions to each of which a broker is this.
+/// Returns the spec of a topic in which this broker has the same role in every partition.
 fn topic(partitions: usize, role: &Role, settings: &[(&str, &str)]) -> TopicSpec {
     let settings = TopicSettings::default().with_overrides(settings.iter().copied());
     TopicSpec {
@@ -144,9 +144,9 @@ fn id(partition: i32) -> TopicIdPartition {
     TopicIdPartition { topic_id: TOPIC, partition }
 }
 
-/// The first request of a session, for these partitions from their beginning.
+/// Returns a session's first request, which fetches these partitions from offset 0.
 fn first(partitions: i32, wait_ms: u32) -> FetchRecords {
-    let position = |partition| Position {
+    let position = |partition| FetchPosition {
         id: id(partition),
         leader_epoch: LeaderEpoch(3),
         fetch_offset: Offset::ZERO,
@@ -157,7 +157,7 @@ fn first(partitions: i32, wait_ms: u32) -> FetchRecords {
         session: 77,
         number: 0,
         positions: (0..partitions).map(position).collect(),
-        left: Vec::new(),
+        removed: Vec::new(),
         bytes_max: 1 << 20,
         wait_ms,
     }
@@ -167,15 +167,15 @@ fn next(number: u64, wait_ms: u32) -> FetchRecords {
     FetchRecords { number, positions: Vec::new(), ..first(0, wait_ms) }
 }
 
-fn fetched(answer: Answer) -> Vec<Fetched> {
-    match answer {
-        Answer::Fetched(fetched) => fetched,
+fn fetched(response: Response) -> Vec<FetchedPartition> {
+    match response {
+        Response::Fetched(fetched) => fetched,
         other => panic!("{other:?}"),
     }
 }
 
-/// Where records of an answer come from, and their bytes.
-fn records(fetched: &[Fetched]) -> Vec<(i32, usize)> {
+/// Returns the partitions that have records in a response, with their byte counts.
+fn records(fetched: &[FetchedPartition]) -> Vec<(i32, usize)> {
     let with_records = fetched.iter().filter(|fetched| fetched.bytes() > 0);
     with_records.map(|fetched| (fetched.id.partition, fetched.bytes())).collect()
 }
@@ -186,38 +186,43 @@ async fn a_record_is_acknowledged_once_the_follower_has_it_on_disk() {
     let followers = leader.followers();
     leader.append(0, 10);
     let high_watermark =
-        || leader.partition(0).view(LeaderEpoch::NONE).expect("leads").high_watermark;
-    for news in fetched(followers.fetch(FOLLOWER, first(1, LONG)).await) {
-        assert_eq!(follower.take(news), Taken::On);
+        || leader.partition(0).offsets(LeaderEpoch::NONE).expect("leads").high_watermark;
+    for response in fetched(followers.fetch(FOLLOWER, first(1, LONG_WAIT_MS)).await) {
+        assert_eq!(follower.apply(response), ApplyOutcome::Appended);
     }
     assert_eq!(high_watermark(), Offset::ZERO, "it was received, and no more is known");
     let copy = follower.partition(0);
     follower.wait_until_durable(&copy);
     let held = loop {
-        match copy.held() {
+        match copy.durable_offsets() {
             Some(held) if held.durable_end_offset == Offset(1) => break held,
             _ => std::thread::yield_now(),
         }
     };
-    assert_eq!(followers.held(FOLLOWER, BROKER_EPOCH, &[held]), Answer::Held(vec![Ok(Offset(1))]));
+    assert_eq!(
+        followers.on_durable_offsets(FOLLOWER, BROKER_EPOCH, &[held]),
+        Response::DurableOffsets(vec![Ok(Offset(1))])
+    );
     assert_eq!(high_watermark(), Offset(1));
-    // The follower hears of it with the next answer, though there are no records.
-    let news = fetched(followers.fetch(FOLLOWER, next(1, 1)).await);
-    let News::Records { high_watermark, ref batches, .. } = news[0].news else {
-        panic!("{news:?}")
+    // The next response has the new high watermark, although it has no records.
+    let response = fetched(followers.fetch(FOLLOWER, next(1, 1)).await);
+    let FetchOutcome::Records { high_watermark, ref batches, .. } = response[0].outcome else {
+        panic!("{response:?}")
     };
-    assert_eq!((news.len(), high_watermark, batches.len()), (1, Offset(1), 0));
+    assert_eq!((response.len(), high_watermark, batches.len()), (1, Offset(1), 0));
 }
 
 #[test]
-fn a_follower_that_is_out_of_its_leaders_range_reads_on_where_that_has_records() {
+fn a_follower_out_of_range_resumes_at_the_leaders_log_start() {
     let follower = Node::follower(1);
     for (start, end, expected) in [(0, 5, 0), (7, 9, 7)] {
         let (log_start_offset, log_end_offset) = (Offset(start), Offset(end));
-        let news = News::OutOfRange { log_start_offset, log_end_offset };
+        let outcome = FetchOutcome::OutOfRange { log_start_offset, log_end_offset };
         let leader_epoch = LeaderEpoch(3);
-        match follower.take(Fetched { id: id(0), leader_epoch, news }) {
-            Taken::From(position) => assert_eq!(position.fetch_offset, Offset(expected)),
+        match follower.apply(FetchedPartition { id: id(0), leader_epoch, outcome }) {
+            ApplyOutcome::FetchFrom(position) => {
+                assert_eq!(position.fetch_offset, Offset(expected))
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -227,13 +232,13 @@ fn a_follower_that_is_out_of_its_leaders_range_reads_on_where_that_has_records()
 async fn an_append_ends_the_wait_of_a_fetch() {
     let leader = Node::leader(2);
     let followers = leader.followers();
-    let joined = fetched(followers.fetch(FOLLOWER, first(2, LONG)).await);
+    let joined = fetched(followers.fetch(FOLLOWER, first(2, LONG_WAIT_MS)).await);
     assert_eq!((joined.len(), records(&joined)), (2, vec![]), "both are at their end");
-    let (answer, ()) = tokio::join!(followers.fetch(FOLLOWER, next(1, LONG)), async {
-        tokio::task::yield_now().await; // so that the other one waits
+    let (response, ()) = tokio::join!(followers.fetch(FOLLOWER, next(1, LONG_WAIT_MS)), async {
+        tokio::task::yield_now().await; // let the fetch start waiting
         leader.append(1, 10);
     });
-    assert_eq!(records(&fetched(answer)).iter().map(|r| r.0).collect::<Vec<_>>(), [1]);
+    assert_eq!(records(&fetched(response)).iter().map(|r| r.0).collect::<Vec<_>>(), [1]);
 }
 
 #[tokio::test]
@@ -241,45 +246,48 @@ async fn the_next_request_ends_the_wait_of_the_one_before() {
     let leader = Node::leader(1);
     let followers = leader.followers();
     let began = Instant::now();
-    fetched(followers.fetch(FOLLOWER, first(1, LONG)).await);
+    fetched(followers.fetch(FOLLOWER, first(1, LONG_WAIT_MS)).await);
     let (before, after) = tokio::join!(
-        followers.fetch(FOLLOWER, next(1, LONG)),
+        followers.fetch(FOLLOWER, next(1, LONG_WAIT_MS)),
         followers.fetch(FOLLOWER, next(2, 1)),
     );
     assert_eq!((fetched(before), fetched(after)), (vec![], vec![]));
-    assert!(began.elapsed() < Duration::from_millis(LONG.into()), "nobody waited to the end");
+    assert!(
+        began.elapsed() < Duration::from_millis(LONG_WAIT_MS.into()),
+        "nobody waited to the end"
+    );
 }
 
 #[tokio::test]
-async fn a_session_that_is_over_is_refused() {
+async fn a_request_of_an_ended_session_is_rejected() {
     let leader = Node::leader(1);
     let followers = leader.followers();
-    fetched(followers.fetch(FOLLOWER, first(1, LONG)).await);
-    let other = FetchRecords { session: 78, ..next(1, LONG) };
-    let repeated = FetchRecords { session: 77, ..first(1, LONG) };
+    fetched(followers.fetch(FOLLOWER, first(1, LONG_WAIT_MS)).await);
+    let other = FetchRecords { session: 78, ..next(1, LONG_WAIT_MS) };
+    let repeated = FetchRecords { session: 77, ..first(1, LONG_WAIT_MS) };
     fetched(followers.fetch(FOLLOWER, repeated).await);
     fetched(followers.fetch(FOLLOWER, next(1, 1)).await);
-    for request in [other, next(1, LONG)] {
+    for request in [other, next(1, LONG_WAIT_MS)] {
         let refused = followers.fetch(FOLLOWER, request).await;
         let code = ErrorCode::FetchSessionIdNotFound;
         assert!(
-            matches!(refused, Answer::Refused { code: found, .. } if found == code),
+            matches!(refused, Response::Rejected { code: found, .. } if found == code),
             "{refused:?}"
         );
     }
 }
 
 #[tokio::test]
-async fn partitions_take_turns_where_an_answer_is_too_small_for_all() {
+async fn partitions_take_turns_if_a_response_is_too_small_for_all() {
     let leader = Node::leader(3);
     (0..3).for_each(|partition| leader.append(partition, 1000));
     (0..3).for_each(|partition| leader.append(partition, 1000));
     let followers = leader.followers();
     let mut order = Vec::new();
     for number in 0..6 {
-        let request = if number == 0 { first(3, LONG) } else { next(number, LONG) };
-        let answer = followers.fetch(FOLLOWER, FetchRecords { bytes_max: 500, ..request }).await;
-        order.extend(records(&fetched(answer)).into_iter().map(|(partition, _)| partition));
+        let request = if number == 0 { first(3, LONG_WAIT_MS) } else { next(number, LONG_WAIT_MS) };
+        let response = followers.fetch(FOLLOWER, FetchRecords { bytes_max: 500, ..request }).await;
+        order.extend(records(&fetched(response)).into_iter().map(|(partition, _)| partition));
     }
     assert_eq!(order, [0, 1, 2, 0, 1, 2]);
 }
@@ -288,7 +296,7 @@ async fn partitions_take_turns_where_an_answer_is_too_small_for_all() {
 async fn in_sync_partitions_go_first_and_catching_up_waits_for_the_followers_disk() {
     const BATCH_BYTES: usize = 300 << 10;
     let leads = |isr: &[BrokerId]| {
-        Role::Leads(Leadership {
+        Role::Leader(Leadership {
             leader_epoch: LeaderEpoch(3),
             partition_epoch: PartitionEpoch(0),
             isr: isr.to_vec(),
@@ -307,22 +315,22 @@ async fn in_sync_partitions_go_first_and_catching_up_waits_for_the_followers_dis
         let response = fetched(followers.fetch(FOLLOWER, request).await);
         Vec::from_iter(records(&response).into_iter().map(|(partition, _)| partition))
     };
-    assert_eq!(served(first(2, LONG)).await, [1, 0]);
-    assert_eq!(served(next(1, LONG)).await, [1], "the follower has synced nothing of 0");
-    let held = Held {
+    assert_eq!(served(first(2, LONG_WAIT_MS)).await, [1, 0]);
+    assert_eq!(served(next(1, LONG_WAIT_MS)).await, [1], "the follower has synced nothing of 0");
+    let held = DurableOffsets {
         id: id(0),
         leader_epoch: LeaderEpoch(3),
         durable_end_offset: Offset(1),
         log_start_offset: Offset::ZERO,
         is_damaged: false,
     };
-    followers.held(FOLLOWER, BROKER_EPOCH, &[held]);
-    assert_eq!(served(next(2, LONG)).await[..2], [1, 0]);
+    followers.on_durable_offsets(FOLLOWER, BROKER_EPOCH, &[held]);
+    assert_eq!(served(next(2, LONG_WAIT_MS)).await[..2], [1, 0]);
 }
 
 #[tokio::test]
-async fn a_leader_holds_back_only_what_a_topic_names_and_nobody_in_sync_waits_for() {
-    let role = Role::Leads(Leadership {
+async fn a_leader_throttles_only_listed_replicas_that_are_out_of_sync() {
+    let role = Role::Leader(Leadership {
         leader_epoch: LeaderEpoch(3),
         partition_epoch: PartitionEpoch(0),
         isr: vec![LEADER],
@@ -335,32 +343,34 @@ async fn a_leader_holds_back_only_what_a_topic_names_and_nobody_in_sync_waits_fo
     leader.replicas.throttles().leader.set(1);
     let alone = [LEADER];
     let isrs = [&alone[..], &[LEADER, FOLLOWER], &alone, &alone];
-    let followers = leader.followers_by(carried::image_of(3, &isrs, &[]));
+    let followers = leader.followers_with_image(scripted_peers::image_of(3, &isrs, &[]));
     let mut sent = Vec::new();
-    for request in [first(4, LONG), next(1, LONG)] {
+    for request in [first(4, LONG_WAIT_MS), next(1, LONG_WAIT_MS)] {
         (0..4).for_each(|partition| leader.append(partition, 10));
-        let answer = fetched(followers.fetch(FOLLOWER, request).await);
-        sent.push(records(&answer).into_iter().map(|(partition, _)| partition).collect::<Vec<_>>());
+        let response = fetched(followers.fetch(FOLLOWER, request).await);
+        sent.push(
+            records(&response).into_iter().map(|(partition, _)| partition).collect::<Vec<_>>(),
+        );
     }
     sent[1].sort_unstable();
     assert_eq!(sent, [vec![0, 1, 2, 3], vec![1, 2, 3]]);
 }
 
 #[tokio::test]
-async fn a_follower_of_another_epoch_is_told_and_leaves_the_session() {
+async fn a_follower_in_another_epoch_gets_an_error_and_leaves_the_session() {
     let leader = Node::leader(1);
     let followers = leader.followers();
-    let mut request = first(1, LONG);
+    let mut request = first(1, LONG_WAIT_MS);
     request.positions[0].leader_epoch = LeaderEpoch(4);
-    let answer = fetched(followers.fetch(FOLLOWER, request).await);
-    assert_eq!(answer[0].news, News::Refused(ErrorCode::UnknownLeaderEpoch));
-    let early = Held {
+    let response = fetched(followers.fetch(FOLLOWER, request).await);
+    assert_eq!(response[0].outcome, FetchOutcome::Rejected(ErrorCode::UnknownLeaderEpoch));
+    let early = DurableOffsets {
         id: id(0),
         leader_epoch: LeaderEpoch(3),
         durable_end_offset: Offset::ZERO,
         log_start_offset: Offset::ZERO,
         is_damaged: false,
     };
-    let unheard = followers.held(FOLLOWER, BROKER_EPOCH, &[early]);
-    assert_eq!(unheard, Answer::Held(vec![Err(ErrorCode::FetchSessionIdNotFound)]));
+    let rejected = followers.on_durable_offsets(FOLLOWER, BROKER_EPOCH, &[early]);
+    assert_eq!(rejected, Response::DurableOffsets(vec![Err(ErrorCode::FetchSessionIdNotFound)]));
 }

@@ -1,5 +1,5 @@
-//! A broker without threads, for a simulation that gives each part its turns. What its tasks do, it
-//! does on the runtime of its [`Joining`](crate::Joining).
+//! A broker without threads, stepped by the simulator. Its tasks run on the runtime of its
+//! [`ClusterParts`](crate::ClusterParts).
 
 use std::sync::Arc;
 
@@ -21,18 +21,18 @@ use crate::{
     coordinator::{
         group::coordinator,
         runtime::{
-            commands::{Ask, Asked, CoordinatorHandle, ReplyTo},
+            commands::{CoordinatorHandle, ReplyTo, ResponseReceiver, ShardRequest},
             event_loop::run_coordinator,
         },
     },
     lifecycle::{Cluster, startup_signal::MetadataLoopError},
     metadata::{controller_handle::ControllerHandle, metadata_loop::SteppedLoop},
     partition::{compaction, replica_manager::ReplicaManager, retention::Retention},
-    replication::Surroundings,
-    startup::{Assembled, BrokerParts, assemble},
+    replication::ReplicationContext,
+    startup::{BrokerParts, MetadataComponents, assemble},
 };
 
-/// One broker of a cluster. It serves no clients: whoever steps it appends and reads.
+/// A simulated broker of a cluster. It serves no clients: the simulator appends and reads directly.
 pub struct SteppedBroker {
     me: BrokerId,
     metadata: SteppedLoop,
@@ -44,117 +44,119 @@ pub struct SteppedBroker {
     groups: CoordinatorHandle<GroupRequest, GroupResponse>,
     retention: Retention,
     registered: Receiver<Result<(), MetadataLoopError>>,
-    /// Taken when it begins to copy: once it is registered.
-    around: Option<Surroundings>,
+    /// Taken when replication starts, which is after registration.
+    replication_context: Option<ReplicationContext>,
 }
 
 impl SteppedBroker {
-    /// Begins as [`Broker::start`](crate::Broker::start) does. From now on there is one thread in
-    /// this process. `parts` must have a cluster to join.
+    /// Starts like [`Broker::start`](crate::Broker::start), and switches the process to
+    /// single-threaded mode. `parts` must include a cluster.
     #[must_use]
     pub fn open(parts: BrokerParts) -> SteppedBroker {
-        blocking::have_one_thread();
+        blocking::set_single_threaded();
         let settings = parts.settings.broker.clone();
         let wal = parts.wal.clone();
-        let runtime = parts.joining.as_ref().map(|joining| joining.runtime.clone());
-        let Assembled { followed, metadata_loop, publisher, joining, registered } = assemble(parts);
-        let clock = Arc::clone(&followed.clock);
-        let (registering, around) = joining.expect("a simulation has more than one node");
-        let cluster = Arc::clone(&around.cluster);
-        let service = ClusterService::join(&cluster, registering);
+        let runtime = parts.cluster.as_ref().map(|joining| joining.runtime.clone());
+        let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
+            assemble(parts);
+        let clock = Arc::clone(&shared.clock);
+        let (lifecycle, context) = joining.expect("a simulation has more than one node");
+        let cluster = Arc::clone(&context.cluster);
+        let service = ClusterService::join(&cluster, lifecycle);
         let retention = Retention {
             wal: wal.clone(),
-            replicas: Arc::clone(&followed.replicas),
+            replicas: Arc::clone(&shared.replicas),
             clock: Arc::clone(&clock),
-            metrics: Arc::clone(&followed.metrics),
+            metrics: Arc::clone(&shared.metrics),
         };
-        let hosted = (Arc::clone(&followed.replicas), wal, clock);
-        let survey = Box::new(|_: &mut dyn Iterator<Item = &_>| {});
-        let (groups, given) =
-            coordinator(&settings, &followed.news, hosted, &followed.metrics, survey);
+        let hosted = (Arc::clone(&shared.replicas), wal, clock);
+        let report_stats = Box::new(|_: &mut dyn Iterator<Item = &_>| {});
+        let (groups, coordinator_parts) =
+            coordinator(&settings, &shared.groups_mailbox, hosted, &shared.metrics, report_stats);
         let runtime = runtime.expect("a cluster has a runtime");
-        runtime.spawn(run_coordinator(given));
-        let (me, leased) = (around.me, Arc::clone(&cluster));
-        let (image, replicas) = (Arc::clone(&followed.image), Arc::clone(&followed.replicas));
-        runtime.spawn(async move { leased.touch.watch(me, &image, &replicas, || {}).await });
+        runtime.spawn(run_coordinator(coordinator_parts));
+        let (me, leased) = (context.me, Arc::clone(&cluster));
+        let (image, replicas) = (Arc::clone(&shared.image), Arc::clone(&shared.replicas));
+        runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });
         SteppedBroker {
             me,
             metadata: SteppedLoop::new(metadata_loop, publisher),
-            controller: followed.controller,
-            published: followed.image,
-            replicas: followed.replicas,
+            controller: shared.controller,
+            published: shared.image,
+            replicas: shared.replicas,
             cluster,
             service,
             groups,
             retention,
             registered,
-            around: Some(around),
+            replication_context: Some(context),
         }
     }
 
-    /// The metadata thread's turn; false where it had nothing to do.
+    /// Steps the metadata loop. Returns false if it had nothing to do.
     ///
     /// # Errors
-    /// The process would have ended.
-    pub fn follow(&mut self) -> Result<bool, MetadataLoopError> {
-        self.metadata.follow()
+    /// Returns the error with which a real process would have exited.
+    pub fn step_metadata(&mut self) -> Result<bool, MetadataLoopError> {
+        self.metadata.step()
     }
 
-    /// What the metadata thread does from time to time: it fences who is silent.
-    pub fn watch_members(&mut self) {
-        self.metadata.watch_members();
+    /// Runs the metadata loop's periodic checks, which fence silent brokers.
+    pub fn tick_controller(&mut self) {
+        self.metadata.tick();
     }
 
-    /// The publisher's turn; false where it had nothing to do.
+    /// Steps the publisher. Returns false if it had nothing to do.
     ///
     /// # Errors
-    /// The process would have ended, for the cluster will not have this broker.
+    /// Fails if the cluster has rejected this broker, in which case a real process would have
+    /// exited.
     pub fn publish(&mut self) -> Result<bool, MetadataLoopError> {
         let has_published = self.metadata.publish();
         if let Ok(registered) = self.registered.try_recv() {
             registered?;
-            let around = self.around.take().expect("a broker is registered once");
-            self.service.replicate(around);
+            let context = self.replication_context.take().expect("a broker is registered once");
+            self.service.replicate(context);
         }
         Ok(has_published)
     }
 
-    /// One round of the retention thread.
+    /// Runs one retention check.
     pub fn run_retention(&self) {
-        self.retention.search();
+        self.retention.check();
     }
 
-    /// One round of the compaction timer.
+    /// Runs one check for logs that need compaction.
     pub fn run_compaction(&self) {
         compaction::search(&self.retention.wal, &*self.retention.clock);
     }
 
-    /// The metadata as this broker's metadata thread has it.
+    /// Returns the metadata loop's newest image.
     #[must_use]
     pub fn image(&self) -> &Arc<MetadataImage> {
         self.metadata.image()
     }
 
-    /// The metadata as handlers see it.
+    /// Returns the image that handlers see.
     #[must_use]
     pub fn published(&self) -> Arc<MetadataImage> {
         self.published.load_full()
     }
 
-    /// Whether its lease has expired and another broker may lead a partition of this topic. A
-    /// Metadata response then names no leader for its own partitions.
+    /// Returns whether this broker's lease has expired and another broker may lead a partition of
+    /// this topic. A Metadata response then names no leader for this broker's partitions.
     #[must_use]
-    pub fn may_mislead(&self, topic: &str) -> bool {
-        self.cluster.touch.may_mislead(self.me, &self.published, [topic])
+    pub fn may_have_stale_leaders(&self, topic: &str) -> bool {
+        self.cluster.lease.may_have_stale_leaders(self.me, &self.published, [topic])
     }
 
-    /// The partitions that it hosts.
+    /// Returns the broker's replica manager.
     #[must_use]
     pub fn replicas(&self) -> &ReplicaManager {
         &self.replicas
     }
 
-    /// Creates topics, if it leads the metadata.
+    /// Creates topics, if this broker is the active controller.
     pub fn create_topics(
         &self,
         topics: Vec<CreateTopic>,
@@ -173,24 +175,28 @@ impl SteppedBroker {
         drop(self.controller.alter_reassignments(vec![reassignment], true));
     }
 
-    /// Asks whoever looks after this group here, as a client's request does. `None` where no group
-    /// has a place yet, or too many wait.
+    /// Sends a request to the local group coordinator, as a client would. Returns `None` if the
+    /// offsets topic doesn't exist yet or the queue is full.
     #[must_use]
-    pub fn ask_group(&self, group_id: &str, request: GroupRequest) -> Option<Asked<GroupResponse>> {
+    pub fn send_group_request(
+        &self,
+        group_id: &str,
+        request: GroupRequest,
+    ) -> Option<ResponseReceiver<GroupResponse>> {
         let image = self.published.load();
         let partition = partition_of(&image, group_id)?;
         let shard = TopicIdPartition { topic_id: offsets_topic::find(&image)?, partition };
-        let (sender, answer) = oneshot::channel();
-        if self.cluster.touch.may_be_deposed(self.me, &self.published, shard) {
-            ReplyTo(sender).answer(Err(ErrorCode::NotCoordinator));
-            return Some(answer);
+        let (sender, receiver) = oneshot::channel();
+        if self.cluster.lease.may_be_deposed(self.me, &self.published, shard) {
+            ReplyTo(sender).respond(Err(ErrorCode::NotCoordinator));
+            return Some(receiver);
         }
-        let ask = Ask { partition, request, reply: ReplyTo(sender) };
-        self.groups.try_ask(vec![ask]).is_ok().then_some(answer)
+        let shard_request = ShardRequest { partition, request, reply: ReplyTo(sender) };
+        self.groups.try_send(vec![shard_request]).is_ok().then_some(receiver)
     }
 
-    /// Hands over what it leads, and says goodbye.
-    pub fn leave(&self) {
-        self.cluster.leaving.send_replace(true);
+    /// Starts a controlled shutdown.
+    pub fn controlled_shutdown(&self) {
+        self.cluster.shutting_down.send_replace(true);
     }
 }

@@ -1,4 +1,4 @@
-//! Three brokers that talk with each other over real sockets, each over a disk in memory.
+//! Tests of three brokers that communicate over real sockets, each on an in-memory disk.
 
 use std::{
     collections::BTreeSet,
@@ -10,23 +10,23 @@ use std::{
 use prometheus::Registry;
 use tidelog_broker::{BrokerIdentity, random_uuid};
 use tidelog_journal::env::mem::MemFileSystem;
-use tidelog_peers::{Formed, Introduction, PeerMetrics, Peers};
+use tidelog_peers::{Formed, NodeInfo, PeerMetrics, Peers};
 use tidelog_protocol::kafka_protocol::messages::{
     FindCoordinatorRequest, InitProducerIdRequest, UnregisterBrokerRequest,
 };
-use tidelog_raft::{Begins, Role};
+use tidelog_raft::{Bootstrap, Role};
 use tidelog_types::BrokerId;
 
-use crate::context::{BrokerTest, Member, endpoint, text};
+use crate::harness::{BrokerTest, Member, endpoint, text};
 
-/// Short, because the tests wait for them to end.
+/// Short timeouts, because the tests wait for them to expire.
 const SETTINGS: &[(&str, &str)] = &[
     ("broker.session.timeout.ms", "900"),
     ("broker.heartbeat.interval.ms", "100"),
     ("raft.tick.ms", "34"),
 ];
 
-/// One of the brokers, and its connections.
+/// One broker of the cluster, with its peer connections.
 pub struct Node {
     pub test: BrokerTest,
     peers: Peers,
@@ -37,8 +37,8 @@ impl Node {
         self.test.raft.status().role == Role::Leader
     }
 
-    /// As if somebody had pulled its plug.
-    fn end(&self) {
+    /// Stops the node without a controlled shutdown, as a crash would.
+    fn kill(&self) {
         self.peers.stop();
         self.test.raft.shutdown().expect("it was running");
     }
@@ -47,20 +47,20 @@ impl Node {
         self.test.metadata(12).brokers.iter().map(|broker| broker.node_id.0).collect()
     }
 
-    /// Partitions without a leader, as clients are told.
+    /// Counts the leaderless partitions in a Metadata response.
     fn leaderless(&self) -> usize {
         let metadata = self.test.metadata(12);
         let partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
         partitions.filter(|partition| partition.leader_id.0 == -1).count()
     }
 
-    /// The same, as a scrape shows it.
+    /// Returns the number of leaderless partitions that the metrics report.
     fn leaderless_metric(&self) -> usize {
         let _ = self.test.broker.damaged_partitions();
         self.test.metric("tidelog_partitions_without_leader") as usize
     }
 
-    /// The error and the leader of a topic's first partition, as this broker tells them.
+    /// Returns the error code and leader that this broker reports for a topic's first partition.
     fn leader(&self, topic: &str) -> (i16, i32) {
         let metadata = self.test.metadata(12);
         let found = metadata.topics.iter().find(|t| t.name.as_ref().is_some_and(|n| **n == *topic));
@@ -69,7 +69,7 @@ impl Node {
     }
 }
 
-pub fn three() -> Vec<Node> {
+pub fn start_three_nodes() -> Vec<Node> {
     let bind = |_| TcpListener::bind("127.0.0.1:0").expect("a free port");
     let listeners: Vec<TcpListener> = (0..3).map(bind).collect();
     let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
@@ -86,7 +86,7 @@ fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>) -> Node {
     let port = listener.local_addr().expect("bound").port();
     let (directory_id, incarnation_id) = (random_uuid(), random_uuid());
     let raft_id = 100 + u64::try_from(node_id).expect("a small number");
-    let me = Introduction {
+    let me = NodeInfo {
         cluster_id: None,
         node_id: BrokerId(node_id),
         raft_id,
@@ -101,8 +101,8 @@ fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>) -> Node {
     let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
     let peers = Peers::start(me, listener, metrics).expect("a thread");
     let (cluster_id, begins) = match peers.form(&mut random_uuid).expect("a cluster") {
-        Formed::Founded { cluster_id } => (cluster_id, Begins::Founder),
-        Formed::Joined { cluster_id } => (cluster_id, Begins::Joiner),
+        Formed::Founded { cluster_id } => (cluster_id, Bootstrap::Founder),
+        Formed::Joined { cluster_id } => (cluster_id, Bootstrap::Joiner),
     };
     let client_port = 9091 + u16::try_from(node_id).expect("a small number");
     let endpoints = vec![endpoint("PLAINTEXT", client_port), endpoint("CONTROLLER", port)];
@@ -116,9 +116,9 @@ fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>) -> Node {
 }
 
 #[track_caller]
-pub fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
-    while !is_so() {
+    while !condition() {
         assert!(started.elapsed() < Duration::from_secs(15), "{what}: not after 15 s");
         thread::sleep(Duration::from_millis(5));
     }
@@ -129,8 +129,8 @@ fn voters(node: &Node) -> usize {
 }
 
 #[test]
-fn every_broker_takes_every_request() {
-    let nodes = three();
+fn every_broker_accepts_every_request() {
+    let nodes = start_three_nodes();
     wait_until("three are there", || nodes.iter().all(|node| node.alive().len() == 3));
     let mut producer_ids = BTreeSet::new();
     for (node, name) in nodes.iter().zip(["a", "b", "c"]) {
@@ -155,8 +155,8 @@ fn every_broker_takes_every_request() {
 }
 
 #[test]
-fn the_death_of_the_metadata_leader_is_over_soon() {
-    let mut nodes = three();
+fn the_cluster_recovers_quickly_from_the_death_of_the_controller() {
+    let mut nodes = start_three_nodes();
     wait_until("three vote", || nodes.iter().all(|node| voters(node) == 3));
     let led: Vec<String> = (0..3).map(|number| format!("topic-{number}")).collect();
     for name in &led {
@@ -165,7 +165,7 @@ fn the_death_of_the_metadata_leader_is_over_soon() {
     nodes[0].test.create_topic("on-all", 3, &[]);
     let leader = nodes.iter().position(Node::leads).expect("somebody leads");
     let dead = nodes.remove(leader);
-    dead.end();
+    dead.kill();
     for (node, name) in nodes.iter().zip(["after", "later"]) {
         node.test.create_topic(name, 1, &[]);
     }

@@ -1,17 +1,17 @@
-//! Fetch: what is readable, when it is answered, and what an epoch says.
+//! Tests of Fetch: readable records, long polls, leader epochs and reply memory.
 
 use std::time::{Duration, Instant};
 
-use tidelog_net::{Handled, Reply, ReplyRoom};
+use tidelog_net::{Handled, Reply, ReplyReservation};
 use tidelog_protocol::kafka_protocol::messages::FetchRequest;
 
 use crate::{
-    context::{BrokerTest, REPLY_BYTES_MAX, is_pending},
-    records::{Fetch, batch, batches, fetched, produce},
+    harness::{BrokerTest, REPLY_BYTES_MAX, is_pending},
+    record_helpers::{Fetch, batch, batches, fetched, produce},
 };
 
 #[test]
-fn a_long_poll_is_answered_by_the_record_it_waits_for() {
+fn a_long_poll_completes_when_a_record_arrives() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     let mut waiting = Fetch { max_wait_ms: 10_000, ..Fetch::default() }.send(&test);
@@ -52,8 +52,8 @@ fn a_fetch_of_two_partitions_adds_up_what_both_have() {
     produce(&test, "one", batch(&["a"]));
     assert!(is_pending(&mut waiting));
     produce(&test, "two", batch(&["b"]));
-    let frame = crate::context::resolve(waiting).expect("stays").expect("an answer");
-    let response = crate::context::decode::<FetchRequest>(12, frame);
+    let frame = crate::harness::resolve(waiting).expect("stays").expect("an answer");
+    let response = crate::harness::decode::<FetchRequest>(12, frame);
     let found: Vec<_> = response.responses.iter().map(|t| batches(&t.partitions[0])).collect();
     assert_eq!(found, [[(0, 1)], [(0, 1)]]);
 }
@@ -86,7 +86,7 @@ fn a_fetch_may_start_inside_a_batch() {
 }
 
 #[test]
-fn an_offset_outside_of_the_log_is_said_to_be() {
+fn an_offset_outside_the_log_is_out_of_range() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     produce(&test, "topic", batch(&["a"]));
@@ -97,7 +97,7 @@ fn an_offset_outside_of_the_log_is_said_to_be() {
 }
 
 #[test]
-fn a_client_of_another_epoch_is_told_who_is_behind() {
+fn a_client_in_another_leader_epoch_gets_a_fenced_or_unknown_epoch_error() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     let test = test.restart();
@@ -110,7 +110,7 @@ fn a_client_of_another_epoch_is_told_who_is_behind() {
 }
 
 #[test]
-fn a_client_that_read_what_is_gone_is_told_where_the_logs_part() {
+fn a_client_with_a_diverged_log_gets_the_diverging_epoch() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     produce(&test, "topic", batch(&["a", "b"]));
@@ -118,13 +118,13 @@ fn a_client_that_read_what_is_gone_is_told_where_the_logs_part() {
     produce(&test, "topic", batch(&["c"]));
     let agrees = Fetch { offset: 2, last_fetched_epoch: 0, ..Fetch::default() }.call(&test);
     assert_eq!(batches(&agrees), [(2, 1)]);
-    let parts = Fetch { offset: 3, last_fetched_epoch: 0, ..Fetch::default() }.call(&test);
-    let end = (parts.diverging_epoch.epoch, parts.diverging_epoch.end_offset);
-    assert_eq!((end, batches(&parts)), ((0, 2), vec![]));
+    let diverged = Fetch { offset: 3, last_fetched_epoch: 0, ..Fetch::default() }.call(&test);
+    let end = (diverged.diverging_epoch.epoch, diverged.diverging_epoch.end_offset);
+    assert_eq!((end, batches(&diverged)), ((0, 2), vec![]));
     let past_the_end = Fetch { offset: 9, last_fetched_epoch: 0, ..Fetch::default() }.call(&test);
     assert_eq!((past_the_end.error_code, past_the_end.diverging_epoch.end_offset), (0, 2));
-    let says_nothing = Fetch { offset: 2, last_fetched_epoch: -5, ..Fetch::default() }.call(&test);
-    assert_eq!((says_nothing.error_code, batches(&says_nothing)), (0, vec![(2, 1)]));
+    let without_epoch = Fetch { offset: 2, last_fetched_epoch: -5, ..Fetch::default() }.call(&test);
+    assert_eq!((without_epoch.error_code, batches(&without_epoch)), (0, vec![(2, 1)]));
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_partition_named_twice_is_fetched_once() {
     assert_eq!(codes, [0, 42]);
 }
 
-/// A fetch of two topics, and for each the error and the batches that its answer has.
+/// Sends one fetch for two topics. `both` decodes each topic's error code and batches.
 fn fetch_both(test: &BrokerTest, max_wait_ms: i32, topics: [&str; 2]) -> Handled {
     let [one, two] = topics.map(|topic| Fetch { topic, max_wait_ms, ..Fetch::default() }.request());
     let topics = [one.topics.clone(), two.topics].concat();
@@ -146,14 +146,14 @@ fn fetch_both(test: &BrokerTest, max_wait_ms: i32, topics: [&str; 2]) -> Handled
 }
 
 fn both(handled: Handled) -> Vec<(i16, Vec<(i64, i32)>)> {
-    let frame = crate::context::resolve(handled).expect("stays").expect("an answer");
-    let response = crate::context::decode::<FetchRequest>(12, frame);
+    let frame = crate::harness::resolve(handled).expect("stays").expect("an answer");
+    let response = crate::harness::decode::<FetchRequest>(12, frame);
     let partitions = response.responses.iter().map(|topic| &topic.partitions[0]);
     partitions.map(|data| (data.error_code, batches(data))).collect()
 }
 
 #[test]
-fn a_topic_that_is_not_there_does_not_end_a_long_poll_of_others() {
+fn an_unknown_topic_does_not_end_a_long_poll_of_other_topics() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     let mut waiting = fetch_both(&test, 10_000, ["gone", "topic"]);
@@ -172,7 +172,7 @@ fn a_topic_that_is_not_there_does_not_end_a_long_poll_of_others() {
 }
 
 #[test]
-fn a_topic_that_goes_ends_the_polls_that_wait_for_it() {
+fn deleting_a_topic_ends_its_long_polls() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     let mut waiting = Fetch { max_wait_ms: 10_000, ..Fetch::default() }.send(&test);
@@ -190,7 +190,7 @@ fn a_topic_that_goes_ends_the_polls_that_wait_for_it() {
 }
 
 #[test]
-fn what_left_the_memory_is_read_from_the_disk() {
+fn records_evicted_from_memory_are_read_from_disk() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[("segment.bytes", "100000")]);
     let value = "x".repeat(10_000);
@@ -210,11 +210,11 @@ fn what_left_the_memory_is_read_from_the_disk() {
 }
 
 #[test]
-fn only_the_next_fetch_of_a_connection_asks_the_disk() {
+fn only_the_next_fetch_of_a_connection_reads_from_disk() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     produce(&test, "topic", batch(&["a"]));
-    // Nothing is left in memory.
+    // After a restart, no record is in memory.
     let test = test.restart();
     let mut pipelined: Vec<_> = (0..150).map(|_| Fetch::default().send(&test)).collect();
     assert!(pipelined.iter().all(|handled| matches!(handled, Handled::Reply(Reply::Pending(_)))));
@@ -230,12 +230,12 @@ fn only_the_next_fetch_of_a_connection_asks_the_disk() {
 }
 
 #[test]
-fn a_fetch_waits_for_room_and_is_answered_empty_where_none_comes() {
+fn a_fetch_waits_for_reply_memory_and_returns_nothing_if_none_is_freed() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     produce(&test, "topic", batch(&["a"]));
-    let mut full = ReplyRoom::new(&test.replies, 2);
-    full.settle(REPLY_BYTES_MAX);
+    let mut full = ReplyReservation::new(&test.replies, 2);
+    full.resize(REPLY_BYTES_MAX);
     for max_wait_ms in [0, 50] {
         let found = Fetch { max_wait_ms, ..Fetch::default() }.call(&test);
         assert_eq!((found.error_code, found.high_watermark, batches(&found)), (0, 1, vec![]));
@@ -247,13 +247,13 @@ fn a_fetch_waits_for_room_and_is_answered_empty_where_none_comes() {
 }
 
 #[test]
-fn a_long_poll_is_answered_at_once_when_the_broker_stops() {
+fn a_long_poll_completes_immediately_when_the_broker_stops() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     let mut waiting = Fetch { max_wait_ms: i32::MAX, ..Fetch::default() }.send(&test);
     let Handled::Reply(Reply::Pending(pending)) = &mut waiting else { panic!("nothing is there") };
     let deadline = pending.deadline().expect("nobody waits for ever");
     assert!(deadline <= Instant::now() + Duration::from_secs(60), "capped");
-    pending.hurry();
+    pending.on_shutdown();
     assert_eq!(batches(&fetched(waiting)), []);
 }

@@ -1,4 +1,5 @@
-//! Groups as their clients see them: found, joined, committed to, and the same after a power loss.
+//! Tests of consumer groups: finding the coordinator, joining, committing offsets and surviving a
+//! power loss.
 
 use std::time::{Duration, Instant};
 
@@ -22,14 +23,14 @@ use tidelog_protocol::{
 };
 
 use crate::{
-    admin::delete_records,
-    configs::{TOPIC, described},
-    context::{BrokerTest, decode, is_pending, resolve, text},
-    records::{batch, produce},
+    admin_apis::delete_records,
+    alter_configs::{TOPIC, described},
+    harness::{BrokerTest, decode, is_pending, resolve, text},
+    record_helpers::{batch, produce},
 };
 
-/// How long anything may take before a test fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout for any wait in a test.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 const NONE: i16 = 0;
 const COORDINATOR_NOT_AVAILABLE: i16 = 15;
@@ -42,7 +43,7 @@ const REBALANCE_IN_PROGRESS: i16 = 27;
 const UNKNOWN_MEMBER_ID: i16 = 25;
 const GROUP_ID_NOT_FOUND: i16 = 69;
 
-/// A broker whose groups wait for nobody, and whose offsets topic is there.
+/// Starts a broker with the offsets topic created and no initial rebalance delay.
 pub fn with_groups() -> BrokerTest {
     let test = BrokerTest::with(&[("group.initial.rebalance.delay.ms", "0")]);
     assert_eq!(find_coordinator(&test), (NONE, 1));
@@ -50,16 +51,16 @@ pub fn with_groups() -> BrokerTest {
     test
 }
 
-fn until(what: &str, holds: impl Fn() -> bool) {
+fn until(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
-    while !holds() {
-        assert!(started.elapsed() < PATIENCE, "not in {PATIENCE:?}: {what}");
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "not in {TIMEOUT:?}: {what}");
         std::thread::yield_now();
     }
 }
 
-/// Waits until no shard answers that it is loading.
-fn settle(test: &BrokerTest) {
+/// Waits until no shard reports that it is loading.
+fn wait_until_loaded(test: &BrokerTest) {
     const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
     let list = || test.call(4, &ListGroupsRequest::default()).error_code;
     until("all shards are loaded", || list() != COORDINATOR_LOAD_IN_PROGRESS);
@@ -120,14 +121,14 @@ fn commit_codes(test: &BrokerTest, request: &OffsetCommitRequest) -> Vec<i16> {
     response.topics.iter().map(|topic| topic.partitions[0].error_code).collect()
 }
 
-/// Asks for all offsets of a group.
+/// Builds an OffsetFetch request for all offsets of a group.
 fn offsets_request(id: &str) -> OffsetFetchRequest {
     let wanted = OffsetFetchRequestGroup::default().with_group_id(group(id)).with_topics(None);
     OffsetFetchRequest::default().with_groups(vec![wanted])
 }
 
-/// Everything that a group has: its error, and its offsets by topic.
-fn offsets_told(response: &OffsetFetchResponse) -> (i16, Vec<(String, i64)>) {
+/// Returns the group's error code and its offsets by topic from an OffsetFetch response.
+fn offsets_in(response: &OffsetFetchResponse) -> (i16, Vec<(String, i64)>) {
     let group = &response.groups[0];
     let topics = group.topics.iter();
     let offset = |topic: &OffsetFetchResponseTopics| {
@@ -137,10 +138,10 @@ fn offsets_told(response: &OffsetFetchResponse) -> (i16, Vec<(String, i64)>) {
 }
 
 fn fetch(test: &BrokerTest, id: &str) -> (i16, Vec<(String, i64)>) {
-    offsets_told(&test.call(8, &offsets_request(id)))
+    offsets_in(&test.call(8, &offsets_request(id)))
 }
 
-/// A lone member of a stable group.
+/// Creates a stable group with one member.
 fn stable(test: &BrokerTest) -> (JoinGroupResponse, SyncGroupResponse) {
     let joined = test.call(3, &join(""));
     assert_eq!(joined.error_code, NONE);
@@ -149,7 +150,7 @@ fn stable(test: &BrokerTest) -> (JoinGroupResponse, SyncGroupResponse) {
 }
 
 #[test]
-fn asking_for_a_coordinator_creates_the_offsets_topic() {
+fn find_coordinator_creates_the_offsets_topic() {
     let test = BrokerTest::new();
     let unknown = test.call(3, &join(""));
     assert_eq!(unknown.error_code, NOT_COORDINATOR, "there is no topic yet");
@@ -161,7 +162,7 @@ fn asking_for_a_coordinator_creates_the_offsets_topic() {
 }
 
 #[test]
-fn clients_neither_write_to_the_brokers_own_topics_nor_delete_from_them() {
+fn clients_can_neither_write_to_nor_delete_from_internal_topics() {
     const INVALID_TOPIC_EXCEPTION: i16 = 17;
     let (test, name) = (with_groups(), "__consumer_offsets");
     assert_eq!(produce(&test, name, batch(&["forged"])).0, INVALID_TOPIC_EXCEPTION);
@@ -170,7 +171,7 @@ fn clients_neither_write_to_the_brokers_own_topics_nor_delete_from_them() {
 }
 
 #[test]
-fn the_offsets_topic_is_as_its_settings_say() {
+fn the_offsets_topic_is_created_with_the_configured_settings() {
     let test = BrokerTest::with(&[
         ("offsets.topic.num.partitions", "3"),
         ("offsets.topic.segment.bytes", "1048576"),
@@ -182,21 +183,21 @@ fn the_offsets_topic_is_as_its_settings_say() {
         ("segment.bytes", "1048576"),
         ("compression.type", "producer"),
     ] {
-        let said = described(&test, TOPIC, "__consumer_offsets", key);
-        assert_eq!(said.map(|(value, ..)| value).as_deref(), Some(value), "{key}");
+        let config = described(&test, TOPIC, "__consumer_offsets", key);
+        assert_eq!(config.map(|(value, ..)| value).as_deref(), Some(value), "{key}");
     }
 }
 
 #[test]
-fn a_client_that_is_told_its_member_id_joins_with_it_and_leads_alone() {
+fn a_client_rejoins_with_its_assigned_member_id_and_becomes_the_leader() {
     let test = with_groups();
-    let told = test.call(9, &join(""));
-    assert_eq!((told.error_code, told.generation_id), (MEMBER_ID_REQUIRED, -1));
-    assert!(told.member_id.starts_with("test-"), "{:?}", told.member_id);
-    assert_eq!((told.protocol_type, told.protocol_name), (None, None));
-    let joined = test.call(9, &join(&told.member_id));
+    let first = test.call(9, &join(""));
+    assert_eq!((first.error_code, first.generation_id), (MEMBER_ID_REQUIRED, -1));
+    assert!(first.member_id.starts_with("test-"), "{:?}", first.member_id);
+    assert_eq!((first.protocol_type, first.protocol_name), (None, None));
+    let joined = test.call(9, &join(&first.member_id));
     assert_eq!((joined.error_code, joined.generation_id), (NONE, 1));
-    assert_eq!((&joined.leader, &joined.member_id), (&told.member_id, &told.member_id));
+    assert_eq!((&joined.leader, &joined.member_id), (&first.member_id, &first.member_id));
     assert_eq!(joined.protocol_name, Some(text("range")));
     assert_eq!(joined.members[0].metadata, vec![1, 2, 3]);
     let synced = test.call(5, &sync(&joined));
@@ -204,14 +205,14 @@ fn a_client_that_is_told_its_member_id_joins_with_it_and_leads_alone() {
 }
 
 #[test]
-fn an_old_version_is_told_no_protocol_in_nothing() {
+fn an_old_version_gets_an_empty_protocol_name_instead_of_null() {
     let test = with_groups();
     let refused = test.call(4, &join(""));
     assert_eq!((refused.error_code, refused.protocol_name), (MEMBER_ID_REQUIRED, Some(text(""))));
 }
 
 #[test]
-fn a_member_hears_of_a_rebalance_and_waits_for_the_others() {
+fn a_member_is_notified_of_a_rebalance_and_waits_for_the_others() {
     let test = with_groups();
     let (first, _) = stable(&test);
     let mut second = test.send(3, &join(""));
@@ -242,7 +243,7 @@ fn members_and_offsets_are_the_same_after_a_power_loss() {
     let before = describe(&test);
     for seed in 0..3 {
         let test = test.after_power_loss(seed);
-        settle(&test);
+        wait_until_loaded(&test);
         assert_eq!(fetch(&test, "group"), (NONE, vec![("topic".to_owned(), 42)]));
         assert_eq!(describe(&test), before, "the group is what it was");
         assert_eq!(heartbeat(&test, &member), NONE, "its member lives on");
@@ -256,21 +257,22 @@ fn describe(test: &BrokerTest) -> DescribeGroupsResponse {
 }
 
 #[test]
-fn what_was_not_answered_is_committed_or_not_but_never_in_between() {
+fn an_unacknowledged_commit_survives_a_power_loss_entirely_or_not_at_all() {
     let test = with_groups();
     test.create_topic("topic", 1, &[]);
     for offset in 1..=20 {
         assert_eq!(commit_codes(&test, &commit(-1, "", &[("topic", offset)])), [NONE]);
-        drop(test.send(8, &commit(-1, "", &[("topic", offset + 1)]))); // nobody waits for it
+        // don't wait for the response
+        drop(test.send(8, &commit(-1, "", &[("topic", offset + 1)])));
         let after = test.after_power_loss(u64::try_from(offset).expect("small"));
-        settle(&after);
+        wait_until_loaded(&after);
         let (_, offsets) = fetch(&after, "group");
         assert!([offset, offset + 1].contains(&offsets[0].1), "{offsets:?} after {offset}");
     }
 }
 
 #[test]
-fn an_offset_is_synced_before_its_commit_is_answered() {
+fn an_offset_is_synced_before_its_commit_is_acknowledged() {
     let test = with_groups();
     test.create_topic("topic", 1, &[]);
     for offset in 0..50 {
@@ -281,12 +283,12 @@ fn an_offset_is_synced_before_its_commit_is_answered() {
 }
 
 #[test]
-fn a_full_disk_refuses_offsets_and_keeps_members_and_forgets_topics_once_there_is_room() {
+fn a_full_disk_rejects_commits_keeps_members_and_defers_offset_deletion() {
     let fs = MemFileSystem::new();
     let settings = [("group.initial.rebalance.delay.ms", "0"), ("log.segment.bytes", "1000000")];
     let test = BrokerTest::start(fs.clone(), &settings);
     assert_eq!(find_coordinator(&test), (NONE, 1));
-    settle(&test);
+    wait_until_loaded(&test);
     for name in ["topic", "gone"] {
         test.create_topic(name, 1, &[]);
     }
@@ -323,12 +325,12 @@ fn a_full_disk_refuses_offsets_and_keeps_members_and_forgets_topics_once_there_i
 }
 
 #[test]
-fn where_groups_take_all_memory_members_stay_and_newcomers_wait() {
+fn at_the_group_memory_limit_existing_members_stay_and_new_ones_are_rejected() {
     const MEMORY_BYTES: f64 = (1 << 20) as f64;
     let delay = ("group.initial.rebalance.delay.ms", "0");
     let test = BrokerTest::with(&[delay, ("group.memory.max.bytes", "1048576")]);
     assert_eq!(find_coordinator(&test), (NONE, 1));
-    settle(&test);
+    wait_until_loaded(&test);
     test.create_topic("topic", 1, &[]);
     let (member, _) = stable(&test);
     let mut others = 0;
@@ -359,7 +361,7 @@ fn where_groups_take_all_memory_members_stay_and_newcomers_wait() {
 }
 
 #[test]
-fn a_partition_that_does_not_exist_is_refused_by_itself() {
+fn an_unknown_partition_fails_without_affecting_the_others() {
     let test = with_groups();
     test.create_topic("topic", 1, &[]);
     let codes = commit_codes(&test, &commit(-1, "", &[("nothing", 1), ("topic", 2)]));
@@ -371,45 +373,47 @@ fn a_partition_that_does_not_exist_is_refused_by_itself() {
 }
 
 #[test]
-fn nobody_is_told_of_an_offset_before_its_sync() {
+fn an_offset_is_not_visible_before_its_sync() {
     let test = with_groups();
     test.create_topic("topic", 1, &[]);
     let commit = |offset| test.send(8, &commit(-1, "", &[("topic", offset)]));
-    let ask = || test.send(8, &offsets_request("group"));
+    let fetch_offsets = || test.send(8, &offsets_request("group"));
     test.syncs.hold();
     let first = commit(1);
     test.syncs.until_held();
-    let mut first = [first, ask()];
-    let mut second = [commit(2), ask()];
-    // The same thread answers, in order; this group is in another partition.
+    let mut first = [first, fetch_offsets()];
+    let mut second = [commit(2), fetch_offsets()];
+    // One thread handles all shards in order, so the earlier requests are planned once this
+    // returns. This group is in another partition.
     assert_eq!(fetch(&test, "other"), (NONE, vec![]));
     assert!(first.iter_mut().chain(&mut second).all(is_pending));
     test.syncs.release_one();
-    assert_eq!(committed_and_told(first), (NONE, 1));
+    assert_eq!(commit_code_and_offset(first), (NONE, 1));
     test.syncs.until_held();
     assert!(second.iter_mut().all(is_pending), "they wait for the next sync");
     test.syncs.release();
-    assert_eq!(committed_and_told(second), (NONE, 2));
+    assert_eq!(commit_code_and_offset(second), (NONE, 2));
 }
 
-/// What a commit of one offset is answered, and which offset the group has afterwards.
-fn committed_and_told(answers: [Handled; 2]) -> (i16, i64) {
-    let [committed, told] =
-        answers.map(|handled| resolve(handled).expect("the connection stays").expect("an answer"));
+/// Returns the error code of an OffsetCommit response, and the offset in the OffsetFetch response
+/// after it.
+fn commit_code_and_offset(results: [Handled; 2]) -> (i16, i64) {
+    let [committed, fetched] =
+        results.map(|handled| resolve(handled).expect("the connection stays").expect("an answer"));
     let committed = decode::<OffsetCommitRequest>(8, committed);
-    let (_, offsets) = offsets_told(&decode::<OffsetFetchRequest>(8, told));
+    let (_, offsets) = offsets_in(&decode::<OffsetFetchRequest>(8, fetched));
     (committed.topics[0].partitions[0].error_code, offsets[0].1)
 }
 
 #[test]
-fn a_stranger_commits_nothing() {
+fn an_unknown_member_cannot_commit_offsets() {
     let test = with_groups();
     test.create_topic("topic", 1, &[]);
     assert_eq!(commit_codes(&test, &commit(7, "who", &[("topic", 1)])), [ILLEGAL_GENERATION]);
 }
 
 #[test]
-fn a_deleted_topic_takes_its_offsets_with_it() {
+fn deleting_a_topic_deletes_its_offsets() {
     let test = with_groups();
     test.create_topic("kept", 1, &[]);
     test.create_topic("topic", 1, &[]);
@@ -420,12 +424,12 @@ fn a_deleted_topic_takes_its_offsets_with_it() {
     let kept = (NONE, vec![("kept".to_owned(), 1)]);
     until("its offsets are forgotten", || fetch(&test, "group") == kept);
     let test = test.after_power_loss(1);
-    settle(&test);
+    wait_until_loaded(&test);
     assert_eq!(fetch(&test, "group").1[0], ("kept".to_owned(), 1));
 }
 
 #[test]
-fn a_group_goes_once_its_last_member_has_left() {
+fn a_group_can_be_deleted_once_its_last_member_has_left() {
     let test = with_groups();
     let (member, _) = stable(&test);
     let delete = DeleteGroupsRequest::default().with_groups_names(vec![group("group")]);
@@ -445,7 +449,7 @@ fn a_group_goes_once_its_last_member_has_left() {
 }
 
 #[test]
-fn a_stop_tells_whoever_waits_to_look_elsewhere() {
+fn stopping_the_coordinator_fails_pending_requests_with_not_coordinator() {
     let test = with_groups();
     stable(&test);
     let waiting = test.send(3, &join(""));
@@ -457,9 +461,9 @@ fn a_stop_tells_whoever_waits_to_look_elsewhere() {
     assert_eq!(late.error_code, NOT_COORDINATOR);
 }
 
-/// Asks one API of groups in one version, in the way its clients do. Versions that name topics by
-/// id are asked about none.
-pub fn ask(test: &BrokerTest, key: ApiKey, version: i16) {
+/// Calls one group API in one version, as its clients do. In versions that identify topics by id,
+/// the request lists no topic.
+pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
     let topics: &[(&str, i64)] = if version < 10 { &[("topic", 5)] } else { &[] };
     let old = |code: i16, since: i16| if version < since { NONE } else { code };
     match key {

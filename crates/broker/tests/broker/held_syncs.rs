@@ -1,4 +1,4 @@
-//! A file system on which the log waits in its syncs until a test lets it go on.
+//! A file system that holds back the WAL's syncs until a test releases them.
 
 use std::{
     io::{self, IoSlice},
@@ -8,16 +8,16 @@ use std::{
     time::Duration,
 };
 
-use tidelog_journal::env::{Caching, File, FileSystem, Open};
+use tidelog_journal::env::{Caching, File, FileSystem, OpenMode};
 
-/// How long the log may take to write what was appended.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// The thread that writes records to the log and syncs them. Nobody else is held up.
+/// How long the WAL may take to write appended records.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The name of the thread that writes and syncs the WAL. Only its syncs are held back.
 const WRITER: &str = "wal-writer";
-/// A frame that only says what is synced: a header of so many bytes, and zeros.
+/// The size of a frame header. A write with only zeros after it is a sync marker without records.
 const FRAME_HEADER_BYTES: usize = 96;
 
-/// Another file system whose syncs of the log can be held back. Clones are the same.
+/// A wrapper around a file system that can hold back the WAL's syncs. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct HeldSyncs {
     inner: Arc<dyn FileSystem>,
@@ -33,37 +33,37 @@ struct Gate {
 #[derive(Debug, Default)]
 struct GateState {
     is_closed: bool,
-    /// Though it is closed, one sync may pass.
+    /// Whether one sync may pass although the gate is closed.
     lets_one_pass: bool,
-    /// Records were written since the last sync.
+    /// Whether records were written since the last sync.
     has_records: bool,
-    /// The log waits in a sync of records.
+    /// Whether the WAL is blocked in a sync of records.
     is_reached: bool,
-    /// Syncs fail from now on.
+    /// Whether syncs fail.
     is_broken: bool,
 }
 
 impl HeldSyncs {
-    /// Nothing is held back yet.
+    /// Creates a wrapper that holds nothing back yet.
     pub fn new(inner: Arc<dyn FileSystem>) -> HeldSyncs {
         HeldSyncs { inner, gate: Arc::default() }
     }
 
-    /// From now on no record is synced.
+    /// Holds back all further syncs of records.
     pub fn hold(&self) {
         self.gate.state().is_closed = true;
     }
 
-    /// Waits until records are written and only their sync is missing.
+    /// Waits until records are written and their sync is blocked.
     pub fn until_held(&self) {
-        let is_on_its_way = |state: &mut GateState| !state.is_reached;
+        let is_not_reached = |state: &mut GateState| !state.is_reached;
         let state = self.gate.state();
-        let waited = self.gate.changed.wait_timeout_while(state, PATIENCE, is_on_its_way);
+        let waited = self.gate.changed.wait_timeout_while(state, TIMEOUT, is_not_reached);
         let (_state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-        assert!(!waited.timed_out(), "nothing was written in {PATIENCE:?}");
+        assert!(!waited.timed_out(), "nothing was written in {TIMEOUT:?}");
     }
 
-    /// Lets the sync that waits go on, and holds the next one back.
+    /// Releases the blocked sync, and holds back the next one.
     pub fn release_one(&self) {
         let mut state = self.gate.state();
         assert!(state.is_reached, "no sync waits");
@@ -72,13 +72,13 @@ impl HeldSyncs {
         self.gate.changed.notify_all();
     }
 
-    /// Lets the sync that waits go on, and all that follow.
+    /// Releases the blocked sync and all later ones.
     pub fn release(&self) {
         self.gate.state().is_closed = false;
         self.gate.changed.notify_all();
     }
 
-    /// Has the sync that waits fail, and all that follow.
+    /// Fails the blocked sync and all later ones.
     pub fn fail(&self) {
         self.gate.state().is_broken = true;
         self.release();
@@ -97,7 +97,7 @@ impl Gate {
         }
     }
 
-    /// Returns once a sync may be made.
+    /// Blocks until the sync may proceed.
     fn pass(&self) -> io::Result<()> {
         let mut state = self.state();
         if state.is_closed && state.has_records {
@@ -117,7 +117,7 @@ impl Gate {
 }
 
 impl FileSystem for HeldSyncs {
-    fn open(&self, path: &Path, open: Open, caching: Caching) -> io::Result<Arc<dyn File>> {
+    fn open(&self, path: &Path, open: OpenMode, caching: Caching) -> io::Result<Arc<dyn File>> {
         let file = self.inner.open(path, open, caching)?;
         Ok(Arc::new(HeldFile { file, gate: Arc::clone(&self.gate) }))
     }

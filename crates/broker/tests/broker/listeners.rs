@@ -1,4 +1,4 @@
-//! What clients of different listeners are told of one cluster. Its second broker is known to the
+//! Tests of the addresses that clients on different listeners get. The second broker is only in the
 //! metadata and never runs.
 
 use std::{sync::Arc, time::Duration};
@@ -20,22 +20,22 @@ use tidelog_protocol::kafka_protocol::messages::{
     describe_topic_partitions_request::TopicRequest,
     fetch_request::{FetchPartition, FetchTopic},
 };
-use tidelog_raft::{Event, NoTransport, RaftConfig, RaftMetrics, RaftNode};
+use tidelog_raft::{NoTransport, RaftConfig, RaftEvent, RaftMetrics, RaftNode};
 use tidelog_types::{BrokerId, Uuid};
 
 use crate::{
-    context::{BrokerTest, text},
-    records::{batch, produce_request},
+    harness::{BrokerTest, text},
+    record_helpers::{batch, produce_request},
 };
 
-/// Plans as a controller does, and keeps the records.
-struct History {
+/// Builds a metadata log by planning with a controller and keeping the records.
+struct MetadataBuilder {
     controller: Controller,
     records: Vec<MetadataRecord>,
 }
 
-impl History {
-    fn play<T>(&mut self, planned: ControllerResult<T>) -> T {
+impl MetadataBuilder {
+    fn replay<T>(&mut self, planned: ControllerResult<T>) -> T {
         self.controller.replay_all(&planned.records);
         self.records.extend(planned.records);
         planned.response
@@ -61,10 +61,10 @@ impl History {
             accepts_loss: false,
         };
         let planned = self.controller.register_broker(&request, &request);
-        self.play(planned).expect("a lawful registration");
+        self.replay(planned).expect("a lawful registration");
     }
 
-    /// A topic whose two partitions are led by broker 1 and broker 2.
+    /// Creates a topic with two partitions, led by broker 1 and broker 2.
     fn create(&mut self, name: &str, is_internal: bool) {
         let assignment = |(partition, ids): (i32, [i32; 2])| {
             let broker_ids = ids.map(BrokerId).to_vec();
@@ -73,26 +73,26 @@ impl History {
         let assignments = [(0, [1, 2]), (1, [2, 1])].map(assignment).to_vec();
         let topic = CreateTopic { assignments, is_internal, ..CreateTopic::with_defaults(name) };
         let planned = self.controller.create_topics(&[topic], false, &mut random_uuid);
-        assert!(self.play(planned)[0].result.is_ok());
+        assert!(self.replay(planned)[0].result.is_ok());
     }
 }
 
-/// Broker 1, which has only the listener PLAINTEXT, beside broker 2, which has INSIDE too.
+/// Starts broker 1, which has only the PLAINTEXT listener. Broker 2 also has INSIDE.
 fn one_of_two() -> BrokerTest {
     let controller = Controller::new(Arc::default());
-    let mut history = History { controller, records: Vec::new() };
-    let planned = history.controller.bootstrap(Uuid([9; 16]));
-    history.play(planned);
-    history.register(1, &[("PLAINTEXT", 9092)]);
-    history.register(2, &[("PLAINTEXT", 9092), ("INSIDE", 19092)]);
-    history.create("topic", false);
-    history.create("__consumer_offsets", true);
+    let mut builder = MetadataBuilder { controller, records: Vec::new() };
+    let planned = builder.controller.bootstrap(Uuid([9; 16]));
+    builder.replay(planned);
+    builder.register(1, &[("PLAINTEXT", 9092)]);
+    builder.register(2, &[("PLAINTEXT", 9092), ("INSIDE", 19092)]);
+    builder.create("topic", false);
+    builder.create("__consumer_offsets", true);
     let fs = MemFileSystem::new();
-    write_log(&fs, &history.records);
+    write_log(&fs, &builder.records);
     BrokerTest::start(fs, &[])
 }
 
-/// What a metadata leader of earlier times has committed.
+/// Writes a metadata log with these records, as an earlier controller would have.
 fn write_log(fs: &MemFileSystem, records: &[MetadataRecord]) {
     let (events, committed) = metadata_events();
     let next = || committed.recv_timeout(Duration::from_secs(20)).expect("an event");
@@ -102,16 +102,17 @@ fn write_log(fs: &MemFileSystem, records: &[MetadataRecord]) {
     let raft = RaftNode::start(config, shared, Box::new(NoTransport), events, metrics);
     let raft = raft.expect("a node");
     let term = loop {
-        if let Event::Leader { term } = next() {
+        if let RaftEvent::Leader { term } = next() {
             break term;
         }
     };
     raft.propose(term, encode_records(records), 1).expect("room");
-    while !matches!(next(), Event::Committed { .. }) {}
+    while !matches!(next(), RaftEvent::Committed { .. }) {}
     raft.shutdown().expect("a clean stop");
 }
 
-/// Who leads each partition, who holds it and whom the client cannot reach.
+/// Formats a Metadata response: the brokers, the controller, and each partition's leader, replicas
+/// and offline replicas.
 fn metadata(test: &BrokerTest, listener: &str, version: i16) -> Vec<String> {
     let every = (version == 0).then(Vec::new);
     let request = MetadataRequest::default().with_topics(every);
@@ -167,7 +168,7 @@ fn metadata_names_the_brokers_and_leaders_that_the_listener_reaches() {
                 "error 0 leader 2 of [2, 1] without [1]",
             ],
         ),
-        // The first version has no place for controllers and for those that cannot be reached.
+        // Version 0 has no fields for the controller or for offline replicas.
         (
             "INSIDE",
             0,
@@ -193,7 +194,7 @@ fn metadata_names_the_brokers_and_leaders_that_the_listener_reaches() {
 }
 
 #[test]
-fn administrators_are_told_of_whom_their_listener_reaches() {
+fn admin_apis_report_the_brokers_that_the_listener_reaches() {
     let test = one_of_two();
     for (listener, expected) in [
         ("PLAINTEXT", (&["localhost:9092", "plaintext-2:9092"][..], 1, [1, 2])),
@@ -213,27 +214,27 @@ fn administrators_are_told_of_whom_their_listener_reaches() {
 }
 
 #[test]
-fn a_group_is_looked_after_where_its_listener_reaches_or_nowhere_yet() {
+fn a_coordinator_is_available_only_on_listeners_that_reach_it() {
     let test = one_of_two();
     let coordinator = |listener: &str, group: &str| {
         let request = FindCoordinatorRequest::default().with_coordinator_keys(vec![text(group)]);
         let found = test.call_by(listener, 4, &request).coordinators.remove(0);
         (found.error_code, found.node_id.0, format!("{}:{}", &*found.host, found.port))
     };
-    let told = |code, id, address: &str| (code, id, address.to_owned());
+    let result = |code, id, address: &str| (code, id, address.to_owned());
     let groups = ["a", "b"];
     assert_eq!(groups.map(|group| partition_for(group, 2)), [1, 0], "one for each broker");
     for (listener, expected) in [
-        ("PLAINTEXT", [told(0, 2, "plaintext-2:9092"), told(0, 1, "localhost:9092")]),
-        ("INSIDE", [told(0, 2, "inside-2:19092"), told(15, -1, ":-1")]),
-        ("OUTSIDE", [told(15, -1, ":-1"), told(15, -1, ":-1")]),
+        ("PLAINTEXT", [result(0, 2, "plaintext-2:9092"), result(0, 1, "localhost:9092")]),
+        ("INSIDE", [result(0, 2, "inside-2:19092"), result(15, -1, ":-1")]),
+        ("OUTSIDE", [result(15, -1, ":-1"), result(15, -1, ":-1")]),
     ] {
         assert_eq!(groups.map(|group| coordinator(listener, group)), expected, "{listener}");
     }
 }
 
 #[test]
-fn a_hint_at_another_leader_has_its_address_on_the_listener_or_is_none() {
+fn a_leader_hint_has_the_listeners_address_or_is_omitted() {
     let test = one_of_two();
     let topic_id = test.metadata(12).topics.iter().map(|topic| topic.topic_id).max();
     for (listener, leader, address) in [
@@ -245,8 +246,8 @@ fn a_hint_at_another_leader_has_its_address_on_the_listener_or_is_none() {
         let produced = test.call_by(listener, 10, &request);
         let partition = &produced.responses[0].partition_responses[0];
         let endpoints = produced.node_endpoints.iter().map(|e| format!("{}:{}", &*e.host, e.port));
-        let told = (partition.error_code, partition.current_leader.leader_id.0);
-        assert_eq!(told, (6, leader), "{listener}");
+        let actual = (partition.error_code, partition.current_leader.leader_id.0);
+        assert_eq!(actual, (6, leader), "{listener}");
         assert!(endpoints.eq(address.map(str::to_owned)), "{listener}");
 
         let partition = FetchPartition::default().with_partition(1).with_partition_max_bytes(1);
@@ -256,8 +257,8 @@ fn a_hint_at_another_leader_has_its_address_on_the_listener_or_is_none() {
         let fetched = test.call_by(listener, 16, &request);
         let partition = &fetched.responses[0].partitions[0];
         let endpoints = fetched.node_endpoints.iter().map(|e| format!("{}:{}", &*e.host, e.port));
-        let told = (partition.error_code, partition.current_leader.leader_id.0);
-        assert_eq!(told, (6, leader), "{listener}");
+        let actual = (partition.error_code, partition.current_leader.leader_id.0);
+        assert_eq!(actual, (6, leader), "{listener}");
         assert!(endpoints.eq(address.map(str::to_owned)), "{listener}");
     }
 }

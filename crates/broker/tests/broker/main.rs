@@ -1,27 +1,28 @@
-//! The broker as its connections see it: requests in, answers out, over a disk that can lose power.
+//! Broker integration tests, which send requests through the dispatcher on a disk that can lose
+//! power.
 
-mod admin;
+mod admin_apis;
+mod alter_configs;
+mod api_versions;
 mod cluster;
-mod company;
-mod configs;
 mod configuration;
-mod context;
-mod features;
+mod disk_failures;
+mod fake_peers;
 mod fetch;
 mod fetch_limits;
+mod fetch_sessions;
 mod groups;
+mod harness;
 mod held_syncs;
+mod list_offsets;
 mod listeners;
-mod offsets;
 mod produce;
 mod quorum;
-mod records;
+mod record_helpers;
 mod restart;
-mod sessions;
-mod settings;
-mod storage;
 mod timestamps;
+mod topic_settings;
 mod topics;
-mod unsynced;
+mod unsupported_apis;
 mod unsynced_acks;
-mod versions;
+mod unsynced_reads;

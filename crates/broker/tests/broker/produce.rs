@@ -1,4 +1,4 @@
-//! Produce: what is taken, what is refused and in which words, and what is a duplicate.
+//! Tests of Produce: accepted batches, rejected batches and their errors, and duplicates.
 
 use std::mem;
 
@@ -7,8 +7,8 @@ use tidelog_net::service::CloseReason;
 use tidelog_protocol::kafka_protocol::messages::{InitProducerIdRequest, TransactionalId};
 
 use crate::{
-    context::{BrokerTest, NOW_MS, resolve, text},
-    records::{Fetch, batch, batches, first, idempotent, produce, produce_request},
+    harness::{BrokerTest, NOW_MS, resolve, text},
+    record_helpers::{Fetch, batch, batches, first, idempotent, produce, produce_request},
 };
 
 #[test]
@@ -28,26 +28,26 @@ fn batches_follow_one_another_whatever_the_acks() {
 fn acks_0_is_silent_and_an_error_closes_the_connection() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
-    let taken = test.send(9, &produce_request("topic", 0, &[(0, batch(&["a"]))]));
-    assert_eq!(resolve(taken), Ok(None));
-    let refused = test.send(9, &produce_request("topic", 0, &[(7, batch(&["a"]))]));
-    assert_eq!(resolve(refused), Err(CloseReason::ProduceFailed));
+    let accepted = test.send(9, &produce_request("topic", 0, &[(0, batch(&["a"]))]));
+    assert_eq!(resolve(accepted), Ok(None));
+    let rejected = test.send(9, &produce_request("topic", 0, &[(7, batch(&["a"]))]));
+    assert_eq!(resolve(rejected), Err(CloseReason::ProduceFailed));
     assert_eq!(produce(&test, "topic", batch(&["b"])), (0, 1));
 }
 
 #[test]
-fn a_partition_that_fails_leaves_its_siblings_alone() {
+fn a_failed_partition_does_not_affect_the_others() {
     let test = BrokerTest::new();
     test.create_topic("topic", 2, &[]);
     let parts = [(0, batch(&["a"])), (5, batch(&["b"])), (1, batch(&["c"]))];
     let response = test.call(9, &produce_request("topic", -1, &parts));
-    let answers = &response.responses[0].partition_responses;
-    let answers: Vec<_> = answers.iter().map(|a| (a.index, a.error_code, a.base_offset)).collect();
-    assert_eq!(answers, [(0, 0, 0), (5, 3, -1), (1, 0, 0)]);
+    let results = &response.responses[0].partition_responses;
+    let results: Vec<_> = results.iter().map(|a| (a.index, a.error_code, a.base_offset)).collect();
+    assert_eq!(results, [(0, 0, 0), (5, 3, -1), (1, 0, 0)]);
 }
 
 #[test]
-fn a_batch_that_breaks_a_rule_is_refused_by_name() {
+fn an_invalid_batch_is_rejected_with_a_specific_error() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[("max.message.bytes", "200")]);
     let mut flipped = batch(&["flipped"]).to_vec();
@@ -71,7 +71,7 @@ fn a_batch_that_breaks_a_rule_is_refused_by_name() {
 }
 
 #[test]
-fn a_topic_may_have_the_brokers_time() {
+fn a_topic_may_use_log_append_time() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[("message.timestamp.type", "LogAppendTime")]);
     test.advance_ms(5);
@@ -81,7 +81,7 @@ fn a_topic_may_have_the_brokers_time() {
 }
 
 #[test]
-fn a_batch_sent_twice_is_stored_once_and_answered_alike() {
+fn a_batch_sent_twice_is_stored_once_and_gets_the_same_response() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     let request = InitProducerIdRequest::default().with_transactional_id(None);
@@ -101,7 +101,7 @@ fn a_batch_sent_twice_is_stored_once_and_answered_alike() {
 }
 
 #[test]
-fn what_follows_a_refused_batch_is_not_appended_before_it() {
+fn batches_after_a_rejected_one_are_not_appended_before_it() {
     let test = BrokerTest::with(&[("auto.create.topics.enable", "false")]);
     let send = |sequence| produce(&test, "late", idempotent(1000, 0, sequence, &["value"]));
     assert_eq!(send(0), (3, -1), "there is no such topic");
@@ -111,22 +111,22 @@ fn what_follows_a_refused_batch_is_not_appended_before_it() {
 }
 
 #[test]
-fn a_producer_that_went_on_elsewhere_is_welcome_back() {
+fn a_producer_that_continued_on_another_connection_is_accepted_again() {
     let mut test = BrokerTest::with(&[("auto.create.topics.enable", "false")]);
     let send = |test: &BrokerTest, sequence| {
         produce(test, "moving", idempotent(1000, 0, sequence, &["value"]))
     };
     assert_eq!(send(&test, 0), (3, -1), "there is no such topic");
     test.create_topic("moving", 1, &[]);
-    let first = mem::take(&mut test.notes);
+    let first = mem::take(&mut test.connection_state);
     assert_eq!([0, 1, 2].map(|sequence| send(&test, sequence)), [(0, 0), (0, 1), (0, 2)]);
-    test.notes = first;
+    test.connection_state = first;
     assert_eq!(send(&test, 2), (0, 2), "it is there");
     assert_eq!(send(&test, 3), (0, 3), "nothing is missing before it");
 }
 
 #[test]
-fn an_old_refusal_does_not_stand_for_those_that_follow() {
+fn a_new_rejection_replaces_an_older_one_of_the_same_producer() {
     let test = BrokerTest::with(&[("auto.create.topics.enable", "false")]);
     let send = |sequence| produce(&test, "late", idempotent(1000, 0, sequence, &["value"]));
     assert_eq!([0, 5, 6, 7, 8].map(send), [(3, -1); 5], "there is no such topic");
@@ -136,7 +136,7 @@ fn an_old_refusal_does_not_stand_for_those_that_follow() {
 }
 
 #[test]
-fn transactions_are_refused_wherever_one_could_begin() {
+fn transactions_are_rejected_wherever_one_could_begin() {
     let test = BrokerTest::new();
     let id = Some(TransactionalId(text("transaction")));
     let request = InitProducerIdRequest::default().with_transactional_id(id);

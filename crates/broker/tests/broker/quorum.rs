@@ -1,5 +1,5 @@
-//! Requests about the nodes of a cluster, to the one that leads the metadata: whose node may vote,
-//! and which broker is forgotten.
+//! Tests of the controller's APIs for cluster membership: changing voters and unregistering
+//! brokers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,12 +15,12 @@ use tidelog_protocol::kafka_protocol::messages::{
     RemoveRaftVoterRequest, TopicName, UnregisterBrokerRequest, describe_quorum_request,
     describe_quorum_response::PartitionData,
 };
-use tidelog_raft::{Event, NoTransport, RaftConfig, RaftMetrics, RaftNode};
+use tidelog_raft::{NoTransport, RaftConfig, RaftEvent, RaftMetrics, RaftNode};
 use tidelog_types::{BrokerId, Uuid};
 
 use crate::{
-    cluster::{Node, three, wait_until},
-    context::{BrokerTest, endpoint, text},
+    cluster::{Node, start_three_nodes, wait_until},
+    harness::{BrokerTest, endpoint, text},
 };
 
 const NONE: i16 = 0;
@@ -30,11 +30,11 @@ const INCONSISTENT_CLUSTER_ID: i16 = 104;
 const DUPLICATE_VOTER: i16 = 126;
 const VOTER_NOT_FOUND: i16 = 127;
 
-/// The cluster and the directory of every [`BrokerTest`], which is broker 1.
+/// The cluster id and directory id of every [`BrokerTest`], which is broker 1.
 const CLUSTER: Uuid = Uuid([9; 16]);
 const OWN_DIRECTORY: Uuid = Uuid([8; 16]);
-/// How long the Raft node may take for anything.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout for any Raft event.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn directory(broker_id: i32) -> Uuid {
     if broker_id == 1 { OWN_DIRECTORY } else { Uuid([100 + broker_id as u8; 16]) }
@@ -55,14 +55,14 @@ fn registration(broker_id: i32) -> RegisterBrokerRequest {
     }
 }
 
-/// What a metadata leader writes before it stops.
-struct EarlierLife {
+/// Builds the metadata log that an earlier controller left behind.
+struct MetadataBuilder {
     controller: Controller,
     entries: Vec<Vec<MetadataRecord>>,
 }
 
-impl EarlierLife {
-    fn take<T>(&mut self, planned: ControllerResult<T>) -> T {
+impl MetadataBuilder {
+    fn replay<T>(&mut self, planned: ControllerResult<T>) -> T {
         self.controller.replay_all(&planned.records);
         self.entries.push(planned.records);
         planned.response
@@ -72,27 +72,27 @@ impl EarlierLife {
         let broker_id = BrokerId(broker_id);
         let known = self.controller.image().cluster().broker(broker_id).expect("a broker");
         let planned = self.controller.set_fenced(broker_id, known.broker_epoch, fenced);
-        self.take(planned).expect("its present registration");
+        self.replay(planned).expect("its present registration");
     }
 
-    /// The machine's disk with all that in its metadata log.
+    /// Returns a disk whose metadata log holds all recorded entries.
     fn disk(self) -> MemFileSystem {
         let fs = MemFileSystem::new();
-        let (events, told) = metadata_events();
+        let (events, receiver) = metadata_events();
         let metrics = RaftMetrics::register(&Registry::new()).expect("new names");
         let config = RaftConfig::sole_voter(7, "/data/raft/group-0".into());
         let shared = Arc::new(fs.clone());
         let raft = RaftNode::start(config, shared, Box::new(NoTransport), events, metrics);
         let raft = raft.expect("a node");
-        let next = || told.recv_timeout(PATIENCE).expect("the node goes on");
+        let next = || receiver.recv_timeout(TIMEOUT).expect("the node goes on");
         let term = loop {
-            if let Event::Leader { term } = next() {
+            if let RaftEvent::Leader { term } = next() {
                 break term;
             }
         };
         for records in self.entries.iter().filter(|records| !records.is_empty()) {
             raft.propose(term, encode_records(records), 0).expect("it leads");
-            let Event::Committed { index, .. } = next() else { panic!("it lost its office") };
+            let RaftEvent::Committed { index, .. } = next() else { panic!("it lost its office") };
             raft.applied(index);
         }
         raft.shutdown().expect("a clean stop");
@@ -100,29 +100,36 @@ impl EarlierLife {
     }
 }
 
-/// Broker 1, which leads the metadata, among others that it has known before: broker 2 is alive, 3
-/// and 4 are fenced, and 3 has the only replica of a partition.
-fn among_others() -> BrokerTest {
-    let mut life = EarlierLife { controller: Controller::new(Arc::default()), entries: Vec::new() };
-    let planned = life.controller.bootstrap(CLUSTER);
-    life.take(planned);
+/// Starts broker 1 as the controller of a cluster in which broker 2 is alive and 3 and 4 are
+/// fenced. Broker 3 has the only replica of a partition.
+fn controller_of_four() -> BrokerTest {
+    let mut builder =
+        MetadataBuilder { controller: Controller::new(Arc::default()), entries: Vec::new() };
+    let planned = builder.controller.bootstrap(CLUSTER);
+    builder.replay(planned);
     for broker_id in 1..=4 {
-        let planned = life.controller.register_broker(&registration(broker_id), &registration(1));
-        life.take(planned).expect("a lawful registration");
+        let planned =
+            builder.controller.register_broker(&registration(broker_id), &registration(1));
+        builder.replay(planned).expect("a lawful registration");
     }
-    (2..=3).for_each(|broker_id| life.set_fenced(broker_id, false));
+    (2..=3).for_each(|broker_id| builder.set_fenced(broker_id, false));
     let assignments = vec![ReplicaAssignment { partition: 0, broker_ids: vec![BrokerId(3)] }];
     let topic = CreateTopic { assignments, ..CreateTopic::with_defaults("needed") };
-    let planned = life.controller.create_topics(&[topic], false, &mut || Uuid([3; 16]));
-    life.take(planned).remove(0).result.expect("a lawful topic");
-    life.set_fenced(3, true);
-    BrokerTest::start(life.disk(), &[])
+    let planned = builder.controller.create_topics(&[topic], false, &mut || Uuid([3; 16]));
+    builder.replay(planned).remove(0).result.expect("a lawful topic");
+    builder.set_fenced(3, true);
+    BrokerTest::start(builder.disk(), &[])
 }
 
-/// Code and text of the answer.
-type Told = (i16, Option<String>);
+/// The error code and message of a response.
+type ErrorAndMessage = (i16, Option<String>);
 
-fn add(test: &BrokerTest, broker_id: i32, directory_id: Uuid, cluster_id: Option<&str>) -> Told {
+fn add(
+    test: &BrokerTest,
+    broker_id: i32,
+    directory_id: Uuid,
+    cluster_id: Option<&str>,
+) -> ErrorAndMessage {
     let request = AddRaftVoterRequest::default()
         .with_cluster_id(cluster_id.map(text))
         .with_timeout_ms(10_000)
@@ -132,7 +139,12 @@ fn add(test: &BrokerTest, broker_id: i32, directory_id: Uuid, cluster_id: Option
     (response.error_code, response.error_message.map(|text| text.to_string()))
 }
 
-fn remove(test: &BrokerTest, broker_id: i32, directory_id: Uuid, cluster_id: Option<&str>) -> Told {
+fn remove(
+    test: &BrokerTest,
+    broker_id: i32,
+    directory_id: Uuid,
+    cluster_id: Option<&str>,
+) -> ErrorAndMessage {
     let request = RemoveRaftVoterRequest::default()
         .with_cluster_id(cluster_id.map(text))
         .with_voter_id(broker_id)
@@ -142,8 +154,8 @@ fn remove(test: &BrokerTest, broker_id: i32, directory_id: Uuid, cluster_id: Opt
 }
 
 #[test]
-fn who_may_vote_is_changed_once_and_stays_so() {
-    let test = among_others();
+fn a_voter_change_applies_once_and_survives_a_restart() {
+    let test = controller_of_four();
     let added = |broker_id| add(&test, broker_id, directory(broker_id), None).0;
     let removed = |broker_id| remove(&test, broker_id, directory(broker_id), None).0;
     assert_eq!(added(1), DUPLICATE_VOTER, "it votes");
@@ -159,8 +171,8 @@ fn who_may_vote_is_changed_once_and_stays_so() {
 }
 
 #[test]
-fn a_voter_is_refused_that_is_not_the_one_meant() {
-    let test = among_others();
+fn a_voter_change_with_a_wrong_id_is_rejected() {
+    let test = controller_of_four();
     let (own, other) = (CLUSTER.to_string(), Uuid([1; 16]).to_string());
     let wrong_cluster = format!("This is cluster {own}, not {other}.");
     let wrong_directory = format!("Broker 2 has the directory {}, not {own}.", directory(2));
@@ -178,8 +190,8 @@ fn a_voter_is_refused_that_is_not_the_one_meant() {
 }
 
 #[test]
-fn a_broker_is_forgotten_once_it_is_gone_and_has_nothing_of_its_own() {
-    let test = among_others();
+fn a_broker_can_be_unregistered_once_it_is_fenced_and_has_no_sole_replica() {
+    let test = controller_of_four();
     let unregister = |broker_id| {
         let request = UnregisterBrokerRequest::default().with_broker_id(WireBrokerId(broker_id));
         let response = test.call(0, &request);
@@ -196,8 +208,8 @@ fn a_broker_is_forgotten_once_it_is_gone_and_has_nothing_of_its_own() {
         (2, INVALID_REQUEST, "Broker 2 is alive."),
         (3, INVALID_REQUEST, "Broker 3 has the only replica of needed-0."),
     ] {
-        let (told, why) = unregister(broker_id);
-        assert_eq!(told, code, "{broker_id}");
+        let (actual, why) = unregister(broker_id);
+        assert_eq!(actual, code, "{broker_id}");
         assert!(why.as_ref().is_some_and(|why| why.starts_with(words)), "{why:?}");
     }
     assert_eq!(registered(), [1, 2, 3, 4]);
@@ -206,7 +218,8 @@ fn a_broker_is_forgotten_once_it_is_gone_and_has_nothing_of_its_own() {
     assert_eq!(unregister(4).0, BROKER_ID_NOT_REGISTERED);
 }
 
-/// The metadata log as this broker tells of it. While nobody leads, that is nothing.
+/// Returns this broker's DescribeQuorum result for the metadata log, which is empty while there is
+/// no leader.
 fn quorum(node: &Node) -> PartitionData {
     let topic = describe_quorum_request::TopicData::default()
         .with_topic_name(TopicName(text("__cluster_metadata")))
@@ -224,12 +237,13 @@ fn voters(node: &Node) -> Vec<i32> {
 }
 
 #[test]
-fn every_broker_tells_who_votes_and_changes_it() {
-    let nodes = three();
+fn every_broker_can_describe_and_change_the_voters() {
+    let nodes = start_three_nodes();
     let all_vote = || nodes.iter().all(|node| voters(node) == [1, 2, 3]);
     wait_until("three vote", all_vote);
-    let told = quorum(&nodes[0]);
-    let leader = told.current_voters.iter().find(|voter| voter.replica_id == told.leader_id);
+    let described = quorum(&nodes[0]);
+    let leader =
+        described.current_voters.iter().find(|voter| voter.replica_id == described.leader_id);
     let leader = leader.expect("a voter leads");
     let (leader, directory) = (leader.replica_id.0, Uuid(leader.replica_directory_id.into_bytes()));
     let other =
@@ -237,10 +251,11 @@ fn every_broker_tells_who_votes_and_changes_it() {
 
     assert_eq!(remove(other, leader, directory, None), (NONE, None));
     wait_until("another one leads", || {
-        let told = nodes.iter().map(quorum).collect::<Vec<_>>();
-        told.iter().all(|told| {
-            let observes = told.observers.iter().any(|observer| observer.replica_id.0 == leader);
-            observes && told.leader_id.0 != leader
+        let described = nodes.iter().map(quorum).collect::<Vec<_>>();
+        described.iter().all(|described| {
+            let observes =
+                described.observers.iter().any(|observer| observer.replica_id.0 == leader);
+            observes && described.leader_id.0 != leader
         })
     });
     assert_eq!(remove(other, leader, directory, None).0, VOTER_NOT_FOUND);

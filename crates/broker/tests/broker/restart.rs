@@ -1,19 +1,19 @@
-//! What a broker knows after it was gone: everything it has acknowledged, once and in order.
+//! Tests that a restarted broker has everything that it acknowledged, exactly once and in order.
 
 use std::sync::Arc;
 
 use prometheus::Registry;
 use tidelog_journal::env::mem::MemFileSystem;
-use tidelog_wal::{WalMetrics, loss::StoppedLog};
+use tidelog_wal::{WalMetrics, data_loss::StoppedLog};
 
 use crate::{
-    context::{BrokerTest, wal_config},
-    records::{Fetch, batch, batches, idempotent, produce},
+    harness::{BrokerTest, wal_config},
+    record_helpers::{Fetch, batch, batches, idempotent, produce},
     topics::delete,
 };
 
 #[test]
-fn a_power_loss_takes_nothing_that_was_acknowledged() {
+fn a_power_loss_loses_nothing_that_was_acknowledged() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     for offset in 0..20 {
@@ -29,7 +29,7 @@ fn a_power_loss_takes_nothing_that_was_acknowledged() {
 }
 
 #[test]
-fn a_duplicate_is_known_after_a_power_loss_and_after_a_clean_stop() {
+fn a_duplicate_is_detected_after_a_power_loss_and_after_a_clean_stop() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     for sequence in 0..8 {
@@ -45,29 +45,29 @@ fn a_duplicate_is_known_after_a_power_loss_and_after_a_clean_stop() {
     assert_eq!(produce(&test, "topic", idempotent(1000, 0, 8, &["value"])), (0, 8));
 }
 
-/// The disk after a power loss, with another bit in the batch that holds this value.
-fn disk_without(test: &BrokerTest, value: &str) -> MemFileSystem {
+/// Returns the disk after a power loss, with one bit flipped in the batch that holds this value.
+fn disk_with_damaged(test: &BrokerTest, value: &str) -> MemFileSystem {
     let fs = test.fs.fork();
     fs.crash(1);
     let files = fs.files().into_iter().filter(|path| path.extension().is_some_and(|e| e == "wal"));
-    let mut places = files.filter_map(|path| {
+    let mut positions = files.filter_map(|path| {
         let bytes = fs.contents(&path).expect("a file's bytes");
         let beginning = bytes.get(..64 << 10)?;
-        let place = beginning.windows(value.len()).position(|part| part == value.as_bytes())?;
-        Some((path, place as u64))
+        let position = beginning.windows(value.len()).position(|part| part == value.as_bytes())?;
+        Some((path, position as u64))
     });
-    let (path, place) = places.next().expect("the log has it");
-    fs.flip(path, place, 0).expect("a flip");
+    let (path, position) = positions.next().expect("the log has it");
+    fs.flip(path, position, 0).expect("a flip");
     fs
 }
 
-fn without(test: &BrokerTest, value: &str) -> BrokerTest {
-    BrokerTest::start(disk_without(test, value), &[])
+fn start_with_damaged(test: &BrokerTest, value: &str) -> BrokerTest {
+    BrokerTest::start(disk_with_damaged(test, value), &[])
 }
 
-/// The same where an operator has given up what is lost, as `tidelog wal accept-loss` does.
-fn accepted_without(test: &BrokerTest, value: &str) -> BrokerTest {
-    let disk = disk_without(test, value);
+/// Starts on a damaged disk after accepting the loss, as `tidelog wal accept-loss` does.
+fn start_with_accepted_loss(test: &BrokerTest, value: &str) -> BrokerTest {
+    let disk = disk_with_damaged(test, value);
     let metrics = WalMetrics::register(&Registry::new()).expect("new names");
     let log = StoppedLog::open(wal_config(), Arc::new(disk.clone()), metrics, &[]);
     let mut log = log.expect("a log that was closed");
@@ -80,7 +80,7 @@ fn accepted_without(test: &BrokerTest, value: &str) -> BrokerTest {
 }
 
 #[test]
-fn a_producer_one_of_whose_batches_is_lost_starts_over_and_others_go_on() {
+fn a_producer_with_a_lost_batch_starts_over_and_others_continue() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     let sent = [
@@ -94,34 +94,39 @@ fn a_producer_one_of_whose_batches_is_lost_starts_over_and_others_go_on() {
         let sent = idempotent(producer, 0, sequence, &[value]);
         assert_eq!(produce(&test, "topic", sent), (0, offset));
     }
-    let damaged = without(&test, "lost");
-    for (producer, epoch, sequence, answer) in [
-        (1000, 0, 1, (45, -1)), // whether it is there, nobody knows
+    let damaged = start_with_damaged(&test, "lost");
+    for (producer, epoch, sequence, expected) in [
+        (1000, 0, 1, (45, -1)), // the broker can't know whether it is a duplicate
         (1000, 0, 2, (45, -1)),
-        (1000, 1, 0, (0, 5)), // it starts over
+        (1000, 1, 0, (0, 5)), // a new producer epoch starts over
         (1000, 1, 1, (0, 6)),
         (3000, 0, 1, (0, 4)),
         (3000, 0, 2, (0, 7)),
         (4000, 0, 0, (0, 8)),
     ] {
         let sent = idempotent(producer, epoch, sequence, &["kept"]);
-        assert_eq!(produce(&damaged, "topic", sent), answer, "{producer} {epoch} {sequence}");
+        assert_eq!(produce(&damaged, "topic", sent), expected, "{producer} {epoch} {sequence}");
     }
     let damaged = damaged.restart();
     assert_eq!(produce(&damaged, "topic", idempotent(1000, 1, 2, &["kept"])), (0, 9));
 
-    let damaged = without(&test, "lost");
+    let damaged = start_with_damaged(&test, "lost");
     damaged.advance_ms(86_400_000);
     let next = idempotent(1000, 0, 2, &["kept"]);
     assert_eq!(produce(&damaged, "topic", next), (0, 5), "after a day it is forgotten");
-    let damaged = without(&test, "first");
+    let damaged = start_with_damaged(&test, "first");
     let first = idempotent(2000, 0, 0, &["first"]);
     assert_eq!(produce(&damaged, "topic", first), (0, 5), "it looks like a new producer's");
 
-    let mended = accepted_without(&test, "lost");
-    for (sequence, answer) in [(0, (0, 0)), (2, (45, -1)), (1, (0, 5)), (2, (0, 6)), (1, (0, 5))] {
+    let repaired = start_with_accepted_loss(&test, "lost");
+    for (sequence, expected) in [(0, (0, 0)), (2, (45, -1)), (1, (0, 5)), (2, (0, 6)), (1, (0, 5))]
+    {
         let sent = idempotent(1000, 0, sequence, &["kept"]);
-        assert_eq!(produce(&mended, "topic", sent), answer, "{sequence}: what is lost is wanted");
+        assert_eq!(
+            produce(&repaired, "topic", sent),
+            expected,
+            "{sequence}: what is lost is wanted"
+        );
     }
 }
 
@@ -153,7 +158,7 @@ fn a_deleted_topic_stays_deleted_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn producer_ids_are_never_given_twice() {
+fn producer_ids_are_never_reused() {
     use tidelog_protocol::kafka_protocol::messages::InitProducerIdRequest;
     let request = InitProducerIdRequest::default().with_transactional_id(None);
     let mut test = BrokerTest::new();

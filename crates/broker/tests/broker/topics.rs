@@ -1,4 +1,4 @@
-//! Topics: created, asked for into being, described, deleted.
+//! Tests of creating, auto-creating, describing and deleting topics.
 
 use tidelog_net::service::CloseReason;
 use tidelog_protocol::kafka_protocol::messages::{
@@ -11,8 +11,8 @@ use tidelog_protocol::kafka_protocol::messages::{
 };
 
 use crate::{
-    context::{BrokerTest, resolve, text},
-    records::{Fetch, batch, batches, produce},
+    harness::{BrokerTest, resolve, text},
+    record_helpers::{Fetch, batch, batches, produce},
 };
 
 pub fn delete(test: &BrokerTest, name: &str) -> i16 {
@@ -21,7 +21,7 @@ pub fn delete(test: &BrokerTest, name: &str) -> i16 {
     test.call(6, &request.with_timeout_ms(10_000)).responses[0].error_code
 }
 
-fn ask_for(test: &BrokerTest, version: i16, name: &str, may_create: bool) -> i16 {
+fn request_metadata(test: &BrokerTest, version: i16, name: &str, may_create: bool) -> i16 {
     let topic = MetadataRequestTopic::default().with_name(Some(TopicName(text(name))));
     let request = MetadataRequest::default()
         .with_topics(Some(vec![topic]))
@@ -30,19 +30,19 @@ fn ask_for(test: &BrokerTest, version: i16, name: &str, may_create: bool) -> i16
 }
 
 #[test]
-fn asking_creates_a_topic_only_where_both_sides_allow_it() {
+fn a_topic_is_auto_created_only_if_client_and_broker_allow_it() {
     let test = BrokerTest::new();
-    assert_eq!(ask_for(&test, 9, "new", false), 3);
-    assert_eq!(ask_for(&test, 9, "new", true), 0);
-    assert_eq!(ask_for(&test, 9, "new", false), 0);
-    assert_eq!(ask_for(&test, 9, "not lawful", true), 17);
-    assert_eq!(ask_for(&test, 9, "__consumer_offsets", true), 3);
+    assert_eq!(request_metadata(&test, 9, "new", false), 3);
+    assert_eq!(request_metadata(&test, 9, "new", true), 0);
+    assert_eq!(request_metadata(&test, 9, "new", false), 0);
+    assert_eq!(request_metadata(&test, 9, "not lawful", true), 17);
+    assert_eq!(request_metadata(&test, 9, "__consumer_offsets", true), 3);
     let test = BrokerTest::with(&[("auto.create.topics.enable", "false")]);
-    assert_eq!(ask_for(&test, 9, "new", true), 3);
+    assert_eq!(request_metadata(&test, 9, "new", true), 3);
 }
 
 #[test]
-fn asking_for_many_topics_creates_some_at_a_time() {
+fn one_request_auto_creates_a_limited_number_of_topics() {
     let test = BrokerTest::new();
     let names: Vec<String> = (0..150).map(|number| format!("topic-{number}")).collect();
     let topic =
@@ -58,13 +58,13 @@ fn asking_for_many_topics_creates_some_at_a_time() {
 }
 
 #[test]
-fn what_a_request_may_be_about_has_an_end() {
+fn a_request_with_too_many_items_closes_the_connection() {
     let test = BrokerTest::new();
     let topic = MetadataRequestTopic::default().with_name(Some(TopicName(text("t"))));
     let request = MetadataRequest::default().with_allow_auto_topic_creation(false);
-    let asked = |count| request.clone().with_topics(Some(vec![topic.clone(); count]));
-    assert_eq!(test.call(9, &asked(100_000)).topics.len(), 1);
-    assert_eq!(resolve(test.send(9, &asked(100_001))), Err(CloseReason::Malformed));
+    let request_for = |count| request.clone().with_topics(Some(vec![topic.clone(); count]));
+    assert_eq!(test.call(9, &request_for(100_000)).topics.len(), 1);
+    assert_eq!(resolve(test.send(9, &request_for(100_001))), Err(CloseReason::Malformed));
 }
 
 #[test]
@@ -84,9 +84,9 @@ fn an_error_does_not_quote_more_than_a_string_can_hold() {
     ] {
         let request = CreateTopicsRequest::default().with_topics(vec![topic]);
         let response = test.call(2, &request.with_timeout_ms(10_000));
-        let told = &response.topics[0];
-        let bytes = told.error_message.as_ref().map_or(0, |message| message.len());
-        assert_eq!((told.error_code, bytes <= 1024), (code, true), "{bytes}");
+        let result = &response.topics[0];
+        let bytes = result.error_message.as_ref().map_or(0, |message| message.len());
+        assert_eq!((result.error_code, bytes <= 1024), (code, true), "{bytes}");
     }
     for (kind, code) in [(2, 3), (4, 42)] {
         assert_eq!(describe_all(&test, &["segment.bytes"], &[(kind, &long)]), [(code, 0)]);
@@ -94,9 +94,9 @@ fn an_error_does_not_quote_more_than_a_string_can_hold() {
 }
 
 #[test]
-fn a_topic_created_by_asking_has_the_brokers_numbers() {
+fn an_auto_created_topic_uses_the_brokers_defaults() {
     let test = BrokerTest::with(&[("num.partitions", "3")]);
-    assert_eq!(ask_for(&test, 9, "new", true), 0);
+    assert_eq!(request_metadata(&test, 9, "new", true), 0);
     let metadata = test.metadata(12);
     let topic = &metadata.topics[0];
     assert_eq!(topic.partitions.len(), 3);
@@ -106,7 +106,7 @@ fn a_topic_created_by_asking_has_the_brokers_numbers() {
 }
 
 #[test]
-fn a_topic_that_cannot_be_is_refused_in_kafkas_words() {
+fn an_invalid_topic_is_rejected_with_kafkas_error() {
     let test = BrokerTest::new();
     test.create_topic("taken", 1, &[]);
     let topic = |name: &str, partitions, factor| {
@@ -141,7 +141,7 @@ fn a_topic_that_cannot_be_is_refused_in_kafkas_words() {
 }
 
 #[test]
-fn a_topic_created_again_is_another_one() {
+fn a_recreated_topic_is_a_new_topic() {
     let test = BrokerTest::new();
     let first = test.create_topic("topic", 1, &[]);
     produce(&test, "topic", batch(&["old"]));
@@ -162,7 +162,7 @@ fn deletion_may_be_switched_off() {
 }
 
 #[test]
-fn a_topic_that_goes_is_named_in_one_way() {
+fn a_topic_to_delete_is_identified_by_name_or_id_but_not_both() {
     let test = BrokerTest::new();
     let id = test.create_topic("topic", 1, &[]);
     let name = Some(TopicName(text("topic")));
@@ -176,7 +176,7 @@ fn a_topic_that_goes_is_named_in_one_way() {
     }
 }
 
-/// Error code and number of settings of each resource.
+/// Describes resources, and returns the error code and number of settings of each.
 fn describe_all(test: &BrokerTest, keys: &[&str], resources: &[(i8, &str)]) -> Vec<(i16, usize)> {
     let resource = |(kind, name): &(i8, &str)| {
         DescribeConfigsResource::default()
@@ -200,7 +200,7 @@ fn a_resource_named_twice_is_described_once() {
 }
 
 #[test]
-fn who_names_no_setting_asks_for_all() {
+fn an_empty_key_list_describes_all_settings() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     let all = describe(&test, 2, "topic").len();
@@ -220,11 +220,11 @@ fn describe(test: &BrokerTest, kind: i8, name: &str) -> Vec<DescribeConfigsResou
 }
 
 #[test]
-fn a_setting_is_described_with_all_the_places_it_could_come_from() {
+fn a_setting_is_described_with_all_its_synonyms() {
     let test = BrokerTest::with(&[("log.segment.bytes", "5000000"), ("log.roll.hours", "2")]);
     test.create_topic("topic", 1, &[("max.message.bytes", "1000")]);
     let configs = describe(&test, 2, "topic");
-    let told = |key: &str| {
+    let described = |key: &str| {
         let config = configs.iter().find(|config| &*config.name == key).expect("described");
         let synonyms: Vec<_> = config
             .synonyms
@@ -238,16 +238,16 @@ fn a_setting_is_described_with_all_the_places_it_could_come_from() {
     let synonym = |key: &str, value: &str, source| (key.to_owned(), value.to_owned(), source);
     let expected =
         vec![synonym("max.message.bytes", "1000", 1), synonym("message.max.bytes", "1048588", 5)];
-    assert_eq!(told("max.message.bytes"), ("1000".to_owned(), 1, expected));
+    assert_eq!(described("max.message.bytes"), ("1000".to_owned(), 1, expected));
     let expected = vec![
         synonym("log.segment.bytes", "5000000", 4),
         synonym("log.segment.bytes", "1073741824", 5),
     ];
-    assert_eq!(told("segment.bytes"), ("5000000".to_owned(), 4, expected));
+    assert_eq!(described("segment.bytes"), ("5000000".to_owned(), 4, expected));
     let expected = vec![synonym("log.retention.hours", "168", 5)];
-    assert_eq!(told("retention.ms"), ("604800000".to_owned(), 5, expected));
+    assert_eq!(described("retention.ms"), ("604800000".to_owned(), 5, expected));
     let expected = vec![synonym("log.roll.hours", "2", 4), synonym("log.roll.hours", "168", 5)];
-    assert_eq!(told("segment.ms"), ("7200000".to_owned(), 4, expected));
+    assert_eq!(described("segment.ms"), ("7200000".to_owned(), 4, expected));
     assert!(configs.iter().all(|config| config.documentation.is_some() && !config.read_only));
 
     let broker = describe(&test, 4, "1");

@@ -1,4 +1,4 @@
-//! Producers are answered by the sync of what they sent, and by nothing else.
+//! Tests that a producer is acknowledged only once its records are synced.
 
 use std::{env, process::Command};
 
@@ -6,13 +6,13 @@ use tidelog_journal::error::EXIT_CODE;
 use tidelog_net::Handled;
 
 use crate::{
-    context::{BrokerTest, is_pending, resolve},
-    records::{Fetch, batch, batches, idempotent, produce, produce_request, produced},
+    harness::{BrokerTest, is_pending, resolve},
+    record_helpers::{Fetch, batch, batches, idempotent, produce, produce_request, produced},
     topics::delete,
 };
 
-/// A broker whose topic has one record. What follows is not synced before the test says so.
-pub fn held() -> BrokerTest {
+/// Starts a broker whose topic has one record, and holds back all further syncs.
+pub fn with_held_syncs() -> BrokerTest {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     assert_eq!(produce(&test, "topic", batch(&["synced"])), (0, 0));
@@ -20,7 +20,7 @@ pub fn held() -> BrokerTest {
     test
 }
 
-/// Sends a record, and waits until it is written and only its sync is missing.
+/// Produces a record, and waits until it is written and its sync is blocked.
 pub fn send_held(test: &BrokerTest, acks: i16) -> Handled {
     let sent = test.send(9, &produce_request("topic", acks, &[(0, batch(&["held"]))]));
     test.syncs.until_held();
@@ -28,9 +28,9 @@ pub fn send_held(test: &BrokerTest, acks: i16) -> Handled {
 }
 
 #[test]
-fn acks_1_waits_for_the_sync_as_acks_all_does_and_acks_0_gets_no_answer() {
+fn acks_1_waits_for_the_sync_as_acks_all_does_and_acks_0_gets_no_response() {
     for acks in [-1, 1] {
-        let test = held();
+        let test = with_held_syncs();
         let mut written = send_held(&test, acks);
         let silent = test.send(9, &produce_request("topic", 0, &[(0, batch(&["silent"]))]));
         assert_eq!(resolve(silent), Ok(None));
@@ -43,9 +43,9 @@ fn acks_1_waits_for_the_sync_as_acks_all_does_and_acks_0_gets_no_answer() {
 }
 
 #[test]
-fn a_sync_answers_for_what_it_covers_and_for_no_more() {
+fn a_sync_acknowledges_only_the_records_that_it_covers() {
     for acks in [-1, 1] {
-        let test = held();
+        let test = with_held_syncs();
         let written = send_held(&test, acks);
         let mut queued = test.send(9, &produce_request("topic", acks, &[(0, batch(&["queued"]))]));
         test.syncs.release_one();
@@ -59,18 +59,18 @@ fn a_sync_answers_for_what_it_covers_and_for_no_more() {
 }
 
 #[test]
-fn a_repeated_batch_is_answered_only_when_its_original_is_synced() {
+fn a_duplicate_batch_is_acknowledged_only_when_its_original_is_synced() {
     let once = |acks, timeout_ms| {
         let records = idempotent(1000, 0, 0, &["once"]);
         produce_request("topic", acks, &[(0, records)]).with_timeout_ms(timeout_ms)
     };
     for (original, timeout_ms) in [("waits", 10_000), ("has timed out", 0), ("is gone", 10_000)] {
-        let test = held();
+        let test = with_held_syncs();
         let sent = test.send(9, &once(-1, timeout_ms));
         test.syncs.until_held();
         let waiting = match original {
             "waits" => Some(sent),
-            "is gone" => None, // its connection drops the answer that it waits for
+            "is gone" => None, // the connection closed and dropped the pending response
             _ => {
                 assert_eq!(produced(sent), (7, -1));
                 None
@@ -86,9 +86,9 @@ fn a_repeated_batch_is_answered_only_when_its_original_is_synced() {
     }
 }
 
-/// As with Kafka. The client asks again, and is told where its records are.
+/// As in Kafka, the client retries after a timeout and then gets its records' offset.
 #[test]
-fn a_time_out_is_told_for_what_is_not_synced_and_its_records_are_there_once() {
+fn an_unsynced_batch_times_out_and_is_stored_once_after_a_retry() {
     let test = BrokerTest::new();
     test.create_topic("topic", 2, &[]);
     let [old, new] = [1000, 2000].map(|producer| idempotent(producer, 0, 0, &["once"]));
@@ -97,8 +97,8 @@ fn a_time_out_is_told_for_what_is_not_synced_and_its_records_are_there_once() {
     let request = produce_request("topic", -1, &[(0, old), (1, new)]);
     let send = |timeout_ms| {
         let response = test.call(9, &request.clone().with_timeout_ms(timeout_ms));
-        let answers = response.responses[0].partition_responses.iter();
-        answers.map(|a| (a.index, a.error_code, a.base_offset)).collect::<Vec<_>>()
+        let results = response.responses[0].partition_responses.iter();
+        results.map(|a| (a.index, a.error_code, a.base_offset)).collect::<Vec<_>>()
     };
     assert_eq!(send(0), [(0, 0, 0), (1, 7, -1)]);
     test.syncs.until_held();
@@ -112,17 +112,17 @@ fn a_time_out_is_told_for_what_is_not_synced_and_its_records_are_there_once() {
 
 #[test]
 fn records_whose_topic_is_deleted_before_their_sync_are_not_acknowledged() {
-    let test = held();
+    let test = with_held_syncs();
     let sent = [-1, 1].map(|acks| send_held(&test, acks));
     assert_eq!(delete(&test, "topic"), 0);
     assert_eq!(sent.map(produced), [(6, -1); 2]);
     test.syncs.release();
 }
 
-/// A broker may lose a partition with a batch that waits for its sync, and have it again at once.
+/// A broker may lose a partition while a batch waits for its sync, and get it back immediately.
 #[test]
-fn what_follows_a_batch_that_was_given_up_unsynced_is_not_appended_before_it() {
-    let test = held();
+fn batches_after_one_that_failed_before_its_sync_are_not_appended_before_it() {
+    let test = with_held_syncs();
     let send = |sequence| {
         let batch = idempotent(1000, 0, sequence, &["value"]);
         test.send(9, &produce_request("topic", -1, &[(0, batch)]))
@@ -141,7 +141,7 @@ fn what_follows_a_batch_that_was_given_up_unsynced_is_not_appended_before_it() {
 fn a_sync_that_fails_ends_the_process_and_acknowledges_nothing() {
     const IS_TO_FAIL: &str = "TIDELOG_TEST_FAILED_SYNC";
     if env::var_os(IS_TO_FAIL).is_some() {
-        let test = held();
+        let test = with_held_syncs();
         let mut sent = [-1, 1].map(|acks| send_held(&test, acks));
         assert!(sent.iter_mut().all(is_pending));
         test.syncs.fail();

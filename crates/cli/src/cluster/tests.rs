@@ -1,4 +1,4 @@
-//! Finding leaders, of a scripted broker.
+//! Tests of bootstrapping, leader lookup and broker checks against scripted brokers.
 
 use std::{slice, sync::Arc, time::Instant};
 
@@ -7,14 +7,14 @@ use tidelog_client::requests::METADATA_VERSION;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::scripted::{Scripted, bind, encoded, metadata, reserve};
+use crate::scripted_broker::{ScriptedBroker, bind, encoded, metadata, reserve};
 
 async fn connect_to(ports: &[u16], timeout: Duration) -> Cluster {
     let bootstrap_servers = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     connect(&BrokerArgs { bootstrap_servers, timeout }).await.expect("a broker")
 }
 
-/// The leaders, the partitions that are used, and what is found of them.
+/// A test case: each partition's leader, the partitions used, and the expected result.
 type Case<'a> = (&'a [i32], &'a [i32], Result<&'a [i32], &'a str>);
 
 #[tokio::test]
@@ -27,34 +27,37 @@ async fn only_the_partitions_that_are_used_need_a_leader() {
         (&[-1, -1, 1], &[0, 1], Err("partitions 0, 1 of topic t have no leader")),
         (&[1, -1, 2], &[1, 2], Err("broker 2 should be at ")),
     ];
-    let (_nobody, nobodys) = reserve(0);
+    let (_reserved, closed_port) = reserve(0);
     for (leaders, wanted, expected) in cases {
         let (listener, port) = bind().await;
-        let told = encoded(&metadata(&[port, nobodys], leaders), METADATA_VERSION);
-        let script = move |key| told.clone().filter(|_| key == ApiKey::Metadata);
-        let _broker = Scripted::start(listener, Arc::new(script));
+        let metadata_bytes = encoded(&metadata(&[port, closed_port], leaders), METADATA_VERSION);
+        let script = move |key| metadata_bytes.clone().filter(|_| key == ApiKey::Metadata);
+        let _broker = ScriptedBroker::start(listener, Arc::new(script));
         let mut cluster = connect_to(&[port], Duration::from_secs(1)).await;
         cluster.find_topics(slice::from_ref(&topic)).await.expect("it is there");
         let found = cluster.reachable(&topic, wanted).await.map_err(Failure::from);
         match (&found, expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, expected),
-            (Err(Failure::Told { exit: Exit::NoAnswer, what, .. }), Err(expected)) => {
-                assert!(what.starts_with(expected), "{what}");
+            (Err(Failure::Message { exit: Exit::Unavailable, message, .. }), Err(expected)) => {
+                assert!(message.starts_with(expected), "{message}");
             }
             _ => panic!("{leaders:?}, {wanted:?}: {found:?}"),
         }
     }
 }
 
-/// A broker that names these ports as those of its cluster.
-async fn start(listener: TcpListener, ports: &[u16], cluster_id: &str) -> Scripted {
-    let told = metadata(ports, &[1]).with_cluster_id(Some(cluster_id.to_owned().into()));
-    let told = encoded(&told, METADATA_VERSION);
-    Scripted::start(listener, Arc::new(move |key| told.clone().filter(|_| key == ApiKey::Metadata)))
+/// Starts a broker that advertises these ports as its cluster's brokers.
+async fn start(listener: TcpListener, ports: &[u16], cluster_id: &str) -> ScriptedBroker {
+    let response = metadata(ports, &[1]).with_cluster_id(Some(cluster_id.to_owned().into()));
+    let response = encoded(&response, METADATA_VERSION);
+    ScriptedBroker::start(
+        listener,
+        Arc::new(move |key| response.clone().filter(|_| key == ApiKey::Metadata)),
+    )
 }
 
 #[tokio::test]
-async fn a_broker_of_another_cluster_is_told_from_those_that_belong_here() {
+async fn a_broker_of_another_cluster_is_detected() {
     let [(a, own), (b, second), (c, taken), (d, elsewhere)] =
         [bind().await, bind().await, bind().await, bind().await];
     let ports = [own, second, taken];
@@ -78,41 +81,41 @@ async fn a_broker_of_another_cluster_is_told_from_those_that_belong_here() {
     let expected =
         format!("127.0.0.1:{elsewhere} belongs to another cluster (third) than 127.0.0.1:{own}");
     let missing = [elsewhere, taken, second].map(|port| format!("127.0.0.1:{port}"));
-    assert_eq!(cluster.strangers(missing).await, [expected]);
+    assert_eq!(cluster.foreign_servers(missing).await, [expected]);
 }
 
 #[tokio::test]
-async fn where_nothing_listens_a_node_is_started_again_before_a_new_one_is() {
-    let (_nobody, port) = reserve(0);
+async fn a_refused_connection_suggests_restarting_the_node_first() {
+    let (_reserved, port) = reserve(0);
     let bootstrap_servers = vec![format!("127.0.0.1:{port}")];
     let args = BrokerArgs { bootstrap_servers, timeout: Duration::from_secs(30) };
-    let said = connect(&args).await.expect_err("nobody").to_string();
+    let text = connect(&args).await.expect_err("nobody").to_string();
     let expected = format!(
         "tidelog: 127.0.0.1:{port}: nothing listens there\n  tip: if a node ran there, start it \
          again with its own settings; for a first try, `tidelog` starts a new one. "
     );
-    assert!(said.starts_with(&expected), "{said}");
+    assert!(text.starts_with(&expected), "{text}");
 }
 
-/// As the system does for a process that stands still.
+/// Models a paused process, for which the kernel still accepts connections.
 #[tokio::test]
-async fn a_broker_that_only_accepts_connections_holds_nobody_up() {
-    let (_silent, silents) = bind().await;
+async fn a_broker_that_accepts_but_never_responds_does_not_block_the_client() {
+    let (_silent, silent_port) = bind().await;
     let (listener, port) = bind().await;
-    let told = encoded(&metadata(&[port, silents], &[1, 2]), METADATA_VERSION);
-    let script = move |key| told.clone().filter(|_| key == ApiKey::Metadata);
-    let _broker = Scripted::start(listener, Arc::new(script));
+    let metadata_bytes = encoded(&metadata(&[port, silent_port], &[1, 2]), METADATA_VERSION);
+    let script = move |key| metadata_bytes.clone().filter(|_| key == ApiKey::Metadata);
+    let _broker = ScriptedBroker::start(listener, Arc::new(script));
     let began = Instant::now();
-    let mut cluster = connect_to(&[silents, port], Duration::from_hours(1)).await;
+    let mut cluster = connect_to(&[silent_port, port], Duration::from_hours(1)).await;
     assert_eq!(cluster.server, format!("127.0.0.1:{port}"));
     cluster.refresh(None).await.expect("an answer");
     cluster.check(BrokerId(1)).await.expect("it answers");
     let expected = "broker 2 accepts connections, but doesn't answer";
-    let said = |failure| match Failure::from(failure) {
-        Failure::Told { what, .. } => what,
+    let text = |failure| match Failure::from(failure) {
+        Failure::Message { message, .. } => message,
         other => panic!("{other:?}"),
     };
-    assert_eq!(said(cluster.check(BrokerId(2)).await.expect_err("silence")), expected);
-    assert_eq!(said(cluster.broker(BrokerId(2)).await.expect_err("silence")), expected);
+    assert_eq!(text(cluster.check(BrokerId(2)).await.expect_err("silence")), expected);
+    assert_eq!(text(cluster.broker(BrokerId(2)).await.expect_err("silence")), expected);
     assert!(began.elapsed() < Duration::from_mins(1), "{:?}", began.elapsed());
 }

@@ -1,4 +1,4 @@
-//! How a record is printed: its value on a line, a text with places for its parts, or JSON.
+//! Record output formats: one value per line, a `--format` template, or JSON.
 
 use std::io::{self, Write};
 
@@ -9,21 +9,21 @@ use tidelog_protocol::records::KeyedRecord;
 
 use crate::{args::unescape, position::local_time};
 
-/// For `--help`, and for whoever wrote something else.
-pub(crate) const PLACES: &str = "%s value, %k key, %h headers, %t topic, %p partition, %o offset, \
-                                 %T time in ms since 1970, %d time in words, %S and %K bytes of \
-                                 value and key, %% a percent sign; \\n, \\t, \\0 and \\\\";
+/// The list of `--format` placeholders, for `--help` and for parse errors.
+pub(crate) const PLACEHOLDERS: &str = "%s value, %k key, %h headers, %t topic, %p partition, %o \
+                                 offset, %T time in ms since 1970, %d time in words, %S and %K \
+                                 bytes of value and key, %% a percent sign; \\n, \\t, \\0 and \\\\";
 
-/// How records are printed.
+/// The output format of a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Format {
-    Text(Vec<Piece>),
+    Text(Vec<Token>),
     Json,
 }
 
-/// A part of a format.
+/// One token of a `--format` template: literal text or a placeholder.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Piece {
+pub(crate) enum Token {
     Text(String),
     Value,
     Key,
@@ -37,89 +37,90 @@ pub(crate) enum Piece {
     KeyBytes,
 }
 
-/// A record, and where it is from.
+/// The topic and partition that a record was read from.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Place<'a> {
+pub(super) struct RecordSource<'a> {
     pub topic: &'a str,
     pub partition: i32,
 }
 
-/// Reads a format as it was typed.
-pub(crate) fn parse(text: &str) -> Result<Vec<Piece>, String> {
-    let refused = || format!("expected text with {PLACES}");
+/// Parses a `--format` template.
+pub(crate) fn parse(text: &str) -> Result<Vec<Token>, String> {
+    let syntax_error = || format!("expected text with {PLACEHOLDERS}");
     let mut parts = text.split('%');
     let first = parts.next().filter(|text| !text.is_empty());
-    let mut pieces: Vec<Piece> =
-        first.into_iter().map(|text| Piece::Text(text.to_owned())).collect();
+    let mut tokens: Vec<Token> =
+        first.into_iter().map(|text| Token::Text(text.to_owned())).collect();
     while let Some(part) = parts.next() {
         let mut letters = part.chars();
         match letters.next() {
-            Some(name) => pieces.push(place(name).ok_or_else(refused)?),
-            // Two signs are one, and the text behind them is the next part.
+            Some(name) => tokens.push(placeholder(name).ok_or_else(syntax_error)?),
+            // `%%` is a literal percent sign, and the next part is plain text.
             None => {
-                let rest = parts.next().ok_or_else(refused)?;
-                pieces.push(Piece::Text(format!("%{rest}")));
+                let rest = parts.next().ok_or_else(syntax_error)?;
+                tokens.push(Token::Text(format!("%{rest}")));
                 continue;
             }
         }
         if !letters.as_str().is_empty() {
-            pieces.push(Piece::Text(letters.as_str().to_owned()));
+            tokens.push(Token::Text(letters.as_str().to_owned()));
         }
     }
-    for piece in &mut pieces {
-        if let Piece::Text(text) = piece {
-            *text = unescape(text).ok_or_else(refused)?;
+    for token in &mut tokens {
+        if let Token::Text(text) = token {
+            *text = unescape(text).ok_or_else(syntax_error)?;
         }
     }
-    Ok(pieces)
+    Ok(tokens)
 }
 
-fn place(name: char) -> Option<Piece> {
+fn placeholder(name: char) -> Option<Token> {
     Some(match name {
-        's' | 'v' => Piece::Value,
-        'k' => Piece::Key,
-        'h' => Piece::Headers,
-        't' => Piece::Topic,
-        'p' => Piece::Partition,
-        'o' => Piece::Offset,
-        'T' => Piece::TimestampMs,
-        'd' => Piece::Time,
-        'S' => Piece::ValueBytes,
-        'K' => Piece::KeyBytes,
+        's' | 'v' => Token::Value,
+        'k' => Token::Key,
+        'h' => Token::Headers,
+        't' => Token::Topic,
+        'p' => Token::Partition,
+        'o' => Token::Offset,
+        'T' => Token::TimestampMs,
+        'd' => Token::Time,
+        'S' => Token::ValueBytes,
+        'K' => Token::KeyBytes,
         _ => return None,
     })
 }
 
 impl Format {
-    /// The value on a line of its own, behind its key where there is a separator.
+    /// Returns the format that prints one value per line, preceded by the key if there is a
+    /// separator.
     pub fn line(key_separator: Option<&str>) -> Format {
-        let key = key_separator.map(|separator| [Piece::Key, Piece::Text(separator.to_owned())]);
-        let value = [Piece::Value, Piece::Text("\n".to_owned())];
+        let key = key_separator.map(|separator| [Token::Key, Token::Text(separator.to_owned())]);
+        let value = [Token::Value, Token::Text("\n".to_owned())];
         Format::Text(key.into_iter().flatten().chain(value).collect())
     }
 
-    /// Prints a record; `null` stands for keys and values that are not there.
+    /// Prints a record. `null` is printed for null keys and values.
     pub fn write(
         &self,
         out: &mut impl Write,
-        place: Place<'_>,
+        source: RecordSource<'_>,
         record: &KeyedRecord,
         null: &str,
     ) -> io::Result<()> {
         match self {
-            Format::Json => writeln!(out, "{}", to_json(place, record)),
-            Format::Text(pieces) => {
-                pieces.iter().try_for_each(|piece| piece.write(out, place, record, null))
+            Format::Json => writeln!(out, "{}", to_json(source, record)),
+            Format::Text(tokens) => {
+                tokens.iter().try_for_each(|token| token.write(out, source, record, null))
             }
         }
     }
 }
 
-impl Piece {
+impl Token {
     fn write(
         &self,
         out: &mut impl Write,
-        place: Place<'_>,
+        source: RecordSource<'_>,
         record: &KeyedRecord,
         null: &str,
     ) -> io::Result<()> {
@@ -127,22 +128,22 @@ impl Piece {
             |bytes: &Option<Bytes>| bytes.clone().unwrap_or_else(|| null.to_owned().into());
         let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(-1, |bytes| bytes.len() as i64);
         match self {
-            Piece::Text(text) => out.write_all(text.as_bytes()),
-            Piece::Value => out.write_all(&or_null(&record.value)),
-            Piece::Key => out.write_all(&or_null(&record.key)),
-            Piece::Headers => write_headers(out, record, null),
-            Piece::Topic => out.write_all(place.topic.as_bytes()),
-            Piece::Partition => write!(out, "{}", place.partition),
-            Piece::Offset => write!(out, "{}", record.facts.offset.0),
-            Piece::TimestampMs => write!(out, "{}", record.facts.timestamp_ms),
-            Piece::Time => out.write_all(local_time(record.facts.timestamp_ms).as_bytes()),
-            Piece::ValueBytes => write!(out, "{}", length(&record.value)),
-            Piece::KeyBytes => write!(out, "{}", length(&record.key)),
+            Token::Text(text) => out.write_all(text.as_bytes()),
+            Token::Value => out.write_all(&or_null(&record.value)),
+            Token::Key => out.write_all(&or_null(&record.key)),
+            Token::Headers => write_headers(out, record, null),
+            Token::Topic => out.write_all(source.topic.as_bytes()),
+            Token::Partition => write!(out, "{}", source.partition),
+            Token::Offset => write!(out, "{}", record.info.offset.0),
+            Token::TimestampMs => write!(out, "{}", record.info.timestamp_ms),
+            Token::Time => out.write_all(local_time(record.info.timestamp_ms).as_bytes()),
+            Token::ValueBytes => write!(out, "{}", length(&record.value)),
+            Token::KeyBytes => write!(out, "{}", length(&record.key)),
         }
     }
 }
 
-/// `name=value,name=value`.
+/// Writes a record's headers as `name=value,name=value`.
 fn write_headers(out: &mut impl Write, record: &KeyedRecord, null: &str) -> io::Result<()> {
     for (number, (name, value)) in record.headers.iter().enumerate() {
         if number > 0 {
@@ -155,13 +156,14 @@ fn write_headers(out: &mut impl Write, record: &KeyedRecord, null: &str) -> io::
     Ok(())
 }
 
-/// What `produce --input json` reads. Bytes that are no text stand as base64 under another name.
-fn to_json(place: Place<'_>, record: &KeyedRecord) -> Value {
+/// Converts a record to the JSON that `produce --input json` reads. Bytes that are not UTF-8 go in
+/// a `_base64` field.
+fn to_json(source: RecordSource<'_>, record: &KeyedRecord) -> Value {
     let mut fields = Map::new();
-    fields.insert("topic".to_owned(), json!(place.topic));
-    fields.insert("partition".to_owned(), json!(place.partition));
-    fields.insert("offset".to_owned(), json!(record.facts.offset.0));
-    fields.insert("timestamp".to_owned(), json!(record.facts.timestamp_ms));
+    fields.insert("topic".to_owned(), json!(source.topic));
+    fields.insert("partition".to_owned(), json!(source.partition));
+    fields.insert("offset".to_owned(), json!(record.info.offset.0));
+    fields.insert("timestamp".to_owned(), json!(record.info.timestamp_ms));
     put_bytes(&mut fields, "key", record.key.as_ref());
     put_bytes(&mut fields, "value", record.value.as_ref());
     let header = |(name, value): (Bytes, Option<Bytes>)| {
@@ -196,13 +198,13 @@ mod tests {
         let records = Records::open(&batch.entry(), 1 << 20).expect("a good batch");
         let record = records.keyed().next().expect("one").expect("a good record");
         let mut out = Vec::new();
-        let place = Place { topic: "t", partition: 3 };
-        format.write(&mut out, place, &record, "NULL").expect("memory");
+        let source = RecordSource { topic: "t", partition: 3 };
+        format.write(&mut out, source, &record, "NULL").expect("memory");
         String::from_utf8(out).expect("text")
     }
 
     #[test]
-    fn a_format_names_every_part_of_a_record() {
+    fn a_template_can_print_every_field_of_a_record() {
         for (format, expected) in [
             ("%s", "v"),
             ("%k:%v\\n", "k:v\n"),
@@ -221,15 +223,15 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_the_key_where_it_is_asked_for() {
+    fn a_line_includes_the_key_if_there_is_a_separator() {
         assert_eq!(printed(&Format::line(None), Some(b"k"), Some(b"v")), "v\n");
         assert_eq!(printed(&Format::line(Some(": ")), Some(b"k"), None), "k: NULL\n");
     }
 
     #[test]
-    fn json_keeps_bytes_that_are_no_text() {
-        let said = printed(&Format::Json, None, Some(&[0xff, 0]));
-        let read: Value = serde_json::from_str(&said).expect("JSON");
+    fn json_encodes_non_utf8_bytes_as_base64() {
+        let text = printed(&Format::Json, None, Some(&[0xff, 0]));
+        let read: Value = serde_json::from_str(&text).expect("JSON");
         let expected = json!({
             "topic": "t", "partition": 3, "offset": 0, "timestamp": 1_766_404_800_123_i64,
             "key": null, "value_base64": "/wA=",

@@ -1,29 +1,29 @@
-//! `tidelog consume`: prints records, from a place in a topic to its end or on and on.
+//! `tidelog consume`: prints a topic's records from a start position, up to an end or indefinitely.
 
 mod format;
-mod log;
-mod reader;
+mod partition_buffer;
+mod topic_reader;
 
 use std::io::{self, BufWriter, Write as _};
 
 use clap::{Args, ValueEnum};
-use tidelog_client::{Cluster, stop};
+use tidelog_client::{Cluster, shutdown_signal};
 use tokio::select;
 
 use crate::{
     args::BrokerArgs,
     cluster::connect,
     failure::{Exit, Failure},
-    group::{ask, refuse_members},
-    offsets::{self, Isolation, Offsets, Partition, Reach},
+    group::{queries, require_empty},
+    offsets::{self, Isolation, OffsetRange, Offsets, Partition},
     position::{self, Position},
 };
-use format::{Format, PLACES, Piece, Place};
-use log::PartitionLog;
-use reader::{GivenUp, LOOK_AGAIN, Reader};
+use format::{Format, PLACEHOLDERS, RecordSource, Token};
+use partition_buffer::PartitionBuffer;
+use topic_reader::{FailedPartition, REFRESH_INTERVAL, Reader};
 
-/// Partitions that are named at most, beside the first, where many cannot be read.
-const GIVEN_UP_TOLD: usize = 9;
+/// The maximum number of unreadable partitions listed in an error, after the first.
+const UNREADABLE_LISTED_MAX: usize = 9;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,7 +34,7 @@ Examples:
   tidelog consume orders --group billing -n 100  the next hundred for this group
   tidelog consume orders -o json                 for programs";
 
-/// What to print, and how.
+/// Arguments of `tidelog consume`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ConsumeArgs {
@@ -66,7 +66,7 @@ pub struct ConsumeArgs {
     pub key_separator: Option<String>,
     /// How to print each record, in places of its own
     #[arg(long, short = 'F', value_name = "TEXT", conflicts_with_all = ["key_separator", "output"],
-          help = format!("Print each record in this format: {PLACES}"))]
+          help = format!("Print each record in this format: {PLACEHOLDERS}"))]
     pub format: Option<String>,
     /// What to print for a key or value that is null
     #[arg(long, value_name = "TEXT", default_value = "")]
@@ -83,7 +83,7 @@ pub struct ConsumeArgs {
     pub brokers: BrokerArgs,
 }
 
-/// How to print records.
+/// The output format of `tidelog consume`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum ConsumeOutput {
     /// Each value on a line.
@@ -96,14 +96,14 @@ pub enum ConsumeOutput {
 pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), Failure> {
     let format = args.format()?;
     let (reader, committed) = open(args).await?;
-    stop::listen(|| ())?;
+    shutdown_signal::listen(|| ())?;
     print(args, &format, reader, committed).await
 }
 
 /// Writes the records of a stored batch, from offset `start` on, as `consume -o json` does.
 ///
 /// # Errors
-/// If the batch is damaged, or `out` fails.
+/// Fails if the batch is corrupt or writing to `out` fails.
 pub fn write_batch_json(
     out: &mut impl io::Write,
     (topic, partition): (&str, i32),
@@ -111,11 +111,11 @@ pub fn write_batch_json(
     batch: Vec<u8>,
 ) -> io::Result<()> {
     let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-    let mut log = PartitionLog::new(partition, start, None, i64::MAX);
-    log.take(batch.into(), &[], i64::MAX).map_err(invalid)?;
+    let mut log = PartitionBuffer::new(partition, start, None, i64::MAX);
+    log.apply_fetch(batch.into(), &[], i64::MAX).map_err(invalid)?;
     while log.peek().map_err(invalid)?.is_some() {
         let record = log.pop().expect("it was peeked at");
-        Format::Json.write(out, Place { topic, partition }, &record, "")?;
+        Format::Json.write(out, RecordSource { topic, partition }, &record, "")?;
     }
     Ok(())
 }
@@ -124,9 +124,10 @@ impl ConsumeArgs {
     fn format(&self) -> Result<Format, Failure> {
         match (&self.format, self.output) {
             (Some(format), _) => {
-                let pieces: Result<Vec<Piece>, String> = format::parse(format);
-                let refuse = |why| Failure::new(Exit::Usage, format!("--format {format:?}: {why}"));
-                Ok(Format::Text(pieces.map_err(refuse)?))
+                let pieces: Result<Vec<Token>, String> = format::parse(format);
+                let usage_error =
+                    |why| Failure::new(Exit::Usage, format!("--format {format:?}: {why}"));
+                Ok(Format::Text(pieces.map_err(usage_error)?))
             }
             (None, ConsumeOutput::Json) => Ok(Format::Json),
             (None, ConsumeOutput::Lines) => Ok(Format::line(self.key_separator.as_deref())),
@@ -134,64 +135,66 @@ impl ConsumeArgs {
     }
 }
 
-/// Finds out where to begin and to end in each partition, and what the group has committed.
+/// Resolves the start and end offset of each partition, and fetches the group's committed offsets.
 async fn open(args: &ConsumeArgs) -> Result<(Reader, Offsets), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(std::slice::from_ref(&args.topic)).await?;
-    let partitions: Vec<Partition> = chosen(&cluster, &args.topic, &args.partition)?;
+    let partitions: Vec<Partition> = select_partitions(&cluster, &args.topic, &args.partition)?;
     let isolation = match args.read_uncommitted {
         true => Isolation::ReadUncommitted,
         false => Isolation::ReadCommitted,
     };
-    let reaches = offsets::reaches(&mut cluster, &partitions, isolation).await?;
-    let mut starts = offsets::find(&mut cluster, &reaches, args.from).await?;
+    let ranges = offsets::offset_ranges(&mut cluster, &partitions, isolation).await?;
+    let mut starts = offsets::resolve(&mut cluster, &ranges, args.from).await?;
     let committed = match &args.group {
-        Some(group) => join(&mut cluster, group).await?,
+        Some(group) => committed_of_empty_group(&mut cluster, group).await?,
         None => Offsets::new(),
     };
     for (partition, start) in &mut starts {
-        let Reach { start: first, end } = reaches[partition];
+        let OffsetRange { start: first, end } = ranges[partition];
         *start = committed.get(partition).map_or(*start, |offset| *offset.clamp(&first, &end));
     }
-    let ends = offsets::find(&mut cluster, &reaches, args.until).await?;
+    let ends = offsets::resolve(&mut cluster, &ranges, args.until).await?;
     let log = |(partition, start): (&Partition, &i64)| {
-        let (end, reached) = (ends[partition], reaches[partition].end);
-        PartitionLog::new(partition.1, *start, (!args.follow).then_some(end), reached)
+        let (end, log_end) = (ends[partition], ranges[partition].end);
+        PartitionBuffer::new(partition.1, *start, (!args.follow).then_some(end), log_end)
     };
-    let logs: Vec<PartitionLog> = starts.iter().map(log).collect();
+    let logs: Vec<PartitionBuffer> = starts.iter().map(log).collect();
     Ok((Reader::new(cluster, args.topic.clone(), isolation, logs), committed))
 }
 
-/// What a group has committed, unless others read for it just now.
-async fn join(cluster: &mut Cluster, name: &str) -> Result<Offsets, Failure> {
-    if let Some(group) = ask::describe(cluster, name).await? {
-        refuse_members(&group, "read for by this command")?;
+/// Fetches a group's committed offsets. Fails if the group has active members.
+async fn committed_of_empty_group(cluster: &mut Cluster, name: &str) -> Result<Offsets, Failure> {
+    if let Some(group) = queries::describe(cluster, name).await? {
+        require_empty(&group, "read for by this command")?;
     }
-    ask::committed(cluster, name).await
+    queries::committed(cluster, name).await
 }
 
-/// The partitions that were asked for, or all.
-pub(crate) fn chosen(
+/// Returns the requested partitions of a topic, or all of them if none were requested.
+pub(crate) fn select_partitions(
     cluster: &Cluster,
     topic: &str,
-    asked: &[i32],
+    requested: &[i32],
 ) -> Result<Vec<Partition>, Failure> {
-    let there = cluster.partitions(topic);
-    if let Some(missing) = asked.iter().find(|partition| !there.contains(partition)) {
-        let last = there.last().copied().unwrap_or(0);
+    let existing = cluster.partitions(topic);
+    if let Some(missing) = requested.iter().find(|partition| !existing.contains(partition)) {
+        let last = existing.last().copied().unwrap_or(0);
         let what = format!("topic {topic} has no partition {missing}, only 0 to {last}");
         return Err(Failure::new(Exit::NotFound, what));
     }
-    let wanted = there.into_iter().filter(|there| asked.is_empty() || asked.contains(there));
+    let wanted = existing
+        .into_iter()
+        .filter(|existing| requested.is_empty() || requested.contains(existing));
     Ok(wanted.map(|partition| (topic.to_owned(), partition)).collect())
 }
 
-/// What a broker that is being restarted does not answer is asked again at the next tick. Fetches
-/// say when it is away for too long.
-fn unless_away(asked: Result<(), Failure>) -> Result<(), Failure> {
-    match asked {
-        Err(Failure::Told { exit: Exit::NoAnswer, .. }) => Ok(()),
-        asked => asked,
+/// Ignores a missing response: the broker may be restarting, and the next tick retries. The fetch
+/// path reports a broker that stays unavailable.
+fn ignore_unavailable(result: Result<(), Failure>) -> Result<(), Failure> {
+    match result {
+        Err(Failure::Message { exit: Exit::Unavailable, .. }) => Ok(()),
+        result => result,
     }
 }
 
@@ -202,79 +205,82 @@ async fn print(
     mut committed: Offsets,
 ) -> Result<(), Failure> {
     let mut out = BufWriter::new(io::stdout().lock());
-    let mut left = args.max.unwrap_or(u64::MAX);
-    let mut look = tokio::time::interval(LOOK_AGAIN);
-    look.reset();
+    let mut remaining = args.max.unwrap_or(u64::MAX);
+    let mut refresh_timer = tokio::time::interval(REFRESH_INTERVAL);
+    refresh_timer.reset();
     let mut read = Ok(());
-    while left > 0 && read.is_ok() && !reader.is_done() && !stop::is_asked() {
+    while remaining > 0 && read.is_ok() && !reader.is_done() && !shutdown_signal::is_requested() {
         if let Some((partition, record)) = reader.next() {
-            let place = Place { topic: &args.topic, partition };
-            format.write(&mut out, place, &record, &args.null)?;
-            left -= 1;
+            let source = RecordSource { topic: &args.topic, partition };
+            format.write(&mut out, source, &record, &args.null)?;
+            remaining -= 1;
             continue;
         }
-        // Nobody waits for what is already known.
+        // Flush before blocking, so that records already fetched appear at once.
         out.flush()?;
         read = select! {
             biased;
-            () = stop::asked() => Ok(()),
+            () = shutdown_signal::requested() => Ok(()),
             fetched = reader.fetch() => fetched,
-            _ = look.tick(), if args.follow => keep_up(args, &mut reader, &mut committed).await,
+            _ = refresh_timer.tick(), if args.follow => {
+                run_periodic_tasks(args, &mut reader, &mut committed).await
+            }
         };
     }
     out.flush()?;
     if let Some(group) = &args.group {
-        // Also where reading has failed: what was printed counts as read.
+        // Commit even after a read error: printed records count as consumed.
         read = read.and(reader.commit(group, &mut committed).await);
     }
     read?;
-    if stop::is_asked() && !args.follow {
+    if shutdown_signal::is_requested() && !args.follow {
         return Err(Failure::Silent(Exit::Interrupted));
     }
-    match std::mem::take(&mut reader.given_up).as_slice() {
-        [first, others @ ..] if left > 0 => {
-            let is_all_refused = reader.is_all_refused(first.partition).await;
-            Err(unreadable(args, first, others, is_all_refused))
+    match std::mem::take(&mut reader.failed).as_slice() {
+        [first, others @ ..] if remaining > 0 => {
+            let is_offline = reader.is_offline(first.partition).await;
+            Err(unreadable(args, first, others, is_offline))
         }
         _ => Ok(()),
     }
 }
 
-/// What is due now and then while a topic is followed.
-async fn keep_up(
+/// Runs the periodic tasks of `--follow`: discovers new partitions and commits offsets.
+async fn run_periodic_tasks(
     args: &ConsumeArgs,
     reader: &mut Reader,
     committed: &mut Offsets,
 ) -> Result<(), Failure> {
     if args.partition.is_empty() {
-        unless_away(reader.look_for_partitions().await)?;
+        ignore_unavailable(reader.discover_partitions().await)?;
     }
     match &args.group {
-        Some(group) => unless_away(reader.commit(group, committed).await),
+        Some(group) => ignore_unavailable(reader.commit(group, committed).await),
         None => Ok(()),
     }
 }
 
-/// Says where partitions could not be read on, and how to get past that.
+/// Builds the error that lists the unreadable partitions and offsets, with a tip on how to skip
+/// them.
 fn unreadable(
     args: &ConsumeArgs,
-    first: &GivenUp,
-    others: &[GivenUp],
-    is_all_refused: bool,
+    first: &FailedPartition,
+    others: &[FailedPartition],
+    is_offline: bool,
 ) -> Failure {
     let topic = &args.topic;
-    let said = |GivenUp { partition, offset, why }: &GivenUp| {
+    let describe = |FailedPartition { partition, offset, why }: &FailedPartition| {
         format!("cannot read partition {partition} of {topic} at offset {offset}: {why}")
     };
-    let mut what = said(first);
-    for other in others.iter().take(GIVEN_UP_TOLD) {
-        what += &format!("\n  {}", said(other));
+    let mut what = describe(first);
+    for other in others.iter().take(UNREADABLE_LISTED_MAX) {
+        what += &format!("\n  {}", describe(other));
     }
-    if others.len() > GIVEN_UP_TOLD {
-        what += &format!("\n  and {} more partitions", others.len() - GIVEN_UP_TOLD);
+    if others.len() > UNREADABLE_LISTED_MAX {
+        what += &format!("\n  and {} more partitions", others.len() - UNREADABLE_LISTED_MAX);
     }
     let partition = first.partition;
-    if is_all_refused {
+    if is_offline {
         return Failure::new(Exit::Failed, what).tip(format!(
             "the broker refuses all of {topic}-{partition}, so no other offset helps. On its \
              machine, `tidelog wal inspect` says what is damaged. If no replica or backup has the \
@@ -282,7 +288,7 @@ fn unreadable(
              in docs/operations/runbooks.md"
         ));
     }
-    let go_on = match &args.group {
+    let resume_command = match &args.group {
         Some(group) => {
             format!(
                 "tidelog group reset {group} --topic {topic} --partition {partition} --to OFFSET"
@@ -291,7 +297,7 @@ fn unreadable(
         None => format!("tidelog consume {topic} --partition {partition} --from OFFSET"),
     };
     Failure::new(Exit::Failed, what).tip(format!(
-        "`{go_on}` goes on after the damage, which the broker's log names; `tidelog status` says \
-         what else is wrong"
+        "`{resume_command}` goes on after the damage, which the broker's log names; `tidelog \
+         status` says what else is wrong"
     ))
 }

@@ -1,4 +1,4 @@
-//! How far a group is in each partition, and who reads it.
+//! `tidelog group describe`: a group's committed offset, lag and member for each partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,76 +6,76 @@ use serde_json::{Value, json};
 
 use super::{
     DescribeArgs,
-    ask::{self, Group, Member},
-    lag::{self, ToldReach},
+    lag::{self, ReportedRange},
+    queries::{self, Group, Member},
 };
 use crate::{
     args::Output,
     cluster::connect,
     failure::Failure,
-    offsets::{Offsets, Partition, Reach},
+    offsets::{OffsetRange, Offsets, Partition},
     output::{self, Align, NONE, count, format_table},
 };
 
-/// What is known of a group.
-struct Progress {
+/// A group with its committed offsets and the offset ranges of its partitions.
+struct GroupProgress {
     group: Group,
     committed: Offsets,
-    reaches: BTreeMap<Partition, ToldReach>,
+    ranges: BTreeMap<Partition, ReportedRange>,
 }
 
 pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     let mut all = Vec::new();
     for name in &args.groups {
-        let Some(group) = ask::describe(&mut cluster, name).await? else {
-            return Err(ask::no_group(&mut cluster, name).await);
+        let Some(group) = queries::describe(&mut cluster, name).await? else {
+            return Err(queries::unknown_group(&mut cluster, name).await);
         };
-        let committed = ask::committed(&mut cluster, name).await?;
+        let committed = queries::committed(&mut cluster, name).await?;
         let owned = group.members.iter().flat_map(|member| member.partitions.iter().cloned());
         let partitions: BTreeSet<Partition> = committed.keys().cloned().chain(owned).collect();
-        let reaches = ask::reaches(&mut cluster, &partitions).await?;
-        all.push(Progress { group, committed, reaches });
+        let ranges = queries::offset_ranges(&mut cluster, &partitions).await?;
+        all.push(GroupProgress { group, committed, ranges });
     }
     match args.output {
-        Output::Json => output::json(&all.iter().map(Progress::to_json).collect()),
+        Output::Json => output::json(&all.iter().map(GroupProgress::to_json).collect()),
         Output::Table => {
-            let texts: Vec<String> = all.iter().map(Progress::to_text).collect();
+            let texts: Vec<String> = all.iter().map(GroupProgress::to_text).collect();
             output::text(&texts.join("\n"))
         }
     }
 }
 
-/// A group in one partition.
+/// A group's state in one partition: one row of the output.
 struct Row<'a> {
     partition: &'a Partition,
     committed: Option<i64>,
-    reach: ToldReach,
+    range: ReportedRange,
     member: Option<&'a Member>,
 }
 
 impl Row<'_> {
     fn lag(&self) -> Option<i64> {
-        lag::of_partition(self.committed, self.reach)
+        lag::of_partition(self.committed, self.range)
     }
 
     fn end(&self) -> Option<i64> {
-        self.reach.known().map(|reach| reach.end)
+        self.range.known().map(|range| range.end)
     }
 
-    /// Whether there are records, and nobody knows which of them the group has read.
+    /// Returns whether the partition has records but the group has no committed offset for it.
     fn lacks_commit(&self) -> bool {
-        self.committed.is_none() && self.reach.known().is_some_and(Reach::has_records)
+        self.committed.is_none() && self.range.known().is_some_and(OffsetRange::has_records)
     }
 
-    /// Whether records were deleted that the group had not read.
-    fn has_missed_some(&self) -> bool {
-        let start = self.reach.known().map(|reach| reach.start);
+    /// Returns whether records were deleted before the group read them.
+    fn has_missed_records(&self) -> bool {
+        let start = self.range.known().map(|range| range.start);
         self.committed.is_some_and(|offset| start.is_some_and(|start| offset < start))
     }
 }
 
-impl Progress {
+impl GroupProgress {
     fn rows(&self) -> Vec<Row<'_>> {
         let members = self.group.members.iter();
         let owners: BTreeMap<&Partition, &Member> = members
@@ -86,7 +86,7 @@ impl Progress {
         let row = |partition| Row {
             partition,
             committed: self.committed.get(partition).copied(),
-            reach: self.reaches[partition],
+            range: self.ranges[partition],
             member: owners.get(partition).copied(),
         };
         partitions.into_iter().map(row).collect()
@@ -99,7 +99,7 @@ impl Progress {
                 "topic": row.partition.0,
                 "partition": row.partition.1,
                 "committed": row.committed,
-                "start": row.reach.known().map(|reach| reach.start),
+                "start": row.range.known().map(|range| range.start),
                 "end": row.end(),
                 "lag": row.lag(),
                 "member": row.member.map(|member| &member.id),
@@ -112,9 +112,10 @@ impl Progress {
                 "host": member.host,
             })
         };
-        // Programs that watch the sum must not see it fall because leaders are missing.
+        // Report no total if any lag is unknown: monitoring must not see the sum drop because
+        // leaders are missing.
         let lag =
-            (how_many_unknown(&rows) == 0).then(|| rows.iter().filter_map(Row::lag).sum::<i64>());
+            (count_unknown(&rows) == 0).then(|| rows.iter().filter_map(Row::lag).sum::<i64>());
         json!({
             "group": self.group.name,
             "state": self.group.state,
@@ -129,7 +130,7 @@ impl Progress {
     fn to_text(&self) -> String {
         let (group, rows) = (&self.group, self.rows());
         let known: i64 = rows.iter().filter_map(Row::lag).sum();
-        let lag = match lag::of_group(rows.iter().map(|row| (row.committed, row.reach))) {
+        let lag = match lag::of_group(rows.iter().map(|row| (row.committed, row.range))) {
             Some(lag) => format!("{} behind", count(lag, "record")),
             None if known > 0 => format!("at least {} behind", count(known, "record")),
             None => "lag unknown".to_owned(),
@@ -144,12 +145,12 @@ impl Progress {
                 text += &format!("nothing committed yet in {}\n", count(lack as u64, "partition"));
             }
         }
-        let unknown = how_many_unknown(&rows);
+        let unknown = count_unknown(&rows);
         if unknown > 0 {
             let partitions = count(unknown as u64, "partition");
             text += &format!("lag unknown in {partitions} that cannot be reached\n");
         }
-        let missed = rows.iter().filter(|row| row.has_missed_some()).count();
+        let missed = rows.iter().filter(|row| row.has_missed_records()).count();
         if missed > 0 {
             let partitions = count(missed as u64, "partition");
             text += &format!("records deleted before the group read them: in {partitions}\n");
@@ -185,17 +186,18 @@ impl Progress {
     }
 }
 
-/// In how many partitions nobody tells how many records there are.
-fn how_many_unknown(rows: &[Row<'_>]) -> usize {
-    rows.iter().filter(|row| row.reach == ToldReach::Unknown).count()
+/// Counts the partitions whose offset range is unknown.
+fn count_unknown(rows: &[Row<'_>]) -> usize {
+    rows.iter().filter(|row| row.range == ReportedRange::Unknown).count()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// What a group has committed in each partition of a topic, and how far that one reaches.
-    fn progress(partitions: &[(Option<i64>, i64, i64)]) -> Progress {
+    /// Builds a group from (committed offset, start offset, end offset) for each partition of one
+    /// topic.
+    fn progress(partitions: &[(Option<i64>, i64, i64)]) -> GroupProgress {
         let numbered = || (0..).map(|number| ("t".to_owned(), number)).zip(partitions);
         let member = Member {
             id: "m".to_owned(),
@@ -204,19 +206,21 @@ mod tests {
             partitions: numbered().map(|(partition, _)| partition).collect(),
         };
         let (name, state) = ("g".to_owned(), "Stable".to_owned());
-        Progress {
+        GroupProgress {
             group: Group { name, state, kind: "classic", members: vec![member] },
-            committed: numbered().filter_map(|(at, (offset, ..))| Some((at, (*offset)?))).collect(),
-            reaches: numbered()
-                .map(|(at, (_, start, end))| {
-                    (at, ToldReach::Known(Reach { start: *start, end: *end }))
+            committed: numbered()
+                .filter_map(|(key, (offset, ..))| Some((key, (*offset)?)))
+                .collect(),
+            ranges: numbered()
+                .map(|(key, (_, start, end))| {
+                    (key, ReportedRange::Known(OffsetRange { start: *start, end: *end }))
                 })
                 .collect(),
         }
     }
 
     #[test]
-    fn a_group_says_what_it_has_not_committed_and_what_it_has_missed() {
+    fn the_text_reports_missing_commits_and_missed_records() {
         let no_commit = "nothing committed yet in 1 partition\n";
         for (partitions, expected) in [
             (&[(Some(3), 0, 5)][..], "g: 2 records behind, 1 member, stable\nTOPIC".to_owned()),
@@ -233,31 +237,31 @@ mod tests {
             ),
             (&[], "g: lag unknown, 1 member, stable\nnothing committed yet\n".to_owned()),
         ] {
-            let said = progress(partitions).to_text();
-            assert!(said.starts_with(&expected), "{expected}, but: {said}");
+            let text = progress(partitions).to_text();
+            assert!(text.starts_with(&expected), "{expected}, but: {text}");
         }
     }
 
     #[test]
     fn a_lag_is_unknown_while_a_partition_cannot_be_reached() {
         let mut progress = progress(&[(Some(3), 0, 5), (Some(3), 0, 500)]);
-        progress.reaches.insert(("t".to_owned(), 1), ToldReach::Unknown);
-        let said = progress.to_text();
+        progress.ranges.insert(("t".to_owned(), 1), ReportedRange::Unknown);
+        let text = progress.to_text();
         let expected = "g: at least 2 records behind, 1 member, stable\n\
                         lag unknown in 1 partition that cannot be reached\nTOPIC";
-        assert!(said.starts_with(expected), "{said}");
-        let told = progress.to_json();
-        assert_eq!((&told["lag"], &told["partitions"][1]["lag"]), (&Value::Null, &Value::Null));
+        assert!(text.starts_with(expected), "{text}");
+        let json = progress.to_json();
+        assert_eq!((&json["lag"], &json["partitions"][1]["lag"]), (&Value::Null, &Value::Null));
     }
 
     #[test]
-    fn programs_get_a_number_and_how_many_partitions_it_leaves_out() {
-        let told = progress(&[(None, 0, 500), (Some(10), 60, 100)]).to_json();
-        assert_eq!((&told["lag"], &told["partitions_without_commit"]), (&json!(40), &json!(1)));
+    fn json_has_the_total_lag_and_the_number_of_partitions_it_omits() {
+        let json = progress(&[(None, 0, 500), (Some(10), 60, 100)]).to_json();
+        assert_eq!((&json["lag"], &json["partitions_without_commit"]), (&json!(40), &json!(1)));
         let partition = json!({
             "topic": "t", "partition": 1, "committed": 10, "start": 60, "end": 100, "lag": 40,
             "member": "m",
         });
-        assert_eq!(told["partitions"][1], partition);
+        assert_eq!(json["partitions"][1], partition);
     }
 }

@@ -1,50 +1,50 @@
-//! How many records a group has still to read, as far as anybody can tell.
+//! Computes a consumer group's lag from committed offsets and partition offset ranges.
 
-use crate::offsets::Reach;
+use crate::offsets::OffsetRange;
 
-/// How far a partition reaches that a group reads, as brokers tell it.
+/// The result of looking up the offset range of a partition that a group consumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ToldReach {
-    Known(Reach),
-    /// Nobody answers for it: it has no leader, or one that can't be reached.
+pub(super) enum ReportedRange {
+    Known(OffsetRange),
+    /// The partition has no leader, or its leader is unreachable.
     Unknown,
-    /// The partition is gone with its topic, so there is nothing left to read.
+    /// The partition's topic was deleted, so there is nothing left to read.
     Deleted,
 }
 
-impl ToldReach {
-    pub fn known(self) -> Option<Reach> {
+impl ReportedRange {
+    pub fn known(self) -> Option<OffsetRange> {
         match self {
-            ToldReach::Known(reach) => Some(reach),
-            ToldReach::Unknown | ToldReach::Deleted => None,
+            ReportedRange::Known(range) => Some(range),
+            ReportedRange::Unknown | ReportedRange::Deleted => None,
         }
     }
 }
 
-/// Of one partition; `None` before the first commit. Records that were deleted don't count, because
-/// nobody can read them.
-pub(super) fn of_partition(committed: Option<i64>, reach: ToldReach) -> Option<i64> {
-    let Reach { start, end } = reach.known()?;
+/// Returns the lag in one partition, or `None` before the first commit. Deleted records don't
+/// count, because they can't be read.
+pub(super) fn of_partition(committed: Option<i64>, range: ReportedRange) -> Option<i64> {
+    let OffsetRange { start, end } = range.known()?;
     Some((end - committed?.max(start)).max(0))
 }
 
-/// Of all partitions that a group reads: what it has committed in each, and how far that one
-/// reaches. `None` if there are none, or nobody can tell for one of them: how far it reaches, or
-/// which of its records the group has read.
+/// Returns a group's total lag from the committed offset and offset range of each partition.
+/// Returns `None` if there are no partitions, a range is unknown, or a non-empty partition has no
+/// committed offset.
 pub(super) fn of_group(
-    partitions: impl IntoIterator<Item = (Option<i64>, ToldReach)>,
+    partitions: impl IntoIterator<Item = (Option<i64>, ReportedRange)>,
 ) -> Option<i64> {
     let mut lag = None;
-    for (committed, reach) in partitions {
-        let is_unknown = match reach {
-            ToldReach::Known(reach) => committed.is_none() && reach.has_records(),
-            ToldReach::Unknown => true,
-            ToldReach::Deleted => false,
+    for (committed, range) in partitions {
+        let is_unknown = match range {
+            ReportedRange::Known(range) => committed.is_none() && range.has_records(),
+            ReportedRange::Unknown => true,
+            ReportedRange::Deleted => false,
         };
         if is_unknown {
             return None;
         }
-        lag = Some(lag.unwrap_or(0) + of_partition(committed, reach).unwrap_or(0));
+        lag = Some(lag.unwrap_or(0) + of_partition(committed, range).unwrap_or(0));
     }
     lag
 }
@@ -54,20 +54,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lag_counts_what_can_be_read_and_is_unknown_where_nobody_can_tell() {
-        let reach = |start, end| ToldReach::Known(Reach { start, end });
+    fn lag_counts_readable_records_and_is_unknown_without_offsets() {
+        let range = |start, end| ReportedRange::Known(OffsetRange { start, end });
         for (partitions, expected) in [
             (&[][..], None),
-            (&[(Some(10), reach(0, 100))], Some(90)),
-            (&[(Some(10), reach(60, 100))], Some(40)),
-            (&[(Some(100), reach(100, 100)), (Some(1), reach(0, 2))], Some(1)),
-            (&[(None, reach(0, 500))], None),
-            (&[(Some(1), reach(0, 2)), (None, reach(0, 500))], None),
-            // Nothing was written there, or everything is deleted.
-            (&[(None, reach(0, 0)), (None, reach(7, 7))], Some(0)),
-            (&[(Some(3), ToldReach::Deleted), (Some(1), reach(0, 2))], Some(1)),
-            (&[(Some(3), ToldReach::Unknown), (Some(1), reach(0, 2))], None),
-            (&[(None, ToldReach::Unknown)], None),
+            (&[(Some(10), range(0, 100))], Some(90)),
+            (&[(Some(10), range(60, 100))], Some(40)),
+            (&[(Some(100), range(100, 100)), (Some(1), range(0, 2))], Some(1)),
+            (&[(None, range(0, 500))], None),
+            (&[(Some(1), range(0, 2)), (None, range(0, 500))], None),
+            // Empty partitions: nothing was written, or everything was deleted.
+            (&[(None, range(0, 0)), (None, range(7, 7))], Some(0)),
+            (&[(Some(3), ReportedRange::Deleted), (Some(1), range(0, 2))], Some(1)),
+            (&[(Some(3), ReportedRange::Unknown), (Some(1), range(0, 2))], None),
+            (&[(None, ReportedRange::Unknown)], None),
         ] {
             assert_eq!(of_group(partitions.iter().copied()), expected, "{partitions:?}");
         }

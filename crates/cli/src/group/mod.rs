@@ -1,8 +1,8 @@
-//! `tidelog group`: how far consumer groups are behind, and moving and deleting them.
+//! `tidelog group`: lists, describes, resets and deletes consumer groups.
 
-pub(crate) mod ask;
 mod describe;
 mod lag;
+pub(crate) mod queries;
 mod reset;
 
 use std::collections::BTreeMap;
@@ -31,10 +31,10 @@ Examples:
   tidelog group reset billing --topic orders --to \"yesterday 12:00\"
   tidelog group reset billing --topic orders --partition 3 --to 1200 --yes";
 
-/// The last that every broker since 1.1 serves.
+/// The newest DeleteGroups version that every broker since Kafka 1.1 supports.
 const DELETE_GROUPS_VERSION: i16 = 1;
 
-/// What to do with groups.
+/// The subcommands of `tidelog group`.
 #[derive(Debug, Subcommand)]
 pub enum GroupCommand {
     /// Lists the groups and their lag, the number of records they have still to read
@@ -48,7 +48,7 @@ pub enum GroupCommand {
     Delete(DeleteArgs),
 }
 
-/// How to print the groups.
+/// Arguments of `tidelog group list`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
     /// How to print
@@ -59,7 +59,7 @@ pub struct ListArgs {
     pub brokers: BrokerArgs,
 }
 
-/// Which groups, and how to print them.
+/// Arguments of `tidelog group describe`.
 #[derive(Debug, Args)]
 pub struct DescribeArgs {
     /// Names of the groups
@@ -73,7 +73,7 @@ pub struct DescribeArgs {
     pub brokers: BrokerArgs,
 }
 
-/// Which group moves, and where to.
+/// Arguments of `tidelog group reset`.
 #[derive(Debug, Args)]
 pub struct ResetArgs {
     /// The group
@@ -107,7 +107,7 @@ pub struct ResetArgs {
     pub brokers: BrokerArgs,
 }
 
-/// Which groups go.
+/// Arguments of `tidelog group delete`.
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
     /// Names of the groups
@@ -130,12 +130,12 @@ pub(crate) async fn run(command: &GroupCommand) -> Result<(), Failure> {
     }
 }
 
-/// Lists what can be listed. Whether that is all, programs are told by the exit code.
+/// Lists the groups of all reachable brokers. The exit code shows whether the list is complete.
 async fn list(args: &ListArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    let ask::Listing { groups, gaps } = ask::list(&mut cluster).await?;
+    let queries::Listing { groups, gaps } = queries::list(&mut cluster).await?;
     gaps.iter().for_each(|gap| output::note(&format!("some groups may be missing: {gap}")));
-    let lags = ask::lags(&mut cluster, &groups).await?;
+    let lags = queries::lags(&mut cluster, &groups).await?;
     match args.output {
         Output::Json => output::json(&to_json(&groups, &lags))?,
         Output::Table if !groups.is_empty() => print_table(&groups, &lags)?,
@@ -146,19 +146,22 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
     }
     match gaps.is_empty() {
         true => Ok(()),
-        false => Err(Failure::Silent(Exit::NoAnswer)),
+        false => Err(Failure::Silent(Exit::Unavailable)),
     }
 }
 
-fn to_json(groups: &[ask::Listed], lags: &BTreeMap<String, i64>) -> Value {
-    let group = |group: &ask::Listed| {
+fn to_json(groups: &[queries::ListedGroupInfo], lags: &BTreeMap<String, i64>) -> Value {
+    let group = |group: &queries::ListedGroupInfo| {
         let lag = lags.get(&group.name);
         json!({"group": group.name, "state": group.state, "type": group.kind, "lag": lag})
     };
     groups.iter().map(group).collect()
 }
 
-fn print_table(groups: &[ask::Listed], lags: &BTreeMap<String, i64>) -> Result<(), Failure> {
+fn print_table(
+    groups: &[queries::ListedGroupInfo],
+    lags: &BTreeMap<String, i64>,
+) -> Result<(), Failure> {
     let columns = [
         ("group", Align::Left),
         ("state", Align::Left),
@@ -166,7 +169,7 @@ fn print_table(groups: &[ask::Listed], lags: &BTreeMap<String, i64>) -> Result<(
         ("lag", Align::Right),
     ];
     let or_none = |text: &str| if text.is_empty() { NONE.to_owned() } else { text.to_owned() };
-    let row = |group: &ask::Listed| {
+    let row = |group: &queries::ListedGroupInfo| {
         let lag = lags.get(&group.name).map_or(NONE.to_owned(), i64::to_string);
         vec![group.name.clone(), or_none(&group.state), or_none(&group.kind), lag]
     };
@@ -176,10 +179,10 @@ fn print_table(groups: &[ask::Listed], lags: &BTreeMap<String, i64>) -> Result<(
 async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     for name in &args.groups {
-        let Some(group) = ask::describe(&mut cluster, name).await? else {
-            return Err(ask::no_group(&mut cluster, name).await);
+        let Some(group) = queries::describe(&mut cluster, name).await? else {
+            return Err(queries::unknown_group(&mut cluster, name).await);
         };
-        refuse_members(&group, "deleted")?;
+        require_empty(&group, "deleted")?;
     }
     if !args.yes {
         let groups = count(args.groups.len() as u64, "group");
@@ -190,37 +193,37 @@ async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     for name in &args.groups {
         let client = cluster.coordinator(name).await?;
         let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id(name)]);
-        let cannot = format!("cannot delete group {name}");
-        let answer = client.call(&request, DELETE_GROUPS_VERSION).await;
-        let answer = answer.map_err(|error| Failure::from(&error).at(&cannot))?;
-        let code = answer.results.first().map_or(-1, |group| group.error_code);
+        let context = format!("cannot delete group {name}");
+        let response = client.call(&request, DELETE_GROUPS_VERSION).await;
+        let response = response.map_err(|error| Failure::from(&error).context(&context))?;
+        let code = response.results.first().map_or(-1, |group| group.error_code);
         if code == ErrorCode::NonEmptyGroup.code() {
             let what = format!("group {name} has members again and was not deleted");
             return Err(Failure::new(Exit::Failed, what));
         }
         if code != 0 {
-            return Err(Failure::of_code(code, cannot, None));
+            return Err(Failure::from_code(code, context, None));
         }
         output::text(&format!("deleted group {name}\n"))?;
     }
     Ok(())
 }
 
-/// Brokers change only groups that nobody is in.
-pub(crate) fn refuse_members(group: &ask::Group, changed: &str) -> Result<(), Failure> {
+/// Fails if the group has members, because brokers only alter empty groups.
+pub(crate) fn require_empty(group: &queries::Group, action: &str) -> Result<(), Failure> {
     const NAMED_MAX: usize = 5;
     if group.members.is_empty() {
         return Ok(());
     }
     let mut members: Vec<String> =
-        group.members.iter().take(NAMED_MAX).map(ask::Member::show).collect();
+        group.members.iter().take(NAMED_MAX).map(queries::Member::show).collect();
     if group.members.len() > NAMED_MAX {
         members.push(format!("{} more", group.members.len() - NAMED_MAX));
     }
     let count = count(group.members.len() as u64, "member");
     let what = format!("group {} has {count}: {}", group.name, members.join(", "));
     Err(Failure::new(Exit::Failed, what)
-        .tip(format!("a group can be {changed} once they have stopped")))
+        .tip(format!("a group can be {action} once they have stopped")))
 }
 
 #[cfg(test)]
@@ -231,23 +234,23 @@ mod tests {
     use tidelog_client::requests::METADATA_VERSION;
 
     use super::*;
-    use crate::scripted::{Scripted, bind, encoded, metadata, reserve};
+    use crate::scripted_broker::{ScriptedBroker, bind, encoded, metadata, reserve};
 
     #[tokio::test]
-    async fn a_list_that_may_lack_groups_has_an_exit_code_of_its_own() {
-        let (_nobody, nobodys) = reserve(0);
-        for (lacks_one, expected) in [(false, None), (true, Some(Exit::NoAnswer))] {
+    async fn a_possibly_incomplete_list_has_its_own_exit_code() {
+        let (_reserved, closed_port) = reserve(0);
+        for (lacks_one, expected) in [(false, None), (true, Some(Exit::Unavailable))] {
             let (listener, port) = bind().await;
-            let ports = if lacks_one { vec![port, nobodys] } else { vec![port] };
-            let told = encoded(&metadata(&ports, &[1]), METADATA_VERSION);
+            let ports = if lacks_one { vec![port, closed_port] } else { vec![port] };
+            let metadata_bytes = encoded(&metadata(&ports, &[1]), METADATA_VERSION);
             let group = ListedGroup::default().with_group_id(group_id("billing"));
             let listed = encoded(&ListGroupsResponse::default().with_groups(vec![group]), 0);
             let script = move |key| match key {
-                ApiKey::Metadata => told.clone(),
+                ApiKey::Metadata => metadata_bytes.clone(),
                 ApiKey::ListGroups => listed.clone(),
                 _ => None,
             };
-            let _broker = Scripted::start(listener, Arc::new(script));
+            let _broker = ScriptedBroker::start(listener, Arc::new(script));
             let brokers = BrokerArgs {
                 bootstrap_servers: vec![format!("127.0.0.1:{port}")],
                 timeout: Duration::from_secs(1),

@@ -1,4 +1,4 @@
-//! Moves a group: shows what would change, asks, and commits the new offsets.
+//! `tidelog group reset`: shows the planned offsets, asks for confirmation, and commits them.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use tidelog_client::{
 };
 use tidelog_types::ErrorCode;
 
-use super::{ResetArgs, ask, refuse_members};
+use super::{ResetArgs, queries, require_empty};
 use crate::{
     args::Output,
     cluster::connect,
-    consume::chosen,
+    consume::select_partitions,
     failure::{Exit, Failure},
     offsets::{self, Isolation, Offsets, Partition},
     output::{self, Align, NONE, count, format_table},
@@ -21,15 +21,15 @@ use crate::{
     prompt::confirm,
 };
 
-/// A group's offset in one partition, before and after.
+/// A group's offset in one partition, before and after the reset.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Move {
+struct OffsetChange {
     partition: Partition,
     from: Option<i64>,
     to: i64,
 }
 
-impl Move {
+impl OffsetChange {
     fn change(&self) -> String {
         match self.from.map(|from| self.to - from) {
             None => "new".to_owned(),
@@ -42,12 +42,12 @@ impl Move {
 
 pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    match ask::describe(&mut cluster, &args.group).await? {
-        Some(group) => refuse_members(&group, "moved")?,
+    match queries::describe(&mut cluster, &args.group).await? {
+        Some(group) => require_empty(&group, "moved")?,
         None if args.create => {}
         None => {
-            let failure = ask::no_group(&mut cluster, &args.group).await;
-            return Err(failure.or("--create makes a new one"));
+            let failure = queries::unknown_group(&mut cluster, &args.group).await;
+            return Err(failure.append_tip("--create makes a new one"));
         }
     }
     let moves = plan(&mut cluster, args).await?;
@@ -70,25 +70,25 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn plan(cluster: &mut Cluster, args: &ResetArgs) -> Result<Vec<Move>, Failure> {
-    let committed = ask::committed(cluster, &args.group).await?;
+async fn plan(cluster: &mut Cluster, args: &ResetArgs) -> Result<Vec<OffsetChange>, Failure> {
+    let committed = queries::committed(cluster, &args.group).await?;
     cluster.find_topics(&args.topic).await?;
     let mut partitions = Vec::new();
     for topic in &args.topic {
-        partitions.extend(chosen(cluster, topic, &args.partition)?);
+        partitions.extend(select_partitions(cluster, topic, &args.partition)?);
     }
-    let reaches = offsets::reaches(cluster, &partitions, Isolation::ReadUncommitted).await?;
-    let found = offsets::find(cluster, &reaches, args.to).await?;
-    Ok(found
+    let ranges = offsets::offset_ranges(cluster, &partitions, Isolation::ReadUncommitted).await?;
+    let targets = offsets::resolve(cluster, &ranges, args.to).await?;
+    Ok(targets
         .into_iter()
         .map(|(partition, to)| {
             let from = committed.get(&partition).copied();
-            Move { partition, from, to }
+            OffsetChange { partition, from, to }
         })
         .collect())
 }
 
-/// Commits as nobody's member, which brokers take only of a group that is empty.
+/// Commits offsets without a member id, which brokers accept only for an empty group.
 pub(crate) async fn commit_offsets(
     cluster: &mut Cluster,
     group: &str,
@@ -102,30 +102,30 @@ pub(crate) async fn commit_offsets(
     for (topic, offsets) in topics {
         let request = offset_commit(group, topic_name(topic), offsets);
         let what = format!("group {group} keeps its offsets in {topic}");
-        let answer = client.call(&request, OFFSET_COMMIT_VERSION).await;
-        let answer = answer.map_err(|error| Failure::from(&error).at(&what))?;
-        let mut partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
-        let Some(refused) = partitions.find(|partition| partition.error_code != 0) else {
+        let response = client.call(&request, OFFSET_COMMIT_VERSION).await;
+        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
+        let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+        let Some(rejected) = partitions.find(|partition| partition.error_code != 0) else {
             continue;
         };
-        let code = refused.error_code;
+        let code = rejected.error_code;
         let has_members = [ErrorCode::UnknownMemberId, ErrorCode::IllegalGeneration];
         if has_members.iter().any(|known| known.code() == code) {
             let what = format!("group {group} has members again and keeps its offsets in {topic}");
             return Err(Failure::new(Exit::Failed, what));
         }
-        return Err(Failure::of_code(code, what, None));
+        return Err(Failure::from_code(code, what, None));
     }
     Ok(())
 }
 
-async fn commit(cluster: &mut Cluster, group: &str, moves: &[Move]) -> Result<(), Failure> {
+async fn commit(cluster: &mut Cluster, group: &str, moves: &[OffsetChange]) -> Result<(), Failure> {
     let offsets = moves.iter().map(|moved| (moved.partition.clone(), moved.to)).collect();
     commit_offsets(cluster, group, &offsets).await
 }
 
-fn to_json(args: &ResetArgs, moves: &[Move]) -> Value {
-    let moved = |moved: &Move| {
+fn to_json(args: &ResetArgs, moves: &[OffsetChange]) -> Value {
+    let moved = |moved: &OffsetChange| {
         json!({
             "topic": moved.partition.0,
             "partition": moved.partition.1,
@@ -137,7 +137,7 @@ fn to_json(args: &ResetArgs, moves: &[Move]) -> Value {
     json!({ "group": args.group, "dry_run": args.dry_run, "partitions": partitions })
 }
 
-fn to_text(args: &ResetArgs, moves: &[Move]) -> String {
+fn to_text(args: &ResetArgs, moves: &[OffsetChange]) -> String {
     let time = match args.to {
         Position::Time(time) => format!("To the first record from {} on:\n", show_time(&time)),
         _ => String::new(),
@@ -149,7 +149,7 @@ fn to_text(args: &ResetArgs, moves: &[Move]) -> String {
         ("to", Align::Right),
         ("change", Align::Left),
     ];
-    let row = |moved: &Move| {
+    let row = |moved: &OffsetChange| {
         vec![
             moved.partition.0.clone(),
             moved.partition.1.to_string(),
@@ -166,14 +166,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_says_what_it_means_for_the_records() {
+    fn a_change_is_described_as_records_skipped_or_read_again() {
         for (from, to, expected) in [
             (None, 5, "new"),
             (Some(5), 5, "stays"),
             (Some(5), 6, "1 record skipped"),
             (Some(5), 0, "5 records read again"),
         ] {
-            let moved = Move { partition: ("t".to_owned(), 0), from, to };
+            let moved = OffsetChange { partition: ("t".to_owned(), 0), from, to };
             assert_eq!(moved.change(), expected);
         }
     }

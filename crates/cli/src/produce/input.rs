@@ -1,4 +1,4 @@
-//! Reads records from a file or standard input, as they come: lines, lines of JSON, or one record.
+//! Streams records from a file or standard input: as lines, as JSON lines, or as one record.
 
 use std::{
     fs::File,
@@ -14,41 +14,44 @@ use tokio::sync::mpsc;
 use super::Input;
 use crate::failure::{Exit, Failure};
 
-/// A longer line is refused. No broker takes one this long unless told to.
+/// The maximum line length. No broker accepts a record this large by default.
 const LINE_BYTES_MAX: usize = 100 << 20;
-/// Bytes of lines that are handed over together, where so many are there already.
-const PIECE_BYTES: usize = 1 << 20;
-/// Pieces that may wait to be sent.
-const PIECES_MAX: usize = 2;
+/// The target size of a chunk of lines, when that much input is already available.
+const CHUNK_BYTES: usize = 1 << 20;
+/// The maximum number of chunks queued for the writer.
+const CHUNKS_MAX: usize = 2;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// A record that is to be written.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct NewRecord {
-    /// Which line of the input it is, counted from 1.
+    /// The record's line number in the input, from 1.
     pub line: u64,
     pub key: Option<Vec<u8>>,
     pub value: Option<Vec<u8>>,
     pub headers: Vec<(String, Option<Vec<u8>>)>,
-    /// When it was written before, if it is a copy.
+    /// The original timestamp, if the record is copied from another topic.
     pub timestamp_ms: Option<i64>,
 }
 
-/// How lines become records.
+/// The options for parsing lines into records.
 #[derive(Debug, Clone)]
-pub(super) struct Rules {
+pub(super) struct ParseOptions {
     pub input: Input,
-    /// What stands between a line's key and its value.
+    /// The separator between a line's key and its value.
     pub key_separator: Option<String>,
-    /// What a key or a value says that is null.
+    /// The text that stands for a null key or value.
     pub null: Option<String>,
 }
 
-/// What is read next: records, or why there can be no more.
-pub(super) type Piece = Result<Vec<NewRecord>, Failure>;
+/// A chunk of parsed records, or the error that ended the input.
+pub(super) type Chunk = Result<Vec<NewRecord>, Failure>;
 
-/// Opens the input and reads it on a thread of its own: nobody knows how long that waits.
-pub(super) fn read(path: Option<&Path>, rules: Rules) -> Result<mpsc::Receiver<Piece>, Failure> {
+/// Opens the input and reads it on a dedicated thread, because reads may block indefinitely.
+pub(super) fn read(
+    path: Option<&Path>,
+    options: ParseOptions,
+) -> Result<mpsc::Receiver<Chunk>, Failure> {
     let path = path.filter(|path| *path != Path::new("-")).map(PathBuf::from);
     let name = path.as_ref().map_or("standard input".to_owned(), |path| path.display().to_string());
     let input: Box<dyn Read + Send> = match &path {
@@ -58,17 +61,18 @@ pub(super) fn read(path: Option<&Path>, rules: Rules) -> Result<mpsc::Receiver<P
                 true => Err(io::ErrorKind::IsADirectory.into()),
                 false => Ok(file),
             });
-            let refuse = |error| Failure::new(Exit::Usage, format!("cannot read {name}: {error}"));
-            Box::new(opened.map_err(refuse)?)
+            let usage_error =
+                |error| Failure::new(Exit::Usage, format!("cannot read {name}: {error}"));
+            Box::new(opened.map_err(usage_error)?)
         }
     };
-    let (pieces, read) = mpsc::channel(PIECES_MAX);
+    let (chunks, read) = mpsc::channel(CHUNKS_MAX);
     let reading = move || {
-        let mut lines = Lines::new(BufReader::with_capacity(BUFFER_BYTES, input), name, rules);
-        while let Some(piece) = lines.next_piece().transpose() {
-            let is_last = piece.is_err();
-            // Whoever does not listen any more has ended.
-            if pieces.blocking_send(piece).is_err() || is_last {
+        let mut lines = Lines::new(BufReader::with_capacity(BUFFER_BYTES, input), name, options);
+        while let Some(chunk) = lines.next_chunk().transpose() {
+            let is_last = chunk.is_err();
+            // A closed channel means that the writer has stopped.
+            if chunks.blocking_send(chunk).is_err() || is_last {
                 return;
             }
         }
@@ -80,24 +84,25 @@ pub(super) fn read(path: Option<&Path>, rules: Rules) -> Result<mpsc::Receiver<P
 struct Lines<R> {
     input: BufReader<R>,
     name: String,
-    rules: Rules,
+    options: ParseOptions,
     line: u64,
-    /// A failure that comes after the records before it.
+    /// An error to return after the records that were read before it.
     failure: Option<Failure>,
 }
 
 impl<R: Read> Lines<R> {
-    fn new(input: BufReader<R>, name: String, rules: Rules) -> Lines<R> {
-        Lines { input, name, rules, line: 0, failure: None }
+    fn new(input: BufReader<R>, name: String, options: ParseOptions) -> Lines<R> {
+        Lines { input, name, options, line: 0, failure: None }
     }
 
-    /// Waits for one line and takes those with it that are there already. `None` at the end.
-    fn next_piece(&mut self) -> Result<Option<Vec<NewRecord>>, Failure> {
+    /// Blocks for one line, then adds any further lines that are already buffered. Returns `None`
+    /// at the end of the input.
+    fn next_chunk(&mut self) -> Result<Option<Vec<NewRecord>>, Failure> {
         if let Some(failure) = self.failure.take() {
             return Err(failure);
         }
         let (mut records, mut bytes) = (Vec::new(), 0);
-        while records.is_empty() || bytes < PIECE_BYTES && self.input.buffer().contains(&b'\n') {
+        while records.is_empty() || bytes < CHUNK_BYTES && self.input.buffer().contains(&b'\n') {
             match self.next_record() {
                 Ok(Some((record, length))) => {
                     records.push(record);
@@ -114,41 +119,41 @@ impl<R: Read> Lines<R> {
         Ok((!records.is_empty()).then_some(records))
     }
 
-    /// The next record, and how many bytes it took.
+    /// Reads the next record, and returns it with its length in the input.
     fn next_record(&mut self) -> Result<Option<(NewRecord, usize)>, Failure> {
         let mut line = Vec::new();
         let mut input = (&mut self.input).take(LINE_BYTES_MAX as u64 + 2);
-        let read = match self.rules.input {
+        let read = match self.options.input {
             Input::Whole => input.read_to_end(&mut line),
             Input::Lines | Input::Json => input.read_until(b'\n', &mut line),
         };
         self.line += 1;
         let length = match read {
-            Ok(0) if self.line > 1 || self.rules.input != Input::Whole => return Ok(None),
+            Ok(0) if self.line > 1 || self.options.input != Input::Whole => return Ok(None),
             Ok(length) => length,
             Err(error) => {
                 let what = format!("cannot read {} from line {} on", self.name, self.line);
                 return Err(Failure::new(Exit::Failed, format!("{what}: {error}")));
             }
         };
-        if self.rules.input != Input::Whole && line.last() == Some(&b'\n') {
+        if self.options.input != Input::Whole && line.last() == Some(&b'\n') {
             line.pop();
             line.pop_if(|last| *last == b'\r');
         }
         if line.len() > LINE_BYTES_MAX {
             let what = format!("it has more than {} MiB", LINE_BYTES_MAX >> 20);
-            return Err(self.refuse(&what));
+            return Err(self.invalid_line(&what));
         }
-        let record = self.rules.record(line).map_err(|what| self.refuse(&what))?;
+        let record = self.options.record(line).map_err(|what| self.invalid_line(&what))?;
         Ok(Some((NewRecord { line: self.line, ..record }, length)))
     }
 
-    fn refuse(&self, what: &str) -> Failure {
+    fn invalid_line(&self, what: &str) -> Failure {
         Failure::new(Exit::Usage, format!("{}, line {}: {what}", self.name, self.line))
     }
 }
 
-impl Rules {
+impl ParseOptions {
     fn record(&self, line: Vec<u8>) -> Result<NewRecord, String> {
         if self.input == Input::Json {
             return read_json(&line);
@@ -160,15 +165,16 @@ impl Rules {
         let Some(separator) = &self.key_separator else {
             return Ok(NewRecord { value: or_null(line), ..NewRecord::default() });
         };
-        let place = line.windows(separator.len()).position(|part| part == separator.as_bytes());
-        let place = place.ok_or_else(|| format!("there is no {separator:?} behind a key"))?;
-        let value = line[place + separator.len()..].to_vec();
-        let key = line[..place].to_vec();
+        let position = line.windows(separator.len()).position(|part| part == separator.as_bytes());
+        let position = position.ok_or_else(|| format!("there is no {separator:?} behind a key"))?;
+        let value = line[position + separator.len()..].to_vec();
+        let key = line[..position].to_vec();
         Ok(NewRecord { key: or_null(key), value: or_null(value), ..NewRecord::default() })
     }
 }
 
-/// Reads what `consume -o json` prints. Topic, partition and offset say where the record was.
+/// Parses a line printed by `consume -o json`. Ignores its topic, partition and offset, which
+/// describe the source.
 fn read_json(line: &[u8]) -> Result<NewRecord, String> {
     let fields: Map<String, Value> =
         serde_json::from_slice(line).map_err(|error| format!("no JSON object: {error}"))?;
@@ -224,17 +230,19 @@ fn read_bytes(name: &str, value: &Value) -> Result<Option<Vec<u8>>, String> {
 mod tests {
     use super::*;
 
-    fn rules(input: Input, key_separator: Option<&str>, null: Option<&str>) -> Rules {
+    fn options(input: Input, key_separator: Option<&str>, null: Option<&str>) -> ParseOptions {
         let owned = |text: Option<&str>| text.map(str::to_owned);
-        Rules { input, key_separator: owned(key_separator), null: owned(null) }
+        ParseOptions { input, key_separator: owned(key_separator), null: owned(null) }
     }
 
-    /// All records as `line key=value`, and why there are no more.
-    fn all(input: &[u8], rules: Rules) -> (Vec<String>, Option<String>) {
-        let mut lines = Lines::new(BufReader::with_capacity(64, input), "a file".to_owned(), rules);
+    /// Reads all records as `line key=value`, and returns them with the error that ended the input,
+    /// if any.
+    fn all(input: &[u8], options: ParseOptions) -> (Vec<String>, Option<String>) {
+        let mut lines =
+            Lines::new(BufReader::with_capacity(64, input), "a file".to_owned(), options);
         let mut all = Vec::new();
         loop {
-            match lines.next_piece() {
+            match lines.next_chunk() {
                 Ok(Some(records)) => all.extend(records.iter().map(|record| {
                     let text = |bytes: &Option<Vec<u8>>| {
                         bytes
@@ -250,8 +258,8 @@ mod tests {
     }
 
     #[test]
-    fn each_line_is_a_record_however_it_ends() {
-        let plain = rules(Input::Lines, None, None);
+    fn each_line_is_a_record_with_any_line_ending() {
+        let plain = options(Input::Lines, None, None);
         for (input, expected) in [
             ("", &[][..]),
             ("a", &["1 null=a"]),
@@ -266,8 +274,8 @@ mod tests {
     }
 
     #[test]
-    fn keys_end_at_the_first_separator_and_a_line_without_one_is_refused() {
-        let keyed = rules(Input::Lines, Some("::"), Some("-"));
+    fn keys_end_at_the_first_separator_and_a_line_without_one_is_rejected() {
+        let keyed = options(Input::Lines, Some("::"), Some("-"));
         let (records, failure) = all(b"k::v::w\nk::-\n::v\nno key\nk::v", keyed);
         assert_eq!(records, ["1 k=v::w", "2 k=null", "3 =v"]);
         let expected = "tidelog: a file, line 4: there is no \"::\" behind a key\n";
@@ -276,7 +284,7 @@ mod tests {
 
     #[test]
     fn the_whole_input_may_be_one_record() {
-        let whole = rules(Input::Whole, None, None);
+        let whole = options(Input::Whole, None, None);
         assert_eq!(all(b"a\r\nb\n", whole.clone()).0, ["1 null=a\r\nb\n"]);
         assert_eq!(all(b"", whole).0, ["1 null="]);
     }
@@ -299,8 +307,8 @@ mod tests {
             (r#"{"headers":[{"value":"a"}]}"#, "with a name and a value"),
             (r#"{"timestamp":"noon"}"#, "milliseconds since 1970"),
         ] {
-            let refused = read_json(line.as_bytes()).expect_err(line);
-            assert!(refused.contains(why), "{line}: {refused}");
+            let error = read_json(line.as_bytes()).expect_err(line);
+            assert!(error.contains(why), "{line}: {error}");
         }
     }
 }

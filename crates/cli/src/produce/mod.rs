@@ -1,7 +1,7 @@
-//! `tidelog produce`: writes lines to a topic and says how many are in.
+//! `tidelog produce`: writes input lines to a topic and reports how many were written.
 
-mod batch;
 mod input;
+mod partitioner;
 mod report;
 mod writer;
 
@@ -12,20 +12,20 @@ use std::{
 };
 
 use clap::{Args, ValueEnum};
-use tidelog_client::{requests::NewTopic, stop};
+use tidelog_client::{requests::NewTopic, shutdown_signal};
 use tidelog_types::Compression;
 use tokio::{select, sync::mpsc::Receiver};
 
 use crate::{
     args::{BrokerArgs, Output, parse_pair},
     cluster::connect,
-    consume::chosen,
+    consume::select_partitions,
     failure::{Exit, Failure},
     output::{self, note},
     topic::create_one,
 };
-use batch::Partitioner;
-use input::{NewRecord, Piece, Rules};
+use input::{Chunk, NewRecord, ParseOptions};
+use partitioner::Partitioner;
 use writer::Writer;
 
 const EXAMPLES: &str = "\
@@ -35,12 +35,12 @@ Examples:
   tidelog produce orders -K : orders.txt          lines such as customer-7:two apples
   tidelog consume a -o json | tidelog produce b --input json";
 
-/// Records that one attempt takes at most, as pieces of the input.
-const PIECES_MAX: usize = 4;
-/// Before partitions that can't be reached are looked for again, at least.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
+/// The maximum number of input chunks combined into one write.
+const CHUNKS_MAX: usize = 4;
+/// The minimum interval between checks of whether unreachable partitions are back.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What to write, and where to.
+/// Arguments of `tidelog produce`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ProduceArgs {
@@ -82,7 +82,7 @@ pub struct ProduceArgs {
     pub brokers: BrokerArgs,
 }
 
-/// What a record is in the input.
+/// The way the input is split into records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum Input {
     /// Each line is a record.
@@ -94,7 +94,7 @@ pub enum Input {
     Whole,
 }
 
-/// How batches are compressed.
+/// The compression codec for batches.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 #[allow(missing_docs, reason = "the names are the codecs' own")]
 pub enum Codec {
@@ -123,24 +123,24 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
         return Err(Failure::new(Exit::Usage, "--key-separator is for --input lines"));
     }
     let (writer, partitioner) = open(args).await?;
-    let rules = Rules {
+    let rules = ParseOptions {
         input: args.input,
         key_separator: args.key_separator.clone(),
         null: args.null.clone(),
     };
-    let pieces = input::read(args.file.as_deref(), rules)?;
+    let chunks = input::read(args.file.as_deref(), rules)?;
     let is_typed = args.file.is_none() && io::stdin().is_terminal();
     if is_typed {
         note("each line is a record; Ctrl-D ends");
     }
-    stop::listen(move || {
+    shutdown_signal::listen(move || {
         if is_typed {
-            note(""); // behind the sign that the terminal shows for it
+            note(""); // start a new line after the terminal's `^C`
         }
     })?;
-    let mut producing = Producing::new(args, writer, partitioner);
-    let done = producing.write_all(pieces).await;
-    let written = &producing.writer.written;
+    let mut producer = Producer::new(args, writer, partitioner);
+    let done = producer.write_all(chunks).await;
+    let written = &producer.writer.written;
     match args.output {
         Output::Table => output::text(&report::to_text(&args.topic, written))?,
         Output::Json => output::json(&report::to_json(&args.topic, written))?,
@@ -148,12 +148,12 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
     done
 }
 
-/// Finds the topic, or makes it.
+/// Looks up the topic, creating it with `--create`, and sets up the writer and the partitioner.
 async fn open(args: &ProduceArgs) -> Result<(Writer, Partitioner), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     let topics = std::slice::from_ref(&args.topic);
     match cluster.find_topics(topics).await.map_err(Failure::from) {
-        Err(Failure::Told { exit: Exit::NotFound, .. }) if args.create => {
+        Err(Failure::Message { exit: Exit::NotFound, .. }) if args.create => {
             let new = NewTopic {
                 name: &args.topic,
                 partitions: -1,
@@ -162,52 +162,52 @@ async fn open(args: &ProduceArgs) -> Result<(Writer, Partitioner), Failure> {
             };
             create_one(&mut cluster, &new, true).await?;
         }
-        Err(failure @ Failure::Told { exit: Exit::NotFound, .. }) => {
-            return Err(failure.or("--create makes a new one"));
+        Err(failure @ Failure::Message { exit: Exit::NotFound, .. }) => {
+            return Err(failure.append_tip("--create makes a new one"));
         }
-        found => found?,
+        result => result?,
     }
-    let asked: Vec<i32> = args.partition.into_iter().collect();
-    let wanted = chosen(&cluster, &args.topic, &asked)?;
+    let requested: Vec<i32> = args.partition.into_iter().collect();
+    let wanted = select_partitions(&cluster, &args.topic, &requested)?;
     let wanted: Vec<i32> = wanted.into_iter().map(|(_, partition)| partition).collect();
     let reachable = cluster.reachable(&args.topic, &wanted).await?;
     let partitions: Vec<i32> = cluster.partitions(&args.topic).into_iter().collect();
-    // Runs that follow one another begin at different partitions.
-    let turn = usize::try_from(now_ms()).unwrap_or(0);
-    let partitioner = Partitioner::new(partitions, reachable, args.partition, turn);
+    // Consecutive runs start at different partitions.
+    let sticky_index = usize::try_from(now_ms()).unwrap_or(0);
+    let partitioner = Partitioner::new(partitions, reachable, args.partition, sticky_index);
     let writer = Writer::new(cluster, args.topic.clone(), args.compression.into()).await?;
     Ok((writer, partitioner))
 }
 
-struct Producing<'a> {
+struct Producer<'a> {
     args: &'a ProduceArgs,
     writer: Writer,
     partitioner: Partitioner,
-    /// The last line that was to be sent.
+    /// The number of the last input line handed to the writer.
     last_line: u64,
-    /// When to look for partitions that can't be reached.
-    look_again: Instant,
+    /// The time at which to recheck unreachable partitions.
+    recheck_at: Instant,
 }
 
-impl<'a> Producing<'a> {
-    fn new(args: &'a ProduceArgs, writer: Writer, partitioner: Partitioner) -> Producing<'a> {
-        let look_again = Instant::now() + LOOK_AGAIN_AFTER;
-        Producing { args, writer, partitioner, last_line: 0, look_again }
+impl<'a> Producer<'a> {
+    fn new(args: &'a ProduceArgs, writer: Writer, partitioner: Partitioner) -> Producer<'a> {
+        let recheck_at = Instant::now() + RECHECK_INTERVAL;
+        Producer { args, writer, partitioner, last_line: 0, recheck_at }
     }
 
-    /// Writes what there is, then what has come in the meantime, to the end.
-    async fn write_all(&mut self, mut pieces: Receiver<Piece>) -> Result<(), Failure> {
+    /// Writes input chunks as they arrive, until the input ends.
+    async fn write_all(&mut self, mut chunks: Receiver<Chunk>) -> Result<(), Failure> {
         loop {
             let first = select! {
                 biased;
-                () = stop::asked() => return Err(Failure::Silent(Exit::Interrupted)),
-                piece = pieces.recv() => piece,
+                () = shutdown_signal::requested() => return Err(Failure::Silent(Exit::Interrupted)),
+                piece = chunks.recv() => piece,
             };
             let Some(first) = first else { return Ok(()) };
-            let mut records = first.map_err(|failure| self.ended_by(failure))?;
+            let mut records = first.map_err(|failure| self.with_progress_tip(failure))?;
             let mut failure = None;
-            for _ in 1..PIECES_MAX {
-                match pieces.try_recv() {
+            for _ in 1..CHUNKS_MAX {
+                match chunks.try_recv() {
                     Ok(Ok(more)) => records.extend(more),
                     Ok(Err(bad)) => failure = Some(bad),
                     Err(_) => break,
@@ -215,7 +215,7 @@ impl<'a> Producing<'a> {
             }
             self.write(records).await?;
             if let Some(failure) = failure {
-                return Err(self.ended_by(failure));
+                return Err(self.with_progress_tip(failure));
             }
         }
     }
@@ -232,9 +232,9 @@ impl<'a> Producing<'a> {
             self.last_line = record.line;
         }
         if self.args.partition.is_none() && records.iter().any(|record| record.key.is_none()) {
-            self.follow_brokers().await;
+            self.refresh_reachable().await;
         }
-        let queues = self.partitioner.deal(records, now_ms());
+        let queues = self.partitioner.assign(records, now_ms());
         let file = self.args.file.as_deref().filter(|file| *file != Path::new("-"));
         let file = file.filter(|_| self.args.input != Input::Whole);
         let file = file.map(|file| file.display().to_string());
@@ -242,24 +242,24 @@ impl<'a> Producing<'a> {
         written.map_err(|incomplete| incomplete.explain(self.last_line, file.as_deref()))
     }
 
-    /// Brokers come and go while this runs: records that may go to any partition avoid those that
-    /// can't be reached.
-    async fn follow_brokers(&mut self) {
+    /// Refreshes the set of reachable partitions when needed, so that records without a key avoid
+    /// brokers that are down.
+    async fn refresh_reachable(&mut self) {
         let began = Instant::now();
-        let is_time = self.partitioner.lacks_some() && began >= self.look_again;
-        if !is_time && !self.writer.has_lost_a_broker() {
+        let is_due = self.partitioner.has_unreachable() && began >= self.recheck_at;
+        if !is_due && !self.writer.has_closed_connection() {
             return;
         }
         let reachable = self.writer.reachable(&self.partitioner.partitions).await;
         if !reachable.is_empty() {
-            self.partitioner.turn_to(reachable);
+            self.partitioner.set_reachable(reachable);
         }
-        // A broker that never answers costs at most a tenth of the time.
-        self.look_again = Instant::now() + LOOK_AGAIN_AFTER.max(10 * began.elapsed());
+        // An unresponsive broker costs at most a tenth of the run time.
+        self.recheck_at = Instant::now() + RECHECK_INTERVAL.max(10 * began.elapsed());
     }
 
-    /// The input cannot be read on: everything before that is in.
-    fn ended_by(&self, failure: Failure) -> Failure {
+    /// Adds a tip to an input error, saying which lines were written before it.
+    fn with_progress_tip(&self, failure: Failure) -> Failure {
         failure.tip(match self.last_line {
             0 => "nothing was written".to_owned(),
             1 => "line 1 is in the topic; no other line is".to_owned(),

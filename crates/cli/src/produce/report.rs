@@ -1,23 +1,24 @@
-//! What `produce` says at its end: how many records are where, and after a failure which lines.
+//! The final report of `produce`: records per partition and, after a failure, the lines written.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::batch::{Batch, Queues};
+use super::partitioner::{Batch, Queues};
 use crate::{
     failure::Failure,
     output::{Align, NONE, count, format_table},
 };
 
-/// Ranges of lines that are told one by one.
+/// The maximum number of line ranges listed in a message.
 const RANGES_MAX: usize = 20;
 
-/// What was written to one partition.
+/// The count and offsets of the records written to one partition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Written {
     pub records: u64,
-    /// Of the first and the last record, where the broker told. Others may have written between.
+    /// The offsets of the first and last record, if the broker reported them. Other producers'
+    /// records may lie in between.
     pub offsets: Option<(i64, i64)>,
 }
 
@@ -32,18 +33,18 @@ impl Written {
     }
 }
 
-/// Why writing ended early, and which lines are not in the topic.
+/// The failure that ended a write early, with the input lines that were not acknowledged.
 #[derive(Debug)]
-pub(super) struct Incomplete {
+pub(super) struct IncompleteWrite {
     pub failure: Failure,
     missing: Vec<u64>,
-    /// No answer came for these.
-    doubtful: Vec<u64>,
+    /// Lines whose produce request got no response; they may be in the topic.
+    in_doubt: Vec<u64>,
 }
 
-impl Incomplete {
-    /// Whatever still waits in these queues is not in.
-    pub fn new(failure: Failure, queues: &Queues) -> Incomplete {
+impl IncompleteWrite {
+    /// Treats every batch that is still queued as not written, or as in doubt.
+    pub fn new(failure: Failure, queues: &Queues) -> IncompleteWrite {
         let lines = |is_in_doubt| {
             let batches = queues.values().flatten();
             let batches = batches.filter(|batch| batch.is_in_doubt == is_in_doubt);
@@ -51,59 +52,59 @@ impl Incomplete {
             lines.sort_unstable();
             lines
         };
-        Incomplete { failure, missing: lines(false), doubtful: lines(true) }
+        IncompleteWrite { failure, missing: lines(false), in_doubt: lines(true) }
     }
 
-    /// Says of every line up to the last that was to be sent whether it is in the topic.
+    /// Returns the failure with a tip that says which of the lines up to `last` are in the topic.
     pub fn explain(self, last: u64, file: Option<&str>) -> Failure {
-        let Some(&first) = self.missing.first().into_iter().chain(self.doubtful.first()).min()
+        let Some(&first) = self.missing.first().into_iter().chain(self.in_doubt.first()).min()
         else {
             return self.failure;
         };
         let is_out = |line: &u64| {
-            self.missing.binary_search(line).is_ok() || self.doubtful.binary_search(line).is_ok()
+            self.missing.binary_search(line).is_ok() || self.in_doubt.binary_search(line).is_ok()
         };
         let beyond: Vec<u64> = (first..=last).filter(|line| !is_out(line)).collect();
-        let mut told = match first {
+        let mut parts = match first {
             1 => Vec::new(),
             2 => vec!["line 1 is in the topic".to_owned()],
             _ => vec![format!("lines 1 to {} are in the topic", first - 1)],
         };
         if !beyond.is_empty() {
-            let these = lines_in_words(&beyond);
-            told.push(format!("{these} behind the first failure are in the topic"));
+            let these = describe_lines(&beyond);
+            parts.push(format!("{these} behind the first failure are in the topic"));
         }
-        if !self.doubtful.is_empty() {
-            let these = lines_in_words(&self.doubtful);
-            told.push(format!("nobody answered for {these}, which may be in the topic"));
+        if !self.in_doubt.is_empty() {
+            let these = describe_lines(&self.in_doubt);
+            parts.push(format!("nobody answered for {these}, which may be in the topic"));
         }
-        if told.is_empty() {
+        if parts.is_empty() {
             return self.failure.tip("nothing was written");
         }
-        told.push("no other line is".to_owned());
-        let told = told.join("; ");
-        match file.filter(|_| beyond.is_empty() && self.doubtful.is_empty()) {
+        parts.push("no other line is".to_owned());
+        let parts = parts.join("; ");
+        match file.filter(|_| beyond.is_empty() && self.in_doubt.is_empty()) {
             Some(file) => {
-                self.failure.tip(format!("{told}. `tail -n +{first} {file}` has the rest"))
+                self.failure.tip(format!("{parts}. `tail -n +{first} {file}` has the rest"))
             }
-            None => self.failure.tip(told),
+            None => self.failure.tip(parts),
         }
     }
 }
 
 impl Failure {
-    /// Says which lines were refused.
-    pub(super) fn of_line(self, batch: &Batch) -> Failure {
-        self.at(&lines_in_words(&batch.lines().collect::<Vec<u64>>()))
+    /// Prefixes the message with the line numbers of the rejected batch.
+    pub(super) fn with_lines(self, batch: &Batch) -> Failure {
+        self.context(&describe_lines(&batch.lines().collect::<Vec<u64>>()))
     }
 }
 
-fn lines_in_words(lines: &[u64]) -> String {
+fn describe_lines(lines: &[u64]) -> String {
     let word = if lines.len() == 1 { "line" } else { "lines" };
     format!("{word} {}", ranges(lines))
 }
 
-/// `3-5, 9` of sorted lines.
+/// Formats sorted line numbers as ranges, such as `3-5, 9`.
 fn ranges(lines: &[u64]) -> String {
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for &line in lines {
@@ -123,7 +124,7 @@ fn ranges(lines: &[u64]) -> String {
     shown.join(", ")
 }
 
-/// For people: one line, and a table where there are several partitions.
+/// Formats the report as one line, plus a table if several partitions were written.
 pub(super) fn to_text(topic: &str, written: &BTreeMap<i32, Written>) -> String {
     let records: u64 = written.values().map(|written| written.records).sum();
     if records == 0 {
@@ -205,24 +206,24 @@ mod tests {
             ),
         ] {
             let queues = Queues::from([(0, VecDeque::from(left))]);
-            let incomplete = Incomplete::new(Failure::new(Exit::Failed, "why"), &queues);
-            let said = incomplete.explain(6, Some("f")).to_string();
-            assert_eq!(said, format!("tidelog: why\n  tip: {expected}\n"));
+            let incomplete = IncompleteWrite::new(Failure::new(Exit::Failed, "why"), &queues);
+            let text = incomplete.explain(6, Some("f")).to_string();
+            assert_eq!(text, format!("tidelog: why\n  tip: {expected}\n"));
         }
     }
 
     #[test]
     fn many_ranges_are_counted() {
         let lines: Vec<u64> = (0..50).map(|line| 2 * line).collect();
-        let said = ranges(&lines);
+        let text = ranges(&lines);
         assert!(
-            said.starts_with("0, 2, 4,") && said.ends_with("and 30 more ranges up to 98"),
-            "{said}"
+            text.starts_with("0, 2, 4,") && text.ends_with("and 30 more ranges up to 98"),
+            "{text}"
         );
     }
 
     #[test]
-    fn the_result_says_how_many_records_are_where() {
+    fn the_report_shows_the_records_per_partition() {
         let mut written = BTreeMap::new();
         assert_eq!(to_text("t", &written), "nothing was written to t\n");
         written.entry(2).or_insert(Written::default()).add(7, 1);

@@ -1,4 +1,4 @@
-//! Writes batches and knows of each line whether it is in the topic.
+//! Sends produce requests with retries, and tracks which input lines were written.
 
 use std::collections::BTreeMap;
 
@@ -8,45 +8,47 @@ use kafka_protocol::messages::{
 use tidelog_client::{
     ClientError, Cluster, Retries, is_passing,
     requests::{
-        INIT_PRODUCER_ID_VERSION, Identity, PRODUCE_VERSION, init_producer_id, produce, topic_name,
+        INIT_PRODUCER_ID_VERSION, PRODUCE_VERSION, ProducerIdAndEpoch, init_producer_id, produce,
+        topic_name,
     },
 };
 use tidelog_types::{Compression, ErrorCode, ProducerEpoch, ProducerId};
 use tokio::task::JoinSet;
 
 use super::{
-    batch::{Batch, Queues},
-    report::{Incomplete, Written},
+    partitioner::{Batch, Queues},
+    report::{IncompleteWrite, Written},
 };
 use crate::{
     cluster::no_leader,
     failure::{Exit, Failure},
 };
 
-/// Every in-sync replica has it.
+/// `acks=all`: wait for every in-sync replica.
 const ACKS_ALL: i16 = -1;
 
-/// Writes to one topic, and each record once: with a producer id, brokers know a retry.
+/// An idempotent producer for one topic. The producer id lets brokers deduplicate retries.
 pub(super) struct Writer {
     cluster: Cluster,
     topic: String,
     compression: Compression,
-    identity: Identity,
-    /// Of the next record, by partition.
+    identity: ProducerIdAndEpoch,
+    /// The next sequence number of each partition.
     sequences: BTreeMap<i32, i32>,
     pub written: BTreeMap<i32, Written>,
 }
 
-/// What became of a batch.
-enum Outcome {
-    /// It is in, from this offset on; -1 where the broker does not tell again.
+/// The outcome of one attempt to produce a batch.
+enum ProduceOutcome {
+    /// The batch was written at this base offset; -1 for a duplicate whose offset the broker
+    /// doesn't report.
     Written(i64),
-    /// Another attempt may do it.
-    Passing(Failure),
-    /// The same, and nobody knows whether it is in.
-    Unanswered(Failure),
+    /// The attempt failed with a retriable error.
+    Retriable(Failure),
+    /// The attempt can be retried, but the batch may already have been written.
+    InDoubt(Failure),
     TooLarge(Failure),
-    Refused(Failure),
+    Rejected(Failure),
 }
 
 impl Writer {
@@ -60,12 +62,13 @@ impl Writer {
         Ok(Writer { cluster, topic, compression, identity, sequences, written })
     }
 
-    /// Whether a broker has gone away, and nobody has looked for it again.
-    pub fn has_lost_a_broker(&self) -> bool {
-        self.cluster.has_lost_a_broker()
+    /// Returns whether a broker has closed its connection and has not been reconnected yet.
+    pub fn has_closed_connection(&self) -> bool {
+        self.cluster.has_closed_connection()
     }
 
-    /// Which of these partitions can be written to by now; none where nobody can tell.
+    /// Refreshes the metadata and returns the partitions with a reachable leader; none if the
+    /// refresh fails.
     pub async fn reachable(&mut self, partitions: &[i32]) -> Vec<i32> {
         match self.cluster.refresh(Some(std::slice::from_ref(&self.topic))).await {
             Ok(()) => self.cluster.reachable_now(&self.topic, partitions).await.0,
@@ -73,44 +76,44 @@ impl Writer {
         }
     }
 
-    /// Writes all of this, one batch at a time in each partition.
+    /// Writes all queued batches, one batch at a time per partition.
     ///
     /// # Errors
-    /// Says which lines are not in, or may not be. Nothing behind them was sent.
-    pub async fn write(&mut self, mut queues: Queues) -> Result<(), Incomplete> {
-        let mut patience = self.cluster.retry.start();
+    /// Reports the lines that were not written or are in doubt. No later lines were sent.
+    pub async fn write(&mut self, mut queues: Queues) -> Result<(), IncompleteWrite> {
+        let mut deadline = self.cluster.retry.start();
         while !queues.is_empty() {
-            let (mut passing, mut refused) = (None, None);
+            let (mut retriable, mut fatal) = (None, None);
             for (partition, outcome) in self.attempt(&queues).await {
                 let queue = queues.get_mut(&partition).expect("it was asked for");
                 let mut batch = queue.pop_front().expect("its first batch was sent");
                 let failure = match outcome {
-                    Outcome::Written(base_offset) => {
-                        self.count(partition, base_offset, &batch);
-                        patience = self.cluster.retry.start();
+                    ProduceOutcome::Written(base_offset) => {
+                        self.record_written(partition, base_offset, &batch);
+                        deadline = self.cluster.retry.start();
                         continue;
                     }
-                    Outcome::TooLarge(failure) => match batch.clone().split() {
+                    ProduceOutcome::TooLarge(failure) => match batch.clone().split() {
                         Some(halves) => {
                             halves.into_iter().rev().for_each(|half| queue.push_front(half));
                             continue;
                         }
                         None => {
-                            refused = Some(failure.of_line(&batch));
+                            fatal = Some(failure.with_lines(&batch));
                             None
                         }
                     },
-                    Outcome::Refused(failure) => {
-                        refused = Some(failure.of_line(&batch));
+                    ProduceOutcome::Rejected(failure) => {
+                        fatal = Some(failure.with_lines(&batch));
                         None
                     }
-                    Outcome::Passing(failure) => Some(failure),
-                    Outcome::Unanswered(failure) => {
+                    ProduceOutcome::Retriable(failure) => Some(failure),
+                    ProduceOutcome::InDoubt(failure) => {
                         batch.is_in_doubt = true;
-                        // Without an id the broker would write it again.
-                        match self.identity == Identity::NONE {
+                        // Without a producer id, a retry could write the batch twice.
+                        match self.identity == ProducerIdAndEpoch::NONE {
                             true => {
-                                refused = Some(failure);
+                                fatal = Some(failure);
                                 None
                             }
                             false => Some(failure),
@@ -118,39 +121,39 @@ impl Writer {
                     }
                 };
                 queue.push_front(batch);
-                passing = failure.or(passing);
+                retriable = failure.or(retriable);
             }
             queues.retain(|_, queue| !queue.is_empty());
-            if let Some(failure) = refused {
-                return Err(Incomplete::new(failure, &queues));
+            if let Some(failure) = fatal {
+                return Err(IncompleteWrite::new(failure, &queues));
             }
-            if let Some(failure) = passing
-                && let Err(failure) = self.look_again(patience, failure).await
+            if let Some(failure) = retriable
+                && let Err(failure) = self.backoff_and_refresh(deadline, failure).await
             {
-                return Err(Incomplete::new(failure, &queues));
+                return Err(IncompleteWrite::new(failure, &queues));
             }
         }
         Ok(())
     }
 
-    /// Sends the first batch of each partition and waits for all answers.
-    async fn attempt(&mut self, queues: &Queues) -> Vec<(i32, Outcome)> {
+    /// Sends the first batch of each partition and waits for all responses.
+    async fn attempt(&mut self, queues: &Queues) -> Vec<(i32, ProduceOutcome)> {
         let (mut sending, mut outcomes) = (JoinSet::new(), Vec::new());
         for (&partition, queue) in queues {
             let Some(leader) = self.cluster.leader(&self.topic, partition) else {
                 let failure = no_leader(&self.topic, &[partition]);
-                outcomes.push((partition, Outcome::Passing(failure)));
+                outcomes.push((partition, ProduceOutcome::Retriable(failure)));
                 continue;
             };
             let client = match self.cluster.broker(leader).await {
                 Ok(client) => client,
                 Err(failure) => {
-                    outcomes.push((partition, Outcome::Passing(failure.into())));
+                    outcomes.push((partition, ProduceOutcome::Retriable(failure.into())));
                     continue;
                 }
             };
             let sequence = self.sequences.get(&partition).copied().unwrap_or(0);
-            let sequence = if self.identity == Identity::NONE { -1 } else { sequence };
+            let sequence = if self.identity == ProducerIdAndEpoch::NONE { -1 } else { sequence };
             let batch = queue.front().expect("no queue is empty");
             let batch = batch.encode(self.compression, self.identity, sequence);
             let (topic, timeout_ms) = (topic_name(&self.topic), self.cluster.config.timeout_ms());
@@ -159,95 +162,110 @@ impl Writer {
                 (partition, leader, client.call(&request, PRODUCE_VERSION).await)
             });
         }
-        while let Some(answered) = sending.join_next().await {
-            let (partition, leader, answer) = answered.expect("a call does not panic");
-            let outcome = self.judge(partition, leader, answer);
+        while let Some(joined) = sending.join_next().await {
+            let (partition, leader, response) = joined.expect("a call does not panic");
+            let outcome = self.classify_response(partition, leader, response);
             outcomes.push((partition, outcome));
         }
         outcomes
     }
 
-    fn judge(
+    fn classify_response(
         &mut self,
         partition: i32,
         leader: BrokerId,
-        answer: Result<ProduceResponse, ClientError>,
-    ) -> Outcome {
-        let answer = match answer {
-            Ok(answer) => answer,
+        response: Result<ProduceResponse, ClientError>,
+    ) -> ProduceOutcome {
+        let response = match response {
+            Ok(response) => response,
             Err(error @ (ClientError::Disconnected(_) | ClientError::TimedOut(_))) => {
-                self.cluster.hang_up(leader);
-                return Outcome::Unanswered(self.cluster.unanswered(leader, &error).into());
+                self.cluster.disconnect(leader);
+                return ProduceOutcome::InDoubt(
+                    self.cluster.request_failure(leader, &error).into(),
+                );
             }
-            Err(error) => return Outcome::Refused(self.cluster.unanswered(leader, &error).into()),
+            Err(error) => {
+                return ProduceOutcome::Rejected(
+                    self.cluster.request_failure(leader, &error).into(),
+                );
+            }
         };
-        let mut partitions = answer.responses.iter().flat_map(|topic| &topic.partition_responses);
+        let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
         match partitions.next() {
-            Some(answer) => judge_partition(partition, answer),
-            None => Outcome::Refused(Failure::new(Exit::Failed, "an answer for no partition")),
+            Some(response) => classify_partition(partition, response),
+            None => {
+                ProduceOutcome::Rejected(Failure::new(Exit::Failed, "an answer for no partition"))
+            }
         }
     }
 
-    fn count(&mut self, partition: i32, base_offset: i64, batch: &Batch) {
+    fn record_written(&mut self, partition: i32, base_offset: i64, batch: &Batch) {
         let count = batch.records.len();
         let sequence = self.sequences.entry(partition).or_default();
-        // Sequences go on with 0 after the greatest.
+        // Sequence numbers wrap to 0 after `i32::MAX`.
         *sequence = ((*sequence as i64 + count as i64) & i64::from(i32::MAX)) as i32;
         self.written.entry(partition).or_default().add(base_offset, count as u64);
     }
 
-    async fn look_again(&mut self, patience: Retries, failure: Failure) -> Result<(), Failure> {
-        patience.backoff(failure).await?;
+    async fn backoff_and_refresh(
+        &mut self,
+        deadline: Retries,
+        failure: Failure,
+    ) -> Result<(), Failure> {
+        deadline.backoff(failure).await?;
         let topics = [self.topic.clone()];
         match self.cluster.refresh(Some(&topics)).await.map_err(Failure::from) {
-            // A broker that is being restarted is asked again.
-            Err(Failure::Told { exit: Exit::NoAnswer, .. }) | Ok(()) => Ok(()),
+            // The broker may be restarting; the next attempt retries it.
+            Err(Failure::Message { exit: Exit::Unavailable, .. }) | Ok(()) => Ok(()),
             Err(failure) => Err(failure),
         }
     }
 }
 
-/// An id for this producer, where brokers give any.
-async fn identity(cluster: &Cluster) -> Result<Identity, Failure> {
+/// Requests a producer id. Returns `ProducerIdAndEpoch::NONE` if the broker doesn't grant one.
+async fn identity(cluster: &Cluster) -> Result<ProducerIdAndEpoch, Failure> {
     let version = INIT_PRODUCER_ID_VERSION;
     if cluster.version::<InitProducerIdRequest>(version..=version).is_none() {
-        return Ok(Identity::NONE);
+        return Ok(ProducerIdAndEpoch::NONE);
     }
-    let patience = cluster.retry.start();
+    let deadline = cluster.retry.start();
     loop {
-        let answer = cluster.ask(&init_producer_id(None, i32::MAX), version).await?;
-        match answer.error_code {
+        let response = cluster.send(&init_producer_id(None, i32::MAX), version).await?;
+        match response.error_code {
             0 => {
-                let producer_id = ProducerId(answer.producer_id.0);
-                return Ok(Identity { producer_id, epoch: ProducerEpoch(answer.producer_epoch) });
+                let producer_id = ProducerId(response.producer_id.0);
+                return Ok(ProducerIdAndEpoch {
+                    producer_id,
+                    epoch: ProducerEpoch(response.producer_epoch),
+                });
             }
             code if is_passing(code) => {
-                let failure = Failure::of_code(code, "no producer id is given", None);
-                patience.backoff(failure.at(&cluster.server)).await?;
+                let failure = Failure::from_code(code, "no producer id is given", None);
+                deadline.backoff(failure.context(&cluster.server)).await?;
             }
-            // Whoever may not have one may still write.
-            _ => return Ok(Identity::NONE),
+            // A client that is denied a producer id may still produce without idempotence.
+            _ => return Ok(ProducerIdAndEpoch::NONE),
         }
     }
 }
 
-fn judge_partition(partition: i32, answer: &PartitionProduceResponse) -> Outcome {
-    let code = ErrorCode::from_wire(answer.error_code);
-    let words =
-        answer.record_errors.first().and_then(|error| error.batch_index_error_message.as_deref());
-    let words = words.or(answer.error_message.as_deref());
+fn classify_partition(partition: i32, response: &PartitionProduceResponse) -> ProduceOutcome {
+    let code = ErrorCode::from_wire(response.error_code);
+    let error_message =
+        response.record_errors.first().and_then(|error| error.batch_index_error_message.as_deref());
+    let error_message = error_message.or(response.error_message.as_deref());
     let what = format!("partition {partition} refused it");
-    let failure = || Failure::of_code(answer.error_code, what, words);
+    let failure = || Failure::from_code(response.error_code, what, error_message);
     match code {
-        Some(ErrorCode::None) => Outcome::Written(answer.base_offset),
-        Some(ErrorCode::DuplicateSequenceNumber) => Outcome::Written(-1),
+        Some(ErrorCode::None) => ProduceOutcome::Written(response.base_offset),
+        Some(ErrorCode::DuplicateSequenceNumber) => ProduceOutcome::Written(-1),
         Some(ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge) => {
-            Outcome::TooLarge(failure())
+            ProduceOutcome::TooLarge(failure())
         }
         Some(ErrorCode::RequestTimedOut | ErrorCode::NotEnoughReplicasAfterAppend) => {
-            Outcome::Unanswered(failure())
+            ProduceOutcome::InDoubt(failure())
         }
-        Some(code) if code.is_retriable() => Outcome::Passing(failure()),
-        _ => Outcome::Refused(failure()),
+        Some(code) if code.is_retriable() => ProduceOutcome::Retriable(failure()),
+        _ => ProduceOutcome::Rejected(failure()),
     }
 }

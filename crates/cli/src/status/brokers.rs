@@ -1,4 +1,4 @@
-//! Which brokers there are, and which of them are missing or don't answer.
+//! Lists a cluster's brokers and finds the missing or unresponsive ones.
 
 use std::collections::BTreeMap;
 
@@ -9,31 +9,32 @@ use tidelog_client::Cluster;
 
 use crate::failure::Failure;
 
-/// The first that tells of brokers whom the cluster has lost touch with.
+/// The first DescribeCluster version that can include fenced brokers.
 const DESCRIBE_CLUSTER_VERSION: i16 = 2;
-/// What DescribeCluster calls brokers; controllers are the others.
+/// The DescribeCluster endpoint type for brokers, as opposed to controllers.
 const BROKERS: i8 = 1;
 
 /// A broker of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Broker {
     pub id: i32,
-    /// `None` for one that is missing where nobody tells its address.
+    /// The broker's address, or `None` for a missing broker whose address is unknown.
     pub address: Option<String>,
     /// Whether clients can use it.
-    pub answers: bool,
+    pub is_responsive: bool,
 }
 
-/// Asks every broker that metadata has, and finds those that it lacks. Adds what is wrong.
+/// Checks every broker in the metadata and finds those missing from it. Appends any problems to
+/// `problems`.
 pub(super) async fn find(cluster: &mut Cluster, problems: &mut Vec<String>) -> Vec<Broker> {
     let mut brokers = Vec::new();
     for broker in cluster.metadata.brokers.clone() {
-        let answered = cluster.check(broker.node_id).await.map_err(Failure::from);
-        if let Err(Failure::Told { what, .. }) = &answered {
-            problems.push(what.clone());
+        let checked = cluster.check(broker.node_id).await.map_err(Failure::from);
+        if let Err(Failure::Message { message, .. }) = &checked {
+            problems.push(message.clone());
         }
         let address = Some(format!("{}:{}", broker.host, broker.port));
-        brokers.push(Broker { id: broker.node_id.0, address, answers: answered.is_ok() });
+        brokers.push(Broker { id: broker.node_id.0, address, is_responsive: checked.is_ok() });
     }
     let replicas = cluster.metadata.topics.iter().flat_map(|topic| &topic.partitions);
     let replicas = replicas.flat_map(|partition| &partition.replica_nodes).map(|id| id.0);
@@ -47,8 +48,8 @@ pub(super) async fn find(cluster: &mut Cluster, problems: &mut Vec<String>) -> V
     brokers
 }
 
-/// The address of every broker that belongs to the cluster, also of those that are away. None where
-/// the cluster doesn't tell, as Apache Kafka before 4.0.
+/// Returns the address of every registered broker, including fenced ones. Empty if the cluster
+/// doesn't support this, like Apache Kafka before 4.0.
 pub(super) async fn registered(cluster: &Cluster) -> BTreeMap<i32, String> {
     let version = DESCRIBE_CLUSTER_VERSION;
     if cluster.version::<DescribeClusterRequest>(version..=version).is_none() {
@@ -57,15 +58,15 @@ pub(super) async fn registered(cluster: &Cluster) -> BTreeMap<i32, String> {
     let request = DescribeClusterRequest::default()
         .with_endpoint_type(BROKERS)
         .with_include_fenced_brokers(true);
-    let answer = cluster.entry.call(&request, version).await;
-    let brokers = answer.map(|answer| answer.brokers).unwrap_or_default();
+    let response = cluster.bootstrap.call(&request, version).await;
+    let brokers = response.map(|response| response.brokers).unwrap_or_default();
     let address = |broker: &DescribeClusterBroker| {
         (broker.broker_id.0, format!("{}:{}", broker.host, broker.port))
     };
     brokers.iter().map(address).collect()
 }
 
-/// Brokers that are registered or have replicas, and aren't among those that clients can use.
+/// Returns the brokers that are registered or host replicas but are not in `present`.
 fn missing(
     present: &[Broker],
     registered: BTreeMap<i32, String>,
@@ -74,7 +75,7 @@ fn missing(
     let mut known: BTreeMap<i32, Option<String>> = replicas.map(|id| (id, None)).collect();
     known.extend(registered.into_iter().map(|(id, address)| (id, Some(address))));
     known.retain(|id, _| present.iter().all(|broker| broker.id != *id));
-    let missing = |(id, address)| Broker { id, address, answers: false };
+    let missing = |(id, address)| Broker { id, address, is_responsive: false };
     known.into_iter().map(missing).collect()
 }
 
@@ -83,11 +84,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broker_is_missing_that_is_registered_or_has_replicas_and_is_not_there() {
-        let broker = |id, port: Option<u16>, answers| Broker {
+    fn a_registered_or_assigned_broker_that_is_absent_is_missing() {
+        let broker = |id, port: Option<u16>, is_responsive| Broker {
             id,
             address: port.map(|port| format!("b:{port}")),
-            answers,
+            is_responsive,
         };
         let present = [broker(1, Some(1), true), broker(2, Some(2), false)];
         let registered = [(1, "b:1".to_owned()), (3, "b:3".to_owned())].into();

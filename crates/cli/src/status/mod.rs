@@ -1,8 +1,8 @@
-//! `tidelog status`: whether brokers are well, and which groups lag, on one screen.
+//! `tidelog status`: a one-screen summary of broker health and consumer group lag.
 
-mod admin;
+mod admin_port;
 mod brokers;
-mod loss;
+mod data_loss;
 mod partitions;
 
 use clap::Args;
@@ -13,21 +13,21 @@ use crate::{
     args::{BrokerArgs, Output},
     cluster::connect,
     failure::{Exit, Failure},
-    group::ask::{self, Listed, Listing},
-    output::{self, Align, NONE, count, format_table, some_of},
+    group::queries::{self, ListedGroupInfo, Listing},
+    output::{self, Align, NONE, abbreviated_list, count, format_table},
     upgrade::Level,
 };
-use admin::AdminPages;
+use admin_port::AdminPages;
 use brokers::Broker;
 
 const EXIT_CODES: &str = "Exits with 0 if all is well, 5 if there are problems, and 4 if no broker \
                           answers.";
-/// Groups that are shown at most: those that lag most.
+/// The maximum number of groups shown; those with the highest lag come first.
 const GROUPS_MAX: usize = 10;
-/// What `/readyz` says of a node that has not joined its cluster yet.
+/// The text in `/readyz` of a node that has not joined its cluster yet.
 const WAITS_FOR_CLUSTER: &str = "waiting for the cluster of ";
 
-/// Whom to ask, and how to print it.
+/// Arguments of `tidelog status`.
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub struct StatusArgs {
@@ -42,50 +42,51 @@ pub struct StatusArgs {
     pub brokers: BrokerArgs,
 }
 
-/// What was found.
+/// The results of all checks of `tidelog status`.
 struct Status {
     server: String,
     brokers: Vec<Broker>,
     level: Option<Level>,
     topics: usize,
     partitions: usize,
-    without_leader: Vec<partitions::Of>,
-    /// Topics that lose records with one disk. Noted, but no problem: it may be intended.
+    without_leader: Vec<partitions::TopicPartitions>,
+    /// Topics with a single replica. Shown as a note, not a problem, because it may be intended.
     single_copy: Vec<String>,
     admin: Option<AdminPages>,
-    /// Groups with their lag, the greatest first, and those where it is unknown last.
-    groups: Vec<(Listed, Option<i64>)>,
+    /// Groups with their lag, highest first and unknown last.
+    groups: Vec<(ListedGroupInfo, Option<i64>)>,
     problems: Vec<String>,
 }
 
 pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
-    let status = look(args).await?;
+    let status = collect_status(args).await?;
     match args.output {
         Output::Json => output::json(&status.to_json())?,
         Output::Table => output::text(&status.to_text())?,
     }
     match status.problems.is_empty() {
         true => Ok(()),
-        false => Err(Failure::Silent(Exit::Unwell)),
+        false => Err(Failure::Silent(Exit::Unhealthy)),
     }
 }
 
-async fn look(args: &StatusArgs) -> Result<Status, Failure> {
+async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
     let mut cluster = match connect(&args.brokers).await {
         Ok(cluster) => cluster,
-        Err(failure) => return Err(explain_silence(failure, args.admin.as_deref()).await),
+        Err(failure) => return Err(explain_unavailable(failure, args.admin.as_deref()).await),
     };
     if let Err(failure) = cluster.refresh(None).await.map_err(Failure::from) {
-        return Err(explain_silence(failure, args.admin.as_deref()).await);
+        return Err(explain_unavailable(failure, args.admin.as_deref()).await);
     }
     let mut problems = Vec::new();
     let brokers = brokers::find(&mut cluster, &mut problems).await;
-    let missing = brokers.iter().filter(|broker| !broker.answers);
+    let missing = brokers.iter().filter(|broker| !broker.is_responsive);
     let missing = missing.filter_map(|broker| broker.address.clone());
-    problems.extend(cluster.strangers(missing).await);
-    let responding = brokers.iter().filter(|broker| broker.answers).map(|broker| broker.id.into());
+    problems.extend(cluster.foreign_servers(missing).await);
+    let responding =
+        brokers.iter().filter(|broker| broker.is_responsive).map(|broker| broker.id.into());
     let level = Level::of(&mut cluster, responding.collect()).await;
-    problems.extend(loss::problems(&mut cluster, &brokers).await);
+    problems.extend(data_loss::problems(&mut cluster, &brokers).await);
     let without_leader = partitions::without_leader(&cluster.metadata.topics);
     let adding = partitions::adding_replicas(&mut cluster).await;
     problems.extend(partitions::problems(&cluster.metadata.topics, &without_leader, &adding));
@@ -95,17 +96,18 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
     let (topics, partitions) = (partitions.len(), partitions.into_iter().sum());
     let admin = match &args.admin {
         Some(address) => Some(address.clone()),
-        None => admin::find(&cluster).await?,
+        None => admin_port::find(&cluster).await?,
     };
     let admin = match admin {
         None => None,
         Some(address) => {
-            match ask_admin(address).await {
+            match query_admin(address).await {
                 Ok(pages) => {
                     problems.extend(pages.problems.iter().cloned());
-                    // Beyond the limit, as this command may be.
+                    // Report only counts above the limit: this command's own connection is
+                    // included.
                     let (open, limit) = pages.connections;
-                    problems.extend(pages.full().filter(|_| open > limit));
+                    problems.extend(pages.connection_limit_problem().filter(|_| open > limit));
                     Some(pages)
                 }
                 Err(problem) => {
@@ -117,8 +119,8 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
     };
     let groups = match groups(&mut cluster, &mut problems).await {
         Ok(groups) => groups,
-        Err(Failure::Told { what, .. }) => {
-            problems.push(format!("cannot list groups: {what}"));
+        Err(Failure::Message { message, .. }) => {
+            problems.push(format!("cannot list groups: {message}"));
             Vec::new()
         }
         Err(other) => return Err(other),
@@ -138,24 +140,24 @@ async fn look(args: &StatusArgs) -> Result<Status, Failure> {
     })
 }
 
-async fn ask_admin(address: String) -> Result<AdminPages, String> {
-    let asked = tokio::task::spawn_blocking(move || admin::ask(&address)).await;
-    asked.expect("asking does not panic")
+async fn query_admin(address: String) -> Result<AdminPages, String> {
+    let joined = tokio::task::spawn_blocking(move || admin_port::query(&address)).await;
+    joined.expect("asking does not panic")
 }
 
-/// Adds what the admin port knows of why no broker answers.
-async fn explain_silence(failure: Failure, admin: Option<&str>) -> Failure {
+/// Adds to a connection failure any cause that the admin port reports.
+async fn explain_unavailable(failure: Failure, admin: Option<&str>) -> Failure {
     let Some(address) = admin else { return failure };
-    let Ok(pages) = ask_admin(address.to_owned()).await else { return failure };
-    match (failure, pages.full()) {
-        (Failure::Told { exit, what, .. }, Some(full)) => {
+    let Ok(pages) = query_admin(address.to_owned()).await else { return failure };
+    match (failure, pages.connection_limit_problem()) {
+        (Failure::Message { exit, message, .. }, Some(full)) => {
             let tip = "end some clients, or raise what limits them: max.connections, or the open \
                        files that the system allows";
-            Failure::new(exit, format!("{what}: {full}")).tip(tip)
+            Failure::new(exit, format!("{message}: {full}")).tip(tip)
         }
-        (Failure::Told { exit, what, .. }, None) if !pages.problems.is_empty() => {
+        (Failure::Message { exit, message, .. }, None) if !pages.problems.is_empty() => {
             let known = pages.problems.iter().map(|problem| format!("\n  {problem}"));
-            let failure = Failure::new(exit, what + &known.collect::<String>());
+            let failure = Failure::new(exit, message + &known.collect::<String>());
             match pages.problems.iter().any(|problem| problem.contains(WAITS_FOR_CLUSTER)) {
                 true => failure.tip(
                     "start the other nodes in cluster.seeds: a new cluster forms once all of them \
@@ -171,15 +173,15 @@ async fn explain_silence(failure: Failure, admin: Option<&str>) -> Failure {
 async fn groups(
     cluster: &mut Cluster,
     problems: &mut Vec<String>,
-) -> Result<Vec<(Listed, Option<i64>)>, Failure> {
-    let Listing { groups, gaps } = ask::list(cluster).await?;
+) -> Result<Vec<(ListedGroupInfo, Option<i64>)>, Failure> {
+    let Listing { groups, gaps } = queries::list(cluster).await?;
     for gap in gaps {
-        // A broker that can't be reached was told of already.
+        // An unreachable broker has already been reported.
         if !problems.contains(&gap) {
             problems.push(format!("some groups may be missing: {gap}"));
         }
     }
-    let lags = ask::lags(cluster, &groups).await?;
+    let lags = queries::lags(cluster, &groups).await?;
     let mut groups: Vec<_> = groups
         .into_iter()
         .map(|group| {
@@ -197,10 +199,10 @@ impl Status {
             json!({
                 "id": broker.id,
                 "address": broker.address,
-                "answers": broker.answers,
+                "answers": broker.is_responsive,
             })
         };
-        let group = |(group, lag): &(Listed, Option<i64>)| {
+        let group = |(group, lag): &(ListedGroupInfo, Option<i64>)| {
             json!({
                 "group": group.name,
                 "state": group.state,
@@ -222,7 +224,7 @@ impl Status {
             "topics": self.topics,
             "partitions": self.partitions,
             "without_leader":
-                self.without_leader.iter().map(partitions::Of::to_json).collect::<Vec<_>>(),
+                self.without_leader.iter().map(|topic| topic.to_json()).collect::<Vec<_>>(),
             "single_copy": self.single_copy,
             "admin": admin,
             "groups": self.groups.iter().map(group).collect::<Vec<_>>(),
@@ -237,7 +239,7 @@ impl Status {
                 format!("{} is not well:\n{}", self.server, problems.collect::<String>())
             }
         };
-        let answering = self.brokers.iter().filter(|broker| broker.answers).count();
+        let answering = self.brokers.iter().filter(|broker| broker.is_responsive).count();
         let partitions = count(self.partitions as u64, "partition");
         text += &format!("\nbrokers  {answering} of {} answer\n", self.brokers.len());
         if let Some(level) = self.level {
@@ -246,7 +248,7 @@ impl Status {
         text += &format!("topics   {} with {partitions}\n", self.topics);
         if !self.single_copy.is_empty() {
             let topics = count(self.single_copy.len() as u64, "topic");
-            let names = some_of(&self.single_copy);
+            let names = abbreviated_list(&self.single_copy);
             text += &format!("note     {topics} with a single copy: {names}\n");
         }
         if let Some(admin) = &self.admin
@@ -255,13 +257,13 @@ impl Status {
             text += &format!("disk     {} of {} free\n", size(free), size(total));
         }
         let lags: Vec<Option<i64>> = self.groups.iter().map(|(_, lag)| *lag).collect();
-        text += &format!("groups   {}\n", how_many_lag(&lags));
+        text += &format!("groups   {}\n", lag_summary(&lags));
         let mut lagging = self.groups.iter().filter(|(_, lag)| *lag != Some(0)).peekable();
         if lagging.peek().is_none() {
             return text;
         }
         let columns = [("group", Align::Left), ("state", Align::Left), ("lag", Align::Right)];
-        let row = |(group, lag): &(Listed, Option<i64>)| {
+        let row = |(group, lag): &(ListedGroupInfo, Option<i64>)| {
             let state = if group.state.is_empty() { NONE } else { &group.state };
             let lag = lag.map_or(NONE.to_owned(), |lag| lag.to_string());
             vec![group.name.clone(), state.to_owned(), lag]
@@ -270,17 +272,17 @@ impl Status {
     }
 }
 
-/// The number of groups that are behind, not that of their records.
-fn how_many_lag(lags: &[Option<i64>]) -> String {
+/// Formats how many groups are lagging. Counts groups, not records.
+fn lag_summary(lags: &[Option<i64>]) -> String {
     let behind = lags.iter().filter(|lag| lag.is_some_and(|lag| lag > 0)).count();
-    let told = format!("{behind} of {} behind", lags.len());
+    let text = format!("{behind} of {} behind", lags.len());
     match lags.iter().filter(|lag| lag.is_none()).count() {
-        0 => told,
-        unknown => format!("{told}, {unknown} unknown"),
+        0 => text,
+        unknown => format!("{text}, {unknown} unknown"),
     }
 }
 
-/// As `df -h` has it.
+/// Formats a byte count in binary units, like `df -h`.
 fn size(bytes: u64) -> String {
     let (mut amount, mut units) = (bytes as f64, ["B", "KiB", "MiB", "GiB"].into_iter());
     let mut unit = units.next().unwrap_or_default();
@@ -304,7 +306,7 @@ mod tests {
             (&[Some(1001)], "1 of 1 behind"),
             (&[Some(7), Some(0), None], "1 of 3 behind, 1 unknown"),
         ] {
-            assert_eq!(how_many_lag(lags), expected);
+            assert_eq!(lag_summary(lags), expected);
         }
     }
 }

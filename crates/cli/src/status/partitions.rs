@@ -1,4 +1,4 @@
-//! Partitions that nobody can use, or that have fewer copies than they should.
+//! Finds leaderless and under-replicated partitions.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use kafka_protocol::messages::{
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
 
-use crate::output::{count, some_of};
+use crate::output::{abbreviated_list, count};
 
-/// Topics that are named at most for each kind of problem.
+/// The maximum number of topics listed for each kind of problem.
 const TOPICS_MAX: usize = 10;
 
 /// How many replicas reassignments are adding, by topic and partition.
@@ -19,26 +19,26 @@ pub(super) type AddingReplicas = BTreeMap<(String, i32), usize>;
 
 /// Some partitions of one topic.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Of {
-    /// Those that hold nobody's records come last.
+pub(super) struct TopicPartitions {
+    /// Whether the topic is internal. This field is first, so that internal topics sort last.
     is_internal: bool,
     topic: String,
     partitions: Vec<i32>,
 }
 
-impl Of {
+impl TopicPartitions {
     pub fn to_json(&self) -> Value {
         json!({ "topic": self.topic, "partitions": self.partitions })
     }
 
-    /// As Kafka writes them, such as `orders-0`.
+    /// Returns the partition names in Kafka's notation, such as `orders-0`.
     fn names(&self) -> Vec<String> {
         self.partitions.iter().map(|partition| format!("{}-{partition}", self.topic)).collect()
     }
 }
 
-/// Partitions that nobody can use.
-pub(super) fn without_leader(topics: &[MetadataResponseTopic]) -> Vec<Of> {
+/// Returns the partitions that have no leader.
+pub(super) fn without_leader(topics: &[MetadataResponseTopic]) -> Vec<TopicPartitions> {
     find(topics, |_, partition| partition.leader_id.0 < 0)
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn adding_replicas(cluster: &mut Cluster) -> AddingReplicas {
     let request = ListPartitionReassignmentsRequest::default()
         .with_timeout_ms(cluster.config.timeout_ms())
         .with_topics(None);
-    let Ok(response) = cluster.ask(&request, version).await else { return adding };
+    let Ok(response) = cluster.send(&request, version).await else { return adding };
     for topic in response.topics {
         for partition in topic.partitions {
             let key = (topic.name.to_string(), partition.partition_index);
@@ -69,10 +69,10 @@ pub(super) fn single_copy(topics: &[MetadataResponseTopic], brokers: usize) -> V
     found.into_iter().filter(|_| brokers > 1).map(|of| of.topic).collect()
 }
 
-/// One sentence for each kind of problem.
+/// Returns one message for each kind of partition problem.
 pub(super) fn problems(
     topics: &[MetadataResponseTopic],
-    leaderless: &[Of],
+    leaderless: &[TopicPartitions],
     adding: &AddingReplicas,
 ) -> Vec<String> {
     let few_copies = under_replicated(topics, adding);
@@ -81,13 +81,16 @@ pub(super) fn problems(
         .filter(|(_, found)| !found.is_empty())
         .map(|(what, found)| {
             let partitions: usize = found.iter().map(|of| of.partitions.len()).sum();
-            format!("{} {what}: {}", count(partitions as u64, "partition"), name(found))
+            format!("{} {what}: {}", count(partitions as u64, "partition"), format_topics(found))
         })
         .collect()
 }
 
 /// Replicas that a reassignment is adding don't count as missing (KIP-352).
-fn under_replicated(topics: &[MetadataResponseTopic], adding: &AddingReplicas) -> Vec<Of> {
+fn under_replicated(
+    topics: &[MetadataResponseTopic],
+    adding: &AddingReplicas,
+) -> Vec<TopicPartitions> {
     find(topics, |topic, partition| {
         let missing = partition.replica_nodes.len().saturating_sub(partition.isr_nodes.len());
         let added = adding.get(&(topic.to_owned(), partition.partition_index));
@@ -95,27 +98,29 @@ fn under_replicated(topics: &[MetadataResponseTopic], adding: &AddingReplicas) -
     })
 }
 
-/// By topic, so that one with many partitions hides no other.
+/// Returns the matching partitions grouped by topic, so that a topic with many partitions doesn't
+/// hide the others.
 fn find(
     topics: &[MetadataResponseTopic],
     is_wrong: impl Fn(&str, &MetadataResponsePartition) -> bool,
-) -> Vec<Of> {
+) -> Vec<TopicPartitions> {
     let wrong = |topic: &MetadataResponseTopic| {
         let topic_name = topic.name.as_ref().map_or(String::new(), |name| name.to_string());
         let partitions = topic.partitions.iter().filter(|it| is_wrong(&topic_name, it));
         let mut partitions: Vec<i32> = partitions.map(|p| p.partition_index).collect();
         partitions.sort_unstable();
-        let found = Of { is_internal: topic.is_internal, topic: topic_name, partitions };
+        let found =
+            TopicPartitions { is_internal: topic.is_internal, topic: topic_name, partitions };
         (!found.partitions.is_empty()).then_some(found)
     };
-    let mut found: Vec<Of> = topics.iter().filter_map(wrong).collect();
+    let mut found: Vec<TopicPartitions> = topics.iter().filter_map(wrong).collect();
     found.sort_unstable();
     found
 }
 
-fn name(found: &[Of]) -> String {
+fn format_topics(found: &[TopicPartitions]) -> String {
     let shown = found.iter().take(TOPICS_MAX);
-    let shown = shown.map(|of| some_of(&of.names()));
+    let shown = shown.map(|of| abbreviated_list(&of.names()));
     let mut shown: Vec<String> = shown.collect();
     if let more @ 1.. = found.len().saturating_sub(TOPICS_MAX) {
         shown.push(format!("and {}", count(more as u64, "more topic")));
@@ -145,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn every_topic_is_named_whatever_others_have_many_partitions() {
+    fn every_topic_is_listed_even_if_another_has_many_partitions() {
         let topics = [topic("__i", &[-1; 12]), topic("b", &[1, -1, 2]), topic("a", &[-1])];
         let leaderless = without_leader(&topics);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! What a topic is like: its partitions, how far they reach, and its own settings.
+//! `tidelog topic describe`: a topic's partitions, their offset ranges, and its config overrides.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +16,15 @@ use crate::{
     args::Output,
     cluster::connect,
     failure::Failure,
-    offsets::{Offsets, reaches_now},
+    offsets::{Offsets, available_ranges},
     output::{self, Align, NONE, count, format_table},
 };
 
-/// What it calls a setting that was made for the topic itself.
-const SET_FOR_TOPIC: i8 = 1;
+/// The DescribeConfigs config source of a topic-level override.
+const DYNAMIC_TOPIC_CONFIG: i8 = 1;
 
-/// A topic, as several answers tell of it.
-struct Described<'a> {
+/// A topic's description, combined from Metadata, ListOffsets and DescribeConfigs.
+struct TopicDescription<'a> {
     name: &'a str,
     partitions: Vec<&'a MetadataResponsePartition>,
     starts: &'a Offsets,
@@ -40,48 +40,54 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
             cluster.find_topics(&args.topics).await?;
         }
     }
-    let (_, starts, ends) = reaches_now(&mut cluster, &args.topics).await;
+    let (_, starts, ends) = available_ranges(&mut cluster, &args.topics).await;
     let mut described = Vec::new();
     for name in &args.topics {
         let configs = configs(&cluster, name).await?;
         let found = cluster.topic(name).into_iter().flat_map(|topic| &topic.partitions);
         let mut partitions: Vec<_> = found.collect();
         partitions.sort_by_key(|partition| partition.partition_index);
-        described.push(Described { name, partitions, starts: &starts, ends: &ends, configs });
+        described.push(TopicDescription {
+            name,
+            partitions,
+            starts: &starts,
+            ends: &ends,
+            configs,
+        });
     }
     match args.output {
-        Output::Json => output::json(&described.iter().map(Described::to_json).collect()),
+        Output::Json => output::json(&described.iter().map(TopicDescription::to_json).collect()),
         Output::Table => {
-            let texts: Vec<String> = described.iter().map(Described::to_text).collect();
+            let texts: Vec<String> = described.iter().map(TopicDescription::to_text).collect();
             output::text(&texts.join("\n"))
         }
     }
 }
 
-/// What was set for the topic itself; nothing where the broker does not tell.
+/// Fetches a topic's config overrides. Empty if the broker doesn't support DescribeConfigs.
 async fn configs(cluster: &Cluster, topic: &str) -> Result<BTreeMap<String, String>, Failure> {
     if cluster.version::<DescribeConfigsRequest>(DESCRIBE_CONFIGS_VERSION..=1).is_none() {
         return Ok(BTreeMap::new());
     }
-    let asked = config_resource(TOPIC_RESOURCE, topic, None);
-    let request = DescribeConfigsRequest::default().with_resources(vec![asked]);
-    let answer = cluster.ask(&request, DESCRIBE_CONFIGS_VERSION).await?;
-    let configs = answer.results.iter().flat_map(|topic| &topic.configs);
-    let own = configs.filter(|config| config.config_source == SET_FOR_TOPIC);
-    let pair = own
+    let resource = config_resource(TOPIC_RESOURCE, topic, None);
+    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+    let response = cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?;
+    let configs = response.results.iter().flat_map(|topic| &topic.configs);
+    let overrides = configs.filter(|config| config.config_source == DYNAMIC_TOPIC_CONFIG);
+    let pair = overrides
         .filter_map(|config| Some((config.name.to_string(), config.value.as_ref()?.to_string())));
     Ok(pair.collect())
 }
 
-impl Described<'_> {
-    fn reach(&self, partition: &MetadataResponsePartition) -> (Option<i64>, Option<i64>) {
+impl TopicDescription<'_> {
+    fn offset_range(&self, partition: &MetadataResponsePartition) -> (Option<i64>, Option<i64>) {
         let partition = (self.name.to_owned(), partition.partition_index);
         (self.starts.get(&partition).copied(), self.ends.get(&partition).copied())
     }
 
     fn to_json(&self) -> Value {
         let partition = |partition: &&MetadataResponsePartition| {
-            let (start, end) = self.reach(partition);
+            let (start, end) = self.offset_range(partition);
             json!({
                 "partition": partition.partition_index,
                 "leader": leader(partition),
@@ -105,7 +111,7 @@ impl Described<'_> {
             ("end", Align::Right),
         ];
         let row = |partition: &&MetadataResponsePartition| {
-            let (start, end) = self.reach(partition);
+            let (start, end) = self.offset_range(partition);
             let shown = |number: Option<i64>| number.map_or(NONE.to_owned(), |n| n.to_string());
             vec![
                 partition.partition_index.to_string(),

@@ -1,10 +1,10 @@
-//! `tidelog topic`: what topics there are, and making and deleting them.
+//! `tidelog topic`: lists, creates, describes and deletes topics.
 
-mod change;
+mod create_delete;
 mod describe;
 
-pub(crate) use change::create_one;
 use clap::{Args, Subcommand};
+pub(crate) use create_delete::create_one;
 use serde_json::{Value, json};
 
 use crate::{
@@ -18,7 +18,7 @@ const CREATE_EXAMPLE: &str = "\
 Example:
   tidelog topic create orders --partitions 4 -c retention.ms=86400000";
 
-/// What to do with topics.
+/// The subcommands of `tidelog topic`.
 #[derive(Debug, Subcommand)]
 pub enum TopicCommand {
     /// Lists the topics
@@ -34,7 +34,7 @@ pub enum TopicCommand {
     Delete(DeleteArgs),
 }
 
-/// Which topics, and how to print them.
+/// Arguments of `tidelog topic list`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
     /// Also list internal topics, such as __consumer_offsets
@@ -48,7 +48,7 @@ pub struct ListArgs {
     pub brokers: BrokerArgs,
 }
 
-/// What the new topics are like.
+/// Arguments of `tidelog topic create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
     /// Names of the topics
@@ -71,7 +71,7 @@ pub struct CreateArgs {
     pub brokers: BrokerArgs,
 }
 
-/// Which topics, and how to print them.
+/// Arguments of `tidelog topic describe`.
 #[derive(Debug, Args)]
 pub struct DescribeArgs {
     /// Names of the topics
@@ -85,7 +85,7 @@ pub struct DescribeArgs {
     pub brokers: BrokerArgs,
 }
 
-/// Which topics go.
+/// Arguments of `tidelog topic delete`.
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
     /// Names of the topics
@@ -102,9 +102,9 @@ pub struct DeleteArgs {
 pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
     match command {
         TopicCommand::List(args) => list(args).await,
-        TopicCommand::Create(args) => change::create(args).await,
+        TopicCommand::Create(args) => create_delete::create(args).await,
         TopicCommand::Describe(args) => describe::run(args).await,
-        TopicCommand::Delete(args) => change::delete(args).await,
+        TopicCommand::Delete(args) => create_delete::delete(args).await,
     }
 }
 

@@ -1,4 +1,4 @@
-//! What tools ask of groups: ListGroups, DescribeGroups, DeleteGroups.
+//! The group admin APIs: ListGroups, DescribeGroups and DeleteGroups.
 
 use std::sync::Arc;
 
@@ -10,17 +10,17 @@ use super::{Group, GroupState};
 use crate::record::GroupRecord;
 use crate::request::{DescribedGroup, DescribedMember, ListGroups, ListedGroup};
 
-/// As Kafka writes it in a list.
+/// The group type that ListGroups reports for a classic group.
 pub(crate) const CLASSIC: &str = "classic";
 
 impl Group {
-    /// The group as a list has it, if it is one of those that were asked for.
+    /// Returns the group's ListGroups entry if it matches the request's state and type filters.
     pub(crate) fn listed(&self, group_id: &str, request: &ListGroups) -> Option<ListedGroup> {
         let state = self.state.name();
-        let is_asked = |asked: &[String], ours: &str| {
-            asked.is_empty() || asked.iter().any(|asked| asked.eq_ignore_ascii_case(ours))
+        let matches_filter = |filter: &[String], value: &str| {
+            filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
         };
-        if !is_asked(&request.states, state) || !is_asked(&request.types, CLASSIC) {
+        if !matches_filter(&request.states, state) || !matches_filter(&request.types, CLASSIC) {
             return None;
         }
         Some(ListedGroup {
@@ -31,8 +31,9 @@ impl Group {
         })
     }
 
-    /// The group in full. What members tell each other is of use only once they agree; what each
-    /// was assigned last is told during a rebalance too, as by Kafka 4.
+    /// Returns the group's DescribeGroups entry. The protocol and member metadata are included only
+    /// when the group is stable. As in Kafka 4, the last assignments are included during a
+    /// rebalance too.
     pub(crate) fn described(&self) -> DescribedGroup {
         let protocol_name = self.protocol_name.as_deref();
         let protocol_name = protocol_name.filter(|_| self.state == GroupState::Stable);
@@ -58,8 +59,8 @@ impl Member {
     }
 }
 
-/// The tombstones of a group without members and of all its offsets: the group's own comes last,
-/// so that what a crash leaves of them is still a group.
+/// Returns the tombstones that delete an empty group and its offsets. The group's tombstone comes
+/// last, so a crash midway still leaves a valid group.
 pub(crate) fn delete(
     group_id: &Arc<str>,
     group: &Group,

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::memory::MEMBER_BYTES;
+use crate::memory_estimate::MEMBER_BYTES;
 use crate::record::MemberMetadata;
 use crate::request::{JoinGroup, RequestId};
 
-/// What a member told its group and what the group owes it.
+/// A group member's metadata, assignment and pending requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Member {
     pub(crate) member_id: Arc<str>,
@@ -19,26 +19,28 @@ pub(crate) struct Member {
     pub(crate) client_host: Arc<str>,
     pub(crate) session_timeout: Duration,
     pub(crate) rebalance_timeout: Duration,
-    /// The assignors that it can do, the best first, each once. Of a loaded member: the chosen one.
+    /// The supported protocols in order of preference, without duplicates. A member loaded from the
+    /// log has only the selected protocol.
     pub(crate) protocols: Protocols,
     pub(crate) assignment: Bytes,
     /// The JoinGroup that waits for the next generation.
     pub(crate) join: Option<RequestId>,
-    /// The SyncGroup that waits for the leader's.
+    /// The SyncGroup that waits for the leader's assignment.
     pub(crate) sync: Option<RequestId>,
-    /// Never yet answered: it cannot send heartbeats, because it does not know its id.
+    /// Whether the member is still waiting for its first JoinGroup response. Until then it cannot
+    /// heartbeat, because it does not know its member id.
     pub(crate) is_new: bool,
-    /// Whether it has asked for its assignment in this generation.
+    /// Whether the member has sent SyncGroup in this generation.
     pub(crate) has_synced: bool,
-    /// When it is removed unless it is heard of; `None` while one of its requests waits.
+    /// The time at which the member's session expires. `None` while it has a pending request.
     pub(crate) deadline: Option<Duration>,
 }
 
-/// Protocol names, the best first, and what a member tells each. Shared, never copied.
+/// A member's protocol names and their metadata, in order of preference. Shared, never copied.
 pub(crate) type Protocols = Arc<[(Arc<str>, Bytes)]>;
 
 impl Member {
-    /// A client that asks to become a member, and waits.
+    /// Creates a new member with a pending JoinGroup.
     pub(crate) fn joining(
         member_id: Arc<str>,
         request: &JoinGroup,
@@ -62,7 +64,7 @@ impl Member {
         }
     }
 
-    /// A member as the log tells of it. It has no deadline before loading is over.
+    /// Creates a member from its log record. Its session starts only when loading finishes.
     pub(crate) fn loaded(member: &MemberMetadata, protocol_name: Option<&Arc<str>>) -> Member {
         let protocol = protocol_name.map(|name| (name.clone(), member.subscription.clone()));
         Member {
@@ -82,7 +84,7 @@ impl Member {
         }
     }
 
-    /// What it takes in memory, near enough: most of it is what its client chose.
+    /// Returns the member's estimated memory usage, most of which is client-supplied data.
     pub(crate) fn memory_bytes(&self) -> usize {
         let names = [&self.member_id, &self.client_id, &self.client_host];
         let names = names.into_iter().chain(&self.group_instance_id);
@@ -93,7 +95,7 @@ impl Member {
             + self.assignment.len()
     }
 
-    /// The member as its group's record tells of it, with the `assignment` of this generation.
+    /// Converts the member to its entry in the group metadata record, with the given `assignment`.
     pub(crate) fn to_record(&self, protocol_name: &str, assignment: Bytes) -> MemberMetadata {
         MemberMetadata {
             member_id: self.member_id.clone(),
@@ -107,33 +109,36 @@ impl Member {
         }
     }
 
-    /// What it told a protocol; empty if it does not know the protocol.
+    /// Returns the member's metadata for a protocol, or empty bytes if it does not support the
+    /// protocol.
     pub(crate) fn metadata(&self, protocol_name: &str) -> Bytes {
         let mut protocols = self.protocols.iter();
         let found = protocols.find(|(name, _)| **name == *protocol_name);
         found.map(|(_, metadata)| metadata.clone()).unwrap_or_default()
     }
 
-    /// Whether a record tells of it what is so; the assignment aside, which is news.
-    pub(crate) fn is_recorded_by(&self, record: &MemberMetadata, protocol_name: &str) -> bool {
+    /// Returns whether a record matches this member, ignoring the assignment.
+    pub(crate) fn matches_record(&self, record: &MemberMetadata, protocol_name: &str) -> bool {
         self.protocols.iter().any(|(name, _)| **name == *protocol_name)
             && self.to_record(protocol_name, record.assignment.clone()) == *record
     }
 
-    /// Whether it would tell its group nothing new.
-    pub(crate) fn says_the_same(&self, request: &JoinGroup) -> bool {
-        let said = self.protocols.iter().map(|(name, metadata)| (&**name, metadata));
-        said.eq(told(request))
+    /// Returns whether a JoinGroup request has the same protocols and metadata as this member.
+    pub(crate) fn matches_protocols(&self, request: &JoinGroup) -> bool {
+        let current = self.protocols.iter().map(|(name, metadata)| (&**name, metadata));
+        current.eq(unique_protocols(request))
     }
 }
 
-/// What a request tells its group, in memory of its own: the request's frame can go.
+/// Copies a request's protocols, so that the request frame can be freed.
 pub(crate) fn protocols_of(request: &JoinGroup) -> Protocols {
-    told(request).map(|(name, said)| (name.into(), Bytes::copy_from_slice(said))).collect()
+    unique_protocols(request)
+        .map(|(name, metadata)| (name.into(), Bytes::copy_from_slice(metadata)))
+        .collect()
 }
 
-/// A client may name a protocol twice. It can do it once, and what it says first holds.
-fn told(request: &JoinGroup) -> impl Iterator<Item = (&str, &Bytes)> {
+/// Returns a request's protocols without duplicates. The first occurrence of a name wins.
+fn unique_protocols(request: &JoinGroup) -> impl Iterator<Item = (&str, &Bytes)> {
     let mut names = BTreeSet::new();
     let protocols = request.protocols.iter().map(|(name, metadata)| (name.as_str(), metadata));
     protocols.filter(move |(name, _)| names.insert(*name))
@@ -143,7 +148,7 @@ fn from_ms(milliseconds: i32) -> Duration {
     Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))
 }
 
-/// What does not fit (24 days) never ends.
+/// Converts to milliseconds, saturating at `i32::MAX` (about 24 days).
 fn to_ms(duration: Duration) -> i32 {
     i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
 }

@@ -1,16 +1,16 @@
-//! One classic group: its members, its generation, and who waits for what.
+//! The state of one classic group: its members, generation, pending requests and timers.
 //!
-//! The maps share their nodes with their copies, so that a plan can play what would happen on a
-//! copy of a group, however large it is.
+//! The maps are persistent (copies share their nodes), so a plan can work on a cheap copy of a
+//! group of any size.
 
 pub(crate) mod admin;
-pub(crate) mod change;
 pub(crate) mod classic;
-pub(crate) mod draft;
 pub(crate) mod member;
+pub(crate) mod offset_expiration;
 pub(crate) mod offsets;
-pub(crate) mod retention;
+pub(crate) mod plan_builder;
 pub(crate) mod subscription;
+pub(crate) mod volatile_change;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,83 +21,85 @@ use imbl::{OrdMap, OrdSet};
 use crate::record::GroupMetadataValue;
 use member::{Member, Protocols};
 
-/// A group. The default is one that nobody has heard of.
+/// A classic consumer group. The default value stands for a group that does not exist yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Group {
     pub(crate) state: GroupState,
-    /// When it came into its state, in milliseconds since 1970, as the log has it.
+    /// The time of the last state transition, in milliseconds since the epoch, as stored in the
+    /// log.
     pub(crate) state_ms: Option<i64>,
-    /// 0 before the first; then rises by one.
+    /// The current generation: 0 before the first, then incremented by each rebalance.
     pub(crate) generation_id: i32,
-    /// Stays when the members go; `None` for a group that only keeps offsets.
+    /// The protocol type, which is kept after the members leave. `None` if the group only stores
+    /// offsets.
     pub(crate) protocol_type: Option<Arc<str>>,
     pub(crate) protocol_name: Option<Arc<str>>,
     pub(crate) leader: Option<Arc<str>>,
     pub(crate) members: OrdMap<Arc<str>, Arc<Member>>,
-    /// Which member has an instance id.
+    /// The member id of each static member, by instance id.
     pub(crate) static_members: OrdMap<Arc<str>, Arc<str>>,
-    /// Ids of clients that are expected to join, and until when (KIP-394).
-    pub(crate) reserved: OrdMap<Arc<str>, Duration>,
-    /// Whether the log has a record of the group itself, not just of offsets.
+    /// Member ids issued to clients that have not joined yet, with their deadlines (KIP-394).
+    pub(crate) pending_members: OrdMap<Arc<str>, Duration>,
+    /// Whether the log has a group metadata record for this group, not only offsets.
     pub(crate) is_recorded: bool,
-    /// Members whose JoinGroup waits.
+    /// The number of members with a pending JoinGroup.
     joins_waiting: usize,
-    /// Members that have not asked for their assignment yet.
+    /// The number of members that have not sent SyncGroup in this generation.
     unsynced: usize,
-    /// How many members can do each protocol.
+    /// The number of members that support each protocol.
     supported: BTreeMap<Arc<str>, usize>,
-    /// What members and given ids take in memory.
+    /// The estimated memory used by members and pending member ids.
     memory_bytes: usize,
-    /// All that falls due, the next first.
+    /// All timers of the group, ordered by deadline.
     deadlines: OrdSet<(Duration, Timer)>,
-    /// The two deadlines of the group itself.
+    /// The deadlines of the group's join and sync phases.
     rebalance_deadline: Option<Duration>,
     sync_deadline: Option<Duration>,
 }
 
-/// Where a group is between two generations.
+/// The state of a group in the classic rebalance protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum GroupState {
     /// No members.
     #[default]
     Empty,
-    /// Members are to join.
+    /// The group is waiting for its members to send JoinGroup.
     PreparingRebalance {
-        /// Of a group that was empty.
-        initial: Option<Initial>,
+        /// The initial rebalance delay, if the group was empty before.
+        initial: Option<InitialDelay>,
     },
-    /// Members have joined; the leader is to say who does what.
+    /// The members have joined, and the group is waiting for the leader's assignment.
     CompletingRebalance,
     /// Members have their assignments.
     Stable,
 }
 
-/// A first rebalance waits for more members, the longer the more come.
+/// The delay of an empty group's first rebalance, which is extended while new members keep joining.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Initial {
-    /// How long the present delay is.
+pub(crate) struct InitialDelay {
+    /// The length of the current delay.
     pub(crate) delay: Duration,
-    /// How much longer it may become.
+    /// The total time by which the delay may still be extended.
     pub(crate) remaining: Duration,
-    /// Whether somebody came during the present delay.
-    pub(crate) someone_joined: bool,
+    /// Whether a member joined during the current delay.
+    pub(crate) new_member_added: bool,
 }
 
-/// What falls due.
+/// The kinds of timeout in a group.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
-    /// The wait for members to join.
+    /// The timeout for members to send JoinGroup.
     Rebalance,
-    /// The wait for members to ask for their assignment.
+    /// The timeout for members to send SyncGroup.
     Sync,
-    /// The wait for a client to join with the id it was given.
-    Reserved(Arc<str>),
-    /// The silence of a member.
+    /// The timeout for a pending member to join with the id it was issued.
+    PendingMember(Arc<str>),
+    /// A member's session timeout.
     Session(Arc<str>),
 }
 
 impl GroupState {
-    /// As Kafka writes it.
+    /// Returns Kafka's name for the state.
     pub(crate) fn name(self) -> &'static str {
         match self {
             GroupState::Empty => "Empty",
@@ -109,7 +111,7 @@ impl GroupState {
 }
 
 impl Group {
-    /// What falls due next, and when.
+    /// Returns the earliest timer and its deadline.
     pub(crate) fn next_due(&self) -> Option<&(Duration, Timer)> {
         self.deadlines.get_min()
     }
@@ -118,29 +120,29 @@ impl Group {
         matches!(self.state, GroupState::PreparingRebalance { .. })
     }
 
-    /// Whether nothing would be lost if it were forgotten, but for its offsets.
-    pub(crate) fn is_nothing(&self) -> bool {
+    /// Returns whether the group has no state worth keeping, apart from its offsets.
+    pub(crate) fn is_unused(&self) -> bool {
         !self.is_recorded
             && self.members.is_empty()
-            && self.reserved.is_empty()
+            && self.pending_members.is_empty()
             && self.state == GroupState::Empty
     }
 
-    /// What its members and the ids that it gave take in memory, near enough.
+    /// Returns the estimated memory used by members and pending member ids.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
-    /// Whether the next generation can begin: everybody who is known waits for it.
-    pub(crate) fn has_everyone_joined(&self) -> bool {
-        self.joins_waiting == self.members.len() && self.reserved.is_empty()
+    /// Returns whether every member has sent JoinGroup and no member id is pending.
+    pub(crate) fn has_all_members_joined(&self) -> bool {
+        self.joins_waiting == self.members.len() && self.pending_members.is_empty()
     }
 
     pub(crate) fn joins_waiting(&self) -> usize {
         self.joins_waiting
     }
 
-    /// How long members are waited for: as long as the most patient asks.
+    /// Returns the largest rebalance timeout among the members.
     pub(crate) fn rebalance_timeout(&self) -> Duration {
         self.members.values().map(|member| member.rebalance_timeout).max().unwrap_or_default()
     }
@@ -149,8 +151,9 @@ impl Group {
         self.leader.as_deref() == Some(member_id)
     }
 
-    /// Whether a client with these protocols can be in it: there has to be one for all.
-    pub(crate) fn can_do(
+    /// Returns whether a client may join with these protocols. All members must support one of
+    /// them.
+    pub(crate) fn supports_protocols(
         &self,
         protocol_type: &str,
         mut protocols: impl Iterator<Item: AsRef<str>>,
@@ -162,7 +165,7 @@ impl Group {
             && protocols.any(|name| self.is_common(name.as_ref()))
     }
 
-    /// The protocol that all members can do and most like best; of two, the first by name.
+    /// Selects the protocol that most members prefer among those that all support. Ties go by name.
     pub(crate) fn most_voted_protocol(&self) -> Arc<str> {
         let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
         for member in self.members.values() {
@@ -178,8 +181,8 @@ impl Group {
         self.supported.get(protocol_name) == Some(&self.members.len())
     }
 
-    /// Applies a record of the log: the group is what it says. A member of which it says what is
-    /// so stays as it is, but for its assignment.
+    /// Sets the group to the state in a group metadata record. A member that matches the record
+    /// keeps its in-memory state and only takes the assignment.
     pub(crate) fn replay(&mut self, value: Option<&GroupMetadataValue>) {
         assert_eq!(self.joins_waiting, 0, "nobody waits for what the log has decided");
         let Some(value) = value else {
@@ -207,32 +210,33 @@ impl Group {
         let protocol_name = value.protocol_name.as_ref();
         for recorded in &value.members {
             let known = gone.remove(&recorded.member_id).filter(|known| {
-                // One before it in this very record may have taken its instance id.
+                // An earlier member in this record may have taken over this member's instance id.
                 self.members.contains_key(&recorded.member_id)
-                    && protocol_name.is_some_and(|name| known.is_recorded_by(recorded, name))
+                    && protocol_name.is_some_and(|name| known.matches_record(recorded, name))
             });
             if known.is_some() {
                 let assignment = recorded.assignment.clone();
                 self.update(&recorded.member_id, |member| member.assignment = assignment);
             } else {
                 let loaded = Member::loaded(recorded, protocol_name);
-                self.make_room_for(&loaded);
+                self.remove_conflicting(&loaded);
                 self.insert(Arc::new(loaded));
             }
         }
-        gone.keys().for_each(|member_id| self.forget(member_id));
+        gone.keys().for_each(|member_id| self.remove_if_present(member_id));
     }
 
-    /// Of two members with one id, or one instance id, the later stays: a log may say anything.
-    fn make_room_for(&mut self, member: &Member) {
-        self.forget(&member.member_id);
+    /// Removes any member with the same member id or instance id. The log is untrusted and may
+    /// contain duplicates, in which case the later member wins.
+    fn remove_conflicting(&mut self, member: &Member) {
+        self.remove_if_present(&member.member_id);
         let instance_id = member.group_instance_id.as_ref();
         if let Some(other) = instance_id.and_then(|id| self.static_members.get(id)).cloned() {
-            self.forget(&other);
+            self.remove_if_present(&other);
         }
     }
 
-    fn forget(&mut self, member_id: &Arc<str>) {
+    fn remove_if_present(&mut self, member_id: &Arc<str>) {
         if self.members.contains_key(member_id) {
             self.take(member_id);
         }
@@ -245,7 +249,7 @@ impl Group {
             assert_eq!(before, None, "an instance id belongs to one member");
         }
         self.leader.get_or_insert_with(|| member_id.clone());
-        self.count(&member_id, &Counted::of(&member));
+        self.count(&member_id, &MemberCounts::of(&member));
         let before = self.members.insert(member_id, member);
         assert!(before.is_none(), "a member joins once");
     }
@@ -256,16 +260,16 @@ impl Group {
             let owner = self.static_members.remove(instance_id);
             assert_eq!(owner.as_ref(), Some(member_id), "an instance id belongs to its member");
         }
-        self.discount(member_id, &Counted::of(&member));
+        self.discount(member_id, &MemberCounts::of(&member));
         member
     }
 
     fn update(&mut self, member_id: &Arc<str>, change: impl FnOnce(&mut Member)) {
         let member = self.members.get_mut(member_id).expect("a change names a member");
         let member = Arc::make_mut(member);
-        let before = Counted::of(member);
+        let before = MemberCounts::of(member);
         change(member);
-        let after = Counted::of(member);
+        let after = MemberCounts::of(member);
         self.discount(member_id, &before);
         self.count(member_id, &after);
         if self.unsynced == 0 {
@@ -278,7 +282,7 @@ impl Group {
         members.iter().for_each(|member_id| self.update(member_id, &change));
     }
 
-    fn count(&mut self, member_id: &Arc<str>, counted: &Counted) {
+    fn count(&mut self, member_id: &Arc<str>, counted: &MemberCounts) {
         self.joins_waiting += usize::from(counted.waits_to_join);
         self.unsynced += usize::from(counted.is_unsynced);
         self.memory_bytes += counted.memory_bytes;
@@ -290,7 +294,7 @@ impl Group {
         }
     }
 
-    fn discount(&mut self, member_id: &Arc<str>, counted: &Counted) {
+    fn discount(&mut self, member_id: &Arc<str>, counted: &MemberCounts) {
         self.joins_waiting -= usize::from(counted.waits_to_join);
         self.unsynced -= usize::from(counted.is_unsynced);
         self.memory_bytes -= counted.memory_bytes;
@@ -316,7 +320,7 @@ impl Group {
         let slot = match timer {
             Timer::Rebalance => &mut self.rebalance_deadline,
             Timer::Sync => &mut self.sync_deadline,
-            Timer::Reserved(_) | Timer::Session(_) => unreachable!("members have their own"),
+            Timer::PendingMember(_) | Timer::Session(_) => unreachable!("members have their own"),
         };
         if let Some(before) = std::mem::replace(slot, deadline) {
             self.deadlines.remove(&(before, timer.clone()));
@@ -327,8 +331,8 @@ impl Group {
     }
 }
 
-/// What a group keeps count of, of one member.
-struct Counted {
+/// One member's contribution to the group's counters and timers.
+struct MemberCounts {
     waits_to_join: bool,
     is_unsynced: bool,
     memory_bytes: usize,
@@ -336,9 +340,9 @@ struct Counted {
     deadline: Option<Duration>,
 }
 
-impl Counted {
-    fn of(member: &Member) -> Counted {
-        Counted {
+impl MemberCounts {
+    fn of(member: &Member) -> MemberCounts {
+        MemberCounts {
             waits_to_join: member.join.is_some(),
             is_unsynced: !member.has_synced,
             memory_bytes: member.memory_bytes(),

@@ -1,4 +1,4 @@
-//! How far groups have come: OffsetCommit, OffsetFetch, OffsetDelete.
+//! A group's committed offsets, and the OffsetCommit, OffsetFetch and OffsetDelete APIs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tidelog_types::{ErrorCode, LeaderEpoch, TopicId};
 
 use super::{Group, GroupState};
-use crate::memory::{OFFSET_BYTES, TOPIC_BYTES};
+use crate::memory_estimate::{OFFSET_BYTES, TOPIC_BYTES};
 use crate::record::{GroupRecord, OffsetCommitValue, STRING_BYTES_MAX};
 use crate::request::{
     CommitOffsets, DeleteOffsets, FetchOffsets, FetchedOffset, Now, OffsetToCommit,
@@ -15,7 +15,7 @@ use crate::settings::GroupSettings;
 
 /// A group's offsets, by topic and partition.
 ///
-/// Those of open transactions will stand beside the committed ones, by producer id.
+/// Pending transactional offsets will be stored next to the committed ones, by producer id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Offsets {
     committed: BTreeMap<Arc<str>, BTreeMap<i32, OffsetCommitValue>>,
@@ -23,7 +23,7 @@ pub(crate) struct Offsets {
 }
 
 impl Offsets {
-    /// Applies a record.
+    /// Applies an offset commit record or its tombstone.
     pub(crate) fn replay(
         &mut self,
         topic: &Arc<str>,
@@ -51,12 +51,12 @@ impl Offsets {
         }
     }
 
-    /// What they take in memory, near enough.
+    /// Returns the estimated memory used by the offsets.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
-    /// What one more takes, or another in the place of one that is there.
+    /// Returns the additional memory needed to store or replace one offset.
     fn growth_of(&self, topic: &str, partition: i32, value: &OffsetCommitValue) -> usize {
         let Some(partitions) = self.committed.get(topic) else {
             return TOPIC_BYTES + topic.len() + offset_bytes(value);
@@ -77,15 +77,16 @@ impl Offsets {
         self.committed.get(topic)?.get(&partition)
     }
 
-    /// All of them, by topic and partition.
+    /// Iterates over all offsets, ordered by topic and partition.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, i32, &OffsetCommitValue)> {
         self.committed.iter().flat_map(|(topic, partitions)| {
             partitions.iter().map(move |(partition, value)| (topic, *partition, value))
         })
     }
 
-    /// The records that leave only offsets of existing topics, each with its topic's id. An offset
-    /// from an earlier release has no id, and belongs to the topic that has its name now.
+    /// Returns the records that delete the offsets of deleted topics and fill in missing topic ids.
+    /// An offset from an earlier release has no topic id, and is assigned to the topic that now has
+    /// its name.
     pub(crate) fn reconcile(
         &self,
         group_id: &Arc<str>,
@@ -113,14 +114,14 @@ fn offset_bytes(value: &OffsetCommitValue) -> usize {
     OFFSET_BYTES + value.metadata.len()
 }
 
-/// Says that a group has no offset in a partition any more.
+/// Builds the tombstone for a group's offset in one partition.
 pub(crate) fn tombstone(group_id: &Arc<str>, topic: &Arc<str>, partition: i32) -> GroupRecord {
     let (group_id, topic) = (group_id.clone(), topic.clone());
     GroupRecord::OffsetCommit { group_id, topic, partition, value: None }
 }
 
-/// Whether a client may commit to a group. Whoever is no member may where there are no members:
-/// such a group is made by its first commit.
+/// Checks whether a client may commit offsets to a group. A non-member may commit only if the group
+/// has no members, and its first commit creates the group.
 pub(crate) fn check_commit(
     group: Option<&Group>,
     request: &CommitOffsets,
@@ -128,14 +129,14 @@ pub(crate) fn check_commit(
     if request.group_id.len() > STRING_BYTES_MAX {
         return Err(ErrorCode::InvalidGroupId);
     }
-    let is_outsider = request.generation_id < 0;
+    let is_non_member = request.generation_id < 0;
     let Some(group) = group else {
-        return if is_outsider { Ok(()) } else { Err(request.unknown_group) };
+        return if is_non_member { Ok(()) } else { Err(request.unknown_group) };
     };
-    if is_outsider && group.state == GroupState::Empty {
+    if is_non_member && group.state == GroupState::Empty {
         return Ok(());
     }
-    if is_outsider && request.member_id.is_empty() && request.group_instance_id.is_none() {
+    if is_non_member && request.member_id.is_empty() && request.group_instance_id.is_none() {
         return Err(ErrorCode::UnknownMemberId);
     }
     group.check_member(&request.member_id, request.group_instance_id.as_deref())?;
@@ -148,7 +149,7 @@ pub(crate) fn check_commit(
     Ok(())
 }
 
-/// The records of a commit that is allowed, and what is told of each of its offsets.
+/// Returns the records for a validated commit, and an error code for each offset.
 pub(crate) fn commit(
     settings: &GroupSettings,
     group_id: &Arc<str>,
@@ -159,7 +160,7 @@ pub(crate) fn commit(
     let mut codes = Vec::with_capacity(request.offsets.len());
     let mut topic: Arc<str> = Arc::default();
     for offset in &request.offsets {
-        if !fits(settings, offset) {
+        if !metadata_fits(settings, offset) {
             codes.push(ErrorCode::OffsetMetadataTooLarge);
             continue;
         }
@@ -177,7 +178,7 @@ pub(crate) fn commit(
     (records, codes)
 }
 
-/// Bytes of memory that the records of a commit add to a group's offsets, at most.
+/// Returns an upper bound on the memory that a commit's records add to a group's offsets.
 pub(crate) fn growth_of(offsets: Option<&Offsets>, records: &[GroupRecord]) -> usize {
     let none = Offsets::default();
     let offsets = offsets.unwrap_or(&none);
@@ -190,8 +191,8 @@ pub(crate) fn growth_of(offsets: Option<&Offsets>, records: &[GroupRecord]) -> u
     growth.sum()
 }
 
-/// As Kafka counts it: in Java's characters.
-fn fits(settings: &GroupSettings, offset: &OffsetToCommit) -> bool {
+/// Checks the size of an offset's metadata. Like Kafka, counts UTF-16 code units.
+fn metadata_fits(settings: &GroupSettings, offset: &OffsetToCommit) -> bool {
     offset.metadata.len() <= STRING_BYTES_MAX
         && offset.metadata.encode_utf16().count() <= settings.offset_metadata_chars_max
 }
@@ -211,7 +212,7 @@ fn to_record(request: &CommitOffsets, offset: &OffsetToCommit, now: Now) -> Offs
     }
 }
 
-/// What a group has committed; nothing at all for a group that nobody has heard of.
+/// Returns a group's committed offsets. An unknown group has none.
 pub(crate) fn fetch(offsets: Option<&Offsets>, request: &FetchOffsets) -> Vec<FetchedOffset> {
     let fetched = |topic: &str, partition| {
         let value = offsets.and_then(|offsets| offsets.get(topic, partition));
@@ -238,16 +239,17 @@ fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> Fe
     }
 }
 
-/// Whether offsets may be deleted at all: with members, only where we know what they consume.
+/// Checks whether a group allows OffsetDelete. A group with members must use the consumer protocol,
+/// so that its subscriptions are known.
 pub(crate) fn check_delete(group: Option<&Group>) -> Result<&Group, ErrorCode> {
     let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
-    if group.state != GroupState::Empty && !group.is_of_consumers() {
+    if group.state != GroupState::Empty && !group.uses_consumer_protocol() {
         return Err(ErrorCode::NonEmptyGroup);
     }
     Ok(group)
 }
 
-/// The tombstones of a deletion that is allowed, and what is told of each partition.
+/// Returns the tombstones for a validated OffsetDelete, and an error code for each partition.
 pub(crate) fn delete(
     group_id: &Arc<str>,
     group: &Group,

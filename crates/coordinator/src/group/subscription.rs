@@ -1,7 +1,7 @@
-//! Which topics a group's members consume, as far as their protocol lets us know.
+//! Extracts a group's subscribed topics from its members' consumer protocol metadata.
 //!
-//! The consumer protocol's messages are between clients. Their first fields have never changed: a
-//! version and the topics; that much is read, whatever version it is.
+//! That metadata is defined by the clients. Its first fields, a version and the topics, have never
+//! changed, so they are parsed for any version.
 
 use std::collections::BTreeSet;
 
@@ -12,15 +12,15 @@ use super::Group;
 /// The protocol type whose subscriptions can be read.
 const CONSUMER: &str = "consumer";
 
-/// What is known of the topics that a group consumes.
+/// The topics that a group subscribes to, as far as they are known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Subscription {
-    /// These and no others.
+    /// The group subscribes to exactly these topics.
     Topics(BTreeSet<String>),
-    /// Some: nobody can say which.
+    /// A member's subscription could not be parsed, so any topic may be subscribed.
     Unknown,
-    /// What the group does has nothing to do with topics.
-    NotOfTopics,
+    /// The group does not use the consumer protocol.
+    NotConsumerGroup,
 }
 
 impl Subscription {
@@ -28,16 +28,16 @@ impl Subscription {
         match self {
             Subscription::Topics(topics) => topics.contains(topic),
             Subscription::Unknown => true,
-            Subscription::NotOfTopics => false,
+            Subscription::NotConsumerGroup => false,
         }
     }
 }
 
 impl Group {
-    /// What the members of a group told each other that they consume.
+    /// Returns the union of the members' subscriptions.
     pub(crate) fn subscription(&self) -> Subscription {
-        if !self.is_of_consumers() {
-            return Subscription::NotOfTopics;
+        if !self.uses_consumer_protocol() {
+            return Subscription::NotConsumerGroup;
         }
         let mut topics = BTreeSet::new();
         for member in self.members.values() {
@@ -49,13 +49,13 @@ impl Group {
         Subscription::Topics(topics)
     }
 
-    pub(crate) fn is_of_consumers(&self) -> bool {
+    pub(crate) fn uses_consumer_protocol(&self) -> bool {
         self.protocol_type.as_deref() == Some(CONSUMER)
     }
 }
 
-/// Adds the topics of one subscription. `None` if the bytes are none; lengths are believed only as
-/// far as there are bytes.
+/// Adds the topics of one subscription to `topics`. Returns `None` if it is malformed. Lengths are
+/// checked against the available bytes.
 fn read_topics(mut subscription: Bytes, topics: &mut BTreeSet<String>) -> Option<()> {
     let version = subscription.try_get_i16().ok()?;
     let count = subscription.try_get_i32().ok()?;
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn topics_are_read_from_every_version_and_from_nothing_else() {
+    fn topics_are_parsed_from_any_version_and_malformed_bytes_are_rejected() {
         let topics = |names: &[&str]| Some(names.iter().map(|&name| name.to_owned()).collect());
         let cases: [(&[u8], Option<Vec<String>>); 8] = [
             (b"\0\0\0\0\0\0\xff\xff\xff\xff", topics(&[])),

@@ -1,8 +1,8 @@
-//! What the offsets topic holds, in Kafka's own layouts, so that its tools read it.
+//! The records of the offsets topic, in Kafka's formats so that Kafka's tools can read them.
 //!
-//! Every record has a key and, unless it says that something is gone, a value; both begin with a
-//! version. Keys 0 and 1 are offsets, 2 is a classic group. Later versions of Kafka keep other
-//! things under further keys: these are carried, not understood.
+//! Every record has a key and, unless it is a tombstone, a value. Both begin with a version. Key
+//! versions 0 and 1 are offset commits, and 2 is classic group metadata. Higher key versions,
+//! written by newer Kafka releases, are preserved but not interpreted.
 
 mod reader;
 #[cfg(test)]
@@ -25,37 +25,38 @@ const OFFSET_COMMIT_KEY_V0: i16 = 0;
 const OFFSET_COMMIT_KEY: i16 = 1;
 const GROUP_METADATA_KEY: i16 = 2;
 const GROUP_METADATA_VALUE: i16 = 3;
-/// The first version with compact lengths and tagged fields (KIP-915), and the last we know.
+/// The first value version with compact lengths and tagged fields (KIP-915), and the newest
+/// supported.
 const FLEXIBLE_VALUE: i16 = 4;
 /// Tag of an offset's topic id (Kafka 4.1).
 const TOPIC_ID_TAG: u64 = 0;
 
-/// A fact about a group. The later one of the same key replaces the earlier.
+/// A record of the offsets topic. A later record replaces an earlier one with the same key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupRecord {
-    /// How far a group has come in one partition.
+    /// A group's committed offset for one partition.
     OffsetCommit {
-        /// The group.
+        /// The group id.
         group_id: Arc<str>,
-        /// The topic.
+        /// The topic name.
         topic: Arc<str>,
-        /// The partition.
+        /// The partition index.
         partition: i32,
-        /// `None`: the group has no offset there any more.
+        /// The committed offset, or `None` for a tombstone.
         value: Option<OffsetCommitValue>,
     },
-    /// A classic group, as its last generation left it.
+    /// A classic group's metadata as of its last completed generation.
     GroupMetadata {
-        /// The group.
+        /// The group id.
         group_id: Arc<str>,
-        /// `None`: the group is gone.
+        /// The group metadata, or `None` for a tombstone.
         value: Option<GroupMetadataValue>,
     },
-    /// Something that this version does not know: of another kind of group, or of the future.
+    /// A record with an unknown key version, from another group type or a newer release.
     Unknown {
-        /// Its key, version and all.
+        /// The raw key, including its version.
         key: Bytes,
-        /// Its value, if it has one.
+        /// The raw value, or `None` for a tombstone.
         value: Option<Bytes>,
     },
 }
@@ -63,86 +64,88 @@ pub enum GroupRecord {
 /// A committed offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsetCommitValue {
-    /// The next record to consume.
+    /// The offset of the next record to consume.
     pub offset: Offset,
-    /// Of the last record consumed; [`LeaderEpoch::NONE`] if the client did not say.
+    /// The leader epoch of the last consumed record, or [`LeaderEpoch::NONE`] if the client sent
+    /// none.
     pub leader_epoch: LeaderEpoch,
-    /// The client's own words.
+    /// The client-supplied metadata string.
     pub metadata: String,
-    /// Milliseconds since 1970.
+    /// The commit time, in milliseconds since the epoch.
     pub commit_timestamp_ms: i64,
-    /// When it is to be forgotten, if the client asked for that; milliseconds since 1970. Written
-    /// in the only version that has a place for it, which has none for the leader epoch.
+    /// The expiry time in milliseconds since the epoch, if the client requested a retention time.
+    /// Only value version 1 can store it, and that version has no leader epoch.
     pub expire_timestamp_ms: Option<i64>,
     /// The topic that the offset belongs to; [`TopicId::ZERO`] in records of earlier releases.
     pub topic_id: TopicId,
 }
 
-/// A classic group's generation.
+/// The value of a classic group's metadata record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupMetadataValue {
-    /// What the protocols are about; empty if the group never had members.
+    /// The protocol type, such as `consumer`. Empty if the group never had members.
     pub protocol_type: Arc<str>,
-    /// The generation.
+    /// The group's generation id.
     pub generation_id: i32,
     /// The chosen protocol; `None` without members.
     pub protocol_name: Option<Arc<str>>,
     /// The leader's member id; `None` without members.
     pub leader: Option<Arc<str>>,
-    /// When the group came into its state, in milliseconds since 1970; `None` in old versions.
+    /// The time of the last state transition, in milliseconds since the epoch. `None` in old
+    /// versions.
     pub state_timestamp_ms: Option<i64>,
-    /// The members.
+    /// The members of this generation.
     pub members: Vec<MemberMetadata>,
 }
 
-/// A member of a generation.
+/// A member's entry in a group metadata record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberMetadata {
-    /// The member.
+    /// The member id.
     pub member_id: Arc<str>,
-    /// Of a static member (KIP-345).
+    /// The instance id, if the member is static (KIP-345).
     pub group_instance_id: Option<Arc<str>>,
-    /// As the client calls itself.
+    /// The member's `client.id`.
     pub client_id: Arc<str>,
-    /// Its address.
+    /// The client's address.
     pub client_host: Arc<str>,
-    /// How long a rebalance waits for it, in milliseconds.
+    /// The time for which a rebalance waits for this member, in milliseconds.
     pub rebalance_timeout_ms: i32,
-    /// Silence after which it is removed, in milliseconds.
+    /// The time without a heartbeat after which the member is removed, in milliseconds.
     pub session_timeout_ms: i32,
-    /// What it told the chosen protocol.
+    /// The member's metadata for the selected protocol.
     pub subscription: Bytes,
-    /// What the leader gave it.
+    /// The assignment that the leader gave the member.
     pub assignment: Bytes,
 }
 
-/// Why bytes are no record of a group.
+/// A failure to decode a record of the offsets topic.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RecordError {
     /// The bytes end too early, or a length in them leads past their end.
     #[error("the bytes end within {field}")]
     Truncated {
-        /// What was being read.
+        /// The field being decoded.
         field: &'static str,
     },
-    /// The bytes are there, but mean nothing.
+    /// A field has an invalid value.
     #[error("{field} is not valid")]
     Invalid {
-        /// What was being read.
+        /// The field being decoded.
         field: &'static str,
     },
-    /// A newer version of something we know. Whoever wrote it knows more than we do.
+    /// A known record type has a value version newer than this release supports.
     #[error("version {version} of {field} is not known")]
     UnknownVersion {
-        /// What was being read.
+        /// The field being decoded.
         field: &'static str,
-        /// Its version.
+        /// The unsupported version.
         version: i16,
     },
 }
 
 impl GroupRecord {
-    /// The key and the value as they stand in the log.
+    /// Encodes the record's key and value for the log.
     #[must_use]
     pub fn encode(&self) -> (Bytes, Option<Bytes>) {
         match self {
@@ -157,11 +160,11 @@ impl GroupRecord {
         }
     }
 
-    /// Reads a record of the log. Bytes that follow what a version has are left alone.
+    /// Decodes a record from the log. Trailing bytes after the version's fields are ignored.
     ///
     /// # Errors
-    /// If a key or a value of a kind that we know does not hold what its version says. Nothing is
-    /// allocated for lengths that the bytes do not bear out.
+    /// If a key or value of a known type does not match its version's format. Lengths are checked
+    /// against the input before anything is allocated.
     pub fn decode(key: &Bytes, value: Option<&Bytes>) -> Result<GroupRecord, RecordError> {
         let mut reader = Reader::new(key);
         match reader.i16("the version of a key")? {
@@ -186,7 +189,7 @@ impl GroupRecord {
 fn encode_offset_key(group_id: &str, topic: &str, partition: i32) -> Bytes {
     let mut key = BytesMut::with_capacity(2 + 2 + group_id.len() + 2 + topic.len() + 4);
     key.put_i16(OFFSET_COMMIT_KEY);
-    let mut writer = Writer::rigid(&mut key);
+    let mut writer = Writer::non_flexible(&mut key);
     writer.string(group_id);
     writer.string(topic);
     key.put_i32(partition);
@@ -196,7 +199,7 @@ fn encode_offset_key(group_id: &str, topic: &str, partition: i32) -> Bytes {
 fn encode_group_key(group_id: &str) -> Bytes {
     let mut key = BytesMut::with_capacity(2 + 2 + group_id.len());
     key.put_i16(GROUP_METADATA_KEY);
-    Writer::rigid(&mut key).string(group_id);
+    Writer::non_flexible(&mut key).string(group_id);
     key.freeze()
 }
 
@@ -266,7 +269,7 @@ impl OffsetCommitValue {
 }
 
 impl GroupMetadataValue {
-    /// How long the value is in the log, in bytes.
+    /// Returns the size of the encoded value, in bytes.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         let optional = |text: &Option<Arc<str>>| text.as_ref().map_or(0, |text| text.len());
@@ -278,10 +281,10 @@ impl GroupMetadataValue {
     fn encode(&self) -> Bytes {
         let mut value = BytesMut::with_capacity(self.encoded_len());
         value.put_i16(GROUP_METADATA_VALUE);
-        Writer::rigid(&mut value).string(&self.protocol_type);
+        Writer::non_flexible(&mut value).string(&self.protocol_type);
         value.put_i32(self.generation_id);
-        Writer::rigid(&mut value).nullable_string(self.protocol_name.as_deref());
-        Writer::rigid(&mut value).nullable_string(self.leader.as_deref());
+        Writer::non_flexible(&mut value).nullable_string(self.protocol_name.as_deref());
+        Writer::non_flexible(&mut value).nullable_string(self.leader.as_deref());
         value.put_i64(self.state_timestamp_ms.unwrap_or(-1));
         value.put_i32(i32::try_from(self.members.len()).expect("fewer members than bytes"));
         self.members.iter().for_each(|member| member.encode(&mut value));
@@ -317,7 +320,7 @@ impl GroupMetadataValue {
 }
 
 impl MemberMetadata {
-    /// The least that a member takes, in any version.
+    /// The minimum encoded size of a member in any version.
     const BYTES_MIN: usize = 15;
 
     fn encoded_len(&self) -> usize {
@@ -328,14 +331,14 @@ impl MemberMetadata {
     }
 
     fn encode(&self, value: &mut BytesMut) {
-        Writer::rigid(value).string(&self.member_id);
-        Writer::rigid(value).nullable_string(self.group_instance_id.as_deref());
-        Writer::rigid(value).string(&self.client_id);
-        Writer::rigid(value).string(&self.client_host);
+        Writer::non_flexible(value).string(&self.member_id);
+        Writer::non_flexible(value).nullable_string(self.group_instance_id.as_deref());
+        Writer::non_flexible(value).string(&self.client_id);
+        Writer::non_flexible(value).string(&self.client_host);
         value.put_i32(self.rebalance_timeout_ms);
         value.put_i32(self.session_timeout_ms);
-        Writer::rigid(value).bytes(&self.subscription);
-        Writer::rigid(value).bytes(&self.assignment);
+        Writer::non_flexible(value).bytes(&self.subscription);
+        Writer::non_flexible(value).bytes(&self.assignment);
     }
 
     fn decode(reader: &mut Reader, version: i16) -> Result<MemberMetadata, RecordError> {
@@ -362,7 +365,7 @@ impl MemberMetadata {
     }
 }
 
-/// A value's version, and a reader of what follows it.
+/// Returns a value's version and a reader for the rest of the value.
 fn versioned(value: &Bytes, field: &'static str) -> Result<(i16, Reader), RecordError> {
     let version = Reader::new(value).i16(field)?;
     match version {

@@ -1,18 +1,18 @@
-//! Reads Kafka's fields from bytes that may say anything.
+//! Decodes Kafka's primitive types from untrusted record bytes.
 
 use bytes::{Buf, Bytes};
 
 use super::{RecordError, STRING_BYTES_MAX};
 
-/// A key or a value, as far as it is not read yet. What is read of it as bytes is a copy, so that
-/// nothing of a log's batch stays in memory for the sake of a few bytes.
+/// A cursor over a record key or value. Byte fields are copied out, so that a few bytes do not keep
+/// a whole log batch in memory.
 pub(super) struct Reader {
     rest: Bytes,
     flexible: bool,
 }
 
 impl Reader {
-    /// Of a key, or a value before tagged fields.
+    /// Creates a reader for a key or a non-flexible value.
     pub(super) fn new(bytes: &Bytes) -> Reader {
         Reader::with_flexible(bytes.clone(), false)
     }
@@ -49,7 +49,7 @@ impl Reader {
         let length =
             if self.flexible { self.compact_length(field)? } else { i64::from(self.i16(field)?) };
         let Some(bytes) = self.take(length, field)? else { return Ok(None) };
-        // What is loaded may have to be written again, with a shorter length before it.
+        // A loaded string may be written again in a version with an `i16` length.
         if bytes.len() > STRING_BYTES_MAX {
             return Err(RecordError::Invalid { field });
         }
@@ -64,7 +64,8 @@ impl Reader {
         Ok(Bytes::copy_from_slice(&bytes))
     }
 
-    /// How many elements follow, of which each takes at least `bytes_min`.
+    /// Reads an array length, and checks that the input can hold that many elements of `bytes_min`
+    /// bytes.
     pub(super) fn count(
         &mut self,
         field: &'static str,
@@ -79,7 +80,7 @@ impl Reader {
         Ok(count)
     }
 
-    /// Gives each tagged field to `read`. A rigid version has none.
+    /// Passes each tagged field to `read`. Non-flexible versions have none.
     pub(super) fn tagged_fields(
         &mut self,
         mut read: impl FnMut(u64, Bytes),
@@ -98,7 +99,7 @@ impl Reader {
         Ok(())
     }
 
-    /// So many of the next bytes; `None` for the negative length that means nothing at all.
+    /// Consumes `length` bytes. Returns `None` for length -1, which means null.
     fn take(&mut self, length: i64, field: &'static str) -> Result<Option<Bytes>, RecordError> {
         if length == -1 {
             return Ok(None);
@@ -110,7 +111,7 @@ impl Reader {
         Ok(Some(self.rest.split_to(length)))
     }
 
-    /// One less than what is written, so that nothing at all can be said.
+    /// Reads a compact length. It is stored plus one, so that 0 can mean null.
     fn compact_length(&mut self, field: &'static str) -> Result<i64, RecordError> {
         let written =
             i64::try_from(self.uvarint(field)?).map_err(|_| RecordError::Invalid { field })?;

@@ -1,4 +1,4 @@
-//! The layouts, against bytes that Kafka wrote and bytes that nobody should have written.
+//! Tests the record formats against bytes written by Kafka and against malformed input.
 
 use std::collections::BTreeMap;
 
@@ -81,7 +81,7 @@ fn group(value: Option<GroupMetadataValue>) -> GroupRecord {
     GroupRecord::GroupMetadata { group_id: "g".into(), value }
 }
 
-/// What old versions could not say of a group.
+/// Returns the test group without the fields that `version` cannot store.
 fn group_value_of(version: usize) -> GroupMetadataValue {
     let mut value = group_value();
     if version < 2 {
@@ -130,7 +130,7 @@ fn every_version_that_kafka_wrote_is_read() {
 }
 
 #[test]
-fn an_offset_with_its_own_expiry_keeps_its_topic_id_behind_kafkas_fields() {
+fn an_offset_with_an_expiry_stores_its_topic_id_after_kafkas_fields() {
     let (expire_timestamp_ms, mut topic_id) = (Some(1_700_000_001_000), TopicId::ZERO);
     topic_id.0[7] = 1;
     let value = OffsetCommitValue { expire_timestamp_ms, topic_id, ..offset_value() };
@@ -141,7 +141,7 @@ fn an_offset_with_its_own_expiry_keeps_its_topic_id_behind_kafkas_fields() {
 }
 
 #[test]
-fn what_is_written_is_what_kafka_writes() {
+fn encoded_records_match_kafkas_bytes() {
     let kafka = kafka();
     let epoch = OffsetCommitValue { leader_epoch: LeaderEpoch(5), ..offset_value() };
     let expire_timestamp_ms = Some(1_700_000_001_000);
@@ -180,7 +180,7 @@ fn what_is_written_is_what_kafka_writes() {
 }
 
 #[test]
-fn a_count_is_believed_as_far_as_there_are_bytes() {
+fn an_array_length_is_checked_against_the_input() {
     for (bytes, elements, expected) in [
         (&[0x7f, 0xff, 0xff, 0xff, 1, 2][..], 2, Err(RecordError::Truncated { field: "it" })),
         (&[0, 0, 0, 2, 1, 2, 3], 2, Err(RecordError::Truncated { field: "it" })),
@@ -193,7 +193,7 @@ fn a_count_is_believed_as_far_as_there_are_bytes() {
 }
 
 #[test]
-fn records_of_other_kinds_are_carried_as_they_are() {
+fn unknown_record_types_are_preserved() {
     let key = kafka()["consumer-group-member-key"].clone();
     for value in [None, Some(Bytes::from_static(b"whatever"))] {
         let record = GroupRecord::decode(&key, value.as_ref()).unwrap();
@@ -203,7 +203,7 @@ fn records_of_other_kinds_are_carried_as_they_are() {
 }
 
 #[test]
-fn bytes_that_are_no_record_say_why() {
+fn malformed_records_report_the_failing_field() {
     let kafka = kafka();
     let mut without_protocol = group_value();
     without_protocol.protocol_name = None;
@@ -231,7 +231,7 @@ fn bytes_that_are_no_record_say_why() {
         (group.clone(), of(&[0, 5]), newer("the value of a group")),
         (
             group.clone(),
-            // A count of members that the bytes do not bear out.
+            // A member count that exceeds the remaining bytes.
             of(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff]),
             truncated("the members"),
         ),
@@ -244,9 +244,9 @@ fn bytes_that_are_no_record_say_why() {
 }
 
 proptest! {
-    /// Whatever is read can be written, and reads as the same again.
+    /// Any record that decodes survives an encode and decode round trip.
     #[test]
-    fn spoiled_bytes_are_refused_or_understood(
+    fn corrupted_bytes_are_rejected_or_round_trip(
         which in 0..16_usize,
         spoils in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
         cut in any::<prop::sample::Index>(),
@@ -266,7 +266,7 @@ proptest! {
         if let Ok(record) = GroupRecord::decode(&key, Some(&value)) {
             let (key, value) = record.encode();
             let again = GroupRecord::decode(&key, value.as_ref());
-            prop_assert_eq!(again.map(forget_lost), Ok(forget_lost(record)));
+            prop_assert_eq!(again.map(normalize), Ok(normalize(record)));
         }
     }
 
@@ -279,9 +279,8 @@ proptest! {
     }
 }
 
-/// The one thing that Kafka has no place for: an expiry and an epoch at once. And a time
-/// that is not known is written as the time that stands for that.
-fn forget_lost(mut record: GroupRecord) -> GroupRecord {
+/// Drops the leader epoch of an offset with an expiry time, because no Kafka format stores both.
+fn normalize(mut record: GroupRecord) -> GroupRecord {
     if let GroupRecord::OffsetCommit { value: Some(value), .. } = &mut record
         && value.expire_timestamp_ms.is_some()
     {

@@ -1,4 +1,4 @@
-//! Lengths before bytes, in Kafka's rigid and flexible forms.
+//! Encodes length-prefixed strings and bytes in Kafka's non-flexible and flexible formats.
 
 use bytes::{BufMut, BytesMut};
 
@@ -15,8 +15,8 @@ impl<'a> Writer<'a> {
         Writer { into, flexible }
     }
 
-    /// Of the versions before tagged fields.
-    pub(super) fn rigid(into: &'a mut BytesMut) -> Writer<'a> {
+    /// Creates a writer for the versions without compact lengths and tagged fields.
+    pub(super) fn non_flexible(into: &'a mut BytesMut) -> Writer<'a> {
         Writer::new(into, false)
     }
 

@@ -1,4 +1,4 @@
-//! ListGroups, DescribeGroups, DeleteGroups, and what metrics are told.
+//! Tests of ListGroups, DescribeGroups, DeleteGroups and the group summaries for metrics.
 
 use super::*;
 use crate::request::{DescribedMember, ListGroups, ListedGroup};
@@ -11,7 +11,7 @@ fn delete(group_id: &str) -> GroupRequest {
 fn groups_are_listed_by_state_and_type() {
     let mut test = GroupTest::new();
     test.stable(1);
-    test.commit(outsider("simple", "topic", 0, 1));
+    test.commit(non_member_commit("simple", "topic", 0, 1));
     let listed = |group_id: &str, protocol_type: &str, state| ListedGroup {
         group_id: group_id.into(),
         protocol_type: protocol_type.into(),
@@ -32,13 +32,13 @@ fn groups_are_listed_by_state_and_type() {
     for (states, types, expected) in cases {
         let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
         let request = ListGroups { states: owned(states), types: owned(types) };
-        let answer = test.ask(GroupRequest::List(request));
+        let answer = test.call(GroupRequest::List(request));
         assert_eq!(answer, GroupResponse::List(expected), "{states:?} {types:?}");
     }
 }
 
 #[test]
-fn what_members_agreed_on_is_described_once_they_agree() {
+fn the_protocol_and_metadata_are_described_only_when_stable() {
     let mut test = GroupTest::new();
     assert_eq!(test.describe(), Err(ErrorCode::GroupIdNotFound));
     let members = test.begin_generation(1);
@@ -77,30 +77,30 @@ fn what_members_agreed_on_is_described_once_they_agree() {
 fn only_a_group_without_members_is_deleted() {
     let mut test = GroupTest::new();
     let deleted = |code| GroupResponse::Delete(code);
-    assert_eq!(test.ask(delete(GROUP)), deleted(ErrorCode::GroupIdNotFound));
+    assert_eq!(test.call(delete(GROUP)), deleted(ErrorCode::GroupIdNotFound));
     let members = test.begin_generation(1);
-    assert_eq!(test.ask(delete(GROUP)), deleted(ErrorCode::NonEmptyGroup));
+    assert_eq!(test.call(delete(GROUP)), deleted(ErrorCode::NonEmptyGroup));
     test.assign(&members, 1);
     assert_eq!(test.commit(member_commit(&members[0], 1)), [ErrorCode::None]);
-    assert_eq!(test.ask(delete(GROUP)), deleted(ErrorCode::NonEmptyGroup));
+    assert_eq!(test.call(delete(GROUP)), deleted(ErrorCode::NonEmptyGroup));
     test.join(dynamic(""));
-    assert_eq!(test.ask(delete(GROUP)), deleted(ErrorCode::NonEmptyGroup));
+    assert_eq!(test.call(delete(GROUP)), deleted(ErrorCode::NonEmptyGroup));
     test.restart();
     test.leave(&[(&members[0], None)]);
-    assert_eq!(test.ask(delete(GROUP)), deleted(ErrorCode::None));
+    assert_eq!(test.call(delete(GROUP)), deleted(ErrorCode::None));
     assert_eq!((test.offsets(GROUP), test.shard.groups().count()), (vec![], 0));
     test.restart();
     assert_eq!((test.offsets(GROUP), test.shard.groups().count()), (vec![], 0));
 }
 
 #[test]
-fn what_a_crash_leaves_of_a_deletion_is_a_group() {
+fn a_crash_during_deletion_leaves_a_valid_group() {
     let mut test = GroupTest::new();
     let members = test.stable(1);
     test.commit(member_commit(&members[0], 1));
     test.leave(&[(&members[0], None)]);
     let before = test.log.len();
-    test.ask(delete(GROUP));
+    test.call(delete(GROUP));
     assert_eq!(test.log.len(), before + 2);
     for (records, groups, offsets) in [(0, 1, 1), (1, 1, 0), (2, 0, 0)] {
         let mut shard = GroupShard::new(GroupSettings::default());
@@ -114,20 +114,20 @@ fn what_a_crash_leaves_of_a_deletion_is_a_group() {
 }
 
 #[test]
-fn metrics_are_told_of_every_group() {
+fn metrics_cover_every_group() {
     let mut test = GroupTest::new();
     let members = test.stable(2);
     test.commit(member_commit(&members[0], 1));
-    test.commit(outsider("simple", "topic", 3, 5));
-    let told: Vec<_> = test.shard.groups().collect();
-    let told = told.iter().map(|group| {
+    test.commit(non_member_commit("simple", "topic", 3, 5));
+    let summaries: Vec<_> = test.shard.groups().collect();
+    let summaries = summaries.iter().map(|group| {
         (group.group_id, group.state, group.members, group.offsets().collect::<Vec<_>>())
     });
     let expected = [
         (GROUP, "Stable", 2, vec![("topic", 0, Offset(7))]),
         ("simple", "Empty", 0, vec![("topic", 3, Offset(5))]),
     ];
-    assert_eq!(told.collect::<Vec<_>>(), expected);
+    assert_eq!(summaries.collect::<Vec<_>>(), expected);
     let names: Vec<_> = RebalanceCause::ALL.iter().map(|cause| cause.name()).collect();
     let distinct: std::collections::BTreeSet<_> = names.iter().collect();
     assert_eq!(distinct.len(), names.len());

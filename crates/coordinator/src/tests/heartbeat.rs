@@ -1,13 +1,13 @@
-//! Heartbeat, and what happens to members that send none.
+//! Tests of Heartbeat and session expiration.
 
 use super::*;
 
 #[test]
-fn a_member_hears_what_its_group_is_about() {
+fn heartbeat_errors_reflect_the_group_state() {
     let mut test = GroupTest::new();
     assert_eq!(test.heartbeat("stranger", 1), ErrorCode::UnknownMemberId);
     let first = test.join(dynamic(""));
-    let second = test.join(fixed("instance"));
+    let second = test.join(static_join("instance"));
     let (first, second) = (test.joined_later(first).member_id, test.joined_later(second).member_id);
     let cases = |state: ErrorCode| {
         [
@@ -49,20 +49,20 @@ fn a_member_hears_what_its_group_is_about() {
         group_instance_id: None,
     };
     assert_eq!(
-        test.ask(GroupRequest::Heartbeat(nowhere)),
+        test.call(GroupRequest::Heartbeat(nowhere)),
         GroupResponse::Heartbeat(ErrorCode::InvalidGroupId)
     );
 }
 
 impl GroupTest {
-    /// Who leads, as a repeated join of the member is told.
+    /// Returns the leader's id, as reported by a repeated JoinGroup of this member.
     fn joined_leader(&mut self, member_id: &str) -> String {
         self.join_now(dynamic(member_id)).leader
     }
 }
 
 #[test]
-fn a_member_that_falls_silent_is_removed_after_its_session() {
+fn a_member_is_removed_after_its_session_timeout() {
     let mut test = GroupTest::new();
     let members = test.stable(2);
     test.advance(SESSION / 2);
@@ -101,7 +101,7 @@ fn heartbeats_and_commits_keep_a_member_while_others_join() {
 }
 
 #[test]
-fn a_member_whose_request_waits_is_not_silent() {
+fn a_pending_request_keeps_a_member_alive() {
     let mut test = GroupTest::new();
     let members = test.stable(3);
     let joining = test.join(dynamic(&members[0]));
@@ -122,14 +122,14 @@ fn a_member_whose_request_waits_is_not_silent() {
     }
     assert!(test.waits(syncing));
     test.sync(leader_of(&members, 2));
-    // From then on it is to be heard of.
+    // The session timeout applies again once the SyncGroup completes.
     assert_eq!(test.synced(syncing).error_code, ErrorCode::None);
     test.advance(SESSION);
     assert_eq!(test.heartbeat(&members[1], 2), ErrorCode::UnknownMemberId);
 }
 
 #[test]
-fn when_the_last_member_falls_silent_the_group_is_empty() {
+fn the_group_becomes_empty_when_the_last_session_expires() {
     let mut test = GroupTest::new();
     test.stable(3);
     test.advance(SESSION);

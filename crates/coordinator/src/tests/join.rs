@@ -1,10 +1,10 @@
-//! JoinGroup.
+//! Tests of JoinGroup.
 
 use super::*;
-use crate::group::classic::{PROTOCOLS_MAX, RESERVED_IDS_MAX};
+use crate::group::classic::{PENDING_MEMBERS_MAX, PROTOCOLS_MAX};
 
-fn refused(error_code: ErrorCode, member_id: &str) -> Joined {
-    Joined {
+fn join_error(error_code: ErrorCode, member_id: &str) -> JoinGroupResult {
+    JoinGroupResult {
         error_code,
         generation_id: -1,
         protocol_type: None,
@@ -17,7 +17,7 @@ fn refused(error_code: ErrorCode, member_id: &str) -> Joined {
 }
 
 #[test]
-fn what_no_group_could_grant_is_refused() {
+fn invalid_join_requests_are_rejected() {
     let long = "x".repeat(crate::record::STRING_BYTES_MAX + 1);
     let names: Vec<String> = (0..=PROTOCOLS_MAX).map(|name| name.to_string()).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -45,19 +45,19 @@ fn what_no_group_could_grant_is_refused() {
     for (request, error) in cases {
         let mut test = GroupTest::new();
         let member_id = request.member_id.clone();
-        assert_eq!(test.join_now(request), refused(error, &member_id));
+        assert_eq!(test.join_now(request), join_error(error, &member_id));
         assert_eq!(test.shard.groups().count(), 0, "{error:?} leaves nothing");
     }
 }
 
 #[test]
-fn what_does_not_fit_a_group_is_refused() {
+fn joins_that_do_not_match_the_group_are_rejected() {
     let mut test = GroupTest::new();
     let members = test.stable(2);
     let connect = JoinGroup { protocol_type: "connect".into(), ..dynamic("") };
     let other = JoinGroup { protocols: protocols(&["sticky"]), ..dynamic("") };
     let changed = JoinGroup { protocols: protocols(&["sticky"]), ..dynamic(&members[0]) };
-    let pretender = JoinGroup { member_id: members[0].clone(), ..fixed("instance") };
+    let pretender = JoinGroup { member_id: members[0].clone(), ..static_join("instance") };
     for (request, error) in [
         (connect, ErrorCode::InconsistentGroupProtocol),
         (other, ErrorCode::InconsistentGroupProtocol),
@@ -66,41 +66,45 @@ fn what_does_not_fit_a_group_is_refused() {
         (pretender, ErrorCode::UnknownMemberId),
     ] {
         let member_id = request.member_id.clone();
-        assert_eq!(test.join_now(request), refused(error, &member_id));
+        assert_eq!(test.join_now(request), join_error(error, &member_id));
     }
     assert_eq!(test.state(), "Stable");
 }
 
 #[test]
-fn a_new_client_is_told_its_id_and_joins_with_it() {
+fn a_new_client_receives_a_member_id_and_joins_with_it() {
     let mut test = GroupTest::new();
     let first = JoinGroup { requires_known_member_id: true, ..dynamic("") };
-    let told = test.join_now(first);
-    assert_eq!(told, refused(ErrorCode::MemberIdRequired, &told.member_id));
-    assert!(told.member_id.starts_with("client-00000000-0000-0000-0000-"), "{}", told.member_id);
+    let issued = test.join_now(first);
+    assert_eq!(issued, join_error(ErrorCode::MemberIdRequired, &issued.member_id));
+    assert!(
+        issued.member_id.starts_with("client-00000000-0000-0000-0000-"),
+        "{}",
+        issued.member_id
+    );
     assert_eq!(test.state(), "Empty");
-    let impostor = JoinGroup { member_id: told.member_id.clone(), ..fixed("instance") };
+    let impostor = JoinGroup { member_id: issued.member_id.clone(), ..static_join("instance") };
     assert_eq!(test.join_now(impostor).error_code, ErrorCode::UnknownMemberId);
-    let again = JoinGroup { requires_known_member_id: true, ..dynamic(&told.member_id) };
+    let again = JoinGroup { requires_known_member_id: true, ..dynamic(&issued.member_id) };
     let id = test.join(again);
-    test.advance(FIRST_WAIT);
+    test.advance(INITIAL_DELAY);
     let joined = test.joined(id);
     assert_eq!((joined.error_code, joined.generation_id), (ErrorCode::None, 1));
-    assert_eq!(joined.member_id, told.member_id);
+    assert_eq!(joined.member_id, issued.member_id);
 }
 
 #[test]
-fn an_id_that_is_not_used_is_taken_back_after_a_session() {
+fn an_unused_member_id_expires_after_the_session_timeout() {
     for (wait, error) in [(9_999, None), (10_000, Some(ErrorCode::UnknownMemberId))] {
         let mut test = GroupTest::new();
-        let told = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
+        let issued = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
         test.advance(Duration::from_millis(wait));
-        let id = test.join(dynamic(&told.member_id));
-        let answer = test.answer(id).map(|answer| match answer {
+        let id = test.join(dynamic(&issued.member_id));
+        let response = test.take_response(id).map(|response| match response {
             GroupResponse::Join(joined) => joined.error_code,
             other => panic!("{other:?}"),
         });
-        assert_eq!(answer, error, "after {wait} ms");
+        assert_eq!(response, error, "after {wait} ms");
         assert_eq!(test.shard.groups().count(), usize::from(error.is_none()));
     }
 }
@@ -110,17 +114,18 @@ fn ids_of_clients_that_never_join_are_bounded() {
     let mut test = GroupTest::new();
     let first = || JoinGroup { requires_known_member_id: true, ..dynamic("") };
     let mut shard = test.shard.clone();
-    for id in 0..RESERVED_IDS_MAX as u64 {
+    for id in 0..PENDING_MEMBERS_MAX as u64 {
         let planned = shard.plan(RequestId(id), &GroupRequest::Join(first()), test.now);
         planned.events.iter().for_each(|event| shard.replay(event));
     }
     test.shard = shard;
-    assert_eq!(test.join_now(first()), refused(ErrorCode::GroupMaxSizeReached, ""));
+    assert_eq!(test.join_now(first()), join_error(ErrorCode::GroupMaxSizeReached, ""));
 }
 
 #[test]
-fn a_first_generation_waits_for_members_as_long_as_they_come() {
-    // When further members join, in seconds after the first; when the generation begins.
+fn the_initial_delay_is_extended_while_members_keep_joining() {
+    // Each case: when more members join, and when the generation begins, in seconds after the first
+    // join.
     let cases: [(&[u64], u64); 5] =
         [(&[], 3), (&[1], 6), (&[1, 5], 9), (&[2, 4, 7, 8, 11, 14], 10), (&[2, 2, 2], 6)];
     for (joins, begins) in cases {
@@ -141,12 +146,12 @@ fn a_first_generation_waits_for_members_as_long_as_they_come() {
 }
 
 #[test]
-fn the_leader_is_told_of_all_members_and_the_others_of_the_leader() {
+fn only_the_leader_receives_the_member_list() {
     let mut test = GroupTest::new();
-    let ids = [test.join(dynamic("")), test.join(fixed("instance"))];
-    test.advance(2 * FIRST_WAIT);
+    let ids = [test.join(dynamic("")), test.join(static_join("instance"))];
+    test.advance(2 * INITIAL_DELAY);
     let [first, second] = ids.map(|id| test.joined(id));
-    let expected = Joined {
+    let expected = JoinGroupResult {
         error_code: ErrorCode::None,
         generation_id: 1,
         protocol_type: Some("consumer".into()),
@@ -157,19 +162,20 @@ fn the_leader_is_told_of_all_members_and_the_others_of_the_leader() {
         members: Vec::new(),
     };
     assert_eq!(second, expected);
-    let told = |joined: &Joined, instance_id: Option<&str>| crate::request::JoinedMember {
-        member_id: joined.member_id.clone(),
-        group_instance_id: instance_id.map(str::to_owned),
-        metadata: Bytes::from_static(b"told range"),
-    };
-    let members = vec![told(&first, None), told(&second, Some("instance"))];
-    let expected = Joined { member_id: first.member_id.clone(), members, ..expected };
+    let member_entry =
+        |joined: &JoinGroupResult, instance_id: Option<&str>| crate::request::JoinedMember {
+            member_id: joined.member_id.clone(),
+            group_instance_id: instance_id.map(str::to_owned),
+            metadata: Bytes::from_static(b"told range"),
+        };
+    let members = vec![member_entry(&first, None), member_entry(&second, Some("instance"))];
+    let expected = JoinGroupResult { member_id: first.member_id.clone(), members, ..expected };
     assert_eq!(first, expected);
     assert_eq!(test.rebalances, [RebalanceCause::MemberJoined]);
 }
 
 #[test]
-fn the_protocol_is_what_most_members_like_best_of_what_all_can_do() {
+fn the_most_preferred_common_protocol_is_selected() {
     let cases: [(&[&[&str]], &str); 6] = [
         (&[&["range"]], "range"),
         (&[&["a", "b"], &["b", "a"], &["b", "a"]], "b"),
@@ -196,22 +202,22 @@ fn the_protocol_is_what_most_members_like_best_of_what_all_can_do() {
 }
 
 #[test]
-fn a_protocol_that_a_member_names_twice_counts_once_and_as_it_says_first() {
+fn a_duplicate_protocol_counts_once_with_its_first_metadata() {
     let mut test = GroupTest::new();
-    let said = ["first", "second"].map(|said| ("range".to_owned(), Bytes::from(said)));
-    let twice = |member_id: &str| JoinGroup { protocols: said.to_vec(), ..dynamic(member_id) };
+    let metadata = ["first", "second"].map(|metadata| ("range".to_owned(), Bytes::from(metadata)));
+    let twice = |member_id: &str| JoinGroup { protocols: metadata.to_vec(), ..dynamic(member_id) };
     let ids = [test.join(dynamic("")), test.join(twice(""))];
     let [leader, follower] = ids.map(|id| test.joined_later(id));
     assert_eq!(leader.protocol_name.as_deref(), Some("range"));
-    let told = leader.members.iter().find(|member| member.member_id == follower.member_id);
-    assert_eq!(told.unwrap().metadata, Bytes::from("first"));
+    let entry = leader.members.iter().find(|member| member.member_id == follower.member_id);
+    assert_eq!(entry.unwrap().metadata, Bytes::from("first"));
     test.assign(&[leader.member_id, follower.member_id.clone()], 1);
     assert_eq!(test.join_now(twice(&follower.member_id)).generation_id, 1, "it says the same");
 }
 
 #[test]
-fn a_member_that_says_nothing_new_keeps_its_generation_unless_it_leads() {
-    // Who joins again, with what, and whether all have to.
+fn an_unchanged_rejoin_rebalances_only_if_the_member_leads() {
+    // Each case: the member that rejoins, its protocols, and whether a rebalance follows.
     for (who, names, is_rebalance) in [
         ("leader", &["range"][..], true),
         ("follower", &["range"], false),
@@ -234,7 +240,7 @@ fn a_member_that_says_nothing_new_keeps_its_generation_unless_it_leads() {
 }
 
 #[test]
-fn while_the_leader_assigns_a_repeated_join_is_answered_again() {
+fn a_repeated_join_while_completing_returns_the_same_generation() {
     let mut test = GroupTest::new();
     let members = test.begin_generation(2);
     let leader = test.join_now(dynamic(&members[0]));
@@ -245,7 +251,7 @@ fn while_the_leader_assigns_a_repeated_join_is_answered_again() {
 }
 
 #[test]
-fn while_the_leader_assigns_a_changed_join_sends_everybody_back() {
+fn a_changed_join_while_completing_restarts_the_rebalance() {
     let mut test = GroupTest::new();
     let members = test.begin_generation(3);
     let waiting = test.sync(super::follower(&members[1], 1));
@@ -261,7 +267,7 @@ fn while_the_leader_assigns_a_changed_join_sends_everybody_back() {
 }
 
 #[test]
-fn members_that_do_not_join_in_time_are_left_behind() {
+fn members_that_do_not_join_in_time_are_removed() {
     let mut test = GroupTest::new();
     let slow = JoinGroup { rebalance_timeout: 2 * REBALANCE, ..dynamic("") };
     let absent = test.join(JoinGroup { session_timeout: 20 * SESSION, ..slow });
@@ -269,7 +275,7 @@ fn members_that_do_not_join_in_time_are_left_behind() {
     let absent = test.joined_later(absent).member_id;
     let present = test.joined_later(present).member_id;
     test.assign(&[absent.clone(), present.clone()], 1);
-    // A newcomer: the group waits as long as its most patient member asks.
+    // A new member triggers a rebalance, which waits for the largest rebalance timeout.
     let newcomer = test.join(dynamic(""));
     let present = test.join(dynamic(&present));
     test.advance(2 * REBALANCE - Duration::from_millis(1));
@@ -283,13 +289,13 @@ fn members_that_do_not_join_in_time_are_left_behind() {
 }
 
 #[test]
-fn a_static_member_that_does_not_join_in_time_keeps_its_place() {
+fn a_static_member_that_does_not_join_in_time_stays_in_the_group() {
     let mut test = GroupTest::new();
-    let ids = [test.join(dynamic("")), test.join(fixed("instance"))];
+    let ids = [test.join(dynamic("")), test.join(static_join("instance"))];
     let [dynamic_member, static_member] = ids.map(|id| test.joined_later(id).member_id);
     test.assign(&[dynamic_member.clone(), static_member.clone()], 1);
     let id = test.join(dynamic(&dynamic_member));
-    // It lives, but does not join.
+    // The static member heartbeats but does not rejoin.
     for _ in 0..REBALANCE.as_secs() / 5 {
         test.advance(Duration::from_secs(5));
         test.heartbeat_as(&static_member, 1, Some("instance"));
@@ -300,15 +306,15 @@ fn a_static_member_that_does_not_join_in_time_keeps_its_place() {
 }
 
 #[test]
-fn a_group_of_which_nobody_joins_waits_for_its_sessions() {
+fn a_rebalance_without_joins_waits_for_sessions_to_expire() {
     let mut test = GroupTest::new();
-    let long = JoinGroup { session_timeout: 3 * REBALANCE, ..fixed("instance") };
+    let long = JoinGroup { session_timeout: 3 * REBALANCE, ..static_join("instance") };
     let id = test.join(long);
-    test.advance(FIRST_WAIT);
+    test.advance(INITIAL_DELAY);
     let member_id = test.joined(id).member_id;
     test.assign(std::slice::from_ref(&member_id), 1);
     let newcomer = test.join(dynamic(""));
-    let newcomer_id = the_other(&mut test, &member_id);
+    let newcomer_id = other_member(&mut test, &member_id);
     test.leave(&[(&newcomer_id, None)]);
     assert_eq!(test.joined(newcomer).error_code, ErrorCode::UnknownMemberId);
     test.advance(3 * REBALANCE - Duration::from_millis(1));
@@ -317,21 +323,21 @@ fn a_group_of_which_nobody_joins_waits_for_its_sessions() {
     assert_eq!(test.state(), "Empty");
 }
 
-/// The member that is not this one.
-fn the_other(test: &mut GroupTest, not: &str) -> String {
+/// Returns the id of a member other than `not`.
+fn other_member(test: &mut GroupTest, not: &str) -> String {
     let members = test.describe().unwrap().members;
     members.into_iter().map(|member| member.member_id).find(|member_id| member_id != not).unwrap()
 }
 
 #[test]
-fn a_member_that_would_wait_for_no_time_keeps_nobody_busy() {
+fn a_zero_rebalance_timeout_does_not_cause_a_busy_loop() {
     let mut test = GroupTest::new();
-    let ids = [test.join(fixed("hasty")), test.join(fixed("other"))];
+    let ids = [test.join(static_join("hasty")), test.join(static_join("other"))];
     let joined = ids.map(|id| test.joined_later(id));
     let mut members = joined.clone().map(|joined| joined.member_id);
     members.sort_by_key(|member_id| *member_id != joined[0].leader);
     test.assign(&members, 1);
-    test.join_now(JoinGroup { rebalance_timeout: Duration::ZERO, ..fixed("hasty") });
+    test.join_now(JoinGroup { rebalance_timeout: Duration::ZERO, ..static_join("hasty") });
     test.leave(&[("", Some("other"))]);
     assert_eq!(test.state(), "PreparingRebalance");
     let mut rounds = 0;
@@ -339,59 +345,59 @@ fn a_member_that_would_wait_for_no_time_keeps_nobody_busy() {
         test.pass(Duration::from_millis(1));
         let planned = test.shard.plan_due(test.now);
         rounds += planned.events.len();
-        test.happen(planned);
+        test.apply_plan(planned);
     }
     assert!(rounds <= 15, "{rounds} things happened in the {SESSION:?} of a session");
 }
 
 #[test]
-fn a_client_that_waits_for_its_first_generation_is_given_up_after_five_minutes() {
+fn a_new_member_waits_at_most_five_minutes_for_its_first_generation() {
     let mut test = GroupTest::new();
     let patient = JoinGroup { rebalance_timeout: 10 * REBALANCE, ..dynamic("") };
     let id = test.join(JoinGroup { session_timeout: 20 * REBALANCE, ..patient });
-    test.advance(FIRST_WAIT);
+    test.advance(INITIAL_DELAY);
     let member_id = test.joined(id).member_id;
     test.assign(&[member_id], 1);
     let waiting = test.join(dynamic(""));
     test.advance(Duration::from_millis(299_999));
     assert!(test.waits(waiting));
     test.advance(Duration::from_millis(1));
-    assert_eq!(test.joined(waiting), refused(ErrorCode::UnknownMemberId, ""));
+    assert_eq!(test.joined(waiting), join_error(ErrorCode::UnknownMemberId, ""));
 }
 
 #[test]
-fn asking_again_does_not_make_a_new_client_wait_longer() {
+fn a_retried_join_does_not_extend_the_new_member_timeout() {
     let mut test = GroupTest::new();
     let patient = || JoinGroup { rebalance_timeout: 10 * REBALANCE, ..dynamic("") };
     let id = test.join(JoinGroup { session_timeout: 20 * REBALANCE, ..patient() });
     let member_id = test.joined_later(id).member_id;
     test.assign(&[member_id], 1);
-    let told = test.join_now(JoinGroup { requires_known_member_id: true, ..patient() });
-    let mut waiting = test.join(dynamic(&told.member_id));
+    let issued = test.join_now(JoinGroup { requires_known_member_id: true, ..patient() });
+    let mut waiting = test.join(dynamic(&issued.member_id));
     for _ in 0..4 {
         test.advance(REBALANCE);
-        waiting = test.join(dynamic(&told.member_id));
+        waiting = test.join(dynamic(&issued.member_id));
     }
     test.advance(REBALANCE - Duration::from_millis(1));
     assert!(test.waits(waiting));
     test.advance(Duration::from_millis(1));
-    assert_eq!(test.joined(waiting), refused(ErrorCode::UnknownMemberId, ""));
+    assert_eq!(test.joined(waiting), join_error(ErrorCode::UnknownMemberId, ""));
 }
 
 #[test]
-fn a_generation_waits_for_clients_that_were_told_their_id() {
+fn a_rebalance_waits_for_pending_members() {
     let mut test = GroupTest::new();
     let members = test.stable(1);
-    let told = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
+    let issued = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
     let id = test.join(dynamic(&members[0]));
     test.advance(SESSION - Duration::from_millis(1));
     assert!(test.waits(id));
-    let newcomer = test.join(dynamic(&told.member_id));
+    let newcomer = test.join(dynamic(&issued.member_id));
     assert_eq!(test.joined(id).generation_id, 2);
     assert_eq!(test.joined(newcomer).generation_id, 2);
-    // Or until the id is taken back.
+    // The wait also ends when the pending member id expires.
     test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
-    let both = [&members[0], &told.member_id];
+    let both = [&members[0], &issued.member_id];
     let changed = |id: &String| JoinGroup { protocols: protocols(&["range", "b"]), ..dynamic(id) };
     let ids = both.map(|member_id| test.join(changed(member_id)));
     test.advance(SESSION);
@@ -399,12 +405,12 @@ fn a_generation_waits_for_clients_that_were_told_their_id() {
 }
 
 #[test]
-fn a_client_that_asks_again_is_told_so_on_its_first_request() {
+fn a_retried_join_fails_the_superseded_request() {
     let mut test = GroupTest::new();
     let members = test.stable(2);
     let first = test.join(dynamic(&members[0]));
     let second = test.join(dynamic(&members[0]));
-    let superseded = refused(ErrorCode::RebalanceInProgress, &members[0]);
+    let superseded = join_error(ErrorCode::RebalanceInProgress, &members[0]);
     assert_eq!(test.joined(first), superseded);
     let other = test.join(dynamic(&members[1]));
     assert_eq!(test.joined(second).generation_id, 2);
@@ -412,34 +418,34 @@ fn a_client_that_asks_again_is_told_so_on_its_first_request() {
 }
 
 #[test]
-fn a_group_has_at_most_its_size_of_members() {
+fn the_group_size_limit_is_enforced() {
     let settings = GroupSettings { group_size_max: 2, ..GroupSettings::default() };
     let mut test = GroupTest::with(settings);
     let members = test.stable(2);
-    assert_eq!(test.join_now(dynamic("")), refused(ErrorCode::GroupMaxSizeReached, ""));
+    assert_eq!(test.join_now(dynamic("")), join_error(ErrorCode::GroupMaxSizeReached, ""));
     assert_eq!(test.state(), "Stable");
-    // While members join, whoever comes last is left out.
-    let told = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
-    assert_eq!(told.error_code, ErrorCode::GroupMaxSizeReached);
+    // During a rebalance, the last member to join is rejected.
+    let issued = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
+    assert_eq!(issued.error_code, ErrorCode::GroupMaxSizeReached);
     let first = test.join(dynamic(&members[0]));
     let newcomer = test.join(dynamic(""));
     let last = test.join_now(dynamic(&members[1]));
-    assert_eq!(last, refused(ErrorCode::GroupMaxSizeReached, ""));
+    assert_eq!(last, join_error(ErrorCode::GroupMaxSizeReached, ""));
     assert_eq!(test.joined(first).generation_id, 2);
     assert_eq!(test.joined(newcomer).generation_id, 2);
 }
 
 #[test]
-fn member_ids_tell_whose_they_are_within_bounds() {
+fn member_ids_have_a_bounded_client_or_instance_prefix() {
     let long = "é".repeat(1_000);
     for (request, prefix) in [
         (dynamic(""), "client-".to_owned()),
-        (fixed("instance"), "instance-".to_owned()),
+        (static_join("instance"), "instance-".to_owned()),
         (JoinGroup { client_id: long, ..dynamic("") }, format!("{}-", "é".repeat(127))),
     ] {
         let mut test = GroupTest::new();
         let id = test.join(request);
-        test.advance(FIRST_WAIT);
+        test.advance(INITIAL_DELAY);
         let member_id = test.joined(id).member_id;
         assert_eq!(member_id.len(), prefix.len() + 36, "{member_id}");
         assert!(member_id.starts_with(&prefix), "{member_id}");

@@ -1,21 +1,21 @@
-//! LeaveGroup.
+//! Tests of LeaveGroup.
 
 use super::*;
 use crate::Rebalance;
 
-fn left(members: &[ErrorCode]) -> Left {
-    Left { error_code: ErrorCode::None, members: members.to_vec() }
+fn left(members: &[ErrorCode]) -> LeaveGroupResult {
+    LeaveGroupResult { error_code: ErrorCode::None, members: members.to_vec() }
 }
 
 #[test]
-fn each_member_is_told_whether_it_has_left() {
+fn each_leaving_member_gets_its_own_error_code() {
     let mut test = GroupTest::new();
     let ids = ["", "", "one", "two"].map(|instance_id| {
-        let request = if instance_id.is_empty() { dynamic("") } else { fixed(instance_id) };
+        let request = if instance_id.is_empty() { dynamic("") } else { static_join(instance_id) };
         test.join(request)
     });
     let [first, second, one, two] = ids.map(|id| test.joined_later(id).member_id);
-    let told = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
+    let issued = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
     let cases: [(&str, Option<&str>, ErrorCode); 10] = [
         ("stranger", None, ErrorCode::UnknownMemberId),
         ("", None, ErrorCode::UnknownMemberId),
@@ -26,7 +26,7 @@ fn each_member_is_told_whether_it_has_left() {
         (&first, None, ErrorCode::UnknownMemberId),
         (&one, Some("one"), ErrorCode::None),
         ("", Some("two"), ErrorCode::None),
-        (&told.member_id, None, ErrorCode::None),
+        (&issued.member_id, None, ErrorCode::None),
     ];
     let members: Vec<_> = cases.iter().map(|(member, instance, _)| (*member, *instance)).collect();
     let codes: Vec<_> = cases.iter().map(|(_, _, code)| *code).collect();
@@ -38,23 +38,23 @@ fn each_member_is_told_whether_it_has_left() {
 }
 
 #[test]
-fn nobody_leaves_a_group_that_is_not_there() {
+fn leaving_an_unknown_group_fails() {
     let mut test = GroupTest::new();
     let unknown = ErrorCode::UnknownMemberId;
     assert_eq!(test.leave(&[("a", None), ("b", None)]), left(&[unknown, unknown]));
     let nowhere = GroupRequest::Leave(LeaveGroup { group_id: String::new(), members: vec![] });
-    let refused = Left { error_code: ErrorCode::InvalidGroupId, members: vec![] };
-    assert_eq!(test.ask(nowhere), GroupResponse::Leave(refused));
+    let refused = LeaveGroupResult { error_code: ErrorCode::InvalidGroupId, members: vec![] };
+    assert_eq!(test.call(nowhere), GroupResponse::Leave(refused));
 }
 
 #[test]
-fn what_a_leaving_member_waited_for_is_answered() {
+fn the_pending_requests_of_a_leaving_member_fail() {
     let mut test = GroupTest::new();
     let members = test.begin_generation(2);
     let sync = test.sync(follower(&members[1], 1));
     test.leave(&[(&members[1], None)]);
     assert_eq!(test.synced(sync).error_code, ErrorCode::UnknownMemberId);
-    test.join(fixed("instance"));
+    test.join(static_join("instance"));
     let joining = test.join(dynamic(&members[0]));
     assert_eq!(test.joined(joining).generation_id, 2);
     let id = test.join(JoinGroup { protocols: protocols(&["range", "b"]), ..dynamic(&members[0]) });
@@ -64,7 +64,7 @@ fn what_a_leaving_member_waited_for_is_answered() {
 }
 
 #[test]
-fn the_others_need_not_wait_for_who_left() {
+fn a_rebalance_does_not_wait_for_a_member_that_left() {
     let mut test = GroupTest::new();
     let members = test.stable(2);
     let id = test.join(dynamic(&members[0]));
@@ -74,7 +74,7 @@ fn the_others_need_not_wait_for_who_left() {
 }
 
 #[test]
-fn a_group_that_all_have_left_is_empty_in_a_generation_of_its_own() {
+fn the_last_leave_empties_the_group_and_bumps_the_generation() {
     let mut test = GroupTest::new();
     let members = test.stable(1);
     assert_eq!(test.leave(&[(&members[0], None)]), left(&[ErrorCode::None]));
@@ -92,19 +92,19 @@ fn a_group_that_all_have_left_is_empty_in_a_generation_of_its_own() {
 }
 
 #[test]
-fn a_first_generation_that_all_have_left_begins_nothing() {
+fn the_group_becomes_empty_if_all_leave_during_the_initial_delay() {
     let mut test = GroupTest::new();
-    let told = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
-    let id = test.join(dynamic(&told.member_id));
-    test.leave(&[(&told.member_id, None)]);
+    let issued = test.join_now(JoinGroup { requires_known_member_id: true, ..dynamic("") });
+    let id = test.join(dynamic(&issued.member_id));
+    test.leave(&[(&issued.member_id, None)]);
     assert_eq!(test.joined(id).error_code, ErrorCode::UnknownMemberId);
     assert_eq!(test.state(), "PreparingRebalance");
-    test.advance(FIRST_WAIT);
+    test.advance(INITIAL_DELAY);
     assert_eq!(test.state(), "Empty");
 }
 
 #[test]
-fn a_rebalance_is_told_with_the_reason_of_the_client_that_brought_it_about() {
+fn a_rebalance_reports_the_reason_of_the_triggering_client() {
     let mut test = GroupTest::new();
     let members = test.stable(1);
     let leaving = LeavingMember {
@@ -120,7 +120,7 @@ fn a_rebalance_is_told_with_the_reason_of_the_client_that_brought_it_about() {
         (GroupRequest::Join(join), RebalanceCause::MemberJoined, &within_bounds),
     ] {
         let reason = Some(reason.to_owned());
-        let told = Rebalance { group_id: GROUP.into(), generation_id: 1, cause, reason };
-        assert_eq!(test.shard.plan(RequestId(0), &request, test.now).rebalances, [told]);
+        let expected = Rebalance { group_id: GROUP.into(), generation_id: 1, cause, reason };
+        assert_eq!(test.shard.plan(RequestId(0), &request, test.now).rebalances, [expected]);
     }
 }

@@ -1,16 +1,16 @@
-//! Groups as clients, tools and time see them.
+//! The test harness for `GroupShard`, which simulates clients, admin tools and time.
 
 mod admin;
+mod arbitrary_records;
+mod arbitrary_requests;
 mod heartbeat;
-mod hostile_clients;
-mod hostile_log;
 mod join;
 mod leave;
 mod memory;
 mod model;
+mod offset_expiration;
 mod offsets;
 mod restart;
-mod retention;
 mod static_members;
 mod sync;
 
@@ -21,32 +21,33 @@ use bytes::Bytes;
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, Uuid};
 
 use crate::request::{
-    CommitOffsets, DescribedGroup, FetchOffsets, Heartbeat, JoinGroup, Joined, LeaveGroup,
-    LeavingMember, Left, OffsetToCommit, SyncGroup, Synced,
+    CommitOffsets, DescribedGroup, FetchOffsets, Heartbeat, JoinGroup, JoinGroupResult, LeaveGroup,
+    LeaveGroupResult, LeavingMember, OffsetToCommit, SyncGroup, SyncGroupResult,
 };
 use crate::{
     Event, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned,
     RebalanceCause, RequestId,
 };
 
-/// The group of most tests.
+/// The group id used by most tests.
 const GROUP: &str = "group";
 const START_MS: i64 = 1_700_000_000_000;
 const SESSION: Duration = Duration::from_secs(10);
 const REBALANCE: Duration = Duration::from_secs(60);
-/// Longer than the initial delay with its extensions can be.
-const FIRST_WAIT: Duration = Duration::from_secs(3);
+/// The default initial rebalance delay.
+const INITIAL_DELAY: Duration = Duration::from_secs(3);
 
-/// A shard, its log, and everybody who asked it something. Time moves as the test says.
+/// A shard with its log and the responses to all requests. Time advances only when the test says
+/// so.
 struct GroupTest {
     settings: GroupSettings,
     shard: GroupShard,
     log: Vec<(Bytes, Option<Bytes>)>,
     now: Now,
-    asked: u64,
-    answers: BTreeMap<RequestId, GroupResponse>,
-    answered: u64,
-    sent_away: Vec<RequestId>,
+    request_count: u64,
+    responses: BTreeMap<RequestId, GroupResponse>,
+    response_count: u64,
+    abandoned: Vec<RequestId>,
     rebalances: Vec<RebalanceCause>,
 }
 
@@ -63,26 +64,26 @@ impl GroupTest {
             settings,
             log: Vec::new(),
             now,
-            asked: 0,
-            answers: BTreeMap::new(),
-            answered: 0,
-            sent_away: Vec::new(),
+            request_count: 0,
+            responses: BTreeMap::new(),
+            response_count: 0,
+            abandoned: Vec::new(),
             rebalances: Vec::new(),
         };
-        test.happen(test.shard.plan_loaded(now));
+        test.apply_plan(test.shard.plan_loaded(now));
         test
     }
 
-    /// Asks, and lets happen what follows.
+    /// Plans a request and applies the plan.
     fn send(&mut self, request: GroupRequest) -> RequestId {
-        self.asked += 1;
-        let id = RequestId(self.asked);
+        self.request_count += 1;
+        let id = RequestId(self.request_count);
         let planned = self.shard.plan(id, &request, self.now);
-        self.happen(planned);
+        self.apply_plan(planned);
         id
     }
 
-    fn happen(&mut self, planned: Planned) {
+    fn apply_plan(&mut self, planned: Planned) {
         let before = self.shard.memory_bytes();
         for event in &planned.events {
             if let Event::Record(record) = event {
@@ -94,14 +95,14 @@ impl GroupTest {
         assert!(after <= before + planned.growth.bytes, "{before} to {after}: {planned:?}");
         assert!(after == 0 || self.shard.groups().next().is_some(), "{after} bytes of nothing");
         for (id, response) in planned.replies {
-            self.answered += 1;
-            let before = self.answers.insert(id, response);
+            self.response_count += 1;
+            let before = self.responses.insert(id, response);
             assert_eq!(before, None, "{id:?} is answered once");
         }
         self.rebalances.extend(planned.rebalances.iter().map(|rebalance| rebalance.cause));
     }
 
-    /// Lets time pass, and happen what falls due on the way.
+    /// Advances time, firing each timer at its deadline.
     fn advance(&mut self, duration: Duration) {
         let until = self.now.elapsed + duration;
         let mut rounds = 0;
@@ -111,7 +112,7 @@ impl GroupTest {
             assert_ne!(planned.events, [], "what is due happens");
             rounds += 1;
             assert!(rounds < 100_000, "time passes: {:?}", planned.events);
-            self.happen(planned);
+            self.apply_plan(planned);
         }
         self.pass(until - self.now.elapsed);
     }
@@ -122,7 +123,7 @@ impl GroupTest {
         self.now.expiry_ms += i64::try_from(duration.as_millis()).unwrap();
     }
 
-    /// The shard as another broker would load it.
+    /// Returns the shard as another broker would load it from the log.
     fn reloaded(&self) -> GroupShard {
         let mut shard = GroupShard::new(self.settings.clone());
         for (key, value) in &self.log {
@@ -131,35 +132,35 @@ impl GroupTest {
         shard
     }
 
-    /// Whoever waits is sent away; the shard is loaded from its log.
+    /// Abandons the pending requests and reloads the shard from its log.
     fn restart(&mut self) {
-        self.sent_away.extend(self.shard.waiting());
+        self.abandoned.extend(self.shard.waiting());
         self.shard = self.reloaded();
-        self.happen(self.shard.plan_loaded(self.now));
+        self.apply_plan(self.shard.plan_loaded(self.now));
     }
 
-    fn answer(&mut self, id: RequestId) -> Option<GroupResponse> {
-        self.answers.remove(&id)
+    fn take_response(&mut self, id: RequestId) -> Option<GroupResponse> {
+        self.responses.remove(&id)
     }
 
-    fn ask(&mut self, request: GroupRequest) -> GroupResponse {
+    fn call(&mut self, request: GroupRequest) -> GroupResponse {
         let id = self.send(request);
-        self.answer(id).expect("answered at once")
+        self.take_response(id).expect("answered at once")
     }
 
     fn waits(&self, id: RequestId) -> bool {
-        !self.answers.contains_key(&id)
+        !self.responses.contains_key(&id)
     }
 
-    fn joined(&mut self, id: RequestId) -> Joined {
-        match self.answer(id) {
+    fn joined(&mut self, id: RequestId) -> JoinGroupResult {
+        match self.take_response(id) {
             Some(GroupResponse::Join(joined)) => joined,
             other => panic!("not joined: {other:?}"),
         }
     }
 
-    /// Lets just so much time pass that the join is answered.
-    fn joined_later(&mut self, id: RequestId) -> Joined {
+    /// Advances time just until the JoinGroup gets its response.
+    fn joined_later(&mut self, id: RequestId) -> JoinGroupResult {
         while self.waits(id) {
             let next = self.shard.next_deadline().expect("what waits is waited for");
             self.advance(next.saturating_sub(self.now.elapsed));
@@ -167,8 +168,8 @@ impl GroupTest {
         self.joined(id)
     }
 
-    fn synced(&mut self, id: RequestId) -> Synced {
-        match self.answer(id) {
+    fn synced(&mut self, id: RequestId) -> SyncGroupResult {
+        match self.take_response(id) {
             Some(GroupResponse::Sync(synced)) => synced,
             other => panic!("not synced: {other:?}"),
         }
@@ -178,7 +179,7 @@ impl GroupTest {
         self.send(GroupRequest::Join(request))
     }
 
-    fn join_now(&mut self, request: JoinGroup) -> Joined {
+    fn join_now(&mut self, request: JoinGroup) -> JoinGroupResult {
         let id = self.join(request);
         self.joined(id)
     }
@@ -187,7 +188,7 @@ impl GroupTest {
         self.send(GroupRequest::Sync(request))
     }
 
-    fn sync_now(&mut self, request: SyncGroup) -> Synced {
+    fn sync_now(&mut self, request: SyncGroup) -> SyncGroupResult {
         let id = self.sync(request);
         self.synced(id)
     }
@@ -208,28 +209,28 @@ impl GroupTest {
             member_id: member_id.into(),
             group_instance_id: group_instance_id.map(str::to_owned),
         };
-        match self.ask(GroupRequest::Heartbeat(heartbeat)) {
+        match self.call(GroupRequest::Heartbeat(heartbeat)) {
             GroupResponse::Heartbeat(code) => code,
             other => panic!("not of a heartbeat: {other:?}"),
         }
     }
 
-    /// Who leaves: member id, instance id.
-    fn leave(&mut self, members: &[(&str, Option<&str>)]) -> Left {
+    /// Sends LeaveGroup for these `(member id, instance id)` pairs.
+    fn leave(&mut self, members: &[(&str, Option<&str>)]) -> LeaveGroupResult {
         let leaving = |(member_id, instance_id): &(&str, Option<&str>)| LeavingMember {
             member_id: (*member_id).into(),
             group_instance_id: instance_id.map(str::to_owned),
             reason: None,
         };
         let members = members.iter().map(leaving).collect();
-        match self.ask(GroupRequest::Leave(LeaveGroup { group_id: GROUP.into(), members })) {
+        match self.call(GroupRequest::Leave(LeaveGroup { group_id: GROUP.into(), members })) {
             GroupResponse::Leave(left) => left,
             other => panic!("not left: {other:?}"),
         }
     }
 
     fn commit(&mut self, request: CommitOffsets) -> Vec<ErrorCode> {
-        match self.ask(GroupRequest::CommitOffsets(request)) {
+        match self.call(GroupRequest::CommitOffsets(request)) {
             GroupResponse::CommitOffsets(codes) => codes,
             other => panic!("not committed: {other:?}"),
         }
@@ -237,7 +238,7 @@ impl GroupTest {
 
     /// All offsets of a group: topic, partition, offset.
     fn offsets(&mut self, group_id: &str) -> Vec<(String, i32, i64)> {
-        match self.ask(GroupRequest::FetchOffsets(fetch_all(group_id))) {
+        match self.call(GroupRequest::FetchOffsets(fetch_all(group_id))) {
             GroupResponse::FetchOffsets(Ok(offsets)) => offsets
                 .into_iter()
                 .map(|at| (at.topic, at.partition, at.offset.map_or(-1, |offset| offset.0)))
@@ -247,7 +248,7 @@ impl GroupTest {
     }
 
     fn describe(&mut self) -> Result<DescribedGroup, ErrorCode> {
-        match self.ask(GroupRequest::Describe { group_id: GROUP.into() }) {
+        match self.call(GroupRequest::Describe { group_id: GROUP.into() }) {
             GroupResponse::Describe(described) => described,
             other => panic!("not described: {other:?}"),
         }
@@ -257,25 +258,27 @@ impl GroupTest {
         self.describe().map_or("none", |described| described.state)
     }
 
-    /// Lets so many new members join and waits until they have: their ids, the leader's first.
+    /// Joins `members` new members and completes the join phase. Returns their ids, the leader
+    /// first.
     fn begin_generation(&mut self, members: usize) -> Vec<String> {
         let ids: Vec<RequestId> = (0..members).map(|_| self.join(dynamic(""))).collect();
-        let joined: Vec<Joined> = ids.into_iter().map(|id| self.joined_later(id)).collect();
+        let joined: Vec<JoinGroupResult> =
+            ids.into_iter().map(|id| self.joined_later(id)).collect();
         let leader = joined[0].leader.clone();
         let mut member_ids: Vec<String> = joined.into_iter().map(|one| one.member_id).collect();
         member_ids.sort_by_key(|member_id| *member_id != leader);
         member_ids
     }
 
-    /// The members of a stable group in its first generation, the leader first. Each has its own
-    /// id for an assignment.
+    /// Creates a stable group in its first generation and returns the member ids, the leader first.
+    /// Each member's assignment is its own id.
     fn stable(&mut self, members: usize) -> Vec<String> {
         let member_ids = self.begin_generation(members);
         self.assign(&member_ids, 1);
         member_ids
     }
 
-    /// The leader, first of the members, gives each its own id; all ask for it.
+    /// Syncs all members. The leader, `member_ids[0]`, assigns each member its own id.
     fn assign(&mut self, member_ids: &[String], generation_id: i32) {
         for member_id in &member_ids[1..] {
             self.sync(follower(member_id, generation_id));
@@ -304,17 +307,17 @@ fn dynamic(member_id: &str) -> JoinGroup {
     }
 }
 
-fn fixed(group_instance_id: &str) -> JoinGroup {
+fn static_join(group_instance_id: &str) -> JoinGroup {
     JoinGroup { group_instance_id: Some(group_instance_id.into()), ..dynamic("") }
 }
 
-/// What each protocol is told names the protocol.
+/// Builds protocols whose metadata contains the protocol name.
 fn protocols(names: &[&str]) -> Vec<(String, Bytes)> {
     let told = |name: &str| Bytes::from(format!("told {name}"));
     names.iter().map(|name| ((*name).to_owned(), told(name))).collect()
 }
 
-/// Another id each time, from a count.
+/// Returns a new UUID from a counter.
 fn unique() -> Uuid {
     use std::cell::Cell;
     thread_local!(static COUNT: Cell<u128> = const { Cell::new(0) });
@@ -342,8 +345,8 @@ fn leader_of(member_ids: &[String], generation_id: i32) -> SyncGroup {
     SyncGroup { assignments, ..follower(&member_ids[0], generation_id) }
 }
 
-/// A commit of one offset by nobody in particular.
-fn outsider(group_id: &str, topic: &str, partition: i32, offset: i64) -> CommitOffsets {
+/// Builds a commit of one offset by a non-member.
+fn non_member_commit(group_id: &str, topic: &str, partition: i32, offset: i64) -> CommitOffsets {
     CommitOffsets {
         group_id: group_id.into(),
         generation_id: -1,
@@ -363,7 +366,11 @@ fn outsider(group_id: &str, topic: &str, partition: i32, offset: i64) -> CommitO
 }
 
 fn member_commit(member_id: &str, generation_id: i32) -> CommitOffsets {
-    CommitOffsets { member_id: member_id.into(), generation_id, ..outsider(GROUP, "topic", 0, 7) }
+    CommitOffsets {
+        member_id: member_id.into(),
+        generation_id,
+        ..non_member_commit(GROUP, "topic", 0, 7)
+    }
 }
 
 fn fetch_all(group_id: &str) -> FetchOffsets {

@@ -1,4 +1,4 @@
-//! Random clients, time and restarts, against what clients may rely on.
+//! Model test: checks the coordinator's guarantees under random client actions, time and reloads.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,10 @@ use crate::request::DeleteOffsets;
 
 const GROUPS: [&str; 2] = ["one", "two"];
 const CLIENTS: usize = 5;
-/// Clients from this one on are static members.
+/// Clients with this index or higher are static members.
 const FIRST_STATIC: usize = 3;
 
-/// What one of the clients does, or what happens to all.
+/// An action of one client, or an event that affects the whole shard.
 #[derive(Debug, Clone)]
 enum Step {
     Join {
@@ -29,7 +29,7 @@ enum Step {
     Leave {
         client: usize,
     },
-    /// A client is started again: it has forgotten who it was.
+    /// A client restarts and loses its member id.
     Restart {
         client: usize,
     },
@@ -94,7 +94,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-/// What a client knows of itself.
+/// A simulated client's view of its membership.
 #[derive(Debug, Clone, Default)]
 struct Client {
     member_id: String,
@@ -104,11 +104,12 @@ struct Client {
     waits: Option<RequestId>,
 }
 
-/// What clients know, and what the shard promised them.
+/// The simulated clients, and the offsets that the shard has acknowledged.
 struct Model {
     test: GroupTest,
     clients: Vec<Client>,
-    /// By group and partition: the offset, and when it is forgotten, if anything was said.
+    /// By group and partition: the committed offset, and its expiry time if the commit set a
+    /// retention.
     offsets: BTreeMap<(&'static str, i32), (i64, Option<i64>)>,
     assignments: u64,
 }
@@ -117,7 +118,7 @@ impl Model {
     fn new() -> Model {
         let settings = GroupSettings {
             group_size_max: 4,
-            // Longer than any run, so that only what a commit asked for expires.
+            // Longer than any run, so only offsets with an explicit retention expire.
             offsets_retention: Duration::from_secs(1_000_000_000),
             ..GroupSettings::default()
         };
@@ -143,7 +144,7 @@ impl Model {
             Step::Sync { client } => self.sync(client),
             Step::Heartbeat { client } => {
                 let heartbeat = self.heartbeat_of(client);
-                self.test.ask(GroupRequest::Heartbeat(heartbeat));
+                self.test.call(GroupRequest::Heartbeat(heartbeat));
             }
             Step::Leave { client } => self.leave(client),
             Step::Restart { client } => {
@@ -154,20 +155,23 @@ impl Model {
                 self.commit(Model::group_of(client), request);
             }
             Step::CommitAsOutsider { group, partition, offset } => {
-                self.commit(GROUPS[group], outsider(GROUPS[group], "topic", partition, offset));
+                self.commit(
+                    GROUPS[group],
+                    non_member_commit(GROUPS[group], "topic", partition, offset),
+                );
             }
             Step::DeleteOffsets { group, partition } => {
                 self.delete_offsets(GROUPS[group], partition)
             }
             Step::DeleteGroup { group } => self.delete_group(GROUPS[group]),
             Step::ForgetTopics => {
-                self.test.happen(self.test.shard.plan_reconcile(|_| None));
+                self.test.apply_plan(self.test.shard.plan_reconcile(|_| None));
                 self.offsets.clear();
             }
             Step::Pass { ms } => self.test.advance(Duration::from_millis(ms)),
             Step::Reload => self.test.restart(),
         }
-        self.listen();
+        self.deliver_responses();
     }
 
     fn join(&mut self, client: usize, protocols: usize, knows_id: bool) {
@@ -184,17 +188,18 @@ impl Model {
         self.clients[client].waits = Some(self.test.join(request));
     }
 
-    /// A leader gives each member a partition of its own, and says which time this is.
+    /// Sends SyncGroup. A leader gives each member a distinct partition, tagged with an assignment
+    /// number.
     fn sync(&mut self, client: usize) {
         self.assignments += 1;
-        let told = |(partition, member_id): (usize, &String)| {
+        let assignment = |(partition, member_id): (usize, &String)| {
             (member_id.clone(), Bytes::from(format!("{}: {partition}", self.assignments)))
         };
         let known = &self.clients[client];
         let request = SyncGroup {
             group_id: Model::group_of(client).into(),
             group_instance_id: Model::instance_of(client),
-            assignments: known.leads.iter().enumerate().map(told).collect(),
+            assignments: known.leads.iter().enumerate().map(assignment).collect(),
             ..follower(&known.member_id, known.generation_id)
         };
         self.clients[client].waits = Some(self.test.sync(request));
@@ -207,7 +212,7 @@ impl Model {
             reason: None,
         };
         let group_id = Model::group_of(client).into();
-        self.test.ask(GroupRequest::Leave(LeaveGroup { group_id, members: vec![member] }));
+        self.test.call(GroupRequest::Leave(LeaveGroup { group_id, members: vec![member] }));
         self.clients[client].assignment = None;
     }
 
@@ -232,7 +237,7 @@ impl Model {
             generation_id: self.clients[client].generation_id,
             group_instance_id: Model::instance_of(client),
             retention: retention_s.map(Duration::from_secs),
-            ..outsider(Model::group_of(client), "topic", partition, offset)
+            ..non_member_commit(Model::group_of(client), "topic", partition, offset)
         }
     }
 
@@ -250,26 +255,26 @@ impl Model {
     fn delete_offsets(&mut self, group: &'static str, partition: i32) {
         let partitions = vec![("topic".into(), partition)];
         let request = DeleteOffsets { group_id: group.into(), partitions };
-        let answer = self.test.ask(GroupRequest::DeleteOffsets(request));
-        if answer == GroupResponse::DeleteOffsets(Ok(vec![ErrorCode::None])) {
+        let response = self.test.call(GroupRequest::DeleteOffsets(request));
+        if response == GroupResponse::DeleteOffsets(Ok(vec![ErrorCode::None])) {
             self.offsets.remove(&(group, partition));
         }
     }
 
     fn delete_group(&mut self, group: &'static str) {
-        let answer = self.test.ask(GroupRequest::Delete { group_id: group.into() });
-        if answer == GroupResponse::Delete(ErrorCode::None) {
+        let response = self.test.call(GroupRequest::Delete { group_id: group.into() });
+        if response == GroupResponse::Delete(ErrorCode::None) {
             self.offsets.retain(|(of, _), _| *of != group);
         }
     }
 
-    /// Clients hear what they were answered, and do what real ones do about it.
-    fn listen(&mut self) {
+    /// Delivers pending responses to the clients, which react as real clients do.
+    fn deliver_responses(&mut self) {
         for client in &mut self.clients {
-            let answer = client.waits.and_then(|id| self.test.answer(id));
-            client.waits = client.waits.filter(|_| answer.is_none());
-            match answer {
-                Some(GroupResponse::Join(joined)) => client.hear_joined(joined),
+            let response = client.waits.and_then(|id| self.test.take_response(id));
+            client.waits = client.waits.filter(|_| response.is_none());
+            match response {
+                Some(GroupResponse::Join(joined)) => client.on_join_response(joined),
                 Some(GroupResponse::Sync(synced)) if synced.error_code == ErrorCode::None => {
                     client.assignment = Some(synced.assignment);
                 }
@@ -286,7 +291,7 @@ impl Model {
         self.check_reloaded();
     }
 
-    /// Nothing is left to do once time has passed.
+    /// Checks that no deadline is overdue.
     fn check_time(&self) {
         let next = self.test.shard.next_deadline();
         assert!(next.is_none_or(|next| next >= self.test.now.elapsed), "{next:?} has passed");
@@ -304,7 +309,7 @@ impl Model {
                     (Some((offset, _)), Some(kept)) => {
                         assert_eq!(offset, kept, "{group} {partition}")
                     }
-                    // What expires may go at any time from then on, and for good.
+                    // An expired offset may be removed at any later time, and must not come back.
                     (Some((_, Some(expires))), None) => {
                         assert!(*expires <= now_ms, "{group} {partition}");
                         self.offsets.remove(&(group, partition));
@@ -316,8 +321,8 @@ impl Model {
         }
     }
 
-    /// Those whom a group takes for members of its generation are in one generation; and if they
-    /// have assignments of it, these are by one leader, each somebody else's.
+    /// Checks that all accepted members of a group are in one generation, and that their
+    /// assignments come from one leader and do not overlap.
     fn check_owners(&mut self) {
         for group in GROUPS {
             let clients = (0..CLIENTS).filter(|client| Model::group_of(*client) == group);
@@ -343,7 +348,7 @@ impl Model {
         }
     }
 
-    /// A shard that is loaded now knows what has been promised to last.
+    /// Checks that a shard loaded from the log has all durable state.
     fn check_reloaded(&self) {
         let loaded = self.test.reloaded();
         for group in GROUPS {
@@ -357,7 +362,7 @@ impl Model {
             let GroupResponse::Describe(loaded) = ask(&loaded, &describe) else { panic!() };
             match &live {
                 Ok(described) if described.state == "Stable" => assert_eq!(loaded, live),
-                // Somebody may be about to join a group that was never recorded.
+                // A group with only pending members may have no record in the log.
                 Ok(described) if described.state == "Empty" => {
                     assert!(loaded == live || loaded.is_err(), "{loaded:?} is not {live:?}");
                 }
@@ -367,15 +372,18 @@ impl Model {
         }
     }
 
-    /// In the end each request has been answered, once.
+    /// Checks that every request got exactly one response or was abandoned by a reload.
     fn finish(mut self) {
         self.test.restart();
-        assert_eq!(self.test.answered + self.test.sent_away.len() as u64, self.test.asked);
+        assert_eq!(
+            self.test.response_count + self.test.abandoned.len() as u64,
+            self.test.request_count
+        );
     }
 }
 
 impl Client {
-    fn hear_joined(&mut self, joined: Joined) {
+    fn on_join_response(&mut self, joined: JoinGroupResult) {
         match joined.error_code {
             ErrorCode::None => {
                 if self.generation_id != joined.generation_id {
@@ -396,7 +404,7 @@ impl Client {
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 1_000, ..ProptestConfig::default() })]
     #[test]
-    fn clients_get_what_they_may_rely_on(steps in steps()) {
+    fn coordinator_guarantees_hold_under_random_steps(steps in steps()) {
         let mut model = Model::new();
         for step in &steps {
             model.step(step);

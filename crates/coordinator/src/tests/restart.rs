@@ -1,9 +1,9 @@
-//! What a shard is after it was loaded from its log.
+//! Tests of a shard's state after it is reloaded from its log.
 
 use super::*;
 
 #[test]
-fn whoever_waits_when_the_shard_goes_is_sent_away() {
+fn pending_requests_are_abandoned_when_the_shard_unloads() {
     let mut test = GroupTest::new();
     let members = test.begin_generation(2);
     let sync = test.sync(follower(&members[1], 1));
@@ -11,17 +11,17 @@ fn whoever_waits_when_the_shard_goes_is_sent_away() {
     elsewhere.group_id = "elsewhere".into();
     let join = test.join(elsewhere);
     test.restart();
-    assert_eq!(test.sent_away, [join, sync]);
+    assert_eq!(test.abandoned, [join, sync]);
     assert_eq!(test.state(), "none", "no generation was ever recorded");
 }
 
 #[test]
-fn members_of_a_stable_group_go_on_as_if_nothing_had_happened() {
+fn a_stable_group_survives_a_reload() {
     let mut test = GroupTest::new();
     let members = test.stable(3);
     test.advance(SESSION - Duration::from_millis(1));
     test.restart();
-    // Each has a session's time from now on.
+    // Each member gets a full session timeout after the reload.
     test.advance(SESSION - Duration::from_millis(1));
     for member_id in &members {
         assert_eq!(test.heartbeat(member_id, 1), ErrorCode::None);
@@ -36,14 +36,14 @@ fn members_of_a_stable_group_go_on_as_if_nothing_had_happened() {
     assert_eq!((follower.error_code, follower.generation_id), (ErrorCode::None, 1));
     assert_eq!(follower.leader, members[0]);
     let ids: Vec<_> = members.iter().map(|member_id| test.join(dynamic(member_id))).collect();
-    let joined: Vec<Joined> = ids.into_iter().map(|id| test.joined(id)).collect();
+    let joined: Vec<JoinGroupResult> = ids.into_iter().map(|id| test.joined(id)).collect();
     assert!(joined.iter().all(|one| one.generation_id == 2), "{joined:?}");
     test.advance(SESSION);
     assert_eq!(test.state(), "Empty");
 }
 
 #[test]
-fn a_member_has_the_session_that_it_last_asked_for() {
+fn a_reloaded_member_keeps_its_latest_session_timeout() {
     let mut test = GroupTest::new();
     let members = test.stable(1);
     let id = test.join(JoinGroup { session_timeout: 3 * SESSION, ..dynamic(&members[0]) });
@@ -57,7 +57,7 @@ fn a_member_has_the_session_that_it_last_asked_for() {
 }
 
 #[test]
-fn a_rebalance_under_way_is_forgotten() {
+fn a_rebalance_in_progress_is_lost_on_reload() {
     let mut test = GroupTest::new();
     let members = test.stable(2);
     test.join(dynamic(&members[0]));
@@ -69,7 +69,7 @@ fn a_rebalance_under_way_is_forgotten() {
 }
 
 #[test]
-fn a_group_that_has_become_too_large_has_to_agree_who_stays() {
+fn an_oversized_group_rebalances_after_a_reload() {
     let mut test = GroupTest::new();
     let members = test.stable(3);
     test.settings.group_size_max = 2;
@@ -83,7 +83,7 @@ fn a_group_that_has_become_too_large_has_to_agree_who_stays() {
 }
 
 #[test]
-fn a_log_may_say_anything_of_a_group() {
+fn inconsistent_group_records_are_tolerated() {
     use crate::record::{GroupMetadataValue, MemberMetadata};
     let member = |member_id: &str, instance_id: Option<&str>| MemberMetadata {
         member_id: member_id.into(),

@@ -2,14 +2,15 @@
 
 use super::*;
 
-/// A stable group of a static member, which leads or not, and a dynamic one: their ids.
+/// Creates a stable group of one static and one dynamic member, and returns their ids in that
+/// order. `leads` makes the static member the leader.
 fn with_static(test: &mut GroupTest, leads: bool) -> (String, String) {
     let (instance, other) = if leads {
-        let instance = test.join(fixed("instance"));
+        let instance = test.join(static_join("instance"));
         (instance, test.join(dynamic("")))
     } else {
         let other = test.join(dynamic(""));
-        (test.join(fixed("instance")), other)
+        (test.join(static_join("instance")), other)
     };
     let (instance, other) = (test.joined_later(instance), test.joined_later(other));
     assert_eq!(instance.leader == instance.member_id, leads);
@@ -20,19 +21,21 @@ fn with_static(test: &mut GroupTest, leads: bool) -> (String, String) {
 }
 
 #[test]
-fn a_static_member_that_is_started_again_keeps_its_assignment_without_a_rebalance() {
+fn a_restarted_static_member_keeps_its_assignment_without_a_rebalance() {
     for (leads, is_skipping) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut test = GroupTest::new();
         let (old, other) = with_static(&mut test, leads);
-        let joined = test
-            .join_now(JoinGroup { supports_skipping_assignment: is_skipping, ..fixed("instance") });
+        let joined = test.join_now(JoinGroup {
+            supports_skipping_assignment: is_skipping,
+            ..static_join("instance")
+        });
         assert_ne!(joined.member_id, old);
         assert_eq!((joined.error_code, joined.generation_id), (ErrorCode::None, 1));
         assert_eq!(joined.skip_assignment, leads && is_skipping);
         let leader = match (leads, is_skipping) {
             (false, _) => &other,
             (true, true) => &joined.member_id,
-            // It would assign anew, which nobody asked for.
+            // An old client that saw itself as leader would compute an unwanted assignment.
             (true, false) => &old,
         };
         assert_eq!(&joined.leader, leader);
@@ -41,7 +44,7 @@ fn a_static_member_that_is_started_again_keeps_its_assignment_without_a_rebalanc
         assert_eq!(sync.assignment, old.as_bytes(), "the assignment of its old self");
         assert_eq!(test.state(), "Stable");
         assert_eq!(test.rebalances, [RebalanceCause::MemberJoined]);
-        // So it is after a restart.
+        // The replacement survives a reload of the shard.
         let before = test.describe();
         test.restart();
         assert_eq!(test.describe(), before);
@@ -54,23 +57,23 @@ fn a_static_member_that_is_started_again_keeps_its_assignment_without_a_rebalanc
 }
 
 #[test]
-fn one_that_comes_back_with_other_protocols_has_the_group_agree_anew() {
+fn a_static_member_that_returns_with_other_protocols_triggers_a_rebalance() {
     let mut test = GroupTest::new();
     let both = protocols(&["range", "sticky"]);
     let ids = [
-        test.join(JoinGroup { protocols: both.clone(), ..fixed("instance") }),
+        test.join(JoinGroup { protocols: both.clone(), ..static_join("instance") }),
         test.join(JoinGroup { protocols: both, ..dynamic("") }),
     ];
     let mut members = ids.map(|id| test.joined_later(id).member_id).to_vec();
     let leader = test.join_now(dynamic_both(&members[1])).leader;
     members.sort_by_key(|member_id| *member_id != leader);
     test.assign(&members, 1);
-    let only = JoinGroup { protocols: protocols(&["sticky"]), ..fixed("instance") };
+    let only = JoinGroup { protocols: protocols(&["sticky"]), ..static_join("instance") };
     let id = test.join(only);
     assert!(test.waits(id));
     assert_eq!(test.state(), "PreparingRebalance");
     assert_eq!(test.rebalances.last(), Some(&RebalanceCause::StaticMemberReplaced));
-    let none = JoinGroup { protocols: protocols(&["other"]), ..fixed("instance") };
+    let none = JoinGroup { protocols: protocols(&["other"]), ..static_join("instance") };
     assert_eq!(test.join_now(none).error_code, ErrorCode::InconsistentGroupProtocol);
 }
 
@@ -79,34 +82,34 @@ fn dynamic_both(member_id: &str) -> JoinGroup {
 }
 
 #[test]
-fn the_old_self_is_fenced_while_it_waits_to_join() {
+fn a_replaced_member_is_fenced_while_it_waits_to_join() {
     let mut test = GroupTest::new();
     let (old, other) = with_static(&mut test, false);
     let other = test.join(dynamic(&other));
-    let waiting =
-        test.send(GroupRequest::Join(JoinGroup { member_id: old.clone(), ..fixed("instance") }));
+    let waiting = test
+        .send(GroupRequest::Join(JoinGroup { member_id: old.clone(), ..static_join("instance") }));
     assert_eq!(test.joined(waiting).generation_id, 2);
     assert_eq!(test.joined(other).generation_id, 2);
-    // Again, but this time it is started once more while it waits.
-    let changed = JoinGroup { protocols: protocols(&["range", "b"]), ..fixed("instance") };
+    // Rejoin again, but restart the static member while its JoinGroup is pending.
+    let changed = JoinGroup { protocols: protocols(&["range", "b"]), ..static_join("instance") };
     let waiting = test.join(JoinGroup { member_id: old.clone(), ..changed });
     assert!(test.waits(waiting));
-    let id = test.join(fixed("instance"));
+    let id = test.join(static_join("instance"));
     let fenced = test.joined(waiting);
     assert_eq!((fenced.error_code, fenced.member_id), (ErrorCode::FencedInstanceId, old));
     assert!(test.waits(id));
 }
 
 #[test]
-fn the_old_self_is_fenced_while_it_waits_for_its_assignment() {
+fn a_replaced_member_is_fenced_while_it_waits_for_its_assignment() {
     let mut test = GroupTest::new();
-    let ids = [test.join(dynamic("")), test.join(fixed("instance"))];
+    let ids = [test.join(dynamic("")), test.join(static_join("instance"))];
     let [leader, old] = ids.map(|id| test.joined_later(id));
     assert_eq!(leader.leader, leader.member_id);
     let waiting = test.sync(follower(&old.member_id, 1));
-    let id = test.join(fixed("instance"));
+    let id = test.join(static_join("instance"));
     assert_eq!(test.synced(waiting).error_code, ErrorCode::FencedInstanceId);
-    // The leader may be assigning to the old self: all has to begin again.
+    // The leader may be assigning to the old member id, so the rebalance restarts.
     assert_eq!(test.state(), "PreparingRebalance");
     assert_eq!(test.rebalances.last(), Some(&RebalanceCause::StaticMemberReplaced));
     test.join(dynamic(&leader.member_id));
@@ -116,15 +119,15 @@ fn the_old_self_is_fenced_while_it_waits_for_its_assignment() {
 #[test]
 fn an_instance_id_has_one_member_at_a_time() {
     let mut test = GroupTest::new();
-    let first = test.join(fixed("instance"));
-    let second = test.join(fixed("instance"));
+    let first = test.join(static_join("instance"));
+    let second = test.join(static_join("instance"));
     assert_eq!(test.joined(first).error_code, ErrorCode::FencedInstanceId);
     let joined = test.joined_later(second);
     assert_eq!((joined.error_code, joined.members.len()), (ErrorCode::None, 1));
 }
 
 #[test]
-fn a_static_member_that_stays_away_is_removed_after_its_session() {
+fn a_static_member_is_removed_after_its_session_timeout() {
     let mut test = GroupTest::new();
     let (old, other) = with_static(&mut test, true);
     test.advance(SESSION / 2);

@@ -1,13 +1,18 @@
-//! SyncGroup.
+//! Tests of SyncGroup.
 
 use super::*;
 
-fn refused(error_code: ErrorCode) -> Synced {
-    Synced { error_code, protocol_type: None, protocol_name: None, assignment: Bytes::new() }
+fn sync_error(error_code: ErrorCode) -> SyncGroupResult {
+    SyncGroupResult {
+        error_code,
+        protocol_type: None,
+        protocol_name: None,
+        assignment: Bytes::new(),
+    }
 }
 
-fn assigned(assignment: &str) -> Synced {
-    Synced {
+fn assigned(assignment: &str) -> SyncGroupResult {
+    SyncGroupResult {
         error_code: ErrorCode::None,
         protocol_type: Some("consumer".into()),
         protocol_name: Some("range".into()),
@@ -16,7 +21,7 @@ fn assigned(assignment: &str) -> Synced {
 }
 
 #[test]
-fn whoever_is_not_in_the_generation_gets_no_assignment() {
+fn a_sync_that_does_not_match_the_generation_is_rejected() {
     let connect = Some("connect".to_owned());
     let sticky = Some("sticky".to_owned());
     let instance = Some("instance".to_owned());
@@ -49,24 +54,24 @@ fn whoever_is_not_in_the_generation_gets_no_assignment() {
     for (spoil, error) in cases {
         let mut test = GroupTest::new();
         let members = test.begin_generation(1);
-        assert_eq!(test.sync_now(spoil(leader_of(&members, 1))), refused(error));
+        assert_eq!(test.sync_now(spoil(leader_of(&members, 1))), sync_error(error));
         assert_eq!(test.state(), "CompletingRebalance");
         test.assign(&members, 1);
-        assert_eq!(test.sync_now(spoil(follower(&members[0], 1))), refused(error));
+        assert_eq!(test.sync_now(spoil(follower(&members[0], 1))), sync_error(error));
     }
 }
 
 #[test]
-fn followers_wait_for_the_leader_and_what_it_says_is_recorded() {
+fn followers_wait_for_the_leader_and_its_assignment_is_recorded() {
     let mut test = GroupTest::new();
     let members = test.begin_generation(3);
     let follower = test.sync(super::follower(&members[1], 1));
     assert!(test.waits(follower));
     assert_eq!(test.log, []);
-    // It forgets one, and names one that is not there.
-    let mut said = leader_of(&members[..2], 1);
-    said.assignments.push(("stranger".into(), Bytes::from_static(b"lost")));
-    assert_eq!(test.sync_now(said), assigned(&members[0]));
+    // The leader omits one member and includes an unknown one.
+    let mut request = leader_of(&members[..2], 1);
+    request.assignments.push(("stranger".into(), Bytes::from_static(b"lost")));
+    assert_eq!(test.sync_now(request), assigned(&members[0]));
     assert_eq!(test.synced(follower), assigned(&members[1]));
     assert_eq!(test.sync_now(super::follower(&members[2], 1)), assigned(""));
     let [(key, value)] = &test.log[..] else { panic!("one record: {:?}", test.log) };
@@ -92,16 +97,16 @@ fn while_members_join_there_is_no_assignment() {
     let members = test.stable(2);
     test.join(dynamic(&members[0]));
     let sync = test.sync_now(follower(&members[1], 1));
-    assert_eq!(sync, refused(ErrorCode::RebalanceInProgress));
+    assert_eq!(sync, sync_error(ErrorCode::RebalanceInProgress));
 }
 
 #[test]
-fn a_member_that_asks_again_is_told_so_on_its_first_request() {
+fn a_retried_sync_fails_the_superseded_request() {
     let mut test = GroupTest::new();
     let members = test.begin_generation(2);
     let first = test.sync(follower(&members[1], 1));
     let second = test.sync(follower(&members[1], 1));
-    assert_eq!(test.synced(first), refused(ErrorCode::RebalanceInProgress));
+    assert_eq!(test.synced(first), sync_error(ErrorCode::RebalanceInProgress));
     assert_eq!(test.sync_now(leader_of(&members, 1)), assigned(&members[0]));
     assert_eq!(test.synced(second), assigned(&members[1]));
 }
@@ -117,7 +122,7 @@ fn members_that_do_not_sync_in_time_are_removed() {
         test.heartbeat(&members[2], 1);
         test.advance(Duration::from_secs(5));
     }
-    assert_eq!(test.synced(waiting), refused(ErrorCode::RebalanceInProgress));
+    assert_eq!(test.synced(waiting), sync_error(ErrorCode::RebalanceInProgress));
     assert_eq!(test.rebalances.last(), Some(&RebalanceCause::SyncExpired));
     assert_eq!(test.heartbeat(&members[0], 1), ErrorCode::UnknownMemberId);
     let joined = test.join_now(dynamic(&members[1]));
@@ -138,7 +143,7 @@ fn followers_that_do_not_sync_in_a_stable_group_are_removed_too() {
     }
     assert_eq!(test.state(), "PreparingRebalance");
     assert_eq!(test.heartbeat(&members[1], 1), ErrorCode::UnknownMemberId);
-    // Once all have asked, nobody is waited for.
+    // Once all members have synced, the sync timeout no longer applies.
     let mut test = GroupTest::new();
     let members = test.stable(2);
     for _ in 0..2 * REBALANCE.as_secs() / 5 {
@@ -151,15 +156,15 @@ fn followers_that_do_not_sync_in_a_stable_group_are_removed_too() {
 }
 
 #[test]
-fn an_assignment_that_fits_no_record_is_refused() {
+fn an_assignment_too_large_for_a_record_is_rejected() {
     let settings = GroupSettings { group_record_bytes_max: 1_000, ..GroupSettings::default() };
     let mut test = GroupTest::with(settings);
     let members = test.begin_generation(2);
     let waiting = test.sync(follower(&members[1], 1));
-    let mut said = leader_of(&members, 1);
-    said.assignments[0].1 = Bytes::from(vec![0; 1_000]);
-    assert_eq!(test.sync_now(said), refused(ErrorCode::UnknownServerError));
-    assert_eq!(test.synced(waiting), refused(ErrorCode::UnknownServerError));
+    let mut request = leader_of(&members, 1);
+    request.assignments[0].1 = Bytes::from(vec![0; 1_000]);
+    assert_eq!(test.sync_now(request), sync_error(ErrorCode::UnknownServerError));
+    assert_eq!(test.synced(waiting), sync_error(ErrorCode::UnknownServerError));
     assert_eq!(test.state(), "PreparingRebalance");
     assert_eq!(test.rebalances.last(), Some(&RebalanceCause::AssignmentTooLarge));
     assert_eq!(test.log, []);

@@ -1,38 +1,41 @@
-//! Numbered, preallocated, zeroed and recycled files, linked from the newest back to the oldest.
+//! A chain of log files: numbered, preallocated, zero-filled and recycled, each linked to its
+//! predecessor.
 //!
-//! Partition shards and the Raft log are both written this way; what a group contains is their
-//! own business. The contract, from the writer's side:
+//! The WAL and the Raft log are both written this way, and each defines the contents of its own
+//! write groups. The contract, from the writer's side:
 //!
-//! * Everything appended carries a **sequence** that rises without gaps. [`RecoveredChain::resume`]
-//!   and [`ChainWriter::roll`] name the first sequence of the file they begin, which is at the
-//!   same time the *seal* of the file before: what lies there at or above it is not in the log.
-//! * A file's header (number, random epoch, first sequence, predecessor) has a sector of its own
-//!   and is durable with the file's first synced group. Its second copy is in the list of files,
-//!   which is durable before the first group is written. Every record must carry the file's epoch:
-//!   a recycled file is full of old records, and a payload can imitate a record.
-//! * A group starts on a 4 KiB boundary and is written by one [`ChainWriter::append`], so nothing
-//!   that was synced is ever rewritten. In front of it stand the headers of the group before.
-//! * A write that finds no room changes nothing for the log: it is made again as it was.
-//! * Recovery always goes on in a fresh file. A lost record whose place were written again could
-//!   bring back the stale ones behind it.
-//! * [`FilePool::recycle_below`] may be told a sequence only after whatever made the older ones
-//!   unnecessary is durable.
+//! * Every appended record has a **sequence** that increases without gaps.
+//!   [`RecoveredChain::resume`] and [`ChainWriter::roll`] set the first sequence of a new file.
+//!   That sequence also *seals* the previous file: records there with this or a higher sequence are
+//!   not part of the log.
+//! * A file's header (number, random epoch, first sequence, predecessor) has its own sector and
+//!   becomes durable with the file's first synced group. A second copy is in the file list, which
+//!   is durable before the first group is written. Every record must carry the file's epoch,
+//!   because a recycled file is full of old records and a payload can look like a record.
+//! * A group starts on a 4 KiB boundary and is written by one [`ChainWriter::append`], so synced
+//!   data is never rewritten. Each group is preceded by copies of the previous group's frame
+//!   headers.
+//! * A write that fails for lack of space does not change the log, and is retried unchanged.
+//! * Recovery always continues in a fresh file. Overwriting the position of a lost record could
+//!   revive the stale records after it.
+//! * [`FilePool::recycle_below`] may be called only after whatever made the older files obsolete is
+//!   durable.
+//! * Recovery trusts only what is on disk. After a failed sync, pages may be clean in memory but
+//!   missing on disk. That can affect only the newest file, because a header is written only when
+//!   everything below its first sequence is durable. So recovery syncs the newest file and drops
+//!   its cached pages before reading it; the other files are read as they are.
 //!
-//! * Recovery judges only what the disk holds. After a failed sync pages may be clean in memory and
-//!   absent on disk, but only in the newest file: a header is written when everything below its
-//!   first sequence is durable. So before a byte of the newest file is believed, it is synced and
-//!   its pages are forgotten; the others read as they are.
-//!
-//! A reader that still holds a file while it is recycled sees a foreign epoch, never wrong records.
+//! A reader that still holds a file while it is recycled sees a different epoch, never wrong
+//! records.
 
-mod found;
-mod group;
-mod header;
-mod list;
-mod pace;
-mod pool;
-mod recover;
+mod discovery;
+mod file_header;
+mod file_list;
+mod file_pool;
+mod group_header;
+mod resume;
 mod writer;
+mod zeroing_throttle;
 
 use std::{
     path::PathBuf,
@@ -42,13 +45,13 @@ use std::{
     },
 };
 
-pub use found::FoundFiles;
-pub use group::{GroupCopy, header_to_copy};
-pub use header::COUNT_END;
-pub use header::{FileHeader, HEADER_BYTES, HeaderError};
-pub use pool::FULL_DISK_FILE_BYTES;
-pub use pool::FilePool;
-pub use recover::{RecoveredChain, recover};
+pub use discovery::FoundFiles;
+pub use file_header::COUNT_END;
+pub use file_header::{FileHeader, HEADER_BYTES, HeaderError};
+pub use file_pool::FULL_DISK_FILE_BYTES;
+pub use file_pool::FilePool;
+pub use group_header::{GroupCopy, header_to_copy};
+pub use resume::{RecoveredChain, recover};
 pub use writer::ChainWriter;
 
 use crate::{
@@ -59,57 +62,59 @@ use crate::{
 /// Groups start on a multiple of this, in bytes; a file's first group follows its header block.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// One chain: a directory of its own.
+/// The configuration of one file chain, which has its own directory.
 #[derive(Debug, Clone)]
 pub struct ChainConfig {
     /// The directory; created if missing.
     pub dir: PathBuf,
-    /// Tells one owner's files from another's.
+    /// A tag in each file header that identifies the log to which the file belongs.
     pub owner: [u8; 4],
     /// Bytes of one file, header block included.
     pub file_bytes: u64,
     /// Bytes of the file that is created when none is ready at start-up.
     pub first_file_bytes: u64,
-    /// Files there may be at once, those kept ready included.
+    /// The maximum number of files at a time, including the ready ones.
     pub files_max: usize,
-    /// Files kept zeroed and ready.
+    /// The number of zero-filled files to keep ready.
     pub files_ready: usize,
-    /// Files kept ready at most: one that is freed beyond is removed, not recycled.
+    /// The maximum number of ready files. Files that are freed beyond it are deleted instead of
+    /// recycled.
     pub files_recycled_max: usize,
-    /// How groups are written: past the page cache where nobody reads them before the next start.
+    /// Whether groups are written with direct I/O, which suits a log that is read only at startup.
     pub writes: Caching,
 }
 
 /// A file of the chain. Its contents start at [`BLOCK_BYTES`].
 #[derive(Debug)]
 pub struct ChainFile {
-    /// What its header says.
+    /// The file's header.
     pub header: FileHeader,
-    /// The file's own header block was damaged: neither the header nor the stamp reads.
+    /// Whether the file's header block is damaged: neither the header nor the stamp is readable.
     pub is_own_header_lost: bool,
-    /// Only the list of files knows the header, be it damaged or never written.
+    /// Whether the header is known only from the file list, because it is damaged or was never
+    /// written.
     pub is_header_missing: bool,
-    /// Where it is.
+    /// The file's path.
     pub path: PathBuf,
-    /// Its length in bytes, header block included.
+    /// The file's length in bytes, including the header block.
     pub bytes: u64,
-    /// The file itself.
+    /// The open file handle.
     pub file: Arc<dyn File>,
-    /// A block of it could not be read.
+    /// Whether any block of the file was unreadable.
     pub has_lost_blocks: AtomicBool,
 }
 
 impl ChainFile {
-    /// Whether it must not be used again: later the rest of such blocks would look like the end of
-    /// a log that cannot be read.
-    fn is_spoilt(&self) -> bool {
+    /// Returns whether the file is damaged and must not be recycled. Its remaining bad blocks would
+    /// later look like an unreadable end of the log.
+    fn is_damaged(&self) -> bool {
         self.is_own_header_lost || self.has_lost_blocks.load(Ordering::Relaxed)
     }
 
     /// Reads `bytes` bytes from `position`.
     ///
     /// # Errors
-    /// As [`DiskError::of`] sorts them.
+    /// The read error, classified by [`DiskError::of`].
     pub fn read(&self, position: u64, bytes: usize) -> Result<Vec<u8>, DiskError> {
         let mut buffer = vec![0; bytes];
         self.read_into(&mut buffer, position)?;
@@ -119,17 +124,17 @@ impl ChainFile {
     /// Fills `buffer` from `position` on.
     ///
     /// # Errors
-    /// As [`DiskError::of`] sorts them.
+    /// The read error, classified by [`DiskError::of`].
     pub fn read_into(&self, buffer: &mut [u8], position: u64) -> Result<(), DiskError> {
         read_exact_at(&*self.file, buffer, position)
             .map_err(|error| DiskError::of("cannot read", &self.path, error))
     }
 
-    /// The same; blocks that cannot be read are filled with zeros.
+    /// Like [`ChainFile::read_into`], but fills unreadable blocks with zeros.
     ///
     /// # Errors
-    /// When reading fails for another reason.
-    pub fn read_what_reads(&self, buffer: &mut [u8], position: u64) -> Result<(), DiskError> {
+    /// If the read fails for any other reason.
+    pub fn read_best_effort(&self, buffer: &mut [u8], position: u64) -> Result<(), DiskError> {
         let failed = |error| DiskError::of("cannot read", &self.path, error);
         match read_exact_at(&*self.file, buffer, position) {
             Err(error) if is_unreadable(&error) => {}
@@ -154,26 +159,26 @@ impl ChainFile {
     }
 }
 
-/// A file that holds nothing needed, ready to be written.
+/// A preallocated file that holds no needed data and is ready to be written.
 #[derive(Debug)]
-pub struct Blank {
+pub struct FreeFile {
     path: PathBuf,
     bytes: u64,
     file: Arc<dyn File>,
-    /// Its header block says that it was never begun, or what it was.
+    /// Whether the header block has a stamp: the blank marker or the header of an earlier use.
     is_stamped: bool,
 }
 
-impl Blank {
-    /// A file whose contents nobody needs any more.
-    fn of(file: &ChainFile) -> Blank {
+impl FreeFile {
+    /// Wraps a chain file whose contents are no longer needed.
+    fn of(file: &ChainFile) -> FreeFile {
         assert!(!file.is_own_header_lost, "a file with damage is removed, not used again");
         let (path, bytes) = (file.path.clone(), file.bytes);
-        Blank { path, bytes, file: Arc::clone(&file.file), is_stamped: true }
+        FreeFile { path, bytes, file: Arc::clone(&file.file), is_stamped: true }
     }
 }
 
-/// The bytes of a file that is to have `bytes`: whole blocks, one for the header and one more.
+/// Rounds a file size down to whole blocks, with a minimum of two: the header and one data block.
 #[must_use]
 pub fn whole_blocks(bytes: u64) -> u64 {
     (bytes - bytes % BLOCK_BYTES).max(2 * BLOCK_BYTES)

@@ -7,36 +7,36 @@ use std::{
 
 use super::{
     BLOCK_BYTES, ChainFile, FilePool, GroupCopy, block_align,
-    found::slot_of,
-    list::{ListFile, ListedFile},
+    discovery::slot_of,
+    file_list::{ListFile, ListedFile},
 };
 use crate::{
+    buffer_pool::{DiskBuffer, HUGE_PAGE_BYTES},
     direct_write::DirectWrite,
-    disk_buffers::{DiskBuffer, HUGE_PAGE_BYTES},
     env::{File, write_all_at},
     error::{DiskError, Fatal},
 };
 
-/// Bytes of one direct write at most: a group is larger only under the heaviest loads.
+/// The maximum size of one direct write. Groups are larger only under the heaviest loads.
 const DIRECT_BYTES_MAX: usize = HUGE_PAGE_BYTES;
-/// Bytes kept for the headers of a group: more is given back after each group that needed it.
+/// The buffer capacity retained for a group's headers. Any excess is freed after each group.
 const HEADERS_BYTES_KEPT: usize = 64 << 10;
 static ZEROS: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 
-/// The one who writes a chain. Not shared: one thread writes and syncs.
+/// The writer of a file chain. It is not shared: one thread writes and syncs.
 #[derive(Debug)]
 pub struct ChainWriter {
     pool: Arc<FilePool>,
     current: Option<Arc<ChainFile>>,
-    /// The same file for writes past the page cache.
+    /// The current file, opened for direct I/O.
     direct: Option<Arc<dyn File>>,
     buffer: DiskBuffer,
     position: u64,
     is_dirty: bool,
     list: ListFile,
-    /// The headers of the group before, which the next one repeats.
+    /// The frame headers of the previous group, which the next group repeats.
     last_group: GroupCopy,
-    /// The same as it is written.
+    /// A buffer for the encoded form of `last_group`.
     encoded: Vec<u8>,
 }
 
@@ -46,7 +46,7 @@ impl ChainWriter {
             pool,
             current: None,
             direct: None,
-            buffer: DiskBuffer::alone(BLOCK_BYTES as usize),
+            buffer: DiskBuffer::unpooled(BLOCK_BYTES as usize),
             position: 0,
             is_dirty: false,
             list,
@@ -57,7 +57,7 @@ impl ChainWriter {
 
     /// Only for [`super::RecoveredChain::resume_in_place`].
     #[cfg(any(test, feature = "test-fs"))]
-    pub(super) fn go_on(&mut self, file: Arc<ChainFile>, position: u64) {
+    pub(super) fn continue_in_file(&mut self, file: Arc<ChainFile>, position: u64) {
         self.direct = self.pool.open_direct(&file);
         self.current = Some(file);
         self.position = position;
@@ -69,9 +69,9 @@ impl ChainWriter {
         self.current.as_ref().map_or(0, |file| file.header.epoch)
     }
 
-    /// Bytes that the next group may have in the file being written.
+    /// Returns how many bytes the next group may have in the current file.
     #[must_use]
-    pub fn room(&self) -> u64 {
+    pub fn remaining_bytes(&self) -> u64 {
         let left = self.current.as_ref().map_or(0, |file| file.bytes - self.position);
         left.saturating_sub(self.last_group.bytes())
     }
@@ -82,26 +82,26 @@ impl ChainWriter {
         self.pool.config().file_bytes - BLOCK_BYTES
     }
 
-    /// Begins a file that has room for a group of `bytes_min` bytes; its first record will have
-    /// `first_sequence`. What was written to the one before is synced first. `false`: no file is
-    /// ready; nothing changed, try again when one was filled or recycled.
+    /// Syncs the current file and starts a new one that fits a group of `bytes_min` bytes. Its
+    /// first record will have `first_sequence`. Returns `false` without changes if no file is
+    /// ready; retry after one was filled or recycled.
     ///
     /// # Errors
-    /// [`DiskError::DiskFull`], which a copy-on-write file system may say of files that are there
-    /// already: try again when there is room. Anything else is fatal.
+    /// [`DiskError::DiskFull`], which a copy-on-write file system may return even for preallocated
+    /// files; retry when there is space. Any other error is fatal.
     pub fn roll(&mut self, first_sequence: u64, bytes_min: u64) -> Result<bool, DiskError> {
         self.sync()?;
         let begun = self.begin_file(first_sequence, bytes_min)?;
         if begun && let Err(error) = self.link() {
             if let Some(file) = self.current.take() {
-                self.pool.take_back(&file);
+                self.pool.undo_start_file(&file);
             }
             return Err(error);
         }
         Ok(begun)
     }
 
-    /// The same without its header: until that is written, the file is not of the chain.
+    /// Starts a new file without writing its header. The file joins the chain only with `link`.
     pub(super) fn begin_file(
         &mut self,
         first_sequence: u64,
@@ -115,15 +115,16 @@ impl ChainWriter {
         };
         let mut file = start(bytes_min + self.last_group.bytes());
         if file.is_none() && self.last_group.bytes() > 0 {
-            // A full disk has small files only, and the largest batch fills the largest file: there
-            // it is better to repeat nothing than to write nothing.
+            // Drop the header copies if the group fits only without them, which beats not writing
+            // at all. This happens with the small files of a full disk, and when the largest batch
+            // fills a whole file.
             file = start(bytes_min);
             if file.is_some() {
                 self.last_group = GroupCopy::default();
             }
         }
         let Some(file) = file else {
-            self.pool.hurry();
+            self.pool.unthrottle();
             return Ok(false);
         };
         self.direct = self.pool.open_direct(&file);
@@ -132,11 +133,11 @@ impl ChainWriter {
         Ok(true)
     }
 
-    /// Makes the file that was begun a part of the chain: the list names it, durably, and then it
-    /// gets its header.
+    /// Adds the new file to the chain: durably writes the file list, and then writes the file's
+    /// header.
     pub(super) fn link(&mut self) -> Result<(), DiskError> {
         let Some(file) = &self.current else { unreachable!("a file was begun") };
-        assert!(file.header.is_possible(), "the next start would refuse this header");
+        assert!(file.header.is_valid(), "the next start would refuse this header");
         let owner = self.pool.config().owner;
         let files = self.pool.live_files();
         let listed = files.iter().map(|file| ListedFile {
@@ -152,21 +153,21 @@ impl ChainWriter {
         Ok(())
     }
 
-    /// Writes one group of `bytes` bytes, padded with zeros to the next block; returns where it
-    /// starts. Durable after [`ChainWriter::sync`]. `headers` are those of its frames, one behind
-    /// the other: the next group repeats them.
+    /// Writes one group of `bytes` bytes, zero-padded to the next block, and returns the position
+    /// of its first frame. The group is durable after [`ChainWriter::sync`]. `headers` are its
+    /// concatenated frame headers, which the next group repeats.
     ///
     /// # Errors
-    /// [`DiskError::DiskFull`], which a copy-on-write file system may say though the file is
-    /// preallocated: write the same group again when there is room, for a part of it may be on the
-    /// disk. Anything else is fatal.
+    /// [`DiskError::DiskFull`], which a copy-on-write file system may return even though the file
+    /// is preallocated. Write the same group again when there is space, because a part may be on
+    /// disk. Any other error is fatal.
     pub fn append(
         &mut self,
         slices: Vec<IoSlice<'_>>,
         bytes: u64,
         headers: &[u8],
     ) -> Result<u64, DiskError> {
-        assert!(bytes > 0 && bytes <= self.room(), "a group larger than its file");
+        assert!(bytes > 0 && bytes <= self.remaining_bytes(), "a group larger than its file");
         let Some(file) = &self.current else { unreachable!("there is room, so there is a file") };
         let position = self.position;
         assert!(position.is_multiple_of(BLOCK_BYTES), "a group starts on a block boundary");
@@ -184,7 +185,8 @@ impl ChainWriter {
             write_direct(&**direct, &mut self.buffer, position, &all, block_align(bytes))
         });
         if matches!(&written, Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput) {
-            // A file system that lets files be opened for it and does not take it all the same.
+            // Fall back to buffered I/O: some file systems allow opening with O_DIRECT but reject
+            // the write.
             (self.direct, written) = (None, None);
         }
         written
@@ -222,11 +224,12 @@ fn write_direct(
     let wanted = DIRECT_BYTES_MAX.min(bytes as usize);
     if buffer.as_ref().len() < wanted {
         let is_worth_a_huge_page = wanted > HUGE_PAGE_BYTES / 4;
-        let room = if is_worth_a_huge_page { HUGE_PAGE_BYTES } else { wanted.next_power_of_two() };
-        *buffer = DiskBuffer::alone(room);
+        let capacity =
+            if is_worth_a_huge_page { HUGE_PAGE_BYTES } else { wanted.next_power_of_two() };
+        *buffer = DiskBuffer::unpooled(capacity);
     }
-    let at_once = buffer.as_ref().len();
-    let mut write = DirectWrite::new(file, buffer, at_once, position);
+    let write_bytes_max = buffer.as_ref().len();
+    let mut write = DirectWrite::new(file, buffer, write_bytes_max, position);
     for slice in slices {
         write.add(slice)?;
     }
@@ -242,7 +245,7 @@ mod tests {
         chain::{ChainConfig, recover},
         env::{
             Caching, FileSystem,
-            fault::{Call, Fault, FaultFileSystem},
+            fault_injection::{Call, Fault, FaultFileSystem},
             mem::MemFileSystem,
         },
         recovery::HeaderCopies,
@@ -272,11 +275,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_too_small_for_its_first_group_gives_way_to_another() {
+    fn an_empty_file_that_is_too_small_for_its_first_group_is_replaced() {
         let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
         let (pool, mut writer) = begin(&fs);
         let large = vec![7; 8 * BLOCK_BYTES as usize];
-        assert!(writer.room() < large.len() as u64);
+        assert!(writer.remaining_bytes() < large.len() as u64);
         assert!(!writer.roll(1, large.len() as u64).unwrap(), "no file is ready");
         assert!(pool.fill_one().unwrap());
         assert!(writer.roll(1, large.len() as u64).unwrap());
@@ -285,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_listed_is_not_begun() {
+    fn a_roll_is_undone_if_the_file_list_cannot_be_written() {
         let faults = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
         let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
         let (pool, mut writer) = begin(&fs);
@@ -296,7 +299,7 @@ mod tests {
         for _ in 0..3 {
             let refused = writer.roll(2, 64);
             assert!(matches!(refused, Err(DiskError::DiskFull { .. })), "{refused:?}");
-            assert_eq!((numbers(&pool), writer.room()), (vec![(1, 1)], 0));
+            assert_eq!((numbers(&pool), writer.remaining_bytes()), (vec![(1, 1)], 0));
         }
         faults.clear();
         assert!(writer.roll(2, 64).unwrap());

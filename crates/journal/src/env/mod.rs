@@ -1,21 +1,22 @@
-//! The file system as the log sees it: few calls, each of which a test can tear, lose or fail.
+//! The file system abstraction of the logs: a few calls, each of which a test can tear, lose or
+//! fail.
 //!
-//! Nothing in `wal` or `raft` touches a file but through these traits. That is what lets a test
-//! crash at every call, and the simulator drive every thread by its `step()`.
+//! `wal` and `raft` access files only through these traits. That lets a test crash at every call,
+//! and lets the simulator drive every thread by its `step()`.
 
-mod cached;
 #[cfg(any(test, feature = "test-fs"))]
-pub mod fault;
-pub mod heap;
+pub mod fault_injection;
+pub mod heap_trim;
 #[cfg(any(test, feature = "held"))]
 pub mod held;
-mod lease;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod mem;
+mod open_file_check;
+mod page_cache;
 pub mod reserve;
-pub mod sched;
 pub mod std;
-mod syncfs;
+mod sync_capabilities;
+pub mod thread_priority;
 
 use ::std::{
     fmt,
@@ -28,24 +29,25 @@ use tidelog_types::FileBytes;
 
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Open {
-    /// It exists; read only.
+pub enum OpenMode {
+    /// Opens an existing file for reading.
     Read,
-    /// It exists; read and write.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// It must not exist yet; read and write.
+    /// Creates a file that must not exist yet, for reading and writing.
     CreateNew,
-    /// Created if missing, kept if there; read and write.
+    /// Opens a file for reading and writing, and creates it if it is missing.
     CreateOrOpen,
 }
 
 /// Whether reads and writes bypass the page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Caching {
-    /// Through the page cache.
+    /// Reads and writes go through the page cache.
     Buffered,
-    /// Past it. Buffers, lengths and positions are multiples of [`DIRECT_ALIGN`]; where the file
-    /// system refuses, `open` fails with [`io::ErrorKind::InvalidInput`] and the caller falls back.
+    /// Direct I/O, which bypasses the page cache. Buffers, lengths and positions must be multiples
+    /// of [`DIRECT_ALIGN`]. If the file system does not support it, `open` fails with
+    /// [`io::ErrorKind::InvalidInput`] and the caller falls back.
     Direct,
 }
 
@@ -57,50 +59,50 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Opens a file. A new name is durable only after [`FileSystem::sync_dir`] of its directory.
     ///
     /// # Errors
-    /// As the operating system says; EMFILE and ENFILE are load, not damage.
-    fn open(&self, path: &Path, open: Open, caching: Caching) -> io::Result<Arc<dyn File>>;
-    /// Replaces `to` by `from` in one step. Durable after `sync_dir`.
+    /// Any operating system error. EMFILE and ENFILE indicate load, not damage.
+    fn open(&self, path: &Path, open: OpenMode, caching: Caching) -> io::Result<Arc<dyn File>>;
+    /// Atomically replaces `to` with `from`. Durable after `sync_dir`.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives a file a second name, which must not exist yet. Durable after `sync_dir` of the
-    /// directory that the name is in.
+    /// Creates a hard link `name`, which must not exist yet. Durable after `sync_dir` of the link's
+    /// directory.
     ///
     /// # Errors
-    /// As the operating system says; [`io::ErrorKind::Unsupported`] where a file has one name only.
+    /// Any operating system error; [`io::ErrorKind::Unsupported`] if hard links are not supported.
     fn link(&self, file: &Path, name: &Path) -> io::Result<()> {
         let _ = (file, name);
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Whether two names are of one file.
+    /// Returns whether two paths refer to the same file.
     ///
     /// # Errors
-    /// As the operating system says.
-    fn is_one_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
+    /// Any operating system error.
+    fn is_same_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
         let _ = (name, other);
         Ok(false)
     }
     /// Removes a file's name. Durable after `sync_dir`.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     /// Removes an empty directory. Durable after `sync_dir` of its parent.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
-    /// Creates a directory and its parents; the ones that exist stay. Each new name is durable
-    /// after `sync_dir` of the directory above it.
+    /// Creates a directory and any missing parents. Each new directory is durable after `sync_dir`
+    /// of its parent.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// Names in a directory, sorted, so that every run reads them in one order.
+    /// Lists the entries of a directory, sorted so that every run sees the same order.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>>;
     /// Makes the names in a directory durable.
     ///
@@ -112,18 +114,18 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         let _ = path;
         false
     }
-    /// Makes everything durable that was written to the file system that holds `path`, names
-    /// included: one wait where many files were touched.
+    /// Syncs the whole file system that contains `path`, including directory entries. This replaces
+    /// many file syncs with one.
     ///
     /// # Errors
-    /// Any error ends the process; [`io::ErrorKind::Unsupported`] where it does not work.
+    /// Any error ends the process; [`io::ErrorKind::Unsupported`] if the file system cannot do it.
     fn sync_all(&self, path: &Path) -> io::Result<()> {
         let _ = path;
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Whether a sync of any file in the directory `synced` also makes durable what was written
-    /// past the page cache over durable bytes of the file `written`: it has the disk empty its own
-    /// cache, and there is nothing else to write.
+    /// Returns whether syncing any file in the directory `synced` also makes direct overwrites of
+    /// durable bytes in the file `written` durable. That holds if the sync flushes the disk's write
+    /// cache, and the overwrite changes no metadata.
     fn sync_covers(&self, synced: &Path, written: &Path) -> bool {
         let _ = (synced, written);
         false
@@ -131,47 +133,47 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Whether there is a file or directory of this name.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn exists(&self, path: &Path) -> io::Result<bool>;
-    /// When a file was last written to, in milliseconds since 1970.
+    /// Returns a file's modification time, in milliseconds since 1970.
     ///
     /// # Errors
-    /// As the operating system says; [`io::ErrorKind::Unsupported`] where nobody knows.
+    /// Any operating system error; [`io::ErrorKind::Unsupported`] if the time is not tracked.
     fn modified_ms(&self, path: &Path) -> io::Result<i64> {
         let _ = path;
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Has a file count as last written to at that time. Does nothing where nobody keeps it.
+    /// Sets a file's modification time. Does nothing if the file system does not track it.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn set_modified_ms(&self, path: &Path, modified_ms: i64) -> io::Result<()> {
         let _ = (path, modified_ms);
         Ok(())
     }
-    /// Takes the directory for this process until the guard is dropped.
+    /// Locks a directory for this process until the guard is dropped.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] when another process has it.
+    /// [`io::ErrorKind::WouldBlock`] if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>>;
-    /// Bytes that may still be written to the file system that holds `path`.
+    /// Returns the free space of the file system that contains `path`, in bytes.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
-    /// Bytes that the file system that holds `path` has in all.
+    /// Returns the total size of the file system that contains `path`, in bytes.
     ///
     /// # Errors
-    /// As the operating system says; [`io::ErrorKind::Unsupported`] where nobody knows.
+    /// Any operating system error; [`io::ErrorKind::Unsupported`] if the size is unknown.
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
         let _ = path;
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// A number that nobody can foresee and that does not come twice, for a file's epoch. A
-    /// machine in memory has its own, so that a history replays to the byte.
+    /// Returns an unpredictable, unique number for a file's epoch. The in-memory file system has a
+    /// deterministic source, so that a test history replays byte for byte.
     ///
     /// # Errors
-    /// When the operating system has none.
+    /// If the operating system provides no randomness.
     fn random(&self) -> io::Result<u64> {
         let mut bytes = [0; 8];
         getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
@@ -179,24 +181,24 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     }
 }
 
-/// An open file. Reads and writes name their position, so threads may share one.
+/// An open file. Reads and writes take an explicit position, so threads may share it.
 pub trait File: Send + Sync + fmt::Debug {
     /// Reads at most `buffer.len()` bytes; 0 only at the end of the file.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
-    /// Writes some of the buffers, in order; the caller goes on after a partial write.
+    /// Writes a prefix of the buffers, in order. The caller must continue after a partial write.
     ///
     /// # Errors
-    /// ENOSPC and EDQUOT are a state of the disk; any other error ends the process.
+    /// ENOSPC and EDQUOT mean that the disk is full. Any other error ends the process.
     fn write_at(&self, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize>;
     /// Makes the contents, and the length where it grew, durable (fdatasync).
     ///
     /// # Errors
     /// Any error ends the process: what the kernel dropped cannot be retried.
     fn sync(&self) -> io::Result<()>;
-    /// Cuts or extends (with zeros) the file.
+    /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
     /// As [`File::write_at`].
@@ -204,45 +206,47 @@ pub trait File: Send + Sync + fmt::Debug {
     /// The file's length in bytes.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn len(&self) -> io::Result<u64>;
     /// Whether the file is empty.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Has the disk asked for these bytes now, because reads of them are about to follow. Does not
-    /// wait, and may do nothing.
+    /// Hints that these bytes will be read soon, so that the kernel can prefetch them. Does not
+    /// block, and may do nothing.
     fn will_read(&self, position: u64, bytes: u64) {
         let _ = (position, bytes);
     }
-    /// The bytes for the kernel to send, if it has them all in its page cache; `None` where it
-    /// would have to read, or does not say.
+    /// Returns the range for a zero-copy send if it is entirely in the page cache. Returns `None`
+    /// if it is not, or if that is unknown.
     fn if_cached(&self, position: u64, len: usize) -> Option<FileBytes> {
         let _ = (position, len);
         None
     }
-    /// Whether the file has other names, under which somebody may want to keep it.
-    fn has_other_names(&self) -> bool {
+    /// Returns whether the file has other hard links, through which its contents may still be
+    /// needed.
+    fn has_other_links(&self) -> bool {
         false
     }
-    /// Whether nobody else has the file open, in any process. Where nobody knows, it is in use.
+    /// Returns whether this is the only open handle to the file, in any process. False if that is
+    /// unknown.
     fn is_only_opener(&self) -> bool {
         false
     }
-    /// Forgets clean pages of the file, so that the next read sees the disk.
+    /// Drops the file's clean pages from the page cache, so that the next read goes to disk.
     ///
     /// # Errors
-    /// As the operating system says.
+    /// Any operating system error.
     fn drop_cache(&self) -> io::Result<()>;
 }
 
-/// Reads exactly `buffer.len()` bytes, however often a signal interrupts it.
+/// Reads exactly `buffer.len()` bytes, and retries after signal interruptions.
 ///
 /// # Errors
-/// [`io::ErrorKind::UnexpectedEof`] where the file ends before; else as [`File::read_at`].
+/// [`io::ErrorKind::UnexpectedEof`] if the file ends too early; otherwise as [`File::read_at`].
 pub fn read_exact_at(file: &dyn File, buffer: &mut [u8], position: u64) -> io::Result<()> {
     let mut done = 0;
     while done < buffer.len() {
@@ -259,11 +263,11 @@ pub fn read_exact_at(file: &dyn File, buffer: &mut [u8], position: u64) -> io::R
     Ok(())
 }
 
-/// Writes all the buffers in order, at most [`IOV_MAX`] a call, going on after partial writes and
-/// signals.
+/// Writes all buffers in order, at most [`IOV_MAX`] per call, and continues after partial writes
+/// and signal interruptions.
 ///
 /// # Errors
-/// As [`File::write_at`]; [`io::ErrorKind::WriteZero`] where it wrote nothing.
+/// As [`File::write_at`]; [`io::ErrorKind::WriteZero`] if a call wrote nothing.
 pub fn write_all_at(
     file: &dyn File,
     mut buffers: &mut [IoSlice<'_>],
@@ -285,5 +289,5 @@ pub fn write_all_at(
     Ok(())
 }
 
-/// Most buffers that one vectored write takes.
+/// The maximum number of buffers in one vectored write.
 pub const IOV_MAX: usize = 1024;

@@ -1,7 +1,7 @@
 //! Disk space that is set aside, so that a node can start and write its metadata on a full disk.
 //!
-//! The reserve is one allocated file. When the disk refuses a write that may use it, the file is
-//! shortened by one piece and the write is retried. Records never use it.
+//! The reserve is one preallocated file. When an eligible write fails for lack of space, the file
+//! is shortened by one piece and the write is retried. Partition data never uses it.
 
 use ::std::{
     fs,
@@ -16,15 +16,17 @@ use rustix::fs::{FallocateFlags, fallocate};
 use tidelog_types::FileBytes;
 use tracing::info;
 
-use super::{Caching, File, FileSystem, Open};
-use crate::error::{FsErrorClass, class};
+use super::{Caching, File, FileSystem, OpenMode};
+use crate::error::{FsErrorClass, classify};
 
 const FILE: &str = "reserve";
-/// Enough for a snapshot of large metadata, and for some thousand syncs of the metadata log.
+/// The size of the reserve: enough for a large metadata snapshot, and for a few thousand syncs of
+/// the metadata log.
 const BYTES_MAX: u64 = 32 << 20;
-/// The reserve takes at most one in so many bytes of a small disk.
+/// On a small disk, the reserve is limited to the disk's size divided by this.
 const DISK_SHARE: u64 = 16;
-/// Bytes released at once. Other writers may take what the retried write leaves, so it is small.
+/// The space released per retry. It is small, because other writers may take what the retried write
+/// leaves.
 const PIECE_BYTES: u64 = 512 << 10;
 
 /// A file system whose essential writes fall back on the reserve of one data directory.
@@ -37,15 +39,16 @@ pub struct ReserveFileSystem {
 #[derive(Debug)]
 struct Reserve {
     dir: PathBuf,
-    /// Whether the WAL still recovers. Later its checkpoints don't use the reserve: the spill would
-    /// take the space that each of them frees, until nothing is left.
+    /// Whether the WAL is still recovering. Afterwards its checkpoints may not use the reserve,
+    /// because the spill would consume the space that each one releases, until none is left.
     is_recovering: AtomicBool,
     /// Held while the file changes its length.
     resizing: Mutex<()>,
 }
 
 impl ReserveFileSystem {
-    /// Uses the reserve that `dir` has. Only [`ReserveFileSystem::refill`] creates one.
+    /// Wraps a file system with the reserve in `dir`. Only [`ReserveFileSystem::refill`] creates a
+    /// reserve.
     #[must_use]
     pub fn new(inner: Arc<dyn FileSystem>, dir: &Path) -> ReserveFileSystem {
         let (is_recovering, resizing) = (AtomicBool::new(true), Mutex::new(()));
@@ -53,15 +56,15 @@ impl ReserveFileSystem {
         ReserveFileSystem { inner, reserve }
     }
 
-    /// The WAL has recovered, and no longer uses the reserve.
+    /// Marks WAL recovery as finished, after which the WAL no longer uses the reserve.
     pub fn end_recovery(&self) {
         self.reserve.is_recovering.store(false, Ordering::Relaxed);
     }
 
-    /// Brings the reserve to its full size, if that leaves as much space free as it takes.
+    /// Grows the reserve to its full size, if at least as much space stays free as it takes.
     ///
     /// # Errors
-    /// As the operating system says. Some file systems cannot allocate space in advance.
+    /// Any operating system error. Some file systems cannot preallocate space.
     pub fn refill(&self) -> io::Result<()> {
         let Reserve { dir, resizing, .. } = &*self.reserve;
         let _resizing = resizing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -77,12 +80,13 @@ impl ReserveFileSystem {
 }
 
 impl Reserve {
-    /// Runs an operation on `path`, and again after each released piece while the disk is full.
+    /// Runs an operation on `path`. While the disk is full, releases one piece of the reserve and
+    /// retries.
     fn retry<T>(&self, path: &Path, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
             let result = operation();
             let is_full =
-                result.as_ref().is_err_and(|error| class(error) == FsErrorClass::DiskFull);
+                result.as_ref().is_err_and(|error| classify(error) == FsErrorClass::DiskFull);
             if !(is_full && self.covers(path) && self.release().unwrap_or(false)) {
                 return result;
             }
@@ -94,12 +98,13 @@ impl Reserve {
         let Ok(inside) = path.strip_prefix(&self.dir) else { return false };
         match inside.starts_with("wal") {
             true => self.is_recovering.load(Ordering::Relaxed),
-            // Of the files at the top, a start writes the identity.
+            // Top-level files qualify because startup writes the identity file there.
             false => inside.starts_with("raft") || inside.components().count() == 1,
         }
     }
 
-    /// Gives one piece back to the file system; `false` if nothing is left.
+    /// Releases one piece of the reserve to the file system. Returns `false` if the reserve is
+    /// empty.
     fn release(&self) -> io::Result<bool> {
         let _resizing = self.resizing.lock().unwrap_or_else(PoisonError::into_inner);
         let file = fs::File::options().write(true).open(self.dir.join(FILE))?;
@@ -118,7 +123,7 @@ impl Reserve {
 
 #[deny(clippy::missing_trait_methods, reason = "a default would hide the inner file system")]
 impl FileSystem for ReserveFileSystem {
-    fn open(&self, path: &Path, open: Open, caching: Caching) -> io::Result<Arc<dyn File>> {
+    fn open(&self, path: &Path, open: OpenMode, caching: Caching) -> io::Result<Arc<dyn File>> {
         let inner = self.reserve.retry(path, || self.inner.open(path, open, caching))?;
         if !self.reserve.covers(path) {
             return Ok(inner);
@@ -142,8 +147,8 @@ impl FileSystem for ReserveFileSystem {
         self.reserve.retry(path, || self.inner.create_dir_all(path))
     }
 
-    fn is_one_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
-        self.inner.is_one_file(name, other)
+    fn is_same_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
+        self.inner.is_same_file(name, other)
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -216,7 +221,8 @@ impl File for ReserveFile {
         self.reserve.retry(&self.path, || self.inner.write_at(buffers, position))
     }
 
-    /// Never retried: the kernel may have dropped what it could not write.
+    /// A sync is never retried, because the kernel may have dropped the pages that it could not
+    /// write.
     fn sync(&self) -> io::Result<()> {
         self.inner.sync()
     }
@@ -245,8 +251,8 @@ impl File for ReserveFile {
         self.inner.if_cached(position, len)
     }
 
-    fn has_other_names(&self) -> bool {
-        self.inner.has_other_names()
+    fn has_other_links(&self) -> bool {
+        self.inner.has_other_links()
     }
 
     fn is_only_opener(&self) -> bool {
@@ -270,7 +276,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = ReserveFileSystem::new(Arc::new(StdFileSystem), dir.path());
         let size = || fs::metadata(dir.path().join(FILE)).unwrap().len();
-        // A write that finds room after `pieces` were released.
+        // Simulates a write that succeeds after `pieces` pieces were released.
         let write = |name: &str, pieces: u64| {
             let refusals = Cell::new(pieces);
             let written = files.reserve.retry(&dir.path().join(name), || {

@@ -23,12 +23,13 @@ use rustix::{
 
 use tidelog_types::FileBytes;
 
-pub use super::syncfs::SyncRisk;
+pub use super::sync_capabilities::SyncRisk;
 use super::{
-    Caching, DIRECT_ALIGN, File, FileSystem, Open, cached::is_cached, lease::is_only_opener, syncfs,
+    Caching, DIRECT_ALIGN, File, FileSystem, OpenMode, open_file_check::is_only_opener,
+    page_cache::is_cached, sync_capabilities,
 };
 
-/// Files as the kernel gives them.
+/// The real file system, accessed through system calls.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct StdFileSystem;
 
@@ -41,14 +42,14 @@ impl StdFileSystem {
 }
 
 impl FileSystem for StdFileSystem {
-    fn open(&self, path: &Path, open: Open, caching: Caching) -> io::Result<Arc<dyn File>> {
+    fn open(&self, path: &Path, open: OpenMode, caching: Caching) -> io::Result<Arc<dyn File>> {
         let mut options = fs::OpenOptions::new();
         options.read(true);
         match open {
-            Open::Read => &mut options,
-            Open::Write => options.write(true),
-            Open::CreateNew => options.write(true).create_new(true),
-            Open::CreateOrOpen => options.write(true).create(true).truncate(false),
+            OpenMode::Read => &mut options,
+            OpenMode::Write => options.write(true),
+            OpenMode::CreateNew => options.write(true).create_new(true),
+            OpenMode::CreateOrOpen => options.write(true).create(true).truncate(false),
         };
         if caching == Caching::Direct {
             options.custom_flags(rustix::fs::OFlags::DIRECT.bits() as i32);
@@ -64,7 +65,7 @@ impl FileSystem for StdFileSystem {
         fs::hard_link(file, name)
     }
 
-    fn is_one_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
+    fn is_same_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
         let [name, other] = [fs::metadata(name)?, fs::metadata(other)?];
         Ok((name.dev(), name.ino()) == (other.dev(), other.ino()))
     }
@@ -94,7 +95,7 @@ impl FileSystem for StdFileSystem {
     }
 
     fn can_sync_all(&self, path: &Path) -> bool {
-        disk_of(path).is_ok_and(|disk| disk.syncs.of_all_is_enough)
+        disk_of(path).is_ok_and(|disk| disk.syncs.is_syncfs_reliable)
     }
 
     fn sync_all(&self, path: &Path) -> io::Result<()> {
@@ -106,8 +107,8 @@ impl FileSystem for StdFileSystem {
         let disks = [synced, written].map(|path| disk_of(path).ok());
         let [Some(synced), Some(disk)] = disks else { return false };
         Arc::ptr_eq(&synced, &disk)
-            && disk.syncs.of_one_empties_cache
-            && is_past_cache(written)
+            && disk.syncs.flushes_disk_cache
+            && supports_direct_io(written)
             && has_all_blocks(written).unwrap_or(false)
     }
 
@@ -145,37 +146,38 @@ impl FileSystem for StdFileSystem {
     }
 }
 
-/// A file system that this process writes to.
+/// A mounted file system that this process writes to.
 #[derive(Debug)]
 struct Disk {
-    /// Opened before anything is written, and never closed. The kernel tells a failed write to
-    /// whoever had the disk open when it failed; to a fresh descriptor, only if nobody else was
-    /// told yet.
+    /// A descriptor that is opened before any write, and never closed. The kernel reports a
+    /// writeback error to every descriptor that was open when it happened, but to a new one only if
+    /// it has not been reported yet.
     directory: fs::File,
-    syncs: syncfs::Syncs,
+    syncs: sync_capabilities::SyncCapabilities,
 }
 
-/// Whether direct writes to a file go past the page cache indeed: to one that is encrypted, or
-/// whose contents are journaled, they do not, and nobody says so.
-fn is_past_cache(path: &Path) -> bool {
+/// Returns whether direct writes to a file really bypass the page cache. For encrypted or
+/// data-journaled files, they silently do not.
+fn supports_direct_io(path: &Path) -> bool {
     let found = statx(CWD, path, AtFlags::empty(), StatxFlags::DIOALIGN);
-    found.is_ok_and(|facts| {
-        let is_told = facts.stx_mask & StatxFlags::DIOALIGN.bits() != 0;
-        is_told && (1..=DIRECT_ALIGN as u32).contains(&facts.stx_dio_offset_align)
+    found.is_ok_and(|stat| {
+        let is_reported = stat.stx_mask & StatxFlags::DIOALIGN.bits() != 0;
+        is_reported && (1..=DIRECT_ALIGN as u32).contains(&stat.stx_dio_offset_align)
     })
 }
 
-/// Whether there is a written block for each byte of a file: for another, the file's map of blocks
-/// would have to be synced too.
+/// Returns whether every byte of a file has a written block. Otherwise an overwrite changes the
+/// file's block map, which needs its own sync.
 fn has_all_blocks(path: &Path) -> io::Result<bool> {
     let file = fs::File::open(path)?;
     let bytes = file.metadata()?.len();
-    // Zeros in the page cache would pass for written blocks.
+    // Drop cached pages first, because cached zeros would hide unwritten blocks from `SEEK_HOLE`.
     fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(bytes == 0 || seek(&file, SeekFrom::Hole(0))? == bytes)
 }
 
-/// The file system that holds a file or directory. Opens no file but for the first of each.
+/// Returns the file system that contains a path. Opens a descriptor only on the first call for each
+/// file system.
 fn disk_of(path: &Path) -> io::Result<Arc<Disk>> {
     static DISKS: Mutex<BTreeMap<u64, Arc<Disk>>> = Mutex::new(BTreeMap::new());
     let device = fs::metadata(path)?.dev();
@@ -184,7 +186,7 @@ fn disk_of(path: &Path) -> io::Result<Arc<Disk>> {
         return Ok(Arc::clone(disk));
     }
     let directory = fs::File::open(path)?;
-    let syncs = syncfs::of(&directory);
+    let syncs = sync_capabilities::detect(&directory);
     let disk = Arc::new(Disk { directory, syncs });
     disks.insert(device, Arc::clone(&disk));
     Ok(disk)
@@ -215,7 +217,7 @@ impl File for StdFile {
     }
 
     fn will_read(&self, position: u64, bytes: u64) {
-        // Advice: a kernel that refuses it leaves the reads as they are.
+        // Only a hint: if the kernel rejects it, the reads still work.
         let _ = fadvise(&self.0, position, NonZeroU64::new(bytes), Advice::WillNeed);
     }
 
@@ -227,8 +229,9 @@ impl File for StdFile {
         Some(FileBytes { file, position, len })
     }
 
-    fn has_other_names(&self) -> bool {
-        // In doubt it has: then nobody shortens it or writes over it.
+    fn has_other_links(&self) -> bool {
+        // On error, assume that other links exist, so that the file is neither truncated nor
+        // overwritten.
         !self.0.metadata().is_ok_and(|metadata| metadata.nlink() <= 1)
     }
 
@@ -277,15 +280,15 @@ mod tests {
     }
 
     #[test]
-    fn only_a_regular_file_on_a_disk_is_written_past_the_page_cache() {
+    fn only_a_regular_file_on_a_disk_supports_direct_io() {
         let dir = tempfile::tempdir().unwrap();
         for path in [dir.path(), &dir.path().join("missing"), Path::new("/proc/self/status")] {
-            assert!(!is_past_cache(path), "{}", path.display());
+            assert!(!supports_direct_io(path), "{}", path.display());
         }
     }
 
     #[test]
-    fn a_disk_is_synced_by_one_descriptor_that_stays() {
+    fn a_file_system_is_synced_through_one_long_lived_descriptor() {
         let dir = tempfile::tempdir().unwrap();
         let inner = dir.path().join("inner");
         fs::create_dir(&inner).unwrap();

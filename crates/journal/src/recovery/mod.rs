@@ -1,58 +1,67 @@
-//! Where a log ends: which frames recovery keeps, and which it cuts off.
+//! Log recovery: decides where a log ends, and so which frames to keep and which to truncate.
 //!
-//! Both logs ask here. [`scan`] reads the files and judges nothing; [`judge`] decides, and touches
-//! no file.
+//! The WAL and the Raft log both use it. [`scan`] reads the files and makes no decision;
+//! [`split_torn_tail`] decides, and does no I/O.
 
-mod headers;
-mod reader;
+mod frame_reader;
+mod header_copies;
 mod scan;
 
-pub use headers::{HeaderCopies, Restored};
-pub use scan::{End, Extent, FRAME_ALIGN, Frame, Item, Place, Scan, frame_bytes, scan};
+pub use header_copies::{HeaderCopies, RestoredHeader};
+pub use scan::{
+    FRAME_ALIGN, FileEnd, Frame, FrameLocation, Scan, ScanItem, ScanRange, frame_bytes, scan,
+};
 
-/// Whether a frame that does not read is the torn end of the log. If not, it is damage.
+/// Returns whether an unreadable frame is the log's torn tail. Otherwise it is corruption.
 ///
-/// A crash tears only what was not synced yet, and nobody was told of that: the log may end in
-/// front of it. What was synced may have been acknowledged. It must not vanish, so it is damage,
-/// however little of it is left. The newest group has nobody yet who knows of its sync: damaged
-/// before an idle node vouches for it, it looks torn, and is cut off with a warning.
+/// A crash tears only unsynced data, which was never acknowledged, so the log may end before it.
+/// Synced data may have been acknowledged and must not silently vanish, so it counts as corruption
+/// however little of it is left. Nothing proves yet that the newest group was synced: if it is
+/// corrupted before an idle node writes a later frame, it looks torn and is truncated with a
+/// warning.
 fn is_torn_tail(sequence: u64, known_synced_through: u64) -> bool {
     sequence > known_synced_through
 }
 
-/// What recovery keeps of a log, and what it cuts off.
+/// The frames of a log, split into those that recovery keeps and the torn tail that it truncates.
 #[derive(Debug)]
-pub struct Judged<F, P> {
-    /// In order, without gaps: what does not read is named.
-    pub kept: Vec<(Item<F, P>, Place)>,
-    /// The first frame that was torn and all behind it. Whole frames are among them: what they
-    /// follow is gone, so they are no part of the log.
-    pub cut: Vec<(Item<F, P>, Place)>,
+pub struct RecoveredFrames<F, P> {
+    /// The frames to keep, in order and without gaps. Unreadable ones appear as damaged or lost
+    /// items.
+    pub kept: Vec<(ScanItem<F, P>, FrameLocation)>,
+    /// The first torn frame and everything after it. That may include intact frames, which are not
+    /// part of the log because an earlier frame is gone.
+    pub truncated: Vec<(ScanItem<F, P>, FrameLocation)>,
     /// The sequence that the next frame gets.
     pub next_sequence: u64,
-    /// Headers that whoever goes on has to write.
+    /// The header copies that the writer must write when it resumes.
     pub headers: HeaderCopies,
 }
 
-/// Splits what was found into what stays and what is cut off.
+/// Splits the scanned frames into those to keep and the torn tail.
 ///
-/// Frames are known to be synced where a later frame says so, where a later file begins, and where
-/// blocks that can't be read may have held them (`synced_through` of the scan); or the owner knows
-/// it from elsewhere, such as a checkpoint: `vouched_through`, 0 if he knows nothing.
+/// A frame is known to be synced if a later frame says so, if a later file exists, or if unreadable
+/// blocks may have held it (the scan's `synced_through`). The caller may also know it from
+/// elsewhere, such as a checkpoint, and passes that as `proven_durable_through`, or 0 if it does
+/// not.
 #[must_use]
-pub fn judge<F: Frame, P>(mut scan: Scan<F, P>, vouched_through: u64) -> Judged<F, P> {
-    let known_synced_through = scan.synced_through.max(vouched_through);
-    scan.miss_through(known_synced_through);
-    let is_torn = |item: &Item<F, P>| {
-        !matches!(item, Item::Whole(..))
+pub fn split_torn_tail<F: Frame, P>(
+    mut scan: Scan<F, P>,
+    proven_durable_through: u64,
+) -> RecoveredFrames<F, P> {
+    let known_synced_through = scan.synced_through.max(proven_durable_through);
+    scan.mark_missing_through(known_synced_through);
+    let is_torn = |item: &ScanItem<F, P>| {
+        !matches!(item, ScanItem::Intact(..))
             && is_torn_tail(item.first_sequence(), known_synced_through)
     };
     let end = scan.items.iter().position(|(item, _)| is_torn(item));
-    let cut = scan.items.split_off(end.unwrap_or(scan.items.len()));
-    let next_sequence = cut.first().map_or(scan.next_sequence, |(item, _)| item.first_sequence());
+    let truncated = scan.items.split_off(end.unwrap_or(scan.items.len()));
+    let next_sequence =
+        truncated.first().map_or(scan.next_sequence, |(item, _)| item.first_sequence());
     assert!(next_sequence > known_synced_through, "the log never ends in front of what was synced");
-    scan.headers.cut::<F>(next_sequence);
-    Judged { kept: scan.items, cut, next_sequence, headers: scan.headers }
+    scan.headers.truncate_from::<F>(next_sequence);
+    RecoveredFrames { kept: scan.items, truncated, next_sequence, headers: scan.headers }
 }
 
 #[cfg(test)]

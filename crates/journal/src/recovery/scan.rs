@@ -1,37 +1,37 @@
-//! Reads the frames of a log as they lie in its files, and notes where some are missing.
+//! Scans the frames in a log's files, and records which sequences are missing.
 
 use std::sync::Arc;
 
 use super::{
-    headers::{HeaderCopies, Restored},
-    reader::{FileReader, HeaderBytes},
+    frame_reader::{FileReader, HeaderBytes},
+    header_copies::{HeaderCopies, RestoredHeader},
 };
 use crate::{
     chain::{BLOCK_BYTES, ChainFile},
     error::DiskError,
 };
 
-/// Frames start on a multiple of this, in bytes, so that finding the next one is bounded.
+/// Frames start on a multiple of this many bytes, which bounds the search for the next one.
 pub const FRAME_ALIGN: usize = 64;
 
-/// The header of a frame, as its log writes it.
+/// A log's frame header format, as recovery needs to know it.
 pub trait Frame: Sized {
     /// Bytes of a header; the payload follows.
     const HEADER_BYTES: usize;
-    /// What every header begins with.
+    /// The magic bytes with which every header begins.
     const MAGIC: [u8; 4];
-    /// Where the file's epoch is in it.
+    /// The position of the file's epoch in the header.
     const EPOCH_AT: usize;
-    /// Where the frame's sequence is in it.
+    /// The position of the frame's sequence in the header.
     const SEQUENCE_AT: usize;
 
-    /// Reads a header; `None` where its checksum does not hold or it says what cannot be.
+    /// Parses a header. Returns `None` if its checksum fails or its values are invalid.
     fn read(header: &[u8]) -> Option<Self>;
-    /// Whether the payload is what was written with this header.
-    fn is_whole(header: &[u8], payload: &[u8]) -> bool;
-    /// Its place among all frames of the log: one more than the frame before.
+    /// Returns whether the payload matches the checksum in this header.
+    fn is_intact(header: &[u8], payload: &[u8]) -> bool;
+    /// Returns the frame's sequence number, which is one higher than that of the previous frame.
     fn sequence(&self) -> u64;
-    /// The highest sequence that was known synced when this was written.
+    /// Returns the highest sequence known to be synced when this frame was written.
     fn durable_through(&self) -> u64;
     /// Bytes of the payload.
     fn payload_bytes(&self) -> usize;
@@ -39,87 +39,89 @@ pub trait Frame: Sized {
 
 /// A frame that was found, or a gap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Item<F, P> {
-    /// A whole frame, and what its payload was read as.
-    Whole(F, P),
-    /// A frame whose payload is damaged; its header can be believed.
+pub enum ScanItem<F, P> {
+    /// An intact frame, and the value that was decoded from its payload.
+    Intact(F, P),
+    /// A frame with a valid header and a damaged payload.
     Damaged(F),
-    /// Frames of which nothing is left: these sequences.
+    /// A range of sequences of which no frame survives.
     Lost {
-        /// The first.
+        /// The first lost sequence.
         from: u64,
-        /// The last.
+        /// The last lost sequence.
         to: u64,
     },
 }
 
-/// Where an item starts.
+/// The file and position at which a scanned item starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct FrameLocation {
     /// Index of the file among those that were read.
     pub file: usize,
-    /// Byte position in it.
+    /// The byte position in that file.
     pub position: u64,
 }
 
-/// Everything found, before anything is judged.
+/// The result of scanning a log, before the torn tail is determined.
 #[derive(Debug)]
 pub struct Scan<F, P> {
     /// In order of sequence, without gaps.
-    pub items: Vec<(Item<F, P>, Place)>,
-    /// The highest sequence that is known to have been synced: a later frame says so, or the file
-    /// that was begun behind it.
+    pub items: Vec<(ScanItem<F, P>, FrameLocation)>,
+    /// The highest sequence known to be synced, according to a later frame or the next file's
+    /// header.
     pub synced_through: u64,
-    /// The sequence behind the last item.
+    /// The sequence after the last item.
     pub next_sequence: u64,
-    /// What was found of headers and is to be written again.
+    /// The frame headers that the writer must write when it resumes.
     pub headers: HeaderCopies,
 }
 
-/// Which part of a log is read.
+/// The part of a log to scan.
 #[derive(Debug, Clone, Copy)]
-pub struct Extent<'a> {
-    /// Frames from here on are lost if no file holds them; 0 where nobody knows which there were.
+pub struct ScanRange<'a> {
+    /// Frames from this sequence on count as lost if no file has them; 0 if the log's start is
+    /// unknown.
     pub oldest_needed: u64,
-    /// Where the last of the files ends.
-    pub end: End<'a>,
+    /// The end of the last file.
+    pub end: FileEnd<'a>,
 }
 
-/// Where a file ends.
+/// What is known about the end of a file's frames.
 #[derive(Debug, Clone, Copy)]
-pub enum End<'a> {
-    /// Nobody knows: it was being written.
+pub enum FileEnd<'a> {
+    /// The end is unknown, because the file was still being written.
     Open,
-    /// No frame with this sequence or a higher one was written. All below were synced.
+    /// No frame with this or a higher sequence was written, and all lower ones were synced.
     ClosedAt(u64),
-    /// Where this one begins. All before was synced.
+    /// The file ends where this next file begins, and everything before that was synced.
     Before(&'a ChainFile),
 }
 
-impl Extent<'_> {
+impl ScanRange<'_> {
     /// Everything that the files hold.
-    pub const ALL: Extent<'static> = Extent { oldest_needed: 0, end: End::Open };
+    pub const ALL: ScanRange<'static> = ScanRange { oldest_needed: 0, end: FileEnd::Open };
 }
 
-impl End<'_> {
+impl FileEnd<'_> {
     /// The first sequence that the file does not hold.
     pub(super) fn seal(self) -> Option<u64> {
         match self {
-            End::Open => None,
-            End::ClosedAt(sequence) => Some(sequence),
-            End::Before(next) => Some(next.header.first_sequence),
+            FileEnd::Open => None,
+            FileEnd::ClosedAt(sequence) => Some(sequence),
+            FileEnd::Before(next) => Some(next.header.first_sequence),
         }
     }
 }
 
-/// Reads files of a chain, oldest first. `keep` is given each whole frame with its payload, and
-/// says what to keep of it. What cannot be read is damage of what it held.
+/// Scans the files of a chain, oldest first. `keep` receives each intact frame with its payload,
+/// and returns the value to store for it. Unreadable bytes count as damage to the frames that they
+/// held.
 ///
 /// # Errors
-/// When reading fails for want of something else than the bytes.
+/// If a read fails for a reason other than unreadable data.
 pub fn scan<F: Frame, P>(
     files: &[Arc<ChainFile>],
-    extent: Extent<'_>,
+    extent: ScanRange<'_>,
     mut keep: impl FnMut(&F, &[u8]) -> P,
 ) -> Result<Scan<F, P>, DiskError> {
     let first = files.first().map_or(1, |file| file.header.first_sequence);
@@ -134,7 +136,7 @@ pub fn scan<F: Frame, P>(
     };
     let mut buffer = Vec::new();
     for (index, file) in files.iter().enumerate() {
-        let end = files.get(index + 1).map_or(extent.end, |next| End::Before(next));
+        let end = files.get(index + 1).map_or(extent.end, |next| FileEnd::Before(next));
         let mut reader = FileReader::new(index, file, end, buffer);
         scan.read(&mut reader, &mut keep)?;
         buffer = reader.into_buffer();
@@ -142,34 +144,34 @@ pub fn scan<F: Frame, P>(
     Ok(scan)
 }
 
-impl<F: Frame, P> Item<F, P> {
+impl<F: Frame, P> ScanItem<F, P> {
     /// The frame's sequence, or the first that is lost.
     pub fn first_sequence(&self) -> u64 {
         match self {
-            Item::Whole(frame, _) | Item::Damaged(frame) => frame.sequence(),
-            Item::Lost { from, .. } => *from,
+            ScanItem::Intact(frame, _) | ScanItem::Damaged(frame) => frame.sequence(),
+            ScanItem::Lost { from, .. } => *from,
         }
     }
 
     /// The frame's sequence, or the last that is lost.
     pub fn last_sequence(&self) -> u64 {
         match self {
-            Item::Whole(frame, _) | Item::Damaged(frame) => frame.sequence(),
-            Item::Lost { to, .. } => *to,
+            ScanItem::Intact(frame, _) | ScanItem::Damaged(frame) => frame.sequence(),
+            ScanItem::Lost { to, .. } => *to,
         }
     }
 
     /// The header, where it can be read.
     pub fn frame(&self) -> Option<&F> {
         match self {
-            Item::Whole(frame, _) | Item::Damaged(frame) => Some(frame),
-            Item::Lost { .. } => None,
+            ScanItem::Intact(frame, _) | ScanItem::Damaged(frame) => Some(frame),
+            ScanItem::Lost { .. } => None,
         }
     }
 }
 
 impl<F: Frame, P> Scan<F, P> {
-    /// Adds what one file holds.
+    /// Scans one file and appends its items.
     fn read(
         &mut self,
         reader: &mut FileReader<'_>,
@@ -179,7 +181,7 @@ impl<F: Frame, P> Scan<F, P> {
         let begun_or_closed = seal.unwrap_or(first);
         self.synced_through = self.synced_through.max(begun_or_closed - 1);
         if self.next_sequence < first {
-            self.lose(first - 1, reader.place(BLOCK_BYTES));
+            self.mark_lost(first - 1, reader.location(BLOCK_BYTES));
         }
         let mut position = BLOCK_BYTES;
         while seal.is_none_or(|seal| self.next_sequence < seal) {
@@ -187,57 +189,62 @@ impl<F: Frame, P> Scan<F, P> {
             let sequence = found.frame.sequence();
             assert!(sequence >= self.next_sequence, "a search goes forward");
             if sequence > self.next_sequence {
-                self.lose(sequence - 1, reader.place(position));
+                self.mark_lost(sequence - 1, reader.location(position));
             }
             self.synced_through = self.synced_through.max(found.frame.durable_through());
             self.next_sequence += 1;
             let start = found.position;
-            // A group begins: behind its header, or behind the padding of the group before.
-            let is_apart = start != position || position == BLOCK_BYTES;
+            // A frame starts a group if a group header or the previous group's padding precedes it.
+            let starts_group = start != position || position == BLOCK_BYTES;
             position = start + frame_bytes::<F>(found.frame.payload_bytes()) as u64;
-            let (place, file_number) = (reader.place(start), reader.file.header.number);
+            let (location, file_number) = (reader.location(start), reader.file.header.number);
             let (item, header) = reader.item(found, keep)?;
-            self.headers.note(is_apart, start, header.bytes());
+            self.headers.record(starts_group, start, header.bytes());
             if let HeaderBytes::Copy(header) = header {
-                self.headers.restored.push(Restored { file_number, position: start, header });
+                self.headers.restored.push(RestoredHeader { file_number, position: start, header });
             }
-            self.items.push((item, place));
+            self.items.push((item, location));
         }
         if let Some(seal) = seal {
             if self.next_sequence < seal {
-                self.lose(seal - 1, reader.place(position));
+                self.mark_lost(seal - 1, reader.location(position));
             }
-        } else if let Some(frames) = reader.frames_hidden_behind::<F>(position) {
-            // As many as had room there. Somebody may have been told of them.
-            self.lose(self.next_sequence + frames - 1, reader.place(position));
+        } else if let Some(frames) = reader.frames_hidden_after::<F>(position) {
+            // Assume that as many frames were lost as fit there, and that they were synced, because
+            // they may have been acknowledged.
+            self.mark_lost(self.next_sequence + frames - 1, reader.location(position));
             self.synced_through = self.next_sequence - 1;
         } else if reader.has_trace::<F>(position, self.next_sequence)? {
-            self.lose(self.next_sequence, reader.place(position));
+            self.mark_lost(self.next_sequence, reader.location(position));
         }
         Ok(())
     }
 
-    /// Everything up to `to` is gone.
-    fn lose(&mut self, to: u64, place: Place) {
+    /// Records all sequences from the next expected one through `to` as lost.
+    fn mark_lost(&mut self, to: u64, location: FrameLocation) {
         assert!(to >= self.next_sequence, "a loss holds something");
-        self.items.push((Item::Lost { from: self.next_sequence, to }, place));
+        self.items.push((ScanItem::Lost { from: self.next_sequence, to }, location));
         self.next_sequence = to + 1;
     }
 
-    /// Notes as lost what is missing up to `sequence`, apart from what is missing above it.
-    pub(super) fn miss_through(&mut self, sequence: u64) {
+    /// Records any missing sequences through `sequence` as lost, and splits a lost range that spans
+    /// `sequence`.
+    pub(super) fn mark_missing_through(&mut self, sequence: u64) {
         if self.next_sequence <= sequence {
-            let end = self.items.last().map(|(_, place)| *place);
-            self.lose(sequence, end.unwrap_or(Place { file: 0, position: BLOCK_BYTES }));
+            let end = self.items.last().map(|(_, location)| *location);
+            self.mark_lost(
+                sequence,
+                end.unwrap_or(FrameLocation { file: 0, position: BLOCK_BYTES }),
+            );
         }
-        let straddles = |item: &Item<F, P>| {
-            let is_lost = matches!(item, Item::Lost { .. });
+        let straddles = |item: &ScanItem<F, P>| {
+            let is_lost = matches!(item, ScanItem::Lost { .. });
             is_lost && item.first_sequence() <= sequence && sequence < item.last_sequence()
         };
         let Some(index) = self.items.iter().position(|(item, _)| straddles(item)) else { return };
-        let (Item::Lost { from, to }, place) = self.items.remove(index) else { return };
-        self.items.insert(index, (Item::Lost { from: sequence + 1, to }, place));
-        self.items.insert(index, (Item::Lost { from, to: sequence }, place));
+        let (ScanItem::Lost { from, to }, location) = self.items.remove(index) else { return };
+        self.items.insert(index, (ScanItem::Lost { from: sequence + 1, to }, location));
+        self.items.insert(index, (ScanItem::Lost { from, to: sequence }, location));
     }
 }
 

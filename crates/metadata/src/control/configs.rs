@@ -1,5 +1,4 @@
-//! Settings of topics and brokers: which may be set, to what, and how requests change them
-//! (KIP-226, KIP-339).
+//! Validation and planning of changes to topic and broker configs (KIP-226, KIP-339).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,60 +14,61 @@ use crate::{
     record::{ConfigResource, MetadataRecord},
 };
 
-/// Bytes of the longest value that is stored.
+/// Maximum size of a stored config value, in bytes.
 const VALUE_BYTES_MAX: usize = 4096;
 
-/// A broker's setting, as the controller has to know it.
+/// The definition and static value of a broker setting, which the controller needs to validate
+/// changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BrokerSetting {
-    /// What it is.
+    /// The setting's definition.
     pub property: &'static Property,
-    /// What this broker was started with.
+    /// The value that this broker was started with.
     pub value: String,
 }
 
-/// What a request wants of one resource's settings.
+/// A request to change the configs of one resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AlterConfigs {
-    /// Whose settings.
+    /// The topic or broker whose configs change.
     pub resource: ConfigResource,
-    /// What is to become of them.
+    /// The requested changes.
     pub alteration: Alteration,
 }
 
-/// What is to become of a resource's settings.
+/// The changes to one resource's configs: incremental, or a full replacement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Alteration {
-    /// These change; the others stay.
-    Each(Vec<(String, ConfigOperation)>),
-    /// These are all that is set from now on.
+    /// Changes only these keys, as IncrementalAlterConfigs does.
+    Incremental(Vec<(String, ConfigOperation)>),
+    /// Replaces all of the resource's overrides with these, as AlterConfigs does.
     ReplaceAll(Vec<(String, String)>),
 }
 
-/// What is to become of one setting.
+/// An incremental operation on one config key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigOperation {
-    /// It gets this value.
+    /// Sets the key to this value.
     Set(String),
-    /// Nobody sets it any more.
+    /// Removes the override, so that the default applies.
     Delete,
-    /// These words are added to its list.
+    /// Adds these comma-separated items to a list value.
     Append(String),
-    /// These words are taken from its list.
+    /// Removes these comma-separated items from a list value.
     Subtract(String),
 }
 
 impl Alteration {
-    /// How many settings it names.
+    /// Returns the number of keys in the request.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
-            Alteration::Each(changes) => changes.len(),
+            Alteration::Incremental(changes) => changes.len(),
             Alteration::ReplaceAll(values) => values.len(),
         }
     }
 
-    /// Whether it names none.
+    /// Returns whether the request has no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -76,17 +76,17 @@ impl Alteration {
 }
 
 impl Controller {
-    /// Plans changed settings, each resource for itself: all that is asked for it, or none and
-    /// why. Answers come in the order of the request, which names a resource once.
+    /// Plans config changes. Each resource's changes succeed or fail atomically, independently of
+    /// the other resources. Results are in request order. A resource must appear only once.
     pub fn alter_configs(
         &self,
-        wanted: &[AlterConfigs],
+        requests: &[AlterConfigs],
         validate_only: bool,
     ) -> ControllerResult<Vec<Result<(), ControllerError>>> {
         let mut records = Vec::new();
         let mut altered = BTreeSet::new();
         let mut response = Vec::new();
-        for AlterConfigs { resource, alteration } in wanted {
+        for AlterConfigs { resource, alteration } in requests {
             assert!(altered.insert(resource), "{resource:?} is altered twice by one request");
             response.push(self.alter(resource, alteration).map(|mut planned| {
                 records.append(&mut planned);
@@ -94,12 +94,12 @@ impl Controller {
         }
         match validate_only {
             true => records.clear(),
-            false => self.follow_settings(&mut records),
+            false => self.add_config_effects(&mut records),
         }
         ControllerResult { records, response }
     }
 
-    /// The records that alter one resource's settings.
+    /// Validates the changes to one resource's configs and returns their records.
     fn alter(
         &self,
         resource: &ConfigResource,
@@ -112,7 +112,7 @@ impl Controller {
         let mut records = Vec::new();
         for (key, operation) in operations {
             let value = match operation {
-                ConfigOperation::Delete => self.value_without(resource, key),
+                ConfigOperation::Delete => self.value_after_delete(resource, key),
                 _ => Some(self.new_value(resource, key, &operation, set.get(key))?),
             };
             if value.as_ref() != set.get(key) {
@@ -121,20 +121,23 @@ impl Controller {
             }
         }
         if let ConfigResource::Topic(_) = resource {
-            self.check_topic_together(&altered(set, &records))?;
+            self.check_topic_consistency(&altered(set, &records))?;
         }
         Ok(records)
     }
 
-    /// Whether all that a topic sets goes together, with what it leaves as it is.
-    pub(super) fn check_topic_together(
+    /// Rejects a topic's overrides if they conflict with each other or with the defaults.
+    pub(super) fn check_topic_consistency(
         &self,
-        set: &BTreeMap<String, String>,
+        overrides: &BTreeMap<String, String>,
     ) -> Result<(), ControllerError> {
-        let set = set.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        // What another release stored may be no setting of this one: nobody asks for it now.
-        let Ok(settings) = self.config.topic_defaults.with_overrides(set) else { return Ok(()) };
-        let checked = settings.check_together();
+        let overrides = overrides.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        // An override stored by another release may be invalid in this one. Ignore it, since this
+        // request didn't set it.
+        let Ok(settings) = self.config.topic_defaults.with_overrides(overrides) else {
+            return Ok(());
+        };
+        let checked = settings.check_consistency();
         checked.map_err(|error| ControllerError::InvalidConfig(error.to_string()))
     }
 
@@ -152,19 +155,19 @@ impl Controller {
         }
     }
 
-    /// What a setting will be, if it may be that. `set` is what was set before.
+    /// Computes and validates a key's new value. `current` is its existing override, if any.
     fn new_value(
         &self,
         resource: &ConfigResource,
         key: &str,
         operation: &ConfigOperation,
-        set: Option<&String>,
+        current: Option<&String>,
     ) -> Result<String, ControllerError> {
         let (property, default) = self.setting(resource, key)?;
         if let ConfigResource::Broker(Some(broker_id)) = resource {
-            self.check_is_shared(*broker_id, key)?;
+            self.check_per_broker_key(*broker_id, key)?;
         }
-        let present = || set.cloned().unwrap_or(default);
+        let present = || current.cloned().unwrap_or(default);
         let value = match operation {
             ConfigOperation::Set(value) => value.clone(),
             ConfigOperation::Append(words) => {
@@ -184,9 +187,9 @@ impl Controller {
         Ok(property.canonical(&value))
     }
 
-    /// What a setting that nobody sets any more is in the metadata: nothing, but for what all
-    /// brokers of a cluster must agree on.
-    fn value_without(&self, resource: &ConfigResource, key: &str) -> Option<String> {
+    /// Returns the value to store when a key is deleted. This is `None`, except for the
+    /// cluster-wide `min.insync.replicas`, on which all brokers must agree.
+    fn value_after_delete(&self, resource: &ConfigResource, key: &str) -> Option<String> {
         let is_shared = *resource == ConfigResource::Broker(None) && key == MIN_INSYNC;
         let has_default =
             self.image.configs().cluster_defaults().is_some() && !self.config.is_explicit(key);
@@ -196,7 +199,8 @@ impl Controller {
         Some(value)
     }
 
-    /// A setting that may be changed, and the value that it has where nobody changed it.
+    /// Returns the definition and default value of a setting, or an error if it is unknown or not
+    /// dynamic.
     fn setting(
         &self,
         resource: &ConfigResource,
@@ -218,7 +222,7 @@ impl Controller {
                 })?;
                 match known.property.dynamic {
                     true => Ok((known.property, known.value.clone())),
-                    // Kafka's own code for it.
+                    // Kafka returns the same error code for a non-dynamic config.
                     false => Err(ControllerError::InvalidRequest(format!(
                         "{key} cannot be changed while the broker runs: set it where the broker \
                          is started"
@@ -229,7 +233,7 @@ impl Controller {
     }
 }
 
-/// What is set once the records have been replayed.
+/// Returns a resource's overrides as they will be after `records` are replayed.
 fn altered(set: &BTreeMap<String, String>, records: &[MetadataRecord]) -> BTreeMap<String, String> {
     let mut set = set.clone();
     for record in records {
@@ -246,14 +250,15 @@ fn altered(set: &BTreeMap<String, String>, records: &[MetadataRecord]) -> BTreeM
     set
 }
 
-/// What happens to each setting, by key. Replacing all deletes what is `set` and not named.
+/// Converts a request into one operation per key. A full replacement deletes the existing keys that
+/// it doesn't list.
 fn operations<'a>(
     alteration: &'a Alteration,
     set: &'a BTreeMap<String, String>,
 ) -> Result<BTreeMap<&'a str, ConfigOperation>, ControllerError> {
     let mut operations = BTreeMap::new();
     let named: Vec<(&str, ConfigOperation)> = match alteration {
-        Alteration::Each(changes) => {
+        Alteration::Incremental(changes) => {
             changes.iter().map(|(key, operation)| (key.as_str(), operation.clone())).collect()
         }
         Alteration::ReplaceAll(values) => {
@@ -274,7 +279,7 @@ fn operations<'a>(
     Ok(operations)
 }
 
-/// The words of `list`, and those of `words` that it does not have.
+/// Appends the items of `words` that are not yet in the comma-separated `list`.
 fn append(list: &str, words: &str) -> String {
     let mut all = words_of(list);
     for word in words_of(words) {
@@ -285,7 +290,7 @@ fn append(list: &str, words: &str) -> String {
     all.join(",")
 }
 
-/// The words of `list` that are not among `words`.
+/// Removes the items of `words` from the comma-separated `list`.
 fn subtract(list: &str, words: &str) -> String {
     let taken = words_of(words);
     let mut kept = words_of(list);
@@ -313,7 +318,7 @@ fn check_is_list(property: &Property, operation: &str) -> Result<(), ControllerE
     }
 }
 
-/// What a new topic sets, each key once; the last value wins, as in Kafka.
+/// Validates a new topic's configs. For a duplicate key the last value wins, as in Kafka.
 pub(super) fn check_topic_configs(
     configs: &[(String, Option<String>)],
 ) -> Result<BTreeMap<String, String>, ControllerError> {
@@ -337,7 +342,8 @@ fn check_topic_config(key: &str, value: &str) -> Result<(), ControllerError> {
         .map_err(|error| ControllerError::InvalidConfig(error.to_string()))
 }
 
-/// Kafka answers INVALID_REQUEST here, where a topic's setting is INVALID_CONFIG (KAFKA-13609).
+/// Validates a broker config value. Kafka returns INVALID_REQUEST here, but INVALID_CONFIG for a
+/// topic config (KAFKA-13609).
 fn check_broker_config(property: &Property, value: &str) -> Result<(), ControllerError> {
     check_length(property.key, value)?;
     property.check(value).map_err(|error| ControllerError::InvalidRequest(error.to_string()))
@@ -358,7 +364,7 @@ fn unknown(key: &str, properties: &[Property]) -> ControllerError {
     ControllerError::InvalidConfig(error.to_string())
 }
 
-/// The records that set them.
+/// Returns the records that set a new topic's configs.
 pub(super) fn topic_config_records(
     name: &str,
     configs: &BTreeMap<String, String>,

@@ -1,5 +1,5 @@
-//! The feature levels of a new cluster, the ones that this release can work with, and their
-//! changes (KIP-584).
+//! The feature levels that this release supports, their initial values, and feature updates
+//! (KIP-584).
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
@@ -11,32 +11,32 @@ use crate::{
     record::{MetadataRecord, SupportedFeature},
 };
 
-/// A feature that this release knows.
+/// A feature that this release supports, with its range of levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Feature {
-    /// Its name.
+    /// The feature's name.
     pub name: &'static str,
-    /// The least level that this release works with.
+    /// The lowest level that this release supports.
     pub min_level: i16,
-    /// The greatest level that this release works with.
+    /// The highest level that this release supports.
     pub max_level: i16,
-    /// The level that a new cluster gets; 0 leaves it out.
+    /// The initial level in a new cluster. With 0, the feature is not finalized.
     pub bootstrap_level: i16,
 }
 
-/// Which kinds of metadata records and which of their fields may be written.
+/// The feature whose level determines which metadata record types and fields may be written.
 pub const METADATA_FEATURE: &str = "tidelog.metadata.version";
 
-/// The least level of the metadata in a cluster of several nodes. A node at level 1 raises it when
-/// the first other node joins.
+/// The lowest metadata version for a cluster of several nodes. A node at level 1 raises the level
+/// to this when a second node joins.
 pub const CLUSTER_LEVEL: i16 = 2;
 
 /// The newest level of the metadata. New clusters start with it. Upgraded clusters keep their
 /// level, so that nodes can be downgraded, until an operator finalizes the upgrade.
 pub const NEWEST_LEVEL: i16 = 3;
 
-/// Every feature that this release knows. `transaction.version` is not among them for as long as
-/// there are no transactions: clients choose their dialect by it.
+/// All features that this release supports. `transaction.version` is omitted until transactions are
+/// implemented, because clients choose their protocol by it.
 pub const FEATURES: &[Feature] = &[Feature {
     name: METADATA_FEATURE,
     min_level: 1,
@@ -44,30 +44,30 @@ pub const FEATURES: &[Feature] = &[Feature {
     bootstrap_level: NEWEST_LEVEL,
 }];
 
-/// A feature level that a request wants.
+/// A request to change the finalized level of one feature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeatureUpdate {
-    /// Which feature.
+    /// The feature's name.
     pub name: String,
-    /// Its level from then on; 0 takes it away.
+    /// The new level. 0 removes the feature.
     pub level: i16,
-    /// Which way it may go.
+    /// Whether the change is an upgrade or a downgrade.
     pub upgrade_type: UpgradeType,
 }
 
-/// Which way a feature level may go, with Kafka's numbers (KIP-778).
+/// The allowed direction of a feature level change, with Kafka's numeric codes (KIP-778).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpgradeType {
-    /// Up only.
+    /// The level may only increase.
     Upgrade = 1,
-    /// Down, where nothing is lost by it.
+    /// The level may decrease if no metadata is lost.
     SafeDowngrade = 2,
-    /// Down, whatever is lost by it.
+    /// The level may decrease even if metadata is lost.
     UnsafeDowngrade = 3,
 }
 
 impl UpgradeType {
-    /// The type with Kafka's number; `None` for a number that names none.
+    /// Parses Kafka's numeric code. Returns `None` for an unknown code.
     #[must_use]
     pub fn from_number(number: i8) -> Option<UpgradeType> {
         match number {
@@ -79,7 +79,7 @@ impl UpgradeType {
     }
 }
 
-/// What a broker of this release says of itself when it registers.
+/// Returns the feature level ranges that a broker of this release reports when it registers.
 #[must_use]
 pub fn supported_features() -> Vec<SupportedFeature> {
     let supported = |feature: &Feature| SupportedFeature {
@@ -91,8 +91,8 @@ pub fn supported_features() -> Vec<SupportedFeature> {
 }
 
 impl Controller {
-    /// The first records of a new cluster: feature levels, then its id. Nothing where the cluster
-    /// is set up already.
+    /// Plans the first records of a new cluster: its feature levels, then its id. Plans nothing if
+    /// the cluster already has an id.
     pub fn bootstrap(&self, cluster_id: Uuid) -> ControllerResult<()> {
         assert!(!cluster_id.is_zero(), "the wire's \"no id\" cannot be a cluster's");
         if self.image.cluster().cluster_id().is_some() {
@@ -108,7 +108,7 @@ impl Controller {
         ControllerResult { records: records.collect(), response: () }
     }
 
-    /// Plans new feature levels: all of them, or none and why.
+    /// Plans feature level updates atomically: if one is invalid, none is applied.
     pub fn update_features(
         &self,
         updates: &[FeatureUpdate],
@@ -156,8 +156,8 @@ impl Controller {
             check_range(*level, min, max, &format!("Broker {}", broker.broker_id))
                 .map_err(|reason| reason + remedy)?;
         }
-        let now = self.image.features().level(name);
-        match (level.cmp(&now), upgrade_type) {
+        let current = self.image.features().level(name);
+        match (level.cmp(&current), upgrade_type) {
             (Ordering::Less, UpgradeType::Upgrade) => Err("Can't downgrade the version of this \
                  feature without setting the upgrade type to either safe or unsafe downgrade."
                 .to_owned()),
@@ -165,7 +165,7 @@ impl Controller {
                 Err("Can't downgrade to a newer version.".to_owned())
             }
             (Ordering::Less, _) if name == METADATA_FEATURE => Err(format!(
-                "Level {now} can't be lowered: nodes may have stored data in its formats."
+                "Level {current} can't be lowered: nodes may have stored data in its formats."
             )),
             (Ordering::Greater, _) if name == METADATA_FEATURE && *level == CLUSTER_LEVEL => {
                 Err(format!(
@@ -188,7 +188,7 @@ fn check_range(level: i16, min: i16, max: i16, who: &str) -> Result<(), String> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller_test::{CLUSTER, ControllerTest, registration};
+    use crate::test_controller::{CLUSTER, ControllerTest, registration};
 
     #[test]
     fn a_new_cluster_begins_with_its_feature_levels_once() {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_feature_level_changes_only_to_what_everybody_supports() {
+    fn a_feature_level_changes_only_to_one_that_all_nodes_support() {
         let mut test = ControllerTest::at_level_1(2);
         let range = "The controller only supports versions 1-3";
         let joining =
@@ -212,7 +212,7 @@ mod tests {
         let unknown = "The controller does not support this feature.";
         let negative = "A feature version cannot be less than 0.";
         use UpgradeType::{SafeDowngrade, UnsafeDowngrade, Upgrade};
-        for (name, level, upgrade_type, refused) in [
+        for (name, level, upgrade_type, rejected) in [
             (METADATA_FEATURE, 1, Upgrade, None),
             (METADATA_FEATURE, 1, SafeDowngrade, None),
             (METADATA_FEATURE, 2, Upgrade, Some(joining)),
@@ -225,16 +225,16 @@ mod tests {
             let update = FeatureUpdate { name: name.to_owned(), level, upgrade_type };
             let planned = test.controller.update_features(&[update], false);
             assert_eq!(planned.records, vec![], "{name} is at the level that it can have");
-            let refused = refused.map(|reason| {
+            let rejected = rejected.map(|reason| {
                 let text = format!("Invalid update version {level} for feature {name}. {reason}");
                 ControllerError::InvalidUpdateVersion(text)
             });
-            assert_eq!(test.play(planned), refused.map_or(Ok(()), Err), "{name} {level}");
+            assert_eq!(test.play(planned), rejected.map_or(Ok(()), Err), "{name} {level}");
         }
     }
 
     #[test]
-    fn a_feature_level_that_goes_the_wrong_way_is_refused() {
+    fn a_feature_update_in_the_wrong_direction_is_rejected() {
         let mut test = ControllerTest::at_level_1(1);
         let level =
             |level| MetadataRecord::FeatureLevel { name: METADATA_FEATURE.to_owned(), level };
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_is_finalized_once_every_registered_broker_supports_it_and_for_good() {
+    fn an_upgrade_is_finalized_irreversibly_once_all_brokers_support_it() {
         let mut test = ControllerTest::at_level_1(1);
         let mut old = registration(2, 1);
         old.features[0].max_level = 2;
@@ -275,10 +275,10 @@ mod tests {
             upgrade_type,
         };
         let finalize = [update(NEWEST_LEVEL, UpgradeType::Upgrade)];
-        let refused = test.controller.check_update(&finalize[0]).expect_err("broker 2 is old");
+        let rejected = test.controller.check_update(&finalize[0]).expect_err("broker 2 is old");
         assert!(
-            refused.starts_with("Broker 2 only supports versions 1-2. It is down"),
-            "{refused}"
+            rejected.starts_with("Broker 2 only supports versions 1-2. It is down"),
+            "{rejected}"
         );
 
         test.join(2, 2, 0).expect("the upgraded node");
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_that_a_broker_does_not_support_is_refused_with_its_id() {
+    fn an_unsupported_level_is_rejected_with_the_brokers_id() {
         let mut test = ControllerTest::at_level_1(1);
         let mut later = registration(2, 1);
         later.features[0].min_level = 2;
@@ -313,7 +313,7 @@ mod tests {
             level: 1,
             upgrade_type: UpgradeType::SafeDowngrade,
         };
-        let refused = Err("Broker 2 only supports versions 2-3".to_owned());
-        assert_eq!(test.controller.check_update(&update), refused);
+        let rejected = Err("Broker 2 only supports versions 2-3".to_owned());
+        assert_eq!(test.controller.check_update(&update), rejected);
     }
 }

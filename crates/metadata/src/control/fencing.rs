@@ -1,21 +1,21 @@
-//! Brokers that may not lead for now, and brokers that go for good (KIP-631).
+//! Fencing, unfencing and unregistering brokers (KIP-631).
 
 use tidelog_types::{BrokerEpoch, BrokerId};
 
-use super::replication::{BrokerNews, Held};
+use super::replication::{AssignedReplica, BrokerEvent};
 use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
     record::MetadataRecord,
 };
 
-/// Partitions that a refusal names; there may be thousands.
+/// The maximum number of partitions listed in an error message. There may be thousands.
 const NAMED_MAX: usize = 3;
 
 impl Controller {
-    /// Plans to fence a broker that is out of touch, or to take one back that has caught up, in one
-    /// batch with what follows for partitions: nobody is led by a fenced broker, and one that
-    /// returns leads what waited for it.
+    /// Plans fencing a broker whose session has expired, or unfencing one that has caught up,
+    /// together with the resulting partition changes. A fenced broker loses its leaderships, and an
+    /// unfenced one becomes leader of the partitions that waited for it.
     pub fn set_fenced(
         &self,
         broker_id: BrokerId,
@@ -25,11 +25,11 @@ impl Controller {
         if let Err(error) = self.check_broker_epoch(broker_id, broker_epoch) {
             return ControllerResult::unchanged(Err(error));
         }
-        let known = self.image.cluster().broker(broker_id).expect("its epoch was checked");
-        if known.fenced == fenced {
+        let broker = self.image.cluster().broker(broker_id).expect("its epoch was checked");
+        if broker.fenced == fenced {
             return ControllerResult::unchanged(Ok(()));
         }
-        if let (false, Err(error)) = (fenced, self.check_addresses(broker_id, &known.endpoints)) {
+        if let (false, Err(error)) = (fenced, self.check_addresses(broker_id, &broker.endpoints)) {
             return ControllerResult::unchanged(Err(error));
         }
         let change = MetadataRecord::BrokerChange {
@@ -41,16 +41,17 @@ impl Controller {
         let mut cluster = self.image.cluster().clone();
         cluster.replay_change(broker_id, Some(fenced), None);
         let mut records = Vec::new();
-        self.follow_broker(broker_id, BrokerNews::Changed, None, &cluster, &mut records);
-        // Nobody is led by a fenced broker, however few of the records are committed.
-        let place = if fenced { records.len() } else { 0 };
-        records.insert(place, change);
+        self.plan_broker_event(broker_id, BrokerEvent::StateChanged, None, &cluster, &mut records);
+        // Order the records so that no fenced broker is a leader even if only a prefix is
+        // committed.
+        let index = if fenced { records.len() } else { 0 };
+        records.insert(index, change);
         ControllerResult { records, response: Ok(()) }
     }
 
-    /// Plans to fence all brokers that count as dead, in one batch with what follows for
-    /// partitions. If one were fenced after the other, only the last one would still be complete
-    /// where they held the same partition. Those that registered again meanwhile are left out.
+    /// Plans fencing several dead brokers at once, together with the resulting partition changes.
+    /// If they were fenced one by one, only the last would stay eligible for a partition that they
+    /// share. Brokers that have re-registered meanwhile are skipped.
     pub fn fence_all(
         &self,
         brokers: &[(BrokerId, BrokerEpoch)],
@@ -58,8 +59,8 @@ impl Controller {
         let mut cluster = self.image.cluster().clone();
         let (mut fenced, mut changes) = (Vec::new(), Vec::new());
         for (broker_id, broker_epoch) in brokers.iter().copied() {
-            let known = self.image.cluster().broker(broker_id);
-            if known.is_none_or(|known| known.fenced || known.broker_epoch != broker_epoch) {
+            let broker = self.image.cluster().broker(broker_id);
+            if broker.is_none_or(|broker| broker.fenced || broker.broker_epoch != broker_epoch) {
                 continue;
             }
             cluster.replay_change(broker_id, Some(true), None);
@@ -73,51 +74,60 @@ impl Controller {
         }
         let mut records = Vec::new();
         if let Some(broker_id) = fenced.first() {
-            self.follow_broker(*broker_id, BrokerNews::Changed, None, &cluster, &mut records);
+            self.plan_broker_event(
+                *broker_id,
+                BrokerEvent::StateChanged,
+                None,
+                &cluster,
+                &mut records,
+            );
         }
         records.append(&mut changes); // last, as in `set_fenced`
         ControllerResult { records, response: fenced }
     }
 
-    /// Plans to forget a broker that will not come back. It must be fenced, and hold no partition.
+    /// Plans the permanent removal of a broker's registration. The broker must be fenced and have
+    /// no replicas.
     pub fn unregister_broker(
         &self,
         broker_id: BrokerId,
     ) -> ControllerResult<Result<(), ControllerError>> {
-        let refused = |error| ControllerResult::unchanged(Err(error));
-        let Some(known) = self.image.cluster().broker(broker_id) else {
-            return refused(ControllerError::UnknownBroker { broker_id });
+        let rejected = |error| ControllerResult::unchanged(Err(error));
+        let Some(broker) = self.image.cluster().broker(broker_id) else {
+            return rejected(ControllerError::UnknownBroker { broker_id });
         };
-        if !known.fenced {
-            return refused(ControllerError::InvalidRequest(format!(
+        if !broker.fenced {
+            return rejected(ControllerError::InvalidRequest(format!(
                 "Broker {broker_id} is alive. Stop it first; it can be unregistered once the \
                  cluster has noticed."
             )));
         }
         let (only_here, elsewhere): (Vec<_>, Vec<_>) =
-            self.held_by(broker_id).partition(|held| held.is_needed);
-        let names = |held: Vec<Held>| held.into_iter().map(|held| held.name).collect::<Vec<_>>();
+            self.replicas_on(broker_id).partition(|replica| replica.is_needed);
+        let names = |replica: Vec<AssignedReplica>| {
+            replica.into_iter().map(|replica| replica.name).collect::<Vec<_>>()
+        };
         let (only_here, elsewhere) = (names(only_here), names(elsewhere));
         if !only_here.is_empty() {
-            return refused(ControllerError::InvalidRequest(format!(
+            return rejected(ControllerError::InvalidRequest(format!(
                 "Broker {broker_id} has the only replica of {}. Start it again, or delete these \
                  topics.",
-                name_some(&only_here)
+                format_partitions(&only_here)
             )));
         }
         if !elsewhere.is_empty() {
-            return refused(ControllerError::InvalidRequest(format!(
+            return rejected(ControllerError::InvalidRequest(format!(
                 "Broker {broker_id} has replicas of {}. Move them to other brokers first, with \
                  kafka-reassign-partitions.",
-                name_some(&elsewhere)
+                format_partitions(&elsewhere)
             )));
         }
-        let broker_epoch = known.broker_epoch;
+        let broker_epoch = broker.broker_epoch;
         let records = vec![MetadataRecord::UnregisterBroker { broker_id, broker_epoch }];
         ControllerResult { records, response: Ok(()) }
     }
 
-    /// Whether a broker's request comes from its present registration.
+    /// Checks that a request's broker epoch matches the broker's current registration.
     pub(crate) fn check_broker_epoch(
         &self,
         broker_id: BrokerId,
@@ -133,8 +143,8 @@ impl Controller {
     }
 }
 
-/// The first partitions, and how many more there are.
-pub(super) fn name_some(partitions: &[String]) -> String {
+/// Formats the first few partition names and the number of remaining ones.
+pub(super) fn format_partitions(partitions: &[String]) -> String {
     let named: Vec<_> = partitions.iter().take(NAMED_MAX).map(String::as_str).collect();
     let more = match partitions.len() - named.len() {
         0 => String::new(),
@@ -148,10 +158,10 @@ mod tests {
     use tidelog_types::{ErrorCode, LeaderEpoch};
 
     use super::*;
-    use crate::controller_test::{ControllerTest, topic};
+    use crate::test_controller::{ControllerTest, topic};
 
-    /// Broker 1, which leads the metadata, and brokers 2 and 3.
-    fn three() -> ControllerTest {
+    /// Builds a cluster of brokers 1, 2 and 3, with broker 1 as the controller.
+    fn three_brokers() -> ControllerTest {
         let mut test = ControllerTest::with_brokers(1);
         for broker_id in [2, 3] {
             test.join(broker_id, 1, 0).expect("a lawful registration");
@@ -170,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_fenced_broker_leads_nothing_until_it_returns() {
-        let mut test = three();
+        let mut test = three_brokers();
         test.create(&[topic("one", 3, 1)]);
         let led = |leader, epoch, isr: i32| (leader, epoch, vec![isr]);
         let before = [led(Some(1), 0, 1), led(Some(2), 0, 2), led(Some(3), 0, 3)];
@@ -190,7 +200,7 @@ mod tests {
 
     #[test]
     fn another_replica_that_is_in_sync_takes_over() {
-        let mut test = three();
+        let mut test = three_brokers();
         test.create(&[topic("two", 3, 2)]);
         let before = states(&test, "two");
         assert_eq!(before[1], (Some(2), 0, vec![2, 3]));
@@ -207,7 +217,7 @@ mod tests {
     #[test]
     fn of_replicas_that_die_together_either_one_may_lead_again() {
         for returning in [2, 3] {
-            let mut test = three();
+            let mut test = three_brokers();
             test.create(&[topic("two", 3, 2)]);
             assert_eq!(states(&test, "two")[1], (Some(2), 0, vec![2, 3]));
             let epoch = |id| test.image.cluster().broker(BrokerId(id)).expect("one").broker_epoch;
@@ -224,7 +234,7 @@ mod tests {
 
     #[test]
     fn new_partitions_go_to_brokers_that_are_not_fenced() {
-        let mut test = three();
+        let mut test = three_brokers();
         test.fence(2).expect("its present registration");
         test.create(&[topic("one", 4, 1)]);
         let leaders: Vec<_> = states(&test, "one").iter().map(|state| state.0).collect();
@@ -232,8 +242,8 @@ mod tests {
     }
 
     #[test]
-    fn a_request_of_an_older_registration_fences_nobody() {
-        let mut test = three();
+    fn a_request_with_a_stale_broker_epoch_changes_no_fencing() {
+        let mut test = three_brokers();
         test.join(2, 2, 0).expect("a restart");
         let planned = test.controller.set_fenced(BrokerId(2), BrokerEpoch(1), false);
         let stale = ControllerError::StaleBrokerEpoch { broker_id: BrokerId(2) };
@@ -241,27 +251,27 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_is_forgotten_only_when_nobody_needs_it() {
-        let mut test = three();
+    fn a_broker_is_unregistered_only_when_fenced_and_without_replicas() {
+        let mut test = three_brokers();
         test.create(&[topic("one", 14, 1), topic("two", 1, 3)]);
-        let refusal = |test: &ControllerTest, id| {
+        let rejection = |test: &ControllerTest, id| {
             let planned = test.controller.unregister_broker(BrokerId(id));
             assert_eq!(planned.records, []);
             planned.response.expect_err("a refusal")
         };
         let alive = "Broker 2 is alive. Stop it first; it can be unregistered once the cluster has \
                      noticed.";
-        assert_eq!(refusal(&test, 2).to_string(), alive);
-        assert_eq!(refusal(&test, 9).error_code(), ErrorCode::BrokerIdNotRegistered);
+        assert_eq!(rejection(&test, 2).to_string(), alive);
+        assert_eq!(rejection(&test, 9).error_code(), ErrorCode::BrokerIdNotRegistered);
         test.fence(2).expect("its present registration");
         let needed = "Broker 2 has the only replica of one-1, one-4, one-7 and 2 more. Start it \
                       again, or delete these topics.";
-        assert_eq!(refusal(&test, 2).to_string(), needed);
+        assert_eq!(rejection(&test, 2).to_string(), needed);
 
         test.delete(&[crate::TopicReference::Name("one".to_owned())]);
         let copied = "Broker 2 has replicas of two-0. Move them to other brokers first, with \
                       kafka-reassign-partitions.";
-        assert_eq!(refusal(&test, 2).to_string(), copied);
+        assert_eq!(rejection(&test, 2).to_string(), copied);
         let wanted = crate::Reassignment {
             topic: "two".to_owned(),
             partition: 0,
@@ -272,7 +282,8 @@ mod tests {
         let planned = test.controller.unregister_broker(BrokerId(2));
         test.play(planned).expect("nobody needs it");
         assert!(test.image.cluster().broker(BrokerId(2)).is_none());
-        let members: Vec<_> = test.image.wanted_members().iter().map(|m| m.broker_id.0).collect();
+        let members: Vec<_> =
+            test.image.desired_quorum_members().iter().map(|m| m.broker_id.0).collect();
         assert_eq!(members, [1, 3]);
         test.join(2, 3, 0).expect("a new broker");
         test.unfence(2).expect("its present registration");

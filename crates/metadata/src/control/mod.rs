@@ -1,7 +1,7 @@
-//! The controller's parts: each plans for one kind of request. State is the image's; the parts
-//! have none.
+//! The controller's planning logic, with one module for each kind of request. The modules have no
+//! state of their own; all state is in the image.
 
-pub mod cluster;
+pub mod broker_registration;
 pub mod configs;
 pub mod features;
 pub mod fencing;

@@ -1,4 +1,4 @@
-//! Blocks of producer ids, never given out twice.
+//! Allocation of producer id blocks to brokers. No id is allocated twice.
 
 use tidelog_types::{BrokerEpoch, BrokerId, ProducerId};
 
@@ -8,20 +8,20 @@ use crate::{
     record::MetadataRecord,
 };
 
-/// Producer ids that a broker gets at once; a restart wastes what is left of them.
+/// The number of producer ids in a block. A broker restart discards the rest of its block.
 pub const BLOCK_SIZE: i64 = 1000;
 
-/// Producer ids that belong to one broker, to be given to its clients one by one.
+/// A range of producer ids allocated to one broker, which assigns them to its clients one by one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerIdBlock {
-    /// The least of them.
+    /// The first id in the block.
     pub first: ProducerId,
-    /// How many they are.
+    /// The number of ids in the block.
     pub count: i64,
 }
 
 impl Controller {
-    /// Plans the next block for a broker.
+    /// Plans the allocation of the next block of producer ids to a broker.
     pub fn allocate_producer_ids(
         &self,
         broker_id: BrokerId,
@@ -44,7 +44,7 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller_test::ControllerTest;
+    use crate::test_controller::ControllerTest;
 
     const BROKER: BrokerId = BrokerId(1);
 
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_present_registration_gets_a_block() {
+    fn only_a_broker_with_a_current_epoch_gets_a_block() {
         let mut test = ControllerTest::with_brokers(1);
         test.register(1, 2).expect("a restart");
         let (stale, unknown) = (BROKER, BrokerId(9));
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_id_ends_the_blocks() {
+    fn allocation_fails_when_producer_ids_are_exhausted() {
         let mut test = ControllerTest::with_brokers(1);
         let next_producer_id = ProducerId(i64::MAX - 5);
         let broker_epoch = BrokerEpoch(0);

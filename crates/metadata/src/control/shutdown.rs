@@ -1,9 +1,8 @@
-//! Brokers that let others lead: because they are about to stop (Kafka's controlled shutdown), or
-//! because their disk is full.
+//! Moves leadership away from a broker that begins a controlled shutdown or whose disk is full.
 
 use tidelog_types::{BrokerEpoch, BrokerId};
 
-use super::replication::BrokerNews;
+use super::replication::BrokerEvent;
 use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
@@ -11,10 +10,11 @@ use crate::{
 };
 
 impl Controller {
-    /// Plans that a broker leads nothing any more, and is in sync nowhere, as far as others can
-    /// take over. Says how many partitions only it can lead: those it serves until it is fenced.
+    /// Plans a controlled shutdown: the broker gives up its leaderships and ISR memberships
+    /// wherever another replica can take over. Returns the number of partitions that only this
+    /// broker can lead, which it serves until it is fenced.
     ///
-    /// It may be asked again: somebody may have caught up since.
+    /// The broker may repeat the request, because another replica may have caught up since.
     pub fn begin_shutdown(
         &self,
         broker_id: BrokerId,
@@ -23,9 +23,9 @@ impl Controller {
         if let Err(error) = self.check_broker_epoch(broker_id, broker_epoch) {
             return ControllerResult::unchanged(Err(error));
         }
-        let known = self.image.cluster().broker(broker_id).expect("its epoch was checked");
-        let (mut records, still_led) = self.replace_broker(broker_id, BrokerNews::Changed);
-        if !known.in_controlled_shutdown {
+        let broker = self.image.cluster().broker(broker_id).expect("its epoch was checked");
+        let (mut records, still_led) = self.move_leaderships(broker_id, BrokerEvent::StateChanged);
+        if !broker.in_controlled_shutdown {
             records.push(MetadataRecord::BrokerChange {
                 broker_id,
                 broker_epoch,
@@ -36,11 +36,12 @@ impl Controller {
         ControllerResult { records, response: Ok(still_led) }
     }
 
-    /// Plans that others lead what a broker leads that can write nothing more, as far as they can
-    /// take over. Says how many partitions only it can lead: those it goes on serving.
+    /// Plans moving leadership away from a broker that can't write, wherever another replica can
+    /// take over. Returns the number of partitions that only this broker can lead, which it keeps
+    /// serving.
     ///
-    /// Nothing is remembered of it. Once it can write it catches up, and leads again what it
-    /// should.
+    /// The condition is not stored in the metadata. Once the broker can write again, it catches up
+    /// and regains its preferred leaderships.
     pub fn hand_over_leaders(
         &self,
         broker_id: BrokerId,
@@ -49,21 +50,21 @@ impl Controller {
         if let Err(error) = self.check_broker_epoch(broker_id, broker_epoch) {
             return ControllerResult::unchanged(Err(error));
         }
-        let (records, still_led) = self.replace_broker(broker_id, BrokerNews::Stuck);
+        let (records, still_led) = self.move_leaderships(broker_id, BrokerEvent::CannotWrite);
         ControllerResult { records, response: Ok(still_led) }
     }
 
-    /// What follows for partitions that a broker should not lead, and how many it leads all the
-    /// same.
-    fn replace_broker(
+    /// Returns the partition changes that move a broker's leaderships, and the number of
+    /// leaderships that could not be moved.
+    fn move_leaderships(
         &self,
         broker_id: BrokerId,
-        news: BrokerNews,
+        event: BrokerEvent,
     ) -> (Vec<MetadataRecord>, usize) {
         let mut cluster = self.image.cluster().clone();
         cluster.replay_change(broker_id, None, Some(true));
         let mut records = Vec::new();
-        self.follow_broker(broker_id, news, None, &cluster, &mut records);
+        self.plan_broker_event(broker_id, event, None, &cluster, &mut records);
         let moved = records.iter().filter(|record| self.moves_from(broker_id, record)).count();
         (records, self.led_by(broker_id) - moved)
     }
@@ -73,7 +74,7 @@ impl Controller {
         partitions.filter(|(_, state)| state.leader == Some(broker_id)).count()
     }
 
-    /// Whether a record gives a partition that this broker leads to somebody else.
+    /// Returns whether a record takes a partition's leadership away from this broker.
     fn moves_from(&self, broker_id: BrokerId, record: &MetadataRecord) -> bool {
         let MetadataRecord::PartitionChange(change) = record else { return false };
         let topic = self.image.topics().get_by_id(change.topic_id);
@@ -85,10 +86,10 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller_test::{ControllerTest, topic};
+    use crate::test_controller::{ControllerTest, topic};
 
     #[test]
-    fn a_broker_with_a_full_disk_leads_only_what_nobody_else_can() {
+    fn a_broker_with_a_full_disk_keeps_only_leaderships_that_cannot_move() {
         let mut test = ControllerTest::with_brokers(1);
         test.join(2, 1, 0).expect("a lawful registration");
         test.unfence(2).expect("its present registration");

@@ -1,4 +1,5 @@
-//! What the metadata says of its own Raft group: who may vote, and how long a tick is.
+//! Planning of changes to the metadata quorum's settings: voter eligibility and the Raft tick
+//! length.
 
 use tidelog_types::{BrokerId, Uuid};
 
@@ -10,8 +11,8 @@ use crate::{
 };
 
 impl Controller {
-    /// Lets a broker's node vote in the metadata's Raft group again. Whether it does depends on how
-    /// many voters there are.
+    /// Plans making a broker's node eligible to vote in the metadata quorum again. Whether it
+    /// becomes a voter depends on the number of voters.
     pub fn add_voter(
         &self,
         broker_id: BrokerId,
@@ -20,8 +21,8 @@ impl Controller {
         self.plan_voter_rule(broker_id, directory_id, true)
     }
 
-    /// Keeps a broker's node from voting until somebody [adds](Controller::add_voter) it. It
-    /// follows all the same.
+    /// Plans barring a broker's node from voting until it is [added](Controller::add_voter) again.
+    /// It keeps replicating the metadata log.
     pub fn remove_voter(
         &self,
         broker_id: BrokerId,
@@ -30,7 +31,7 @@ impl Controller {
         self.plan_voter_rule(broker_id, directory_id, false)
     }
 
-    /// Gives the ticks of all nodes this length. A node that is alone keeps its own.
+    /// Plans a cluster-wide Raft tick length. A single node keeps its own setting.
     pub fn set_tick_length(&self, tick_ms: u32) -> ControllerResult<()> {
         assert!(tick_ms > 0, "a tick takes time");
         if !self.is_cluster() || self.image.cluster().tick_ms() == Some(tick_ms) {
@@ -52,7 +53,7 @@ impl Controller {
             return ControllerResult::unchanged(Ok(()));
         }
         let is_other = |member: &QuorumMember| member.may_vote && member.broker_id != broker_id;
-        if !may_vote && !self.image.wanted_members().iter().any(is_other) {
+        if !may_vote && !self.image.desired_quorum_members().iter().any(is_other) {
             return ControllerResult::unchanged(Err(ControllerError::InvalidRequest(format!(
                 "Broker {broker_id} is the last one that may vote on the metadata. Add another \
                  voter first."
@@ -67,12 +68,12 @@ impl Controller {
         broker_id: BrokerId,
         directory_id: Uuid,
     ) -> Result<(), ControllerError> {
-        let known = self.image.cluster().broker(broker_id);
-        let known = known.ok_or(ControllerError::UnknownBroker { broker_id })?;
-        if known.directories.contains(&directory_id) {
+        let broker = self.image.cluster().broker(broker_id);
+        let broker = broker.ok_or(ControllerError::UnknownBroker { broker_id })?;
+        if broker.directories.contains(&directory_id) {
             return Ok(());
         }
-        let directories: Vec<_> = known.directories.iter().map(ToString::to_string).collect();
+        let directories: Vec<_> = broker.directories.iter().map(ToString::to_string).collect();
         Err(ControllerError::VoterNotFound(format!(
             "Broker {broker_id} has the directory {}, not {directory_id}.",
             directories.join(", ")
@@ -83,10 +84,10 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller_test::{ControllerTest, directory};
+    use crate::test_controller::{ControllerTest, directory};
 
     fn voters(test: &ControllerTest) -> Vec<i32> {
-        let members = test.image.wanted_members();
+        let members = test.image.desired_quorum_members();
         members.iter().filter(|member| member.may_vote).map(|member| member.broker_id.0).collect()
     }
 
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_voter_an_unknown_one_and_one_with_another_directory_stay_as_they_are() {
+    fn removing_the_last_voter_an_unknown_one_or_a_wrong_directory_fails() {
         let mut test = ControllerTest::with_brokers(1);
         let last = "Broker 1 is the last one that may vote on the metadata. Add another voter \
                     first.";
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn ticks_get_one_length_once_there_are_several_nodes() {
+    fn the_tick_length_is_stored_only_in_a_multi_node_cluster() {
         let mut test = ControllerTest::with_brokers(1);
         assert_eq!(test.controller.set_tick_length(20).records, []);
         test.join(2, 1, 0).expect("a lawful registration");

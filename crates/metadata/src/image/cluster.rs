@@ -1,4 +1,4 @@
-//! The cluster's id and the brokers that registered.
+//! The part of the metadata image that holds the cluster id and the broker registrations.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use tidelog_types::{BrokerEpoch, BrokerId, Uuid};
 
 use crate::record::{Endpoint, MetadataRecord, RegisterBroker};
 
-/// A registered broker: what it said of itself, and how it stands since.
+/// A broker's registration, including its current fencing and shutdown state.
 pub type BrokerRegistration = RegisterBroker;
 
 /// The cluster's id and its brokers.
@@ -15,23 +15,23 @@ pub type BrokerRegistration = RegisterBroker;
 pub struct ClusterImage {
     cluster_id: Option<Uuid>,
     brokers: OrdMap<BrokerId, Arc<BrokerRegistration>>,
-    /// Greater than every broker epoch given out, to brokers since unregistered too.
+    /// Greater than every broker epoch ever assigned, including those of unregistered brokers.
     next_broker_epoch: i64,
     /// Brokers whose nodes may not vote in the metadata's Raft group.
     barred_voters: OrdSet<BrokerId>,
     tick_ms: Option<u32>,
 }
 
-/// A node that belongs into the metadata's Raft group.
+/// A node that should be a member of the metadata quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuorumMember {
     /// The broker on this node.
     pub broker_id: BrokerId,
-    /// Its directory's id in the group.
+    /// The Raft id of the node's data directory.
     pub raft_id: u64,
-    /// Whether it may vote, rather than only follow.
+    /// Whether the node may be a voter rather than only a learner.
     pub may_vote: bool,
-    /// The id of the lost directory whose place it takes.
+    /// The Raft id of the lost data directory that this one replaces, if any.
     pub replaces: Option<u64>,
 }
 
@@ -42,7 +42,7 @@ impl ClusterImage {
         self.cluster_id
     }
 
-    /// One broker.
+    /// Returns a broker's registration.
     #[must_use]
     pub fn broker(&self, id: BrokerId) -> Option<&Arc<BrokerRegistration>> {
         self.brokers.get(&id)
@@ -53,7 +53,7 @@ impl ClusterImage {
         self.brokers.values()
     }
 
-    /// The brokers that clients can be sent to, by id.
+    /// Returns the unfenced brokers, which clients may be sent to, ordered by id.
     pub fn alive(&self) -> impl Iterator<Item = &Arc<BrokerRegistration>> {
         self.brokers().filter(|broker| !broker.fenced)
     }
@@ -64,13 +64,15 @@ impl ClusterImage {
         self.brokers().any(|broker| broker.raft_id.is_some())
     }
 
-    /// Whether a broker may lead and be in sync.
+    /// Returns whether a broker is unfenced and not in controlled shutdown, so that it may lead and
+    /// be in the ISR.
     #[must_use]
     pub fn is_active(&self, id: BrokerId) -> bool {
         self.broker(id).is_some_and(|broker| broker.is_active())
     }
 
-    /// Where clients that came by this listener find a broker; `None` if they cannot be sent there.
+    /// Returns a broker's endpoint for a listener, or `None` if the broker is fenced, unknown or
+    /// lacks that listener.
     #[must_use]
     pub fn endpoint(&self, id: BrokerId, listener: &str) -> Option<&Endpoint> {
         self.broker(id).filter(|broker| !broker.fenced)?.endpoint(listener)
@@ -82,7 +84,7 @@ impl ClusterImage {
         !self.barred_voters.contains(&id)
     }
 
-    /// The length of Raft's ticks on all nodes; `None` while each has its own.
+    /// Returns the cluster-wide Raft tick length, or `None` if each node uses its own.
     #[must_use]
     pub fn tick_ms(&self) -> Option<u32> {
         self.tick_ms
@@ -96,16 +98,16 @@ impl ClusterImage {
 
     pub(super) fn replay_cluster_id(&mut self, cluster_id: Uuid) {
         assert!(
-            self.cluster_id.is_none_or(|known| known == cluster_id),
+            self.cluster_id.is_none_or(|existing| existing == cluster_id),
             "a cluster keeps its id for ever"
         );
         self.cluster_id = Some(cluster_id);
     }
 
     pub(crate) fn replay_register(&mut self, broker: &RegisterBroker) {
-        let known = self.broker(broker.broker_id);
+        let existing = self.broker(broker.broker_id);
         assert!(
-            known.is_none_or(|known| broker.broker_epoch >= known.broker_epoch),
+            existing.is_none_or(|existing| broker.broker_epoch >= existing.broker_epoch),
             "broker {} registered with an older broker epoch",
             broker.broker_id
         );

@@ -1,4 +1,4 @@
-//! Settings that somebody set, for topics and brokers.
+//! The part of the metadata image that holds the config overrides of topics and brokers.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -7,7 +7,7 @@ use tidelog_types::TopicId;
 
 use crate::record::{ClusterDefaults, ConfigResource, MetadataRecord};
 
-/// All settings that were set. What was not set has its default, which is not here.
+/// All explicitly set configs. The defaults of unset keys are not stored here.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConfigsImage {
     resources: OrdMap<ConfigResource, Arc<BTreeMap<String, String>>>,
@@ -16,13 +16,13 @@ pub struct ConfigsImage {
 }
 
 impl ConfigsImage {
-    /// What was set for one resource: key to value.
+    /// Returns one resource's config overrides, by key.
     #[must_use]
     pub fn get(&self, resource: &ConfigResource) -> Option<&Arc<BTreeMap<String, String>>> {
         self.resources.get(resource)
     }
 
-    /// What was set for one topic, as pairs of key and value.
+    /// Returns one topic's config overrides as key-value pairs.
     pub fn topic(&self, name: &str) -> impl Iterator<Item = (&str, &str)> {
         let set = self.get(&ConfigResource::Topic(name.to_owned()));
         set.into_iter()
@@ -30,7 +30,7 @@ impl ConfigsImage {
             .map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
-    /// Everything that has a setting.
+    /// Returns all resources that have config overrides.
     pub fn resources(&self) -> impl Iterator<Item = &ConfigResource> {
         self.resources.keys()
     }

@@ -1,4 +1,4 @@
-//! The feature levels that all nodes agreed upon.
+//! The part of the metadata image that holds the finalized feature levels.
 
 use imbl::OrdMap;
 
@@ -30,7 +30,8 @@ impl FeaturesImage {
         self.levels.iter().map(|(name, level)| (name.as_str(), *level))
     }
 
-    /// Raised by every change: clients ignore features that come with an epoch they have seen.
+    /// Returns the finalized features epoch, which is bumped at every change. Clients ignore
+    /// features with an epoch that they have already seen.
     #[must_use]
     pub fn epoch(&self) -> i64 {
         self.epoch

@@ -1,9 +1,10 @@
-//! The cluster's metadata at one moment: immutable, cheap to copy, read without a lock.
+//! `MetadataImage`, an immutable view of the cluster's metadata that is cheap to clone and read
+//! without a lock.
 
-mod ahead;
 pub mod cluster;
 pub mod configs;
 pub mod features;
+mod forced_recovery;
 pub mod producer_ids;
 pub mod topics;
 
@@ -19,10 +20,10 @@ use crate::{
     record::{ConfigResource, MetadataRecord},
 };
 
-/// Everything that the records up to one index of the Raft log say.
+/// The cluster's metadata as of one index of the Raft log.
 ///
-/// Copies share what they have in common: copying one and changing it costs as much as the
-/// change.
+/// Clones share their unchanged data, so the cost of cloning and modifying an image is proportional
+/// to the change.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MetadataImage {
     index: u64,
@@ -34,7 +35,7 @@ pub struct MetadataImage {
 }
 
 impl MetadataImage {
-    /// The image after one more Raft entry, and what the entry changed.
+    /// Applies one Raft entry, and returns the new image and the delta.
     #[must_use]
     pub fn apply(&self, records: &[MetadataRecord], index: u64) -> (MetadataImage, MetadataDelta) {
         assert!(index > self.index, "entry {index} was applied up to {}", self.index);
@@ -47,7 +48,7 @@ impl MetadataImage {
         (image, delta)
     }
 
-    /// Applies one fact and notes what it changed. Cannot fail, wait or ask why.
+    /// Applies one record and adds its changes to `delta`. It must not fail or block.
     pub(crate) fn replay(&mut self, record: &MetadataRecord, delta: &mut MetadataDelta) {
         assert!(
             record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE),
@@ -139,10 +140,10 @@ impl MetadataImage {
         &self.cluster
     }
 
-    /// Who belongs into the metadata's Raft group, by broker id. Nobody before a second node comes:
-    /// the founder is alone then.
+    /// Returns the nodes that should be in the metadata quorum, ordered by broker id. Empty until a
+    /// second node joins the founding node.
     #[must_use]
-    pub fn wanted_members(&self) -> Vec<QuorumMember> {
+    pub fn desired_quorum_members(&self) -> Vec<QuorumMember> {
         let member = |broker: &BrokerRegistration| {
             Some(QuorumMember {
                 broker_id: broker.broker_id,
@@ -160,19 +161,20 @@ impl MetadataImage {
         &self.topics
     }
 
-    /// Settings that were set.
+    /// Returns the config overrides of topics and brokers.
     #[must_use]
     pub fn configs(&self) -> &ConfigsImage {
         &self.configs
     }
 
-    /// Producer ids given out.
+    /// Returns the state of producer id allocation.
     #[must_use]
     pub fn producer_ids(&self) -> &ProducerIdsImage {
         &self.producer_ids
     }
 
-    /// Records that make this image of an empty one, less what [`MetadataImage::restore`] is told.
+    /// Returns records that rebuild this image from an empty one, except for the counters that are
+    /// passed to [`MetadataImage::restore`] separately.
     pub(crate) fn to_records(&self) -> Vec<MetadataRecord> {
         let mut records = Vec::new();
         self.features.to_records(&mut records);
@@ -183,7 +185,8 @@ impl MetadataImage {
         records
     }
 
-    /// The image that [`MetadataImage::to_records`] described.
+    /// Rebuilds an image from the output of [`MetadataImage::to_records`] and the snapshot's
+    /// counters.
     pub(crate) fn restore(
         records: &[MetadataRecord],
         index: u64,

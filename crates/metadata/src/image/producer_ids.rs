@@ -1,17 +1,17 @@
-//! How far producer ids were given out.
+//! The part of the metadata image that tracks producer id allocation.
 
 use tidelog_types::{BrokerEpoch, BrokerId, ProducerId};
 
 use crate::record::MetadataRecord;
 
-/// Producer ids given out so far.
+/// The state of producer id allocation: the next unallocated id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ProducerIdsImage {
     next: ProducerId,
 }
 
 impl ProducerIdsImage {
-    /// The least producer id never given out.
+    /// Returns the lowest producer id that has not been allocated.
     #[must_use]
     pub fn next(&self) -> ProducerId {
         self.next
@@ -22,7 +22,7 @@ impl ProducerIdsImage {
         self.next = next;
     }
 
-    /// Who got the last block is not kept: nobody asks.
+    /// The image doesn't keep the broker that got the last block, so the record uses -1 for it.
     pub(super) fn to_records(self, records: &mut Vec<MetadataRecord>) {
         if self.next > ProducerId::default() {
             records.push(MetadataRecord::ProducerIds {

@@ -1,4 +1,5 @@
-//! Topics by name and by id, and their partitions.
+//! The part of the metadata image that holds topics and their partitions, indexed by name and by
+//! id.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -7,24 +8,26 @@ use tidelog_types::{TopicId, TopicIdPartition};
 
 use crate::record::{MetadataRecord, PartitionChange, PartitionRegistration};
 
-/// Deleted topics that are remembered. A broker that was away for longer keeps what it has of them.
+/// The number of deleted topics that the image retains. A broker that was offline for more
+/// deletions than this keeps its data of the older ones.
 const DELETED_MAX: usize = 10_000;
 
 /// All topics.
 ///
-/// Invariant: `names`, `lookalikes` and `partition_count` follow from `topics`.
+/// Invariant: `names`, `collision_names` and `partition_count` are derived from `topics`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TopicsImage {
     topics: OrdMap<TopicId, Arc<TopicImage>>,
     names: OrdMap<Arc<str>, TopicId>,
-    /// Names that contain `.` or `_`, by what metrics make of them: `.` becomes `_`.
-    lookalikes: OrdMap<String, Arc<str>>,
+    /// The topic names that contain `.` or `_`, keyed by their form in metric names, where `.`
+    /// becomes `_`.
+    collision_names: OrdMap<String, Arc<str>>,
     partition_count: u64,
-    /// The last that were deleted, by id and name, the newest last.
+    /// The id and name of the most recently deleted topics, oldest first.
     deleted: Vector<(TopicId, Arc<str>)>,
 }
 
-/// One topic.
+/// The name, id and partitions of one topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicImage {
     name: Arc<str>,
@@ -33,36 +36,36 @@ pub struct TopicImage {
 }
 
 impl TopicImage {
-    /// Its name.
+    /// Returns the topic's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its name, to keep without copying.
+    /// Returns the topic's name as a shared string, which the caller can keep without copying.
     #[must_use]
     pub fn shared_name(&self) -> Arc<str> {
         Arc::clone(&self.name)
     }
 
-    /// Its identity.
+    /// Returns the topic's id.
     #[must_use]
     pub fn topic_id(&self) -> TopicId {
         self.topic_id
     }
 
-    /// One partition; `None` for a number that it does not have.
+    /// Returns a partition's state, or `None` if the topic has no such partition.
     #[must_use]
     pub fn partition(&self, partition: i32) -> Option<&Arc<PartitionRegistration>> {
         self.partitions.get(usize::try_from(partition).ok()?)
     }
 
-    /// All partitions, by number, from 0.
+    /// Returns all partitions with their indexes, in order from 0.
     pub fn partitions(&self) -> impl ExactSizeIterator<Item = (i32, &Arc<PartitionRegistration>)> {
         self.partitions.iter().enumerate().map(|(number, state)| (number as i32, state))
     }
 
-    /// How many partitions it has.
+    /// Returns the number of partitions.
     #[must_use]
     pub fn partition_count(&self) -> i32 {
         self.partitions.len() as i32
@@ -84,36 +87,36 @@ impl TopicsImage {
         self.topics.get(&topic_id)
     }
 
-    /// One partition.
+    /// Returns a partition's state by topic id and index.
     #[must_use]
     pub fn partition(&self, id: TopicIdPartition) -> Option<&Arc<PartitionRegistration>> {
         self.get_by_id(id.topic_id)?.partition(id.partition)
     }
 
-    /// All topics, by name.
+    /// Returns all topics, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<TopicImage>> {
         self.names
             .values()
             .map(|topic_id| self.topics.get(topic_id).expect("a topic that has a name has a state"))
     }
 
-    /// Topics from this name on, by name.
+    /// Returns the topics whose names are at or after `name`, ordered by name.
     pub fn iter_from(&self, name: &str) -> impl Iterator<Item = &Arc<TopicImage>> {
         let from_there = (Bound::Included(name), Bound::Unbounded);
         let named = self.names.range::<(Bound<&str>, Bound<&str>), str>(from_there);
         named.map(|(_, id)| self.topics.get(id).expect("a topic that has a name has a state"))
     }
 
-    /// Partitions of which no replica with all acknowledged records is left. Nobody leads them
-    /// until somebody decides what to do.
-    pub fn lost(&self) -> impl Iterator<Item = (&Arc<TopicImage>, i32)> {
+    /// Returns the partitions with an empty ISR and ELR, where no replica is known to have all
+    /// acknowledged records. They stay leaderless until an unclean election.
+    pub fn lost_partitions(&self) -> impl Iterator<Item = (&Arc<TopicImage>, i32)> {
         self.iter().flat_map(|topic| {
             let lost = topic.partitions().filter(|(_, p)| p.isr.is_empty() && p.elr.is_empty());
             lost.map(move |(number, _)| (topic, number))
         })
     }
 
-    /// How many topics there are.
+    /// Returns the number of topics.
     #[must_use]
     pub fn len(&self) -> usize {
         self.topics.len()
@@ -125,20 +128,21 @@ impl TopicsImage {
         self.topics.is_empty()
     }
 
-    /// How many partitions all topics have.
+    /// Returns the total number of partitions in all topics.
     #[must_use]
     pub fn partition_count(&self) -> u64 {
         self.partition_count
     }
 
-    /// The topic whose name looks like `name` in a metric, where `.` and `_` are the same.
+    /// Returns the existing topic whose name collides with `name` in metric names, where `.` and
+    /// `_` are equivalent.
     #[must_use]
-    pub fn lookalike(&self, name: &str) -> Option<&str> {
-        self.lookalikes.get(&lookalike_key(name)?).map(AsRef::as_ref)
+    pub fn colliding_name(&self, name: &str) -> Option<&str> {
+        self.collision_names.get(&collision_key(name)?).map(AsRef::as_ref)
     }
 
-    /// The last topics that were deleted. A broker that ended at the wrong moment may still have
-    /// logs and offsets of theirs. Some names may have been given again.
+    /// Returns the most recently deleted topics. A broker that stopped during a deletion may still
+    /// have their logs and offsets. Some of the names may have been reused.
     pub fn deleted(&self) -> impl Iterator<Item = (TopicId, &str)> {
         self.deleted.iter().map(|(topic_id, name)| (*topic_id, &**name))
     }
@@ -147,8 +151,8 @@ impl TopicsImage {
         let name: Arc<str> = Arc::from(name);
         let other = self.names.insert(Arc::clone(&name), topic_id);
         assert!(other.is_none(), "two topics are called {name}");
-        if let Some(key) = lookalike_key(&name) {
-            self.lookalikes.insert(key, Arc::clone(&name));
+        if let Some(key) = collision_key(&name) {
+            self.collision_names.insert(key, Arc::clone(&name));
         }
         let topic = Arc::new(TopicImage { name, topic_id, partitions: Vector::new() });
         let other = self.topics.insert(topic_id, topic);
@@ -163,7 +167,7 @@ impl TopicsImage {
     ) {
         let topic = self.topic_mut(topic_id);
         assert_eq!(partition, topic.partition_count(), "a topic's partitions come in order");
-        assert_sound(registration);
+        assert_partition_invariants(registration);
         topic.partitions.push_back(Arc::new(registration.clone()));
         self.partition_count += 1;
     }
@@ -178,8 +182,8 @@ impl TopicsImage {
     pub(super) fn replay_remove(&mut self, topic_id: TopicId) -> Arc<TopicImage> {
         let topic = self.topics.remove(&topic_id).expect("only a topic is removed");
         self.names.remove(&topic.name);
-        if let Some(key) = lookalike_key(&topic.name) {
-            self.lookalikes.remove(&key);
+        if let Some(key) = collision_key(&topic.name) {
+            self.collision_names.remove(&key);
         }
         self.partition_count -= topic.partitions.len() as u64;
         self.deleted.push_back((topic_id, Arc::clone(&topic.name)));
@@ -189,7 +193,7 @@ impl TopicsImage {
         topic
     }
 
-    /// What was deleted comes first: its names may be in use again.
+    /// Deleted topics are written first, because existing topics may have reused their names.
     pub(super) fn to_records(&self, records: &mut Vec<MetadataRecord>) {
         for (topic_id, name) in self.deleted() {
             records.push(MetadataRecord::Topic { name: name.to_owned(), topic_id });
@@ -237,7 +241,7 @@ impl PartitionRegistration {
         replace(&mut self.directories, &change.directories);
         self.leader_recovery_state =
             change.leader_recovery_state.unwrap_or(self.leader_recovery_state);
-        assert_sound(self);
+        assert_partition_invariants(self);
     }
 }
 
@@ -247,8 +251,8 @@ fn replace<T: Clone>(field: &mut Vec<T>, change: &Option<Vec<T>>) {
     }
 }
 
-/// What holds for every partition at every moment.
-fn assert_sound(partition: &PartitionRegistration) {
+/// Asserts the invariants that every partition state must satisfy.
+fn assert_partition_invariants(partition: &PartitionRegistration) {
     let assigned = |ids: &[_]| ids.iter().all(|id| partition.replicas.contains(id));
     assert!(!partition.replicas.is_empty(), "a partition has a replica");
     assert!(assigned(&partition.isr), "a replica is in sync that is not assigned");
@@ -267,7 +271,8 @@ fn assert_sound(partition: &PartitionRegistration) {
     );
 }
 
-/// What a metric makes of a name; `None` for one that no other can look like.
-pub(crate) fn lookalike_key(name: &str) -> Option<String> {
+/// Returns a topic name's form in metric names, or `None` if it has no `.` or `_` and so can't
+/// collide.
+pub(crate) fn collision_key(name: &str) -> Option<String> {
     name.contains(['.', '_']).then(|| name.replace('.', "_"))
 }

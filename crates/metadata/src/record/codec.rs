@@ -1,5 +1,6 @@
-//! Raft entries and snapshots: metadata records as bytes. What is not known is refused, never
-//! skipped: a node that skipped a record would come to another state than its peers.
+//! Encoding and decoding of metadata records in Raft entries and snapshots. Unknown records and
+//! fields are rejected, never skipped, because a node that skipped one would diverge from its
+//! peers.
 
 use bytes::Bytes;
 use protobuf::{CodedInputStream, Message};
@@ -7,26 +8,26 @@ use protobuf::{CodedInputStream, Message};
 use super::{MetadataRecord, decode::record_from_proto, encode::record_to_proto, proto};
 use crate::error::DecodeError;
 
-/// The newest version of records that this release reads. It writes the oldest that can say what
-/// is to be said, so that a node that never was in a cluster can go back to an older release.
+/// The newest record version that this release reads. It writes the oldest version that can
+/// represent the records, so that a node that was never in a cluster can be downgraded.
 pub const RECORD_VERSION: u32 = 3;
 
-/// The bytes of one Raft entry.
+/// Encodes records as the payload of one Raft entry.
 #[must_use]
 pub fn encode_records(records: &[MetadataRecord]) -> Bytes {
     let bytes = envelope_to_proto(records).write_to_bytes();
     Bytes::from(bytes.expect("every required field is set, and memory does not fail to write"))
 }
 
-/// Reads one Raft entry back.
+/// Decodes the records of one Raft entry.
 ///
 /// # Errors
-/// For bytes that are no entry, or that a later release wrote.
+/// If the bytes are malformed or were written by a later release.
 pub fn decode_records(bytes: &Bytes) -> Result<Vec<MetadataRecord>, DecodeError> {
     envelope_from_proto(parse(bytes)?)
 }
 
-/// What a snapshot holds beside its frame.
+/// The contents of a metadata snapshot, without its framing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SnapshotBody {
     pub(crate) index: u64,
@@ -47,7 +48,7 @@ pub(crate) fn encode_snapshot_body(body: &SnapshotBody) -> Vec<u8> {
 
 pub(crate) fn decode_snapshot_body(bytes: &Bytes) -> Result<SnapshotBody, DecodeError> {
     let mut snapshot: proto::Snapshot = parse(bytes)?;
-    refuse_unknown_fields("Snapshot", &snapshot)?;
+    reject_unknown_fields("Snapshot", &snapshot)?;
     Ok(SnapshotBody {
         index: snapshot.get_index(),
         features_epoch: snapshot.get_features_epoch(),
@@ -56,8 +57,8 @@ pub(crate) fn decode_snapshot_body(bytes: &Bytes) -> Result<SnapshotBody, Decode
     })
 }
 
-/// Refuses a message with a field that this release does not know.
-pub(super) fn refuse_unknown_fields(
+/// Rejects a protobuf message that has a field unknown to this release.
+pub(super) fn reject_unknown_fields(
     message: &'static str,
     fields: &impl Message,
 ) -> Result<(), DecodeError> {
@@ -76,12 +77,12 @@ fn envelope_to_proto(records: &[MetadataRecord]) -> proto::Envelope {
 }
 
 fn envelope_from_proto(mut envelope: proto::Envelope) -> Result<Vec<MetadataRecord>, DecodeError> {
-    // The version first: it says whether the rest can be understood.
+    // Check the version first, because it determines whether the rest can be decoded.
     if !(1..=RECORD_VERSION).contains(&envelope.get_version()) {
         let (found, newest) = (envelope.get_version(), RECORD_VERSION);
         return Err(DecodeError::UnknownVersion { found, newest });
     }
-    refuse_unknown_fields("Envelope", &envelope)?;
+    reject_unknown_fields("Envelope", &envelope)?;
     envelope.take_records().into_iter().map(record_from_proto).collect()
 }
 

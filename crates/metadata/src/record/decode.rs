@@ -1,4 +1,4 @@
-//! Protobuf messages to metadata records, refusing what this release does not know.
+//! Conversion of protobuf messages to metadata records, rejecting anything unknown to this release.
 
 use bytes::Bytes;
 use tidelog_types::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, ProducerId, Uuid};
@@ -6,7 +6,7 @@ use tidelog_types::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, Producer
 use super::{
     ClusterDefaults, ConfigResource, Endpoint, LeaderRecoveryState, MetadataRecord,
     PartitionChange, PartitionRegistration, RegisterBroker, SecurityProtocol, SupportedFeature,
-    codec::refuse_unknown_fields,
+    codec::reject_unknown_fields,
     encode::{BROKER_RESOURCE, TOPIC_RESOURCE},
     proto::{self, Record_oneof_kind as Kind},
 };
@@ -14,8 +14,8 @@ use crate::error::DecodeError;
 
 pub(super) fn record_from_proto(mut record: proto::Record) -> Result<MetadataRecord, DecodeError> {
     let Some(kind) = record.kind.take() else {
-        // A kind that this release does not know is an unknown field of the record.
-        refuse_unknown_fields("Record", &record)?;
+        // An unknown record type appears as an unknown field of the `Record` message.
+        reject_unknown_fields("Record", &record)?;
         return Err(invalid("Record", "kind", "nothing"));
     };
     match kind {
@@ -38,19 +38,19 @@ pub(super) fn record_from_proto(mut record: proto::Record) -> Result<MetadataRec
 }
 
 fn feature_level(mut m: proto::FeatureLevel) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("FeatureLevel", &m)?;
+    reject_unknown_fields("FeatureLevel", &m)?;
     let level = level("FeatureLevel", "level", m.get_level())?;
     Ok(MetadataRecord::FeatureLevel { name: m.take_name(), level })
 }
 
 fn cluster(m: proto::Cluster) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("Cluster", &m)?;
+    reject_unknown_fields("Cluster", &m)?;
     Ok(MetadataRecord::Cluster { cluster_id: uuid("Cluster", "cluster_id", m.get_cluster_id())? })
 }
 
 fn register_broker(mut m: proto::RegisterBroker) -> Result<MetadataRecord, DecodeError> {
     const NAME: &str = "RegisterBroker";
-    refuse_unknown_fields(NAME, &m)?;
+    reject_unknown_fields(NAME, &m)?;
     Ok(MetadataRecord::RegisterBroker(RegisterBroker {
         broker_id: BrokerId(m.get_broker_id()),
         broker_epoch: BrokerEpoch(m.get_broker_epoch()),
@@ -67,7 +67,7 @@ fn register_broker(mut m: proto::RegisterBroker) -> Result<MetadataRecord, Decod
 }
 
 pub(super) fn endpoint(mut m: proto::Endpoint) -> Result<Endpoint, DecodeError> {
-    refuse_unknown_fields("Endpoint", &m)?;
+    reject_unknown_fields("Endpoint", &m)?;
     let port = m.get_port();
     let protocol = m.get_security_protocol();
     Ok(Endpoint {
@@ -83,7 +83,7 @@ pub(super) fn supported_feature(
     mut m: proto::SupportedFeature,
 ) -> Result<SupportedFeature, DecodeError> {
     const NAME: &str = "SupportedFeature";
-    refuse_unknown_fields(NAME, &m)?;
+    reject_unknown_fields(NAME, &m)?;
     Ok(SupportedFeature {
         min_level: level(NAME, "min_level", m.get_min_level())?,
         max_level: level(NAME, "max_level", m.get_max_level())?,
@@ -92,7 +92,7 @@ pub(super) fn supported_feature(
 }
 
 fn unregister_broker(m: &proto::UnregisterBroker) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("UnregisterBroker", m)?;
+    reject_unknown_fields("UnregisterBroker", m)?;
     Ok(MetadataRecord::UnregisterBroker {
         broker_id: BrokerId(m.get_broker_id()),
         broker_epoch: BrokerEpoch(m.get_broker_epoch()),
@@ -100,7 +100,7 @@ fn unregister_broker(m: &proto::UnregisterBroker) -> Result<MetadataRecord, Deco
 }
 
 fn broker_change(m: &proto::BrokerChange) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("BrokerChange", m)?;
+    reject_unknown_fields("BrokerChange", m)?;
     let shutdown = m.has_in_controlled_shutdown();
     Ok(MetadataRecord::BrokerChange {
         broker_id: BrokerId(m.get_broker_id()),
@@ -111,14 +111,14 @@ fn broker_change(m: &proto::BrokerChange) -> Result<MetadataRecord, DecodeError>
 }
 
 fn topic(mut m: proto::Topic) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("Topic", &m)?;
+    reject_unknown_fields("Topic", &m)?;
     let topic_id = uuid("Topic", "topic_id", m.get_topic_id())?;
     Ok(MetadataRecord::Topic { name: m.take_name(), topic_id })
 }
 
 fn partition(m: proto::Partition) -> Result<MetadataRecord, DecodeError> {
     const NAME: &str = "Partition";
-    refuse_unknown_fields(NAME, &m)?;
+    reject_unknown_fields(NAME, &m)?;
     let registration = PartitionRegistration {
         replicas: ids(m.get_replicas()),
         isr: ids(m.get_isr()),
@@ -138,7 +138,7 @@ fn partition(m: proto::Partition) -> Result<MetadataRecord, DecodeError> {
 
 fn partition_change(m: proto::PartitionChange) -> Result<MetadataRecord, DecodeError> {
     const NAME: &str = "PartitionChange";
-    refuse_unknown_fields(NAME, &m)?;
+    reject_unknown_fields(NAME, &m)?;
     let state = m.has_leader_recovery_state().then(|| m.get_leader_recovery_state());
     Ok(MetadataRecord::PartitionChange(PartitionChange {
         topic_id: uuid(NAME, "topic_id", m.get_topic_id())?,
@@ -158,27 +158,27 @@ fn partition_change(m: proto::PartitionChange) -> Result<MetadataRecord, DecodeE
 }
 
 fn leader(m: &proto::Leader) -> Result<Option<BrokerId>, DecodeError> {
-    refuse_unknown_fields("Leader", m)?;
+    reject_unknown_fields("Leader", m)?;
     Ok(m.has_broker_id().then(|| BrokerId(m.get_broker_id())))
 }
 
 fn broker_ids(m: &proto::BrokerIds) -> Result<Vec<BrokerId>, DecodeError> {
-    refuse_unknown_fields("BrokerIds", m)?;
+    reject_unknown_fields("BrokerIds", m)?;
     Ok(ids(m.get_ids()))
 }
 
 fn directories(m: &proto::Directories) -> Result<Vec<Uuid>, DecodeError> {
-    refuse_unknown_fields("Directories", m)?;
+    reject_unknown_fields("Directories", m)?;
     uuids("Directories", "ids", m.get_ids())
 }
 
 fn remove_topic(m: &proto::RemoveTopic) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("RemoveTopic", m)?;
+    reject_unknown_fields("RemoveTopic", m)?;
     Ok(MetadataRecord::RemoveTopic { topic_id: uuid("RemoveTopic", "topic_id", m.get_topic_id())? })
 }
 
 fn config(mut m: proto::Config) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("Config", &m)?;
+    reject_unknown_fields("Config", &m)?;
     let resource = match (m.get_resource_type(), m.get_resource_name()) {
         (TOPIC_RESOURCE, name) => ConfigResource::Topic(name.to_owned()),
         (BROKER_RESOURCE, "") => ConfigResource::Broker(None),
@@ -193,7 +193,7 @@ fn config(mut m: proto::Config) -> Result<MetadataRecord, DecodeError> {
 }
 
 fn producer_ids(m: &proto::ProducerIds) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("ProducerIds", m)?;
+    reject_unknown_fields("ProducerIds", m)?;
     Ok(MetadataRecord::ProducerIds {
         broker_id: BrokerId(m.get_broker_id()),
         broker_epoch: BrokerEpoch(m.get_broker_epoch()),
@@ -202,7 +202,7 @@ fn producer_ids(m: &proto::ProducerIds) -> Result<MetadataRecord, DecodeError> {
 }
 
 fn cluster_defaults(m: &proto::ClusterDefaults) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("ClusterDefaults", m)?;
+    reject_unknown_fields("ClusterDefaults", m)?;
     Ok(MetadataRecord::ClusterDefaults(ClusterDefaults {
         replication_factor: m.get_replication_factor(),
         min_insync_replicas: m.get_min_insync_replicas(),
@@ -210,19 +210,19 @@ fn cluster_defaults(m: &proto::ClusterDefaults) -> Result<MetadataRecord, Decode
 }
 
 fn grow_topic(m: &proto::GrowTopic) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("GrowTopic", m)?;
+    reject_unknown_fields("GrowTopic", m)?;
     let topic_id = uuid("GrowTopic", "topic_id", m.get_topic_id())?;
     Ok(MetadataRecord::GrowTopic { topic_id, is_pending: m.get_is_pending() })
 }
 
 fn voter_rule(m: &proto::VoterRule) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("VoterRule", m)?;
+    reject_unknown_fields("VoterRule", m)?;
     let broker_id = BrokerId(m.get_broker_id());
     Ok(MetadataRecord::VoterRule { broker_id, may_vote: m.get_may_vote() })
 }
 
 fn tick_length(m: &proto::TickLength) -> Result<MetadataRecord, DecodeError> {
-    refuse_unknown_fields("TickLength", m)?;
+    reject_unknown_fields("TickLength", m)?;
     Ok(MetadataRecord::TickLength { tick_ms: m.get_tick_ms() })
 }
 

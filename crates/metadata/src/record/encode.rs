@@ -1,4 +1,4 @@
-//! Metadata records to protobuf messages.
+//! Conversion of metadata records to protobuf messages.
 
 use bytes::Bytes;
 use tidelog_types::{BrokerId, Uuid};
@@ -85,7 +85,7 @@ pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
     out
 }
 
-/// Kafka's numbers for what a setting belongs to.
+/// Kafka's numeric ids of the config resource types.
 pub(super) const TOPIC_RESOURCE: i32 = 2;
 pub(super) const BROKER_RESOURCE: i32 = 4;
 

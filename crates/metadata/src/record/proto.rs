@@ -1,4 +1,4 @@
-//! The generated protobuf types. Only the codec beside this file sees them.
+//! The generated protobuf types, which only the record codec uses.
 
 #![allow(
     clippy::all,

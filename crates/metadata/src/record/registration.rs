@@ -1,4 +1,4 @@
-//! What a broker says of itself, as bytes that go from node to node.
+//! The wire encoding of the registration request that a broker sends to the controller.
 
 use bytes::Bytes;
 use protobuf::{
@@ -8,20 +8,20 @@ use protobuf::{
 use tidelog_types::{BrokerId, TopicIdPartition};
 
 use super::{codec, decode, encode, proto};
-use crate::{control::cluster::RegisterBrokerRequest, error::DecodeError};
+use crate::{control::broker_registration::RegisterBrokerRequest, error::DecodeError};
 
-/// Bytes of the longest registration that is read. All nodes keep what it says.
+/// The maximum size of an accepted registration request, in bytes. Every node stores its contents.
 pub const REGISTRATION_BYTES_MAX: usize = 64 * 1024;
 
-/// Suspect partitions that a registration has room for. More than these hardly ever come together;
-/// the others are led as before, and refuse reads and writes.
+/// The maximum number of suspect partitions in a registration, which is rarely reached. Any further
+/// suspect partitions keep their leader, and reject reads and writes.
 const SUSPECTS_MAX: usize = 2000;
 
 const NAME: &str = "Registration";
 /// The fields of a `Registration` that hold messages: `endpoints` and `features`.
 const MESSAGES: [u32; 2] = [4, 7];
 
-/// The bytes of a registration.
+/// Encodes a registration request.
 #[must_use]
 pub fn encode_registration(request: &RegisterBrokerRequest) -> Bytes {
     let mut out = proto::Registration::new();
@@ -41,16 +41,17 @@ pub fn encode_registration(request: &RegisterBrokerRequest) -> Bytes {
     Bytes::from(bytes.expect("every required field is set, and memory does not fail to write"))
 }
 
-/// Reads a registration, whoever sent it. What a later release says beyond it is skipped.
+/// Decodes a registration request from an untrusted sender. Unknown fields from a later release are
+/// skipped.
 ///
 /// # Errors
-/// For bytes that are none.
+/// If the bytes are too long or not a valid registration.
 pub fn decode_registration(bytes: &Bytes) -> Result<RegisterBrokerRequest, DecodeError> {
     if bytes.len() > REGISTRATION_BYTES_MAX {
         let text = format!("{} bytes, more than {REGISTRATION_BYTES_MAX}", bytes.len());
         return Err(DecodeError::Malformed(text));
     }
-    refuse_groups(bytes, &MESSAGES)?;
+    reject_groups(bytes, &MESSAGES)?;
     let mut m: proto::Registration = codec::parse(bytes)?;
     Ok(RegisterBrokerRequest {
         broker_id: BrokerId(m.get_broker_id()),
@@ -85,8 +86,9 @@ fn read_partition(bytes: &Bytes) -> Result<TopicIdPartition, DecodeError> {
     Ok(TopicIdPartition { topic_id, partition: i32::from_be_bytes(number) })
 }
 
-/// No message of ours has groups, and the parser follows nested ones until the stack ends.
-fn refuse_groups(bytes: &Bytes, messages: &[u32]) -> Result<(), DecodeError> {
+/// Rejects protobuf groups. No Tidelog message uses them, and the parser recurses into nested
+/// groups until the stack overflows.
+fn reject_groups(bytes: &Bytes, messages: &[u32]) -> Result<(), DecodeError> {
     let malformed = |error: ProtobufError| DecodeError::Malformed(error.to_string());
     let mut stream = CodedInputStream::from_carllerche_bytes(bytes);
     while !stream.eof().map_err(malformed)? {
@@ -97,7 +99,7 @@ fn refuse_groups(bytes: &Bytes, messages: &[u32]) -> Result<(), DecodeError> {
             (field, WireTypeLengthDelimited) => {
                 let inner = stream.read_carllerche_bytes().map_err(malformed)?;
                 if messages.contains(&field) {
-                    refuse_groups(&inner, &[])?;
+                    reject_groups(&inner, &[])?;
                 }
             }
             (_, number) => stream.skip_field(number).map_err(malformed)?,
@@ -112,7 +114,7 @@ mod tests {
     use tidelog_types::Uuid;
 
     use super::*;
-    use crate::controller_test::registration;
+    use crate::test_controller::registration;
 
     fn with_field(tag: u8, value: &[u8]) -> Bytes {
         let mut bytes = encode_registration(&registration(1, 1)).to_vec();
@@ -122,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registration_reads_back_also_from_a_later_release() {
+    fn a_registration_round_trips_and_tolerates_unknown_fields() {
         let topic_id = Uuid([8; 16]);
         let full = RegisterBrokerRequest {
             rack: Some("rack".to_owned()),
@@ -140,19 +142,19 @@ mod tests {
     }
 
     #[test]
-    fn nested_groups_are_refused_wherever_they_are() {
+    fn nested_groups_are_rejected_at_any_position() {
         const GROUP: u8 = 15 << 3 | 3;
         let nested = vec![GROUP; 60_000];
         let mut endpoint = vec![0xe0, 0xd4, 0x03]; // the length
         endpoint.extend(&nested);
         for bytes in [Bytes::from(nested.clone()), with_field(4 << 3 | 2, &endpoint)] {
-            let refused = DecodeError::Malformed("it has a group".to_owned());
-            assert_eq!(decode_registration(&bytes), Err(refused));
+            let rejected = DecodeError::Malformed("it has a group".to_owned());
+            assert_eq!(decode_registration(&bytes), Err(rejected));
         }
     }
 
     #[test]
-    fn a_registration_that_is_too_long_is_refused() {
+    fn an_oversized_registration_is_rejected() {
         let request =
             |length| RegisterBrokerRequest { rack: Some("r".repeat(length)), ..registration(1, 1) };
         assert!(decode_registration(&encode_registration(&request(65_000))).is_ok());
@@ -161,14 +163,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_registration_or_an_error(
-            bytes: Vec<u8>, place: prop::sample::Index, byte: u8,
+        fn decoding_arbitrary_bytes_never_panics(
+            bytes: Vec<u8>, index: prop::sample::Index, byte: u8,
         ) {
             let _ = decode_registration(&Bytes::from(bytes));
             let mut damaged = encode_registration(&registration(1, 1)).to_vec();
-            let place = place.index(damaged.len());
-            damaged[place] = byte;
-            let _ = decode_registration(&Bytes::from(damaged)); // whatever it says, it comes back
+            let index = index.index(damaged.len());
+            damaged[index] = byte;
+            let _ = decode_registration(&Bytes::from(damaged)); // must not panic
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Records as bytes: every one reads back, and what is not known is refused.
+//! Tests of the record codec: every record round-trips, and unknown data is rejected.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -34,10 +34,10 @@ fn register() -> impl Strategy<Value = MetadataRecord> {
         .prop_map(|(name, min_level, max_level)| SupportedFeature { name, min_level, max_level });
     let lists =
         (prop::collection::vec(endpoint(), 0..3), uuids(), prop::collection::vec(feature, 0..3));
-    let facts = (any::<i32>(), any::<i64>(), uuid(), prop::option::of(".*"), any::<[bool; 2]>());
+    let fields = (any::<i32>(), any::<i64>(), uuid(), prop::option::of(".*"), any::<[bool; 2]>());
     let raft_ids = prop::option::of((any::<u64>(), prop::option::of(any::<u64>())));
-    (facts, lists, raft_ids).prop_map(|(facts, lists, raft_ids)| {
-        let (id, epoch, incarnation_id, rack, flags) = facts;
+    (fields, lists, raft_ids).prop_map(|(fields, lists, raft_ids)| {
+        let (id, epoch, incarnation_id, rack, flags) = fields;
         MetadataRecord::RegisterBroker(RegisterBroker {
             broker_id: BrokerId(id),
             broker_epoch: BrokerEpoch(epoch),
@@ -59,10 +59,10 @@ fn recovery_state() -> impl Strategy<Value = LeaderRecoveryState> {
 }
 
 fn partition() -> impl Strategy<Value = MetadataRecord> {
-    let facts = (uuid(), any::<i32>(), any::<[i32; 2]>(), prop::option::of(any::<i32>()));
+    let fields = (uuid(), any::<i32>(), any::<[i32; 2]>(), prop::option::of(any::<i32>()));
     let lists = (ids(), ids(), ids(), ids(), ids(), ids(), uuids());
-    (facts, lists, recovery_state()).prop_map(|(facts, lists, leader_recovery_state)| {
-        let (topic_id, partition, [leader_epoch, partition_epoch], leader) = facts;
+    (fields, lists, recovery_state()).prop_map(|(fields, lists, leader_recovery_state)| {
+        let (topic_id, partition, [leader_epoch, partition_epoch], leader) = fields;
         let (replicas, isr, elr, last_known_elr, adding_replicas, removing_replicas, directories) =
             lists;
         let registration = PartitionRegistration {
@@ -84,10 +84,10 @@ fn partition() -> impl Strategy<Value = MetadataRecord> {
 
 fn partition_change() -> impl Strategy<Value = MetadataRecord> {
     use prop::option::of;
-    let facts = (uuid(), any::<i32>(), any::<i32>(), of(any::<i32>()), of(of(any::<i32>())));
+    let fields = (uuid(), any::<i32>(), any::<i32>(), of(any::<i32>()), of(of(any::<i32>())));
     let lists = (of(ids()), of(ids()), of(ids()), of(ids()), of(ids()), of(ids()), of(uuids()));
-    (facts, lists, of(recovery_state())).prop_map(|(facts, lists, leader_recovery_state)| {
-        let (topic_id, partition, partition_epoch, leader_epoch, leader) = facts;
+    (fields, lists, of(recovery_state())).prop_map(|(fields, lists, leader_recovery_state)| {
+        let (topic_id, partition, partition_epoch, leader_epoch, leader) = fields;
         let (replicas, isr, elr, last_known_elr, adding_replicas, removing_replicas, directories) =
             lists;
         MetadataRecord::PartitionChange(PartitionChange {
@@ -161,31 +161,31 @@ fn record() -> impl Strategy<Value = MetadataRecord> {
 
 proptest! {
     #[test]
-    fn every_record_reads_back(records in prop::collection::vec(record(), 0..8)) {
+    fn every_record_round_trips(records in prop::collection::vec(record(), 0..8)) {
         prop_assert_eq!(decode_records(&encode_records(&records)), Ok(records));
     }
 
     #[test]
-    fn bytes_that_are_no_entry_are_an_error(
+    fn decoding_a_corrupted_entry_never_panics(
         records in prop::collection::vec(record(), 1..4),
-        place: prop::sample::Index,
+        index: prop::sample::Index,
         byte: u8,
         end: prop::sample::Index,
     ) {
         let mut bytes = encode_records(&records).to_vec();
-        let place = place.index(bytes.len());
-        bytes[place] = byte;
+        let index = index.index(bytes.len());
+        bytes[index] = byte;
         bytes.truncate(end.index(bytes.len() + 1));
-        let _ = decode_records(&Bytes::from(bytes)); // whatever it says, it comes back
+        let _ = decode_records(&Bytes::from(bytes)); // must not panic
     }
 
     #[test]
-    fn any_bytes_come_back(bytes: Vec<u8>) {
+    fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
         let _ = decode_records(&Bytes::from(bytes));
     }
 }
 
-fn refusal(envelope: &proto::Envelope) -> String {
+fn rejection(envelope: &proto::Envelope) -> String {
     let mut bytes = Vec::new(); // written unchecked: a required field may be missing
     let mut stream = CodedOutputStream::vec(&mut bytes);
     envelope.compute_size();
@@ -203,18 +203,18 @@ fn envelope(records: Vec<proto::Record>) -> proto::Envelope {
 }
 
 #[test]
-fn what_a_later_release_writes_is_refused_and_never_skipped() {
+fn data_from_a_later_release_is_rejected_and_never_skipped() {
     let mut later = envelope(vec![]);
     later.set_version(RECORD_VERSION + 1);
     assert_eq!(
-        refusal(&later),
+        rejection(&later),
         "metadata records have version 4; this release reads versions up to 3"
     );
 
     let mut kind = proto::Record::new();
     kind.mut_unknown_fields().add_length_delimited(99, vec![]);
     assert_eq!(
-        refusal(&envelope(vec![kind])),
+        rejection(&envelope(vec![kind])),
         "Record has field 99, which this release does not know"
     );
 
@@ -222,13 +222,13 @@ fn what_a_later_release_writes_is_refused_and_never_skipped() {
     field.mut_remove_topic().set_topic_id(Bytes::from_static(&[1; 16]));
     field.mut_remove_topic().mut_unknown_fields().add_varint(7, 1);
     assert_eq!(
-        refusal(&envelope(vec![field])),
+        rejection(&envelope(vec![field])),
         "RemoveTopic has field 7, which this release does not know"
     );
 }
 
 #[test]
-fn a_field_that_holds_what_it_cannot_is_named() {
+fn an_invalid_field_is_named_in_the_error() {
     let mut id = proto::Record::new();
     id.mut_remove_topic().set_topic_id(Bytes::from_static(&[1; 15]));
     let mut level = proto::Record::new();
@@ -242,7 +242,7 @@ fn a_field_that_holds_what_it_cannot_is_named() {
         (missing, "malformed metadata: not all message fields set"),
         (proto::Record::new(), "Record.kind is nothing"),
     ] {
-        assert_eq!(refusal(&envelope(vec![record])), text);
+        assert_eq!(rejection(&envelope(vec![record])), text);
     }
     let empty = decode_records(&Bytes::new());
     assert!(matches!(empty, Err(DecodeError::Malformed(_))), "{empty:?}");
@@ -328,7 +328,8 @@ fn one_of_each() -> Vec<MetadataRecord> {
     ]
 }
 
-/// The bytes that a version has for ever: if this fails, old clusters cannot be opened.
+/// Asserts that the encoding matches the stored bytes. If this fails, existing clusters can't be
+/// opened.
 fn assert_stored(records: &[MetadataRecord], stored: &str) {
     let stored: String = stored.split_whitespace().collect();
     let written = encode_records(records);
@@ -338,12 +339,12 @@ fn assert_stored(records: &[MetadataRecord], stored: &str) {
 }
 
 #[test]
-fn records_of_version_1_are_the_bytes_that_they_always_were() {
+fn the_encoding_of_version_1_records_is_unchanged() {
     assert_stored(&one_of_each(), include_str!("../../tests/data/records_v1.hex"));
 }
 
 #[test]
-fn records_of_version_2_are_the_bytes_that_they_always_were() {
+fn the_encoding_of_version_2_records_is_unchanged() {
     let broker_id = BrokerId(1);
     let mut records = one_of_each().split_off(2);
     records.truncate(1);

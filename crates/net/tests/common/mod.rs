@@ -1,4 +1,4 @@
-//! A service that does what each request tells it to, and a client that speaks to it byte by byte.
+//! A mock service whose behaviour each request selects, and a raw TCP test client.
 
 #![allow(dead_code, reason = "each test program uses its part")]
 
@@ -19,7 +19,7 @@ use bytes::Bytes;
 use prometheus::Registry;
 use tidelog_net::{
     CloseReason, ConnectionInfo, Drained, Handled, Limits, Listener, NetConfig, NetMetrics,
-    PendingReply, Phase, Reply, Service, limits::Places,
+    PendingReply, Phase, Reply, Service, limits::DescriptorLimits,
 };
 use tidelog_protocol::{
     RecordChunks, TopicRef,
@@ -35,47 +35,47 @@ use tokio::{
     time::timeout,
 };
 
-/// Longer than anything takes, shorter than anybody's patience.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout for every wait in these tests, far longer than any operation should take.
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a request asks of the service.
+/// The behaviour that a test request selects in the mock service.
 #[derive(Debug, Clone, Copy)]
-pub enum Ask {
-    /// An answer at once, with so many bytes of records.
-    Answer(u32),
-    /// An answer whose records are two bytes and the service's file.
+pub enum Action {
+    /// Responds immediately with this many bytes of records.
+    Respond(u32),
+    /// Responds with two bytes of records from memory, followed by the service's file.
     File,
-    /// An answer once the gate is open.
+    /// Responds once the gate is open.
     AtGate,
-    /// An answer after so many milliseconds, by its deadline.
+    /// Responds when its deadline expires, after this many milliseconds.
     After(u32),
-    /// No answer.
+    /// Sends no response.
     Nothing,
-    /// The end.
+    /// Closes the connection.
     Close,
-    /// Everything waits until the gate is open.
+    /// Blocks the connection's later requests until the gate is open.
     Wait,
-    /// An answer that costs so many bytes while it is made, for which its thread waits until the
-    /// other gate is open.
+    /// Is charged this many bytes of memory while it is handled, and blocks its thread until
+    /// `thread_gate` is open.
     Costly(u32),
 }
 
-/// A request frame, its length included.
-pub fn request(correlation_id: i32, ask: Ask) -> Vec<u8> {
-    request_of(correlation_id, ask, 0)
+/// Builds a request frame, including its length prefix.
+pub fn request(correlation_id: i32, action: Action) -> Vec<u8> {
+    padded_request(correlation_id, action, 0)
 }
 
-/// A request frame with so many bytes behind what matters.
-pub fn request_of(correlation_id: i32, ask: Ask, padding: usize) -> Vec<u8> {
-    let (code, argument) = match ask {
-        Ask::Answer(bytes) => (b'a', bytes),
-        Ask::File => (b'f', 0),
-        Ask::AtGate => (b'g', 0),
-        Ask::After(ms) => (b'd', ms),
-        Ask::Nothing => (b'n', 0),
-        Ask::Close => (b'c', 0),
-        Ask::Wait => (b'w', 0),
-        Ask::Costly(bytes) => (b'x', bytes),
+/// Builds a request frame with `padding` extra bytes at its end.
+pub fn padded_request(correlation_id: i32, action: Action, padding: usize) -> Vec<u8> {
+    let (code, argument) = match action {
+        Action::Respond(bytes) => (b'a', bytes),
+        Action::File => (b'f', 0),
+        Action::AtGate => (b'g', 0),
+        Action::After(ms) => (b'd', ms),
+        Action::Nothing => (b'n', 0),
+        Action::Close => (b'c', 0),
+        Action::Wait => (b'w', 0),
+        Action::Costly(bytes) => (b'x', bytes),
     };
     let length = 4 + 4 + 1 + 4 + padding;
     let mut frame = (length as u32).to_be_bytes().to_vec();
@@ -87,7 +87,7 @@ pub fn request_of(correlation_id: i32, ask: Ask, padding: usize) -> Vec<u8> {
     frame
 }
 
-/// Opens once, for all.
+/// A one-shot latch that releases all waiting tasks and threads.
 #[derive(Default)]
 pub struct Gate {
     open: Mutex<bool>,
@@ -104,8 +104,8 @@ impl Gate {
 
     fn wait(&self) {
         let open = self.open.lock().expect("no panic");
-        // A test that fails must not be held up by those who wait here.
-        drop(self.opened.wait_timeout_while(open, PATIENCE, |open| !*open).expect("no panic"));
+        // Wait with a timeout, so that blocked threads don't hang a failed test.
+        drop(self.opened.wait_timeout_while(open, TIMEOUT, |open| !*open).expect("no panic"));
     }
 
     fn poll(&self, cx: &Context<'_>) -> Poll<()> {
@@ -114,11 +114,11 @@ impl Gate {
     }
 }
 
-/// Does as it is asked and remembers by whom.
+/// A service that performs each request's action and records the correlation ids.
 #[derive(Default)]
-pub struct Obedient {
+pub struct MockService {
     pub gate: Arc<Gate>,
-    /// For threads.
+    /// The gate on which `Costly` requests block their thread.
     pub thread_gate: Gate,
     pub seen: Mutex<Vec<i32>>,
     pub frame_bytes: AtomicUsize,
@@ -126,12 +126,12 @@ pub struct Obedient {
     spent: Mutex<Vec<(Phase, Duration)>>,
 }
 
-impl Obedient {
+impl MockService {
     pub fn seen(&self) -> Vec<i32> {
         self.seen.lock().expect("no panic").clone()
     }
 
-    /// How many requests spent so long or longer in each phase.
+    /// Counts, for each phase, the requests that spent `at_least` or longer in it.
     pub fn spent(&self, at_least: Duration) -> BTreeMap<Phase, usize> {
         let mut counts = BTreeMap::new();
         let spent = self.spent.lock().expect("no panic");
@@ -142,12 +142,14 @@ impl Obedient {
     }
 }
 
-impl Service for Obedient {
-    type Notes = ();
+impl Service for MockService {
+    type ConnectionState = ();
 
     fn handle(&self, _: &Arc<ConnectionInfo>, _: &Arc<()>, frame: Bytes, _: Instant) -> Handled {
         self.frame_bytes.fetch_add(frame.len(), Ordering::SeqCst);
-        let number = |at: usize| i32::from_be_bytes(frame[at..at + 4].try_into().expect("four"));
+        let number = |position: usize| {
+            i32::from_be_bytes(frame[position..position + 4].try_into().expect("four"))
+        };
         let (correlation_id, code, argument) = (number(4), frame[8], number(9));
         self.seen.lock().expect("no panic").push(correlation_id);
         let gate = Arc::clone(&self.gate);
@@ -156,7 +158,7 @@ impl Service for Obedient {
             Handled::Reply(Reply::Pending(Box::new(reply)))
         };
         match code {
-            b'a' => answered(correlation_id, argument as usize),
+            b'a' => ready_reply(correlation_id, argument as usize),
             b'f' => {
                 let file = self.file.lock().expect("no panic").clone().expect("a file");
                 let records = RecordChunks::File(vec![Bytes::from_static(b"ab")], file);
@@ -167,11 +169,11 @@ impl Service for Obedient {
             b'n' => Handled::NoReply,
             b'w' => Handled::Wait(Box::pin(async move {
                 poll_fn(|cx| gate.poll(cx)).await;
-                answered(correlation_id, 0)
+                ready_reply(correlation_id, 0)
             })),
             b'x' => {
                 self.thread_gate.wait();
-                answered(correlation_id, 0)
+                ready_reply(correlation_id, 0)
             }
             _ => Handled::Close(CloseReason::Unsupported),
         }
@@ -184,7 +186,7 @@ impl Service for Obedient {
         u64::from(u32::from_be_bytes(frame[9..13].try_into().expect("four")))
     }
 
-    fn spent(&self, api_key: i16, phase: Phase, time: Duration) {
+    fn record_phase(&self, api_key: i16, phase: Phase, time: Duration) {
         assert_eq!(api_key, 0, "every request of these tests is a Produce");
         self.spent.lock().expect("no panic").push((phase, time));
     }
@@ -210,12 +212,12 @@ impl PendingReply for Pending {
         Poll::Ready(Ok(response(self.correlation_id, 0)))
     }
 
-    fn hurry(&mut self) {
+    fn on_shutdown(&mut self) {
         self.deadline = self.deadline.map(|due| due.min(Instant::now()));
     }
 }
 
-fn answered(correlation_id: i32, bytes: usize) -> Handled {
+fn ready_reply(correlation_id: i32, bytes: usize) -> Handled {
     Handled::Reply(Reply::Ready(response(correlation_id, bytes)))
 }
 
@@ -231,9 +233,9 @@ fn response_with(correlation_id: i32, records: RecordChunks) -> Outgoing {
     FetchResponse { topics, ..FetchResponse::failed(ErrorCode::None) }.encode(4, correlation_id)
 }
 
-/// A listener at work.
+/// A test fixture: a running listener with the mock service.
 pub struct NetTest {
-    pub service: Arc<Obedient>,
+    pub service: Arc<MockService>,
     pub address: SocketAddr,
     pub limits: Arc<Limits>,
     pub registry: Registry,
@@ -245,11 +247,11 @@ impl NetTest {
     pub fn start(config: NetConfig) -> NetTest {
         let registry = Registry::new();
         let metrics = NetMetrics::register(&registry).expect("a new registry");
-        let limits = Limits::new(config, metrics, Places::default());
+        let limits = Limits::new(config, metrics, DescriptorLimits::default());
         let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = Listener::bind("PLAINTEXT", loopback, &limits).expect("a free port");
         let address = listener.local_addr();
-        let service = Arc::new(Obedient::default());
+        let service = Arc::new(MockService::default());
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async { stopped.await.unwrap_or(()) };
         let serving = tokio::spawn(listener.serve(Arc::clone(&service), shutdown));
@@ -261,7 +263,7 @@ impl NetTest {
         Peer(TcpStream::connect(self.address).await.expect("a listener"))
     }
 
-    /// Connects from another address of this machine.
+    /// Connects from the given local IP address.
     pub async fn connect_from(&self, ip: &str) -> Peer {
         let socket = TcpSocket::new_v4().expect("a descriptor");
         let from = SocketAddr::new(ip.parse().expect("an address"), 0);
@@ -269,17 +271,18 @@ impl NetTest {
         Peer(socket.connect(self.address).await.expect("a listener"))
     }
 
-    /// Tells the listener to stop.
+    /// Signals the listener to shut down.
     pub fn stop(&mut self) {
         self.stop.take().expect("stopped once").send(()).expect("a listener");
     }
 
     pub async fn stopped(&mut self) -> Drained {
         let serving = self.serving.take().expect("waited for once");
-        in_time(serving).await.expect("no panic").expect("a good socket")
+        with_timeout(serving).await.expect("no panic").expect("a good socket")
     }
 
-    /// Sum of a metric over its children whose labels hold `label`; empty for any.
+    /// Sums a metric over the series that have `label` as a label value. An empty `label` matches
+    /// all series.
     pub fn metric(&self, name: &str, label: &str) -> f64 {
         let families = self.registry.gather();
         let family = families.iter().find(|family| family.name() == name);
@@ -296,30 +299,30 @@ impl NetTest {
     pub async fn until(&self, what: &str, condition: impl Fn(&NetTest) -> bool) {
         let start = Instant::now();
         while !condition(self) {
-            assert!(start.elapsed() < PATIENCE, "in vain: {what}");
+            assert!(start.elapsed() < TIMEOUT, "in vain: {what}");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 }
 
-/// A client's end.
+/// The client side of a test connection.
 pub struct Peer(pub TcpStream);
 
 impl Peer {
     pub async fn send(&mut self, bytes: &[u8]) {
-        in_time(self.0.write_all(bytes)).await.expect("an open connection");
+        with_timeout(self.0.write_all(bytes)).await.expect("an open connection");
     }
 
-    /// The next response: its correlation id and how long it is.
+    /// Reads the next response and returns its correlation id and length.
     pub async fn receive(&mut self) -> (i32, usize) {
         let body = self.receive_body().await;
         (i32::from_be_bytes(body[..4].try_into().expect("four")), body.len())
     }
 
     pub async fn receive_body(&mut self) -> Vec<u8> {
-        let length = in_time(self.0.read_u32()).await.expect("a response");
+        let length = with_timeout(self.0.read_u32()).await.expect("a response");
         let mut body = vec![0; length as usize];
-        in_time(self.0.read_exact(&mut body)).await.expect("a whole response");
+        with_timeout(self.0.read_exact(&mut body)).await.expect("a whole response");
         body
     }
 
@@ -331,15 +334,15 @@ impl Peer {
         ids
     }
 
-    /// Whether it is served.
+    /// Sends a request and returns whether a response arrives.
     pub async fn is_served(&mut self) -> bool {
-        let sent = self.0.write_all(&request(7, Ask::Answer(0))).await;
-        sent.is_ok() && matches!(in_time(self.0.read_u32()).await, Ok(length) if length > 0)
+        let sent = self.0.write_all(&request(7, Action::Respond(0))).await;
+        sent.is_ok() && matches!(with_timeout(self.0.read_u32()).await, Ok(length) if length > 0)
     }
 
-    /// Whether the connection ends now, with nothing more to read.
+    /// Returns whether the server closes the connection without sending more bytes.
     pub async fn ended(&mut self) -> bool {
-        match in_time(self.0.read_u8()).await {
+        match with_timeout(self.0.read_u8()).await {
             Ok(_) => false,
             Err(error) => {
                 let ends = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
@@ -349,8 +352,8 @@ impl Peer {
     }
 }
 
-pub async fn in_time<F: Future>(future: F) -> F::Output {
-    timeout(PATIENCE, future).await.expect("in time")
+pub async fn with_timeout<F: Future>(future: F) -> F::Output {
+    timeout(TIMEOUT, future).await.expect("in time")
 }
 
 /// Runs a test that must act before a deadline of the listener, which reads the real clock.

@@ -11,18 +11,24 @@ use tidelog_net::{Drained, NetConfig, Phase};
 use tidelog_types::FileBytes;
 use tokio::io::AsyncReadExt as _;
 
-use crate::common::{Ask, NetTest, in_time, repeat_if_stalled, request, request_of};
+use crate::common::{Action, NetTest, padded_request, repeat_if_stalled, request, with_timeout};
 
 #[tokio::test]
-async fn replies_leave_in_the_order_of_their_requests() {
+async fn responses_are_sent_in_request_order() {
     let test = NetTest::start(NetConfig::default());
     let mut peer = test.connect().await;
-    let asks = [Ask::AtGate, Ask::Answer(10), Ask::Nothing, Ask::After(5), Ask::Answer(0)];
+    let actions = [
+        Action::AtGate,
+        Action::Respond(10),
+        Action::Nothing,
+        Action::After(5),
+        Action::Respond(0),
+    ];
     let ids = 0..200;
     let frames: Vec<u8> =
-        ids.clone().flat_map(|id| request(id, asks[id as usize % asks.len()])).collect();
+        ids.clone().flat_map(|id| request(id, actions[id as usize % actions.len()])).collect();
     peer.send(&frames).await;
-    // All are handled although the first is not answered: requests are pipelined.
+    // Requests are pipelined: all are handled while the first response is still pending.
     test.until("all requests handled", |test| test.service.seen().len() == 200).await;
     test.service.gate.open();
     let answered: Vec<i32> = ids.clone().filter(|id| id % 5 != 2).collect();
@@ -31,13 +37,13 @@ async fn replies_leave_in_the_order_of_their_requests() {
 }
 
 #[tokio::test]
-async fn requests_of_any_size_cut_anywhere_are_whole() {
+async fn requests_of_any_size_are_reassembled_from_arbitrary_splits() {
     let test = NetTest::start(NetConfig::default());
     let sizes = [0, 1, 300, 70_000, 11_000, 3_000_000, 64 * 1024, 262_144, 5];
     let frames: Vec<Vec<u8>> = sizes
         .iter()
         .enumerate()
-        .map(|(id, size)| request_of(id as i32, Ask::Answer(*size as u32), *size))
+        .map(|(id, size)| padded_request(id as i32, Action::Respond(*size as u32), *size))
         .collect();
     let stream = frames.concat();
     for step in [stream.len(), 1_000_003, 65_537, 4_099] {
@@ -68,8 +74,8 @@ async fn requests_of_any_size_cut_anywhere_are_whole() {
     assert_eq!(test.limits.request_bytes(), 0);
 }
 
-/// Some megabytes, each byte as its place says, of which a hundred at each end are left out; of a
-/// file that was cut to `file_len` since.
+/// Writes 5 MB of position-dependent bytes to a file, then truncates the file to `file_len`.
+/// Returns the file range and its expected content, both without the first and last 100 bytes.
 fn file_bytes(file_len: u64) -> (FileBytes, Vec<u8>) {
     let content: Vec<u8> = (0..5_000_000_u32).map(|n| (n / 251) as u8).collect();
     let mut file = tempfile::tempfile().expect("a directory for temporary files");
@@ -83,47 +89,52 @@ fn file_bytes(file_len: u64) -> (FileBytes, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn what_lies_in_a_file_is_sent_between_what_lies_in_memory() {
+async fn file_chunks_are_sent_in_order_with_in_memory_chunks() {
     let test = NetTest::start(NetConfig::default());
     let (file, content) = file_bytes(5_000_000);
     *test.service.file.lock().unwrap() = Some(file);
     let mut peer = test.connect().await;
-    let asks = [Ask::Answer(3), Ask::File, Ask::File, Ask::Answer(70_000), Ask::File];
-    peer.send(&(0..).zip(asks).flat_map(|(id, ask)| request(id, ask)).collect::<Vec<u8>>()).await;
-    for (id, ask) in (0_i32..).zip(asks) {
+    let actions =
+        [Action::Respond(3), Action::File, Action::File, Action::Respond(70_000), Action::File];
+    peer.send(
+        &(0..).zip(actions).flat_map(|(id, action)| request(id, action)).collect::<Vec<u8>>(),
+    )
+    .await;
+    for (id, action) in (0_i32..).zip(actions) {
         let body = peer.receive_body().await;
         assert_eq!(body[..4], id.to_be_bytes());
-        if let Ask::File = ask {
-            let at = body.len() - content.len();
-            assert_eq!(body[at - 2..at], *b"ab");
-            assert!(body[at..] == content);
+        if let Action::File = action {
+            let start = body.len() - content.len();
+            assert_eq!(body[start - 2..start], *b"ab");
+            assert!(body[start..] == content);
         }
     }
 }
 
 #[tokio::test]
-async fn a_file_that_was_shortened_ends_the_connection() {
+async fn a_truncated_file_closes_the_connection() {
     let test = NetTest::start(NetConfig::default());
     let (file, _) = file_bytes(1_000_000);
     *test.service.file.lock().unwrap() = Some(file);
     let mut peer = test.connect().await;
-    peer.send(&[request(1, Ask::File), request(2, Ask::Answer(0))].concat()).await;
+    peer.send(&[request(1, Action::File), request(2, Action::Respond(0))].concat()).await;
     let mut received = Vec::new();
-    in_time(peer.0.read_to_end(&mut received)).await.expect("an end, not a wrong answer");
+    with_timeout(peer.0.read_to_end(&mut received)).await.expect("an end, not a wrong answer");
     assert!(received.len() < 1_000_100, "nothing takes the place of what is missing");
 }
 
 #[tokio::test]
-async fn requests_over_the_bound_are_not_read_until_replies_leave() {
+async fn requests_over_the_in_flight_limit_are_not_read_until_responses_are_sent() {
     let config = NetConfig { requests_in_flight_max: 4, ..NetConfig::default() };
     let test = NetTest::start(config);
     let mut peer = test.connect().await;
-    let frames: Vec<u8> = (0..10).flat_map(|id| request(id, Ask::AtGate)).collect();
+    let frames: Vec<u8> = (0..10).flat_map(|id| request(id, Action::AtGate)).collect();
     peer.send(&frames).await;
     test.until("four are handled", |test| test.service.seen().len() == 4).await;
-    // Whatever the first connection was going to do, it has done before the second is answered.
+    // A round trip on a second connection gives the first connection time to read more, if it
+    // would.
     let mut other = test.connect().await;
-    other.send(&request(100, Ask::Answer(0))).await;
+    other.send(&request(100, Action::Respond(0))).await;
     assert_eq!(other.receive_ids(1).await, [100]);
     assert_eq!(test.service.seen(), [0, 1, 2, 3, 100]);
     assert_eq!(test.metric("tidelog_inflight_requests", ""), 4.0);
@@ -132,10 +143,10 @@ async fn requests_over_the_bound_are_not_read_until_replies_leave() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_is_noticed_although_nothing_of_it_is_read() {
+async fn a_disconnect_is_detected_while_reads_are_paused() {
     let test = NetTest::start(NetConfig { requests_in_flight_max: 4, ..NetConfig::default() });
     let mut peer = test.connect().await;
-    let frames: Vec<u8> = (0..10).flat_map(|id| request(id, Ask::AtGate)).collect();
+    let frames: Vec<u8> = (0..10).flat_map(|id| request(id, Action::AtGate)).collect();
     peer.send(&frames).await;
     test.until("four are handled", |test| test.service.seen().len() == 4).await;
     drop(peer);
@@ -146,28 +157,28 @@ async fn a_client_that_leaves_is_noticed_although_nothing_of_it_is_read() {
 }
 
 #[tokio::test]
-async fn replies_that_nobody_takes_are_given_up_once_others_need_their_room() {
+async fn a_slow_reader_is_closed_when_response_memory_runs_out() {
     let config = NetConfig { reply_bytes_max: 0, request_stall_ms: 100, ..NetConfig::default() };
     let test = NetTest::start(config);
-    let held = |test: &NetTest| test.metric("tidelog_inflight_response_bytes", "");
+    let buffered = |test: &NetTest| test.metric("tidelog_inflight_response_bytes", "");
     let closed = |test: &NetTest| test.metric("tidelog_connections_closed_total", "slow_reader");
     let [mut small, mut large] = [test.connect().await, test.connect().await];
-    // Some 2 MB more than the kernel's buffers take.
-    small.send(&request(1, Ask::Answer(6_000_000))).await;
-    let leaves_room = |test: &NetTest| held(test) > 0.0 && held(test) < 3_000_000.0;
-    test.until("what no buffer takes waits for its client", leaves_room).await;
+    // The response is about 2 MB larger than the kernel's socket buffers.
+    small.send(&request(1, Action::Respond(6_000_000))).await;
+    let is_partly_buffered = |test: &NetTest| buffered(test) > 0.0 && buffered(test) < 3_000_000.0;
+    test.until("what no buffer takes waits for its client", is_partly_buffered).await;
     assert_eq!(small.receive_ids(1).await, [1]);
-    large.send(&request(2, Ask::Answer(20_000_000))).await;
+    large.send(&request(2, Action::Respond(20_000_000))).await;
     test.until("the slow reader is closed", |test| closed(test) == 1.0).await;
-    assert_eq!(held(&test), 0.0);
+    assert_eq!(buffered(&test), 0.0);
 }
 
 #[tokio::test]
-async fn nothing_overtakes_a_request_that_waits() {
+async fn a_waiting_request_blocks_later_requests_on_its_connection() {
     let test = NetTest::start(NetConfig::default());
     let mut peer = test.connect().await;
-    let asks = [Ask::Answer(1), Ask::Wait, Ask::Answer(1)];
-    let frames: Vec<u8> = (0..).zip(asks).flat_map(|(id, ask)| request(id, ask)).collect();
+    let actions = [Action::Respond(1), Action::Wait, Action::Respond(1)];
+    let frames: Vec<u8> = (0..).zip(actions).flat_map(|(id, action)| request(id, action)).collect();
     peer.send(&frames).await;
     assert_eq!(peer.receive_ids(1).await, [0]);
     assert_eq!(test.service.seen(), [0, 1]);
@@ -176,18 +187,18 @@ async fn nothing_overtakes_a_request_that_waits() {
 }
 
 #[tokio::test]
-async fn what_a_request_spends_its_time_on_is_told() {
+async fn the_time_of_each_request_phase_is_reported() {
     repeat_if_stalled(|| async {
         const MS: u32 = 300;
         let test = NetTest::start(NetConfig::default());
         let (mut peer, mut clock) = (test.connect().await, test.connect().await);
-        // The second answer is written behind the first.
-        peer.send(&[request(1, Ask::After(MS)), request(2, Ask::Answer(10))].concat()).await;
+        // The second response is queued behind the first.
+        peer.send(&[request(1, Action::After(MS)), request(2, Action::Respond(10))].concat()).await;
         assert_eq!(peer.receive_ids(2).await, [1, 2]);
-        // The fourth is in line behind the third.
-        peer.send(&[request(3, Ask::Wait), request(4, Ask::Answer(0))].concat()).await;
+        // The fourth request is queued behind the third.
+        peer.send(&[request(3, Action::Wait), request(4, Action::Respond(0))].concat()).await;
         test.until("the third is handled", |test| test.service.seen().len() == 3).await;
-        clock.send(&request(5, Ask::After(MS))).await;
+        clock.send(&request(5, Action::After(MS))).await;
         assert_eq!(clock.receive_ids(1).await, [5]);
         test.service.gate.open();
         assert_eq!(peer.receive_ids(2).await, [3, 4]);
@@ -201,20 +212,20 @@ async fn what_a_request_spends_its_time_on_is_told() {
 }
 
 #[tokio::test]
-async fn a_reply_that_waits_ends_at_its_deadline() {
+async fn a_pending_response_completes_at_its_deadline() {
     let test = NetTest::start(NetConfig::default());
     let mut peer = test.connect().await;
     let start = std::time::Instant::now();
-    peer.send(&[request(1, Ask::After(30)), request(2, Ask::After(10))].concat()).await;
+    peer.send(&[request(1, Action::After(30)), request(2, Action::After(10))].concat()).await;
     assert_eq!(peer.receive_ids(2).await, [1, 2]);
     assert!(start.elapsed() >= Duration::from_millis(25), "not before its deadline");
 }
 
 #[tokio::test]
-async fn a_connection_ends_behind_the_replies_before_its_end() {
+async fn earlier_responses_are_sent_before_a_connection_is_closed() {
     let test = NetTest::start(NetConfig::default());
     let cases = [
-        ("unsupported", request(2, Ask::Close)),
+        ("unsupported", request(2, Action::Close)),
         ("oversized", 104_857_601_u32.to_be_bytes().into()),
         ("malformed", (-1_i32).to_be_bytes().into()),
         ("malformed", 3_u32.to_be_bytes().into()),
@@ -222,7 +233,8 @@ async fn a_connection_ends_behind_the_replies_before_its_end() {
     for (reason, end) in cases {
         let before = test.metric("tidelog_connections_closed_total", reason);
         let mut peer = test.connect().await;
-        peer.send(&[request(1, Ask::After(20)), end, request(3, Ask::Answer(0))].concat()).await;
+        peer.send(&[request(1, Action::After(20)), end, request(3, Action::Respond(0))].concat())
+            .await;
         assert_eq!(peer.receive_ids(1).await, [1], "{reason}");
         assert!(peer.ended().await, "{reason}");
         let closed = |test: &NetTest| test.metric("tidelog_connections_closed_total", reason);
@@ -237,8 +249,8 @@ async fn a_client_that_never_reads_is_bounded_and_closed() {
         NetConfig { write_stall_ms: 150, output_bytes_max: 100_000, ..NetConfig::default() };
     let test = NetTest::start(config);
     let mut peer = test.connect().await;
-    // Replies of 400 MB in all.
-    let frames: Vec<u8> = (0..400).flat_map(|id| request(id, Ask::Answer(1_000_000))).collect();
+    // The responses total 400 MB.
+    let frames: Vec<u8> = (0..400).flat_map(|id| request(id, Action::Respond(1_000_000))).collect();
     peer.send(&frames).await;
     let closed = |test: &NetTest| test.metric("tidelog_connections_closed_total", "slow_reader");
     test.until("the slow reader is closed", |test| closed(test) == 1.0).await;
@@ -248,15 +260,17 @@ async fn a_client_that_never_reads_is_bounded_and_closed() {
 }
 
 #[tokio::test]
-async fn a_slow_reader_that_goes_on_is_not_closed() {
+async fn a_slow_reader_that_makes_progress_is_not_closed() {
     repeat_if_stalled(|| async {
         let config = NetConfig { write_stall_ms: 700, ..NetConfig::default() };
         let test = NetTest::start(config);
         let mut peer = test.connect().await;
-        let frames: Vec<u8> = (0..20).flat_map(|id| request(id, Ask::Answer(500_000))).collect();
+        let frames: Vec<u8> =
+            (0..20).flat_map(|id| request(id, Action::Respond(500_000))).collect();
         peer.send(&frames).await;
         for id in 0..20 {
-            // Its pace, not what the test waits for: longer in all than the deadline.
+            // The sleep paces the reader, so that the total read time exceeds the write stall
+            // timeout.
             tokio::time::sleep(Duration::from_millis(40)).await;
             assert_eq!(peer.receive_ids(1).await, [id]);
         }
@@ -265,7 +279,7 @@ async fn a_slow_reader_that_goes_on_is_not_closed() {
 }
 
 #[tokio::test]
-async fn silence_is_ended_by_its_deadlines() {
+async fn silent_connections_are_closed_by_their_timeouts() {
     repeat_if_stalled(|| async {
         let config = NetConfig { idle_ms: 500, first_request_ms: 300, ..NetConfig::default() };
         let test = NetTest::start(config);
@@ -273,16 +287,16 @@ async fn silence_is_ended_by_its_deadlines() {
         let mut dripping = test.connect().await;
         let mut once = test.connect().await;
         let mut waiting = test.connect().await;
-        once.send(&request(1, Ask::Answer(0))).await;
-        waiting.send(&request(2, Ask::AtGate)).await;
-        dripping.send(&request(3, Ask::Answer(0))[..7]).await;
+        once.send(&request(1, Action::Respond(0))).await;
+        waiting.send(&request(2, Action::AtGate)).await;
+        dripping.send(&request(3, Action::Respond(0))[..7]).await;
         assert_eq!(once.receive_ids(1).await, [1]);
         assert!(silent.ended().await);
         assert!(dripping.ended().await);
         assert!(once.ended().await);
         let closed = |reason| test.metric("tidelog_connections_closed_total", reason);
         assert_eq!((closed("no_request"), closed("idle")), (2.0, 1.0));
-        // Who waits for us is not idle, however long we take.
+        // A connection that waits for a response is not idle, however long the response takes.
         test.service.gate.open();
         assert_eq!(waiting.receive_ids(1).await, [2]);
         assert!(waiting.ended().await);
@@ -291,16 +305,16 @@ async fn silence_is_ended_by_its_deadlines() {
 }
 
 #[tokio::test]
-async fn the_half_sent_request_longest_without_progress_makes_room() {
+async fn the_longest_stalled_partial_request_is_evicted() {
     repeat_if_stalled(|| async {
         let config = NetConfig { request_stall_ms: 50, ..two_megabytes() };
         let test = NetTest::start(config);
-        let large = request_of(1, Ask::Answer(0), (1 << 20) - 100);
+        let large = padded_request(1, Action::Respond(0), (1 << 20) - 100);
         let (start, end) = large.split_at(900_000);
         let [mut first, mut second] = [test.connect().await, test.connect().await];
         first.send(start).await;
         test.until("one is held", |test| test.limits.request_bytes() >= 900_000).await;
-        // Long enough to be given up.
+        // Stall for longer than `request_stall_ms`, so that the first request can be evicted.
         tokio::time::sleep(Duration::from_millis(60)).await;
         second.send(start).await;
         test.until("both are held", |test| test.limits.request_bytes() >= 1_800_000).await;
@@ -319,12 +333,12 @@ async fn the_half_sent_request_longest_without_progress_makes_room() {
 }
 
 #[tokio::test]
-async fn clients_that_do_what_they_can_all_get_their_turn() {
+async fn clients_that_keep_sending_are_all_served_under_memory_pressure() {
     let test = NetTest::start(NetConfig { request_stall_ms: 15_000, ..two_megabytes() });
     let mut peers = Vec::new();
     for id in 0..12 {
         let mut peer = test.connect().await;
-        let frame = request_of(id, Ask::AtGate, 500_000);
+        let frame = padded_request(id, Action::AtGate, 500_000);
         tokio::io::AsyncWriteExt::write_all(&mut peer.0, &frame[..400_000]).await.expect("open");
         peers.push((id, peer, frame));
     }
@@ -338,7 +352,7 @@ async fn clients_that_do_what_they_can_all_get_their_turn() {
     }
     test.service.gate.open();
     for task in tasks {
-        assert!(crate::common::in_time(task).await.expect("no panic"), "each is answered");
+        assert!(crate::common::with_timeout(task).await.expect("no panic"), "each is answered");
     }
     assert_eq!(test.metric("tidelog_connections_closed_total", "evicted"), 0.0);
     test.until("all closed", |test| test.metric("tidelog_connections", "") == 0.0).await;
@@ -346,23 +360,24 @@ async fn clients_that_do_what_they_can_all_get_their_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn one_request_at_a_time_may_cost_more_than_there_is_room_for() {
+async fn only_one_request_at_a_time_may_exceed_the_memory_limit() {
     const COST: u32 = 3 << 20;
     let test = NetTest::start(two_megabytes());
     let _awake = keep_awake();
     let [mut first, mut second] = [test.connect().await, test.connect().await];
-    // It is read before there is no room any more, and handled after.
-    second.send(&[request(1, Ask::Wait), request(3, Ask::Costly(COST))].concat()).await;
+    // The second connection's costly request is read before memory runs out, but handled
+    // afterwards.
+    second.send(&[request(1, Action::Wait), request(3, Action::Costly(COST))].concat()).await;
     test.until("the second waits", |test| test.service.seen() == [1]).await;
-    first.send(&request(2, Ask::Costly(COST))).await;
+    first.send(&request(2, Action::Costly(COST))).await;
     test.until("the first goes beyond", |test| test.service.seen() == [1, 2]).await;
     let held = test.limits.request_bytes();
     assert!(held > u64::from(COST), "{held} bytes");
     test.service.gate.open();
     assert_eq!(second.receive().await.0, 1);
-    let has_gone_on =
+    let has_advanced =
         |test: &NetTest| test.limits.request_bytes() < held || test.service.seen().len() > 2;
-    test.until("the second comes to its costly request", has_gone_on).await;
+    test.until("the second comes to its costly request", has_advanced).await;
     assert_eq!(test.service.seen(), [1, 2], "it waits for the first");
     test.service.thread_gate.open();
     assert_eq!((first.receive().await.0, second.receive().await.0), (2, 3));
@@ -371,32 +386,33 @@ async fn one_request_at_a_time_may_cost_more_than_there_is_room_for() {
     assert_eq!(test.limits.request_bytes(), 0);
 }
 
-/// Wakes a worker again and again, until dropped. The one that looks after sockets and timers may
-/// be the one that a handler holds: another takes that over only when it goes to sleep anew.
+/// Wakes a runtime worker repeatedly until the returned sender is dropped. A handler may block the
+/// worker that drives sockets and timers, and another worker takes over the driver only when it
+/// parks again.
 fn keep_awake() -> std::sync::mpsc::SyncSender<()> {
     let runtime = tokio::runtime::Handle::current();
     let (sender, dropped) = std::sync::mpsc::sync_channel(0);
     std::thread::spawn(move || {
-        let pause = Duration::from_millis(5);
-        while dropped.recv_timeout(pause) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+        let interval = Duration::from_millis(5);
+        while dropped.recv_timeout(interval) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
             runtime.spawn(async {});
         }
     });
     sender
 }
 
-/// Room for two of the largest requests.
+/// Returns a config whose request memory limit fits two maximum-size requests.
 fn two_megabytes() -> NetConfig {
     NetConfig { request_bytes_max: 1 << 20, queued_bytes_max: 2 << 20, ..NetConfig::default() }
 }
 
 #[tokio::test]
-async fn a_stopping_listener_answers_what_is_in_flight() {
+async fn a_stopping_listener_completes_in_flight_requests() {
     let mut test = NetTest::start(NetConfig::default());
     let [mut idle, mut busy, mut half] =
         [test.connect().await, test.connect().await, test.connect().await];
-    busy.send(&[request(1, Ask::AtGate), request(2, Ask::Answer(500_000))].concat()).await;
-    half.send(&request(3, Ask::Answer(0))[..12]).await;
+    busy.send(&[request(1, Action::AtGate), request(2, Action::Respond(500_000))].concat()).await;
+    half.send(&request(3, Action::Respond(0))[..12]).await;
     test.until("handled", |test| test.service.seen().len() == 2).await;
     test.until("connected", |test| test.metric("tidelog_connections", "") == 3.0).await;
     test.stop();
@@ -410,10 +426,10 @@ async fn a_stopping_listener_answers_what_is_in_flight() {
 }
 
 #[tokio::test]
-async fn a_stopping_listener_hurries_those_who_wait_for_their_deadline() {
+async fn a_stopping_listener_expires_pending_responses_early() {
     let mut test = NetTest::start(NetConfig::default());
     let mut peer = test.connect().await;
-    let frames: Vec<u8> = (0..3).flat_map(|id| request(id, Ask::After(1_000_000))).collect();
+    let frames: Vec<u8> = (0..3).flat_map(|id| request(id, Action::After(1_000_000))).collect();
     peer.send(&frames).await;
     test.until("handled", |test| test.service.seen().len() == 3).await;
     test.stop();
@@ -422,10 +438,10 @@ async fn a_stopping_listener_hurries_those_who_wait_for_their_deadline() {
 }
 
 #[tokio::test]
-async fn a_stopping_listener_waits_only_so_long() {
+async fn a_stopping_listener_aborts_connections_after_the_drain_timeout() {
     let mut test = NetTest::start(NetConfig { drain_ms: 50, ..NetConfig::default() });
     let mut peer = test.connect().await;
-    peer.send(&request(1, Ask::AtGate)).await;
+    peer.send(&request(1, Action::AtGate)).await;
     test.until("handled", |test| test.service.seen().len() == 1).await;
     test.stop();
     assert_eq!(test.stopped().await, Drained { connections: 1, aborted: 1 });

@@ -1,4 +1,5 @@
-//! Polite and rude clients over a small bound: nobody waits for ever and nothing stays behind.
+//! Stress test with well-behaved and stalling clients under a small memory limit: no client hangs
+//! and nothing leaks.
 
 use std::time::Duration;
 
@@ -8,15 +9,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::common::{Ask, NetTest, PATIENCE, Peer, request_of};
+use crate::common::{Action, NetTest, Peer, TIMEOUT, padded_request};
 
 const CLIENTS: u64 = 60;
 const REQUESTS: usize = 12;
 
-/// Small numbers that a seed determines (SplitMix64).
-struct Dice(u64);
+/// A seeded random number generator (SplitMix64).
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -26,16 +27,16 @@ impl Dice {
     }
 }
 
-/// What became of a client.
+/// The outcome of one client's run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
-    Answered,
+enum ClientOutcome {
+    Completed,
     Closed,
-    Left,
+    Disconnected,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crowd_over_a_small_bound_is_served_and_leaves_nothing_behind() {
+async fn many_clients_under_a_small_memory_limit_finish_and_leak_nothing() {
     let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
     eprintln!("SEED={seed}");
@@ -52,17 +53,17 @@ async fn a_crowd_over_a_small_bound_is_served_and_leaves_nothing_behind() {
         let address = test.address;
         tokio::spawn(async move {
             let socket = tokio::net::TcpStream::connect(address).await.expect("a listener");
-            let polite = client % 3 > 0;
-            run_client(Peer(socket), polite, Dice(seed ^ (client << 32))).await
+            let is_well_behaved = client % 3 > 0;
+            run_client(Peer(socket), is_well_behaved, Rng(seed ^ (client << 32))).await
         })
     });
     let clients: Vec<_> = clients.collect();
     let mut ends = Vec::new();
     for client in clients {
-        let ended = timeout(3 * PATIENCE, client).await;
+        let ended = timeout(3 * TIMEOUT, client).await;
         ends.push(ended.expect("nobody waits for ever").expect("no panic"));
     }
-    let answered = ends.iter().filter(|end| **end == End::Answered).count();
+    let answered = ends.iter().filter(|end| **end == ClientOutcome::Completed).count();
     assert!(answered > 0, "{ends:?}");
     for gauge in ["tidelog_connections", "tidelog_inflight_requests"] {
         test.until(gauge, |test| test.metric(gauge, "") == 0.0).await;
@@ -71,39 +72,40 @@ async fn a_crowd_over_a_small_bound_is_served_and_leaves_nothing_behind() {
     assert_eq!(test.metric("tidelog_inflight_request_bytes", ""), 0.0);
 }
 
-async fn run_client(peer: Peer, polite: bool, mut dice: Dice) -> End {
+async fn run_client(peer: Peer, is_well_behaved: bool, mut rng: Rng) -> ClientOutcome {
     let (mut reader, mut writer) = peer.0.into_split();
-    let leaves_after = if polite { usize::MAX } else { dice.below(REQUESTS as u64) as usize };
+    let leaves_after =
+        if is_well_behaved { usize::MAX } else { rng.below(REQUESTS as u64) as usize };
     let sizes: Vec<usize> = (0..REQUESTS)
-        .map(|_| [10, 11_000, 300_000, (1 << 20) - 100][dice.below(4) as usize])
+        .map(|_| [10, 11_000, 300_000, (1 << 20) - 100][rng.below(4) as usize])
         .collect();
     let sending = tokio::spawn(async move {
         for (id, size) in sizes.iter().enumerate() {
-            let frame = request_of(id as i32, Ask::Answer(dice.below(50_000) as u32), *size);
+            let frame = padded_request(id as i32, Action::Respond(rng.below(50_000) as u32), *size);
             if id == leaves_after {
-                // A rude client stalls in the middle of a request, then is gone.
+                // A misbehaving client stalls in the middle of a request, then disconnects.
                 let _ = writer.write_all(&frame[..frame.len() / 2]).await;
-                sleep(Duration::from_millis(dice.below(600))).await;
+                sleep(Duration::from_millis(rng.below(600))).await;
                 return None;
             }
-            for piece in frame.chunks(1 + dice.below(400_000) as usize) {
+            for piece in frame.chunks(1 + rng.below(400_000) as usize) {
                 if writer.write_all(piece).await.is_err() {
                     return None;
                 }
                 tokio::task::yield_now().await;
             }
         }
-        // Open until all answers are read.
+        // Keep the write half open until all responses are read.
         Some(writer)
     });
     for id in 0..REQUESTS.min(leaves_after) {
-        let Ok(length) = reader.read_u32().await else { return End::Closed };
+        let Ok(length) = reader.read_u32().await else { return ClientOutcome::Closed };
         let mut body = vec![0; length as usize];
         if reader.read_exact(&mut body).await.is_err() {
-            return End::Closed;
+            return ClientOutcome::Closed;
         }
         assert_eq!(body[..4], (id as i32).to_be_bytes(), "replies in order");
     }
     drop(sending.await.expect("no panic"));
-    if leaves_after < REQUESTS { End::Left } else { End::Answered }
+    if leaves_after < REQUESTS { ClientOutcome::Disconnected } else { ClientOutcome::Completed }
 }

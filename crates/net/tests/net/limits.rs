@@ -1,17 +1,18 @@
-//! Limits of connections over real sockets: how many, how fast, and what each must do in time.
+//! Tests connection limits over real sockets: connection counts, creation rates and request
+//! timeouts.
 
 use std::time::{Duration, Instant};
 
 use tidelog_net::NetConfig;
 use tokio::time::sleep;
 
-use crate::common::{Ask, NetTest, Peer, repeat_if_stalled, request, request_of};
+use crate::common::{Action, NetTest, Peer, padded_request, repeat_if_stalled, request};
 
-/// Connections from this very machine that are let in beyond all limits: whoever set one too low
-/// has to come in to alter it.
+/// The number of local connections admitted beyond all limits, so that an operator can connect to
+/// fix a limit that is too low.
 const LOCAL_MIN: usize = 5;
 
-/// So many connections, all of which are served.
+/// Opens `count` connections and asserts that each is served.
 async fn served(test: &NetTest, count: usize) -> Vec<Peer> {
     let mut peers = Vec::new();
     for number in 0..count {
@@ -22,7 +23,7 @@ async fn served(test: &NetTest, count: usize) -> Vec<Peer> {
     peers
 }
 
-/// One setting laid over the defaults.
+/// Returns the default config with one setting overridden.
 fn with(key: &str, value: &str) -> NetConfig {
     let mut config = NetConfig::default();
     config.set(key, value).expect("a lawful value");
@@ -78,20 +79,20 @@ async fn an_address_may_have_a_limit_of_its_own() {
 }
 
 #[tokio::test]
-async fn limits_may_be_changed_while_connections_are_there() {
+async fn limits_can_be_changed_while_connections_are_open() {
     for key in ["max.connections", "max.connections.per.ip"] {
         let test = NetTest::start(with(key, "1"));
         let mut first = served(&test, 1 + LOCAL_MIN).await;
         assert!(test.connect().await.ended().await, "{key}");
-        test.limits.follow(&with(key, "9"));
+        test.limits.reconfigure(&with(key, "9"));
         let mut others = served(&test, 3).await;
-        test.limits.follow(&with(key, "1"));
+        test.limits.reconfigure(&with(key, "1"));
         assert!(first[0].is_served().await && others[2].is_served().await, "who is in stays");
         assert!(test.connect().await.ended().await, "{key}");
     }
     let key = "max.connection.creation.rate";
     let test = NetTest::start(with(key, "1"));
-    test.limits.follow(&with(key, "1000000"));
+    test.limits.reconfigure(&with(key, "1000000"));
     for _ in 0..20 {
         assert!(test.connect().await.is_served().await);
     }
@@ -99,7 +100,7 @@ async fn limits_may_be_changed_while_connections_are_there() {
 }
 
 #[tokio::test]
-async fn connections_that_come_too_fast_wait_and_are_served() {
+async fn connections_over_the_creation_rate_are_delayed_and_served() {
     repeat_if_stalled(|| async {
         for key in
             ["max.connection.creation.rate", "listener.name.plaintext.max.connection.creation.rate"]
@@ -113,7 +114,7 @@ async fn connections_that_come_too_fast_wait_and_are_served() {
             for peer in &mut peers {
                 assert!(peer.is_served().await, "{key}");
             }
-            // 20 at once, and ten more in half a second.
+            // The first 20 connections are accepted at once, and the other ten take half a second.
             assert!(start.elapsed() >= Duration::from_millis(400), "{key}: {:?}", start.elapsed());
             let waited = test.metric("tidelog_accept_throttled_seconds_total", "");
             assert!((0.3..2.0).contains(&waited), "{key}: {waited} s");
@@ -124,11 +125,11 @@ async fn connections_that_come_too_fast_wait_and_are_served() {
 }
 
 #[tokio::test]
-async fn a_request_that_trickles_in_is_given_up() {
+async fn a_request_that_trickles_in_times_out() {
     let test = NetTest::start(with("connection.request.timeout.ms", "300"));
     let mut peer = test.connect().await;
     assert!(peer.is_served().await);
-    let (start, frame) = (Instant::now(), request_of(1, Ask::Answer(0), 1000));
+    let (start, frame) = (Instant::now(), padded_request(1, Action::Respond(0), 1000));
     for byte in frame.chunks(1) {
         if tokio::io::AsyncWriteExt::write_all(&mut peer.0, byte).await.is_err() {
             break;
@@ -141,16 +142,16 @@ async fn a_request_that_trickles_in_is_given_up() {
 }
 
 #[tokio::test]
-async fn requests_that_come_slowly_one_after_the_other_are_no_trickle() {
+async fn the_request_timeout_restarts_for_each_request() {
     repeat_if_stalled(|| async {
         let test = NetTest::start(with("connection.request.timeout.ms", "300"));
         let mut peer = test.connect().await;
         // The end of one request and the start of the next arrive together, for longer than the
         // limit.
-        let frames: Vec<u8> = (0..12).flat_map(|id| request(id, Ask::Answer(0))).collect();
+        let frames: Vec<u8> = (0..12).flat_map(|id| request(id, Action::Respond(0))).collect();
         let (start, rest) = frames.split_at(10);
         peer.send(start).await;
-        for piece in rest.chunks(request(0, Ask::Answer(0)).len()) {
+        for piece in rest.chunks(request(0, Action::Respond(0)).len()) {
             sleep(Duration::from_millis(50)).await;
             peer.send(piece).await;
         }
@@ -160,7 +161,7 @@ async fn requests_that_come_slowly_one_after_the_other_are_no_trickle() {
 }
 
 #[tokio::test]
-async fn under_pressure_who_trickles_gives_way_to_who_sends() {
+async fn under_memory_pressure_a_trickling_sender_is_evicted_for_a_fast_one() {
     let config = NetConfig {
         request_bytes_max: 1 << 20,
         queued_bytes_max: 1 << 20,
@@ -168,8 +169,8 @@ async fn under_pressure_who_trickles_gives_way_to_who_sends() {
         ..NetConfig::default()
     };
     let test = NetTest::start(config);
-    let large = request_of(1, Ask::Answer(0), (1 << 20) - 100);
-    // The first spends the bound, the second is let through beyond it.
+    let large = padded_request(1, Action::Respond(0), (1 << 20) - 100);
+    // The first connection uses up the memory limit, and the second is allowed to exceed it.
     let mut trickling = [test.connect().await, test.connect().await];
     for (peer, received) in trickling.iter_mut().zip([900_000.0, 1_800_000.0]) {
         peer.send(&large[..900_000]).await;

@@ -1,9 +1,9 @@
 //! Finding other nodes: their identities and addresses, seeds, and forming or joining a cluster.
 
-pub(crate) mod behind;
-pub(crate) mod book;
-pub(crate) mod forming;
-pub(crate) mod introduction;
-pub(crate) mod names;
-pub(crate) mod seeds;
-pub(crate) mod survey;
+pub(crate) mod address_book;
+pub(crate) mod cluster_formation;
+pub(crate) mod dns;
+pub(crate) mod node_info;
+pub(crate) mod restore_survey;
+pub(crate) mod seed_discovery;
+pub(crate) mod stale_directory;

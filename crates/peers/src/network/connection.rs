@@ -1,4 +1,4 @@
-//! One connection to another node, whoever opened it.
+//! The read and write halves of a framed connection to a peer, inbound or outbound.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -23,87 +23,91 @@ use tokio_util::{
 use crate::{
     metrics::PeerMetrics,
     wire::{
-        Broken, FETCH_BYTES_MAX, Frame, FrameCodec, Kind, PROTOCOL_VERSION_MIN, Purpose, Sending,
+        ConnectionError, FETCH_BYTES_MAX, Frame, FrameCodec, FrameKind, PROTOCOL_VERSION_MIN,
+        Purpose, WriteBuffer,
     },
 };
 
-/// How long the opener of a connection waits for a sign of life. Two election time-outs where
-/// a higher priority isn't permitted; with shorter ones nobody waits for this connection.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// How long the other side waits, who hears at least one ping a second.
-const ACCEPTED_SILENCE_MAX: Duration = Duration::from_secs(4);
-/// The slowest link that counts as alive, in bytes a second. Long frames get more time.
+/// How long the node that opened a connection waits for any byte from the peer. This is two
+/// election timeouts where a higher thread priority isn't permitted; with shorter election
+/// timeouts, Raft does not wait for this connection.
+pub(crate) const OUTBOUND_TIMEOUT: Duration = Duration::from_secs(1);
+/// The read timeout of an accepted connection, on which the peer pings at least once a second.
+const INBOUND_TIMEOUT: Duration = Duration::from_secs(4);
+/// The lowest throughput at which a link counts as alive, in bytes per second. Large frames get a
+/// longer timeout.
 const BYTES_PER_SECOND_MIN: usize = 1 << 20;
 
-/// What a usual answer with records has beside them.
-const BESIDE_RECORDS: usize = 64 << 10;
+/// The allowance for the bytes other than records in a typical fetch response.
+const FETCH_OVERHEAD_BYTES: usize = 64 << 10;
 
 type Inspect = Box<dyn FnMut(&[u8]) + Send>;
 
-/// Reads frames.
+/// The read half of a peer connection, which decodes frames.
 pub(crate) struct Reader {
     frames: FramedRead<InspectReader<OwnedReadHalf, Inspect>, FrameCodec>,
-    heard: Heard,
+    last_received: LastReceived,
     /// The protocol version of the connection, which hello and welcome determine.
     pub(crate) version: u32,
 }
 
-/// Writes frames.
+/// The write half of a peer connection, which sends frames.
 pub(crate) struct Writer {
     socket: InspectWriter<OwnedWriteHalf, Inspect>,
 }
 
-/// When the last byte came.
+/// The time at which the last byte was received on a connection. Clones share the value.
 #[derive(Debug, Clone)]
-pub(crate) struct Heard(Arc<Mutex<Instant>>);
+pub(crate) struct LastReceived(Arc<Mutex<Instant>>);
 
-impl Heard {
-    pub(crate) fn at(&self) -> Instant {
+impl LastReceived {
+    pub(crate) fn get(&self) -> Instant {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn now(&self) {
+    fn update(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 }
 
-/// Both directions of a socket. `accepts` is what the other side may send first.
+/// Splits a socket into a frame reader and a frame writer. `accepts` lists the frame kinds that the
+/// peer may send first.
 pub(crate) fn split(
     socket: TcpStream,
-    accepts: &'static [Kind],
+    accepts: &'static [FrameKind],
     metrics: &PeerMetrics,
-) -> Result<(Reader, Writer), Broken> {
+) -> Result<(Reader, Writer), ConnectionError> {
     socket.set_nodelay(true)?;
-    let heard = Heard(Arc::new(Mutex::new(Instant::now())));
+    let last_received = LastReceived(Arc::new(Mutex::new(Instant::now())));
     let (read_half, write_half) = socket.into_split();
     let (received, sent) = (metrics.received_bytes.clone(), metrics.sent_bytes.clone());
-    let hears = heard.clone();
+    let updater = last_received.clone();
     let on_read: Inspect = Box::new(move |bytes| {
         received.inc_by(bytes.len() as u64);
         if !bytes.is_empty() {
-            hears.now(); // the end of a connection is no sign of life
+            updater.update(); // EOF does not count as activity
         }
     });
     let on_write: Inspect = Box::new(move |bytes| sent.inc_by(bytes.len() as u64));
     let read_half = InspectReader::new(read_half, on_read);
     let write_half = InspectWriter::new(write_half, on_write);
     let frames = FramedRead::new(read_half, FrameCodec::new(accepts));
-    let reader = Reader { frames, heard, version: PROTOCOL_VERSION_MIN };
+    let reader = Reader { frames, last_received, version: PROTOCOL_VERSION_MIN };
     Ok((reader, Writer { socket: write_half }))
 }
 
-/// How long the other side may take for this many bytes.
-pub(crate) fn patience(silence_max: Duration, bytes: usize) -> Duration {
-    silence_max + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN as f64)
+/// Returns the timeout for transferring `bytes` at the lowest accepted throughput.
+pub(crate) fn transfer_timeout(base_timeout: Duration, bytes: usize) -> Duration {
+    base_timeout + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN as f64)
 }
 
-/// Takes a connection over to the runtime of the task that calls this.
-pub(crate) fn take_over(
+/// Moves a connection to the tokio runtime of the calling task.
+pub(crate) fn move_to_current_runtime(
     (reader, writer): (Reader, Writer),
     metrics: &PeerMetrics,
-) -> Result<(Reader, Writer), Broken> {
+) -> Result<(Reader, Writer), ConnectionError> {
     if !reader.frames.read_buffer().is_empty() {
-        return Err(Broken::Bad("spoke before it was welcome".to_owned()));
+        return Err(ConnectionError::Protocol("spoke before it was welcome".to_owned()));
     }
     let read_half = reader.frames.into_inner().into_inner();
     let socket = read_half.reunite(writer.socket.into_inner()).expect("two halves of one socket");
@@ -112,61 +116,62 @@ pub(crate) fn take_over(
 }
 
 impl Reader {
-    /// This node has opened the connection, and hears what comes back.
-    pub(crate) fn accept_replies(&mut self, purpose: Purpose) {
+    /// Configures an outbound connection to accept acknowledgements and responses.
+    pub(crate) fn accept_responses(&mut self, purpose: Purpose) {
         let codec = self.frames.decoder_mut();
         match purpose {
             Purpose::Records => {
-                codec.accepts = &[Kind::Ack, Kind::Reply, Kind::Records];
-                codec.expected_bytes = FETCH_BYTES_MAX + BESIDE_RECORDS;
+                codec.accepts = &[FrameKind::Ack, FrameKind::Response, FrameKind::Records];
+                codec.expected_bytes = FETCH_BYTES_MAX + FETCH_OVERHEAD_BYTES;
             }
-            _ => codec.accepts = &[Kind::Ack, Kind::Reply],
+            _ => codec.accepts = &[FrameKind::Ack, FrameKind::Response],
         }
     }
 
-    pub(crate) fn accept(&mut self, kinds: &'static [Kind]) {
+    pub(crate) fn accept(&mut self, kinds: &'static [FrameKind]) {
         self.frames.decoder_mut().accepts = kinds;
     }
 
-    pub(crate) fn heard(&self) -> Heard {
-        self.heard.clone()
+    pub(crate) fn last_received(&self) -> LastReceived {
+        self.last_received.clone()
     }
 
-    /// The next frame, however long it takes. May be dropped while it waits.
-    pub(crate) async fn read(&mut self) -> Result<Frame, Broken> {
-        self.frames.next().await.unwrap_or(Err(Broken::Closed))
+    /// Reads the next frame, without a timeout. Cancel-safe.
+    pub(crate) async fn read(&mut self) -> Result<Frame, ConnectionError> {
+        self.frames.next().await.unwrap_or(Err(ConnectionError::Closed))
     }
 
-    /// The next frame of somebody who sends a ping when there is nothing else. May be dropped while
-    /// it waits.
-    pub(crate) async fn read_from_living(&mut self) -> Result<Frame, Broken> {
+    /// Reads the next frame from a peer that pings when idle, and fails if the peer goes silent.
+    /// Cancel-safe.
+    pub(crate) async fn read_with_timeout(&mut self) -> Result<Frame, ConnectionError> {
         loop {
-            let deadline = self.heard.at() + ACCEPTED_SILENCE_MAX;
+            let deadline = self.last_received.get() + INBOUND_TIMEOUT;
             match timeout_at(deadline, self.frames.next()).await {
-                Ok(frame) => return frame.unwrap_or(Err(Broken::Closed)),
-                Err(_) if self.heard.at() + ACCEPTED_SILENCE_MAX > deadline => {} // a long frame
-                Err(_) => return Err(Broken::Silent(ACCEPTED_SILENCE_MAX)),
+                Ok(frame) => return frame.unwrap_or(Err(ConnectionError::Closed)),
+                // a large frame is still arriving
+                Err(_) if self.last_received.get() + INBOUND_TIMEOUT > deadline => {}
+                Err(_) => return Err(ConnectionError::TimedOut(INBOUND_TIMEOUT)),
             }
         }
     }
 }
 
 impl Writer {
-    /// Writes a frame, however long it takes.
-    pub(crate) async fn write(&mut self, frame: Frame) -> Result<(), Broken> {
-        Ok(self.socket.write_all_buf(&mut Sending::from(frame)).await?)
+    /// Writes a frame, without a timeout.
+    pub(crate) async fn write(&mut self, frame: Frame) -> Result<(), ConnectionError> {
+        Ok(self.socket.write_all_buf(&mut WriteBuffer::from(frame)).await?)
     }
 
-    /// Writes frames to somebody who reads all the time.
-    pub(crate) async fn write_to_living(
+    /// Writes frames to a peer that reads continuously, and fails if the write takes too long.
+    pub(crate) async fn write_with_timeout(
         &mut self,
-        frames: impl Into<Sending>,
-    ) -> Result<(), Broken> {
+        frames: impl Into<WriteBuffer>,
+    ) -> Result<(), ConnectionError> {
         let mut frames = frames.into();
-        let limit = patience(ACCEPTED_SILENCE_MAX, frames.remaining());
+        let limit = transfer_timeout(INBOUND_TIMEOUT, frames.remaining());
         match timeout(limit, self.socket.write_all_buf(&mut frames)).await {
             Ok(written) => Ok(written?),
-            Err(_) => Err(Broken::Silent(limit)),
+            Err(_) => Err(ConnectionError::TimedOut(limit)),
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Connections between nodes: dialing, accepting, reconnecting and detecting failures.
 
+pub(crate) mod backoff_and_log_limits;
 pub(crate) mod connection;
-pub(crate) mod courier;
+pub(crate) mod connection_driver;
 pub(crate) mod dial;
-pub(crate) mod incoming;
-pub(crate) mod kafka_clients;
-pub(crate) mod link;
-pub(crate) mod outgoing;
-pub(crate) mod pace;
-pub(crate) mod round_trips;
+pub(crate) mod incoming_connections;
+pub(crate) mod kafka_client_rejection;
+pub(crate) mod outgoing_connections;
+pub(crate) mod round_trip_times;
+pub(crate) mod simulated_network;

@@ -1,6 +1,6 @@
 //! The transport for Raft messages and metadata snapshots.
 
-pub(crate) mod arriving;
-pub(crate) mod letters;
-pub(crate) mod snapshots;
-pub(crate) mod transport;
+pub(crate) mod raft_outbox;
+pub(crate) mod raft_transport;
+pub(crate) mod snapshot_receiver;
+pub(crate) mod snapshot_sender;

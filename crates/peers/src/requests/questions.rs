@@ -1,4 +1,4 @@
-//! Questions to one node, many at a time over one connection, and their answers.
+//! The RPC client, which multiplexes concurrent requests to one peer over one connection.
 
 use std::{
     collections::HashMap,
@@ -13,144 +13,147 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::{
     network::{
-        link::{Hears, Traffic},
-        outgoing::Cargo,
+        connection_driver::{FrameSource, ResponseHandler},
+        outgoing_connections::SendQueue,
     },
-    requests::request::{AskError, Request},
-    shared::lock,
-    wire::{Broken, Frame, PROTOCOL_VERSION, Question, Reply},
+    requests::request::{Request, RpcError},
+    shared_state::lock,
+    wire::{ConnectionError, Frame, PROTOCOL_VERSION, RpcRequest, RpcResponse},
 };
 
-/// Most questions that may wait for a connection.
+/// The maximum number of requests queued for a connection.
 const QUEUE_MAX: usize = 64;
-/// A question under way takes one place, and one more for each of these bytes.
-const PLACE_BYTES: usize = 64 << 10;
-/// Places of one connection.
-pub(crate) const PLACES_MAX: usize = 512;
+/// An in-flight request uses one slot, plus one for each multiple of this size.
+const SLOT_BYTES: usize = 64 << 10;
+/// The number of slots for in-flight requests on one connection.
+pub(crate) const SLOTS_MAX: usize = 512;
 
-/// How many places a question of this length takes.
-pub(crate) fn places(bytes: usize) -> usize {
-    1 + bytes / PLACE_BYTES
+/// Returns the number of slots that a request of this size uses.
+pub(crate) fn slots_for(bytes: usize) -> usize {
+    1 + bytes / SLOT_BYTES
 }
 
-/// Asks one node.
+/// Sends requests to one peer and waits for their responses.
 #[derive(Clone)]
-pub(crate) struct Asker {
-    queue: mpsc::Sender<Asked>,
-    places: Arc<Semaphore>,
-    answers: Answers,
+pub(crate) struct RpcClient {
+    queue: mpsc::Sender<QueuedRequest>,
+    slots: Arc<Semaphore>,
+    responses: ResponseRouter,
 }
 
-struct Asked {
+struct QueuedRequest {
     number: u64,
-    question: Question,
-    /// The question in the newest protocol version.
+    request: RpcRequest,
+    /// The request, already encoded in the newest protocol version.
     frame: Frame,
-    waits: Waits,
+    waiter: ResponseWaiter,
 }
 
-/// Whoever waits for an answer, and the places that the question takes until it comes.
-struct Waits {
-    reply: oneshot::Sender<Result<Reply, AskError>>,
-    _places: OwnedSemaphorePermit,
+/// The caller that waits for a response, and the slots that its request holds until then.
+struct ResponseWaiter {
+    reply: oneshot::Sender<Result<RpcResponse, RpcError>>,
+    _slots: OwnedSemaphorePermit,
 }
 
-/// Hands questions to a connection.
-pub(crate) struct AskedQuestions {
-    queue: mpsc::Receiver<Asked>,
-    /// Taken from the queue and not sent.
-    first: Option<Asked>,
-    answers: Answers,
+/// The receiving end of the request queue, which the connection drains.
+pub(crate) struct RequestQueue {
+    queue: mpsc::Receiver<QueuedRequest>,
+    /// A request that was taken from the queue but not sent yet.
+    peeked: Option<QueuedRequest>,
+    responses: ResponseRouter,
 }
 
-/// Brings replies to those who wait, by the numbers of their questions.
+/// Routes each response to its waiting caller, by request number.
 #[derive(Clone, Default)]
-pub(crate) struct Answers(Arc<Awaited>);
+pub(crate) struct ResponseRouter(Arc<PendingRequests>);
 
 #[derive(Default)]
-struct Awaited {
-    numbers: AtomicU64,
-    waiting: Mutex<HashMap<u64, Waits>>,
-    /// Nobody waits for these any more, and the other node doesn't know it.
-    given_up: Mutex<Vec<u64>>,
-    gave_up: Notify,
+struct PendingRequests {
+    next_number: AtomicU64,
+    waiting: Mutex<HashMap<u64, ResponseWaiter>>,
+    /// The numbers of cancelled requests for which the peer has not been sent a cancellation yet.
+    cancelled: Mutex<Vec<u64>>,
+    on_cancel: Notify,
 }
 
-pub(crate) fn asker() -> (Asker, AskedQuestions, Answers) {
+pub(crate) fn rpc_client() -> (RpcClient, RequestQueue, ResponseRouter) {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-    let answers = Answers::default();
-    let asked = AskedQuestions { queue: receiver, first: None, answers: answers.clone() };
-    let places = Arc::new(Semaphore::new(PLACES_MAX));
-    (Asker { queue: sender, places, answers: answers.clone() }, asked, answers)
+    let responses = ResponseRouter::default();
+    let queue = RequestQueue { queue: receiver, peeked: None, responses: responses.clone() };
+    let slots = Arc::new(Semaphore::new(SLOTS_MAX));
+    (RpcClient { queue: sender, slots, responses: responses.clone() }, queue, responses)
 }
 
-impl Asker {
-    pub(crate) async fn ask(&self, question: Question) -> Result<Reply, AskError> {
-        let stopped = || AskError::NotAsked { why: "this node is stopping".to_owned() };
-        let number = self.answers.0.numbers.fetch_add(1, Ordering::Relaxed);
-        let frame = question.frame(number);
+impl RpcClient {
+    pub(crate) async fn send(&self, request: RpcRequest) -> Result<RpcResponse, RpcError> {
+        let stopped = || RpcError::NotSent { why: "this node is stopping".to_owned() };
+        let number = self.responses.0.next_number.fetch_add(1, Ordering::Relaxed);
+        let frame = request.frame(number);
         let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
         if bytes > limit {
             let why = format!("{bytes} bytes are too many for a request between nodes ({limit})");
-            return Err(AskError::NotAsked { why });
+            return Err(RpcError::NotSent { why });
         }
-        let places = Arc::clone(&self.places).acquire_many_owned(places(bytes) as u32).await;
-        let places = places.map_err(|_| stopped())?;
-        let (reply, answer) = oneshot::channel();
-        let waits = Waits { reply, _places: places };
-        // What else is asked is done at once, or done though nobody waits.
-        let is_long = matches!(question, Question::Request(Request::Fetch(_)));
-        let asked = Asked { number, question, frame, waits };
-        self.queue.send(asked).await.map_err(|_| stopped())?;
-        let _patience = is_long.then(|| Patience { answers: &self.answers.0, number });
-        answer
-            .await
-            .unwrap_or_else(|_| Err(AskError::NoAnswer { why: "this node is stopping".to_owned() }))
+        let slots = Arc::clone(&self.slots).acquire_many_owned(slots_for(bytes) as u32).await;
+        let slots = slots.map_err(|_| stopped())?;
+        let (reply, response) = oneshot::channel();
+        let waiter = ResponseWaiter { reply, _slots: slots };
+        // Only fetches can be cancelled. Other requests complete immediately, or must complete even
+        // if the caller is gone.
+        let is_long_poll = matches!(request, RpcRequest::Request(Request::Fetch(_)));
+        let queued = QueuedRequest { number, request, frame, waiter };
+        self.queue.send(queued).await.map_err(|_| stopped())?;
+        let _cancel_guard =
+            is_long_poll.then(|| CancelOnDrop { pending: &self.responses.0, number });
+        response.await.unwrap_or_else(|_| {
+            Err(RpcError::NoResponse { why: "this node is stopping".to_owned() })
+        })
     }
 }
 
-/// Tells the other node when nobody waits for an answer any more.
-struct Patience<'a> {
-    answers: &'a Awaited,
+/// A guard that cancels a request on the peer if the caller stops waiting for the response.
+struct CancelOnDrop<'a> {
+    pending: &'a PendingRequests,
     number: u64,
 }
 
-impl Drop for Patience<'_> {
+impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        if lock(&self.answers.waiting).contains_key(&self.number) {
-            lock(&self.answers.given_up).push(self.number);
-            self.answers.gave_up.notify_one();
+        if lock(&self.pending.waiting).contains_key(&self.number) {
+            lock(&self.pending.cancelled).push(self.number);
+            self.pending.on_cancel.notify_one();
         }
     }
 }
 
-impl Traffic for AskedQuestions {
+impl FrameSource for RequestQueue {
     async fn next(&mut self, version: u32) -> Option<Frame> {
-        let answers = Arc::clone(&self.answers.0);
+        let pending = Arc::clone(&self.responses.0);
         loop {
-            if let Some(number) = lock(&answers.given_up).pop() {
-                return Question::GiveUp.frame_in(version, number);
+            if let Some(number) = lock(&pending.cancelled).pop() {
+                return RpcRequest::Cancel.frame_in(version, number);
             }
             tokio::select! {
-                is_there = self.wait() => if !is_there {
+                has_request = self.wait() => if !has_request {
                     return None;
                 },
-                () = answers.gave_up.notified() => continue,
+                () = pending.on_cancel.notified() => continue,
             }
-            let Some(Asked { number, question, frame, waits }) = self.first.take() else {
+            let Some(QueuedRequest { number, request, frame, waiter }) = self.peeked.take() else {
                 continue;
             };
             let frame = match version {
                 PROTOCOL_VERSION => Some(frame),
-                older => question.frame_in(older, number),
+                older => request.frame_in(older, number),
             };
             let Some(frame) = frame else {
-                let _ = waits.reply.send(Err(AskError::Unsupported { version }));
+                let _ = waiter.reply.send(Err(RpcError::Unsupported { version }));
                 continue;
             };
-            // Whoever gives up after this look finds the question among those that wait.
-            let mut waiting = lock(&answers.waiting);
-            if !waiting.entry(number).insert_entry(waits).get().reply.is_closed() {
+            // Register the waiter before checking it, so that a caller that cancels afterwards
+            // finds its request.
+            let mut waiting = lock(&pending.waiting);
+            if !waiting.entry(number).insert_entry(waiter).get().reply.is_closed() {
                 return Some(frame);
             }
             waiting.remove(&number);
@@ -158,46 +161,49 @@ impl Traffic for AskedQuestions {
     }
 }
 
-impl Cargo for AskedQuestions {
+impl SendQueue for RequestQueue {
     async fn wait(&mut self) -> bool {
-        if self.first.is_none() {
-            self.first = self.queue.recv().await;
+        if self.peeked.is_none() {
+            self.peeked = self.queue.recv().await;
         }
-        self.first.is_some()
+        self.peeked.is_some()
     }
 
-    fn is_over(&self) -> bool {
-        self.first.is_none() && self.queue.is_closed() && self.queue.is_empty()
+    fn is_finished(&self) -> bool {
+        self.peeked.is_none() && self.queue.is_closed() && self.queue.is_empty()
     }
 
-    fn give_up(&mut self, broken: &Broken, was_open: bool) -> u64 {
-        let sent = std::mem::take(&mut *lock(&self.answers.0.waiting));
-        lock(&self.answers.0.given_up).clear();
-        for waits in sent.into_values() {
-            let _ = waits.reply.send(Err(AskError::NoAnswer { why: broken.to_string() }));
+    fn on_disconnect(&mut self, broken: &ConnectionError, was_open: bool) -> u64 {
+        let sent = std::mem::take(&mut *lock(&self.responses.0.waiting));
+        lock(&self.responses.0.cancelled).clear();
+        for waiter in sent.into_values() {
+            let _ = waiter.reply.send(Err(RpcError::NoResponse { why: broken.to_string() }));
         }
         if !was_open {
             let queued = std::iter::from_fn(|| self.queue.try_recv().ok());
-            // Whoever hears of it may ask again at once. That question is for the next attempt.
-            let unsent: Vec<Asked> = self.first.take().into_iter().chain(queued).collect();
-            for asked in unsent {
+            // Drain the queue first: a notified caller may retry immediately, and its retry belongs
+            // to the next connection attempt.
+            let unsent: Vec<QueuedRequest> = self.peeked.take().into_iter().chain(queued).collect();
+            for request in unsent {
                 let why = broken.to_string();
-                let _ = asked.waits.reply.send(Err(AskError::NotAsked { why }));
+                let _ = request.waiter.reply.send(Err(RpcError::NotSent { why }));
             }
         }
         0
     }
 }
 
-impl Hears for Answers {
-    fn round_trip(&self, _round_trip: Duration) {}
+impl ResponseHandler for ResponseRouter {
+    fn on_ack(&self, _round_trip: Duration) {}
 
-    fn reply(&self, frame: Frame, version: u32) -> Result<(), Broken> {
-        let (number, reply) = Reply::parse(&frame, version)?;
-        let Some(waits) = lock(&self.0.waiting).remove(&number) else {
-            return Err(Broken::Bad("answered a question that nobody asked".to_owned()));
+    fn on_response(&self, frame: Frame, version: u32) -> Result<(), ConnectionError> {
+        let (number, reply) = RpcResponse::parse(&frame, version)?;
+        let Some(waiter) = lock(&self.0.waiting).remove(&number) else {
+            return Err(ConnectionError::Protocol(
+                "answered a question that nobody asked".to_owned(),
+            ));
         };
-        let _ = waits.reply.send(Ok(reply)); // whoever asked may be gone
+        let _ = waiter.reply.send(Ok(reply)); // the caller may be gone
         Ok(())
     }
 }

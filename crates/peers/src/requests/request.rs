@@ -1,4 +1,4 @@
-//! What nodes ask each other, and who answers.
+//! The requests and responses between nodes, and the trait that handles them.
 
 use std::{future::Future, net::SocketAddr, pin::Pin};
 
@@ -6,105 +6,107 @@ use bytes::Bytes;
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, Offset, ProducerId, TopicIdPartition,
     replication::{
-        BrokenLinks, DamagedReplica, FetchRecords, Fetched, Held, IsrAnswer, IsrRequest,
-        LogConflict, LogSummary,
+        BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
+        IsrResponse, LogConflict, LogSummary,
     },
 };
 
-use crate::discovery::introduction::Introduction;
+use crate::discovery::node_info::NodeInfo;
 
-/// What a node asks of another.
+/// A request from one node to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// A broker registers, as the metadata's codec wrote it.
+    /// Registers a broker. The bytes are in the encoding of the metadata codec.
     Register(Bytes),
-    /// A broker is alive.
+    /// Reports that a broker is alive.
     Heartbeat(Heartbeat),
-    /// A client's request that only the metadata leader can plan.
+    /// Forwards a client request that only the active controller can handle.
     Forward {
-        /// Kafka's request as it came, without its length.
+        /// The Kafka request as received, without its length prefix.
         frame: Bytes,
-        /// The listener it came to.
+        /// The name of the listener that received the request.
         listener: String,
-        /// Who sent it.
+        /// The client's address.
         client: SocketAddr,
     },
-    /// A broker wants a block of producer ids.
+    /// Allocates a block of producer ids to a broker.
     ProducerIds {
-        /// Which broker.
+        /// The requesting broker.
         broker_id: BrokerId,
-        /// Its registration.
+        /// The epoch of the broker's current registration.
         broker_epoch: BrokerEpoch,
     },
-    /// A follower wants the records of what the other broker leads.
+    /// Fetches records for a follower from the partitions that the receiving broker leads.
     Fetch(FetchRecords),
-    /// A follower has more on its disk.
-    Held {
-        /// The follower's registration.
+    /// Reports the offsets up to which a follower has synced its partitions.
+    DurableOffsets {
+        /// The follower's broker epoch.
         broker_epoch: BrokerEpoch,
-        /// For each partition where there is news.
-        held: Vec<Held>,
+        /// One entry for each partition whose state changed.
+        partitions: Vec<DurableOffsets>,
     },
-    /// A leader wants other in-sync replicas.
+    /// Proposes ISR changes from a partition leader to the controller, like Kafka's AlterPartition.
     AlterIsr {
-        /// Which broker.
+        /// The broker that leads the partitions.
         broker_id: BrokerId,
-        /// Its registration.
+        /// The epoch of the broker's current registration.
         broker_epoch: BrokerEpoch,
-        /// One for each partition.
-        wishes: Vec<IsrRequest>,
+        /// One proposed ISR per partition.
+        proposals: Vec<IsrRequest>,
         /// The followers that have stopped fetching from this broker.
         silent: Vec<BrokerId>,
     },
     /// A node requests a voter's time of day.
     Time,
-    /// A group coordinator measures the lag in partitions that the other broker leads.
+    /// Queries the offsets of partitions that the receiving broker leads, so that a group
+    /// coordinator can measure lag.
     LogOffsets(Vec<OffsetsQuery>),
     /// The controller compares the logs of partitions that have no leader.
     DescribeLogs {
         /// The broker responds once it has applied the metadata up to this index.
         metadata_index: u64,
-        /// The partitions.
+        /// The partitions whose logs to describe.
         partitions: Vec<TopicIdPartition>,
     },
     /// A replica asks the controller to elect the best logs.
     ReportLogConflicts {
-        /// Which broker.
+        /// The reporting broker.
         broker_id: BrokerId,
-        /// Its registration.
+        /// The epoch of the broker's current registration.
         broker_epoch: BrokerEpoch,
-        /// One for each partition.
+        /// One conflict per partition.
         conflicts: Vec<LogConflict>,
     },
 }
 
-/// A broker's sign of life.
+/// A broker's periodic heartbeat to the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// Which broker.
+    /// The sending broker.
     pub broker_id: BrokerId,
-    /// Its registration.
+    /// The epoch of the broker's current registration.
     pub broker_epoch: BrokerEpoch,
-    /// Up to where its image of the metadata has come.
+    /// The metadata log index that the broker's image has reached.
     pub metadata_index: u64,
-    /// Whether it is about to stop and hands over what it leads.
+    /// Whether the broker requests a controlled shutdown, which moves its leaderships away.
     pub wants_shutdown: bool,
-    /// Whether it can write nothing: its disk is full, or hangs.
+    /// Whether the broker cannot write at all, because its disk is full or hangs.
     pub cannot_write: bool,
-    /// Replicas of which it can't read everything back.
+    /// The replicas that the broker cannot read back completely.
     pub damaged: Vec<DamagedReplica>,
-    /// Its links to other brokers that are down; `None` from a peer of protocol version 3.
+    /// The broker's links to other brokers that are down; `None` from a peer of protocol version 3.
     pub broken_links: Option<BrokenLinks>,
-    /// Whether its disk has been slow for several writes; false from a peer of protocol version 3.
+    /// Whether the broker's disk has been slow for several writes; false from a peer of protocol
+    /// version 3.
     pub is_disk_slow: bool,
 }
 
-/// What a group coordinator needs to know about one partition.
+/// A group coordinator's query for the offsets of one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OffsetsQuery {
-    /// The partition.
+    /// The partition to query.
     pub id: TopicIdPartition,
-    /// The offset of a record whose timestamp it needs too.
+    /// The offset of a record whose timestamp should be returned as well.
     pub timestamp_at: Option<Offset>,
 }
 
@@ -115,55 +117,59 @@ pub struct LogOffsets {
     pub log_start_offset: Offset,
     /// First offset that consumers can't read yet.
     pub high_watermark: Offset,
-    /// Of the requested record, if it could be read in time. Negative if the record has none.
+    /// The timestamp of the requested record, if it could be read in time. Negative if the record
+    /// has none.
     pub timestamp_ms: Option<i64>,
 }
 
-/// What the other node says. `index` is that of its metadata image when the answer was known: the
-/// node that asked waits for its own image to have it before it answers a client.
+/// The response to a [`Request`]. `index` is the responder's metadata index when it produced the
+/// response. The requesting node waits until its own image has reached that index before it
+/// responds to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum Response {
     /// The broker is registered.
     Registered {
-        /// Its registration.
+        /// The epoch of the new registration.
         broker_epoch: BrokerEpoch,
-        /// Of the metadata image.
+        /// The index of the controller's metadata image.
         index: u64,
     },
-    /// The heartbeat counts.
+    /// The controller accepted the heartbeat.
     Heartbeat {
         /// Whether the broker is fenced.
         is_fenced: bool,
-        /// How long the controller lets a broker be silent; 0 from a peer of protocol version 3.
+        /// How long the controller waits for a heartbeat before it fences a broker; 0 from a peer
+        /// of protocol version 3.
         silence_timeout_ms: u64,
         /// How long ago a majority of voters last confirmed this controller.
         quorum_age_ms: u64,
-        /// Of the metadata image; 0 from a peer of protocol version 3.
+        /// The index of the controller's metadata image; 0 from a peer of protocol version 3.
         index: u64,
     },
     /// The client's request was handled.
     Forwarded {
-        /// Kafka's response, without its length.
+        /// The Kafka response, without its length prefix.
         frame: Bytes,
-        /// Of the metadata image.
+        /// The index of the controller's metadata image.
         index: u64,
     },
-    /// A block of producer ids that nobody else gets.
+    /// A block of producer ids, reserved for the requesting broker.
     ProducerIds {
-        /// The first of them.
+        /// The first id of the block.
         first: ProducerId,
-        /// How many.
+        /// The number of ids in the block.
         count: i32,
     },
-    /// Records, and what else the leader has to say.
-    Fetched(Vec<Fetched>),
-    /// The high watermark of each partition in the order of the request, or why it doesn't count.
-    Held(Vec<Result<Offset, ErrorCode>>),
-    /// What became of the wishes.
+    /// The leader's fetch result for each partition: records, a divergence or an error.
+    Fetched(Vec<FetchedPartition>),
+    /// The high watermark of each partition in request order, or the error with which its report
+    /// was rejected.
+    DurableOffsets(Vec<Result<Offset, ErrorCode>>),
+    /// The controller's results for the proposed ISR changes.
     IsrAltered {
-        /// One for each wish, in their order.
-        answers: Vec<IsrAnswer>,
-        /// Of the metadata image.
+        /// One result per proposal, in request order.
+        results: Vec<IsrResponse>,
+        /// The index of the controller's metadata image.
         index: u64,
     },
     /// The time of day on the node's own machine.
@@ -171,53 +177,54 @@ pub enum Answer {
         /// Milliseconds since 1970.
         wall_ms: i64,
     },
-    /// One for each query, in their order; `None` where the broker doesn't serve the partition.
+    /// One result per query, in request order; `None` if the broker doesn't serve the partition.
     LogOffsets(Vec<Option<LogOffsets>>),
     /// One summary for each partition, in the order of the request.
     Logs(Vec<LogSummary>),
     /// The controller has committed what the reported conflicts require.
     LogConflictsReported,
-    /// Nothing was done: another node leads the metadata.
+    /// The request was not executed, because the node is not the active controller.
     NotLeader {
-        /// Its Raft id, where known.
+        /// The Raft id of the active controller, if known.
         leader: Option<u64>,
     },
-    /// The request was refused.
-    Refused {
-        /// Why, for a program.
+    /// The request was rejected.
+    Rejected {
+        /// The Kafka error code.
         code: ErrorCode,
-        /// Why, for a person.
+        /// A human-readable explanation.
         message: String,
     },
 }
 
-/// Answers the requests of other nodes.
+/// Handles the requests that other nodes send.
 pub trait PeerService: Send + Sync + 'static {
-    /// Answers one request, without blocking. It runs on the runtime of [`crate::Peers`], and to
-    /// its end even if the asker is gone.
+    /// Handles one request, without blocking. The future runs on the runtime of [`crate::Peers`],
+    /// and runs to completion even if the requesting peer is gone.
     ///
-    /// [`Request::Fetch`] and [`Request::Held`] are answered on the runtime that serves clients.
-    /// They are dropped when the asker has given up or its connection has broken.
-    fn answer(
+    /// [`Request::Fetch`] and [`Request::DurableOffsets`] are handled on the runtime that serves
+    /// clients instead. Their futures are dropped when the peer cancels the request or its
+    /// connection fails.
+    fn handle(
         &self,
-        from: &Introduction,
+        from: &NodeInfo,
         request: Request,
-    ) -> Pin<Box<dyn Future<Output = Answer> + Send>>;
+    ) -> Pin<Box<dyn Future<Output = Response> + Send>>;
 }
 
-/// Why there is no answer.
+/// The reason why a request to a peer got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AskError {
-    /// The request never arrived. It may be repeated.
+pub enum RpcError {
+    /// The request never reached the peer, so it is safe to retry.
     #[error("not asked: {why}")]
-    NotAsked {
-        /// What was in the way.
+    NotSent {
+        /// The reason why the request was not sent.
         why: String,
     },
-    /// The request may have been carried out. Only what can be repeated may be repeated.
+    /// The request may have been executed, so only an idempotent request may be retried.
     #[error("no answer: {why}")]
-    NoAnswer {
-        /// What went wrong.
+    NoResponse {
+        /// The reason why no response arrived.
         why: String,
     },
     /// The request was not sent: the peer runs an older release that lacks it.

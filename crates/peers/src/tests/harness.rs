@@ -1,4 +1,5 @@
-//! Starts nodes, and a wire between them that can fall silent or be cut.
+//! The test harness: nodes on loopback, and a TCP proxy that can stall or close the connections
+//! between them.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +17,7 @@ use std::{
 
 use prometheus::Registry;
 use tidelog_raft::{
-    Report,
+    TransportReport,
     eraftpb::{Message, MessageType},
 };
 use tidelog_types::{BrokerId, ErrorCode};
@@ -28,28 +29,28 @@ use tokio::{
 };
 
 use crate::{
-    Answer, Introduction, PeerMetrics, PeerService, Peers, Request,
-    discovery::names::Names,
-    shared::{Group, Surroundings, lock},
+    NodeInfo, PeerMetrics, PeerService, Peers, Request, Response,
+    discovery::dns::Resolver,
+    shared_state::{PeersOptions, RaftGroup, lock},
 };
 
-pub(super) use crate::discovery::introduction::member;
+pub(super) use crate::discovery::node_info::member;
 
-/// What takes longer than this never happens.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+/// The time after which a test stops waiting and fails.
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Waits until something is so. What never is fails the test.
-pub(super) fn eventually(what: &str, mut is_so: impl FnMut() -> bool) -> Duration {
+/// Polls until a condition holds, and returns how long that took. Panics on timeout.
+pub(super) fn eventually(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
     let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "never: {what}");
+    while !condition() {
+        assert!(began.elapsed() < TEST_TIMEOUT, "never: {what}");
         thread::sleep(Duration::from_millis(2));
     }
     began.elapsed()
 }
 
-/// What serves clients, and carries records.
-pub(super) fn clients() -> &'static Handle {
+/// Returns the shared runtime that stands in for the one that serves clients and replication.
+pub(super) fn client_runtime() -> &'static Handle {
     static RUNTIME: OnceLock<Runtime> = OnceLock::new();
     let start = || Builder::new_multi_thread().worker_threads(2).enable_all().build();
     RUNTIME.get_or_init(|| start().expect("a runtime")).handle()
@@ -62,63 +63,67 @@ pub(super) fn listener() -> (TcpListener, String) {
     (listener, address)
 }
 
-/// An address where nobody listens, for as long as the socket lives.
-pub(super) fn nobody() -> (TcpSocket, String) {
+/// Returns an address that refuses connections for as long as the returned socket lives.
+pub(super) fn refusing_address() -> (TcpSocket, String) {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a free port");
     let address = socket.local_addr().expect("a bound socket").to_string();
     (socket, address)
 }
 
-/// Tells where names lead. What it was not told leads nowhere.
+/// A fake DNS server. Names that were not added fail to resolve.
 #[derive(Clone, Default)]
 pub(super) struct NameServer {
     known: Arc<Mutex<BTreeMap<String, SocketAddr>>>,
 }
 
 impl NameServer {
-    /// From now on a name, with a port, leads to an address.
-    pub(super) fn learn(&self, name: &str, address: &str) {
+    /// Makes `name`, a `host:port`, resolve to `address` from now on.
+    pub(super) fn add(&self, name: &str, address: &str) {
         let address = address.parse().expect("an address");
         lock(&self.known).insert(name.to_owned(), address);
     }
 
-    /// For a node that asks this server.
-    pub(super) fn around(&self) -> Surroundings {
+    /// Returns the options for a node that resolves names with this server.
+    pub(super) fn options(&self) -> PeersOptions {
         let known = Arc::clone(&self.known);
-        let names = Names::new(move |name| {
+        let resolver = Resolver::new(move |name| {
             let address = lock(&known).get(name).copied();
             address.map(|address| vec![address]).ok_or_else(|| io::ErrorKind::NotFound.into())
         });
-        Surroundings { names, ..Surroundings::default() }
+        PeersOptions { resolver, ..PeersOptions::default() }
     }
 }
 
-/// A node, with everything that reached it.
+/// A node under test, with a record of everything that it received.
 pub(super) struct Node {
     pub(super) peers: Peers,
     pub(super) group: Arc<Recorder>,
     pub(super) metrics: PeerMetrics,
-    pub(super) me: Introduction,
+    pub(super) me: NodeInfo,
 }
 
 impl Node {
-    /// Starts a node and lets it take part.
-    pub(super) fn start(me: Introduction, listener: TcpListener) -> Node {
-        let node = Node::start_apart(me, listener);
+    /// Starts a node and attaches it to a recording Raft group.
+    pub(super) fn start(me: NodeInfo, listener: TcpListener) -> Node {
+        let node = Node::start_detached(me, listener);
         node.attach();
         node
     }
 
     /// Starts a node that has no metadata group yet.
-    pub(super) fn start_apart(me: Introduction, listener: TcpListener) -> Node {
-        Node::start_in(Surroundings::default(), me, listener)
+    pub(super) fn start_detached(me: NodeInfo, listener: TcpListener) -> Node {
+        Node::start_with_options(PeersOptions::default(), me, listener)
     }
 
-    /// Starts a node that has no metadata group yet, where a few things are different.
-    pub(super) fn start_in(around: Surroundings, me: Introduction, listener: TcpListener) -> Node {
+    /// Starts a node that has no metadata group yet, with custom options.
+    pub(super) fn start_with_options(
+        options: PeersOptions,
+        me: NodeInfo,
+        listener: TcpListener,
+    ) -> Node {
         let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
-        let started = Peers::start_in(around, me.clone(), listener, metrics.clone());
+        let started = Peers::start_with_options(options, me.clone(), listener, metrics.clone());
         let recorder = Recorder { number: me.node_id.0, ..Recorder::default() };
         Node { peers: started.expect("a thread"), group: Arc::new(recorder), metrics, me }
     }
@@ -128,10 +133,10 @@ impl Node {
         self.attach_service(group);
     }
 
-    /// Lets the node take part, with something else to answer requests.
+    /// Attaches the node, with a custom request handler.
     pub(super) fn attach_service(&self, service: Arc<dyn PeerService>) {
         let group = Box::new(Arc::clone(&self.group));
-        self.peers.attach_group(group, service, clients().clone());
+        self.peers.attach_group(group, service, client_runtime().clone());
     }
 
     /// Sends one message to a node.
@@ -142,7 +147,7 @@ impl Node {
         self.peers.transport().send(vec![message]);
     }
 
-    /// Sends until one message arrives, as Raft does. How long that took.
+    /// Sends heartbeats until one arrives, as Raft would. Returns how long that took.
     pub(super) fn reaches(&self, to: &Node) -> Duration {
         let index = to.group.highest_index() + 1;
         eventually("a heartbeat arrives", || {
@@ -158,16 +163,16 @@ impl Drop for Node {
     }
 }
 
-/// A metadata group and a service that write down what comes.
+/// A fake Raft group and request handler that record what they receive.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     pub(super) number: i32,
     pub(super) messages: Mutex<Vec<Message>>,
-    pub(super) reports: Mutex<Vec<Report>>,
+    pub(super) reports: Mutex<Vec<TransportReport>>,
     pub(super) requests: Mutex<Vec<(BrokerId, Request)>>,
     /// Raft id of the leader, 0 without one.
     pub(super) leader: AtomicU64,
-    /// Whether requests are answered as by the leader.
+    /// Nonzero if the node responds to requests as the active controller.
     pub(super) leads: AtomicU64,
 }
 
@@ -182,12 +187,12 @@ impl Recorder {
     }
 }
 
-impl Group for Arc<Recorder> {
+impl RaftGroup for Arc<Recorder> {
     fn step(&self, message: Message) {
         lock(&self.messages).push(message);
     }
 
-    fn report(&self, report: Report) {
+    fn report(&self, report: TransportReport) {
         lock(&self.reports).push(report);
     }
 
@@ -197,50 +202,51 @@ impl Group for Arc<Recorder> {
 }
 
 impl PeerService for Recorder {
-    /// The leader says which node it is; the others, who leads.
-    fn answer(
+    /// The controller responds with its own number. Other nodes respond with the controller's Raft
+    /// id.
+    fn handle(
         &self,
-        from: &Introduction,
+        from: &NodeInfo,
         request: Request,
-    ) -> Pin<Box<dyn Future<Output = Answer> + Send>> {
+    ) -> Pin<Box<dyn Future<Output = Response> + Send>> {
         lock(&self.requests).push((from.node_id, request));
         let leader = Some(self.leader.load(Ordering::Relaxed)).filter(|leader| *leader != 0);
         let message = self.number.to_string();
         let answer = match self.leads.load(Ordering::Relaxed) {
-            0 => Answer::NotLeader { leader },
-            _ => Answer::Refused { code: ErrorCode::None, message },
+            0 => Response::NotLeader { leader },
+            _ => Response::Rejected { code: ErrorCode::None, message },
         };
         Box::pin(async { answer })
     }
 }
 
-/// What a wire does with what comes.
+/// The way in which a [`TcpProxy`] treats traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wire {
-    Passes,
-    /// Nothing arrives, and nobody is told.
+pub(super) enum ProxyMode {
+    Forward,
+    /// Forwards nothing, and keeps the connections open.
     Silent,
-    /// Every connection ends, and so does each new one.
+    /// Closes every connection, including new ones.
     Cut,
-    /// Every connection ends after so many bytes towards the node behind the wire.
+    /// Closes each connection after this many bytes towards the proxied node.
     CutAfter(usize),
-    /// Every connection stands still after so many bytes towards the node behind the wire.
-    StuckAfter(usize),
+    /// Stalls each connection after this many bytes towards the proxied node.
+    StallAfter(usize),
 }
 
-/// A port that leads to another one.
-pub(super) struct Cable {
+/// A TCP proxy in front of a node, which injects network faults.
+pub(super) struct TcpProxy {
     pub(super) address: String,
-    pub(super) wire: watch::Sender<Wire>,
+    pub(super) mode: watch::Sender<ProxyMode>,
     runtime: Option<Runtime>,
 }
 
-impl Cable {
-    pub(super) fn to(target: &str) -> Cable {
+impl TcpProxy {
+    pub(super) fn to(target: &str) -> TcpProxy {
         let target: SocketAddr = target.parse().expect("an address");
         let runtime =
             Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
-        let (wire, state) = watch::channel(Wire::Passes);
+        let (mode, state) = watch::channel(ProxyMode::Forward);
         let (listener, address) = listener();
         listener.set_nonblocking(true).expect("a socket");
         runtime.spawn(async move {
@@ -248,49 +254,50 @@ impl Cable {
             while let Ok((near, _)) = listener.accept().await {
                 let mut state = state.clone();
                 tokio::spawn(async move {
-                    // A silent network does not even answer a SYN; here the hello is what waits.
-                    let _ = state.wait_for(|wire| *wire != Wire::Silent).await;
+                    // A real black hole would not respond to the SYN. The proxy stalls the hello
+                    // instead.
+                    let _ = state.wait_for(|mode| *mode != ProxyMode::Silent).await;
                     let Ok(far) = TcpStream::connect(target).await else { return };
                     let (near, far) = (near.into_split(), far.into_split());
                     tokio::select! {
-                        () = carry(near.0, far.1, state.clone(), true) => {}
-                        () = carry(far.0, near.1, state, false) => {}
+                        () = forward(near.0, far.1, state.clone(), true) => {}
+                        () = forward(far.0, near.1, state, false) => {}
                     }
                 });
             }
         });
-        Cable { address, wire, runtime: Some(runtime) }
+        TcpProxy { address, mode, runtime: Some(runtime) }
     }
 }
 
-impl Drop for Cable {
+impl Drop for TcpProxy {
     fn drop(&mut self) {
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
     }
 }
 
-async fn carry(
+async fn forward(
     mut from: tcp::OwnedReadHalf,
     mut to: tcp::OwnedWriteHalf,
-    mut state: watch::Receiver<Wire>,
+    mut state: watch::Receiver<ProxyMode>,
     is_inwards: bool,
 ) {
     let (mut buffer, mut carried) = (vec![0; 64 << 10], 0);
     loop {
         let read = tokio::select! {
             read = from.read(&mut buffer) => read,
-            _ = state.wait_for(|wire| *wire == Wire::Cut) => return,
+            _ = state.wait_for(|wire| *wire == ProxyMode::Cut) => return,
         };
         let Ok(bytes @ 1..) = read else { return };
         carried += bytes;
         let passes = *state.borrow();
         match passes {
-            Wire::CutAfter(limit) if is_inwards && carried > limit => return,
-            Wire::StuckAfter(limit) if is_inwards && carried > limit => {
-                drop(state.wait_for(|wire| !matches!(wire, Wire::StuckAfter(_))).await);
+            ProxyMode::CutAfter(limit) if is_inwards && carried > limit => return,
+            ProxyMode::StallAfter(limit) if is_inwards && carried > limit => {
+                drop(state.wait_for(|wire| !matches!(wire, ProxyMode::StallAfter(_))).await);
             }
-            // TCP would send these bytes again; what is lost for good here is lost for longer.
-            Wire::Silent => drop(state.wait_for(|wire| *wire != Wire::Silent).await),
+            // Hold the bytes instead of dropping them, because TCP would retransmit them.
+            ProxyMode::Silent => drop(state.wait_for(|wire| *wire != ProxyMode::Silent).await),
             _ => {}
         }
         if to.write_all(&buffer[..bytes]).await.is_err() {

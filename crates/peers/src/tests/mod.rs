@@ -1,13 +1,14 @@
-//! Real nodes on loopback, with a metadata group and a service that only write down what comes.
+//! Tests with real nodes on loopback, whose Raft group and request handler only record what they
+//! receive.
 
-mod behind;
-mod forming;
-mod frames;
-mod fuzz;
+mod cluster_formation;
+mod frame_round_trip;
+mod fuzz_corpus;
 mod harness;
-mod links;
-mod questions;
+mod invalid_input;
+mod protocol_versions;
 mod raft_group;
-mod records;
-mod strangers;
-mod versions;
+mod raft_transport;
+mod replica_fetch;
+mod request_routing;
+mod stale_directory;

@@ -1,4 +1,5 @@
-//! Three new nodes on loopback become one metadata group, and go on when its leader stops.
+//! Tests that three new nodes on loopback form one metadata Raft group, which survives the loss of
+//! its leader.
 
 use std::{
     future::Future,
@@ -15,21 +16,22 @@ use prometheus::Registry;
 use tempfile::TempDir;
 use tidelog_journal::env::std::StdFileSystem;
 use tidelog_peers::{
-    Answer, Formed, Introduction, KnownPeer, PeerMetrics, PeerService, Peers, Request,
+    Formed, KnownPeer, NodeInfo, PeerMetrics, PeerService, Peers, Request, Response,
 };
 use tidelog_raft::{
-    Begins, Event, RaftConfig, RaftHandle, RaftMetrics, RaftNode, Role, Wanted, WantedMember,
+    Bootstrap, DesiredMember, DesiredMembership, RaftConfig, RaftEvent, RaftHandle, RaftMetrics,
+    RaftNode, Role,
 };
 use tidelog_types::{BrokerId, Uuid};
 
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Elections after half a second, as in a cluster on busy machines.
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Gives an election timeout of half a second, as in a cluster on busy machines.
 const TICK_MS: u64 = 34;
 
-fn eventually(what: &str, mut is_so: impl FnMut() -> bool) -> Duration {
+fn eventually(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
     let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "never: {what}");
+    while !condition() {
+        assert!(began.elapsed() < TEST_TIMEOUT, "never: {what}");
         thread::sleep(Duration::from_millis(2));
     }
     began.elapsed()
@@ -43,11 +45,11 @@ struct Node {
     _dir: TempDir,
 }
 
-struct Silent;
+struct NotLeaderService;
 
-impl PeerService for Silent {
-    fn answer(&self, _: &Introduction, _: Request) -> Pin<Box<dyn Future<Output = Answer> + Send>> {
-        Box::pin(async { Answer::NotLeader { leader: None } })
+impl PeerService for NotLeaderService {
+    fn handle(&self, _: &NodeInfo, _: Request) -> Pin<Box<dyn Future<Output = Response> + Send>> {
+        Box::pin(async { Response::NotLeader { leader: None } })
     }
 }
 
@@ -55,7 +57,7 @@ impl Node {
     fn start(number: u8, listener: TcpListener, seeds: Vec<String>) -> Node {
         let address = listener.local_addr().expect("a bound socket").to_string();
         let raft_id = 100 + u64::from(number);
-        let me = Introduction {
+        let me = NodeInfo {
             cluster_id: None,
             node_id: BrokerId(i32::from(number)),
             raft_id,
@@ -70,19 +72,19 @@ impl Node {
         let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
         let peers = Peers::start(me, listener, metrics).expect("a thread");
         let begins = match peers.form(&mut || Uuid([9; 16])).expect("a cluster") {
-            Formed::Founded { .. } => Begins::Founder,
-            Formed::Joined { .. } => Begins::Joiner,
+            Formed::Founded { .. } => Bootstrap::Founder,
+            Formed::Joined { .. } => Bootstrap::Joiner,
         };
         let dir = TempDir::new().expect("a directory");
         let mut config = RaftConfig::sole_voter(raft_id, dir.path().join("group-0"));
-        config.begins = begins;
+        config.bootstrap = begins;
         config.settings.tick_ms = TICK_MS;
         let (sender, events) = bounded(1024);
         let metrics = RaftMetrics::register(&Registry::new()).expect("new names");
         let fs = Arc::new(StdFileSystem);
         let raft = RaftNode::start(config, fs, peers.transport(), sender, metrics);
         let raft = raft.expect("an empty directory");
-        peers.attach(raft.clone(), Arc::new(Silent), peers.runtime());
+        peers.attach(raft.clone(), Arc::new(NotLeaderService), peers.runtime());
         let numbers = Arc::new(Mutex::new(Vec::new()));
         let (owner, state) = (raft.clone(), Arc::clone(&numbers));
         thread::spawn(move || apply(&events, &owner, &state));
@@ -103,33 +105,33 @@ impl Node {
     }
 }
 
-fn apply(events: &Receiver<Event>, raft: &RaftHandle, state: &Mutex<Vec<u32>>) {
+fn apply(events: &Receiver<RaftEvent>, raft: &RaftHandle, state: &Mutex<Vec<u32>>) {
     let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().expect("four bytes"));
     let mut applied = 0;
     for event in events {
         let mut numbers = state.lock().unwrap_or_else(PoisonError::into_inner);
         match event {
-            Event::Committed { index, data, .. } => {
-                // Whoever does not learn that a number is committed proposes it again.
+            RaftEvent::Committed { index, data, .. } => {
+                // Skip duplicates: the test proposes a number again if it does not see the commit.
                 if numbers.last() < Some(&number(&data)) {
                     numbers.push(number(&data));
                 }
                 applied = index;
                 raft.applied(index);
             }
-            Event::Restore { index, data, .. } => {
+            RaftEvent::Restore { index, data, .. } => {
                 *numbers = data.chunks(4).map(number).collect();
                 applied = index;
                 raft.applied(index);
             }
-            Event::SnapshotWanted { index } => {
+            RaftEvent::SnapshotRequested { index } => {
                 // Entries without data change nothing.
                 applied = applied.max(index);
                 let bytes: Vec<u8> = numbers.iter().flat_map(|n| n.to_le_bytes()).collect();
                 raft.snapshot(applied, bytes.into());
             }
-            Event::ProposalDropped { .. } => raft.resume().expect("room"),
-            Event::Leader { .. } | Event::Follower { .. } => {}
+            RaftEvent::ProposalDropped { .. } => raft.resume().expect("room"),
+            RaftEvent::Leader { .. } | RaftEvent::Follower { .. } => {}
         }
     }
 }
@@ -168,18 +170,21 @@ fn three_new_nodes_become_one_group_that_outlives_its_leader() {
     eventually("the founder leads", || nodes[0].leads());
     let all: Vec<&Node> = nodes.iter().collect();
     (0..20).for_each(|number| commit(&all, number));
-    let member = |raft_id| WantedMember { raft_id, may_vote: true, replaces: None, rack: None };
-    let wanted = Wanted { members: [101, 102, 103].map(member).to_vec() };
+    let member = |raft_id| DesiredMember { raft_id, may_vote: true, replaces: None, rack: None };
+    let wanted = DesiredMembership { members: [101, 102, 103].map(member).to_vec() };
     eventually("all vote", || {
-        // Each leader has to be told.
-        nodes.iter().filter(|node| node.leads()).for_each(|node| node.raft.want(wanted.clone()));
+        // Each new leader needs the desired membership again.
+        nodes
+            .iter()
+            .filter(|node| node.leads())
+            .for_each(|node| node.raft.set_desired_members(wanted.clone()));
         nodes.iter().all(|node| node.raft.group().voters == [101, 102, 103])
     });
     (20..40).for_each(|number| commit(&all, number));
     let expected: Vec<u32> = (0..40).collect();
     for node in &nodes {
         eventually("everybody has everything", || node.numbers() == expected);
-        node.peers.know(
+        node.peers.set_members(
             (0..3)
                 .map(|place| KnownPeer {
                     raft_id: 101 + place as u64,

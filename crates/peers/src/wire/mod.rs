@@ -1,52 +1,55 @@
-//! The bytes between nodes: frames, and what they hold.
+//! The wire format between nodes: frames and the messages in them.
 
-mod codec;
-mod fields;
-mod messages;
+mod field_codec;
+mod frame_codec;
+mod handshake;
 mod proto;
-mod questions;
-mod raft;
-mod sending;
+mod raft_frames;
+mod rpc_messages;
+mod write_buffer;
 
 use std::{io, time::Duration};
 
-pub use codec::FETCH_BYTES_MAX;
-pub(crate) use codec::{Frame, FrameCodec, Kind};
-pub use messages::PROTOCOL_VERSION;
-pub(crate) use messages::{Hello, PROTOCOL_VERSION_MIN, Purpose, Welcome, can_be_said, refusal};
-pub(crate) use questions::{Question, Reply};
-pub(crate) use raft::{
+pub use frame_codec::FETCH_BYTES_MAX;
+pub(crate) use frame_codec::{Frame, FrameCodec, FrameKind};
+pub use handshake::PROTOCOL_VERSION;
+pub(crate) use handshake::{
+    Hello, PROTOCOL_VERSION_MIN, Purpose, Welcome, fits_in_hello, rejection_frame,
+};
+pub(crate) use raft_frames::{
     GROUP, Lane, RAFT_BYTES_MAX, RAFT_MESSAGES_MAX, raft_frame, raft_messages, snapshot_message,
 };
-pub(crate) use sending::Sending;
+pub(crate) use rpc_messages::{RpcRequest, RpcResponse};
+pub(crate) use write_buffer::WriteBuffer;
 
-/// Why a connection ended, or never came to be.
+/// The reason why a peer connection ended or could not be opened.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum ConnectionError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("the other side closed the connection")]
     Closed,
     #[error("no sign of life for {0:?}")]
-    Silent(Duration),
-    /// The other side sent what it must not.
+    TimedOut(Duration),
+    /// The peer violated the protocol.
     #[error("{0}")]
-    Bad(String),
-    /// The other side wants nothing to do with this node.
+    Protocol(String),
+    /// The peer rejected this node's hello.
     #[error("{0}")]
-    Refused(String),
-    /// Nobody, or another node, is where this one was looked for.
+    Rejected(String),
+    /// The peer's address is unknown, does not resolve, or belongs to a different node.
     #[error("{0}")]
-    NotThere(String),
-    /// Nothing was sent for long. The next message opens the connection again.
+    PeerNotFound(String),
+    /// The connection was closed for being idle. The next message reopens it.
     #[error("not needed")]
     Idle,
 }
 
-impl Broken {
-    /// Whether the other machine says that nobody listens there, or that whoever did is gone.
-    pub(crate) fn is_refusal(&self) -> bool {
-        let Broken::Io(error) = self else { return false };
+impl ConnectionError {
+    /// Returns whether the connection was refused or reset, which shows that no process listens at
+    /// the address any more.
+    pub(crate) fn is_refused_or_reset(&self) -> bool {
+        let ConnectionError::Io(error) = self else { return false };
         matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset)
     }
 }

@@ -1,4 +1,4 @@
-//! The generated protobuf types. Only the codec beside this file sees them.
+//! The generated protobuf types, which only the `wire` module uses.
 
 #![allow(
     clippy::all,

@@ -1,4 +1,4 @@
-//! Fetch, decoded and encoded without the codec: records leave as storage holds them.
+//! A custom Fetch decoder and encoder, which sends records from storage without copying them.
 
 mod request;
 mod response;

@@ -8,11 +8,11 @@ use crate::{
     ApiKey,
     error::{Malformed, RequestError},
     header::text,
-    topics::{Form, SLACK_BYTES, TopicRef, Topics},
+    topic_arrays::{SLACK_BYTES, TopicRef, Topics, TopicsLayout},
     wire::Reader,
 };
 
-/// First versions with each field.
+/// The first API version that has each field.
 const LOG_START_OFFSET_VERSION: i16 = 5;
 const SESSION_VERSION: i16 = 7; // KIP-227
 const LEADER_EPOCH_VERSION: i16 = 9; // KIP-320
@@ -21,51 +21,51 @@ const LAST_FETCHED_EPOCH_VERSION: i16 = 12; // KIP-595
 const TOPIC_ID_VERSION: i16 = 13; // KIP-516
 const REPLICA_STATE_VERSION: i16 = 15; // KIP-903
 
-/// What the topics and partitions of one request may take, in bytes: some 100,000 partitions.
+/// The memory limit for the decoded topics and partitions of one request: about 100,000 partitions.
 const MEMORY_BYTES_MAX: usize = 4 << 20;
 
-/// Tag of the follower's identity in the request's tagged fields.
+/// The tag of the `ReplicaState` field, which identifies a follower.
 const REPLICA_STATE_TAG: u32 = 1;
 
-/// A wish for records.
+/// A decoded Fetch request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchRequest {
-    /// The follower that asks, [`FetchRequest::CONSUMER`] for a consumer.
+    /// The fetching follower's broker id, or [`FetchRequest::CONSUMER`] for a consumer.
     pub replica_id: BrokerId,
-    /// The follower's incarnation, -1 where unknown (KIP-903).
+    /// The follower's broker epoch, or -1 if unknown (KIP-903).
     pub replica_epoch: i64,
-    /// How long the answer may wait for `min_bytes`, in milliseconds.
+    /// The maximum time to wait for `min_bytes`, in milliseconds.
     pub max_wait_ms: i32,
-    /// Bytes that are worth an answer.
+    /// The minimum number of bytes to accumulate before responding.
     pub min_bytes: i32,
-    /// Bytes that all partitions together should not exceed.
+    /// The soft limit on the record bytes of all partitions together.
     pub max_bytes: i32,
     /// Whether records of open transactions stay hidden (KIP-98).
     pub read_committed: bool,
     /// The fetch session, 0 for none.
     pub session_id: i32,
-    /// Its epoch: 0 begins a session, -1 wants none (KIP-227).
+    /// The fetch session epoch: 0 creates a session, -1 requests no session (KIP-227).
     pub session_epoch: i32,
-    /// Where the consumer is, empty where it does not say.
+    /// The consumer's rack, or empty if not set.
     pub rack_id: StrBytes,
     topics: Topics<FetchPartition>,
     forgotten: Topics<i32>,
 }
 
-/// One partition's share of a Fetch request.
+/// One partition of a Fetch request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FetchPartition {
-    /// First offset wanted.
+    /// The offset to fetch from.
     pub fetch_offset: Offset,
     /// A follower's log start offset, -1 from a consumer.
     pub log_start_offset: Offset,
-    /// The partition.
+    /// The partition index.
     pub partition: i32,
-    /// What the client takes for the leader epoch, [`LeaderEpoch::NONE`] where it does not say.
+    /// The leader epoch known to the client, or [`LeaderEpoch::NONE`] if not set.
     pub current_leader_epoch: LeaderEpoch,
-    /// Epoch of the last record that the client has, [`LeaderEpoch::NONE`] where it does not say.
+    /// The epoch of the client's last fetched record, or [`LeaderEpoch::NONE`] if not set.
     pub last_fetched_epoch: LeaderEpoch,
-    /// Bytes that this partition should not exceed.
+    /// The soft limit on the record bytes of this partition.
     pub partition_max_bytes: i32,
 }
 
@@ -73,18 +73,18 @@ impl FetchRequest {
     /// The replica id of a consumer.
     pub const CONSUMER: BrokerId = BrokerId(-1);
 
-    /// Decodes a request's body. Bytes behind the request are ignored, as Kafka does.
+    /// Decodes a request body. Trailing bytes are ignored, as in Kafka.
     ///
-    /// Allocates at most twice the body and 64 KiB, and never more than 4 MiB.
+    /// Allocates at most twice the body size plus 64 KiB, and never more than 4 MiB.
     ///
     /// # Errors
-    /// The connection is to be closed.
+    /// If the request is malformed or needs too much memory. The caller must close the connection.
     pub fn decode(version: i16, body: Bytes) -> Result<FetchRequest, RequestError> {
         assert!(ApiKey::Fetch.serves(version), "the header's version was checked");
         let mut reader = Reader::new(&body);
         let mut request = FetchRequest::decode_limits(version, &mut reader)?;
         let flexible = ApiKey::Fetch.is_flexible(version);
-        let mut form = Form {
+        let mut form = TopicsLayout {
             api_key: ApiKey::Fetch,
             flexible,
             has_ids: version >= TOPIC_ID_VERSION,
@@ -112,12 +112,12 @@ impl FetchRequest {
         self.topics.iter()
     }
 
-    /// What a session is to forget.
+    /// Returns the partitions to remove from the fetch session.
     pub fn forgotten_topics(&self) -> impl Iterator<Item = (&TopicRef, &[i32])> {
         self.forgotten.iter()
     }
 
-    /// The fields in front of the topics.
+    /// Decodes the fields that precede the topics array.
     fn decode_limits(version: i16, reader: &mut Reader<'_>) -> Result<FetchRequest, Malformed> {
         let mut request = FetchRequest {
             replica_id: FetchRequest::CONSUMER,
@@ -146,7 +146,8 @@ impl FetchRequest {
         Ok(request)
     }
 
-    /// The cluster's id (tag 0) is for controllers, which do not answer Fetch here.
+    /// Decodes the top-level tagged fields. The cluster id (tag 0) is ignored: only KRaft
+    /// controllers use it, and Tidelog's controllers don't serve Fetch.
     fn decode_tagged_fields(
         &mut self,
         version: i16,
@@ -180,8 +181,8 @@ fn read_partition(version: i16, reader: &mut Reader<'_>) -> Result<FetchPartitio
     };
     let partition_max_bytes = reader.int32()?;
     if ApiKey::Fetch.is_flexible(version) {
-        // A follower's directory (tag 0) and high watermark (tag 1) change nothing here: there is
-        // one data directory, and high watermarks are not waited for.
+        // Ignore the follower's directory id (tag 0) and high watermark (tag 1): a broker has only
+        // one data directory, and fetches don't wait on the follower's high watermark.
         reader.skip_tagged_fields()?;
     }
     Ok(FetchPartition {

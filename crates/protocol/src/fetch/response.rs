@@ -1,4 +1,4 @@
-//! Encodes Fetch responses, versions 4 to 18, around records that are not copied.
+//! Encodes Fetch responses, versions 4 to 18, without copying the records.
 
 use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Offset, ProducerId};
 
@@ -6,11 +6,11 @@ use crate::{
     ApiKey,
     leader_hint::{CurrentLeader, NodeEndpoint, leader_bytes, put_endpoints, put_tagged_fields},
     outgoing::{Insert, Outgoing, RecordChunks, begin_frame},
-    topics::TopicRef,
+    topic_arrays::TopicRef,
     wire::Writer,
 };
 
-/// First versions with each field.
+/// The first API version that has each field.
 const LOG_START_OFFSET_VERSION: i16 = 5;
 const SESSION_VERSION: i16 = 7; // KIP-227
 const PREFERRED_REPLICA_VERSION: i16 = 11; // KIP-392
@@ -21,56 +21,57 @@ const ENDPOINTS_VERSION: i16 = 16; // KIP-951
 const DIVERGING_EPOCH_TAG: u32 = 0;
 const CURRENT_LEADER_TAG: u32 = 1;
 
-/// Bytes that one partition without records takes, at most.
+/// The maximum encoded size of one partition, excluding its records.
 const PARTITION_BYTES: usize = 72;
 const TOPIC_BYTES: usize = 24;
 
-/// Records, or why there are none.
+/// A Fetch response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchResponse {
     /// How long the client is to wait before it sends again, in milliseconds.
     pub throttle_time_ms: i32,
-    /// What is wrong with the request as a whole; told from version 7 on.
+    /// The top-level error code (version 7+).
     pub error_code: ErrorCode,
-    /// The fetch session, 0 for none; told from version 7 on.
+    /// The fetch session id, or 0 for no session (version 7+).
     pub session_id: i32,
-    /// In the request's order.
+    /// The topics, in request order.
     pub topics: Vec<FetchTopicResponse>,
-    /// How to reach the leaders that partitions point to; told from version 16 on.
+    /// The endpoints of the leaders named in `current_leader` fields (version 16+).
     pub node_endpoints: Vec<NodeEndpoint>,
 }
 
-/// One topic's part.
+/// One topic of a Fetch response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchTopicResponse {
-    /// As the request named it.
+    /// The topic name or id, as in the request.
     pub topic: TopicRef,
-    /// In the request's order.
+    /// The partitions, in request order.
     pub partitions: Vec<FetchPartitionResponse>,
 }
 
-/// One partition's part.
+/// One partition of a Fetch response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchPartitionResponse {
-    /// The partition.
+    /// The partition index.
     pub partition: i32,
-    /// What went wrong.
+    /// The partition's error code.
     pub error_code: ErrorCode,
     /// First offset that is not yet on all in-sync replicas, -1 after an error.
     pub high_watermark: Offset,
     /// First offset that a read_committed consumer must not see, -1 after an error.
     pub last_stable_offset: Offset,
-    /// First offset of the log, -1 after an error; told from version 5 on.
+    /// The log start offset, or -1 after an error (version 5+).
     pub log_start_offset: Offset,
-    /// Where the client's log and this one part; told from version 12 on.
+    /// The point at which the client's log diverges from the leader's (version 12+).
     pub diverging_epoch: Option<EpochEndOffset>,
-    /// Who leads, where this broker does not; told from version 12 on.
+    /// The current leader, if this broker is not the leader (version 12+).
     pub current_leader: Option<CurrentLeader>,
-    /// `None` for a read_uncommitted consumer, who would drop records for it.
+    /// The aborted transactions. `None` for a read_uncommitted consumer, which would otherwise drop
+    /// their records.
     pub aborted_transactions: Option<Vec<AbortedTransaction>>,
-    /// The replica to ask next time; told from version 11 on.
+    /// The replica that the consumer should fetch from next (version 11+).
     pub preferred_read_replica: Option<BrokerId>,
-    /// Whole batches.
+    /// The fetched records, as complete batches.
     pub records: RecordChunks,
 }
 
@@ -79,21 +80,22 @@ pub struct FetchPartitionResponse {
 pub struct EpochEndOffset {
     /// The greatest epoch not above the client's.
     pub epoch: LeaderEpoch,
-    /// The first offset behind it.
+    /// The end offset of that epoch (exclusive).
     pub end_offset: Offset,
 }
 
-/// Records of this producer from this offset on are to be skipped, up to its marker (KIP-98).
+/// An aborted transaction. Consumers skip the producer's records from `first_offset` up to the
+/// abort marker (KIP-98).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// The producer.
+    /// The transaction's producer id.
     pub producer_id: ProducerId,
     /// First offset of the transaction.
     pub first_offset: Offset,
 }
 
 impl FetchPartitionResponse {
-    /// A partition that answers with an error.
+    /// Creates a partition response with an error code and no records.
     #[must_use]
     pub fn failed(partition: i32, error_code: ErrorCode) -> FetchPartitionResponse {
         FetchPartitionResponse {
@@ -112,7 +114,7 @@ impl FetchPartitionResponse {
 }
 
 impl FetchResponse {
-    /// A response without topics that says what is wrong with the request.
+    /// Creates a response with a top-level error code and no topics.
     #[must_use]
     pub fn failed(error_code: ErrorCode) -> FetchResponse {
         FetchResponse {
@@ -124,8 +126,8 @@ impl FetchResponse {
         }
     }
 
-    /// Encodes the whole frame around the records. Fields that the version does not have are left
-    /// out.
+    /// Encodes the response frame without copying the records. Omits fields that the version
+    /// doesn't have.
     #[must_use]
     pub fn encode(self, version: i16, correlation_id: i32) -> Outgoing {
         assert!(ApiKey::Fetch.serves(version), "a version that was served is answered");
@@ -189,7 +191,8 @@ impl FetchPartitionResponse {
     }
 }
 
-/// Every version with tagged fields has these two.
+/// Writes the diverging epoch and current leader, which all flexible versions have as tagged
+/// fields.
 fn put_hints(
     diverging_epoch: Option<EpochEndOffset>,
     current_leader: Option<CurrentLeader>,
@@ -209,7 +212,7 @@ fn put_hints(
 }
 
 impl EpochEndOffset {
-    /// As a tagged field: epoch, offset, no tagged field.
+    /// Encodes the value of the tagged field: epoch, end offset and an empty tag section.
     fn tagged_bytes(self) -> [u8; 13] {
         let mut bytes = [0; 13];
         bytes[..4].copy_from_slice(&self.epoch.0.to_be_bytes());

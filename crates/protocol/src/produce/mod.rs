@@ -1,4 +1,4 @@
-//! Produce, decoded and encoded without the codec: the path that every record takes.
+//! A custom Produce decoder and encoder for the hot path, which bypass the kafka-protocol crate.
 
 mod request;
 mod response;

@@ -9,54 +9,55 @@ use crate::{
     ApiKey,
     error::{Malformed, RequestError},
     header::text,
-    topics::{Form, SLACK_BYTES, TopicRef, Topics},
+    topic_arrays::{SLACK_BYTES, TopicRef, Topics, TopicsLayout},
     wire::Reader,
 };
 
 /// First version that names topics by id (KIP-516).
 const TOPIC_ID_VERSION: i16 = 13;
 
-/// Records to be appended.
+/// A decoded Produce request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProduceRequest {
     /// Set by transactional producers.
     pub transactional_id: Option<StrBytes>,
-    /// When to answer; [`tidelog_types::Acks::from_wire`] knows the lawful values.
+    /// The required acknowledgements. [`tidelog_types::Acks::from_wire`] validates the value.
     pub acks: i16,
     /// How long to wait for replicas, in milliseconds.
     pub timeout_ms: i32,
     topics: Topics<PartitionRecords>,
 }
 
-/// One partition's share of a Produce request.
+/// One partition of a Produce request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartitionRecords {
-    /// The partition.
+    /// The partition index.
     pub index: i32,
-    /// One batch, if the producer is honest. A slice of the frame, or a copy where that is less
-    /// than a quarter of the frame: a small batch never pins a large frame.
+    /// The unvalidated records, which should be exactly one batch. They are a slice of the frame,
+    /// or a copy if smaller than a quarter of the frame, so that a small batch never pins a large
+    /// frame.
     pub records: Option<Bytes>,
 }
 
 impl ProduceRequest {
-    /// Decodes a request's body. Bytes behind the request are ignored, as Kafka does.
+    /// Decodes a request body. Trailing bytes are ignored, as in Kafka.
     ///
-    /// Allocates at most twice the body and 64 KiB.
+    /// Allocates at most twice the body size plus 64 KiB.
     ///
     /// # Errors
-    /// The connection is to be closed.
+    /// If the request is malformed or needs too much memory. The caller must close the connection.
     pub fn decode(version: i16, body: Bytes) -> Result<ProduceRequest, RequestError> {
         assert!(ApiKey::Produce.serves(version), "the header's version was checked");
         let flexible = ApiKey::Produce.is_flexible(version);
         let mut reader = Reader::new(&body);
         let transactional_id = reader.string(flexible)?;
         let (acks, timeout_ms) = (reader.int16()?, reader.int32()?);
-        let form = Form {
+        let form = TopicsLayout {
             api_key: ApiKey::Produce,
             flexible,
             has_ids: version >= TOPIC_ID_VERSION,
             body_bytes: body.len(),
-            // Copied records may take as much again.
+            // The other half of the memory bound is reserved for copied records.
             memory_bytes_max: body.len() + SLACK_BYTES,
         };
         let topics = Topics::decode(
@@ -64,7 +65,10 @@ impl ProduceRequest {
             &body,
             &mut reader,
             |reader| read_partition(flexible, reader),
-            |(index, range)| PartitionRecords { index, records: range.map(|r| keep(&body, r)) },
+            |(index, range)| PartitionRecords {
+                index,
+                records: range.map(|r| slice_or_copy(&body, r)),
+            },
         )?;
         if flexible {
             reader.skip_tagged_fields()?;
@@ -91,7 +95,7 @@ fn read_partition(
     Ok((index, records))
 }
 
-fn keep(body: &Bytes, range: Range<usize>) -> Bytes {
+fn slice_or_copy(body: &Bytes, range: Range<usize>) -> Bytes {
     match range.len() < body.len() / 4 {
         true => Bytes::copy_from_slice(&body[range]),
         false => body.slice(range),

@@ -8,71 +8,71 @@ use crate::{
     ApiKey,
     leader_hint::{CurrentLeader, NodeEndpoint, leader_bytes, put_endpoints, put_tagged_fields},
     outgoing::{Outgoing, begin_frame},
-    topics::TopicRef,
+    topic_arrays::TopicRef,
     wire::Writer,
 };
 
-/// First versions with each field.
+/// The first API version that has each field.
 const LOG_START_OFFSET_VERSION: i16 = 5;
 const RECORD_ERRORS_VERSION: i16 = 8; // KIP-467
 const LEADER_HINT_VERSION: i16 = 10; // KIP-951
 
-/// Bytes that one partition without errors takes, at most.
+/// The maximum encoded size of one partition without errors.
 const PARTITION_BYTES: usize = 40;
 const TOPIC_BYTES: usize = 24;
 
-/// What became of a Produce request.
+/// A Produce response.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProduceResponse {
-    /// In the request's order.
+    /// The topics, in request order.
     pub topics: Vec<ProduceTopicResponse>,
     /// How long the client is to wait before it sends again, in milliseconds.
     pub throttle_time_ms: i32,
-    /// How to reach the leaders that partitions point to; told from version 10 on.
+    /// The endpoints of the leaders named in `current_leader` fields (version 10+).
     pub node_endpoints: Vec<NodeEndpoint>,
 }
 
-/// One topic's part.
+/// One topic of a Produce response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProduceTopicResponse {
-    /// As the request named it.
+    /// The topic name or id, as in the request.
     pub topic: TopicRef,
-    /// In the request's order.
+    /// The partitions, in request order.
     pub partitions: Vec<ProducePartitionResponse>,
 }
 
-/// One partition's part.
+/// One partition of a Produce response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProducePartitionResponse {
-    /// The partition.
+    /// The partition index.
     pub index: i32,
-    /// What went wrong.
+    /// The partition's error code.
     pub error_code: ErrorCode,
     /// Offset of the batch's first record, -1 after an error.
     pub base_offset: Offset,
     /// The broker's timestamp on a LogAppendTime topic, else -1; in milliseconds since 1970.
     pub log_append_time_ms: i64,
-    /// First offset of the log, -1 after an error; told from version 5 on.
+    /// The log start offset, or -1 after an error (version 5+).
     pub log_start_offset: Offset,
-    /// The records that made the broker refuse the batch; told from version 8 on.
+    /// The records that caused the batch to be rejected (version 8+).
     pub record_errors: Vec<RecordError>,
-    /// What went wrong, in a sentence; told from version 8 on.
+    /// A human-readable error message (version 8+).
     pub error_message: Option<Cow<'static, str>>,
-    /// Who leads, where this broker does not; told from version 10 on.
+    /// The current leader, if this broker is not the leader (version 10+).
     pub current_leader: Option<CurrentLeader>,
 }
 
-/// A record that made the broker refuse its batch (KIP-467).
+/// A record that caused its batch to be rejected (KIP-467).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordError {
-    /// Its place in the batch, from 0.
+    /// The record's zero-based index in the batch.
     pub batch_index: i32,
-    /// What is wrong with it.
+    /// The error message for this record.
     pub message: Option<Cow<'static, str>>,
 }
 
 impl ProducePartitionResponse {
-    /// A partition whose batch was not appended.
+    /// Creates the response for a partition whose batch was not appended.
     #[must_use]
     pub fn failed(index: i32, error_code: ErrorCode) -> ProducePartitionResponse {
         ProducePartitionResponse {

@@ -1,7 +1,7 @@
-//! Whose timestamps a batch carries, and whether they lie within its topic's bounds.
+//! Applies a topic's timestamp type and timestamp bounds to a produced batch.
 //!
-//! A header whose greatest timestamp may be right is believed: records are read only where it
-//! cannot be, or where the topic bounds how old a record may be.
+//! A plausible max timestamp in the header is trusted. Records are scanned only if it is
+//! implausible or the topic limits the age of records.
 
 use tidelog_types::{
     BatchHeader, Compression, Entry,
@@ -11,51 +11,55 @@ use tidelog_types::{
 use super::{BatchError, BatchRules, TimestampType, crc};
 use crate::records::Records;
 
-/// The bit that says whose timestamps a batch carries.
+/// The attribute bit that marks a batch's timestamp type as LogAppendTime.
 const LOG_APPEND_TIME_BIT: i16 = 0b1000;
 
-/// Whether the header's greatest timestamp cannot be the records', or only a look at them can tell
-/// whether the topic's bounds allow them. Some producers leave it at -1. Of a compressed batch
-/// that [`super::validate`] took, this says that somebody has to open it.
+/// Returns whether the records must be scanned, because the header's max timestamp is implausible
+/// or outside the topic's bounds. Some producers leave it at -1. If this is true for a compressed
+/// batch that passed [`super::validate`], the caller must decompress the batch.
 #[must_use]
-pub fn hides_times(facts: &BatchHeader, rules: &BatchRules) -> bool {
-    // A single record's time is the first and the greatest.
-    let is_another = facts.records_count == 1 && facts.max_timestamp != facts.base_timestamp;
+pub fn needs_timestamp_scan(batch_header: &BatchHeader, rules: &BatchRules) -> bool {
+    // With a single record, the base timestamp and the max timestamp must be equal.
+    let is_inconsistent = batch_header.records_count == 1
+        && batch_header.max_timestamp != batch_header.base_timestamp;
     rules.timestamp_type == TimestampType::CreateTime
-        && (is_another
-            || facts.lacks_max_timestamp()
-            || Window::around(rules).check(facts.max_timestamp).is_err())
+        && (is_inconsistent
+            || batch_header.lacks_max_timestamp()
+            || TimestampRange::from_rules(rules).check(batch_header.max_timestamp).is_err())
 }
 
-/// Judges a batch that is too large to be opened by the times that its header tells.
+/// Validates only the header's timestamps, for a batch that is too large to decompress.
 ///
 /// # Errors
-/// [`BatchError::Timestamp`] if the topic's bounds exclude one of them.
-pub fn check_told_times(facts: &BatchHeader, rules: &BatchRules) -> Result<(), BatchError> {
-    let allowed = Window::around(rules);
-    allowed.check(facts.base_timestamp)?;
-    allowed.check(facts.max_timestamp)
+/// [`BatchError::Timestamp`] if the base or max timestamp is outside the topic's bounds.
+pub fn check_header_timestamps(
+    batch_header: &BatchHeader,
+    rules: &BatchRules,
+) -> Result<(), BatchError> {
+    let allowed = TimestampRange::from_rules(rules);
+    allowed.check(batch_header.base_timestamp)?;
+    allowed.check(batch_header.max_timestamp)
 }
 
-/// Keeps the producer's timestamps, if they lie within the topic's bounds, and sets right a
-/// greatest one that is not. Compressed records stay closed, for opening a few bytes could keep a
-/// thread busy: the header's first and greatest stand for them.
+/// Checks the producer's timestamps against the topic's bounds and corrects a wrong max timestamp.
+/// Compressed records are not decompressed, because even a small batch could occupy the thread for
+/// long; the header's base and max timestamps are checked instead.
 pub(super) fn keep_create_time(entry: &mut Entry, rules: &BatchRules) -> Result<(), BatchError> {
-    let mut facts = entry.facts();
-    if facts.is_log_append_time() {
-        if facts.max_timestamp == NO_TIMESTAMP {
+    let mut batch_header = entry.batch_header();
+    if batch_header.is_log_append_time() {
+        if batch_header.max_timestamp == NO_TIMESTAMP {
             return Err(BatchError::TimestampType);
         }
-        patch(entry, facts.attributes & !LOG_APPEND_TIME_BIT, facts.max_timestamp);
-        facts = entry.facts();
+        patch(entry, batch_header.attributes & !LOG_APPEND_TIME_BIT, batch_header.max_timestamp);
+        batch_header = entry.batch_header();
     }
-    let (is_hidden, is_bounded) =
-        (hides_times(&facts, rules), rules.timestamp_before_max_ms < i64::MAX);
-    if !is_hidden && !is_bounded {
+    let (needs_scan, is_bounded) =
+        (needs_timestamp_scan(&batch_header, rules), rules.timestamp_before_max_ms < i64::MAX);
+    if !needs_scan && !is_bounded {
         return Ok(());
     }
-    let allowed = Window::around(rules);
-    if facts.compression() == Some(Compression::None) {
+    let allowed = TimestampRange::from_rules(rules);
+    if batch_header.compression() == Some(Compression::None) {
         let mut greatest = NO_TIMESTAMP;
         for record in Records::open(entry, entry.records.len())? {
             let timestamp_ms = record?.timestamp_ms;
@@ -65,24 +69,24 @@ pub(super) fn keep_create_time(entry: &mut Entry, rules: &BatchRules) -> Result<
         set_max_timestamp(entry, greatest);
         return Ok(());
     }
-    if is_hidden { Ok(()) } else { allowed.check(facts.base_timestamp) }
+    if needs_scan { Ok(()) } else { allowed.check(batch_header.base_timestamp) }
 }
 
 /// Stamps the batch with the broker's time.
 pub(super) fn set_log_append_time(entry: &mut Entry, now_ms: i64) -> Result<(), BatchError> {
-    let facts = entry.facts();
-    if facts.is_log_append_time() {
+    let batch_header = entry.batch_header();
+    if batch_header.is_log_append_time() {
         return Err(BatchError::TimestampType);
     }
-    patch(entry, facts.attributes | LOG_APPEND_TIME_BIT, now_ms);
+    patch(entry, batch_header.attributes | LOG_APPEND_TIME_BIT, now_ms);
     Ok(())
 }
 
-/// Makes this the header's greatest timestamp, if it is not.
+/// Sets the header's max timestamp and updates the checksum, if the value differs.
 pub(crate) fn set_max_timestamp(entry: &mut Entry, max_timestamp: i64) {
-    let facts = entry.facts();
-    if facts.max_timestamp != max_timestamp {
-        patch(entry, facts.attributes, max_timestamp);
+    let batch_header = entry.batch_header();
+    if batch_header.max_timestamp != max_timestamp {
+        patch(entry, batch_header.attributes, max_timestamp);
     }
 }
 
@@ -92,26 +96,30 @@ fn patch(entry: &mut Entry, attributes: i16, max_timestamp: i64) {
     header[field::MAX_TIMESTAMP..][..8].copy_from_slice(&max_timestamp.to_be_bytes());
     let crc = crc(header, records);
     header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
-    assert_eq!(entry.facts().max_timestamp, max_timestamp, "the stamp is where readers look");
+    assert_eq!(
+        entry.batch_header().max_timestamp,
+        max_timestamp,
+        "the stamp is where readers look"
+    );
 }
 
-/// The timestamps that a topic allows now.
-pub(crate) struct Window {
+/// The range of timestamps that a topic currently accepts.
+pub(crate) struct TimestampRange {
     earliest_ms: i64,
     latest_ms: i64,
 }
 
-impl Window {
-    pub(crate) fn around(rules: &BatchRules) -> Window {
-        Window {
+impl TimestampRange {
+    pub(crate) fn from_rules(rules: &BatchRules) -> TimestampRange {
+        TimestampRange {
             earliest_ms: rules.now_ms.saturating_sub(rules.timestamp_before_max_ms),
             latest_ms: rules.now_ms.saturating_add(rules.timestamp_after_max_ms),
         }
     }
 
-    /// A record without a timestamp is neither early nor late.
+    /// Checks that a timestamp is in range. A record without a timestamp always passes.
     pub(crate) fn check(&self, timestamp_ms: i64) -> Result<(), BatchError> {
-        let Window { earliest_ms, latest_ms } = *self;
+        let TimestampRange { earliest_ms, latest_ms } = *self;
         if timestamp_ms == NO_TIMESTAMP || (earliest_ms..=latest_ms).contains(&timestamp_ms) {
             return Ok(());
         }
@@ -138,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_greatest_timestamp_that_cannot_be_right_becomes_the_records() {
+    fn an_implausible_max_timestamp_is_recomputed_from_the_records() {
         let batch = || {
             let batch = BatchBuilder::new(NOW_MS).producer(ProducerId(7), ProducerEpoch(0), 3);
             batch.record(NOW_MS, None, None).record(NOW_MS + 9, None, None)
@@ -157,69 +165,77 @@ mod tests {
     }
 
     #[test]
-    fn records_without_a_time_stay_without() {
+    fn records_without_a_timestamp_are_left_unchanged() {
         let timeless = BatchBuilder::new(-1).record(-1, None, None).record(-1, None, None);
         let bounded = BatchRules { timestamp_before_max_ms: HOUR_MS, ..rules() };
         for rules in [rules(), bounded] {
             let entry = validate(timeless.clone().build(), &rules).unwrap();
             assert_eq!(whole(&entry), timeless.clone().build());
         }
-        // The first has a time, the others have none.
+        // Only the first record has a timestamp.
         let sent = BatchBuilder::new(NOW_MS).record(NOW_MS, None, None).record(-1, None, None);
         let sent = changed(sent, |header| header.max_timestamp = -1);
-        assert_eq!(validate(sent, &rules()).unwrap().facts().max_timestamp, NOW_MS);
+        assert_eq!(validate(sent, &rules()).unwrap().batch_header().max_timestamp, NOW_MS);
     }
 
     #[test]
-    fn bounds_hold_for_the_records_whatever_the_header_says() {
+    fn timestamp_bounds_apply_to_the_records_regardless_of_the_header() {
         let bounds = BatchRules { timestamp_before_max_ms: HOUR_MS, ..rules() };
-        let refused = Some(ErrorCode::InvalidTimestamp);
-        for (last, told, expected) in [
+        let rejected = Some(ErrorCode::InvalidTimestamp);
+        for (last, header_max, expected) in [
             (NOW_MS + HOUR_MS, -1, None),
-            (NOW_MS + HOUR_MS + 1, -1, refused),
+            (NOW_MS + HOUR_MS + 1, -1, rejected),
             (NOW_MS - HOUR_MS, -1, None),
-            (NOW_MS - HOUR_MS - 1, -1, refused),
+            (NOW_MS - HOUR_MS - 1, -1, rejected),
             (NOW_MS + 1, NOW_MS + HOUR_MS + 1, None),
         ] {
             let batch = BatchBuilder::new(NOW_MS).record(NOW_MS, None, None);
             let batch = batch.record(last, None, None);
-            let sent = changed(batch, |header| header.max_timestamp = told);
+            let sent = changed(batch, |header| header.max_timestamp = header_max);
             let outcome = validate(sent, &bounds).err().map(|error| error.code());
-            assert_eq!(outcome, expected, "{last} {told}");
+            assert_eq!(outcome, expected, "{last} {header_max}");
         }
     }
 
     #[test]
-    fn a_compressed_batch_stays_closed_and_says_that_it_hides_its_times() {
-        let closed = || builder().compressed(Compression::Lz4);
-        for (told, is_hidden) in
+    fn a_compressed_batch_is_not_decompressed_but_flagged_for_a_timestamp_scan() {
+        let compressed = || builder().compressed(Compression::Lz4);
+        for (header_max, needs_scan) in
             [(NOW_MS + 5, false), (NOW_MS, false), (-1, true), (NOW_MS + HOUR_MS + 1, true)]
         {
-            let sent = changed(closed(), |header| header.max_timestamp = told);
+            let sent = changed(compressed(), |header| header.max_timestamp = header_max);
             let entry = validate(sent.clone(), &rules()).unwrap();
-            assert_eq!(whole(&entry), sent, "{told}");
-            assert_eq!(hides_times(&entry.facts(), &rules()), is_hidden, "{told}");
+            assert_eq!(whole(&entry), sent, "{header_max}");
+            assert_eq!(
+                needs_timestamp_scan(&entry.batch_header(), &rules()),
+                needs_scan,
+                "{header_max}"
+            );
         }
         let stamped = BatchRules { timestamp_type: TimestampType::LogAppendTime, ..rules() };
-        let entry = validate(changed(closed(), |h| h.max_timestamp = -1), &stamped).unwrap();
-        assert!(!hides_times(&entry.facts(), &stamped), "the broker's time is known");
+        let entry = validate(changed(compressed(), |h| h.max_timestamp = -1), &stamped).unwrap();
+        assert!(
+            !needs_timestamp_scan(&entry.batch_header(), &stamped),
+            "the broker's time is known"
+        );
     }
 
     #[test]
     fn the_broker_stamps_a_log_append_time_topic() {
         let rules = BatchRules { timestamp_type: TimestampType::LogAppendTime, ..rules() };
-        let batch = altered(|header| header.max_timestamp = i64::MAX); // its bounds do not count
+        // timestamp bounds don't apply
+        let batch = altered(|header| header.max_timestamp = i64::MAX);
         let entry = validate(batch.clone(), &rules).unwrap();
-        let facts = entry.facts();
-        assert!(facts.is_log_append_time());
-        assert_eq!(facts.max_timestamp, NOW_MS);
-        assert_eq!(facts.crc, crc(&entry.header, &entry.records));
+        let batch_header = entry.batch_header();
+        assert!(batch_header.is_log_append_time());
+        assert_eq!(batch_header.max_timestamp, NOW_MS);
+        assert_eq!(batch_header.crc, crc(&entry.header, &entry.records));
         let again = [&entry.header[..], &entry.records].concat();
         assert_eq!(validate(again.into(), &rules), Err(BatchError::TimestampType));
     }
 
     #[test]
-    fn a_stamp_that_a_producer_forged_is_cleared_on_a_create_time_topic() {
+    fn a_log_append_time_bit_from_a_producer_is_cleared_on_a_create_time_topic() {
         let forged = altered(|header| header.attributes |= LOG_APPEND_TIME_BIT);
         let entry = validate(forged, &rules()).unwrap();
         assert_eq!([&entry.header[..], &entry.records].concat(), builder().build());
@@ -231,16 +247,16 @@ mod tests {
     }
 
     #[test]
-    fn a_finite_lower_bound_makes_every_record_count() {
+    fn a_finite_lower_bound_is_checked_for_every_record() {
         let rules = BatchRules { timestamp_before_max_ms: HOUR_MS, ..rules() };
-        let (too_early, refused) = (NOW_MS - HOUR_MS - 1, Some(ErrorCode::InvalidTimestamp));
+        let (too_early, rejected) = (NOW_MS - HOUR_MS - 1, Some(ErrorCode::InvalidTimestamp));
         for (first, last, codec, expected) in [
             (NOW_MS, NOW_MS - HOUR_MS, Compression::None, None),
-            (NOW_MS, too_early, Compression::None, refused),
-            (too_early, NOW_MS, Compression::None, refused),
+            (NOW_MS, too_early, Compression::None, rejected),
+            (too_early, NOW_MS, Compression::None, rejected),
             (NOW_MS, NOW_MS - HOUR_MS, Compression::Lz4, None),
-            (NOW_MS, too_early, Compression::Lz4, None), // the header does not tell
-            (too_early, NOW_MS, Compression::Lz4, refused),
+            (NOW_MS, too_early, Compression::Lz4, None), // not visible in the header
+            (too_early, NOW_MS, Compression::Lz4, rejected),
         ] {
             let batch = BatchBuilder::new(first).compressed(codec).record(first, None, None);
             let batch = batch.record(last, None, None).build();

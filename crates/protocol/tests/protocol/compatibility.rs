@@ -1,4 +1,4 @@
-//! Keeps `docs/compatibility.md` in step with the table that the broker serves from.
+//! Checks that `docs/compatibility.md` matches the broker's API table.
 
 use std::{env, fs, path::Path};
 

@@ -1,4 +1,4 @@
-//! Our Fetch decoder and encoder against the codec's, in every version.
+//! Compares the custom Fetch decoder and encoder with the kafka-protocol crate, in every version.
 
 use bytes::{Buf, Bytes};
 use kafka_protocol::messages::{
@@ -35,7 +35,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn what_the_codec_encodes_is_decoded_alike(seed: u64) {
+    fn requests_encoded_by_the_codec_decode_to_the_same_values(seed: u64) {
         for version in versions(ApiKey::Fetch) {
             let mut random = Random::new(seed);
             let request = sample_request(version, &mut random);
@@ -43,12 +43,12 @@ proptest! {
             body.extend(random.bytes(8));
             let decoded = FetchRequest::decode(version, body.into());
             let decoded = decoded.map(|decoded| as_codec(&decoded, version));
-            prop_assert_eq!(decoded, Ok(as_kept(request)), "version {}", version);
+            prop_assert_eq!(decoded, Ok(without_skipped_fields(request)), "version {}", version);
         }
     }
 
     #[test]
-    fn a_spoiled_request_never_takes_memory_beyond_its_bound(seed: u64) {
+    fn a_corrupted_request_stays_within_its_memory_bound(seed: u64) {
         for version in versions(ApiKey::Fetch) {
             let mut random = Random::new(seed);
             let body = encode(&sample_request(version, &mut random), version);
@@ -211,8 +211,8 @@ fn sample_forgotten(version: i16, random: &mut Random) -> ForgottenTopic {
     }
 }
 
-/// The request without what our decoder passes over.
-fn as_kept(mut request: codec::FetchRequest) -> codec::FetchRequest {
+/// Clears the fields that the custom decoder skips.
+fn without_skipped_fields(mut request: codec::FetchRequest) -> codec::FetchRequest {
     request.unknown_tagged_fields.clear();
     request.cluster_id = None;
     request.replica_state.unknown_tagged_fields.clear();

@@ -1,4 +1,4 @@
-//! A corpus of frames that only an attacker sends. Each names what it tries.
+//! Tests that malicious frames cause neither panics nor excessive allocations.
 
 use bytes::Bytes;
 use tidelog_protocol::{
@@ -9,7 +9,7 @@ use tidelog_types::Compression;
 
 use crate::common::{Random, allocation::peak_of};
 
-/// Reads a frame as a broker does, whatever it asks for.
+/// Decodes a request frame of any API, as the broker does.
 fn serve(frame: Bytes) -> Result<ApiKey, RequestError> {
     let (header, body) = decode_request_header(frame)?;
     let version = header.api_version;
@@ -31,12 +31,13 @@ fn frame(api: ApiKey, version: i16, body: &[u8]) -> Bytes {
     frame.into()
 }
 
-/// Serves a frame within twice (Produce, Fetch) or 64 times its size.
+/// Decodes a frame and asserts that peak memory stays within twice (Produce, Fetch) or 64 times its
+/// size, plus the fixed allowance.
 fn serve_within_bound(frame: &Bytes, context: &str) -> Result<ApiKey, RequestError> {
     let bytes = frame.len();
     let (served, peak) = peak_of(|| serve(frame.clone()));
-    let is_ours = matches!(frame.get(..2), Some([0, 0 | 1]));
-    let bound = match is_ours {
+    let has_custom_decoder = matches!(frame.get(..2), Some([0, 0 | 1]));
+    let bound = match has_custom_decoder {
         true => 2 * bytes + 64 * 1024,
         false => shape::MEMORY_FACTOR * bytes + shape::MEMORY_SLACK_BYTES,
     };
@@ -45,7 +46,7 @@ fn serve_within_bound(frame: &Bytes, context: &str) -> Result<ApiKey, RequestErr
 }
 
 #[test]
-fn a_length_larger_than_the_frame_is_refused_wherever_it_stands() {
+fn an_oversized_length_at_any_position_stays_within_the_memory_bound() {
     const GREEDY: &[&[u8]] = &[
         &[0x7f, 0xff, 0xff, 0xff],
         &[0x80, 0x00, 0x00, 0x00],
@@ -71,7 +72,7 @@ fn a_length_larger_than_the_frame_is_refused_wherever_it_stands() {
 }
 
 #[test]
-fn six_bytes_of_metadata_do_not_ask_for_154_gb() {
+fn six_bytes_of_metadata_do_not_allocate_154_gb() {
     let served = serve_within_bound(&frame(ApiKey::Metadata, 1, &[0x7f, 0xff, 0xff, 0xff]), "v1");
     assert!(matches!(served, Err(RequestError::Malformed(_))), "{served:?}");
     let compact = frame(ApiKey::Metadata, 9, &[0xff, 0xff, 0xff, 0xff, 0x0f]);
@@ -80,8 +81,9 @@ fn six_bytes_of_metadata_do_not_ask_for_154_gb() {
 }
 
 #[test]
-fn what_librdkafka_leaves_behind_a_metadata_request_is_ignored() {
-    // All topics; three bytes are left of the placeholder for their number.
+fn librdkafkas_trailing_bytes_in_a_metadata_request_are_ignored() {
+    // A request for all topics. librdkafka leaves three bytes of its placeholder for the topic
+    // count.
     for version in 9..=13 {
         let body = [0, 0, 0, 0, 0, 1, 0, 0];
         assert_eq!(serve(frame(ApiKey::Metadata, version, &body)), Ok(ApiKey::Metadata));
@@ -112,7 +114,7 @@ fn a_flood_of_the_smallest_elements_stays_within_the_bound() {
 }
 
 #[test]
-fn every_prefix_of_every_frame_is_refused_or_served() {
+fn every_prefix_of_every_frame_is_rejected_or_decoded() {
     let mut random = Random::new(3);
     for api in TABLE {
         for version in -1..=api.max + 1 {
@@ -125,20 +127,20 @@ fn every_prefix_of_every_frame_is_refused_or_served() {
 }
 
 #[test]
-fn a_bomb_of_records_is_not_unpacked_beyond_its_limit() {
+fn a_decompression_bomb_stops_at_the_limit() {
     let zeros = vec![0; 64 << 20];
     let bytes_max = 1 << 20;
     for codec in [Compression::Gzip, Compression::Lz4, Compression::Zstd, Compression::Snappy] {
         let bomb = Bytes::from(compression::compress(codec, &zeros));
-        let (opened, peak) = peak_of(|| compression::decompress(codec, &bomb, bytes_max));
-        assert_eq!(opened, Err(DecompressError::TooLarge { bytes_max }), "{codec:?}");
-        // The codecs' own windows and tables come on top.
+        let (decompressed, peak) = peak_of(|| compression::decompress(codec, &bomb, bytes_max));
+        assert_eq!(decompressed, Err(DecompressError::TooLarge { bytes_max }), "{codec:?}");
+        // Allow extra memory for the decompressors' own windows and tables.
         assert!(peak < 2 * bytes_max + (9 << 20), "{codec:?}: {peak}");
     }
 }
 
 #[test]
-fn a_batch_that_lies_about_itself_is_refused_without_opening_it() {
+fn a_batch_with_a_corrupted_header_is_rejected_without_parsing_its_records() {
     let batch = BatchBuilder::new(0).record(0, None, Some(&[7; 5000])).build();
     let rules = record_batch::BatchRules {
         batch_bytes_max: 1 << 20,
@@ -153,13 +155,13 @@ fn a_batch_that_lies_about_itself_is_refused_without_opening_it() {
     assert!(record_batch::validate(batch.clone(), &rules).is_ok());
     for place in 0..61 {
         for value in [0x00, 0x7f, 0x80, 0xff] {
-            let mut lie = batch.to_vec();
-            if lie[place] == value || (12..16).contains(&place) {
+            let mut corrupted = batch.to_vec();
+            if corrupted[place] == value || (12..16).contains(&place) {
                 continue;
             }
-            lie[place] = value;
-            let (judged, peak) = peak_of(|| record_batch::validate(lie.into(), &rules));
-            assert!(judged.is_err(), "byte {place} set to {value}");
+            corrupted[place] = value;
+            let (result, peak) = peak_of(|| record_batch::validate(corrupted.into(), &rules));
+            assert!(result.is_err(), "byte {place} set to {value}");
             assert!(peak < 1024, "{peak}");
         }
     }

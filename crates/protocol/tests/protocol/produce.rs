@@ -1,4 +1,4 @@
-//! Our Produce decoder and encoder against the codec's, in every version.
+//! Compares the custom Produce decoder and encoder with the kafka-protocol crate, in every version.
 
 use std::borrow::Cow;
 
@@ -36,7 +36,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn what_the_codec_encodes_is_decoded_alike(seed: u64) {
+    fn requests_encoded_by_the_codec_decode_to_the_same_values(seed: u64) {
         for version in versions(ApiKey::Produce) {
             let mut random = Random::new(seed);
             let request = sample_request(version, &mut random);
@@ -48,7 +48,7 @@ proptest! {
     }
 
     #[test]
-    fn a_spoiled_request_never_takes_memory_beyond_its_bound(seed: u64) {
+    fn a_corrupted_request_stays_within_its_memory_bound(seed: u64) {
         for version in versions(ApiKey::Produce) {
             let mut random = Random::new(seed);
             let body = encode(&sample_request(version, &mut random), version);
@@ -83,13 +83,13 @@ proptest! {
 }
 
 #[test]
-fn a_flood_of_partitions_without_records_is_refused() {
+fn a_flood_of_partitions_without_records_is_rejected() {
     for version in [3, 12, 13] {
         let partitions = vec![PartitionProduceData::default().with_records(None); 20_000];
         let topic = TopicProduceData::default().with_partition_data(partitions);
         let request = codec::ProduceRequest::default().with_topic_data(vec![topic]);
-        let refused = ProduceRequest::decode(version, encode(&request, version).into());
-        assert!(matches!(refused, Err(RequestError::TooCostly { .. })), "{version}: {refused:?}");
+        let rejected = ProduceRequest::decode(version, encode(&request, version).into());
+        assert!(matches!(rejected, Err(RequestError::TooCostly { .. })), "{version}: {rejected:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The walk in front of the codec: it accepts what clients send and bounds what anyone sends.
+//! Tests that the schema check accepts valid requests and bounds the memory use of any input.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ use crate::{
     for_every_codec_request,
 };
 
-/// Requests spoiled for each API, version and seed.
+/// The number of corrupted requests per API, version and seed.
 const MUTATIONS: usize = 40;
 
 proptest! {
@@ -29,7 +29,7 @@ proptest! {
     }
 
     #[test]
-    fn a_spoiled_request_never_takes_memory_beyond_its_bound(seed: u64) {
+    fn a_corrupted_request_stays_within_its_memory_bound(seed: u64) {
         for_every_codec_request!(check_memory, seed);
     }
 
@@ -45,7 +45,7 @@ fn check_round_trip<R: Sample>(seed: u64) {
         let request = R::sample(version, &mut random);
         let mut body = encode(&request, version);
         let request_bytes = body.len();
-        body.extend(random.bytes(8)); // some clients leave bytes behind, and Kafka ignores them
+        body.extend(random.bytes(8)); // Kafka ignores trailing bytes from clients
         let walked = shape::check(R::API, version, &body).map(|cost| cost.bytes_walked);
         assert_eq!(walked, Ok(request_bytes), "{:?} version {version}", R::API);
         let decoded = request::decode::<R>(version, body.into());
@@ -82,29 +82,29 @@ fn decode_within_bound<R: Sample>(version: i16, body: Vec<u8>) {
     match cost {
         Ok(cost) => {
             assert!(decoded.is_ok(), "the codec refuses what the walk allows: {context}");
-            // Splitting a frame for the first time takes a few bytes of its own.
+            // The first slice of a `Bytes` frame allocates a few bytes for its reference count.
             assert!(peak <= cost.bytes_in_memory + 64, "{peak} of {cost:?} for {context}");
         }
-        Err(refusal) => assert_eq!(decoded.err(), Some(refusal), "{context}"),
+        Err(error) => assert_eq!(decoded.err(), Some(error), "{context}"),
     }
 }
 
 #[test]
-fn a_request_that_would_swell_in_memory_is_refused() {
-    // Each topic is three bytes on the wire: no name, and one empty unknown tagged field.
+fn a_request_that_would_expand_too_much_in_memory_is_rejected() {
+    // Each topic is four bytes on the wire: an empty name and one empty unknown tagged field.
     let topics = 100_000;
-    let mut body = vec![0xa1, 0x8d, 0x06]; // 100,000 and one, compact
+    let mut body = vec![0xa1, 0x8d, 0x06]; // compact array length of 100,000
     for _ in 0..topics {
         body.extend([1, 1, 5, 0]);
     }
     body.extend([0, 0, 0, 0]);
-    let refused = shape::check(ApiKey::Metadata, 9, &body);
-    assert!(matches!(refused, Err(RequestError::TooCostly { .. })), "{refused:?}");
+    let rejected = shape::check(ApiKey::Metadata, 9, &body);
+    assert!(matches!(rejected, Err(RequestError::TooCostly { .. })), "{rejected:?}");
 }
 
 #[test]
-fn a_request_over_its_apis_limit_is_refused() {
+fn a_request_over_its_apis_limit_is_rejected() {
     let body = vec![0; 1024 * 1024 + 1];
-    let refused = shape::check(ApiKey::ListOffsets, 1, &body);
-    assert!(matches!(refused, Err(RequestError::TooLarge { .. })), "{refused:?}");
+    let rejected = shape::check(ApiKey::ListOffsets, 1, &body);
+    assert!(matches!(rejected, Err(RequestError::TooLarge { .. })), "{rejected:?}");
 }

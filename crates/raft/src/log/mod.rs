@@ -1,7 +1,8 @@
-//! The Raft log on disk: typed records in a chain of files, one writer, one reader of old blocks.
+//! The Raft log on disk: typed records in a chain of files, with one writer and one reader of old
+//! blocks.
 
-mod blocks;
-mod offsets;
+mod block_reader;
+mod position_index;
 mod record;
 mod recovery;
 mod replay;
@@ -14,24 +15,25 @@ use std::{
 
 use tidelog_journal::{chain::FilePool, env::FileSystem};
 
-pub(crate) use blocks::{ColdError, DecodedBlock};
-pub(crate) use offsets::OffsetTable;
+pub(crate) use block_reader::{ColdError, DecodedBlock};
+pub(crate) use position_index::PositionIndex;
 pub(crate) use record::entry_payload_bytes;
-pub(crate) use recovery::{RecoveredLog, entry_bytes_max, look, read_files, recover};
+pub(crate) use recovery::{RecoveredLog, entry_bytes_max, list_files, read_files, recover};
 pub(crate) use replay::{Replay, SnapshotMeta};
-pub use writer::Step;
-pub(crate) use writer::{LogState, LogWriter, Request, WriterLinks};
+pub use writer::StepOutcome;
+pub(crate) use writer::{LogState, LogWriter, WriteRequest, WriterChannels};
 
-/// Where the log is, and what is where in it. Clones share it: one writes, the others read.
+/// The log's files and the index of entry positions. Clones share them: one thread writes, the
+/// others read.
 #[derive(Debug, Clone)]
 pub(crate) struct LogFiles {
-    /// The group whose log it is.
+    /// The id of the Raft group.
     pub(crate) group: u32,
     pub(crate) fs: Arc<dyn FileSystem>,
-    /// Where the snapshot files are.
+    /// The directory of the snapshot files.
     pub(crate) snapshots_dir: PathBuf,
-    /// The log's own files.
+    /// The pool of log files.
     pub(crate) pool: Arc<FilePool>,
-    /// Where in them the entries are.
-    pub(crate) table: Arc<Mutex<OffsetTable>>,
+    /// The positions of the entries in the log files.
+    pub(crate) table: Arc<Mutex<PositionIndex>>,
 }

@@ -1,7 +1,9 @@
-//! One record of the Raft log as bytes: a header of 64, the payload, zeros up to the next 64.
+//! The on-disk format of a Raft log record: a 64-byte header, the payload, and zero padding to a
+//! multiple of 64.
 //!
-//! A record belongs to its file by the file's random epoch, to its place by its sequence, and to
-//! itself by two checksums. `durable_through` says which sequences were synced when it was written.
+//! The file's random epoch ties a record to its file, the sequence gives its order, and two
+//! checksums protect it. `durable_through` is the highest sequence that was synced when the record
+//! was written.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use protobuf::Message as _;
@@ -15,32 +17,33 @@ use tidelog_journal::{
 const HEADER_BYTES: usize = 64;
 /// The first four bytes of a record.
 const MAGIC: [u8; 4] = *b"TRL1";
-/// Where the payload's checksum is in the header.
+/// The position of the payload's checksum in the header.
 const PAYLOAD_CRC_AT: usize = 56;
-/// Where the header's own checksum is; it covers everything before.
+/// The position of the header's own checksum, which covers all bytes before it.
 const HEADER_CRC_AT: usize = 60;
 /// Length of an entry's fixed part in an append record.
 const ENTRY_HEADER_LEN: usize = 20;
 
-/// What one record says.
+/// The decoded contents of one log record.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Record {
-    /// The log ended here when its next file was begun.
+    /// The end of the log at the time when this file was started.
     LogEnd {
         /// The last index.
         index: u64,
-        /// Its term.
+        /// The term of the last entry.
         term: u64,
     },
-    /// Entries, in order; what the log had from the first one's index on is cut.
+    /// Entries in order. They replace any existing entries from the first one's index on.
     Append(Vec<Entry>),
     /// Term, vote and commit index.
     HardState(HardState),
-    /// A snapshot file is durable. Where the log does not have its index, the log begins after it.
+    /// Records that a snapshot file is durable. If the log does not contain the snapshot's last
+    /// entry, the log restarts after it.
     SnapshotMarker {
         /// The last index that the snapshot includes.
         index: u64,
-        /// Its term.
+        /// The term of the snapshot's last entry.
         term: u64,
         /// The group's members at that index.
         conf_state: ConfState,
@@ -49,28 +52,29 @@ pub(crate) enum Record {
     TruncatePrefix {
         /// The truncated index.
         index: u64,
-        /// Its term.
+        /// The term of the entry at the truncated index.
         term: u64,
     },
 }
 
-/// A record's place in the order of all records, and what it vouches for.
+/// The header fields that locate a record in the log, and that say how much of the log was already
+/// synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordStamp {
     /// The Raft group.
     pub(crate) group: u32,
     /// The random epoch of the file.
     pub(crate) file_epoch: u64,
-    /// One more than the record before.
+    /// The record's sequence number, one higher than that of the previous record.
     pub(crate) sequence: u64,
-    /// The highest sequence known synced when this was written.
+    /// The highest sequence known to be synced when this record was written.
     pub(crate) durable_through: u64,
 }
 
 /// The header of a record that was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
-    pub(crate) place: RecordStamp,
+    pub(crate) stamp: RecordStamp,
     kind: u8,
     payload_bytes: u32,
 }
@@ -87,7 +91,7 @@ impl Record {
     }
 
     /// Adds the record to a buffer whose length is a multiple of [`FRAME_ALIGN`].
-    pub(crate) fn encode(&self, place: RecordStamp, buffer: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, stamp: RecordStamp, buffer: &mut Vec<u8>) {
         let start = buffer.len();
         assert!(start.is_multiple_of(FRAME_ALIGN), "records begin at multiples of 64");
         buffer.resize(start + HEADER_BYTES, 0);
@@ -98,11 +102,11 @@ impl Record {
         let mut header = Vec::with_capacity(HEADER_BYTES);
         header.put_slice(&MAGIC);
         header.put_u32_le(u32::from(self.kind()));
-        header.put_u32_le(place.group);
+        header.put_u32_le(stamp.group);
         header.put_u32_le(length);
-        header.put_u64_le(place.file_epoch);
-        header.put_u64_le(place.sequence);
-        header.put_u64_le(place.durable_through);
+        header.put_u64_le(stamp.file_epoch);
+        header.put_u64_le(stamp.sequence);
+        header.put_u64_le(stamp.durable_through);
         header.put_u128_le(0);
         assert!(header.len() == PAYLOAD_CRC_AT, "the header's layout is fixed");
         header.put_u32_le(payload_crc);
@@ -133,8 +137,8 @@ impl Record {
         }
     }
 
-    /// Reads what a record says; `None` where its checksums hold but its contents do not read: an
-    /// unknown kind, written by a newer version, or a mistake of the writer.
+    /// Decodes a record's payload. Returns `None` if the checksums match but the payload is
+    /// invalid: an unknown kind from a newer version, or a bug in the writer.
     pub(crate) fn decode(header: &RecordHeader, mut payload: Bytes) -> Option<Record> {
         if header.kind == 1 {
             return decode_entries(payload).map(Record::Append);
@@ -164,18 +168,18 @@ impl Record {
 }
 
 impl RecordHeader {
-    /// Reads the record at the start of `bytes`, with its payload; `None` where there is none that
-    /// is whole. Group, epoch and sequence are for the caller to judge.
-    pub(crate) fn of_whole(bytes: &Bytes) -> Option<(RecordHeader, Bytes)> {
+    /// Parses the record at the start of `bytes` into header and payload. Returns `None` if there
+    /// is no intact record. The caller must check group, epoch and sequence.
+    pub(crate) fn parse_intact(bytes: &Bytes) -> Option<(RecordHeader, Bytes)> {
         let header = bytes.get(..HEADER_BYTES)?;
         let found = RecordHeader::read(header)?;
         let payload_end = HEADER_BYTES + found.payload_bytes();
         let payload = bytes.get(HEADER_BYTES..payload_end)?;
-        let is_whole = RecordHeader::is_whole(header, payload);
+        let is_whole = RecordHeader::is_intact(header, payload);
         is_whole.then(|| (found, bytes.slice(HEADER_BYTES..payload_end)))
     }
 
-    /// Header, payload and padding, in bytes.
+    /// Returns the size of header, payload and padding, in bytes.
     pub(crate) fn bytes_in_file(&self) -> usize {
         frame_bytes::<RecordHeader>(self.payload_bytes())
     }
@@ -188,7 +192,7 @@ impl Frame for RecordHeader {
     const SEQUENCE_AT: usize = 24;
 
     fn read(header: &[u8]) -> Option<RecordHeader> {
-        // The magic is looked at first: most of what is asked about is zeros.
+        // Check the magic first, because most candidate positions hold only zeros.
         if !header.starts_with(&MAGIC)
             || field(header, HEADER_CRC_AT) != crc32c(&[&header[..HEADER_CRC_AT]])
         {
@@ -196,26 +200,26 @@ impl Frame for RecordHeader {
         }
         let wide =
             |at: usize| u64::from(field(header, at)) | u64::from(field(header, at + 4)) << 32;
-        let place = RecordStamp {
+        let stamp = RecordStamp {
             group: field(header, 8),
             file_epoch: wide(Self::EPOCH_AT),
             sequence: wide(Self::SEQUENCE_AT),
             durable_through: wide(32),
         };
         let kind = u8::try_from(field(header, 4)).ok()?;
-        Some(RecordHeader { place, kind, payload_bytes: field(header, 12) })
+        Some(RecordHeader { stamp, kind, payload_bytes: field(header, 12) })
     }
 
-    fn is_whole(header: &[u8], payload: &[u8]) -> bool {
+    fn is_intact(header: &[u8], payload: &[u8]) -> bool {
         field(header, PAYLOAD_CRC_AT) == crc32c(&[payload])
     }
 
     fn sequence(&self) -> u64 {
-        self.place.sequence
+        self.stamp.sequence
     }
 
     fn durable_through(&self) -> u64 {
-        self.place.durable_through
+        self.stamp.durable_through
     }
 
     fn payload_bytes(&self) -> usize {
@@ -254,7 +258,7 @@ fn encode_entries(entries: &[Entry], buffer: &mut Vec<u8>) {
     }
 }
 
-/// The entries as slices of the payload: reading copies nothing.
+/// Decodes the entries of an append record as zero-copy slices of the payload.
 fn decode_entries(mut payload: Bytes) -> Option<Vec<Entry>> {
     let first = payload.try_get_u64_le().ok()?;
     let count = payload.try_get_u64_le().ok()?;
@@ -313,7 +317,7 @@ mod tests {
         ]
     }
 
-    fn place(sequence: u64) -> RecordStamp {
+    fn stamp(sequence: u64) -> RecordStamp {
         RecordStamp { group: 0, file_epoch: 0xfeed, sequence, durable_through: sequence - 1 }
     }
 
@@ -321,10 +325,10 @@ mod tests {
     fn every_record_reads_back_as_written() {
         for (sequence, record) in (1..).zip(examples()) {
             let mut buffer = Vec::new();
-            record.encode(place(sequence), &mut buffer);
+            record.encode(stamp(sequence), &mut buffer);
             let bytes = Bytes::from(buffer.clone());
-            let (header, payload) = RecordHeader::of_whole(&bytes).expect("a record");
-            assert_eq!(header.place, place(sequence));
+            let (header, payload) = RecordHeader::parse_intact(&bytes).expect("a record");
+            assert_eq!(header.stamp, stamp(sequence));
             assert_eq!(header.bytes_in_file(), buffer.len());
             assert_eq!(Record::decode(&header, payload), Some(record));
         }
@@ -334,7 +338,7 @@ mod tests {
     fn the_size_of_an_append_is_known_before_it_is_written() {
         let Record::Append(entries) = &examples()[1] else { panic!("the second example") };
         let mut buffer = Vec::new();
-        Record::Append(entries.clone()).encode(place(1), &mut buffer);
+        Record::Append(entries.clone()).encode(stamp(1), &mut buffer);
         assert_eq!(append_bytes(entries), buffer.len() as u64);
     }
 
@@ -342,24 +346,24 @@ mod tests {
     fn no_flipped_bit_reads_as_a_record() {
         for record in examples() {
             let mut buffer = Vec::new();
-            record.encode(place(1), &mut buffer);
+            record.encode(stamp(1), &mut buffer);
             let bytes = Bytes::from(buffer.clone());
-            let (_, payload) = RecordHeader::of_whole(&bytes).expect("a record");
+            let (_, payload) = RecordHeader::parse_intact(&bytes).expect("a record");
             for bit in 0..(HEADER_BYTES + payload.len()) * 8 {
                 let mut flipped = buffer.clone();
                 flipped[bit / 8] ^= 1 << (bit % 8);
-                let read = RecordHeader::of_whole(&Bytes::from(flipped));
+                let read = RecordHeader::parse_intact(&Bytes::from(flipped));
                 assert!(read.is_none(), "bit {bit}");
             }
         }
     }
 
     #[test]
-    fn payloads_that_lie_are_no_records() {
+    fn truncated_or_unknown_payloads_do_not_decode() {
         let good = examples();
         let mut buffer = Vec::new();
-        good[1].encode(place(1), &mut buffer);
-        let (header, payload) = RecordHeader::of_whole(&Bytes::from(buffer)).expect("a record");
+        good[1].encode(stamp(1), &mut buffer);
+        let (header, payload) = RecordHeader::parse_intact(&Bytes::from(buffer)).expect("a record");
         for length in 0..payload.len() {
             let short = payload.slice(..length);
             assert_eq!(Record::decode(&header, short), None, "{length} bytes");

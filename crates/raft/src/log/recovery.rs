@@ -1,7 +1,7 @@
-//! Reads the log after whatever happened to the process before, and goes on in a fresh file.
+//! Recovers the Raft log after a shutdown or crash, and continues it in a fresh file.
 //!
-//! [`judge`] tells a torn end from damage. Damage refuses the start, unless a later record
-//! truncated past it: a log is never shortened silently.
+//! [`judge`] distinguishes a torn tail from corruption. Corruption fails the startup, unless a
+//! later record truncated the log past it: a log is never shortened silently.
 
 use std::{path::Path, slice, sync::Arc};
 
@@ -13,27 +13,28 @@ use tidelog_journal::{
     },
     env::{Caching, FileSystem},
     error::DiskError,
-    recovery::{End, Extent, HeaderCopies, Item, judge, scan},
+    recovery::{FileEnd, HeaderCopies, ScanItem, ScanRange, scan, split_torn_tail},
 };
 use tracing::warn;
 
 use super::{
-    offsets::OffsetTable,
+    position_index::PositionIndex,
     record::{Record, RecordHeader},
     replay::{Location, Replay},
 };
 use crate::{config::RaftConfig, entry_cache::EntryCache, error::RaftError};
 
-/// Tells our files from those of the partition log.
+/// The tag in file headers that distinguishes Raft log files from WAL files.
 const OWNER: [u8; 4] = *b"RAFT";
-/// Bytes of the file that a start creates when none is ready; the next ones are created beside.
+/// The size of the file that startup creates if none is ready. Later files are created in the
+/// background.
 const FIRST_FILE_BYTES: u64 = 512 << 10;
-/// Freed files that are kept for the next ones.
+/// The maximum number of freed files that are kept for reuse.
 const FILES_RECYCLED_MAX: usize = 4;
-/// Bytes of a file that records other than entries may take.
+/// The space in each file that is reserved for records other than entries.
 const STATE_BYTES_MAX: u64 = 16 << 10;
 
-/// The log as it was found, ready to go on in a fresh file that has nothing in it yet.
+/// The recovered log, ready to continue in a fresh, empty file.
 #[derive(Debug)]
 pub(crate) struct RecoveredLog {
     pub(crate) replay: Replay,
@@ -44,7 +45,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) is_fresh: bool,
 }
 
-/// Bytes of the largest entry that a log with these settings takes.
+/// Returns the size of the largest entry that fits in a log file with these settings.
 pub(crate) fn entry_bytes_max(config: &RaftConfig) -> u64 {
     const RECORD_OVERHEAD: u64 = 256;
     whole_blocks(config.settings.segment_bytes) - BLOCK_BYTES - STATE_BYTES_MAX - RECORD_OVERHEAD
@@ -53,17 +54,17 @@ pub(crate) fn entry_bytes_max(config: &RaftConfig) -> u64 {
 /// Reads the log in `dir`, makes what it keeps durable, and begins a fresh file.
 ///
 /// # Errors
-/// [`RaftError::Damaged`] where something that was synced does not read.
+/// [`RaftError::Damaged`] if data that was synced is unreadable.
 pub(crate) fn recover(
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
     config: &RaftConfig,
 ) -> Result<RecoveredLog, RaftError> {
-    // No checkpoint says how much is needed: all that the newest file leads to is read.
+    // The Raft log has no checkpoint, so read every file that is reachable from the newest one.
     let mut chain = chain::recover(Arc::clone(fs), chain_config(dir, config), 0)?;
     let settings = &config.settings;
     let cache = EntryCache::new(0, settings.entries_memory_bytes, settings.entries_memory_max);
-    let mut replay = Replay::new(cache, OffsetTable::new(settings.segment_bytes));
+    let mut replay = Replay::new(cache, PositionIndex::new(settings.segment_bytes));
     let torn = |path: &Path, position, sequence| {
         let path = path.display();
         warn!(%path, position, sequence, "cut a torn record off the end of the Raft log");
@@ -74,12 +75,12 @@ pub(crate) fn recover(
     Ok(RecoveredLog { replay, pool, chain, next_sequence, is_fresh: next_sequence == 1 })
 }
 
-/// What an earlier life freed and did not use again is still linked to the log: without this, a
-/// start would find no file to go on in, and make one.
+/// Frees the files that an earlier run had released but not reused, which are still linked into the
+/// log. Otherwise startup would find no free file and create another one.
 fn free_files(chain: &mut RecoveredChain, replay: &mut Replay) {
     let (truncated, _) = replay.terms.truncated();
     for number in replay.table.files_below(truncated) {
-        replay.table.forget_oldest(number);
+        replay.table.remove_oldest(number);
     }
     if let Some(oldest) = replay.table.oldest_file() {
         chain.free_before(oldest);
@@ -100,14 +101,17 @@ fn chain_config(dir: &Path, config: &RaftConfig) -> ChainConfig {
     }
 }
 
-/// The log's files, oldest first, for whoever only looks at them.
-pub(crate) fn look(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<Arc<ChainFile>>, RaftError> {
-    Ok(FoundFiles::look(fs, dir, OWNER, 0)?.chain)
+/// Returns the log's files, oldest first, for read-only inspection.
+pub(crate) fn list_files(
+    fs: &dyn FileSystem,
+    dir: &Path,
+) -> Result<Vec<Arc<ChainFile>>, RaftError> {
+    Ok(FoundFiles::inspect(fs, dir, OWNER, 0)?.chain)
 }
 
-/// Reads all files, oldest first, and changes nothing; returns the sequence that the next record
-/// gets, and the headers that whoever goes on has to write. `torn` is given the file, position and
-/// sequence of a record that was not written to its end.
+/// Replays all files, oldest first, without modifying them. Returns the sequence of the next
+/// record, and the header copies that the writer must write next. `torn` is called with the file,
+/// position and sequence of a torn record.
 pub(crate) fn read_files(
     files: &[Arc<ChainFile>],
     group: u32,
@@ -118,32 +122,33 @@ pub(crate) fn read_files(
     let mut headers = HeaderCopies::default();
     for (index, file) in files.iter().enumerate() {
         let next = files.get(index + 1);
-        let end = next.map_or(End::Open, |next| End::Before(next));
+        let end = next.map_or(FileEnd::Open, |next| FileEnd::Before(next));
         let (number, epoch) = (file.header.number, file.header.epoch);
         replay.table.begin_file(number, epoch, BLOCK_BYTES, file.bytes);
-        let extent = Extent { oldest_needed: 0, end };
+        let extent = ScanRange { oldest_needed: 0, end };
         let found = scan(slice::from_ref(file), extent, |header: &RecordHeader, payload| {
             Record::decode(header, Bytes::copy_from_slice(payload))
         })?;
-        let judged = judge(found, 0);
+        let judged = split_torn_tail(found, 0);
         next_sequence = judged.next_sequence;
-        headers.go_on_with(judged.headers);
-        if let Some((_, place)) = judged.cut.first() {
-            torn(&file.path, place.position, next_sequence);
+        headers.merge(judged.headers);
+        if let Some((_, location)) = judged.truncated.first() {
+            torn(&file.path, location.position, next_sequence);
         }
         let kept = judged.kept.into_iter();
-        let played = kept.map(|(item, place)| {
-            let position = place.position;
-            let played = play(item, position, group, replay);
-            played.map_err(|reason| RaftError::damaged(&file.path, position, reason))
+        let applied = kept.map(|(item, location)| {
+            let position = location.position;
+            let applied = replay_item(item, position, group, replay);
+            applied.map_err(|reason| RaftError::damaged(&file.path, position, reason))
         });
-        match played.collect::<Result<(), RaftError>>() {
+        match applied.collect::<Result<(), RaftError>>() {
             Ok(()) => {}
-            Err(refusal) if next.is_none() => return Err(refusal),
-            Err(refusal) => {
-                // No loss if a later record truncates past it; else the reason to refuse.
+            Err(error) if next.is_none() => return Err(error),
+            Err(error) => {
+                // Remember the damage. It fails the startup unless a later record truncates past
+                // it.
                 replay.lose_anchor();
-                damage = Some(refusal);
+                damage = Some(error);
             }
         }
     }
@@ -153,31 +158,33 @@ pub(crate) fn read_files(
     let missing = replay.finish().err();
     let missing = missing.map(|reason| RaftError::damaged(&newest.path, BLOCK_BYTES, reason));
     match damage.filter(|_| missing.is_some() || !replay.has_anchor()).or(missing) {
-        Some(refusal) => Err(refusal),
+        Some(error) => Err(error),
         None => Ok((next_sequence, headers)),
     }
 }
 
-/// Applies what was found in one place of the log; an error says why it cannot be.
-fn play(
-    item: Item<RecordHeader, Option<Record>>,
+/// Replays one scanned item of the log. The error says why the item is invalid.
+fn replay_item(
+    item: ScanItem<RecordHeader, Option<Record>>,
     position: u64,
     group: u32,
     replay: &mut Replay,
 ) -> Result<(), String> {
     match item {
-        Item::Whole(header, _) if header.place.group != group => {
-            Err(format!("a record of group {}", header.place.group))
+        ScanItem::Intact(header, _) if header.stamp.group != group => {
+            Err(format!("a record of group {}", header.stamp.group))
         }
-        Item::Whole(_, None) => Err("a record of a kind or layout that is not known".to_owned()),
-        Item::Whole(header, Some(record)) => {
+        ScanItem::Intact(_, None) => {
+            Err("a record of a kind or layout that is not known".to_owned())
+        }
+        ScanItem::Intact(header, Some(record)) => {
             let length = header.bytes_in_file() as u64;
             replay.apply(record, Location { position, length })
         }
-        Item::Damaged(header) => {
-            Err(format!("record {} does not match its checksum", header.place.sequence))
+        ScanItem::Damaged(header) => {
+            Err(format!("record {} does not match its checksum", header.stamp.sequence))
         }
-        Item::Lost { from, to } => Err(format!("no record where {from} to {to} were written")),
+        ScanItem::Lost { from, to } => Err(format!("no record where {from} to {to} were written")),
     }
 }
 

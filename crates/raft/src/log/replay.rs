@@ -1,69 +1,70 @@
-//! What the log says, record by record, in file order: an append at an index cuts what was there.
+//! Rebuilds the log's state by replaying its records in file order. An append overwrites any
+//! entries from its first index on.
 //!
-//! The first file that is still there may begin in the middle of the log. Its first record says
-//! where the log ended before it; if a later record truncates at or above that place, nothing is
-//! missing, and if none does, the log is damaged.
+//! The oldest remaining file may begin in the middle of the log. Its first record says where the
+//! log ended before it. If a later record truncates the log at or above that index, nothing is
+//! missing; otherwise the log is damaged.
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 
-use super::{offsets::OffsetTable, record::Record};
-use crate::{entry_cache::EntryCache, terms::TermIndex};
+use super::{position_index::PositionIndex, record::Record};
+use crate::{entry_cache::EntryCache, term_index::TermIndex};
 
-/// A snapshot that is durable, without its contents.
+/// The metadata of a durable snapshot, without its data.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct SnapshotMeta {
-    /// The last index it includes; 0 for the empty state that every group begins with.
+    /// The last index that the snapshot includes; 0 for the empty state with which every group
+    /// begins.
     pub(crate) index: u64,
-    /// Its term.
+    /// The term of the snapshot's last entry.
     pub(crate) term: u64,
     /// The group's members at that index.
     pub(crate) conf_state: ConfState,
 }
 
 impl SnapshotMeta {
-    /// What a snapshot says about itself.
+    /// Extracts the metadata of a snapshot.
     pub(crate) fn of(snapshot: &Snapshot) -> SnapshotMeta {
         let metadata = snapshot.get_metadata();
         let conf_state = metadata.get_conf_state().clone();
         SnapshotMeta { index: metadata.index, term: metadata.term, conf_state }
     }
 
-    /// Whether a node is a member at that index.
-    pub(crate) fn lists(&self, raft_id: u64) -> bool {
+    /// Returns whether a node is a member as of the snapshot.
+    pub(crate) fn has_member(&self, raft_id: u64) -> bool {
         let ConfState { voters, learners, voters_outgoing, .. } = &self.conf_state;
         [voters, learners, voters_outgoing].iter().any(|ids| ids.contains(&raft_id))
     }
 }
 
-/// The state of the log so far.
+/// The state of the log after the records replayed so far.
 #[derive(Debug)]
 pub(crate) struct Replay {
     pub(crate) hard_state: HardState,
     pub(crate) snapshot: Option<SnapshotMeta>,
     pub(crate) terms: TermIndex,
     pub(crate) cache: EntryCache,
-    pub(crate) table: OffsetTable,
-    /// Whether the place where the log begins is known.
+    pub(crate) table: PositionIndex,
+    /// Whether the index at which the log begins is known.
     is_anchored: bool,
-    /// Entries up to here were in files that are gone, or unreadable.
+    /// The entries up to this index were in deleted or unreadable files.
     missing_through: u64,
     /// The highest index that a record truncated at.
     truncated_through: u64,
 }
 
-/// Where a record lies.
+/// The byte range of a record in its file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Location {
-    /// Where it begins in the newest file noted, in bytes.
+    /// The record's byte position in the file that is being replayed.
     pub(crate) position: u64,
-    /// Its length, in bytes.
+    /// The record's length, in bytes.
     pub(crate) length: u64,
 }
 
 impl Replay {
-    /// Nothing read yet; `cache` is an empty window with the bounds to keep, `table` an
-    /// empty table.
-    pub(crate) fn new(cache: EntryCache, table: OffsetTable) -> Replay {
+    /// Starts a replay. `cache` and `table` must be empty, and `cache` sets the memory limits.
+    pub(crate) fn new(cache: EntryCache, table: PositionIndex) -> Replay {
         Replay {
             hard_state: HardState::default(),
             snapshot: None,
@@ -76,13 +77,13 @@ impl Replay {
         }
     }
 
-    /// The rest of a file cannot be read. That is no loss if a later record truncates past it, so
-    /// the next file anchors the log anew.
+    /// Records that the rest of a file is unreadable, so the next file must establish the log's
+    /// start again. Nothing is lost if a later record truncates past the damage.
     pub(crate) fn lose_anchor(&mut self) {
         self.is_anchored = false;
     }
 
-    /// Whether the log has a beginning to which the next record can be added.
+    /// Returns whether the log's start is known, so that further records can be applied.
     pub(crate) fn has_anchor(&self) -> bool {
         self.is_anchored
     }
@@ -105,9 +106,9 @@ impl Replay {
         }
     }
 
-    /// Whether everything the log needs was there; an error says what is missing.
+    /// Checks that no needed entry or snapshot marker is missing.
     pub(crate) fn finish(&self) -> Result<(), String> {
-        if self.is_floating() {
+        if self.has_missing_prefix() {
             let first = self.truncated_through + 1;
             return Err(format!("entries {first} to {} are missing", self.missing_through));
         }
@@ -141,8 +142,9 @@ impl Replay {
 
     fn apply_append(&mut self, entries: Vec<Entry>, location: Location) -> Result<(), String> {
         let (first, count) = (entries[0].index, entries.len() as u64);
-        if first <= self.terms.truncated().0 && self.is_floating() {
-            // What was there had been cut before its file went; the term before is not known yet.
+        if first <= self.terms.truncated().0 && self.has_missing_prefix() {
+            // This append overwrites entries of a deleted file, so the term of the preceding entry
+            // is not known yet.
             self.missing_through = first - 1;
             let assumed = if first > 1 { entries[0].term } else { 0 };
             self.begin_after(first - 1, assumed);
@@ -161,7 +163,7 @@ impl Replay {
         entries.iter().for_each(|entry| self.terms.append(entry.index, entry.term));
         self.cache.append(&entries);
         self.cache.evict(self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index));
-        self.table.note_append(first, count, location.position, location.length);
+        self.table.record_append(first, count, location.position, location.length);
         Ok(())
     }
 
@@ -194,8 +196,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Whether the log so far begins where a file did and not where it was truncated.
-    fn is_floating(&self) -> bool {
+    /// Returns whether entries are missing before the first replayed file, with no truncation yet
+    /// that covers them.
+    fn has_missing_prefix(&self) -> bool {
         self.missing_through > self.truncated_through
     }
 
@@ -218,10 +221,10 @@ mod tests {
         Record::SnapshotMarker { index, term, conf_state: ConfState::default() }
     }
 
-    /// Plays records of one file and returns (truncated, last) or what was wrong.
+    /// Replays the records as one file, and returns (truncated index, last index) or the error.
     fn play(records: Vec<Record>) -> Result<(u64, u64), String> {
         let mut replay =
-            Replay::new(EntryCache::new(0, u64::MAX, usize::MAX), OffsetTable::new(1 << 20));
+            Replay::new(EntryCache::new(0, u64::MAX, usize::MAX), PositionIndex::new(1 << 20));
         replay.table.begin_file(1, 1, 4096, 1 << 20);
         let mut position = 4096;
         for record in records {
@@ -268,8 +271,9 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_that_was_cut_after_its_file_began_is_not_missing() {
-        // The file before had entries up to 100; 98 to 100 were cut, then all below 98 went.
+    fn entries_overwritten_by_a_later_file_are_not_missing() {
+        // The previous file had entries up to 100. Entries 98 to 100 were overwritten, then all
+        // below 98 were compacted.
         let begin =
             vec![Record::LogEnd { index: 100, term: 4 }, marker(90, 3), entries(98..=99, 5)];
         let truncate =

@@ -1,4 +1,5 @@
-//! The one who writes and syncs the Raft log: takes all that waits, writes it, syncs once, tells.
+//! The Raft log writer, which does group commit: it writes all queued requests, syncs once, and
+//! notifies the Raft thread.
 
 use std::{
     collections::VecDeque,
@@ -22,22 +23,23 @@ use super::{
     replay::SnapshotMeta,
 };
 use crate::{
-    cold_reads::Task, handle::SharedWithHandles, handle::lock, metrics::RaftMetrics, snapshot,
+    cold_reads::ColdTask, handle::SharedWithHandles, handle::lock, metrics::RaftMetrics,
+    snapshot_file,
 };
 
-/// Most bytes of entries that one sync covers, more or less one request.
+/// The maximum size of the entries that one sync covers. One request may exceed it.
 const GROUP_BYTES_MAX: u64 = 4 << 20;
 
-/// Most bytes of the records that a file begins with.
+/// The maximum size of the state records at the start of a file.
 const STATE_BYTES_MAX: u64 = 8 << 10;
 
-/// Bytes of buffer kept from one group to the next.
+/// The write buffer capacity that is retained between write groups.
 const BUFFER_BYTES_KEPT: usize = 1 << 20;
 
-/// What a step did.
+/// The outcome of one step of the log writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
-    /// Something; there may be more.
+pub enum StepOutcome {
+    /// The writer made progress, and there may be more work.
     Worked,
     /// There was nothing to do.
     Idle,
@@ -45,30 +47,30 @@ pub enum Step {
     Blocked,
 }
 
-/// What the Raft thread wants on disk, in order.
+/// A write that the Raft thread submits to the log writer. Requests are written in order.
 #[derive(Debug)]
-pub(crate) enum Request {
-    /// What one Ready says must be durable.
+pub(crate) enum WriteRequest {
+    /// Persist the contents of one Ready.
     Ready {
         /// The Ready's number.
         number: u64,
         /// Entries to append.
         entries: Vec<Entry>,
-        /// Term, vote, commit index, where changed.
+        /// The term, vote and commit index, if they changed.
         hard_state: Option<HardState>,
         /// A snapshot that replaces the log.
         snapshot: Option<Snapshot>,
     },
-    /// A snapshot file is durable: name it, and truncate the log there.
+    /// Record a durable snapshot file in the log, and truncate the log's prefix.
     Compact {
-        /// The snapshot.
+        /// The metadata of the snapshot.
         snapshot: SnapshotMeta,
         /// The index to truncate at and its term.
         truncate: (u64, u64),
     },
 }
 
-/// The state that every file begins with, so that older files can go.
+/// The state that is repeated at the start of every file, so that older files can be deleted.
 #[derive(Debug, Clone)]
 pub(crate) struct LogState {
     pub(crate) hard_state: HardState,
@@ -77,43 +79,43 @@ pub(crate) struct LogState {
     pub(crate) last: (u64, u64),
 }
 
-/// The writer's own things.
+/// The state of the thread that writes and syncs the Raft log.
 #[derive(Debug)]
 pub(crate) struct LogWriter {
     files: LogFiles,
     chain: ChainWriter,
-    links: WriterLinks,
+    links: WriterChannels,
     metrics: RaftMetrics,
-    /// As the records written so far have it.
+    /// The log's state according to the records written so far.
     state: LogState,
-    /// Term, vote and commit index as the Raft thread gave them last.
+    /// The latest term, vote and commit index from the Raft thread.
     hard_state: HardState,
     next_sequence: u64,
     durable_through: u64,
     /// Whether the commit index is newer than the last one queued for the disk.
-    owes_commit_index: bool,
-    /// Whether a record on disk vouches for the last group.
-    is_vouched: bool,
-    /// The index of a leader's snapshot whose marker, when written, replaces the log.
+    has_unwritten_commit: bool,
+    /// Whether a later record on disk proves that the last write group was synced.
+    is_sync_marked: bool,
+    /// The index of a leader's snapshot whose marker will replace the log once it is written.
     installing: Option<u64>,
-    taken: VecDeque<Request>,
+    received: VecDeque<WriteRequest>,
     unwritten: VecDeque<Record>,
     outcome: GroupOutcome,
     buffer: Vec<u8>,
     /// The headers of the records in the buffer.
     headers: Vec<u8>,
-    notes: Vec<TableNote>,
+    index_updates: Vec<IndexUpdate>,
 }
 
 /// The writer's ends of the channels to the node's other threads.
 #[derive(Debug)]
-pub(crate) struct WriterLinks {
-    pub(crate) requests: Receiver<Request>,
-    pub(crate) tasks: Sender<Task>,
+pub(crate) struct WriterChannels {
+    pub(crate) requests: Receiver<WriteRequest>,
+    pub(crate) tasks: Sender<ColdTask>,
     pub(crate) shared: Arc<SharedWithHandles>,
 }
 
-/// What may be said and done once everything taken is durable.
+/// The follow-up actions that are due once the current write group is durable.
 #[derive(Debug, Default)]
 struct GroupOutcome {
     number: u64,
@@ -121,26 +123,27 @@ struct GroupOutcome {
     compacted: bool,
 }
 
-/// What the table learns when the buffer is written.
+/// An update to the position index, which is applied once the buffer is written.
 #[derive(Debug, Clone, Copy)]
-enum TableNote {
-    /// Where in the buffer an append record is.
+enum IndexUpdate {
+    /// An append record, at byte `at` of the buffer.
     Append { first: u64, count: u64, at: u64, length: u64 },
     /// A snapshot replaced the log.
     Reset { index: u64 },
 }
 
 impl LogWriter {
-    /// Takes over a log and writes the state that its fresh file begins with, durably.
+    /// Creates the writer for a recovered log, and durably writes the state records at the start of
+    /// its fresh file.
     ///
     /// # Errors
-    /// As the file system says.
+    /// If a file system operation fails.
     pub(crate) fn begin(
         files: LogFiles,
         chain: ChainWriter,
         state: LogState,
         next_sequence: u64,
-        links: WriterLinks,
+        links: WriterChannels,
         metrics: RaftMetrics,
     ) -> Result<LogWriter, DiskError> {
         let mut writer = LogWriter {
@@ -152,18 +155,18 @@ impl LogWriter {
             state,
             next_sequence,
             durable_through: next_sequence - 1,
-            owes_commit_index: false,
-            is_vouched: false,
+            has_unwritten_commit: false,
+            is_sync_marked: false,
             installing: None,
-            taken: VecDeque::new(),
+            received: VecDeque::new(),
             unwritten: VecDeque::new(),
             outcome: GroupOutcome::default(),
             buffer: Vec::new(),
             headers: Vec::new(),
-            notes: Vec::new(),
+            index_updates: Vec::new(),
         };
         writer.begin_file();
-        if !writer.flush()? {
+        if !writer.write_buffer()? {
             let files = writer.files.pool.live_files();
             let path = files.last().map(|file| file.path.clone()).unwrap_or_default();
             return Err(DiskError::DiskFull { path });
@@ -172,102 +175,107 @@ impl LogWriter {
         Ok(writer)
     }
 
-    /// Takes what waits and makes it durable; with nothing to take, vouches for the last group.
+    /// Writes and syncs all queued requests. If there are none, writes a sync marker for the last
+    /// write group.
     ///
     /// # Errors
-    /// Any error ends the process: what was promised may not be on the disk.
-    pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
-        if !self.flush()? || self.unwritten.is_empty() && !self.take()? {
-            return Ok(Step::Blocked);
+    /// Any error must end the process, because acknowledged state may not be on disk.
+    pub(crate) fn step(&mut self) -> Result<StepOutcome, Fatal> {
+        if !self.write_buffer()? || self.unwritten.is_empty() && !self.drain_requests()? {
+            return Ok(StepOutcome::Blocked);
         }
-        let is_settled = self.outcome.number == 0 && !self.outcome.needs_sync;
-        if self.unwritten.is_empty() && is_settled {
-            return self.vouch();
+        let is_idle = self.outcome.number == 0 && !self.outcome.needs_sync;
+        if self.unwritten.is_empty() && is_idle {
+            return self.write_sync_marker();
         }
         if !self.write()? {
-            return Ok(Step::Blocked);
+            return Ok(StepOutcome::Blocked);
         }
         if self.outcome.needs_sync {
             self.sync()?;
         }
         self.publish()?;
-        Ok(Step::Worked)
+        Ok(StepOutcome::Worked)
     }
 
     /// Whether a request waits to be written.
     pub(crate) fn has_requests(&self) -> bool {
-        !self.taken.is_empty() || !self.links.requests.is_empty()
+        !self.received.is_empty() || !self.links.requests.is_empty()
     }
 
-    /// Writes and syncs what is left, and vouches for it, so that the next start sees a clean end.
+    /// Writes and syncs the remaining requests and a sync marker, so that the next startup finds a
+    /// clean end.
     ///
     /// # Errors
     /// As [`LogWriter::step`].
     pub(crate) fn finish(&mut self) -> Result<(), Fatal> {
-        while self.step()? == Step::Worked {}
+        while self.step()? == StepOutcome::Worked {}
         self.chain.sync()
     }
 
-    /// Waits for a request, for at most `pause`.
+    /// Waits up to `timeout` for a request.
     ///
     /// # Errors
-    /// Where none came, or where none can come any more.
-    pub(crate) fn wait(&mut self, pause: Duration) -> Result<(), RecvTimeoutError> {
-        let request = match pause {
+    /// On timeout, or if the Raft thread has exited.
+    pub(crate) fn wait(&mut self, timeout: Duration) -> Result<(), RecvTimeoutError> {
+        let request = match timeout {
             Duration::MAX => {
                 self.links.requests.recv().map_err(|_| RecvTimeoutError::Disconnected)?
             }
-            _ => self.links.requests.recv_timeout(pause)?,
+            _ => self.links.requests.recv_timeout(timeout)?,
         };
-        self.taken.push_back(request);
+        self.received.push_back(request);
         Ok(())
     }
 
-    /// Turns waiting requests into records; `false` where a full disk refuses a snapshot file.
-    fn take(&mut self) -> Result<bool, Fatal> {
+    /// Converts queued requests into records. Returns `false` if the disk is too full for a
+    /// snapshot file.
+    fn drain_requests(&mut self) -> Result<bool, Fatal> {
         let mut bytes = 0;
         while bytes < GROUP_BYTES_MAX {
             let Some(request) =
-                self.taken.pop_front().or_else(|| self.links.requests.try_recv().ok())
+                self.received.pop_front().or_else(|| self.links.requests.try_recv().ok())
             else {
                 break;
             };
-            if let Request::Ready { snapshot: Some(snapshot), .. } = &request
+            if let WriteRequest::Ready { snapshot: Some(snapshot), .. } = &request
                 && !self.write_snapshot_file(snapshot)?
             {
-                self.taken.push_front(request);
+                self.received.push_front(request);
                 return Ok(!self.unwritten.is_empty());
             }
-            bytes += self.records_of(request);
+            bytes += self.queue_records(request);
         }
         Ok(true)
     }
 
-    /// The snapshot of a leader, durable before the marker that names it.
+    /// Writes a leader's snapshot to its file, which must be durable before the marker that refers
+    /// to it.
     fn write_snapshot_file(&self, snapshot: &Snapshot) -> Result<bool, Fatal> {
         let meta = SnapshotMeta::of(snapshot);
-        snapshot::write(&self.files, &meta, &snapshot.data)
+        snapshot_file::write(&self.files, &meta, &snapshot.data)
     }
 
-    /// Queues the records of a request, in the order that a torn tail may cut between any two of
-    /// them; returns the bytes of its entries.
-    fn records_of(&mut self, request: Request) -> u64 {
+    /// Queues the records of a request, ordered so that a torn tail after any of them leaves a
+    /// valid log. Returns the size of the request's entries.
+    fn queue_records(&mut self, request: WriteRequest) -> u64 {
         match request {
-            Request::Ready { number, entries, hard_state, snapshot } => {
+            WriteRequest::Ready { number, entries, hard_state, snapshot } => {
                 self.outcome.number = self.outcome.number.max(number);
                 if let Some(snapshot) = snapshot {
                     self.installing = Some(snapshot.get_metadata().index);
                     self.unwritten.push_back(marker(SnapshotMeta::of(&snapshot)));
                 }
-                let is_promise = hard_state.is_some_and(|state| self.take_hard_state(state));
-                if is_promise && entries.is_empty() {
+                let changes_term_or_vote =
+                    hard_state.is_some_and(|state| self.update_hard_state(state));
+                if changes_term_or_vote && entries.is_empty() {
                     self.write_hard_state();
                 }
                 let bytes = entries.iter().map(entry_payload_bytes).sum::<usize>() as u64;
                 self.append(entries);
                 bytes
             }
-            Request::Compact { snapshot, truncate: (index, term) } => {
+            WriteRequest::Compact { snapshot, truncate: (index, term) } => {
                 self.outcome.compacted = true;
                 self.unwritten.push_back(marker(snapshot));
                 self.unwritten.push_back(Record::TruncatePrefix { index, term });
@@ -276,89 +284,97 @@ impl LogWriter {
         }
     }
 
-    /// A commit index alone may be lost, so it waits for the next entries, or for quiet. A term or
-    /// a vote may not: `true` where there is a new one.
-    fn take_hard_state(&mut self, hard_state: HardState) -> bool {
-        let ours = &self.hard_state;
-        let is_promise = (hard_state.term, hard_state.vote) != (ours.term, ours.vote);
+    /// Stores a new hard state, and returns `true` if its term or vote changed, which must be
+    /// written now. A commit index alone may safely be lost, so it waits for the next entries or an
+    /// idle period.
+    fn update_hard_state(&mut self, hard_state: HardState) -> bool {
+        let current = &self.hard_state;
+        let changes_term_or_vote =
+            (hard_state.term, hard_state.vote) != (current.term, current.vote);
         self.hard_state = hard_state;
-        (self.is_vouched, self.owes_commit_index) = (false, true);
-        is_promise
+        (self.is_sync_marked, self.has_unwritten_commit) = (false, true);
+        changes_term_or_vote
     }
 
     fn write_hard_state(&mut self) {
-        self.owes_commit_index = false;
+        self.has_unwritten_commit = false;
         self.unwritten.push_back(Record::HardState(self.hard_state.clone()));
     }
 
-    /// Queues entries, and the commit index where it has to be.
+    /// Queues entries, and places the commit index record correctly among them.
     ///
-    /// It is never behind entries that were appended after it was known. They may have been
-    /// committed by members that a change below it brought in, and a start that has forgotten the
-    /// change would elect a leader without them.
+    /// The commit index is written before any entry that was appended after it was known. Such
+    /// entries may have been committed by members that a committed configuration change added. A
+    /// restarted node that had lost the change's commit could elect a leader without them.
     ///
-    /// Nor does it count entries before the first of them is there. Until then the log may have
-    /// others in their place, which a dead leader left, and a start would take these for committed.
+    /// The commit index must not cover the new entries before the first of them is on disk. Until
+    /// then the log may hold a former leader's entries at those indexes, which a restart would
+    /// treat as committed.
     fn append(&mut self, mut entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
         let below = first.index - 1;
-        if self.owes_commit_index && self.hard_state.commit > below {
+        if self.has_unwritten_commit && self.hard_state.commit > below {
             let hard_state = HardState { commit: below, ..self.hard_state.clone() };
             let rest = entries.split_off(1);
             self.unwritten.extend([Record::HardState(hard_state), Record::Append(entries)]);
             entries = rest;
         }
-        if self.owes_commit_index && !entries.is_empty() {
+        if self.has_unwritten_commit && !entries.is_empty() {
             self.write_hard_state();
         }
         let records = split(entries, lock(&self.files.table).record_bytes_max());
         self.unwritten.extend(records.into_iter().map(Record::Append));
     }
 
-    /// Writes every record taken; `false` where no file is ready and the disk is full.
+    /// Writes all queued records. Returns `false` if no next file is ready and the disk is full.
     fn write(&mut self) -> Result<bool, Fatal> {
         while let Some(record) = self.unwritten.front() {
             let bytes = record_bytes_max(record);
             let needed = block_align(self.buffer.len() as u64 + bytes);
-            let is_full = needed > self.chain.room();
-            if is_full && !(self.flush()? && self.roll(bytes + STATE_BYTES_MAX)?) {
+            let is_full = needed > self.chain.remaining_bytes();
+            if is_full && !(self.write_buffer()? && self.roll(bytes + STATE_BYTES_MAX)?) {
                 return Ok(false);
             }
             if let Some(record) = self.unwritten.pop_front() {
                 self.encode(record);
             }
         }
-        self.flush()
+        self.write_buffer()
     }
 
     fn encode(&mut self, record: Record) {
         let at = self.buffer.len() as u64;
-        let place = RecordStamp {
+        let stamp = RecordStamp {
             group: self.files.group,
             file_epoch: self.chain.epoch(),
             sequence: self.next_sequence,
             durable_through: self.durable_through,
         };
-        record.encode(place, &mut self.buffer);
+        record.encode(stamp, &mut self.buffer);
         let header = &self.buffer[at as usize..][..RecordHeader::HEADER_BYTES];
         self.headers.extend_from_slice(header_to_copy(header));
         self.next_sequence += 1;
         self.outcome.needs_sync = true;
-        self.is_vouched = false;
+        self.is_sync_marked = false;
         let length = self.buffer.len() as u64 - at;
         match record {
             Record::Append(entries) => {
                 let (first, last) = (&entries[0], &entries[entries.len() - 1]);
                 self.state.last = (last.index, last.term);
                 let count = entries.len() as u64;
-                self.notes.push(TableNote::Append { first: first.index, count, at, length });
+                self.index_updates.push(IndexUpdate::Append {
+                    first: first.index,
+                    count,
+                    at,
+                    length,
+                });
             }
             Record::SnapshotMarker { index, term, conf_state } => {
                 if self.installing == Some(index) {
                     self.installing = None;
                     self.state.last = (index, term);
                     self.state.truncated = (index, term);
-                    self.notes.push(TableNote::Reset { index });
+                    self.index_updates.push(IndexUpdate::Reset { index });
                     self.metrics.snapshots_installed.inc();
                 }
                 self.state.snapshot = SnapshotMeta { index, term, conf_state };
@@ -369,9 +385,10 @@ impl LogWriter {
         }
     }
 
-    /// Hands the buffer to the file as one group; `false` where a copy-on-write file system has no
-    /// room for it. It has to be written again as it is then, for a part may be on the disk.
-    fn flush(&mut self) -> Result<bool, Fatal> {
+    /// Writes the buffer to the file as one write group. Returns `false` if a copy-on-write file
+    /// system has no space for it. The same bytes must then be written again, because a part may
+    /// already be on disk.
+    fn write_buffer(&mut self) -> Result<bool, Fatal> {
         if self.buffer.is_empty() {
             return Ok(true);
         }
@@ -384,12 +401,12 @@ impl LogWriter {
             Ok(start) => start,
         };
         let mut table = lock(&self.files.table);
-        for note in self.notes.drain(..) {
-            match note {
-                TableNote::Append { first, count, at, length } => {
-                    table.note_append(first, count, start + at, length);
+        for update in self.index_updates.drain(..) {
+            match update {
+                IndexUpdate::Append { first, count, at, length } => {
+                    table.record_append(first, count, start + at, length);
                 }
-                TableNote::Reset { index } => table.reset(index),
+                IndexUpdate::Reset { index } => table.reset(index),
             }
         }
         drop(table);
@@ -399,9 +416,9 @@ impl LogWriter {
         Ok(true)
     }
 
-    /// Goes on in the next file; `false` where none is ready and the disk is full.
+    /// Rolls to the next file. Returns `false` if none is ready and the disk is full.
     fn roll(&mut self, bytes_min: u64) -> Result<bool, Fatal> {
-        // Everything so far is synced before the next file's header can say so.
+        // Sync first: the next file's header implies that all earlier records are durable.
         self.sync()?;
         loop {
             let rolled = match self.chain.roll(self.next_sequence, bytes_min) {
@@ -419,7 +436,7 @@ impl LogWriter {
         Ok(true)
     }
 
-    /// Prepares the next file. On a full disk it is a small one, for which the reserve has room.
+    /// Prepares the next file. On a full disk, creates a small one that fits in the disk reserve.
     fn fill_file(&self, bytes_min: u64) -> Result<(), DiskError> {
         match self.files.pool.fill_one() {
             Err(DiskError::DiskFull { .. }) => self.files.pool.fill_small(bytes_min),
@@ -427,8 +444,8 @@ impl LogWriter {
         }
     }
 
-    /// The state in front of a fresh file: from here on the files before are needed for their
-    /// entries only.
+    /// Writes the state records at the start of a fresh file. After that, earlier files are needed
+    /// only for their entries.
     fn begin_file(&mut self) {
         let files = self.files.pool.live_files();
         let Some(newest) = files.last() else { unreachable!("a file was just begun") };
@@ -462,18 +479,20 @@ impl LogWriter {
         if outcome.compacted {
             self.delete_old()?;
         }
-        if self.chain.room() < self.chain.group_bytes_max() / 2 && self.files.pool.wants_file() {
-            // A lost wish costs the next roll the time to fill the file itself.
-            let _ = self.links.tasks.try_send(Task::FillFile);
+        if self.chain.remaining_bytes() < self.chain.group_bytes_max() / 2
+            && self.files.pool.wants_file()
+        {
+            // If the queue is full, the next roll fills the file itself, which only costs time.
+            let _ = self.links.tasks.try_send(ColdTask::FillFile);
         }
         Ok(())
     }
 
-    /// Frees the files and snapshots that the log just made durable does not need.
+    /// Frees the log files and snapshots that the compaction just synced has made obsolete.
     fn delete_old(&mut self) -> Result<(), Fatal> {
         let mut table = lock(&self.files.table);
         let below = table.files_below(self.state.truncated.0);
-        below.into_iter().for_each(|number| table.forget_oldest(number));
+        below.into_iter().for_each(|number| table.remove_oldest(number));
         let oldest = table.oldest_file();
         drop(table);
         let live = self.files.pool.live_files();
@@ -484,7 +503,7 @@ impl LogWriter {
             error!(%error, "an old file of the Raft log stays until the next start");
         }
         let index = self.state.snapshot.index;
-        if let Err(error) = snapshot::remove_older(&self.files, index) {
+        if let Err(error) = snapshot_file::remove_older(&self.files, index) {
             error!(%error, "an old snapshot file stays until the next one is taken");
         }
         let (truncated, _) = self.state.truncated;
@@ -493,19 +512,20 @@ impl LogWriter {
         Ok(())
     }
 
-    /// One record after the last group, so that damage in the group is not taken for a torn tail.
-    /// It needs no sync: lost, it only leaves the group as it was.
-    fn vouch(&mut self) -> Result<Step, Fatal> {
-        if self.is_vouched {
-            return Ok(Step::Idle);
+    /// Writes a sync marker: one more record after the last write group, so that recovery does not
+    /// mistake corruption in that group for a torn tail. The marker needs no sync, because losing
+    /// it loses no data.
+    fn write_sync_marker(&mut self) -> Result<StepOutcome, Fatal> {
+        if self.is_sync_marked {
+            return Ok(StepOutcome::Idle);
         }
         self.write_hard_state();
         if !self.write()? {
-            return Ok(Step::Blocked);
+            return Ok(StepOutcome::Blocked);
         }
         self.outcome = GroupOutcome::default();
-        self.is_vouched = true;
-        Ok(Step::Worked)
+        self.is_sync_marked = true;
+        Ok(StepOutcome::Worked)
     }
 }
 
@@ -514,7 +534,7 @@ fn marker(meta: SnapshotMeta) -> Record {
     Record::SnapshotMarker { index, term, conf_state }
 }
 
-/// Bytes that a record takes at most, a new file's state in front of it included.
+/// Returns an upper bound on a record's size in the file.
 fn record_bytes_max(record: &Record) -> u64 {
     const OTHERS_BYTES_MAX: u64 = 4 << 10;
     match record {
@@ -523,7 +543,7 @@ fn record_bytes_max(record: &Record) -> u64 {
     }
 }
 
-/// Entries in records of a size that one cold read decodes.
+/// Splits entries into records that are small enough for one cold read to decode.
 fn split(entries: Vec<Entry>, record_bytes_max: usize) -> Vec<Vec<Entry>> {
     let mut records: Vec<Vec<Entry>> = Vec::new();
     let mut bytes = 0;

@@ -1,12 +1,13 @@
-//! The Raft thread: receives, ticks, proposes, hands out. It owns the `RawNode` and touches no
-//! file: the log writer and the cold worker do, each on a thread of its own.
+//! The Raft thread, which receives messages, ticks, proposes and delivers committed entries. It
+//! owns the `RawNode` and does no file I/O: the log writer and the cold worker do that on their own
+//! threads.
 
-mod clock;
-mod deaths;
-mod members;
+mod conf_changes;
+mod disk_stall;
+mod election_timer;
+mod fast_failover;
+mod log_compaction;
 mod proposals;
-mod snapshots;
-mod stall;
 
 use std::{
     collections::VecDeque,
@@ -22,173 +23,178 @@ use raft::{
 use tracing::{debug, error, info};
 
 use self::{
-    clock::Clock, deaths::Deaths, members::GroupWatch, snapshots::SnapshotWork, stall::DiskWatch,
+    conf_changes::MembershipTracker, disk_stall::DiskStallDetector, election_timer::TickClock,
+    fast_failover::FastFailover, log_compaction::SnapshotProgress,
 };
 use crate::{
     LogConflict, Transport,
-    cold_reads::{Answer, READS_MAX, Task},
+    cold_reads::{ColdResult, ColdTask, READS_MAX},
     config::RaftConfig,
-    driver::{
-        ApplyProgress, Committed, Effect, Members, Persist, Persisted, Unpersisted, effects, sort,
-    },
-    handle::{Event, Inbox, RaftStatus, Report, Role, SharedWithHandles, lock},
-    incoming::{Receiver as MessageReceiver, Refusal, judge},
-    log::{OffsetTable, Request, SnapshotMeta, entry_bytes_max, entry_payload_bytes},
+    handle::{Inbox, RaftEvent, RaftStatus, Role, SharedWithHandles, TransportReport, lock},
+    log::{PositionIndex, SnapshotMeta, WriteRequest, entry_bytes_max, entry_payload_bytes},
+    message_validation::{InvalidMessage, LocalState as MessageReceiver, validate},
     metrics::RaftMetrics,
+    ready_pipeline::{
+        ApplyProgress, CommittedEntry, Effect, MembershipHistory, Persist, Persisted, Unpersisted,
+        classify, effects,
+    },
     storage::RaftStorage,
 };
 
-/// Most messages taken before the node looks at anything else.
-const MESSAGES_A_STEP: usize = 1024;
-/// Ticks after which a snapshot message of unknown fate counts as lost. The transport knows better
-/// whether one still arrives, so this is for the case that it never says.
+/// The maximum number of peer messages handled in one step, before other inputs are polled.
+const MESSAGES_PER_STEP: usize = 1024;
+/// The number of ticks after which an unreported snapshot transfer counts as failed. This is only a
+/// fallback, because the transport normally reports the outcome.
 const SNAPSHOT_TICKS_MAX: u64 = 60_000;
 
-/// The Raft thread's own things.
+/// The state of the Raft thread.
 pub(crate) struct Node {
     pub(crate) config: RaftConfig,
     pub(crate) raw: RawNode<RaftStorage>,
     pub(crate) transport: Box<dyn Transport>,
     pub(crate) inbox: Inbox,
     pub(crate) shared: Arc<SharedWithHandles>,
-    pub(crate) links: Links,
+    pub(crate) channels: NodeChannels,
     pub(crate) metrics: RaftMetrics,
-    /// Events that the owner has not taken. Their data is pinned in memory as unapplied, so the
-    /// bound of that is the bound of this.
-    undelivered: VecDeque<Event>,
+    /// Events that the application has not received yet. Their data counts as unapplied entries, so
+    /// the limit on those also bounds this queue.
+    undelivered: VecDeque<RaftEvent>,
     unpersisted: Unpersisted,
     progress: ApplyProgress,
-    members: Members,
-    watch: GroupWatch,
-    /// What the owner was told about leadership.
-    told: ToldLeadership,
-    /// Index and time of proposals that are not committed.
+    members: MembershipHistory,
+    membership: MembershipTracker,
+    /// The leadership state that was last reported to the application.
+    reported: ReportedLeadership,
+    /// The index and proposal time of each uncommitted proposal.
     proposed: VecDeque<(u64, Instant)>,
-    /// The index of the newest one.
+    /// The last index of the most recent batch of proposals.
     batch_end: u64,
-    /// A proposal was dropped: so are all, until the owner says that it knows.
+    /// Set after a proposal was dropped. All later proposals are dropped too, until the application
+    /// resumes.
     is_dropping: bool,
-    clock: Clock,
-    disk: DiskWatch,
-    deaths: Deaths,
-    /// Peers that a snapshot was sent to, and the tick at which it counts as lost.
-    snapshots_out: Vec<(u64, u64)>,
-    snapshot: SnapshotWork,
+    clock: TickClock,
+    disk: DiskStallDetector,
+    failover: FastFailover,
+    /// The peers with a snapshot in flight, each with the tick at which the transfer times out.
+    snapshots_in_flight: Vec<(u64, u64)>,
+    snapshot: SnapshotProgress,
 }
 
-/// The node's ends of the channels to its other threads and to its owner.
-pub(crate) struct Links {
-    pub(crate) events: Sender<Event>,
-    pub(crate) requests: Sender<Request>,
-    pub(crate) tasks: Sender<Task>,
-    pub(crate) answers: Receiver<Answer>,
-    pub(crate) table: Arc<std::sync::Mutex<OffsetTable>>,
+/// The Raft thread's channels to the log writer, the cold worker and the application.
+pub(crate) struct NodeChannels {
+    pub(crate) events: Sender<RaftEvent>,
+    pub(crate) requests: Sender<WriteRequest>,
+    pub(crate) tasks: Sender<ColdTask>,
+    pub(crate) results: Receiver<ColdResult>,
+    pub(crate) table: Arc<std::sync::Mutex<PositionIndex>>,
 }
 
-/// Leadership as it was last told.
+/// The term and leader that were last reported to the application.
 #[derive(Debug, Default, PartialEq, Clone, Copy)]
-struct ToldLeadership {
+struct ReportedLeadership {
     term: u64,
     leader: u64,
-    /// Whether [`Event::Leader`] was sent for `term`.
+    /// Whether [`RaftEvent::Leader`] was sent for `term`.
     may_plan: bool,
 }
 
 impl Node {
-    /// A node over its store. A sole voter waits for nobody.
+    /// Creates a node over its storage. A sole voter campaigns immediately.
     pub(crate) fn new(
         config: RaftConfig,
         raw: RawNode<RaftStorage>,
         transport: Box<dyn Transport>,
         (inbox, shared): (Inbox, Arc<SharedWithHandles>),
-        links: Links,
+        channels: NodeChannels,
         metrics: RaftMetrics,
         now: Instant,
     ) -> Node {
         let snapshot = raw.store().newest_snapshot();
-        let clock = Clock::new(config.tick(), now);
-        let disk = DiskWatch::new(config.sync_patience());
+        let clock = TickClock::new(config.tick(), now);
+        let disk = DiskStallDetector::new(config.sync_timeout());
         let mut node = Node {
             config,
             raw,
             transport,
             inbox,
             shared,
-            links,
+            channels,
             metrics,
             undelivered: VecDeque::new(),
             unpersisted: Unpersisted::default(),
             progress: ApplyProgress::new(snapshot.index),
-            members: Members::new(snapshot.index, snapshot.conf_state),
-            watch: GroupWatch::default(),
-            told: ToldLeadership::default(),
+            members: MembershipHistory::new(snapshot.index, snapshot.conf_state),
+            membership: MembershipTracker::default(),
+            reported: ReportedLeadership::default(),
             proposed: VecDeque::new(),
             batch_end: 0,
             is_dropping: false,
             clock,
             disk,
-            deaths: Deaths::default(),
-            snapshots_out: Vec::new(),
-            snapshot: SnapshotWork::default(),
+            failover: FastFailover::default(),
+            snapshots_in_flight: Vec::new(),
+            snapshot: SnapshotProgress::default(),
         };
-        node.snapshot.is_due = lock(&node.links.table).is_sparse();
-        node.forget_peers(false);
-        node.plan_quick_start();
+        node.snapshot.is_due = lock(&node.channels.table).is_sparse();
+        node.reset_peers(false);
+        node.schedule_initial_campaign();
         node
     }
 
-    /// The state machine that the owner begins with.
+    /// Queues the event that restores the application's state machine from a snapshot.
     pub(crate) fn restore(&mut self, snapshot: Snapshot) {
         let (index, term) = (snapshot.get_metadata().index, snapshot.get_metadata().term);
-        self.undelivered.push_back(Event::Restore { index, term, data: snapshot.data });
+        self.undelivered.push_back(RaftEvent::Restore { index, term, data: snapshot.data });
     }
 
-    /// Looks at everything that waits, once. `true` where more of it waits.
+    /// Polls all inputs once and processes the resulting Readies. Returns `true` if more input is
+    /// queued.
     pub(crate) fn step(&mut self, now: Instant) -> bool {
-        self.take_persisted();
-        self.take_answers();
-        self.take_applied();
-        self.take_reports();
-        self.take_wishes();
-        self.start_quickly();
-        let mut is_more = self.take_messages();
+        self.poll_persisted();
+        self.poll_cold_results();
+        self.poll_applied();
+        self.poll_reports();
+        self.poll_control_requests();
+        self.campaign_if_sole_voter();
+        let mut is_more = self.poll_messages();
         if !is_more {
-            self.forget_dead_leader();
+            self.unfollow_dead_leader();
         }
         self.tick(now);
-        let drained_bytes = self.take_proposals();
+        let drained_bytes = self.poll_proposals();
         self.manage_members();
         self.send_heartbeats();
-        while self.raw.has_ready() && !self.links.requests.is_full() {
+        while self.raw.has_ready() && !self.channels.requests.is_full() {
             self.handle_ready();
         }
-        // A disk that hangs may leave no room for the Ready with this news.
-        self.tell_role();
+        // Report a role change even without a Ready: a stalled disk may have filled the write
+        // queue.
+        self.report_role();
         is_more |= self.has_proposals();
-        self.take_snapshot_offered();
-        self.want_snapshot();
+        self.poll_offered_snapshot();
+        self.request_snapshot_if_due();
         self.compact();
-        self.ask_cold_worker();
-        // First the status, then the events: an owner that is told that it may plan proposes at
-        // once, and its proposal is judged by the status.
+        self.submit_cold_tasks();
+        // Publish the status before the events. The application proposes as soon as it learns of
+        // its leadership, and the proposal is checked against the status.
         self.publish(drained_bytes);
         self.publish_group();
         self.deliver();
         is_more
     }
 
-    /// Steps until it is told to stop.
+    /// Runs steps until shutdown is requested.
     pub(crate) fn run(mut self) {
         while !self.shared.stop.load(Ordering::Acquire) {
             if !self.step(Instant::now()) {
-                // Woken or not: the step looks at everything.
+                // A timeout and a wake-up are handled alike, because a step polls all inputs.
                 let _ = self.inbox.wake.recv_deadline(self.next_tick());
             }
         }
         self.step(Instant::now());
     }
 
-    fn take_persisted(&mut self) {
+    fn poll_persisted(&mut self) {
         let Persisted { number, messages, restore } =
             self.unpersisted.take(self.shared.persisted.load(Ordering::Acquire));
         if number == 0 {
@@ -198,7 +204,7 @@ impl Node {
         if let Some(snapshot) = restore {
             let meta = SnapshotMeta::of(&snapshot);
             info!(index = meta.index, term = meta.term, "installed a snapshot of the leader");
-            self.progress.pass(meta.index, true);
+            self.progress.record(meta.index, true);
             self.replace_members(meta.index, meta.conf_state);
             self.snapshot.bytes_since = 0;
             self.restore(snapshot);
@@ -206,26 +212,26 @@ impl Node {
         self.send(messages);
     }
 
-    fn take_answers(&mut self) {
-        while let Ok(answer) = self.links.answers.try_recv() {
-            if let Answer::SnapshotWritten { meta, is_durable } = answer {
+    fn poll_cold_results(&mut self) {
+        while let Ok(result) = self.channels.results.try_recv() {
+            if let ColdResult::SnapshotWritten { meta, is_durable } = result {
                 self.snapshot.is_being_written = false;
-                self.snapshot.is_asked_for = false;
-                // A leader's snapshot may have overtaken ours.
+                self.snapshot.is_requested = false;
+                // A newer snapshot from the leader may have been installed meanwhile.
                 let is_newest = meta.index > self.raw.store().newest_snapshot().index;
                 if is_durable && is_newest {
                     self.raw.mut_store().set_snapshot(meta.clone());
-                    self.snapshot.to_name = Some(meta);
+                    self.snapshot.unrecorded = Some(meta);
                 }
                 continue;
             }
-            for caller in self.raw.mut_store().on_answer(answer) {
+            for caller in self.raw.mut_store().on_cold_result(result) {
                 self.raw.on_entries_fetched(caller);
             }
         }
     }
 
-    fn take_applied(&mut self) {
+    fn poll_applied(&mut self) {
         let applied = self.progress.applied(self.shared.applied.load(Ordering::Acquire));
         if applied > self.raw.raft.raft_log.applied {
             self.raw.advance_apply_to(applied);
@@ -233,22 +239,25 @@ impl Node {
         }
     }
 
-    fn take_reports(&mut self) {
+    fn poll_reports(&mut self) {
         let reports = std::mem::take(&mut *lock(&self.shared.reports));
         for report in reports.into_values() {
             match report {
-                Report::Unreachable { raft_id } => self.raw.report_unreachable(raft_id),
-                Report::Snapshot { raft_id, delivered } => self.end_snapshot(raft_id, delivered),
-                Report::Died { raft_id } => self.deaths.hear(raft_id),
+                TransportReport::Unreachable { raft_id } => self.raw.report_unreachable(raft_id),
+                TransportReport::Snapshot { raft_id, delivered } => {
+                    self.end_snapshot(raft_id, delivered)
+                }
+                TransportReport::Died { raft_id } => self.failover.on_peer_died(raft_id),
             }
         }
     }
 
-    fn take_messages(&mut self) -> bool {
-        for message in self.inbox.messages.try_iter().take(MESSAGES_A_STEP).collect::<Vec<_>>() {
+    fn poll_messages(&mut self) -> bool {
+        for message in self.inbox.messages.try_iter().take(MESSAGES_PER_STEP).collect::<Vec<_>>() {
             if self.accepts(&message) {
-                self.on_heard(message.from);
-                // What raft-rs refuses it has no use for: an unknown sender, a local message.
+                self.on_peer_contact(message.from);
+                // Ignore errors: raft-rs rejects only messages that it cannot use, such as local
+                // ones or those from unknown senders.
                 let _ = self.raw.step(*message);
             } else {
                 self.shared.messages_dropped.fetch_add(1, Ordering::Relaxed);
@@ -257,12 +266,12 @@ impl Node {
         !self.inbox.messages.is_empty()
     }
 
-    /// Whether a peer's message may reach Raft. What is refused is asked for again.
+    /// Returns whether a peer's message may be passed to raft-rs. The peer resends what is dropped.
     fn accepts(&mut self, message: &Message) -> bool {
-        if let Err(refusal) = judge(message, &self.receiver()) {
+        if let Err(refusal) = validate(message, &self.local_state()) {
             let (from, term) = (message.from, message.term);
             debug!(from, term, kind = ?message.get_msg_type(), %refusal, "refused a Raft message");
-            if refusal == Refusal::Forgotten {
+            if refusal == InvalidMessage::LostEntries {
                 self.transport.report_conflict(LogConflict::LostEntries);
             }
             return false;
@@ -279,13 +288,14 @@ impl Node {
             error!(from = message.from, entry_bytes_max, "an entry does not fit our log files");
             return false;
         }
-        // An owner that does not keep up must not make memory grow.
+        // Apply backpressure, so that a slow application cannot make memory grow without bound.
         let applied = self.raw.raft.raft_log.applied;
         self.raw.store().bytes_above(applied) <= 2 * self.config.settings.entries_memory_bytes
     }
 
-    /// Whether a current leader's append has other entries than those that are committed here. Two
-    /// histories that began with one backup may use the same terms, so contents count too.
+    /// Returns whether an append from a current leader conflicts with locally committed entries.
+    /// Two histories restored from one backup may reuse the same terms, so the data is compared
+    /// too.
     fn contradicts_committed(&self, message: &Message) -> bool {
         let (term, log) = (self.raw.raft.term, &self.raw.raft.raft_log);
         let has_other_term = |index, term| {
@@ -303,7 +313,7 @@ impl Node {
             && (has_other_term(message.index, message.log_term) || committed.any(differs))
     }
 
-    fn receiver(&self) -> MessageReceiver {
+    fn local_state(&self) -> MessageReceiver {
         let raft = &self.raw.raft;
         let commit_index = raft.raft_log.committed;
         MessageReceiver {
@@ -314,31 +324,32 @@ impl Node {
             commit_index,
             commit_term: raft.raft_log.term(commit_index).unwrap_or_default(),
             has_members: raft.prs().iter().len() > 0,
-            can_stand: self.can_stand(),
+            can_campaign: self.can_campaign(),
         }
     }
 
-    fn end_lost_snapshots(&mut self) {
+    fn expire_snapshots(&mut self) {
         let now = self.clock.ticks();
-        let lost = self.snapshots_out.iter().filter(|(_, lost_at)| *lost_at <= now);
+        let lost = self.snapshots_in_flight.iter().filter(|(_, lost_at)| *lost_at <= now);
         let lost: Vec<u64> = lost.map(|(raft_id, _)| *raft_id).collect();
         lost.into_iter().for_each(|raft_id| self.end_snapshot(raft_id, false));
     }
 
     fn end_snapshot(&mut self, raft_id: u64, delivered: bool) {
-        self.snapshots_out.retain(|(peer, _)| *peer != raft_id);
+        self.snapshots_in_flight.retain(|(peer, _)| *peer != raft_id);
         let status = match delivered {
             true => SnapshotStatus::Finish,
             false => SnapshotStatus::Failure,
         };
         self.raw.report_snapshot(raft_id, status);
-        if self.snapshots_out.is_empty() {
+        if self.snapshots_in_flight.is_empty() {
             self.raw.mut_store().unload_snapshot();
         }
     }
 
-    /// Sends heartbeats and their responses ahead of the Ready that would carry them. They promise
-    /// nothing about the log, and behind a slow sync they would cost the leader its term.
+    /// Sends heartbeats and their responses ahead of the Ready that would carry them. They
+    /// acknowledge nothing about the log, and waiting behind a slow sync would cost the leader its
+    /// term.
     ///
     /// A node whose sync is overdue leaves them queued, so that its peers notice. A leader's
     /// heartbeats wait until its term is durable, for the reason given at [`effects`].
@@ -346,8 +357,8 @@ impl Node {
         if self.disk.is_overdue() {
             return;
         }
-        let is_term_durable =
-            self.raw.store().promised().0 == self.raw.raft.term && !self.unpersisted.has_promise();
+        let is_term_durable = self.raw.store().term_and_vote().0 == self.raw.raft.term
+            && !self.unpersisted.has_unsynced_vote();
         let may_overtake = |message: &mut Message| match message.get_msg_type() {
             MessageType::MsgHeartbeat => is_term_durable,
             MessageType::MsgHeartbeatResponse => true,
@@ -360,21 +371,21 @@ impl Node {
     fn handle_ready(&mut self) {
         let mut ready = self.raw.ready();
         let mut committed = Vec::new();
-        let promised = self.raw.store().promised();
-        for effect in effects(&mut ready, promised, self.unpersisted.has_promise()) {
+        let term_and_vote = self.raw.store().term_and_vote();
+        for effect in effects(&mut ready, term_and_vote, self.unpersisted.has_unsynced_vote()) {
             match effect {
                 Effect::Send(messages) => self.send(messages),
                 Effect::Persist(persist) => self.persist(persist),
-                Effect::HandOut(entries) => committed = entries,
+                Effect::Apply(entries) => committed = entries,
             }
         }
         self.raw.advance_append_async(ready);
-        self.tell_role();
-        committed.into_iter().for_each(|entry| self.hand_out(entry));
-        self.take_persisted();
+        self.report_role();
+        committed.into_iter().for_each(|entry| self.apply_committed(entry));
+        self.poll_persisted();
     }
 
-    /// Makes it visible to Raft, then queues it for the disk.
+    /// Adds a Ready's state to the storage that raft-rs reads, then queues it for the log writer.
     fn persist(&mut self, mut persist: Persist) {
         let store = self.raw.mut_store();
         if let Some(snapshot) = &persist.snapshot {
@@ -389,40 +400,40 @@ impl Node {
             return;
         }
         let Persist { number, entries, hard_state, snapshot, .. } = persist;
-        let request = Request::Ready { number, entries, hard_state, snapshot };
-        let queued = self.links.requests.try_send(request);
-        // A writer that is gone has ended the process, or is about to.
+        let request = WriteRequest::Ready { number, entries, hard_state, snapshot };
+        let queued = self.channels.requests.try_send(request);
+        // A disconnected queue is fine: a failed log writer ends the process.
         assert!(!matches!(queued, Err(TrySendError::Full(_))), "room was there before the Ready");
     }
 
-    fn hand_out(&mut self, entry: Entry) {
+    fn apply_committed(&mut self, entry: Entry) {
         let (index, term) = (entry.index, entry.term);
         while self.proposed.front().is_some_and(|(proposed, _)| *proposed <= index) {
-            if let Some((_, at)) = self.proposed.pop_front() {
-                self.metrics.propose_seconds.observe(at.elapsed().as_secs_f64());
+            if let Some((_, proposed_at)) = self.proposed.pop_front() {
+                self.metrics.propose_seconds.observe(proposed_at.elapsed().as_secs_f64());
             }
         }
-        match sort(entry) {
-            Committed::Data(data) => {
-                self.progress.pass(index, true);
+        match classify(entry) {
+            CommittedEntry::Data(data) => {
+                self.progress.record(index, true);
                 self.snapshot.bytes_since += data.len() as u64;
-                self.undelivered.push_back(Event::Committed { index, term, data });
+                self.undelivered.push_back(RaftEvent::Committed { index, term, data });
             }
-            Committed::Change(entry) => {
+            CommittedEntry::Change(entry) => {
                 self.change_members(&entry);
-                self.progress.pass(index, false);
+                self.progress.record(index, false);
             }
-            Committed::Empty => {
-                self.progress.pass(index, false);
+            CommittedEntry::Empty => {
+                self.progress.record(index, false);
             }
         }
-        self.tell_leadership(term);
+        self.report_leadership(term);
         if self.progress.is_idle() {
-            self.take_applied();
+            self.poll_applied();
         }
     }
 
-    /// Sends, and remembers whose snapshot is on its way.
+    /// Sends messages, and tracks the snapshots among them.
     fn send(&mut self, messages: Vec<Message>) {
         if messages.is_empty() {
             return;
@@ -430,79 +441,83 @@ impl Node {
         for message in &messages {
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.metrics.snapshots_sent.inc();
-                self.snapshots_out.retain(|(peer, _)| *peer != message.to);
-                self.snapshots_out.push((message.to, self.clock.ticks() + SNAPSHOT_TICKS_MAX));
+                self.snapshots_in_flight.retain(|(peer, _)| *peer != message.to);
+                self.snapshots_in_flight
+                    .push((message.to, self.clock.ticks() + SNAPSHOT_TICKS_MAX));
             }
         }
         self.transport.send(messages);
     }
 
-    /// Tells of a lost or changed leadership before anything that is committed after it.
-    fn tell_role(&mut self) {
+    /// Reports a lost or changed leadership to the application, before any entry that is committed
+    /// afterwards.
+    fn report_role(&mut self) {
         let (term, leader) = (self.raw.raft.term, self.raw.raft.leader_id);
         let is_leader = self.raw.raft.state == StateRole::Leader;
-        if (self.told.term, self.told.leader) == (term, leader) {
+        if (self.reported.term, self.reported.leader) == (term, leader) {
             return;
         }
-        if leader != self.told.leader && leader != 0 {
+        if leader != self.reported.leader && leader != 0 {
             self.metrics.leader_changes.inc();
             debug!(group = self.config.group, term, leader, is_leader, "the Raft leader changed");
         }
         if !is_leader
             && !self.disk.is_overdue()
-            && self.told == (ToldLeadership { term, leader: self.config.raft_id, may_plan: true })
+            && self.reported
+                == (ReportedLeadership { term, leader: self.config.raft_id, may_plan: true })
         {
             info!(term, "leads the metadata no more: a majority of its voters does not answer");
         }
-        // Where this node leads, it may plan only after its term's first entry; what it planned
-        // in an older term is void already.
-        if !is_leader || self.told.may_plan {
+        // A new leader may plan only once its term's first entry is committed. Plans from an older
+        // term are invalid as of now.
+        if !is_leader || self.reported.may_plan {
             let leader = Some(leader).filter(|leader| *leader != 0 && !is_leader);
-            self.undelivered.push_back(Event::Follower { term, leader });
+            self.undelivered.push_back(RaftEvent::Follower { term, leader });
         }
-        self.told = ToldLeadership { term, leader, may_plan: false };
+        self.reported = ReportedLeadership { term, leader, may_plan: false };
         self.proposed.clear();
         self.batch_end = 0;
         self.is_dropping = false;
-        self.forget_peers(is_leader);
+        self.reset_peers(is_leader);
         if !is_leader {
-            self.snapshots_out.clear();
-            self.raw.mut_store().forget_waits();
+            self.snapshots_in_flight.clear();
+            self.raw.mut_store().clear_waiters();
             self.raw.mut_store().unload_snapshot();
         }
     }
 
-    /// The first entry of the own term is committed: everything before it was handed out.
-    fn tell_leadership(&mut self, term: u64) {
+    /// Reports leadership once an entry of the current term is committed, since all earlier entries
+    /// have been delivered by then.
+    fn report_leadership(&mut self, term: u64) {
         if self.raw.raft.term == term {
-            self.clock.on_lasting_leader();
+            self.clock.on_leader_commit();
         }
         let leads = self.raw.raft.state == StateRole::Leader && self.raw.raft.term == term;
-        if leads && self.told.term == term && !self.told.may_plan {
-            self.told.may_plan = true;
-            self.undelivered.push_back(Event::Leader { term });
+        if leads && self.reported.term == term && !self.reported.may_plan {
+            self.reported.may_plan = true;
+            self.undelivered.push_back(RaftEvent::Leader { term });
         }
     }
 
     fn deliver(&mut self) {
         while let Some(event) = self.undelivered.pop_front() {
-            match self.links.events.try_send(event) {
+            match self.channels.events.try_send(event) {
                 Ok(()) => {}
                 Err(TrySendError::Full(event)) => {
                     self.undelivered.push_front(event);
                     return;
                 }
-                // An owner that is gone needs nothing.
+                // The application has stopped, so drop the event.
                 Err(TrySendError::Disconnected(_)) => {}
             }
         }
     }
 
-    fn ask_cold_worker(&mut self) {
+    fn submit_cold_tasks(&mut self) {
         let tasks = self.raw.mut_store().take_tasks();
         for task in tasks {
-            let asked = self.links.tasks.try_send(task);
-            assert!(!matches!(asked, Err(TrySendError::Full(_))), "more than {READS_MAX} reads");
+            let sent = self.channels.tasks.try_send(task);
+            assert!(!matches!(sent, Err(TrySendError::Full(_))), "more than {READS_MAX} reads");
         }
     }
 

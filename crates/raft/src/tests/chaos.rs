@@ -1,14 +1,14 @@
-//! Seeded chaos: three voters that crash, are cut off, have disks that hang, lose, double and
-//! reorder messages, and take snapshots all the while. One leader a term, one sequence of entries,
-//! and all of it comes back.
+//! Seeded chaos tests: three voters crash, are partitioned, have stalled disks, and lose, duplicate
+//! and reorder messages, while taking snapshots. There must be one leader per term and one sequence
+//! of entries, and all nodes must converge.
 
 use bytes::Bytes;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::{Seed, cluster::Cluster, history::History, seeds};
+use super::{Seed, cluster_harness::Cluster, invariant_checker::History, seeds};
 
-/// Milliseconds of trouble in one history; quiet follows, and everybody must agree.
-const TROUBLE_MS: u64 = 1500;
+/// The duration of fault injection in one run, in milliseconds. Afterwards all nodes must converge.
+const FAULTS_MS: u64 = 1500;
 
 struct Chaos {
     rng: StdRng,
@@ -30,13 +30,13 @@ impl Chaos {
             config.settings.tail_entries = tail;
             config.settings.sync_timeout_ms = 100;
         });
-        cluster.trouble = Some(StdRng::seed_from_u64(seed + 1_000_000));
+        cluster.network_faults = Some(StdRng::seed_from_u64(seed + 1_000_000));
         Chaos { rng, cluster, history: History::default(), ticket: 0, disks_hang }
     }
 
     fn step(&mut self) {
         self.propose();
-        self.upset();
+        self.inject_faults();
         self.cluster.step();
         self.history.check(&mut self.cluster);
     }
@@ -48,13 +48,13 @@ impl Chaos {
                 let bytes = self.rng.random_range(8..300);
                 let mut data = self.ticket.to_be_bytes().to_vec();
                 data.resize(bytes, self.ticket as u8);
-                // It may have lost its leadership meanwhile: nobody was promised anything.
+                // The node may have lost leadership meanwhile. A rejected proposal is harmless.
                 let _ = self.cluster.peer(raft_id).propose(Bytes::from(data), self.ticket);
             }
         }
     }
 
-    fn upset(&mut self) {
+    fn inject_faults(&mut self) {
         let raft_id = self.rng.random_range(1..=3);
         match self.rng.random_range(0..1000) {
             0..4 => {
@@ -66,7 +66,7 @@ impl Chaos {
                 self.cluster.isolated.insert(raft_id);
             }
             7..17 => self.cluster.isolated.clear(),
-            // The power fails in the middle of whatever it writes next.
+            // Schedule a power failure during one of the node's next writes.
             17..20 => {
                 let fs = &self.cluster.peer(raft_id).fs;
                 fs.crash_at(fs.calls() + self.rng.random_range(1..20));
@@ -84,11 +84,11 @@ impl Chaos {
         }
     }
 
-    fn calm(mut self) -> (u64, u64) {
+    fn heal_and_converge(mut self) -> (u64, u64) {
         self.cluster.isolated.clear();
-        self.cluster.trouble = None;
+        self.cluster.network_faults = None;
         for raft_id in 1..=3 {
-            // A crash that was ordered and has not happened yet does not happen.
+            // Cancel any scheduled crash that has not happened yet.
             let peer = self.cluster.peer(raft_id);
             peer.fs.crash_at(u64::MAX);
             peer.disk_hangs = false;
@@ -101,16 +101,16 @@ impl Chaos {
 }
 
 #[test]
-fn three_voters_agree_through_crashes_cuts_and_lost_messages() {
+fn three_voters_agree_through_crashes_partitions_and_lost_messages() {
     let (mut entries, mut terms, mut histories) = (0, 0, 0);
-    // The last two found, in this order, padding taken for damage, and raft-rs's `batch_append`
-    // having a follower acknowledge entries that it never had.
+    // Two regression seeds: 195 found padding mistaken for damage, and 507 found that
+    // `batch_append` in raft-rs makes a follower acknowledge entries that it never had.
     for (seed, disks_hang) in seeds(12).map(|seed| (seed, true)).chain([(195, false), (507, false)])
     {
         let _seed = Seed(seed);
         let mut chaos = Chaos::new(seed, disks_hang);
-        (0..TROUBLE_MS).for_each(|_| chaos.step());
-        let (count, leaders) = chaos.calm();
+        (0..FAULTS_MS).for_each(|_| chaos.step());
+        let (count, leaders) = chaos.heal_and_converge();
         entries += count;
         terms += leaders;
         histories += 1;

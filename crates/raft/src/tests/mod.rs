@@ -1,24 +1,25 @@
-//! Whole nodes under test: real threads over a real disk, and stepped ones over disks that fail.
+//! Tests of whole nodes: threaded ones on a real disk, and stepped ones on disks that inject
+//! faults.
 
-mod alone;
 mod chaos;
-mod cluster;
-mod conformance;
-mod contract;
-mod crashes;
-mod deaths;
-mod fuzz;
-mod history;
-mod joining;
+mod cluster_harness;
+mod crash_recovery;
+mod disk_stall;
+mod fast_failover;
+mod force_sole_voter;
+mod founder_promotion;
+mod fuzz_corpus;
+mod invalid_messages;
+mod invariant_checker;
 mod membership;
-mod messages;
-mod promotion;
+mod membership_chaos;
 mod regressions;
 mod restarts;
 mod slow_disks;
 mod sole_voter;
-mod store;
-mod stuck;
+mod storage_conformance;
+mod storage_contract;
+mod storage_harness;
 mod three_voters;
 
 use prometheus::Registry;
@@ -31,7 +32,7 @@ fn metrics() -> RaftMetrics {
     RaftMetrics::register(&Registry::new()).expect("a registry of its own")
 }
 
-/// An entry with data that nobody else has.
+/// Returns an entry whose data is unique to its index and term.
 fn entry(index: u64, term: u64) -> Entry {
     let data = format!("entry {index} of term {term}").into_bytes().into();
     Entry { index, term, data, ..Entry::default() }
@@ -41,8 +42,8 @@ fn entries(range: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
     range.map(|index| entry(index, term)).collect()
 }
 
-/// Seeds to play: so many, or for a long run by hand as `TIDELOG_SEEDS` says, as `5000` or
-/// `17..18`.
+/// Returns the random seeds to run: `0..count`, unless `TIDELOG_SEEDS` gives a count like `5000` or
+/// a range like `17..18`.
 fn seeds(count: u64) -> std::ops::Range<u64> {
     let Ok(asked) = std::env::var("TIDELOG_SEEDS") else { return 0..count };
     let (first, end) = asked.split_once("..").unwrap_or(("0", &asked));
@@ -50,7 +51,7 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
     number(first)..number(end)
 }
 
-/// Says which seed to replay when the test that holds it fails.
+/// A guard that prints the random seed if the test panics.
 struct Seed(u64);
 
 impl Drop for Seed {

@@ -1,5 +1,4 @@
-//! Failures that brokers of this shape had in production, each with the test that would have
-//! caught it.
+//! Regression tests for failures that similar Raft-based brokers have had in production.
 
 use std::time::Duration;
 
@@ -7,16 +6,16 @@ use bytes::Bytes;
 use raft::{GetEntriesContext, Storage as _, eraftpb::Entry};
 
 use super::{
-    cluster::Cluster,
+    cluster_harness::Cluster,
     entries, entry,
-    store::{StoreTest, hard_state, machine, small_config, snapshot},
+    storage_harness::{StoreTest, hard_state, new_fs, small_config, snapshot},
 };
 use crate::log::SnapshotMeta;
 
-/// An answer of nothing is sent as an empty append: the follower acknowledges what it had, and
-/// both wait for ever, without an error.
+/// An empty storage result is sent as an empty append. The follower acknowledges what it already
+/// had, and both sides wait forever without an error.
 #[test]
-fn an_empty_answer_never_strands_a_follower() {
+fn an_empty_read_never_strands_a_follower() {
     let mut test = StoreTest::new();
     test.persist(&entries(1..=200, 1), Some(hard_state(1, 1, 200)));
     test.sync().expect("a disk that works");
@@ -46,8 +45,8 @@ fn an_entry_larger_than_a_message_reaches_a_follower_that_lags() {
     assert_eq!(cluster.snapshots_sent, 0);
 }
 
-/// The unstable log is exhausted: a store that overwrites without cutting its old tail claims
-/// entries that raft-rs does not know, and raft-rs panics in `log_unstable.rs`.
+/// A storage that overwrites entries without truncating its old tail reports entries that raft-rs
+/// does not know, and raft-rs panics in `log_unstable.rs`.
 #[test]
 fn a_tail_that_was_overwritten_does_not_exhaust_the_unstable_log() {
     let mut cluster = Cluster::new(3, |_| {});
@@ -72,15 +71,15 @@ fn a_tail_that_was_overwritten_does_not_exhaust_the_unstable_log() {
     assert_eq!(log.store.last_index(), Ok(log.unstable.offset - 1));
     let all = log.entries(1, None, GetEntriesContext::empty(false)).expect("entries");
     assert_eq!(all.len() as u64, ours.last_index);
-    // And it may lead again.
+    // The old leader can be elected again.
     cluster.crash(new, 3);
     cluster.propose(3, 8);
     cluster.start(new);
     cluster.converge();
 }
 
-/// `advance` moves past what it hands out in a LightReady; dropping that one leaves the state
-/// machine behind for ever, silently. Ours is driven without LightReadies, and nothing is lost.
+/// `advance` moves past the entries that it returns in a `LightReady`, so dropping that value
+/// silently loses them. This crate uses no `LightReady`, and loses nothing.
 #[test]
 fn no_committed_entry_is_lost_on_its_way_to_the_state_machine() {
     let mut cluster = Cluster::new(3, |config| config.settings.entries_memory_max = 16);
@@ -110,9 +109,9 @@ fn recovery_keeps_the_newest_entries_and_not_the_first_ones() {
     assert_eq!(test.read_all(), entries(1..=500, 1));
 }
 
-/// A recovery that takes the highest term for each index brings cut tails back to life.
+/// A recovery that picks the highest term for each index would resurrect truncated entries.
 #[test]
-fn recovery_replays_in_file_order_so_that_cut_tails_stay_dead() {
+fn recovery_replays_in_file_order_so_that_truncated_entries_stay_gone() {
     let mut test = StoreTest::new();
     test.persist(&entries(1..=10, 5), Some(hard_state(5, 1, 4)));
     test.sync().expect("a disk that works");
@@ -125,8 +124,8 @@ fn recovery_replays_in_file_order_so_that_cut_tails_stay_dead() {
     assert_eq!(test.store().term(6), Ok(7));
 }
 
-/// In front of each group lie copies of the headers before it, so that its first record is not on a
-/// block's boundary. A reader that took it to be there found old entries damaged.
+/// Each write group begins with copies of earlier headers, so its first record is not
+/// block-aligned. A reader that assumed alignment reported old entries as damaged.
 #[test]
 fn old_entries_read_back_whatever_the_size_of_the_groups_they_were_written_in() {
     // (groups, records in each, bytes of an entry)
@@ -135,7 +134,7 @@ fn old_entries_read_back_whatever_the_size_of_the_groups_they_were_written_in() 
     {
         let mut config = small_config();
         config.settings.segment_bytes = 4 << 20;
-        let mut test = StoreTest::open(machine(), config).expect("an empty machine");
+        let mut test = StoreTest::open(new_fs(), config).expect("an empty machine");
         let mut written = Vec::new();
         for _ in 0..groups {
             let first = written.len() as u64 + 1;
@@ -148,13 +147,13 @@ fn old_entries_read_back_whatever_the_size_of_the_groups_they_were_written_in() 
             test.sync().expect("a disk that works");
         }
         test.store().evict(written.len() as u64);
-        let told = format!("{groups} groups of {records} records with {entry_bytes} bytes each");
-        assert_eq!(test.read_all(), written, "{told}");
-        assert_eq!(test.store().damaged_through(), 0, "{told}");
+        let context = format!("{groups} groups of {records} records with {entry_bytes} bytes each");
+        assert_eq!(test.read_all(), written, "{context}");
+        assert_eq!(test.store().damaged_through(), 0, "{context}");
     }
 }
 
-/// A term that is not known was once answered with the snapshot's.
+/// Regression: an unknown term was reported as the snapshot's term.
 #[test]
 fn a_term_is_never_the_snapshots_by_default() {
     let mut test = StoreTest::new();
@@ -169,7 +168,7 @@ fn a_term_is_never_the_snapshots_by_default() {
     assert_eq!(terms, expected);
 }
 
-/// A loop that skipped `advance` after a snapshot handed the same Ready out again, or none.
+/// Regression: a loop that skipped `advance` after a snapshot got the same Ready again, or none.
 #[test]
 fn a_snapshot_is_advanced_past_and_entries_follow_it() {
     let mut test = StoreTest::new();
@@ -182,7 +181,7 @@ fn a_snapshot_is_advanced_past_and_entries_follow_it() {
     assert_eq!(test.read_all(), entries(41..=45, 2));
 }
 
-/// A loop that woke up at fixed times only made every commitment wait for it.
+/// Regression: a loop that woke only at fixed intervals delayed every commit until the next tick.
 #[test]
 fn a_proposal_does_not_wait_for_a_tick() {
     let mut cluster = Cluster::new(3, |config| config.settings.tick_ms = 10);
@@ -190,8 +189,8 @@ fn a_proposal_does_not_wait_for_a_tick() {
     let leader = cluster.leader();
     let count = cluster.peer(leader).machine.count;
     cluster.run(1);
-    let begun = cluster.now;
+    let started = cluster.now;
     cluster.peer(leader).propose(Bytes::from_static(b"now"), 77).expect("a leader");
     cluster.until("it is applied", |cluster| cluster.peer(leader).machine.count > count);
-    assert!(cluster.now - begun <= Duration::from_millis(5), "{:?}", cluster.now - begun);
+    assert!(cluster.now - started <= Duration::from_millis(5), "{:?}", cluster.now - started);
 }

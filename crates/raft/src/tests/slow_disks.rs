@@ -1,12 +1,12 @@
-//! Syncs that take longer than an election timeout depose no leader.
+//! Tests that syncs slower than the election timeout do not depose a leader.
 
 use std::time::Duration;
 
-use super::cluster::Cluster;
+use super::cluster_harness::Cluster;
 
 const SYNC: Duration = Duration::from_millis(400);
 
-/// Lets every disk finish its writes only once in each period.
+/// Runs the cluster with disks that complete their writes only once per period.
 fn pass_with_slow_syncs(cluster: &mut Cluster, periods: u32) {
     for _ in 0..periods {
         cluster.peers.iter_mut().for_each(|peer| peer.disk_hangs = true);
@@ -50,6 +50,6 @@ fn one_election_replaces_a_dead_leader_while_all_syncs_are_slow() {
     let term = cluster.peer(dead).status().term;
     cluster.crash(dead, 1);
     pass_with_slow_syncs(&mut cluster, 8);
-    let next = cluster.newest_leader().unwrap_or_else(|| panic!("{}", cluster.tell()));
+    let next = cluster.newest_leader().unwrap_or_else(|| panic!("{}", cluster.describe()));
     assert_eq!(cluster.peer(next).status().term, term + 1);
 }

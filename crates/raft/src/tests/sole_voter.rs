@@ -1,4 +1,4 @@
-//! One voter on threads of its own over the operating system's files.
+//! Tests a sole voter with real threads on the real file system.
 
 use std::{
     sync::Arc,
@@ -11,13 +11,13 @@ use prometheus::Registry;
 use tidelog_journal::env::std::StdFileSystem;
 
 use crate::{
-    Event, Inspection, NoTransport, ProposeError, RaftConfig, RaftHandle, RaftMetrics, RaftNode,
+    Inspection, NoTransport, ProposeError, RaftConfig, RaftEvent, RaftHandle, RaftMetrics, RaftNode,
 };
 
-/// A started node and what it told.
+/// A running node and its event queue.
 struct Started {
     handle: RaftHandle,
-    events: Receiver<Event>,
+    events: Receiver<RaftEvent>,
 }
 
 fn start(config: &RaftConfig) -> Started {
@@ -29,26 +29,26 @@ fn start(config: &RaftConfig) -> Started {
 }
 
 impl Started {
-    fn next(&self) -> Event {
+    fn next(&self) -> RaftEvent {
         self.events.recv_timeout(Duration::from_secs(10)).expect("an event")
     }
 
-    /// Takes events up to the one that says that this node leads; applies everything on the way.
+    /// Applies events until the node becomes leader. Returns the term and the applied data.
     fn lead(&self) -> (u64, Vec<Bytes>) {
         let mut applied = Vec::new();
         loop {
             match self.next() {
-                Event::Leader { term } => return (term, applied),
-                Event::Committed { index, data, .. } => {
+                RaftEvent::Leader { term } => return (term, applied),
+                RaftEvent::Committed { index, data, .. } => {
                     applied.push(data);
                     self.handle.applied(index);
                 }
-                Event::Restore { index, data, .. } => {
+                RaftEvent::Restore { index, data, .. } => {
                     applied = vec![data];
                     self.handle.applied(index);
                 }
-                Event::Follower { .. } | Event::SnapshotWanted { .. } => {}
-                Event::ProposalDropped { tickets } => panic!("dropped {tickets:?}"),
+                RaftEvent::Follower { .. } | RaftEvent::SnapshotRequested { .. } => {}
+                RaftEvent::ProposalDropped { tickets } => panic!("dropped {tickets:?}"),
             }
         }
     }
@@ -62,10 +62,10 @@ fn a_sole_voter_leads_within_milliseconds_and_keeps_what_it_committed() {
     config.settings.tick_ms = 10_000;
     let mut expected: Vec<Bytes> = Vec::new();
     for life in 0..5u64 {
-        let begun = Instant::now();
+        let started = Instant::now();
         let node = start(&config);
         let (term, recovered) = node.lead();
-        let took = begun.elapsed();
+        let took = started.elapsed();
         if std::env::var_os("TIDELOG_TEST_FULL").is_some() {
             assert!(took < Duration::from_millis(500), "led after {took:?} in life {life}");
         }
@@ -76,7 +76,7 @@ fn a_sole_voter_leads_within_milliseconds_and_keeps_what_it_committed() {
             expected.push(data);
         }
         for ticket in 0..100 {
-            let Event::Committed { index, data, .. } = node.next() else { panic!("an entry") };
+            let RaftEvent::Committed { index, data, .. } = node.next() else { panic!("an entry") };
             assert_eq!(data, expected[life as usize * 100 + ticket]);
             node.handle.applied(index);
         }
@@ -87,7 +87,7 @@ fn a_sole_voter_leads_within_milliseconds_and_keeps_what_it_committed() {
 }
 
 #[test]
-fn a_snapshot_takes_the_place_of_the_entries_before_it() {
+fn a_snapshot_replaces_the_entries_before_it() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut config = RaftConfig::sole_voter(1, directory.path().join("group-0"));
     config.settings.snapshot_entries = 50;
@@ -97,11 +97,11 @@ fn a_snapshot_takes_the_place_of_the_entries_before_it() {
     let mut applied = 0;
     for ticket in 0..49 {
         node.handle.propose(term, Bytes::from(vec![ticket as u8; 10]), ticket).expect("a leader");
-        let Event::Committed { index, .. } = node.next() else { panic!("an entry") };
+        let RaftEvent::Committed { index, .. } = node.next() else { panic!("an entry") };
         node.handle.applied(index);
         applied = index;
     }
-    assert_eq!(node.next(), Event::SnapshotWanted { index: applied });
+    assert_eq!(node.next(), RaftEvent::SnapshotRequested { index: applied });
     node.handle.snapshot(applied, Bytes::from_static(b"everything"));
     let deadline = Instant::now() + Duration::from_secs(10);
     while node.handle.status().first_index != applied - 10 + 1 {
@@ -117,7 +117,7 @@ fn a_snapshot_takes_the_place_of_the_entries_before_it() {
 }
 
 #[test]
-fn a_look_inside_says_what_a_start_would_find_and_changes_nothing() {
+fn inspection_reports_what_recovery_would_find_and_changes_nothing() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut config = RaftConfig::sole_voter(7, directory.path().join("group-0"));
     config.settings.snapshot_entries = 50;
@@ -130,8 +130,8 @@ fn a_look_inside_says_what_a_start_would_find_and_changes_nothing() {
             .expect("a leader");
         let index = loop {
             match node.next() {
-                Event::Committed { index, .. } => break index,
-                Event::SnapshotWanted { index } => {
+                RaftEvent::Committed { index, .. } => break index,
+                RaftEvent::SnapshotRequested { index } => {
                     node.handle.snapshot(index, Bytes::from_static(b"everything"));
                 }
                 other => panic!("{other:?}"),
@@ -168,7 +168,7 @@ fn a_look_inside_says_what_a_start_would_find_and_changes_nothing() {
     assert!(matches!(refused, Err(crate::RaftError::Damaged { .. })), "{refused:?}");
 }
 
-/// Every file below a directory, with what it holds.
+/// Returns the path and contents of every file below a directory.
 fn contents(dir: &std::path::Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).expect("a directory") {

@@ -1,23 +1,24 @@
-//! Three voters in one process: catching up from cold segments, and from a snapshot.
+//! Tests three voters in one process, mainly followers that catch up from disk or from a snapshot.
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::cluster::Cluster;
+use super::cluster_harness::Cluster;
 use crate::{RaftConfig, Role};
 
-/// A window of 64 entries, and a log that keeps everything until told.
+/// Configures an in-memory window of 64 entries, and effectively disables snapshots.
 fn small_window(config: &mut RaftConfig) {
     config.settings.entries_memory_max = 64;
     config.settings.cold_cache_bytes = 64 << 10;
     config.settings.snapshot_entries = 1_000_000;
 }
 
-/// Cuts node 3 off until the log of the others begins above its end, which is returned.
+/// Isolates node 3 until the leader has compacted its log past node 3's last index, and returns
+/// that index.
 fn leave_behind(cluster: &mut Cluster, entries: u64) -> u64 {
     cluster.propose(100, 64);
     cluster.converge();
     cluster.isolated.insert(3);
-    // Long enough that nothing is kept for it any more.
+    // Run until the leader considers node 3 inactive and stops keeping entries for it.
     cluster.run(400);
     cluster.propose(entries, 64);
     let behind = cluster.peer(3).status().last_index;
@@ -66,7 +67,7 @@ fn a_follower_below_the_log_start_gets_exactly_one_snapshot() {
     cluster.propose(500, 64);
     cluster.converge();
     assert_eq!(cluster.snapshots_sent, 1);
-    // And it is all there after a restart of the one that was restored.
+    // The restored node also keeps its state across a restart.
     cluster.crash(3, 7);
     cluster.start(3);
     cluster.converge();
@@ -74,15 +75,15 @@ fn a_follower_below_the_log_start_gets_exactly_one_snapshot() {
 }
 
 #[test]
-fn a_new_leader_is_there_within_the_time_the_ranks_allow() {
+fn a_new_leader_is_elected_within_the_ranked_timeouts() {
     let mut cluster = Cluster::new(3, |_| {});
     cluster.propose(10, 64);
     for life in 0..6 {
         let leader = cluster.leader();
         cluster.crash(leader, life);
-        let begun = cluster.now;
+        let started = cluster.now;
         let next = cluster.leader();
-        let took = cluster.now - begun;
+        let took = cluster.now - started;
         assert!(took.as_millis() < 500, "{next} leads {took:?} after {leader} was lost");
         cluster.propose(10, 64);
         cluster.start(leader);
@@ -91,7 +92,7 @@ fn a_new_leader_is_there_within_the_time_the_ranks_allow() {
 }
 
 #[test]
-fn what_is_proposed_before_a_batch_is_committed_gathers_for_the_next() {
+fn proposals_are_batched_while_the_previous_batch_is_uncommitted() {
     let mut cluster = Cluster::new(3, |_| {});
     cluster.propose(10, 8);
     cluster.converge();
@@ -130,9 +131,10 @@ fn many_small_proposals_share_one_sync_of_the_leader() {
     assert!(proposals >= 50, "{proposals} proposals for each sync");
 }
 
-/// raft-rs looks for changes of members in what is not applied, and panics where that is gone.
+/// raft-rs scans the unapplied entries for configuration changes, and panics if they were
+/// compacted.
 #[test]
-fn a_node_that_has_not_restored_its_snapshot_yet_does_not_stand_for_election() {
+fn a_node_that_has_not_restored_its_snapshot_yet_does_not_campaign() {
     let mut cluster = Cluster::new(3, |config| {
         config.settings.snapshot_entries = 100;
         config.settings.tail_entries = 0;
@@ -142,7 +144,7 @@ fn a_node_that_has_not_restored_its_snapshot_yet_does_not_stand_for_election() {
     cluster.isolated.clear();
     cluster.until("it has one", |cluster| cluster.peer(3).status().snapshot_index > behind);
     let leader = cluster.leader();
-    // Nor where the leader hands over to it.
+    // The node must not campaign on a leadership transfer either.
     let mut message = Message { from: leader, to: 3, ..Message::default() };
     message.term = cluster.peer(leader).status().term;
     message.set_msg_type(MessageType::MsgTimeoutNow);
@@ -150,7 +152,7 @@ fn a_node_that_has_not_restored_its_snapshot_yet_does_not_stand_for_election() {
     cluster.run(5);
     assert_eq!(cluster.peer(3).status().role, Role::Follower);
     cluster.isolated.extend([1, 2]);
-    cluster.pass(1000);
+    cluster.advance(1000);
     assert_eq!(cluster.peer(3).status().role, Role::Follower);
     cluster.peer(3).is_owner_busy = false;
     cluster.isolated.clear();

@@ -1,96 +1,97 @@
-//! Which sessions a broker keeps, and which give way to others.
+//! The broker's cache of fetch sessions, and its eviction policy.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::SessionId;
 
-/// What a broker keeps of sessions.
+/// The limits of the fetch session cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CacheLimits {
-    /// Sessions in all. `max.incremental.fetch.session.cache.slots`
+    /// Maximum number of sessions. `max.incremental.fetch.session.cache.slots`
     pub sessions_max: usize,
-    /// Partitions that all sessions hold together.
+    /// Maximum total number of partitions in all sessions.
     /// `max.incremental.fetch.session.cache.partitions`
     pub partitions_max: usize,
-    /// How long a session is safe after its last request, and from larger ones after its first.
-    /// `min.incremental.fetch.session.eviction.ms`
+    /// Minimum time since its last request before a session counts as stale, and since its creation
+    /// before a larger session may evict it. `min.incremental.fetch.session.eviction.ms`
     pub eviction_min: Duration,
 }
 
-/// The sessions of a broker. `S` is whatever the shell keeps of one; nothing here looks inside.
-/// Times are since any moment the shell likes.
+/// The fetch sessions of a broker. `S` is the caller's opaque per-session state. Times are measured
+/// from any fixed instant that the caller chooses.
 ///
-/// Invariant: neither bound is ever exceeded.
+/// Invariant: the limits on sessions and partitions are never exceeded.
 #[derive(Debug)]
 pub struct FetchSessionCache<S> {
     limits: CacheLimits,
-    sessions: BTreeMap<SessionId, Kept<S>>,
+    sessions: BTreeMap<SessionId, CachedSession<S>>,
     partitions: usize,
 }
 
 #[derive(Debug)]
-struct Kept<S> {
+struct CachedSession<S> {
     session: S,
-    worth: Worth,
+    priority: Priority,
     created: Duration,
     last_used: Duration,
 }
 
-/// What a session saves. Followers come before consumers, whatever their size.
+/// A session's eviction priority. Followers rank above consumers; within each, larger sessions rank
+/// higher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Worth {
+struct Priority {
     is_follower: bool,
     partitions: usize,
 }
 
-/// A session that was taken in, and those that gave way to it.
+/// The result of creating a session: its id, and the sessions evicted to make space.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Created<S> {
+pub struct CreatedSession<S> {
     /// The new session's id.
     pub id: SessionId,
-    /// For the shell to let go of, with no lock held.
+    /// The evicted sessions. The caller should drop them with no lock held.
     pub evicted: Vec<S>,
 }
 
 impl<S> FetchSessionCache<S> {
-    /// Holds nothing yet.
+    /// Creates an empty cache.
     #[must_use]
     pub fn new(limits: CacheLimits) -> FetchSessionCache<S> {
         FetchSessionCache { limits, sessions: BTreeMap::new(), partitions: 0 }
     }
 
-    /// How many sessions there are.
+    /// Returns the number of cached sessions.
     #[must_use]
     pub fn len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the cache has no sessions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
 
-    /// Partitions that all sessions hold together.
+    /// Returns the total number of partitions in all sessions.
     #[must_use]
     pub fn partitions(&self) -> usize {
         self.partitions
     }
 
-    /// A session, if it was neither ended nor evicted.
+    /// Returns the session with this id, unless it was closed or evicted.
     #[must_use]
     pub fn get(&self, id: SessionId) -> Option<&S> {
-        self.sessions.get(&id).map(|kept| &kept.session)
+        self.sessions.get(&id).map(|cached| &cached.session)
     }
 
-    /// Whether [`FetchSessionCache::create`] would take such a session in now.
+    /// Returns whether [`FetchSessionCache::create`] would admit such a session now.
     #[must_use]
-    pub fn takes(&self, is_follower: bool, partitions: usize, now: Duration) -> bool {
-        self.victims(Worth { is_follower, partitions }, now).is_some()
+    pub fn would_admit(&self, is_follower: bool, partitions: usize, now: Duration) -> bool {
+        self.victims(Priority { is_follower, partitions }, now).is_some()
     }
 
-    /// Takes a session of so many partitions in, if there is room or less valuable sessions give
-    /// way. `random` makes ids hard to guess, and says nothing else.
+    /// Adds a session, evicting stale or lower-priority sessions if necessary. Returns `None` if
+    /// not enough sessions can be evicted. `random` only makes the id hard to guess.
     pub fn create(
         &mut self,
         session: S,
@@ -98,55 +99,57 @@ impl<S> FetchSessionCache<S> {
         partitions: usize,
         now: Duration,
         random: u64,
-    ) -> Option<Created<S>> {
-        let worth = Worth { is_follower, partitions };
-        let victims = self.victims(worth, now)?;
+    ) -> Option<CreatedSession<S>> {
+        let priority = Priority { is_follower, partitions };
+        let victims = self.victims(priority, now)?;
         let evicted = victims.into_iter().filter_map(|id| self.remove(id)).collect();
         let id = self.free_id(random);
         self.partitions += partitions;
-        self.sessions.insert(id, Kept { session, worth, created: now, last_used: now });
-        self.check();
-        Some(Created { id, evicted })
+        self.sessions.insert(id, CachedSession { session, priority, created: now, last_used: now });
+        self.assert_invariants();
+        Some(CreatedSession { id, evicted })
     }
 
-    /// A session got a request and holds so many partitions now. False where those are too many,
-    /// or it is gone: the shell removes it then.
+    /// Records that a session was used and updates its partition count. Returns false if the
+    /// session no longer exists or the partition limit would be exceeded. The caller must then
+    /// remove the session.
     #[must_use]
     pub fn touch(&mut self, id: SessionId, partitions: usize, now: Duration) -> bool {
-        let Some(kept) = self.sessions.get_mut(&id) else { return false };
-        let others = self.partitions - kept.worth.partitions;
+        let Some(cached) = self.sessions.get_mut(&id) else { return false };
+        let others = self.partitions - cached.priority.partitions;
         if others + partitions > self.limits.partitions_max {
             return false;
         }
         self.partitions = others + partitions;
-        kept.worth.partitions = partitions;
-        kept.last_used = kept.last_used.max(now);
-        self.check();
+        cached.priority.partitions = partitions;
+        cached.last_used = cached.last_used.max(now);
+        self.assert_invariants();
         true
     }
 
-    /// Ends a session; `None` if there is none.
+    /// Removes a session. Returns `None` if it doesn't exist.
     pub fn remove(&mut self, id: SessionId) -> Option<S> {
-        let kept = self.sessions.remove(&id)?;
-        self.partitions -= kept.worth.partitions;
-        Some(kept.session)
+        let cached = self.sessions.remove(&id)?;
+        self.partitions -= cached.priority.partitions;
+        Some(cached.session)
     }
 
-    /// Who gives way to a new session; `None` where it is not taken in, and nobody has to.
+    /// Selects the sessions to evict for a new session. Returns `None` if the new session can't be
+    /// admitted.
     ///
-    /// As in Kafka: first those that have not been used for long, the longest first. Then those
-    /// that are worth less than the new one, the least first, but no follower that is new, and for
-    /// a consumer nobody who is new.
-    fn victims(&self, newcomer: Worth, now: Duration) -> Option<Vec<SessionId>> {
+    /// As in Kafka, stale sessions go first, least recently used first. Then come sessions of lower
+    /// priority than the new one, lowest first. A recently created follower session is never
+    /// evicted, and a consumer can't evict any recently created session.
+    fn victims(&self, new_session: Priority, now: Duration) -> Option<Vec<SessionId>> {
         let mut sessions = self.sessions.len() + 1;
-        let mut partitions = self.partitions.checked_add(newcomer.partitions)?;
+        let mut partitions = self.partitions.checked_add(new_session.partitions)?;
         let mut victims = Vec::new();
         let mut candidates = None;
         while sessions > self.limits.sessions_max || partitions > self.limits.partitions_max {
-            let candidates = candidates.get_or_insert_with(|| self.candidates(newcomer, now));
-            let (id, worth) = candidates.next()?;
+            let candidates = candidates.get_or_insert_with(|| self.candidates(new_session, now));
+            let (id, priority) = candidates.next()?;
             sessions -= 1;
-            partitions -= worth.partitions;
+            partitions -= priority.partitions;
             victims.push(id);
         }
         Some(victims)
@@ -154,29 +157,29 @@ impl<S> FetchSessionCache<S> {
 
     fn candidates(
         &self,
-        newcomer: Worth,
+        new_session: Priority,
         now: Duration,
-    ) -> impl Iterator<Item = (SessionId, Worth)> + use<S> {
+    ) -> impl Iterator<Item = (SessionId, Priority)> + use<S> {
         let is_old = |since: Duration| now.saturating_sub(since) > self.limits.eviction_min;
-        let (mut stale, mut lesser) = (Vec::new(), Vec::new());
-        for (id, kept) in &self.sessions {
-            let is_safe = |kept: &Kept<S>| match newcomer.is_follower {
-                true => kept.worth.is_follower && !is_old(kept.created),
-                false => !is_old(kept.created),
+        let (mut stale, mut lower_priority) = (Vec::new(), Vec::new());
+        for (id, cached) in &self.sessions {
+            let is_protected = |cached: &CachedSession<S>| match new_session.is_follower {
+                true => cached.priority.is_follower && !is_old(cached.created),
+                false => !is_old(cached.created),
             };
-            if is_old(kept.last_used) {
-                stale.push((kept.last_used, *id, kept.worth));
-            } else if !is_safe(kept) && kept.worth < newcomer {
-                lesser.push((kept.worth, *id));
+            if is_old(cached.last_used) {
+                stale.push((cached.last_used, *id, cached.priority));
+            } else if !is_protected(cached) && cached.priority < new_session {
+                lower_priority.push((cached.priority, *id));
             }
         }
         stale.sort_unstable_by_key(|(last_used, id, _)| (*last_used, *id));
-        lesser.sort_unstable();
-        let stale = stale.into_iter().map(|(_, id, worth)| (id, worth));
-        stale.chain(lesser.into_iter().map(|(worth, id)| (id, worth)))
+        lower_priority.sort_unstable();
+        let stale = stale.into_iter().map(|(_, id, priority)| (id, priority));
+        stale.chain(lower_priority.into_iter().map(|(priority, id)| (id, priority)))
     }
 
-    /// A positive id that no session has.
+    /// Returns an unused positive session id.
     fn free_id(&self, random: u64) -> SessionId {
         let range = u64::from(i32::MAX.cast_unsigned());
         let ids = (0..=self.sessions.len() as u64).map(|step| (random % range + step) % range + 1);
@@ -184,7 +187,7 @@ impl<S> FetchSessionCache<S> {
         ids.find(|id| !self.sessions.contains_key(id)).expect("one more id than sessions was tried")
     }
 
-    fn check(&self) {
+    fn assert_invariants(&self) {
         assert!(self.sessions.len() <= self.limits.sessions_max, "more sessions than may be");
         assert!(self.partitions <= self.limits.partitions_max, "more partitions than may be");
     }

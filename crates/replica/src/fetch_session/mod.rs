@@ -1,7 +1,8 @@
-//! Fetch sessions (KIP-227): what a client need not say again, and what it need not be told again.
+//! Incremental fetch sessions (KIP-227), which let requests and responses omit unchanged
+//! partitions.
 //!
-//! A session is as much the client's as the broker's: it lives in no connection, and ends when the
-//! client closes it, or when another one is worth more to the broker.
+//! A session is not tied to a connection. It ends when the client closes it, or when the broker
+//! evicts it for a session of higher priority.
 
 mod cache;
 mod session;
@@ -9,10 +10,10 @@ mod session;
 #[cfg(test)]
 mod tests;
 
-pub use cache::{CacheLimits, Created, FetchSessionCache};
-pub use session::{FetchSession, Look, Slot};
+pub use cache::{CacheLimits, CreatedSession, FetchSessionCache};
+pub use session::{FetchSession, ReadSummary, Slot};
 
-/// Names a fetch session. Positive; [`SessionId::NONE`] says that there is none.
+/// The id of a fetch session. Always positive, except for [`SessionId::NONE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub i32);
 
@@ -21,17 +22,20 @@ impl SessionId {
     pub const NONE: SessionId = SessionId(0);
 }
 
-/// Counts the requests of one session: 1 after the one that began it.
+/// The sequence number of a request within a fetch session. The first incremental fetch has epoch
+/// 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionEpoch(pub i32);
 
 impl SessionEpoch {
-    /// Of a full fetch that begins a session.
+    /// The epoch of a full fetch that creates a session.
     pub const INITIAL: SessionEpoch = SessionEpoch(0);
-    /// Of a full fetch that wants no session, and ends the one it names.
+    /// The epoch of a full fetch without a session. It closes the session whose id is in the
+    /// request.
     pub const FINAL: SessionEpoch = SessionEpoch(-1);
 
-    /// The epoch of the request that follows. After the greatest comes 1, as 0 begins a session.
+    /// Returns the epoch of the next request. Wraps from `i32::MAX` to 1, because 0 creates a
+    /// session.
     #[must_use]
     pub fn next(self) -> SessionEpoch {
         assert!(self >= SessionEpoch::INITIAL, "only requests of a session are counted");
@@ -39,21 +43,21 @@ impl SessionEpoch {
     }
 }
 
-/// What a request's session id and epoch ask for.
+/// The kind of fetch that a request's session id and epoch select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionRequest {
-    /// Everything it names, and no session. Ends the session that it names.
+    /// A full fetch without a session. Closes the session with this id, if any.
     Sessionless(SessionId),
-    /// Everything it names, and a session from now on. Ends the session that it names.
+    /// A full fetch that creates a new session. Closes the session with this id, if any.
     Full(SessionId),
-    /// What changed in its session.
+    /// An incremental fetch in an existing session.
     Incremental(SessionId, SessionEpoch),
 }
 
 impl SessionRequest {
-    /// Reads a request's two fields.
+    /// Classifies a fetch request by its session id and session epoch.
     #[must_use]
-    pub fn of(session_id: i32, session_epoch: i32) -> SessionRequest {
+    pub fn classify(session_id: i32, session_epoch: i32) -> SessionRequest {
         let id = SessionId(session_id);
         match SessionEpoch(session_epoch) {
             SessionEpoch::FINAL => SessionRequest::Sessionless(id),

@@ -1,4 +1,4 @@
-//! What one session knows of its client, and which partitions its next answer must hold.
+//! The state of one fetch session, which determines the partitions to include in its next response.
 
 use std::collections::BTreeMap;
 
@@ -7,66 +7,70 @@ use tidelog_types::Offset;
 use super::{SessionEpoch, SessionId};
 use crate::error::SessionError;
 
-/// Names one of a session's partitions until it is forgotten; then it may name another.
+/// The index of a partition within a fetch session. It may be reused once the partition is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(pub u32);
 
-/// One client's fetch session. `K` names a partition as the client does, `W` is what the client
-/// wants of it; nothing here looks inside.
+/// One client's fetch session. `K` is the client's key for a partition and `W` its fetch
+/// parameters. Both are opaque here.
 ///
-/// A partition is *settled* when looking at it would find nothing to read and nothing to tell.
-/// Whoever watches it must [`FetchSession::mark`] it once that may have changed; until then it
-/// costs nothing.
+/// A partition is *idle* when reading it would yield no records and no change to report. An idle
+/// partition costs nothing per request, but the caller must call [`FetchSession::mark_dirty`]
+/// whenever it may have changed.
 ///
-/// Invariant: a partition that is not settled is among the unsettled ones, at its place in the
-/// session's order.
+/// Invariant: every partition that is not idle is in the dirty set, under its rank in the session's
+/// read order.
 #[derive(Debug)]
 pub struct FetchSession<K, W> {
     uses_topic_ids: bool,
-    /// What the next request must say.
+    /// The session epoch that the next request must have.
     pub(super) epoch: SessionEpoch,
     pub(super) slots: BTreeMap<K, Slot>,
-    partitions: Vec<Option<Remembered<K, W>>>,
-    free: Vec<Slot>,
-    unsettled: BTreeMap<Place, Slot>,
-    next_place: Place,
+    partitions: Vec<Option<CachedPartition<K, W>>>,
+    free_slots: Vec<Slot>,
+    dirty: BTreeMap<Rank, Slot>,
+    next_rank: Rank,
 }
 
-/// Orders a session's partitions: first come those whose records the client has waited for longest.
-type Place = u64;
+/// A partition's position in the session's read order. Partitions that returned records least
+/// recently come first.
+type Rank = u64;
 
 #[derive(Debug)]
-struct Remembered<K, W> {
+struct CachedPartition<K, W> {
     key: K,
-    wanted: W,
-    told: ToldOffsets,
-    place: Place,
+    params: W,
+    reported: ReportedOffsets,
+    rank: Rank,
 }
 
-/// What the client was told last.
+/// The offsets of a partition that were last sent to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ToldOffsets {
+struct ReportedOffsets {
     high_watermark: Offset,
     log_start_offset: Offset,
 }
 
-/// What a look at one partition found.
+/// A summary of the result of reading one partition for a fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Look {
-    /// There are records for the client.
+pub struct ReadSummary {
+    /// Whether the read returned records.
     pub has_records: bool,
-    /// As an answer tells it: -1 with an error, so that the end of the error is told.
+    /// The high watermark as sent in the response. It is -1 on error, so that recovery from the
+    /// error is reported as a change.
     pub high_watermark: Offset,
-    /// As an answer tells it: -1 with an error.
+    /// The log start offset as sent in the response, or -1 on error.
     pub log_start_offset: Offset,
-    /// It is told each time: an error, another replica to read from, logs that part.
-    pub is_notable: bool,
-    /// There is nothing behind the client's offset, read or not.
+    /// Whether the partition must be in every response: it has an error, a preferred read replica
+    /// or a diverging epoch.
+    pub must_report: bool,
+    /// Whether the log has no readable records at or after the client's fetch offset.
     pub is_drained: bool,
 }
 
 impl<K: Ord + Clone, W> FetchSession<K, W> {
-    /// A session without partitions. `uses_topic_ids` says how its client names topics (KIP-516).
+    /// Creates an empty session. `uses_topic_ids` is whether the client identifies topics by id or
+    /// by name (KIP-516).
     #[must_use]
     pub fn new(uses_topic_ids: bool) -> FetchSession<K, W> {
         FetchSession {
@@ -74,18 +78,18 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
             epoch: SessionEpoch::INITIAL.next(),
             slots: BTreeMap::new(),
             partitions: Vec::new(),
-            free: Vec::new(),
-            unsettled: BTreeMap::new(),
-            next_place: 0,
+            free_slots: Vec::new(),
+            dirty: BTreeMap::new(),
+            next_rank: 0,
         }
     }
 
-    /// Takes a request's epoch. Returns what [`FetchSession::is_current`] asks for until the next
-    /// request comes.
+    /// Validates a request's session epoch and advances the session. Returns a token for
+    /// [`FetchSession::is_current`] that stays valid until the next request.
     ///
     /// # Errors
-    /// When the request is not the one that follows, or names topics in another way. `id` is for
-    /// the error alone.
+    /// If the epoch is not the expected one, or the request switches between topic names and ids.
+    /// `id` is used only in the error.
     pub fn begin(
         &mut self,
         id: SessionId,
@@ -103,139 +107,145 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
         Ok(self.epoch)
     }
 
-    /// Whether no request has come since [`FetchSession::begin`] returned this.
+    /// Returns whether no newer request has arrived since [`FetchSession::begin`] returned `begun`.
     #[must_use]
     pub fn is_current(&self, begun: SessionEpoch) -> bool {
         self.epoch == begun
     }
 
-    /// Whether the session has a partition.
+    /// Returns whether the partition is in the session.
     #[must_use]
     pub fn contains(&self, key: &K) -> bool {
         self.slots.contains_key(key)
     }
 
-    /// Changes what the client wants of a partition. False where the session does not have it.
-    pub fn update(&mut self, key: &K, wanted: W) -> bool {
+    /// Updates a partition's fetch parameters. Returns false if the partition is not in the
+    /// session.
+    pub fn update(&mut self, key: &K, params: W) -> bool {
         let Some(&slot) = self.slots.get(key) else { return false };
-        self.remembered_mut(slot).wanted = wanted;
-        self.mark(slot);
+        self.cached_mut(slot).params = params;
+        self.mark_dirty(slot);
         true
     }
 
-    /// Adds a partition behind all others.
-    pub fn add(&mut self, key: K, wanted: W) -> Slot {
-        let told = ToldOffsets { high_watermark: Offset(-1), log_start_offset: Offset(-1) };
-        let place = self.take_place();
-        let slot = self.free.pop().unwrap_or_else(|| {
+    /// Adds a partition at the end of the read order.
+    pub fn add(&mut self, key: K, params: W) -> Slot {
+        let reported = ReportedOffsets { high_watermark: Offset(-1), log_start_offset: Offset(-1) };
+        let rank = self.take_rank();
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
             let slot = u32::try_from(self.partitions.len()).expect("a session is bounded");
             self.partitions.push(None);
             Slot(slot)
         });
         let before = self.slots.insert(key.clone(), slot);
         assert!(before.is_none(), "a partition is added once");
-        self.partitions[slot.0 as usize] = Some(Remembered { key, wanted, told, place });
-        self.unsettled.insert(place, slot);
+        self.partitions[slot.0 as usize] = Some(CachedPartition { key, params, reported, rank });
+        self.dirty.insert(rank, slot);
         slot
     }
 
-    /// Removes a partition. `None` where the session does not have it.
-    pub fn forget(&mut self, key: &K) -> Option<Slot> {
+    /// Removes a partition. Returns `None` if it is not in the session.
+    pub fn remove(&mut self, key: &K) -> Option<Slot> {
         let slot = self.slots.remove(key)?;
-        let forgotten = self.partitions[slot.0 as usize].take();
-        let forgotten = forgotten.expect("a partition that is named is there");
-        self.unsettled.remove(&forgotten.place);
-        self.free.push(slot);
+        let removed = self.partitions[slot.0 as usize].take();
+        let removed = removed.expect("a partition that is named is there");
+        self.dirty.remove(&removed.rank);
+        self.free_slots.push(slot);
         Some(slot)
     }
 
-    /// How many partitions it has.
+    /// Returns the number of partitions in the session.
     #[must_use]
     pub fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Whether it has none.
+    /// Returns whether the session has no partitions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    /// Something happened to a partition: it is to be looked at. A partition that was forgotten
-    /// meanwhile is none of the session's.
-    pub fn mark(&mut self, slot: Slot) {
-        if let Some(Some(remembered)) = self.partitions.get(slot.0 as usize) {
-            self.unsettled.insert(remembered.place, slot);
+    /// Marks a partition as changed, so that the next fetch reads it. Does nothing if the partition
+    /// has been removed from the session.
+    pub fn mark_dirty(&mut self, slot: Slot) {
+        if let Some(Some(cached)) = self.partitions.get(slot.0 as usize) {
+            self.dirty.insert(cached.rank, slot);
         }
     }
 
-    /// How many partitions are to be looked at.
+    /// Returns the number of dirty partitions, which the next fetch must read.
     #[must_use]
-    pub fn unsettled_len(&self) -> usize {
-        self.unsettled.len()
+    pub fn dirty_len(&self) -> usize {
+        self.dirty.len()
     }
 
-    /// The partitions to look at, in the order in which their records are to be read.
-    pub fn unsettled(&self) -> impl Iterator<Item = (Slot, &K, &W)> {
-        self.unsettled.values().map(|slot| {
-            let remembered = self.remembered(*slot);
-            (*slot, &remembered.key, &remembered.wanted)
+    /// Returns the dirty partitions in read order.
+    pub fn dirty(&self) -> impl Iterator<Item = (Slot, &K, &W)> {
+        self.dirty.values().map(|slot| {
+            let cached = self.cached(*slot);
+            (*slot, &cached.key, &cached.params)
         })
     }
 
-    /// The client waits for more than a look found. Where that was nothing, it need not be
-    /// repeated before something happens.
-    pub fn settle(&mut self, slot: Slot, look: &Look) {
+    /// Marks a partition as idle if the read found nothing to return or report, so that it is not
+    /// read again until it changes. Called while a fetch keeps waiting for more data.
+    pub fn mark_idle_if_unchanged(&mut self, slot: Slot, read: &ReadSummary) {
         assert!(
-            !look.is_drained || !(look.has_records || look.is_notable),
+            !read.is_drained || !(read.has_records || read.must_report),
             "a partition that has something for the client is not drained"
         );
-        if look.is_drained && !self.is_news(slot, look) {
-            let place = self.remembered(slot).place;
-            self.unsettled.remove(&place);
+        if read.is_drained && !self.must_include(slot, read) {
+            let rank = self.cached(slot).rank;
+            self.dirty.remove(&rank);
         }
     }
 
-    /// The client is answered. Returns whether the answer must hold the partition; records, if
-    /// any, move it behind all others.
-    pub fn answer(&mut self, slot: Slot, look: &Look) -> bool {
-        let is_news = self.is_news(slot, look);
-        let place = if look.has_records { Some(self.take_place()) } else { None };
-        let remembered = self.remembered_mut(slot);
-        remembered.told = look.told();
-        if let Some(place) = place {
-            let before = std::mem::replace(&mut remembered.place, place);
-            let unsettled = self.unsettled.remove(&before);
-            assert_eq!(unsettled, Some(slot), "what was looked at was not settled");
-            self.unsettled.insert(place, slot);
+    /// Records that a response is being sent, and returns whether it must include the partition. A
+    /// partition that returned records moves to the end of the read order.
+    pub fn on_response(&mut self, slot: Slot, read: &ReadSummary) -> bool {
+        let must_include = self.must_include(slot, read);
+        let rank = if read.has_records { Some(self.take_rank()) } else { None };
+        let cached = self.cached_mut(slot);
+        cached.reported = read.reported_offsets();
+        if let Some(rank) = rank {
+            let before = std::mem::replace(&mut cached.rank, rank);
+            let removed = self.dirty.remove(&before);
+            assert_eq!(removed, Some(slot), "what was looked at was not settled");
+            self.dirty.insert(rank, slot);
         }
-        self.settle(slot, look);
-        is_news
+        self.mark_idle_if_unchanged(slot, read);
+        must_include
     }
 
-    fn is_news(&self, slot: Slot, look: &Look) -> bool {
-        look.has_records || look.is_notable || self.remembered(slot).told != look.told()
+    fn must_include(&self, slot: Slot, read: &ReadSummary) -> bool {
+        read.has_records
+            || read.must_report
+            || self.cached(slot).reported != read.reported_offsets()
     }
 
-    fn take_place(&mut self) -> Place {
-        let place = self.next_place;
-        self.next_place += 1;
-        place
+    fn take_rank(&mut self) -> Rank {
+        let rank = self.next_rank;
+        self.next_rank += 1;
+        rank
     }
 
-    fn remembered(&self, slot: Slot) -> &Remembered<K, W> {
+    fn cached(&self, slot: Slot) -> &CachedPartition<K, W> {
         let found = self.partitions.get(slot.0 as usize).and_then(Option::as_ref);
         found.expect("the slot was not forgotten")
     }
 
-    fn remembered_mut(&mut self, slot: Slot) -> &mut Remembered<K, W> {
+    fn cached_mut(&mut self, slot: Slot) -> &mut CachedPartition<K, W> {
         let found = self.partitions.get_mut(slot.0 as usize).and_then(Option::as_mut);
         found.expect("the slot was not forgotten")
     }
 }
 
-impl Look {
-    fn told(&self) -> ToldOffsets {
-        ToldOffsets { high_watermark: self.high_watermark, log_start_offset: self.log_start_offset }
+impl ReadSummary {
+    fn reported_offsets(&self) -> ReportedOffsets {
+        ReportedOffsets {
+            high_watermark: self.high_watermark,
+            log_start_offset: self.log_start_offset,
+        }
     }
 }

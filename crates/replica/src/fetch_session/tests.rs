@@ -1,4 +1,5 @@
-//! Sessions against a model of their clients, and the rules of the cache in tables.
+//! Tests of fetch sessions against a model client, and table tests of the session cache's eviction
+//! policy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,25 +16,25 @@ const EVICTION: Duration = Duration::from_secs(120);
 const LIMITS: CacheLimits =
     CacheLimits { sessions_max: 2, partitions_max: 20, eviction_min: EVICTION };
 
-fn at(seconds: u64) -> Duration {
+fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
 #[test]
-fn an_id_and_an_epoch_ask_for_one_of_three_things() {
+fn the_session_epoch_selects_sessionless_full_or_incremental() {
     let id = SessionId(7);
     for (epoch, expected) in [
         (-1, SessionRequest::Sessionless(id)),
         (0, SessionRequest::Full(id)),
         (1, SessionRequest::Incremental(id, SessionEpoch(1))),
-        (-2, SessionRequest::Incremental(id, SessionEpoch(-2))), // which no session is ever at
+        (-2, SessionRequest::Incremental(id, SessionEpoch(-2))), // no session ever has this epoch
     ] {
-        assert_eq!(SessionRequest::of(7, epoch), expected);
+        assert_eq!(SessionRequest::classify(7, epoch), expected);
     }
 }
 
 #[test]
-fn the_epoch_after_the_greatest_is_one() {
+fn the_session_epoch_wraps_to_one() {
     let mut session: FetchSession<u8, ()> = FetchSession::new(false);
     session.epoch = SessionEpoch(i32::MAX);
     let begun = session.begin(SessionId(1), SessionEpoch(i32::MAX), false);
@@ -42,7 +43,7 @@ fn the_epoch_after_the_greatest_is_one() {
 }
 
 #[test]
-fn only_the_request_that_follows_goes_on_with_a_session() {
+fn a_session_accepts_only_the_next_epoch() {
     let id = SessionId(3);
     let mut session: FetchSession<u8, ()> = FetchSession::new(true);
     let wrong = |requested, current| {
@@ -59,28 +60,28 @@ fn only_the_request_that_follows_goes_on_with_a_session() {
     assert!(!session.is_current(begun));
 }
 
-/// A look that found nothing to read.
-fn quiet(high_watermark: i64, log_start_offset: i64) -> Look {
+/// Returns the summary of a read that found no records.
+fn empty_read(high_watermark: i64, log_start_offset: i64) -> ReadSummary {
     let (high_watermark, log_start_offset) = (Offset(high_watermark), Offset(log_start_offset));
-    Look {
+    ReadSummary {
         has_records: false,
         high_watermark,
         log_start_offset,
-        is_notable: false,
+        must_report: false,
         is_drained: true,
     }
 }
 
 #[test]
-fn an_answer_holds_what_the_client_does_not_know() {
-    let records = Look { has_records: true, is_drained: false, ..quiet(5, 0) };
-    let error = Look { is_notable: true, is_drained: false, ..quiet(-1, -1) };
-    let diverging = Look { is_notable: true, is_drained: false, ..quiet(5, 0) };
-    let unread = Look { is_drained: false, ..quiet(5, 0) }; // the response was full
-    for (look, expected) in [
-        (quiet(5, 0), false),
-        (quiet(6, 0), true),
-        (quiet(5, 1), true),
+fn a_response_includes_only_changed_partitions() {
+    let records = ReadSummary { has_records: true, is_drained: false, ..empty_read(5, 0) };
+    let error = ReadSummary { must_report: true, is_drained: false, ..empty_read(-1, -1) };
+    let diverging = ReadSummary { must_report: true, is_drained: false, ..empty_read(5, 0) };
+    let unread = ReadSummary { is_drained: false, ..empty_read(5, 0) }; // the response was full
+    for (read, expected) in [
+        (empty_read(5, 0), false),
+        (empty_read(6, 0), true),
+        (empty_read(5, 1), true),
         (records, true),
         (error, true),
         (diverging, true),
@@ -88,95 +89,97 @@ fn an_answer_holds_what_the_client_does_not_know() {
     ] {
         let mut session: FetchSession<u8, ()> = FetchSession::new(false);
         let slot = session.add(1, ());
-        assert!(session.answer(slot, &quiet(5, 0)), "nothing was told before");
-        assert_eq!(session.unsettled_len(), 0);
-        session.mark(slot);
-        assert_eq!(session.answer(slot, &look), expected, "{look:?}");
-        // Only what is the same until something happens need not be looked at again.
-        assert_eq!(session.unsettled_len() == 0, look.is_drained, "{look:?}");
+        assert!(session.on_response(slot, &empty_read(5, 0)), "nothing was told before");
+        assert_eq!(session.dirty_len(), 0);
+        session.mark_dirty(slot);
+        assert_eq!(session.on_response(slot, &read), expected, "{read:?}");
+        // Only a drained partition becomes idle; the others must be read again.
+        assert_eq!(session.dirty_len() == 0, read.is_drained, "{read:?}");
     }
 }
 
 #[test]
-fn the_end_of_an_error_is_told() {
+fn recovery_from_an_error_is_reported() {
     let mut session: FetchSession<u8, ()> = FetchSession::new(false);
     let slot = session.add(1, ());
-    session.answer(slot, &quiet(5, 0));
-    session.mark(slot);
-    let error = Look { is_notable: true, is_drained: false, ..quiet(-1, -1) };
-    assert!(session.answer(slot, &error) && session.answer(slot, &error), "each time");
-    assert!(session.answer(slot, &quiet(5, 0)), "as it was before the error");
+    session.on_response(slot, &empty_read(5, 0));
+    session.mark_dirty(slot);
+    let error = ReadSummary { must_report: true, is_drained: false, ..empty_read(-1, -1) };
+    assert!(session.on_response(slot, &error) && session.on_response(slot, &error), "each time");
+    assert!(session.on_response(slot, &empty_read(5, 0)), "as it was before the error");
 }
 
 #[test]
-fn news_that_are_not_worth_an_answer_are_told_with_the_next() {
+fn an_offset_change_seen_while_waiting_is_sent_in_the_next_response() {
     let mut session: FetchSession<u8, ()> = FetchSession::new(false);
     let slot = session.add(1, ());
-    session.answer(slot, &quiet(5, 0));
-    session.mark(slot);
-    session.settle(slot, &quiet(6, 0));
-    assert_eq!(session.unsettled_len(), 1);
-    assert!(session.answer(slot, &quiet(6, 0)));
-    assert_eq!(session.unsettled_len(), 0);
+    session.on_response(slot, &empty_read(5, 0));
+    session.mark_dirty(slot);
+    session.mark_idle_if_unchanged(slot, &empty_read(6, 0));
+    assert_eq!(session.dirty_len(), 1);
+    assert!(session.on_response(slot, &empty_read(6, 0)));
+    assert_eq!(session.dirty_len(), 0);
 }
 
 #[test]
-fn whose_records_were_sent_comes_last() {
+fn a_partition_that_returned_records_moves_to_the_end() {
     let mut session: FetchSession<u8, ()> = FetchSession::new(false);
     let slots = [1, 2, 3].map(|key| session.add(key, ()));
     let order = |session: &FetchSession<u8, ()>| -> Vec<u8> {
-        session.unsettled().map(|(_, key, ())| *key).collect()
+        session.dirty().map(|(_, key, ())| *key).collect()
     };
-    let records = Look { has_records: true, is_drained: false, ..quiet(5, 0) };
-    let unread = Look { is_drained: false, ..quiet(5, 0) };
+    let records = ReadSummary { has_records: true, is_drained: false, ..empty_read(5, 0) };
+    let unread = ReadSummary { is_drained: false, ..empty_read(5, 0) };
     for expected in [[2, 3, 1], [3, 1, 2], [1, 2, 3]] {
-        let first = session.unsettled().next().expect("three of them").0;
+        let first = session.dirty().next().expect("three of them").0;
         for slot in slots {
-            session.answer(slot, if slot == first { &records } else { &unread });
+            session.on_response(slot, if slot == first { &records } else { &unread });
         }
         assert_eq!(order(&session), expected);
     }
     assert!(session.update(&2, ()), "what the client changes keeps its place");
     assert_eq!(order(&session), [1, 2, 3]);
-    assert_eq!(session.forget(&1), Some(slots[0]));
-    assert_eq!(session.forget(&1), None);
+    assert_eq!(session.remove(&1), Some(slots[0]));
+    assert_eq!(session.remove(&1), None);
     assert!(!session.update(&1, ()));
     assert_eq!(session.add(1, ()), slots[0], "a slot is used again");
     assert_eq!(order(&session), [2, 3, 1], "who comes back comes last");
 }
 
 #[test]
-fn a_mark_for_a_partition_that_was_forgotten_is_dropped() {
+fn marking_a_removed_partition_dirty_does_nothing() {
     let mut session: FetchSession<u8, ()> = FetchSession::new(false);
     let slot = session.add(1, ());
-    session.forget(&1);
-    session.mark(slot);
-    session.mark(Slot(9));
-    assert_eq!((session.unsettled_len(), session.len(), session.is_empty()), (0, 0, true));
+    session.remove(&1);
+    session.mark_dirty(slot);
+    session.mark_dirty(Slot(9));
+    assert_eq!((session.dirty_len(), session.len(), session.is_empty()), (0, 0, true));
 }
 
-/// Whether a new session of (is follower, partitions) is taken in at a second, beside sessions of
-/// (is follower, partitions, created, last used), and who gives way: as indices.
+/// An eviction test case: the existing sessions as (is follower, partitions, created, last used),
+/// the new session as (is follower, partitions), the time in seconds, and the indices of the
+/// evicted sessions, or `None` if the new session is rejected.
 type Case<'a> = (&'a [(bool, usize, u64, u64)], (bool, usize), u64, Option<&'a [usize]>);
 
 #[test]
-fn who_gives_way_to_a_new_session() {
+fn a_new_session_evicts_stale_and_lower_priority_sessions() {
     let cases: &[Case<'_>] = &[
-        (&[(false, 1, 0, 0)], (false, 1), 1, Some(&[])), // there is a slot
-        // Nobody is old: only a follower is let in, and only at the cost of a consumer.
+        (&[(false, 1, 0, 0)], (false, 1), 1, Some(&[])), // there is a free slot
+        // All sessions are new: only a follower is admitted, and only by evicting a consumer.
         (&[(false, 1, 0, 0), (false, 2, 0, 0)], (false, 9), 120, None),
         (&[(false, 1, 0, 0), (false, 2, 0, 0)], (true, 1), 120, Some(&[0])),
         (&[(true, 1, 0, 0), (true, 2, 0, 0)], (true, 9), 120, None),
         (&[(true, 1, 0, 0), (true, 2, 0, 0)], (false, 9), 120, None),
-        // Unused for long: whoever comes, the longest unused gives way.
+        // Stale sessions: any new session evicts the least recently used one.
         (&[(true, 9, 0, 2), (true, 9, 0, 1)], (false, 1), 122, Some(&[1])),
-        // Old but in use: gives way to what is larger, not to its like.
+        // Old but active sessions: evicted by a larger session, but not by one of equal size.
         (&[(false, 3, 0, 99), (false, 2, 0, 99)], (false, 3), 121, Some(&[1])),
         (&[(false, 3, 0, 99), (false, 2, 0, 99)], (false, 2), 121, None),
         (&[(false, 3, 0, 99), (false, 2, 9, 99)], (false, 4), 121, Some(&[0])),
         (&[(true, 3, 0, 99), (true, 2, 0, 99)], (false, 9), 121, None),
         (&[(true, 3, 0, 99), (true, 2, 0, 99)], (true, 3), 121, Some(&[1])),
-        // Partitions are bounded too: several may have to give way, or none does.
+        // The partition limit may require several evictions. If they are not all possible, none
+        // happens.
         (&[(false, 19, 0, 0)], (false, 1), 1, Some(&[])),
         (&[(false, 19, 0, 0)], (false, 2), 1, None),
         (&[(false, 11, 0, 0), (false, 9, 0, 0)], (false, 20), 121, Some(&[0, 1])),
@@ -184,23 +187,23 @@ fn who_gives_way_to_a_new_session() {
         (&[(false, 11, 0, 0), (false, 9, 2, 120)], (false, 20), 121, None),
         (&[(false, 11, 0, 0), (false, 9, 0, 0)], (false, 21), 999, None),
     ];
-    for (sessions, newcomer, now, expected) in cases {
+    for (sessions, new_session, now, expected) in cases {
         let mut cache = FetchSessionCache::new(LIMITS);
         for (index, (is_follower, partitions, created, last_used)) in sessions.iter().enumerate() {
-            let made = cache.create(index, *is_follower, *partitions, at(*created), 7);
-            let made = made.expect("there is room");
-            assert_eq!(made.evicted, [], "there is room");
-            assert!(cache.touch(made.id, *partitions, at(*last_used)));
+            let result = cache.create(index, *is_follower, *partitions, secs(*created), 7);
+            let result = result.expect("there is room");
+            assert_eq!(result.evicted, [], "there is room");
+            assert!(cache.touch(result.id, *partitions, secs(*last_used)));
         }
         let before = (cache.len(), cache.partitions());
-        assert_eq!(cache.takes(newcomer.0, newcomer.1, at(*now)), expected.is_some());
-        let made = cache.create(9, newcomer.0, newcomer.1, at(*now), 7);
-        let evicted = made.map(|made| {
-            let mut evicted = made.evicted;
+        assert_eq!(cache.would_admit(new_session.0, new_session.1, secs(*now)), expected.is_some());
+        let result = cache.create(9, new_session.0, new_session.1, secs(*now), 7);
+        let evicted = result.map(|result| {
+            let mut evicted = result.evicted;
             evicted.sort_unstable();
             evicted
         });
-        assert_eq!(evicted.as_deref(), *expected, "{sessions:?} {newcomer:?} {now}");
+        assert_eq!(evicted.as_deref(), *expected, "{sessions:?} {new_session:?} {now}");
         if expected.is_none() {
             assert_eq!((cache.len(), cache.partitions()), before, "nobody gave way in vain");
         }
@@ -208,52 +211,52 @@ fn who_gives_way_to_a_new_session() {
 }
 
 #[test]
-fn a_session_that_grows_beyond_the_bound_is_refused() {
+fn a_session_cannot_grow_beyond_the_partition_limit() {
     let mut cache = FetchSessionCache::new(LIMITS);
-    let one = cache.create("one", false, 5, at(0), u64::MAX).expect("room").id;
-    let two = cache.create("two", false, 5, at(0), u64::MAX).expect("room").id;
+    let one = cache.create("one", false, 5, secs(0), u64::MAX).expect("room").id;
+    let two = cache.create("two", false, 5, secs(0), u64::MAX).expect("room").id;
     assert!(one != two && one.0 > 0 && two.0 > 0, "{one:?} {two:?}");
-    assert!(cache.touch(one, 15, at(1)));
-    assert!(!cache.touch(two, 6, at(1)));
+    assert!(cache.touch(one, 15, secs(1)));
+    assert!(!cache.touch(two, 6, secs(1)));
     assert_eq!((cache.partitions(), cache.remove(two), cache.remove(two)), (20, Some("two"), None));
     assert_eq!((cache.partitions(), cache.get(one), cache.get(two)), (15, Some(&"one"), None));
-    assert!(!cache.touch(two, 0, at(1)), "it is gone");
+    assert!(!cache.touch(two, 0, secs(1)), "it is gone");
 }
 
 #[test]
 fn without_slots_there_are_no_sessions() {
     let mut cache = FetchSessionCache::new(CacheLimits { sessions_max: 0, ..LIMITS });
-    assert_eq!(cache.create((), true, 1, at(0), 1), None);
+    assert_eq!(cache.create((), true, 1, secs(0), 1), None);
 }
 
-/// A log as far as fetches tell of it. Each record is a batch.
+/// A model log with only the state that fetches report. Each record is its own batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Log {
     log_start_offset: i64,
     high_watermark: i64,
-    /// It cannot be read now.
+    /// Whether reads currently fail.
     fails: bool,
 }
 
-/// What a client knows of a partition, or would be told by a full fetch.
+/// A partition's state as the client sees it, or as a full fetch would report it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Known {
+enum PartitionView {
     Error,
     Offsets { log_start_offset: i64, high_watermark: i64 },
 }
 
-/// What one answer says of one partition.
+/// The part of a model fetch response for one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Told {
-    known: Known,
-    /// Records from the offset wanted on.
+struct PartitionResponse {
+    view: PartitionView,
+    /// The number of records returned, starting at the fetch offset.
     records: i64,
 }
 
 type Key = usize;
 type Session = FetchSession<Key, i64>;
 
-/// A broker in miniature: what a shell does with sessions.
+/// A model broker that drives fetch sessions as the real broker does.
 struct Server {
     logs: Vec<Log>,
     cache: FetchSessionCache<usize>,
@@ -273,38 +276,44 @@ struct Request {
 #[derive(Debug)]
 struct Response {
     session_id: i32,
-    told: BTreeMap<Key, Told>,
+    partitions: BTreeMap<Key, PartitionResponse>,
 }
 
 impl Server {
-    /// Changes a log and tells whoever watches it.
+    /// Changes a log and marks the partition dirty in every session that has it.
     fn change(&mut self, key: Key, change: impl FnOnce(&mut Log)) {
         change(&mut self.logs[key]);
         for session in &mut self.sessions {
             if let Some(slot) = session.slots.get(&key).copied() {
-                session.mark(slot);
+                session.mark_dirty(slot);
             }
         }
     }
 
-    fn look(&self, key: Key, offset: i64, room: i64) -> (Look, Told) {
+    fn read(&self, key: Key, offset: i64, records_left: i64) -> (ReadSummary, PartitionResponse) {
         let log = self.logs[key];
         if log.fails || offset < log.log_start_offset || offset > log.high_watermark {
-            let look = Look { is_notable: true, is_drained: false, ..quiet(-1, -1) };
-            return (look, Told { known: Known::Error, records: 0 });
+            let look = ReadSummary { must_report: true, is_drained: false, ..empty_read(-1, -1) };
+            return (look, PartitionResponse { view: PartitionView::Error, records: 0 });
         }
         let Log { log_start_offset, high_watermark, .. } = log;
-        let records = (high_watermark - offset).min(room);
-        let look = Look {
+        let records = (high_watermark - offset).min(records_left);
+        let look = ReadSummary {
             has_records: records > 0,
             is_drained: offset == high_watermark,
-            ..quiet(high_watermark, log_start_offset)
+            ..empty_read(high_watermark, log_start_offset)
         };
-        (look, Told { known: Known::Offsets { log_start_offset, high_watermark }, records })
+        (
+            look,
+            PartitionResponse {
+                view: PartitionView::Offsets { log_start_offset, high_watermark },
+                records,
+            },
+        )
     }
 
     fn serve(&mut self, request: &Request) -> Result<Response, SessionError> {
-        match SessionRequest::of(request.session_id, request.epoch) {
+        match SessionRequest::classify(request.session_id, request.epoch) {
             SessionRequest::Sessionless(id) => {
                 self.cache.remove(id);
                 Ok(self.serve_full(request).0)
@@ -312,12 +321,14 @@ impl Server {
             SessionRequest::Full(id) => {
                 self.cache.remove(id);
                 let (mut response, session) = self.serve_full(request);
-                let now = at(self.now);
+                let now = secs(self.now);
                 let partitions = session.len();
                 let index = self.sessions.len();
-                if let Some(made) = self.cache.create(index, false, partitions, now, index as u64) {
+                if let Some(created) =
+                    self.cache.create(index, false, partitions, now, index as u64)
+                {
                     self.sessions.push(session);
-                    response.session_id = made.id.0;
+                    response.session_id = created.id.0;
                 }
                 Ok(response)
             }
@@ -327,16 +338,16 @@ impl Server {
 
     fn serve_full(&self, request: &Request) -> (Response, Session) {
         let mut session = FetchSession::new(false);
-        let mut told = BTreeMap::new();
-        let mut room = self.records_max;
+        let mut partitions = BTreeMap::new();
+        let mut records_left = self.records_max;
         for (&key, &offset) in &request.wanted {
             let slot = session.add(key, offset);
-            let (look, found) = self.look(key, offset, room);
-            room -= found.records;
-            assert!(session.answer(slot, &look), "the client knows nothing yet");
-            told.insert(key, found);
+            let (summary, found) = self.read(key, offset, records_left);
+            records_left -= found.records;
+            assert!(session.on_response(slot, &summary), "the client knows nothing yet");
+            partitions.insert(key, found);
         }
-        (Response { session_id: 0, told }, session)
+        (Response { session_id: 0, partitions }, session)
     }
 
     fn serve_incremental(
@@ -353,35 +364,35 @@ impl Server {
                 session.add(*key, *offset);
             }
         }
-        request.forgotten.iter().for_each(|key| assert!(session.forget(key).is_some()));
+        request.forgotten.iter().for_each(|key| assert!(session.remove(key).is_some()));
         let partitions = session.len();
-        if partitions == 0 || !self.cache.touch(id, partitions, at(self.now)) {
+        if partitions == 0 || !self.cache.touch(id, partitions, secs(self.now)) {
             self.cache.remove(id);
-            return Ok(Response { session_id: 0, told: BTreeMap::new() });
+            return Ok(Response { session_id: 0, partitions: BTreeMap::new() });
         }
-        let unsettled: Vec<_> = session.unsettled().map(|(s, key, at)| (s, *key, *at)).collect();
-        let mut told = BTreeMap::new();
-        let mut room = self.records_max;
-        for (slot, key, offset) in unsettled {
-            let (look, found) = self.look(key, offset, room);
-            room -= found.records;
-            if self.sessions[index].answer(slot, &look) {
-                told.insert(key, found);
+        let dirty: Vec<_> = session.dirty().map(|(s, key, at)| (s, *key, *at)).collect();
+        let mut responses = BTreeMap::new();
+        let mut records_left = self.records_max;
+        for (slot, key, offset) in dirty {
+            let (summary, found) = self.read(key, offset, records_left);
+            records_left -= found.records;
+            if self.sessions[index].on_response(slot, &summary) {
+                responses.insert(key, found);
             }
         }
-        Ok(Response { session_id: id.0, told })
+        Ok(Response { session_id: id.0, partitions: responses })
     }
 }
 
-/// A client with Kafka's rules for sessions.
+/// A model client that follows Kafka's fetch session protocol.
 struct Client {
     session_id: i32,
     epoch: i32,
-    /// What the broker was told that this client wants.
+    /// The partitions and offsets that the client last sent to the broker.
     session: BTreeMap<Key, i64>,
-    /// What it wants.
+    /// The partitions and offsets that the client wants to fetch now.
     wanted: BTreeMap<Key, i64>,
-    view: BTreeMap<Key, Known>,
+    view: BTreeMap<Key, PartitionView>,
 }
 
 impl Client {
@@ -400,10 +411,10 @@ impl Client {
         Request { session_id: self.session_id, epoch: self.epoch, wanted, forgotten }
     }
 
-    fn take(&mut self, response: Response) {
-        for (key, told) in &response.told {
+    fn handle_response(&mut self, response: Response) {
+        for (key, partition) in &response.partitions {
             assert!(self.session.contains_key(key), "{key} was not asked for");
-            self.view.insert(*key, told.known);
+            self.view.insert(*key, partition.view);
         }
         self.epoch = match response.session_id {
             0 => 0,
@@ -427,12 +438,13 @@ enum Step {
     Fail(Key, bool),
     Subscribe(Key),
     Unsubscribe(Key),
-    /// The client reads on from what it has, or where it was told to.
+    /// The client fetches. If `advances` is set, it then moves past the returned records, or resets
+    /// its offset after an error.
     Poll {
-        reads_on: bool,
+        advances: bool,
     },
-    /// The answer gets lost.
-    Lose,
+    /// The client fetches, but the response is lost.
+    LoseResponse,
     OtherSessions(usize),
     Wait(u64),
 }
@@ -447,14 +459,14 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (key.clone(), any::<bool>()).prop_map(|(key, fails)| Step::Fail(key, fails)),
         2 => key.clone().prop_map(Step::Subscribe),
         1 => key.prop_map(Step::Unsubscribe),
-        8 => any::<bool>().prop_map(|reads_on| Step::Poll { reads_on }),
-        1 => Just(Step::Lose),
+        8 => any::<bool>().prop_map(|advances| Step::Poll { advances }),
+        1 => Just(Step::LoseResponse),
         1 => (1..30_usize).prop_map(Step::OtherSessions),
         1 => (1..200_u64).prop_map(Step::Wait),
     ]
 }
 
-/// A broker, one client that is looked at, and a clock.
+/// The model broker, with its clock, and the one client under test.
 struct World {
     server: Server,
     client: Client,
@@ -489,43 +501,43 @@ impl World {
             Step::Fail(key, fails) => server.change(key, |log| log.fails = fails),
             Step::Subscribe(key) => drop(client.wanted.entry(key).or_insert(0)),
             Step::Unsubscribe(key) => drop(client.wanted.remove(&key)),
-            Step::Poll { reads_on } => self.poll(reads_on),
-            Step::Lose => {
+            Step::Poll { advances } => self.poll(advances),
+            Step::LoseResponse => {
                 let request = client.request();
-                // Whether the broker got it, the client does not know.
+                // The client can't know whether the broker received the request.
                 let _ = server.serve(&request);
                 client.fail(None);
             }
             Step::OtherSessions(partitions) => {
                 let index = server.sessions.len();
                 server.sessions.push(FetchSession::new(false));
-                let now = at(server.now);
+                let now = secs(server.now);
                 server.cache.create(index, false, partitions, now, index as u64);
             }
             Step::Wait(seconds) => server.now += seconds,
         }
     }
 
-    fn poll(&mut self, reads_on: bool) {
+    fn poll(&mut self, advances: bool) {
         let request = self.client.request();
         let response = match self.server.serve(&request) {
             Ok(response) => response,
             Err(error) => return self.client.fail(Some(error)),
         };
-        let (told, is_incremental) = (response.told.clone(), request.epoch > 0);
+        let (returned, is_incremental) = (response.partitions.clone(), request.epoch > 0);
         if is_incremental && response.session_id == 0 {
-            // The session ended with nothing left in it, or too much.
+            // The broker closed the session because it was empty or too large.
             return self.client.fail(None);
         }
-        self.client.take(response);
-        let truth = |key: &Key, offset: &i64| (*key, self.server.look(*key, *offset, 0).1.known);
+        self.client.handle_response(response);
+        let truth = |key: &Key, offset: &i64| (*key, self.server.read(*key, *offset, 0).1.view);
         let truth: BTreeMap<_, _> = self.client.session.iter().map(|(k, o)| truth(k, o)).collect();
         assert_eq!(self.client.view, truth, "after {request:?}");
-        for (key, told) in told.iter().filter(|_| reads_on) {
+        for (key, returned) in returned.iter().filter(|_| advances) {
             let offset = self.client.wanted.get_mut(key).expect("asked for");
-            match told.known {
-                Known::Error => *offset = self.server.logs[*key].log_start_offset,
-                Known::Offsets { .. } => *offset += told.records,
+            match returned.view {
+                PartitionView::Error => *offset = self.server.logs[*key].log_start_offset,
+                PartitionView::Offsets { .. } => *offset += returned.records,
             }
         }
     }
@@ -533,21 +545,22 @@ impl World {
 
 proptest! {
     #[test]
-    fn a_client_knows_what_full_fetches_would_have_told_it(
+    fn a_session_client_sees_the_same_state_as_with_full_fetches(
         records_max in 1..6_i64,
         steps in prop::collection::vec(step(), 1..120),
     ) {
         let mut world = World::new(records_max);
         steps.iter().for_each(|step| world.play(step));
-        // In a session whatever is readable comes, whatever else is: no partition starves.
-        world.play(&Step::Wait(1_000)); // other sessions give way
+        // No partition starves: all readable records arrive, even if another partition could fill
+        // every response.
+        world.play(&Step::Wait(1_000)); // makes the other sessions stale
         world.client.fail(None);
         (0..KEYS).for_each(|key| world.play(&Step::Fail(key, false)));
         let logs = world.server.logs.iter();
         let records: i64 = logs.map(|log| log.high_watermark - log.log_start_offset).sum();
         for _ in 0..2 * (records + 8) {
-            world.play(&Step::Append(0, records_max)); // enough to fill every answer
-            world.play(&Step::Poll { reads_on: true });
+            world.play(&Step::Append(0, records_max)); // enough to fill every response
+            world.play(&Step::Poll { advances: true });
         }
         for (key, offset) in world.client.wanted.iter().filter(|(key, _)| **key > 0) {
             prop_assert_eq!(*offset, world.server.logs[*key].high_watermark, "{}", key);

@@ -1,7 +1,8 @@
-//! The rules of idempotence, one by one and beside a log that is kept whole.
+//! Tests of the idempotent producer rules, individually and against a model that keeps the whole
+//! log.
 
 use proptest::prelude::*;
-use tidelog_types::{BATCH_HEADER_LEN, ErrorCode, batch_header::patch_place};
+use tidelog_types::{BATCH_HEADER_LEN, ErrorCode, batch_header::patch_offset_and_epoch};
 
 use super::*;
 
@@ -14,7 +15,7 @@ pub(crate) fn batch(
     offset: i64,
 ) -> BatchHeader {
     let mut bytes = BatchHeader::decode(&[0; BATCH_HEADER_LEN]).encode();
-    patch_place(&mut bytes, Offset(offset), tidelog_types::LeaderEpoch(0));
+    patch_offset_and_epoch(&mut bytes, Offset(offset), tidelog_types::LeaderEpoch(0));
     BatchHeader {
         producer_id: ProducerId(producer_id),
         producer_epoch: ProducerEpoch(epoch),
@@ -31,9 +32,9 @@ fn replayed(batches: &[BatchHeader]) -> ProducerState {
     state
 }
 
-fn duplicate(base: i64, last: i64) -> Result<Verdict, ErrorCode> {
+fn duplicate(base: i64, last: i64) -> Result<AppendVerdict, ErrorCode> {
     let timestamp = 1000 + base;
-    Ok(Verdict::Duplicate { base_offset: Offset(base), last_offset: Offset(last), timestamp })
+    Ok(AppendVerdict::Duplicate { base_offset: Offset(base), last_offset: Offset(last), timestamp })
 }
 
 #[test]
@@ -52,9 +53,9 @@ fn a_producer_is_active_until_it_expires() {
 }
 
 #[test]
-fn each_rule_of_idempotence_has_its_answer() {
+fn each_idempotence_rule_gives_the_expected_result() {
     const MAX: i32 = i32::MAX;
-    let append = Ok(Verdict::Append);
+    let append = Ok(AppendVerdict::Append);
     let out_of_order = Err(ErrorCode::OutOfOrderSequenceNumber);
     let old_epoch = Err(ErrorCode::InvalidProducerEpoch);
     let malformed = Err(ErrorCode::InvalidRecord);
@@ -62,8 +63,9 @@ fn each_rule_of_idempotence_has_its_answer() {
     let six: Vec<_> = (0..6).map(|n| batch(7, 3, n, 1, 100 + i64::from(n))).collect();
     let at_the_end = &[batch(7, 3, MAX - 1, 2, 100)][..];
     let across = &[batch(7, 3, MAX, 3, 100)][..];
-    // What was written, what is sent (producer, epoch, sequence, records), the answer.
-    for (written, (id, epoch, sequence, count), answer) in [
+    // Columns: batches in the log, the batch sent (producer, epoch, sequence, records), the
+    // expected result.
+    for (written, (id, epoch, sequence, count), expected) in [
         (one, (-1, -1, 0, 1), append),
         (one, (-1, -1, -1, 1), append),
         (one, (7, 3, 10, 5), append),
@@ -88,31 +90,31 @@ fn each_rule_of_idempotence_has_its_answer() {
         (across, (7, 3, MAX, 3), duplicate(100, 102)),
     ] {
         let sent = batch(id, epoch, sequence, count, 0);
-        let judged = replayed(written).check(&sent, 0).map_err(|error| error.error_code());
-        assert_eq!(judged, answer, "{id} {epoch} {sequence} {count}");
+        let actual = replayed(written).check(&sent, 0).map_err(|error| error.error_code());
+        assert_eq!(actual, expected, "{id} {epoch} {sequence} {count}");
     }
 }
 
 #[test]
-fn a_newer_epoch_forgets_the_batches_of_the_one_before() {
+fn a_newer_epoch_drops_the_batches_of_the_previous_epoch() {
     let state = replayed(&[batch(7, 3, 0, 1, 100), batch(7, 4, 0, 1, 101)]);
     assert_eq!(state.check(&batch(7, 4, 0, 1, 0), 0).ok(), duplicate(101, 101).ok());
     assert!(state.check(&batch(7, 3, 0, 1, 0), 0).is_err());
 }
 
 #[test]
-fn a_producer_that_rests_for_a_day_is_forgotten() {
+fn a_producer_that_is_idle_for_a_day_expires() {
     let mut state = replayed(&[batch(7, 3, 0, 1, 100)]);
     let sent = batch(7, 2, 9, 1, 0);
     assert!(state.check(&sent, EXPIRATION_MS - 1).is_err());
     assert_eq!(state.expire(EXPIRATION_MS - 1), 0);
-    assert_eq!(state.check(&sent, EXPIRATION_MS), Ok(Verdict::Append));
+    assert_eq!(state.check(&sent, EXPIRATION_MS), Ok(AppendVerdict::Append));
     assert_eq!(state.expire(EXPIRATION_MS), 1);
     assert!(state.is_empty());
 }
 
 #[test]
-fn at_the_bound_those_go_that_wrote_longest_ago() {
+fn at_the_limit_the_least_recently_active_producers_are_evicted() {
     let mut state = ProducerState::with_producers_max(16);
     for id in 0..1000 {
         state.replay(&batch(id, 0, 0, 1, id), id);
@@ -123,7 +125,7 @@ fn at_the_bound_those_go_that_wrote_longest_ago() {
 }
 
 #[test]
-fn what_is_cut_from_the_log_is_forgotten_and_what_was_lost_is_told() {
+fn truncation_removes_batches_and_counts_emptied_producers() {
     let written = [batch(7, 0, 0, 1, 100), batch(8, 0, 0, 1, 101), batch(7, 0, 1, 1, 102)];
     let mut state = replayed(&written);
     assert_eq!(state.truncate_from_end(Offset(102)), 0);
@@ -132,22 +134,22 @@ fn what_is_cut_from_the_log_is_forgotten_and_what_was_lost_is_told() {
     assert_eq!(state, replayed(&written[..1]));
 }
 
-/// A client that sends what it likes.
-fn sent() -> impl Strategy<Value = (i64, i16, i32, i32)> {
+/// Generates an arbitrary (producer id, epoch, sequence, record count), valid or not.
+fn arbitrary_batch() -> impl Strategy<Value = (i64, i16, i32, i32)> {
     (-1..3_i64, 0..3_i16, prop_oneof![0..9_i32, i32::MAX - 3..=i32::MAX], 1..4_i32)
 }
 
-/// What the rules say of a log that is kept whole.
-fn judge(log: &[BatchHeader], sent: &BatchHeader) -> Result<Verdict, ErrorCode> {
+/// The reference model: checks a batch against the whole log.
+fn model_check(log: &[BatchHeader], sent: &BatchHeader) -> Result<AppendVerdict, ErrorCode> {
     let of_producer = log.iter().filter(|batch| batch.producer_id == sent.producer_id);
-    let Some(last) = of_producer.clone().next_back() else { return Ok(Verdict::Append) };
+    let Some(last) = of_producer.clone().next_back() else { return Ok(AppendVerdict::Append) };
     let same = |batch: &&&BatchHeader| {
         batch.base_sequence == sent.base_sequence && batch.last_sequence() == sent.last_sequence()
     };
     let mut remembered =
         of_producer.rev().take_while(|batch| batch.producer_epoch == last.producer_epoch).take(5);
     if sent.producer_id.0 < 0 {
-        return Ok(Verdict::Append);
+        return Ok(AppendVerdict::Append);
     }
     if sent.producer_epoch == last.producer_epoch
         && let Some(known) = remembered.find(|batch| same(&batch))
@@ -158,55 +160,55 @@ fn judge(log: &[BatchHeader], sent: &BatchHeader) -> Result<Verdict, ErrorCode> 
     let follows = (follows % (i64::from(i32::MAX) + 1)) as i32;
     match sent.producer_epoch.cmp(&last.producer_epoch) {
         std::cmp::Ordering::Less => Err(ErrorCode::InvalidProducerEpoch),
-        std::cmp::Ordering::Greater if sent.base_sequence == 0 => Ok(Verdict::Append),
-        std::cmp::Ordering::Equal if sent.base_sequence == follows => Ok(Verdict::Append),
+        std::cmp::Ordering::Greater if sent.base_sequence == 0 => Ok(AppendVerdict::Append),
+        std::cmp::Ordering::Equal if sent.base_sequence == follows => Ok(AppendVerdict::Append),
         _ => Err(ErrorCode::OutOfOrderSequenceNumber),
     }
 }
 
 #[test]
-fn a_batch_whose_original_may_be_lost_is_refused() {
+fn a_batch_whose_original_may_be_lost_is_rejected() {
     let mut state = ProducerState::default();
-    state.replay(&batch(1, 0, 0, 10, 0), 0); // the last that was read before the damage
-    state.replay(&batch(2, 0, 5, 5, 30), 0); // read behind it
-    state.lose(Offset(30), 0);
+    state.replay(&batch(1, 0, 0, 10, 0), 0); // the last batch before the damage
+    state.replay(&batch(2, 0, 5, 5, 30), 0); // a batch after the damage
+    state.mark_batches_lost(Offset(30), 0);
     let lost = Err(ErrorCode::OutOfOrderSequenceNumber);
     for (producer_id, epoch, base_sequence, expected) in [
-        (1, 0, 10, lost),  // in order, or a second time what is lost
-        (1, 0, 0, Ok(())), // a duplicate of what is known
-        (1, 1, 0, Ok(())), // starts over
+        (1, 0, 10, lost),  // either the next batch or a retry of a lost one
+        (1, 0, 0, Ok(())), // a duplicate of a tracked batch
+        (1, 1, 0, Ok(())), // a new epoch
         (1, 1, 3, lost),
-        (2, 0, 10, Ok(())), // nothing of it is missing
-        (3, 0, 7, lost),    // nobody knows it, and it has written before
-        (3, 0, 0, Ok(())),  // most likely new
+        (2, 0, 10, Ok(())), // this producer's last batch is after the damage
+        (3, 0, 7, lost),    // an unknown producer that has written before
+        (3, 0, 0, Ok(())),  // most likely a new producer
     ] {
-        let asked = batch(producer_id, epoch, base_sequence, 10, 0);
-        let verdict = state.check(&asked, EXPIRATION_MS - 1);
+        let sent = batch(producer_id, epoch, base_sequence, 10, 0);
+        let verdict = state.check(&sent, EXPIRATION_MS - 1);
         let verdict = verdict.map(drop).map_err(|error| error.error_code());
         assert_eq!(verdict, expected, "{producer_id} {epoch} {base_sequence}");
     }
     assert!(state.is_incomplete(EXPIRATION_MS - 1) && !state.is_incomplete(EXPIRATION_MS));
-    assert_eq!(state.check(&batch(3, 0, 7, 1, 0), EXPIRATION_MS), Ok(Verdict::Append));
+    assert_eq!(state.check(&batch(3, 0, 7, 1, 0), EXPIRATION_MS), Ok(AppendVerdict::Append));
     state.replay(&batch(1, 1, 0, 10, 40), 1);
-    assert_eq!(state.check(&batch(1, 1, 10, 10, 0), 1), Ok(Verdict::Append));
+    assert_eq!(state.check(&batch(1, 1, 10, 10, 0), 1), Ok(AppendVerdict::Append));
 }
 
 proptest! {
     #[test]
-    fn the_state_judges_as_the_whole_log_would(
-        tale in prop::collection::vec((sent(), prop::bool::weighted(0.7)), 1..80),
+    fn the_state_agrees_with_a_model_of_the_whole_log(
+        history in prop::collection::vec((arbitrary_batch(), prop::bool::weighted(0.7)), 1..80),
     ) {
         let (mut state, mut log, mut end) = (ProducerState::default(), Vec::new(), 0_i64);
-        for ((id, epoch, sequence, count), fits) in tale {
+        for ((id, epoch, sequence, count), is_in_order) in history {
             let mut sent = batch(id, epoch, sequence, count, end);
             let last = log.iter().rev().find(|b: &&BatchHeader| b.producer_id.0 == id);
-            if let (true, Some(last)) = (fits, last) {
+            if let (true, Some(last)) = (is_in_order, last) {
                 sent.producer_epoch = last.producer_epoch; // most batches are in order
                 sent.base_sequence = next_sequence(last.last_sequence());
             }
-            let judged = state.check(&sent, 0).map_err(|error| error.error_code());
-            prop_assert_eq!(judged, judge(&log, &sent), "{:?}", sent);
-            if judged == Ok(Verdict::Append) {
+            let actual = state.check(&sent, 0).map_err(|error| error.error_code());
+            prop_assert_eq!(actual, model_check(&log, &sent), "{:?}", sent);
+            if actual == Ok(AppendVerdict::Append) {
                 state.replay(&sent, 0);
                 log.push(sent);
                 end = sent.next_offset().0;

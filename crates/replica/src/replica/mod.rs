@@ -1,9 +1,9 @@
-//! One partition's replication on one broker: the owner of everything that is known about it.
+//! `Replica`, which owns all replication state of one partition on one broker.
 
-mod compares;
-mod follows;
-mod leads;
-mod restores;
+mod follower_role;
+mod leader_role;
+mod recovery;
+mod startup_check;
 mod tombstones;
 
 use std::{collections::VecDeque, time::Duration};
@@ -11,134 +11,141 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use tidelog_types::{BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset};
 
-use self::compares::StartupCheck;
+use self::startup_check::StartupCheck;
 pub use self::{
-    follows::{Copies, may_cut},
-    restores::{ReadBack, Restored},
+    follower_role::{FollowerAppendPlan, may_truncate},
+    recovery::{RecoveredLog, ScannedBatches},
 };
 use crate::{
+    delayed_requests::{DelayedProduce, FetchWatcher, Wakes, WatchAction},
     follower::Follower,
+    follower_progress::UncommittedBatch,
     leader::{Leader, Leadership},
     leader_epoch_cache::LeaderEpochCache,
     partition_snapshot,
     producer_state::ProducerState,
-    progress::UncommittedBatch,
     purgatory::Purgatory,
-    waiting::{Fetch, Heard, Produce, Wakes},
 };
 
-/// One partition as one broker has it. `P` and `F` are the produces and fetches that wait.
+/// The state of one partition on one broker. `P` and `F` are the types of its delayed produces and
+/// fetches.
 ///
-/// Invariant: `high_watermark <= durable_end_offset <= log_end_offset`. All of them may go back
-/// where a follower's log is cut, and only there.
+/// Invariant: `high_watermark <= durable_end_offset <= log_end_offset`. All three may decrease when
+/// a follower truncates its log.
 #[derive(Debug)]
 pub struct Replica<P, F> {
     role: Role,
     /// The offset that the next record gets.
     log_end_offset: Offset,
-    /// Everything below is on disk.
+    /// The offset below which all records are synced.
     durable_end_offset: Offset,
     high_watermark: Offset,
-    /// Everything below is deleted, also after a restart.
+    /// The offset below which all records are durably deleted.
     durable_log_start: Offset,
-    /// Producers and leader epochs know every batch below; the log's end but for the start-up.
-    included_end_offset: Offset,
+    /// The offset up to which producer state and leader epochs reflect the log. Equals the log end
+    /// offset, except during recovery.
+    replayed_end_offset: Offset,
     producers: ProducerState,
     leader_epochs: LeaderEpochCache,
-    /// Producers and leader epochs lack batches that the log has: it has to be read for them.
-    lacks_batches: bool,
-    /// Batches below may be lost, and with them a leader epoch; all of them where it lies behind
-    /// the log's end, which isn't known then.
-    doubted_below: Option<Offset>,
+    /// Whether producer state and leader epochs miss some batches of the log, and must be rebuilt
+    /// by reading it.
+    needs_state_rebuild: bool,
+    /// The offset below which batches, and with them whole leader epochs, may be lost. A value
+    /// above the log end offset marks the replica as suspect: any batch may be lost, and the true
+    /// log end is unknown.
+    damaged_below: Option<Offset>,
     purgatory: Purgatory<P, F>,
-    /// Batches above the high watermark, the last ones together where they are many.
-    unreadable: VecDeque<UncommittedBatch>,
-    /// The epoch in which the controller was last asked for another ISR. What it answers says
-    /// nothing of a later epoch.
-    asked_in: Option<LeaderEpoch>,
-    /// Set while only the disk vouches for the log.
+    /// The batches above the high watermark. If there are many, the newest are merged into one
+    /// entry.
+    uncommitted: VecDeque<UncommittedBatch>,
+    /// The leader epoch of the ISR change request in flight. Its response is ignored in any later
+    /// epoch.
+    isr_request_epoch: Option<LeaderEpoch>,
+    /// Set after a restart, until the log has been validated against other replicas.
     startup_check: Option<Box<StartupCheck>>,
 }
 
-/// What a broker is to a partition.
+/// This broker's role for a partition.
 #[derive(Debug, Default)]
 pub(crate) enum Role {
-    /// Neither leads nor follows.
+    /// Neither leader nor follower.
     #[default]
-    Rests,
-    Leads(Leader),
-    Follows(Follower),
+    Inactive,
+    Leader(Leader),
+    Follower(Follower),
 }
 
 impl<P, F> Default for Replica<P, F> {
     fn default() -> Self {
         Replica {
-            role: Role::Rests,
+            role: Role::Inactive,
             log_end_offset: Offset::ZERO,
             durable_end_offset: Offset::ZERO,
             high_watermark: Offset::ZERO,
             durable_log_start: Offset::ZERO,
-            included_end_offset: Offset::ZERO,
+            replayed_end_offset: Offset::ZERO,
             producers: ProducerState::default(),
             leader_epochs: LeaderEpochCache::default(),
-            lacks_batches: false,
-            doubted_below: None,
+            needs_state_rebuild: false,
+            damaged_below: None,
             purgatory: Purgatory::default(),
-            unreadable: VecDeque::new(),
-            asked_in: None,
+            uncommitted: VecDeque::new(),
+            isr_request_epoch: None,
             startup_check: None,
         }
     }
 }
 
-impl<P: Produce, F: Fetch> Replica<P, F> {
-    /// Leads in this epoch, or hears what changed inside it. Whatever waited in another epoch
-    /// fails. News of an older epoch is ignored.
-    pub fn lead(&mut self, me: BrokerId, to: &Leadership, now: Duration) -> Wakes<P, F> {
-        if self.leader_epoch() > to.leader_epoch {
+impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
+    /// Becomes the leader in the given epoch, or applies a metadata update within the current
+    /// epoch. Delayed requests from an earlier epoch fail. An update with an older epoch is
+    /// ignored.
+    pub fn lead(&mut self, me: BrokerId, leadership: &Leadership, now: Duration) -> Wakes<P, F> {
+        if self.leader_epoch() > leadership.leader_epoch {
             return Wakes::NONE;
         }
-        if let Role::Leads(leader) = &mut self.role
-            && leader.leader_epoch() == to.leader_epoch
+        if let Role::Leader(leader) = &mut self.role
+            && leader.leader_epoch() == leadership.leader_epoch
         {
-            leader.on_metadata(to, self.log_end_offset, now);
-            return self.raise_watermarks();
+            leader.on_metadata(leadership, self.log_end_offset, now);
+            return self.advance_watermarks();
         }
-        let failed = self.rest();
-        self.forget_followers_ahead();
-        self.leader_epochs.assign(to.leader_epoch, self.log_end_offset);
-        let leader = Leader::new(me, to, self.log_end_offset, now);
+        let failed = self.resign();
+        self.clear_followers_ahead();
+        self.leader_epochs.assign(leadership.leader_epoch, self.log_end_offset);
+        let leader = Leader::new(me, leadership, self.log_end_offset, now);
         if leader.followers().next().is_none() {
-            self.startup_check = None; // there is no log to compare with
+            self.startup_check = None; // no follower log to compare with
         }
-        self.role = Role::Leads(leader);
-        let risen = self.raise_watermarks();
-        assert!(risen.produces.is_empty() && risen.fetches.is_empty(), "nobody waits yet");
+        self.role = Role::Leader(leader);
+        let advanced = self.advance_watermarks();
+        assert!(advanced.produces.is_empty() && advanced.fetches.is_empty(), "nobody waits yet");
         failed
     }
 
-    /// Follows the leader of this epoch. Whatever waited fails. News of an older epoch, or of the
-    /// one that it follows in, is ignored.
+    /// Becomes a follower in the given leader epoch, and fails all delayed requests. Does nothing
+    /// unless the epoch is newer than the current one.
     pub fn follow(&mut self, leader_epoch: LeaderEpoch) -> Wakes<P, F> {
         if self.leader_epoch() >= leader_epoch {
             return Wakes::NONE;
         }
-        let failed = self.rest();
-        self.role = Role::Follows(Follower::new(leader_epoch, self.high_watermark));
+        let failed = self.resign();
+        self.role = Role::Follower(Follower::new(leader_epoch, self.high_watermark));
         failed
     }
 
-    /// Neither leads nor follows. Whatever waits fails.
-    pub fn rest(&mut self) -> Wakes<P, F> {
-        self.role = Role::Rests;
-        self.unreadable.clear();
+    /// Stops being leader or follower, and fails all delayed requests.
+    pub fn resign(&mut self) -> Wakes<P, F> {
+        self.role = Role::Inactive;
+        self.uncommitted.clear();
         let (produces, fetches) = self.purgatory.take_all();
         fetches.iter().for_each(F::on_change);
         Wakes { outcome: ErrorCode::NotLeaderOrFollower, produces, fetches }
     }
 
-    /// This is on disk at this moment. Whoever was told so earlier asks anew: a cut may have come
-    /// between.
+    /// Updates the durable end offset and completes the requests that waited for it. The caller
+    /// must pass the current value, not one from an earlier notification, because the log may have
+    /// been truncated since.
     pub fn on_durable(&mut self, durable_end_offset: Offset) -> Wakes<P, F> {
         assert!(
             durable_end_offset <= self.log_end_offset,
@@ -147,72 +154,75 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
         );
         self.durable_end_offset = durable_end_offset;
         match &self.role {
-            Role::Rests => Wakes::NONE,
-            Role::Follows(_) => {
-                self.follow_high_watermark();
+            Role::Inactive => Wakes::NONE,
+            Role::Follower(_) => {
+                self.update_follower_high_watermark();
                 Wakes::NONE
             }
-            Role::Leads(_) => {
-                let mut wakes = self.raise_watermarks();
+            Role::Leader(_) => {
+                let mut wakes = self.advance_watermarks();
                 wakes.produces.extend(self.purgatory.durable.complete_up_to(durable_end_offset));
                 wakes
             }
         }
     }
 
-    /// The log starts later now.
+    /// Handles an increase of the log start offset, and wakes the waiting fetches.
     pub fn on_log_start(&mut self, log_start_offset: Offset) -> Wakes<P, F> {
         self.leader_epochs.truncate_from_start(log_start_offset);
-        self.doubted_below = self.doubted_below.filter(|below| *below > log_start_offset);
-        let watching = self.purgatory.fetches.iter().chain(self.purgatory.copies.iter());
+        self.damaged_below = self.damaged_below.filter(|below| *below > log_start_offset);
+        let watching = self.purgatory.fetches.iter().chain(self.purgatory.follower_fetches.iter());
         let fetches: Vec<F> = watching.cloned().collect();
         fetches.iter().for_each(F::on_change);
         Wakes { fetches, ..Wakes::NONE }
     }
 
-    /// The log start is this on disk.
+    /// Records that the log start offset is durable, which may complete delayed deletions.
     pub fn on_durable_log_start(&mut self, log_start_offset: Offset) -> Wakes<P, F> {
         self.durable_log_start = log_start_offset.max(self.durable_log_start);
-        self.raise_watermarks()
+        self.advance_watermarks()
     }
 
-    /// Whoever waits for what is not on disk here, as far as it gives up. It stays in the log and
-    /// may be written yet, as after any error that clients try again after: an idempotent
-    /// producer's retry finds it.
-    pub fn give_up_unwritten(&mut self) -> Vec<P> {
+    /// Removes the abortable produces whose batches are not yet synced locally. The batches stay in
+    /// the log and may still become durable, as after any retriable error. An idempotent producer's
+    /// retry is then detected as a duplicate.
+    pub fn abort_unsynced_produces(&mut self) -> Vec<P> {
         let durable_end_offset = self.durable_end_offset;
         let Purgatory { durable, replicated, .. } = &mut self.purgatory;
-        let mut given_up = durable.give_up_above(durable_end_offset, P::gives_up);
-        given_up.extend(replicated.give_up_above(durable_end_offset, P::gives_up));
-        given_up
+        let mut aborted = durable.abort_above(durable_end_offset, P::is_abortable);
+        aborted.extend(replicated.abort_above(durable_end_offset, P::is_abortable));
+        aborted
     }
 
-    /// Ends the waits for what is on all in-sync replicas by now, or on none of them any more.
-    fn raise_watermarks(&mut self) -> Wakes<P, F> {
-        let Role::Leads(leader) = &self.role else { return Wakes::NONE };
-        let held = leader.held_by_all(self.durable_end_offset);
+    /// Advances the high and low watermarks, and completes the produces, deletions and fetches that
+    /// waited for them.
+    fn advance_watermarks(&mut self) -> Wakes<P, F> {
+        let Role::Leader(leader) = &self.role else { return Wakes::NONE };
+        let bound = leader.high_watermark_bound(self.durable_end_offset);
         let mut produces = match self.purgatory.deleted.is_empty() {
             true => Vec::new(),
             false => {
-                let deleted = leader.deleted_by_all(self.durable_log_start);
+                let deleted = leader.low_watermark(self.durable_log_start);
                 self.purgatory.deleted.complete_up_to(deleted)
             }
         };
-        let Some(high_watermark) = held.filter(|held| *held > self.high_watermark) else {
+        let Some(high_watermark) = bound.filter(|bound| *bound > self.high_watermark) else {
             return Wakes { produces, ..Wakes::NONE };
         };
         self.high_watermark = high_watermark;
         produces.append(&mut self.purgatory.replicated.complete_up_to(high_watermark));
-        // Batches of an earlier leadership are not counted, but there they are.
-        let bytes = self.take_readable(high_watermark).max(1);
-        let fetches = tell(&mut self.purgatory.fetches, bytes);
+        // Batches from an earlier leader epoch have no recorded size, so report at least one byte.
+        let bytes = self.pop_committed(high_watermark).max(1);
+        let fetches = notify_readable(&mut self.purgatory.fetches, bytes);
         Wakes { produces, fetches, ..Wakes::NONE }
     }
 
-    /// Bytes of the batches that the high watermark has passed.
-    fn take_readable(&mut self, high_watermark: Offset) -> u64 {
+    /// Removes the batches below the high watermark from the uncommitted list, and returns their
+    /// total size.
+    fn pop_committed(&mut self, high_watermark: Offset) -> u64 {
         let mut bytes = 0;
-        while let Some(batch) = self.unreadable.pop_front_if(|it| it.end_offset <= high_watermark) {
+        while let Some(batch) = self.uncommitted.pop_front_if(|it| it.end_offset <= high_watermark)
+        {
             bytes += batch.bytes;
         }
         bytes
@@ -220,22 +230,23 @@ impl<P: Produce, F: Fetch> Replica<P, F> {
 }
 
 impl<P, F> Replica<P, F> {
-    /// What this broker knows as the leader, if it leads.
+    /// Returns the leader state, if this broker leads the partition.
     #[must_use]
     pub fn leader(&self) -> Option<&Leader> {
         match &self.role {
-            Role::Leads(leader) => Some(leader),
-            Role::Rests | Role::Follows(_) => None,
+            Role::Leader(leader) => Some(leader),
+            Role::Inactive | Role::Follower(_) => None,
         }
     }
 
-    /// The epoch in which it leads or follows.
+    /// Returns the current leader epoch, or [`LeaderEpoch::NONE`] if this replica is neither leader
+    /// nor follower.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         match &self.role {
-            Role::Rests => LeaderEpoch::NONE,
-            Role::Leads(leader) => leader.leader_epoch(),
-            Role::Follows(follower) => follower.leader_epoch,
+            Role::Inactive => LeaderEpoch::NONE,
+            Role::Leader(leader) => leader.leader_epoch(),
+            Role::Follower(follower) => follower.leader_epoch,
         }
     }
 
@@ -245,99 +256,106 @@ impl<P, F> Replica<P, F> {
         self.log_end_offset
     }
 
-    /// Everything below is on this broker's disk.
+    /// Returns the offset below which all records are synced on this broker.
     #[must_use]
     pub fn durable_end_offset(&self) -> Offset {
         self.durable_end_offset
     }
 
-    /// First offset not yet on all in-sync replicas, as far as is known here.
+    /// Returns this replica's high watermark: the first offset not known to be on all in-sync
+    /// replicas.
     #[must_use]
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
 
-    /// First offset that a read_committed fetch must not see. The high watermark, for as long as
-    /// no transaction can be open; nothing where nobody says what is stable.
+    /// Returns the first offset that a read_committed fetch must not see. Without transaction
+    /// support this is the high watermark, or zero if this replica is neither leader nor follower.
     #[must_use]
     pub fn last_stable_offset(&self) -> Offset {
         match &self.role {
-            Role::Rests => Offset::ZERO,
-            Role::Leads(_) | Role::Follows(_) => self.high_watermark,
+            Role::Inactive => Offset::ZERO,
+            Role::Leader(_) | Role::Follower(_) => self.high_watermark,
         }
     }
 
-    /// Whether "latest" may be told: after an election the high watermark is not to be trusted
-    /// until it reaches the start of the leader's epoch (OFFSET_NOT_AVAILABLE).
+    /// Returns whether the leader may report its latest offset. After an election the high
+    /// watermark may be stale until it reaches the start of the leader epoch
+    /// (OFFSET_NOT_AVAILABLE).
     #[must_use]
-    pub fn is_high_watermark_settled(&self) -> bool {
+    pub fn is_high_watermark_current(&self) -> bool {
         self.leader().is_some_and(|leader| self.high_watermark >= leader.start_offset())
     }
 
-    /// Bytes of the batches that consumers may not read yet.
+    /// Returns the size of the batches above the high watermark, in bytes.
     #[must_use]
-    pub fn unreadable_bytes(&self) -> u64 {
-        self.unreadable.iter().map(|batch| batch.bytes).sum()
+    pub fn uncommitted_bytes(&self) -> u64 {
+        self.uncommitted.iter().map(|batch| batch.bytes).sum()
     }
 
-    /// Who wrote here.
+    /// Returns the state of the partition's idempotent producers.
     #[must_use]
     pub fn producers(&self) -> &ProducerState {
         &self.producers
     }
 
-    /// Where each leader epoch starts.
+    /// Returns the leader epoch cache.
     #[must_use]
     pub fn leader_epochs(&self) -> &LeaderEpochCache {
         &self.leader_epochs
     }
 
-    /// Whether nobody knows what the log once held, not even its end: no follower is to be like it.
+    /// Returns whether the replica is suspect: it may have lost any records, and even its true log
+    /// end is unknown. No follower may replicate from it.
     #[must_use]
     pub fn is_suspect(&self) -> bool {
-        self.doubted_below.is_some_and(|below| below > self.log_end_offset)
+        self.damaged_below.is_some_and(|below| below > self.log_end_offset)
     }
 
-    /// Who waits.
+    /// Returns the partition's delayed requests.
     #[must_use]
     pub fn purgatory(&self) -> &Purgatory<P, F> {
         &self.purgatory
     }
 
-    /// The same, for who joins or leaves by himself.
+    /// Returns the partition's delayed requests, so that the caller can add or cancel a waiter.
     pub fn purgatory_mut(&mut self) -> &mut Purgatory<P, F> {
         &mut self.purgatory
     }
 
-    /// What a restart would otherwise read the whole log for, and the offset up to which it is
-    /// included; `None` where the log cannot be read back, so that this is incomplete.
+    /// Encodes a snapshot of producer state and leader epochs, which saves a restart from reading
+    /// the whole log. Returns it with the offset that it covers, or `None` if the state is
+    /// incomplete because part of the log is unreadable.
     pub fn snapshot(&mut self, now_ms: i64) -> Option<(Offset, Bytes)> {
-        if self.lacks_batches || self.producers.is_incomplete(now_ms) {
-            return None; // the next start reads the log again and finds the same gap
+        if self.needs_state_rebuild || self.producers.is_incomplete(now_ms) {
+            return None; // the next start rereads the log and finds the same gap
         }
         self.producers.expire(now_ms);
         let bytes = partition_snapshot::encode(&self.producers, &self.leader_epochs);
-        Some((self.included_end_offset, bytes))
+        Some((self.replayed_end_offset, bytes))
     }
 
-    /// Remembers a batch that has its place behind the log's end.
-    fn include(&mut self, batch: &BatchHeader, now_ms: i64) {
+    /// Advances the log end offset and the producer state past an appended batch.
+    fn track_appended_batch(&mut self, batch: &BatchHeader, now_ms: i64) {
         self.log_end_offset = batch.next_offset();
-        self.included_end_offset = self.log_end_offset;
+        self.replayed_end_offset = self.log_end_offset;
         self.producers.replay(batch, now_ms);
     }
 }
 
-/// Tells all of them, and returns who is to be woken. Nobody may be told of the batches by another
-/// way before a session knows of them.
-fn tell<F: Fetch>(watchers: &mut crate::purgatory::Watchers<F>, bytes: u64) -> Vec<F> {
+/// Notifies all watchers of newly readable bytes, and returns the fetches to wake. A fetch session
+/// must be notified before any client can learn of the batches in another way.
+fn notify_readable<F: FetchWatcher>(
+    watchers: &mut crate::purgatory::Watchers<F>,
+    bytes: u64,
+) -> Vec<F> {
     let mut woken = Vec::new();
-    watchers.tell(|fetch| {
-        let heard = fetch.on_readable(bytes);
-        if heard == Heard::Enough {
+    watchers.notify(|fetch| {
+        let action = fetch.on_readable(bytes);
+        if action == WatchAction::Wake {
             woken.push(fetch.clone());
         }
-        heard != Heard::Leaves
+        action != WatchAction::Unwatch
     });
     woken
 }

@@ -1,8 +1,10 @@
-//! Which tombstones the other replicas still need, and which follower has missed one.
+//! Tombstone retention for lagging replicas, and detection of followers that have missed a removed
+//! tombstone.
 //!
-//! A follower whose log ends below a removed tombstone may still have the value that it deleted, so
-//! it must start over. Its new copy is below that tombstone too, for a long time. That is safe
-//! while no more tombstones are removed ahead of it, so the leader keeps them for each such copy.
+//! A follower whose log ends below a removed tombstone may still have the deleted value, so it must
+//! replicate the log from the start. That full copy also stays below the tombstone's offset for a
+//! long time. This is safe as long as no more tombstones are removed ahead of the copy, so the
+//! leader retains them.
 
 use std::time::Duration;
 
@@ -11,30 +13,31 @@ use tidelog_types::{BrokerId, Offset};
 use super::{Replica, Role};
 
 impl<P, F> Replica<P, F> {
-    /// Every assigned replica has all records below this offset on its disk.
+    /// Returns the offset below which every assigned replica has synced all records.
     #[must_use]
     pub fn min_replica_offset(&self) -> Offset {
         match &self.role {
-            Role::Rests => Offset::ZERO,
-            Role::Follows(follower) => follower.min_replica_offset,
-            Role::Leads(leader) => {
-                leader.followers().map(|(_, held)| held).fold(self.high_watermark, Offset::min)
-            }
+            Role::Inactive => Offset::ZERO,
+            Role::Follower(follower) => follower.min_replica_offset,
+            Role::Leader(leader) => leader
+                .followers()
+                .map(|(_, durable_end)| durable_end)
+                .fold(self.high_watermark, Offset::min),
         }
     }
 
-    /// The leader has reported its [`Replica::min_replica_offset`].
+    /// Stores the [`Replica::min_replica_offset`] that the leader reported.
     pub fn on_min_replica_offset(&mut self, offset: Offset) {
-        if let Role::Follows(follower) = &mut self.role {
+        if let Role::Follower(follower) = &mut self.role {
             follower.min_replica_offset = offset;
         }
     }
 
-    /// The lowest offset of the followers that are copying the whole log. No tombstone at or above
-    /// it may be removed, however long it has waited.
+    /// Returns the lowest durable end offset among the followers that are replicating the whole
+    /// log. No tombstone at or above it may be removed, regardless of its age.
     #[must_use]
     pub fn min_full_copy_offset(&self, now: Duration) -> Option<Offset> {
-        self.leader()?.full_copies(now).map(|(_, held)| held).min()
+        self.leader()?.full_copies(now).map(|(_, durable_end)| durable_end).min()
     }
 
     /// Whether a follower that fetches from this offset must discard its log, because the leader's
@@ -58,13 +61,13 @@ impl<P, F> Replica<P, F> {
 mod tests {
     use tidelog_types::{
         BrokerEpoch, LeaderEpoch, TopicIdPartition,
-        replication::{Held, Position},
+        replication::{DurableOffsets, FetchPosition},
     };
 
     use super::*;
     use crate::{
-        progress::FULL_COPY_STALL_MAX,
-        tests::{batch, led},
+        follower_progress::FULL_COPY_STALL_MAX,
+        tests::{batch, leader_metadata},
     };
 
     const FOLLOWER: BrokerId = BrokerId(2);
@@ -73,44 +76,45 @@ mod tests {
     const REMOVED_BELOW: Offset = Offset(50);
 
     /// A leader with 100 records, and one follower that is out of sync.
-    struct Test {
+    struct Fixture {
         replica: Replica<u64, ()>,
         now: Duration,
         broker_epoch: BrokerEpoch,
     }
 
-    impl Test {
-        fn new() -> Test {
+    impl Fixture {
+        fn new() -> Fixture {
             let (mut replica, now) = (Replica::default(), Duration::ZERO);
-            let _ = replica.lead(BrokerId(1), &led((0, 0), &[1], &[1, 2], 1), now);
+            let _ = replica.lead(BrokerId(1), &leader_metadata((0, 0), &[1], &[1, 2], 1), now);
             let _ = replica.on_append(&batch(Offset::ZERO, 100, EPOCH), 1, 0, now);
             let _ = replica.on_durable(Offset(100));
-            Test { replica, now, broker_epoch: BrokerEpoch(1) }
+            Fixture { replica, now, broker_epoch: BrokerEpoch(1) }
         }
 
         /// The follower opens a fetch session at this offset, and reports it as synced.
         fn fetch(&mut self, offset: i64) {
-            let position = Position {
+            let position = FetchPosition {
                 id: TopicIdPartition::default(),
                 leader_epoch: EPOCH,
                 fetch_offset: Offset(offset),
                 last_fetched_epoch: if offset == 0 { LeaderEpoch::NONE } else { EPOCH },
             };
-            let Test { replica, now, broker_epoch } = self;
+            let Fixture { replica, now, broker_epoch } = self;
             replica.check_position(FOLLOWER, *broker_epoch, &position, Offset::ZERO, *now).unwrap();
-            let held = Held {
+            let offsets = DurableOffsets {
                 id: position.id,
                 leader_epoch: EPOCH,
                 durable_end_offset: Offset(offset),
                 log_start_offset: Offset::ZERO,
                 is_damaged: false,
             };
-            let _ = replica.on_held(FOLLOWER, *broker_epoch, &held, *now).unwrap();
+            let _ = replica.on_durable_offsets(FOLLOWER, *broker_epoch, &offsets, *now).unwrap();
         }
 
-        /// Whether the follower must discard its log, and from where tombstones stay for its copy.
+        /// Returns whether the follower must discard its log, and the offset from which the leader
+        /// retains tombstones for its full copy.
         fn verdict(&self, offset: i64) -> (bool, Option<i64>) {
-            let Test { replica, now, .. } = self;
+            let Fixture { replica, now, .. } = self;
             let discards =
                 replica.has_missed_tombstones(FOLLOWER, Offset(offset), REMOVED_BELOW, *now);
             (discards, replica.min_full_copy_offset(*now).map(|offset| offset.0))
@@ -119,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_follower_below_a_removed_tombstone_copies_the_log_again_once() {
-        let mut test = Test::new();
+        let mut test = Fixture::new();
         assert_eq!(test.replica.min_replica_offset(), Offset::ZERO, "it has not reported yet");
         for (offset, expected) in [
             (50, (false, None)),
@@ -137,11 +141,11 @@ mod tests {
     }
 
     #[test]
-    fn a_full_copy_that_stalls_or_restarts_holds_no_tombstone_and_starts_over() {
-        let stall = |test: &mut Test| test.now += FULL_COPY_STALL_MAX + Duration::from_secs(1);
-        let restart = |test: &mut Test| test.broker_epoch = BrokerEpoch(2);
+    fn a_stalled_or_restarted_full_copy_retains_no_tombstones_and_starts_over() {
+        let stall = |test: &mut Fixture| test.now += FULL_COPY_STALL_MAX + Duration::from_secs(1);
+        let restart = |test: &mut Fixture| test.broker_epoch = BrokerEpoch(2);
         for interrupt in [stall, restart] {
-            let mut test = Test::new();
+            let mut test = Fixture::new();
             test.fetch(0);
             test.fetch(20);
             interrupt(&mut test);

@@ -1,35 +1,36 @@
-//! Replicas as leaders and followers: rules one by one, then whole clusters of them.
+//! Tests of replicas as leaders and followers: individual rules, and randomized cluster
+//! simulations.
 
 mod cluster;
-mod comparing;
-mod following;
-mod in_sync;
+mod follower_log;
+mod isr_membership;
+mod startup_check;
 
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, BrokerId, LeaderEpoch, Offset, PartitionEpoch, ProducerEpoch,
     ProducerId,
 };
 
-use crate::{Heard, Leadership, waiting};
+use crate::{Leadership, WatchAction, delayed_requests};
 
-/// A produce that waits, by the value that it wrote.
-impl waiting::Produce for u64 {
-    fn gives_up(&self) -> bool {
+/// In tests, a delayed produce is a number that identifies the write.
+impl delayed_requests::DelayedProduce for u64 {
+    fn is_abortable(&self) -> bool {
         true
     }
 }
 
-/// A fetch that needs to know nothing.
-impl waiting::Fetch for () {
-    fn on_readable(&self, _: u64) -> Heard {
-        Heard::TooLittle
+/// In tests, a fetch watcher ignores all notifications.
+impl delayed_requests::FetchWatcher for () {
+    fn on_readable(&self, _: u64) -> WatchAction {
+        WatchAction::KeepWaiting
     }
 
     fn on_change(&self) {}
 }
 
-/// What metadata says where every broker of `replicas` has a replica.
-pub(crate) fn led(
+/// Builds leader metadata from (leader epoch, partition epoch), the ISR and the replicas.
+pub(crate) fn leader_metadata(
     epochs: (i32, i32),
     isr: &[i32],
     replicas: &[i32],
@@ -45,7 +46,7 @@ pub(crate) fn led(
     }
 }
 
-/// A batch of nobody's in its place.
+/// Builds a batch header without a producer id, at the given offset and leader epoch.
 pub(crate) fn batch(base_offset: Offset, count: i32, leader_epoch: LeaderEpoch) -> BatchHeader {
     BatchHeader {
         base_offset,

@@ -1,6 +1,6 @@
 //! How a node forms, joins or restores a cluster before its broker starts.
 
-pub mod cluster;
-pub mod restore;
-pub mod sole_seed;
-pub mod strangers;
+pub mod cluster_formation;
+pub mod foreign_cluster;
+pub mod restore_from_backup;
+pub mod single_seed_check;

@@ -1,7 +1,8 @@
-//! Who a data directory belongs to: written once its cluster is known, before any data.
+//! The `identity` file of a data directory, like Kafka's `meta.properties`: written once the
+//! cluster is known, before any data.
 //!
-//! A node among others writes it anew at each start, before anybody hears of that start: whoever
-//! remembers a later one knows that the directory was put back from a copy.
+//! A cluster member rewrites it at each start, before any peer learns of that start. A peer that
+//! remembers a later start therefore knows that the directory was restored from a copy.
 
 use std::{
     collections::BTreeMap,
@@ -11,82 +12,84 @@ use std::{
     sync::Arc,
 };
 
-use tidelog_journal::env::{Caching, File, FileSystem, Open, read_exact_at, write_all_at};
+use tidelog_journal::env::{Caching, File, FileSystem, OpenMode, read_exact_at, write_all_at};
 use tidelog_peers::{incarnation, start_number};
 use tidelog_types::{BrokerId, Uuid};
 
-/// Of a node that was alone when it began. The first release reads no other, and skips the lines
-/// that it doesn't know.
+/// The version 1 heading, for a node that began standalone. The first release reads only this
+/// version, and skips unknown lines.
 const HEADING_ALONE: &str = "tidelog identity 1";
-/// The same with a line that no release may skip: how the node came to its cluster.
+/// The version 2 heading. It adds a line that no release may skip: how the node entered its
+/// cluster.
 const HEADING: &str = "tidelog identity 2";
 const FILE: &str = "identity";
-/// What is renamed to it. In between, it keeps a block of the disk.
+/// The temporary file that is renamed to `identity`. Between starts it reserves a disk block.
 const NEXT_FILE: &str = "identity.new";
 const NEXT_TEXT: &str = "keeps room for the next start on a full disk\n";
-/// That of before, where a start without `raft/` replaced it.
-const KEPT_FILE: &str = "identity.old";
-/// What says whose data a directory of Apache Kafka's holds.
-const KAFKAS_FILE: &str = "meta.properties";
-/// Metrics are floating point: up to here they show every whole number exactly.
+/// The previous identity, kept when a start without `raft/` replaces it.
+const OLD_FILE: &str = "identity.old";
+/// The file that identifies an Apache Kafka data directory.
+const KAFKA_META_FILE: &str = "meta.properties";
+/// The largest Raft id. Metrics are `f64`, which represents integers exactly up to this value.
 const RAFT_ID_MAX: u64 = (1 << 53) - 1;
-/// Bytes that an identity file never reaches; anything longer is something else.
+/// The size limit of an identity file. A longer file counts as damaged.
 const BYTES_MAX: u64 = 4096;
 
-/// What distinguishes this directory from every other.
+/// The ids that distinguish a data directory from every other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster, as clients see it.
+    /// The cluster id that clients see.
     pub cluster_id: Uuid,
-    /// The broker.
+    /// The broker's `node.id`.
     pub node_id: BrokerId,
-    /// This directory.
+    /// The id of this data directory.
     pub directory_id: Uuid,
-    /// This directory's name in the metadata quorum, so that a wiped disk comes back as somebody
-    /// else. Never 0.
+    /// The directory's id in the metadata quorum, so that a wiped disk returns as a new member.
+    /// Never 0.
     pub raft_id: u64,
-    /// How the node came to its cluster.
-    pub beginning: Beginning,
-    /// Its newest start among other nodes; `None` if there was none.
+    /// How the node entered its cluster.
+    pub beginning: JoinMode,
+    /// The incarnation of the node's latest start as a cluster member; `None` if there was none.
     pub incarnation_id: Option<Uuid>,
-    /// How often an operator has let its cluster go on without a majority. Nodes of an older
-    /// generation don't belong to it any more.
+    /// The number of times an operator has forced the cluster to continue without a majority. Nodes
+    /// of an older generation no longer belong to the cluster.
     pub generation: u32,
-    /// A checksum of the host name and the directory's path at its newest start among other nodes.
+    /// A checksum of the host name and the directory's path at the latest start as a cluster
+    /// member.
     pub location: Option<u32>,
 }
 
-/// How a node came to its cluster.
+/// How a node entered its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Beginning {
-    /// There was no other node. It founded the cluster, which others may have joined later.
+pub enum JoinMode {
+    /// The node founded the cluster standalone. Other nodes may have joined later.
     Alone,
-    /// It founded the cluster for others too.
+    /// The node founded a cluster of several nodes.
     Founded,
-    /// Others founded it. Such a node never begins to vote by itself.
+    /// The node joined an existing cluster. Such a node never makes itself a voter.
     Joined,
 }
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What it said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file is not an identity, or not a whole one.
+    /// The identity file is malformed or incomplete.
     #[error("{}: damaged ({what}); restore it from a backup of this directory", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         what: &'static str,
     },
-    /// There is data, but nothing says whose.
+    /// The directory holds data but no identity file.
     #[error(
         "{}: holds data but no identity file; refusing to start as a new node over it",
         path.display()
@@ -95,7 +98,7 @@ pub enum IdentityError {
         /// The directory.
         path: PathBuf,
     },
-    /// There is metadata, which comes after the log, and no log.
+    /// The directory holds metadata but no WAL, although the WAL is always created first.
     #[error(
         "{}: holds metadata, but wal/checkpoint is missing; refusing to start with empty \
          partitions: is the disk of wal/ mounted?",
@@ -105,33 +108,34 @@ pub enum IdentityError {
         /// The directory.
         path: PathBuf,
     },
-    /// It is a directory of Apache Kafka's.
+    /// The directory belongs to Apache Kafka.
     #[error(
-        "{}: holds data of Apache Kafka ({KAFKAS_FILE}), which Tidelog cannot read; choose another \
-         directory, and copy the topics over with a tool such as MirrorMaker",
+        "{}: holds data of Apache Kafka ({KAFKA_META_FILE}), which Tidelog cannot read; choose \
+         another directory, and copy the topics over with a tool such as MirrorMaker",
         path.display()
     )]
-    Kafkas {
+    KafkaDirectory {
         /// The directory.
         path: PathBuf,
     },
-    /// The directory is another broker's.
+    /// The directory belongs to another broker.
     #[error("{}: belongs to node.id {}, but node.id is {}", path.display(), owner.0, node_id.0)]
     Foreign {
         /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The node id stored in the directory.
         owner: BrokerId,
-        /// Who asked.
+        /// The configured node id.
         node_id: BrokerId,
     },
 }
 
 impl Identity {
-    /// Finds the directory's identity; `None` for a new directory, which has none yet.
+    /// Reads and validates the directory's identity. Returns `None` for a new directory.
     ///
     /// # Errors
-    /// For a damaged or foreign identity, data without one, or a file system that refuses.
+    /// If the identity is damaged or another node's, there is data without an identity, or I/O
+    /// fails.
     pub fn find(
         fs: &dyn FileSystem,
         dir: &Path,
@@ -145,30 +149,30 @@ impl Identity {
                 let owner = identity.node_id;
                 return Err(IdentityError::Foreign { path: dir.to_owned(), owner, node_id });
             }
-            refuse_lost_log(fs, dir)?;
+            reject_missing_wal(fs, dir)?;
             return Ok(Some(identity));
         }
-        refuse_kafkas(fs, dir)?;
+        reject_kafka_dir(fs, dir)?;
         if holds_data(fs, dir).map_err(io)? {
             return Err(IdentityError::Missing { path: dir.to_owned() });
         }
         Ok(None)
     }
 
-    /// Whether a node has used this directory before.
+    /// Returns whether the directory has an identity file.
     pub fn exists(fs: &dyn FileSystem, dir: &Path) -> bool {
         fs.exists(&dir.join(FILE)).unwrap_or(false)
     }
 
-    /// Reads the identity that a directory has.
+    /// Reads a directory's identity file.
     ///
     /// # Errors
-    /// Where there is none, or it is damaged.
+    /// If the file is missing or damaged.
     pub fn read(fs: &dyn FileSystem, dir: &Path) -> Result<Identity, IdentityError> {
         let path = dir.join(FILE);
         let io = |source| IdentityError::Io { path: path.clone(), source };
         let damaged = |what| IdentityError::Damaged { path: path.clone(), what };
-        let file = fs.open(&path, Open::Read, Caching::Buffered).map_err(io)?;
+        let file = fs.open(&path, OpenMode::Read, Caching::Buffered).map_err(io)?;
         let len = file.len().map_err(io)?;
         if len > BYTES_MAX {
             return Err(damaged("too long"));
@@ -179,8 +183,8 @@ impl Identity {
         decode(text).map_err(damaged)
     }
 
-    /// Draws the identity of a new directory whose node is alone.
-    pub fn draw(node_id: BrokerId, random: &mut dyn FnMut() -> Uuid) -> Identity {
+    /// Generates a random identity for the new directory of a standalone node.
+    pub fn generate(node_id: BrokerId, random: &mut dyn FnMut() -> Uuid) -> Identity {
         let mut raft_id = 0;
         while raft_id == 0 {
             let bytes = random().0;
@@ -193,14 +197,14 @@ impl Identity {
             node_id,
             directory_id,
             raft_id,
-            beginning: Beginning::Alone,
+            beginning: JoinMode::Alone,
             incarnation_id: None,
             generation: 0,
             location: None,
         }
     }
 
-    /// The same directory in its next start among other nodes.
+    /// Returns this identity with the incarnation id of its next start as a cluster member.
     #[must_use]
     pub fn next_start(self, random: &mut dyn FnMut() -> Uuid) -> Identity {
         let last = self.incarnation_id.as_ref().and_then(start_number).unwrap_or(0);
@@ -208,35 +212,35 @@ impl Identity {
         Identity { incarnation_id, ..self }
     }
 
-    /// Gives a directory this identity, in one step, and makes it durable.
+    /// Writes this identity to a directory, atomically and durably.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// If a file system operation fails.
     pub fn create(&self, fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityError> {
         let written = self.write(fs, dir, FILE);
         written.map_err(|source| IdentityError::Io { path: dir.join(FILE), source })
     }
 
-    /// Keeps a directory's identity beside the one that follows: without it, a metadata log that is
-    /// found later belongs to nobody.
+    /// Saves this identity as `identity.old` before it is replaced. Without it, a metadata log that
+    /// turns up later could not be matched to an identity.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn keep(&self, fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityError> {
-        let written = self.write(fs, dir, KEPT_FILE);
-        written.map_err(|source| IdentityError::Io { path: dir.join(KEPT_FILE), source })
+    /// If a file system operation fails.
+    pub fn save_as_old(&self, fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityError> {
+        let written = self.write(fs, dir, OLD_FILE);
+        written.map_err(|source| IdentityError::Io { path: dir.join(OLD_FILE), source })
     }
 
     fn write(&self, fs: &dyn FileSystem, dir: &Path, name: &str) -> io::Result<()> {
         let temporary = dir.join(NEXT_FILE);
-        let file = write_over(fs, &temporary, &self.encode())?;
+        let file = overwrite(fs, &temporary, &self.encode())?;
         file.sync()?;
         fs.rename(&temporary, &dir.join(name))?;
         fs.sync_dir(dir)?;
         if self.incarnation_id.is_some() {
-            // The next start writes again, and the disk may be full then. Without this block, it
-            // only needs a free one.
-            let kept = write_over(fs, &temporary, NEXT_TEXT).and_then(|file| file.sync());
+            // Reserve a block for the next start's write, when the disk may be full. If this fails,
+            // the next start merely needs a free block.
+            let kept = overwrite(fs, &temporary, NEXT_TEXT).and_then(|file| file.sync());
             if let Err(error) = kept.and_then(|()| fs.sync_dir(dir)) {
                 let path = temporary.display();
                 tracing::warn!(%path, %error, "the next start needs a free block on the disk");
@@ -251,10 +255,10 @@ impl Identity {
 
     fn encode(&self) -> String {
         let beginning = match self.beginning {
-            Beginning::Alone if self.generation == 0 => None,
-            Beginning::Alone => Some("alone"),
-            Beginning::Founded => Some("founded"),
-            Beginning::Joined => Some("joined"),
+            JoinMode::Alone if self.generation == 0 => None,
+            JoinMode::Alone => Some("alone"),
+            JoinMode::Founded => Some("founded"),
+            JoinMode::Joined => Some("joined"),
         };
         let mut text = format!(
             "{}\ncluster_id={}\nnode_id={}\ndirectory_id={}\nraft_id={}\n",
@@ -280,43 +284,43 @@ impl Identity {
     }
 }
 
-/// Replaces a file's text in the block that it has.
-fn write_over(fs: &dyn FileSystem, path: &Path, text: &str) -> io::Result<Arc<dyn File>> {
-    let mut file = fs.open(path, Open::CreateOrOpen, Caching::Buffered)?;
-    if file.has_other_names() {
-        // A backup's hard link would get this text too.
+/// Overwrites a file in place, reusing its disk block.
+fn overwrite(fs: &dyn FileSystem, path: &Path, text: &str) -> io::Result<Arc<dyn File>> {
+    let mut file = fs.open(path, OpenMode::CreateOrOpen, Caching::Buffered)?;
+    if file.has_other_links() {
+        // Overwriting would also change a backup that is a hard link to this file.
         fs.remove_file(path)?;
-        file = fs.open(path, Open::CreateNew, Caching::Buffered)?;
+        file = fs.open(path, OpenMode::CreateNew, Caching::Buffered)?;
     }
     write_all_at(&*file, &mut [IoSlice::new(text.as_bytes())], 0)?;
     file.set_len(text.len() as u64)?;
     Ok(file)
 }
 
-/// Refuses a directory that Apache Kafka keeps its data in.
+/// Rejects an Apache Kafka data directory.
 ///
 /// # Errors
-/// Says what the directory is, or that the file system refused.
-pub fn refuse_kafkas(fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityError> {
+/// If the directory is Kafka's, or I/O fails.
+pub fn reject_kafka_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityError> {
     let has = |name: &str| {
         let path = dir.join(name);
         fs.exists(&path).map_err(|source| IdentityError::Io { path, source })
     };
-    if has(KAFKAS_FILE)? && !has(FILE)? {
-        return Err(IdentityError::Kafkas { path: dir.to_owned() });
+    if has(KAFKA_META_FILE)? && !has(FILE)? {
+        return Err(IdentityError::KafkaDirectory { path: dir.to_owned() });
     }
     Ok(())
 }
 
-/// Refuses a directory whose log of records is gone, be it that its disk is not mounted: whoever
-/// opens it makes a new log, and nothing shows any more that there was another.
+/// Rejects a directory whose WAL is missing, for example because its disk is not mounted. Opening
+/// it would create a new WAL and hide the loss.
 ///
-/// A start opens the log before the metadata, and a log that was opened once has a checkpoint, or
-/// at least one copy of it.
+/// Startup opens the WAL before the metadata, and a WAL that was ever opened has a checkpoint or at
+/// least one copy of it.
 ///
 /// # Errors
-/// Says that the log is gone, or that the file system refused.
-pub fn refuse_lost_log(fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityError> {
+/// If the WAL is missing, or I/O fails.
+pub fn reject_missing_wal(fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityError> {
     let exists = |name: &str| {
         let path = dir.join(name);
         fs.exists(&path).map_err(|source| IdentityError::Io { path, source })
@@ -342,9 +346,9 @@ fn decode(text: &str) -> Result<Identity, &'static str> {
         directory_id: field("directory_id").and_then(Uuid::parse).ok_or("no directory_id")?,
         raft_id: field("raft_id").and_then(|n| n.parse().ok()).ok_or("no raft_id")?,
         beginning: match (heading, field("beginning")) {
-            (HEADING_ALONE, _) | (HEADING, Some("alone")) => Beginning::Alone,
-            (HEADING, Some("founded")) => Beginning::Founded,
-            (HEADING, Some("joined")) => Beginning::Joined,
+            (HEADING_ALONE, _) | (HEADING, Some("alone")) => JoinMode::Alone,
+            (HEADING, Some("founded")) => JoinMode::Founded,
+            (HEADING, Some("joined")) => JoinMode::Joined,
             (HEADING, _) => return Err("neither founded nor joined"),
             _ => return Err("not an identity of version 1 or 2"),
         },
@@ -363,7 +367,7 @@ pub fn checksum(text: &str) -> u32 {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, text.as_bytes()) as u32
 }
 
-/// Whether a node ever got further here than writing its identity.
+/// Returns whether the directory holds WAL, Raft or topic data.
 fn holds_data(fs: &dyn FileSystem, dir: &Path) -> io::Result<bool> {
     for name in ["wal", "raft", "topics"] {
         let path = dir.join(name);
@@ -394,12 +398,12 @@ mod tests {
         if let Some(found) = Identity::find(&StdFileSystem, dir, node_id).map_err(said)? {
             return Ok(found);
         }
-        let made = Identity::draw(node_id, &mut counting());
+        let made = Identity::generate(node_id, &mut counting());
         made.create(&StdFileSystem, dir).map_err(said).map(|()| made)
     }
 
     #[test]
-    fn an_identity_is_made_once_and_read_ever_after() {
+    fn an_identity_is_created_once_and_then_read_back() {
         let dir = tempfile::tempdir().expect("a directory");
         let made = load(dir.path(), 3).expect("made");
         std::fs::create_dir_all(dir.path().join("wal/x")).expect("data");
@@ -411,12 +415,12 @@ mod tests {
     #[test]
     fn only_a_node_that_began_with_others_needs_the_second_version() {
         for (beginning, heading) in [
-            (Beginning::Alone, "tidelog identity 1\n"),
-            (Beginning::Founded, "tidelog identity 2\n"),
-            (Beginning::Joined, "tidelog identity 2\n"),
+            (JoinMode::Alone, "tidelog identity 1\n"),
+            (JoinMode::Founded, "tidelog identity 2\n"),
+            (JoinMode::Joined, "tidelog identity 2\n"),
         ] {
             let dir = tempfile::tempdir().expect("a directory");
-            let made = Identity { beginning, ..Identity::draw(BrokerId(1), &mut counting()) };
+            let made = Identity { beginning, ..Identity::generate(BrokerId(1), &mut counting()) };
             made.create(&StdFileSystem, dir.path()).expect("a file");
             let text = std::fs::read_to_string(dir.path().join(FILE)).expect("text");
             assert!(text.starts_with(heading), "{text}");
@@ -425,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn each_start_among_others_is_known_before_anybody_hears_of_it() {
+    fn each_start_in_a_cluster_is_persisted_with_a_higher_number() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut known = load(dir.path(), 1).expect("made");
         assert_eq!(known.incarnation_id, None);
@@ -437,7 +441,7 @@ mod tests {
         }
     }
 
-    /// What the first release makes of an identity file.
+    /// Parses an identity file as the first release does.
     fn first_release_reads(text: &str) -> Result<Vec<&str>, &'static str> {
         let (body, tail) = text.rsplit_once("crc32c=").ok_or("no checksum")?;
         if tail != format!("{:08x}\n", checksum(body)) {
@@ -457,13 +461,13 @@ mod tests {
 
     #[test]
     fn the_first_release_opens_what_began_alone_and_refuses_what_went_on_without_a_majority() {
-        let alone = Identity::draw(BrokerId(1), &mut counting()).next_start(&mut counting());
+        let alone = Identity::generate(BrokerId(1), &mut counting()).next_start(&mut counting());
         let raft_id = alone.raft_id.to_string();
         let text = alone.encode();
         let read = first_release_reads(&text).expect("lines that it doesn't know are skipped");
         assert_eq!((read[1], read[3]), ("1", &*raft_id));
         for (beginning, generation) in
-            [(Beginning::Alone, 1), (Beginning::Founded, 0), (Beginning::Joined, 2)]
+            [(JoinMode::Alone, 1), (JoinMode::Founded, 0), (JoinMode::Joined, 2)]
         {
             let later = Identity { beginning, generation, ..alone };
             assert_eq!(decode(&later.encode()), Ok(later));
@@ -475,14 +479,14 @@ mod tests {
     fn a_raft_id_is_never_0_and_a_metric_shows_it_exactly() {
         for (first, expected) in [(0_u128, 1), (u128::from(u64::MAX), RAFT_ID_MAX), (7, 7)] {
             let mut drawn = [first, 1, 2, 3].into_iter().map(|bits| Uuid(bits.to_be_bytes()));
-            let made = Identity::draw(BrokerId(1), &mut || drawn.next().expect("enough"));
+            let made = Identity::generate(BrokerId(1), &mut || drawn.next().expect("enough"));
             assert_eq!(made.raft_id, expected);
             assert_eq!(made.raft_id as f64 as u64, made.raft_id);
         }
     }
 
     #[test]
-    fn data_without_an_identity_is_nobodys() {
+    fn data_without_an_identity_is_rejected() {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::create_dir_all(dir.path().join("wal/x")).expect("data");
         let refused = load(dir.path(), 1).expect_err("data");
@@ -490,9 +494,9 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_apache_kafkas_is_called_so_and_left_alone() {
+    fn a_kafka_directory_is_rejected_and_left_untouched() {
         let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join(KAFKAS_FILE);
+        let path = dir.path().join(KAFKA_META_FILE);
         std::fs::write(&path, "version=1\nnode.id=1\n").expect("a file");
         let refused = load(dir.path(), 1).expect_err("Kafka's");
         let said = "DIR: holds data of Apache Kafka (meta.properties), which Tidelog cannot read; ";
@@ -506,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_without_a_log_has_lost_it() {
+    fn metadata_without_a_wal_is_rejected() {
         let dir = tempfile::tempdir().expect("a directory");
         let made = load(dir.path(), 1).expect("made");
         std::fs::create_dir_all(dir.path().join("raft/group-0/log")).expect("metadata");
@@ -522,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_every_truncation_is_detected() {
         let dir = tempfile::tempdir().expect("a directory");
         load(dir.path(), 1).expect("made");
         let path = dir.path().join(FILE);

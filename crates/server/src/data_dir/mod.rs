@@ -1,6 +1,6 @@
 //! The data directory: its identity, copy detection, disk reserve and topic names.
 
+pub mod copy_marker;
+pub mod disk_reserve;
 pub mod identity;
-pub mod original;
-pub mod reserve;
 pub mod topic_names;

@@ -1,4 +1,4 @@
-//! What topics are called, as the metadata log of a data directory has it: a stopped node's too.
+//! Reads topic names from a data directory's metadata log, whether or not the node is running.
 
 use std::{
     collections::BTreeMap,
@@ -13,15 +13,15 @@ use tidelog_raft::eraftpb::EntryType;
 use tidelog_types::TopicId;
 use tidelog_wal::TopicNames;
 
-use crate::tools::look;
+use crate::tools::inspect;
 
-/// How long names count as new: a topic that is not among them is not known to the log either.
-const NEW_FOR: Duration = Duration::from_secs(10);
+/// How long cached names stay fresh. Within this time, an unknown topic id doesn't cause a reread.
+const CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// Names of the topics that the metadata log tells of, deleted ones too. As many as can be read:
-/// a node may be writing to it, and ids do without them.
+/// Returns the names of all topics in the metadata log, including deleted ones. Best effort: a node
+/// may be writing the log, and callers can fall back to topic ids.
 pub fn read(data_dir: &Path) -> BTreeMap<TopicId, String> {
-    let Ok(found) = look::read(data_dir) else { return BTreeMap::new() };
+    let Ok(found) = inspect::read(data_dir) else { return BTreeMap::new() };
     let mut names = BTreeMap::new();
     if let Some(Ok(image)) = found.snapshot_data.as_ref().map(snapshot::decode) {
         let topics = image.topics();
@@ -39,12 +39,12 @@ pub fn read(data_dir: &Path) -> BTreeMap<TopicId, String> {
     names
 }
 
-/// The same for a running node, which seldom asks: read when there is a topic to name.
+/// Returns a lazy, cached name lookup for the WAL of a running node, which seldom needs a name.
 pub fn for_log(data_dir: PathBuf) -> TopicNames {
     let known = Mutex::new((BTreeMap::new(), None::<Instant>));
     TopicNames::new(move |id| {
         let (names, read_at) = &mut *lock(&known);
-        let is_old = read_at.is_none_or(|read_at| read_at.elapsed() > NEW_FOR);
+        let is_old = read_at.is_none_or(|read_at| read_at.elapsed() > CACHE_TTL);
         if is_old && !names.contains_key(&id) {
             (*names, *read_at) = (read(&data_dir), Some(Instant::now()));
         }

@@ -1,11 +1,11 @@
-//! `tidelog dev`: several nodes on this machine as one cluster, for whoever wants to try something.
+//! `tidelog dev`: runs a local cluster of several nodes for experiments.
 //!
-//! Each node is a process of this binary. If one ends, the others go on, so that people see what
-//! their clients make of it.
+//! Each node is a child process of this binary. If one exits, the others keep running, so that
+//! users can see how their clients handle the failure.
 
-mod enter;
-mod layout;
-mod nodes;
+mod enter_key;
+mod node_layout;
+mod node_processes;
 
 use std::{
     env,
@@ -23,16 +23,16 @@ use tidelog_journal::env::std::StdFileSystem;
 use tokio::{runtime::Builder, time::timeout};
 
 use self::{
-    enter::Enter,
-    layout::{PORT_MAX, Ports},
-    nodes::{News, Nodes},
+    enter_key::EnterKey,
+    node_layout::{PORT_MAX, Ports},
+    node_processes::{NodeEvent, Nodes},
 };
-use crate::runtime::{claim::is_in_use, signals::Signals};
+use crate::runtime::{exclusive_resources::is_in_use, signals::Signals};
 
-/// How long a start may take before it is told where to look.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// The startup time after which the user is pointed to the nodes' logs.
+const SLOW_START_AFTER: Duration = Duration::from_secs(15);
 
-/// What to start.
+/// Arguments of `tidelog dev`.
 #[derive(Debug, Args)]
 pub struct DevArgs {
     /// How many nodes
@@ -61,10 +61,10 @@ pub struct DevArgs {
     set: Vec<String>,
 }
 
-/// Runs the nodes until a signal, or until none is left.
+/// Runs the nodes until a signal arrives or all nodes have exited.
 ///
 /// # Errors
-/// When one can't be started, or all have ended by themselves.
+/// If a node can't be started, or all nodes have exited on their own.
 pub fn run(args: &DevArgs) -> anyhow::Result<()> {
     let ports = Ports::choose(args.port_base, args.nodes)?;
     Ports::check(&ports)?;
@@ -72,7 +72,7 @@ pub fn run(args: &DevArgs) -> anyhow::Result<()> {
         Some(dir) => (dir.clone(), false),
         None => (env::temp_dir().join(format!("tidelog-dev-{}", random_uuid())), true),
     };
-    // Records are nobody else's business.
+    // Mode 0700 keeps other users from reading the records.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     made.with_context(|| format!("cannot create {}", dir.display()))?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -82,11 +82,11 @@ pub fn run(args: &DevArgs) -> anyhow::Result<()> {
     removed.with_context(|| format!("cannot remove {}", dir.display()))
 }
 
-/// Removes what the nodes have stored, unless one runs that somebody has started again by hand.
+/// Removes the nodes' data, unless a node that was restarted by hand is still running.
 fn remove(dir: &Path, nodes: usize) -> io::Result<()> {
-    let is_in_use = |node: &usize| is_in_use(&StdFileSystem, &dir.join(layout::name(*node)));
+    let is_in_use = |node: &usize| is_in_use(&StdFileSystem, &dir.join(node_layout::name(*node)));
     let Some(node) = (0..nodes).find(is_in_use) else { return fs::remove_dir_all(dir) };
-    say(&format!("node {} still runs, so {} stays\n", node + 1, dir.display()));
+    print_text(&format!("node {} still runs, so {} stays\n", node + 1, dir.display()));
     Ok(())
 }
 
@@ -104,49 +104,64 @@ async fn serve(args: &DevArgs, dir: &Path, ports: &[Ports]) -> anyhow::Result<()
     ended
 }
 
-/// Ends only if the nodes do.
+/// Supervises the nodes. Returns only if startup fails or all nodes have exited.
 async fn run_nodes(
     args: &DevArgs,
     dir: &Path,
     ports: &[Ports],
     nodes: &mut Nodes,
 ) -> anyhow::Result<()> {
-    if let Ok(ready) = timeout(PATIENCE, nodes.wait_until_ready()).await {
+    if let Ok(ready) = timeout(SLOW_START_AFTER, nodes.wait_until_ready()).await {
         ready?;
     } else {
-        say(&format!("still starting; the nodes' logs are {}\n", dir.join("node-*.log").display()));
+        print_text(&format!(
+            "still starting; the nodes' logs are {}\n",
+            dir.join("node-*.log").display()
+        ));
         nodes.wait_until_ready().await?;
     }
     let program = env::args().next().unwrap_or_else(|| "tidelog".to_owned());
     let (is_temporary, second) = (args.data_dir.is_none(), nodes.process_id(1));
-    let mut enter = Enter::find();
-    say(&layout::told(&program, dir, ports, is_temporary, second, enter.is_possible));
+    let mut enter = EnterKey::detect();
+    print_text(&node_layout::ready_banner(
+        &program,
+        dir,
+        ports,
+        is_temporary,
+        second,
+        enter.is_possible,
+    ));
     loop {
-        let (node, news) = tokio::select! {
-            news = nodes.news() => news.expect("the last one's end is the end"),
+        let (node, event) = tokio::select! {
+            event = nodes.next_event() => event.expect("the last one's end is the end"),
             () = enter.pressed() => {
                 nodes.start_missing()?;
                 continue;
             }
         };
         let number = node + 1;
-        match news {
-            News::Ready => {
+        match event {
+            NodeEvent::Ready => {
                 let process = nodes.process_id(node).expect("it has just said that it is ready");
-                say(&format!("node {number} is ready again (process {process})\n"));
+                print_text(&format!("node {number} is ready again (process {process})\n"));
             }
-            News::NotReady(why) => {
-                say(&format!("node {number} runs again, but isn't ready: {why}\n"))
+            NodeEvent::NotReady(why) => {
+                print_text(&format!("node {number} runs again, but isn't ready: {why}\n"))
             }
-            News::Ended(status) if nodes.is_any_left() => {
+            NodeEvent::Exited(status) if nodes.is_any_running() => {
                 let then = match enter.is_possible {
                     true => "; Enter starts it again".to_owned(),
-                    false => format!("; this starts it again:\n  {}", nodes.typed(&program, node)),
+                    false => format!(
+                        "; this starts it again:\n  {}",
+                        nodes.shell_command(&program, node)
+                    ),
                 };
                 let log = nodes.log(node).display();
-                say(&format!("node {number} has ended ({status}); its log is {log}{then}\n"));
+                print_text(&format!(
+                    "node {number} has ended ({status}); its log is {log}{then}\n"
+                ));
             }
-            News::Ended(status) => bail!(
+            NodeEvent::Exited(status) => bail!(
                 "node {number} has ended ({status}), and no other is left\n{}",
                 nodes.last_lines(node)
             ),
@@ -154,8 +169,8 @@ async fn run_nodes(
     }
 }
 
-/// Whoever does not read standard output misses nothing else.
-fn say(text: &str) {
+/// Prints to standard output, ignoring write errors.
+fn print_text(text: &str) {
     let mut out = io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }

@@ -1,8 +1,8 @@
-//! Metrics and health over HTTP, for those who watch: read only, loopback unless told otherwise.
+//! The read-only HTTP server for metrics and health checks, on loopback by default.
 //!
-//! On a thread of its own, so that neither the pages nor what they ask the system hold up clients,
-//! and so that they answer when clients are not. Connections and their time are bounded: whoever
-//! sends half a request gives way to the next.
+//! It runs on its own thread, so that its system calls don't delay Kafka clients and it still
+//! responds when the broker doesn't. Connections are limited in number and duration, so an
+//! incomplete request can't block later ones.
 
 use std::{
     io,
@@ -26,7 +26,7 @@ use hyper_util::{
 };
 use prometheus::{Registry, TextEncoder};
 use tidelog_net::ClientLog;
-use tidelog_protocol::stranger::Stranger;
+use tidelog_protocol::foreign_protocol::ForeignProtocol;
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Builder,
@@ -35,52 +35,56 @@ use tokio::{
 };
 use tracing::info;
 
-use crate::monitoring::stage::Stage;
+use crate::monitoring::readiness::NodeStatus;
 
-/// How long a request's header may take.
+/// The timeout for reading a request's header.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(5);
-/// How long a connection may take.
+/// The maximum lifetime of a connection.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(15);
-/// Bytes by which another protocol is known.
+/// The number of leading bytes that identify a client of another protocol.
 const START_BYTES: usize = 8;
-/// How long the accept loop rests after a failure, such as having no descriptor left.
-const ACCEPT_REST: Duration = Duration::from_millis(100);
+/// The backoff after a failed accept, for example when file descriptors run out.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What clients are allowed.
+/// Limits on HTTP connections.
 #[derive(Debug, Clone, Copy)]
-struct Bounds {
-    /// Connections at a time; more wait in the backlog.
+struct HttpLimits {
+    /// The maximum number of concurrent connections. Further ones wait in the listen backlog.
     connections_max: usize,
-    /// How long a request's header may take.
+    /// The timeout for reading a request's header.
     header_time_max: Duration,
-    /// How long a connection may take, which is for one request.
+    /// The maximum lifetime of a connection, which serves one request.
     connection_time_max: Duration,
 }
 
-/// What the pages show.
+/// The state that the admin endpoints report.
 pub struct AdminState {
     /// Every metric of the process.
     pub registry: Registry,
-    /// What the node is doing.
-    pub stage: Arc<Stage>,
-    /// Brings gauges up to date that nobody else sets.
+    /// The node's lifecycle state and readiness.
+    pub stage: Arc<NodeStatus>,
+    /// Updates the gauges that are computed only on a scrape.
     pub refresh: Box<dyn Fn() + Send + Sync>,
 }
 
-/// Serves for as long as the process lives, so many connections at a time.
+/// Starts the admin server's thread, which runs until the process exits.
 ///
 /// # Errors
-/// When the system gives no thread, or does not poll the socket.
+/// If the thread cannot be spawned or the socket cannot be polled.
 pub fn start(listener: StdListener, connections_max: usize, state: AdminState) -> io::Result<()> {
-    let bounds = Bounds {
+    let bounds = HttpLimits {
         connections_max,
         header_time_max: HEADER_TIME_MAX,
         connection_time_max: CONNECTION_TIME_MAX,
     };
-    start_within(bounds, listener, state)
+    start_with_limits(bounds, listener, state)
 }
 
-fn start_within(bounds: Bounds, listener: StdListener, state: AdminState) -> io::Result<()> {
+fn start_with_limits(
+    bounds: HttpLimits,
+    listener: StdListener,
+    state: AdminState,
+) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
     let listener = {
@@ -91,58 +95,65 @@ fn start_within(bounds: Bounds, listener: StdListener, state: AdminState) -> io:
     thread::Builder::new().name("admin".to_owned()).spawn(serving).map(drop)
 }
 
-async fn serve(bounds: Bounds, listener: &TcpListener, routes: &Router) {
-    let room = Arc::new(Semaphore::new(bounds.connections_max));
-    let strangers = Arc::new(ClientLog::default());
+async fn serve(bounds: HttpLimits, listener: &TcpListener, routes: &Router) {
+    let permits = Arc::new(Semaphore::new(bounds.connections_max));
+    let log_throttle = Arc::new(ClientLog::default());
     loop {
-        let place = Arc::clone(&room).acquire_owned().await;
+        let permit = Arc::clone(&permits).acquire_owned().await;
         match listener.accept().await {
             Ok((socket, peer)) => {
-                let (routes, strangers) = (routes.clone(), Arc::clone(&strangers));
+                let (routes, log_throttle) = (routes.clone(), Arc::clone(&log_throttle));
                 tokio::spawn(async move {
-                    match stranger(bounds, &socket).await {
-                        Some(stranger) => tell(&strangers, peer, stranger, Instant::now()),
-                        None => answer(bounds, socket, routes).await,
+                    match detect_wrong_protocol(bounds, &socket).await {
+                        Some(stranger) => {
+                            log_wrong_protocol(&log_throttle, peer, stranger, Instant::now())
+                        }
+                        None => serve_connection(bounds, socket, routes).await,
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
-            Err(_) => sleep(ACCEPT_REST).await,
+            Err(_) => sleep(ACCEPT_BACKOFF).await,
         }
     }
 }
 
-/// Looks at what a client sends first, and leaves it to be read.
-async fn stranger(bounds: Bounds, socket: &TcpStream) -> Option<Stranger> {
+/// Peeks at a client's first bytes to detect a protocol other than HTTP.
+async fn detect_wrong_protocol(bounds: HttpLimits, socket: &TcpStream) -> Option<ForeignProtocol> {
     let mut start = [0; START_BYTES];
     let peeked = timeout(bounds.header_time_max, socket.peek(&mut start)).await;
-    Stranger::at_http_port(&start[..peeked.ok()?.ok()?])
+    ForeignProtocol::at_http_port(&start[..peeked.ok()?.ok()?])
 }
 
-/// Says what is wrong, once for each client.
-fn tell(told: &ClientLog<Stranger>, peer: SocketAddr, stranger: Stranger, now: Instant) {
-    let Some(suppressed) = told.may_tell(peer.ip(), stranger, now) else { return };
+/// Logs that a client used the wrong protocol, throttled per client.
+fn log_wrong_protocol(
+    throttle: &ClientLog<ForeignProtocol>,
+    peer: SocketAddr,
+    stranger: ForeignProtocol,
+    now: Instant,
+) {
+    let Some(suppressed) = throttle.should_log(peer.ip(), stranger, now) else { return };
     match stranger {
-        Stranger::Kafka => info!(
+        ForeignProtocol::Kafka => info!(
             %peer, suppressed,
             "a client of Kafka came to the admin port: its bootstrap.servers must name one of \
              listeners, not admin.listener"
         ),
-        Stranger::Tls => info!(
+        ForeignProtocol::Tls => info!(
             %peer, suppressed,
             "a client encrypts with TLS, and the admin pages are plain HTTP: ask for http://"
         ),
-        Stranger::Http => {} // whom the port is for
+        ForeignProtocol::Http => {} // the expected protocol
     }
 }
 
-async fn answer(bounds: Bounds, socket: TcpStream, routes: Router) {
+async fn serve_connection(bounds: HttpLimits, socket: TcpStream, routes: Router) {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(bounds.header_time_max)
         .keep_alive(false)
         .serve_connection(TokioIo::new(socket), TowerToHyperService::new(routes));
-    // What went wrong is between the client and the network.
+    // Errors here come from the client or the network, so they are ignored.
     let _ = timeout(bounds.connection_time_max, connection).await;
 }
 
@@ -192,13 +203,13 @@ mod tests {
 
     use super::*;
 
-    /// Far above any bound that a test sets, far below anybody's patience.
+    /// A timeout that never expires during a test.
     const LONG: Duration = Duration::from_secs(60);
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const READ_TIMEOUT: Duration = Duration::from_secs(20);
     const REQUEST: &[u8] = b"GET /metrics HTTP/1.1\r\nhost: a\r\n\r\n";
 
-    /// Pages of 16 MB, more than the kernel's buffers take, within these bounds.
-    fn pages(bounds: Bounds) -> SocketAddr {
+    /// Starts an admin server whose metrics page has 16 MB, more than the socket buffers hold.
+    fn start_server(bounds: HttpLimits) -> SocketAddr {
         let registry = Registry::new();
         let large = IntGaugeVec::new(Opts::new("large", "Fills a page."), &["number"])
             .expect("a lawful name");
@@ -208,20 +219,20 @@ mod tests {
         registry.register(Box::new(large)).expect("a new name");
         let listener = StdListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("a bound socket");
-        let stage = Arc::new(Stage::new("starting"));
+        let stage = Arc::new(NodeStatus::new("starting"));
         let state = AdminState { registry, stage, refresh: Box::new(|| {}) };
-        start_within(bounds, listener, state).expect("a thread");
+        start_with_limits(bounds, listener, state).expect("a thread");
         address
     }
 
     fn send(address: SocketAddr, bytes: &[u8]) -> TcpStream {
         let mut client = TcpStream::connect(address).expect("a listener");
-        client.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        client.set_read_timeout(Some(READ_TIMEOUT)).expect("a socket");
         client.write_all(bytes).expect("an open connection");
         client
     }
 
-    /// How long the answer to a whole request took.
+    /// Sends a complete request and returns how long the response took.
     fn served_after(address: SocketAddr) -> Duration {
         let start = Instant::now();
         let mut answer = String::new();
@@ -232,13 +243,13 @@ mod tests {
     }
 
     #[test]
-    fn more_connections_than_allowed_wait_until_half_a_request_is_given_up() {
-        let bounds = Bounds {
+    fn connections_over_the_limit_wait_until_an_incomplete_request_times_out() {
+        let bounds = HttpLimits {
             connections_max: 2,
             header_time_max: Duration::from_millis(300),
             connection_time_max: LONG,
         };
-        let address = pages(bounds);
+        let address = start_server(bounds);
         let halves = [send(address, &REQUEST[..10]), send(address, &REQUEST[..10])];
         let waited = served_after(address);
         assert!(waited >= Duration::from_millis(200), "there was room for it after {waited:?}");
@@ -249,15 +260,15 @@ mod tests {
     }
 
     #[test]
-    fn a_client_of_another_protocol_is_sent_away_at_once() {
+    fn a_client_of_another_protocol_is_disconnected_at_once() {
         let bounds =
-            Bounds { connections_max: 1, header_time_max: LONG, connection_time_max: LONG };
-        let address = pages(bounds);
+            HttpLimits { connections_max: 1, header_time_max: LONG, connection_time_max: LONG };
+        let address = start_server(bounds);
         let api_versions: &[u8] = &[0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 1, 0xff, 0xff];
         let client_hello: &[u8] = &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
         for first in [api_versions, client_hello] {
             let mut answer = Vec::new();
-            // Closed, or reset because nobody reads what it sent.
+            // The connection is closed, or reset because the server left the request unread.
             let _ = send(address, first).read_to_end(&mut answer);
             assert_eq!(answer, b"", "{first:?}");
             served_after(address);
@@ -265,13 +276,13 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_take_the_answer_gives_way() {
-        let bounds = Bounds {
+    fn a_client_that_does_not_read_the_response_is_disconnected() {
+        let bounds = HttpLimits {
             connections_max: 1,
             header_time_max: LONG,
             connection_time_max: Duration::from_millis(500),
         };
-        let address = pages(bounds);
+        let address = start_server(bounds);
         let mut deaf = send(address, REQUEST);
         let waited = served_after(address);
         assert!(waited >= Duration::from_millis(300), "the answer was taken in {waited:?}");

@@ -1,5 +1,4 @@
-//! Leaves out log lines that repeat: what is said a thousand times a second is not read, and what
-//! stands between is not found.
+//! Rate-limits repeated log lines per call site, so that they don't drown out the other lines.
 
 use std::{
     collections::HashMap,
@@ -17,73 +16,73 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// Lines of one place in the code within [`WINDOW`]; further ones are counted.
+/// The maximum number of lines per call site within [`WINDOW`]. Further lines are only counted.
 const LINES_MAX: u64 = 20;
-/// How long lines are counted before the place may speak again.
+/// The period after which a call site's line count is reset.
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// Writes lines as `F` does, those at INFO and above at most [`LINES_MAX`] times a [`WINDOW`] for
-/// each place in the code; whoever asked for DEBUG wants all of them.
+/// A log format that wraps `F` and writes at most [`LINES_MAX`] lines per [`WINDOW`] and call site.
+/// DEBUG and TRACE lines are never suppressed.
 pub struct Throttled<F> {
     format: F,
-    // One entry for each place in the code that has spoken: as many as there are in the program.
-    places: Mutex<HashMap<Identifier, Place>>,
+    // One entry per call site that has logged, so the program's size bounds the map.
+    call_sites: Mutex<HashMap<Identifier, CallSite>>,
 }
 
 impl<F> Throttled<F> {
-    /// Nothing was said yet.
+    /// Wraps `format`, with all line counts at zero.
     pub fn new(format: F) -> Throttled<F> {
-        Throttled { format, places: Mutex::default() }
+        Throttled { format, call_sites: Mutex::default() }
     }
 
-    fn may_say(&self, event: &Event<'_>) -> Option<Aside> {
+    fn admit(&self, event: &Event<'_>) -> Option<SuppressionNote> {
         if *event.metadata().level() > Level::INFO {
-            return Some(Aside::None);
+            return Some(SuppressionNote::None);
         }
-        let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-        places.entry(event.metadata().callsite()).or_default().may_say(Instant::now())
+        let mut call_sites = self.call_sites.lock().unwrap_or_else(PoisonError::into_inner);
+        call_sites.entry(event.metadata().callsite()).or_default().admit(Instant::now())
     }
 }
 
-/// What is to be said behind a line, of others like it.
+/// The note about suppressed lines that follows a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Aside {
-    /// Nothing.
+pub enum SuppressionNote {
+    /// No note is needed.
     None,
-    /// So many were left out before it.
-    WereLeftOut(u64),
-    /// It is the last for now.
-    WillBeLeftOut,
+    /// This many lines were suppressed before the current line.
+    WereSuppressed(u64),
+    /// Further lines are suppressed until the window ends.
+    WillBeSuppressed,
 }
 
-/// A format that can say which lines are left out.
-pub trait LeftOut {
-    /// Writes a line of its own, if there is anything to say.
-    fn aside(&self, writer: Writer<'_>, aside: Aside) -> fmt::Result;
+/// A log format that can write a note about suppressed lines.
+pub trait WriteNote {
+    /// Writes the note, if any, as a separate line.
+    fn write_note(&self, writer: Writer<'_>, aside: SuppressionNote) -> fmt::Result;
 }
 
-impl LeftOut for Format<Full> {
-    fn aside(&self, mut writer: Writer<'_>, aside: Aside) -> fmt::Result {
+impl WriteNote for Format<Full> {
+    fn write_note(&self, mut writer: Writer<'_>, aside: SuppressionNote) -> fmt::Result {
         match aside {
-            Aside::None => Ok(()),
-            Aside::WereLeftOut(count) => {
+            SuppressionNote::None => Ok(()),
+            SuppressionNote::WereSuppressed(count) => {
                 writeln!(writer, "    ({count} more lines like this were left out before it)")
             }
-            Aside::WillBeLeftOut => {
+            SuppressionNote::WillBeSuppressed => {
                 writeln!(writer, "    (more lines like this are left out for up to a minute)")
             }
         }
     }
 }
 
-impl LeftOut for Format<Json> {
-    fn aside(&self, mut writer: Writer<'_>, aside: Aside) -> fmt::Result {
+impl WriteNote for Format<Json> {
+    fn write_note(&self, mut writer: Writer<'_>, aside: SuppressionNote) -> fmt::Result {
         let (message, count) = match aside {
-            Aside::None => return Ok(()),
-            Aside::WereLeftOut(count) => {
+            SuppressionNote::None => return Ok(()),
+            SuppressionNote::WereSuppressed(count) => {
                 ("lines like the one before were left out before it", format!(",\"count\":{count}"))
             }
-            Aside::WillBeLeftOut => {
+            SuppressionNote::WillBeSuppressed => {
                 ("lines like the one before are left out for up to a minute", String::new())
             }
         };
@@ -95,7 +94,7 @@ impl<S, N, F> FormatEvent<S, N> for Throttled<F>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
-    F: FormatEvent<S, N> + LeftOut,
+    F: FormatEvent<S, N> + WriteNote,
 {
     fn format_event(
         &self,
@@ -103,38 +102,42 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let Some(aside) = self.may_say(event) else { return Ok(()) };
+        let Some(aside) = self.admit(event) else { return Ok(()) };
         self.format.format_event(context, writer.by_ref(), event)?;
-        self.format.aside(writer, aside)
+        self.format.write_note(writer, aside)
     }
 }
 
-/// One place in the code that logs.
+/// The throttling state of one logging call site.
 #[derive(Debug, Default)]
-struct Place {
-    began: Option<Instant>,
-    said: u64,
-    left_out: u64,
+struct CallSite {
+    window_start: Option<Instant>,
+    written: u64,
+    suppressed: u64,
 }
 
-impl Place {
-    /// What is to be said besides, where this line may be written.
-    fn may_say(&mut self, now: Instant) -> Option<Aside> {
+impl CallSite {
+    /// Counts a line. Returns `None` if it is suppressed, otherwise the note to write after it.
+    fn admit(&mut self, now: Instant) -> Option<SuppressionNote> {
         let is_over = |began: Instant| now.saturating_duration_since(began) >= WINDOW;
-        if self.began.is_none_or(is_over) {
-            self.began = Some(now);
-            self.said = 1;
-            return Some(match std::mem::take(&mut self.left_out) {
-                0 => Aside::None,
-                count => Aside::WereLeftOut(count),
+        if self.window_start.is_none_or(is_over) {
+            self.window_start = Some(now);
+            self.written = 1;
+            return Some(match std::mem::take(&mut self.suppressed) {
+                0 => SuppressionNote::None,
+                count => SuppressionNote::WereSuppressed(count),
             });
         }
-        if self.said < LINES_MAX {
-            self.said += 1;
-            let is_last = self.said == LINES_MAX;
-            return Some(if is_last { Aside::WillBeLeftOut } else { Aside::None });
+        if self.written < LINES_MAX {
+            self.written += 1;
+            let is_last = self.written == LINES_MAX;
+            return Some(if is_last {
+                SuppressionNote::WillBeSuppressed
+            } else {
+                SuppressionNote::None
+            });
         }
-        self.left_out += 1;
+        self.suppressed += 1;
         None
     }
 }
@@ -147,11 +150,11 @@ mod tests {
 
     use super::*;
 
-    /// What was written.
+    /// An in-memory writer that captures the log output.
     #[derive(Clone, Default)]
-    struct Page(Arc<Mutex<Vec<u8>>>);
+    struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Page {
+    impl io::Write for CapturedLog {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().expect("no panic").write(bytes)
         }
@@ -161,7 +164,7 @@ mod tests {
         }
     }
 
-    impl Page {
+    impl CapturedLog {
         fn lines(&self) -> Vec<String> {
             let bytes = self.0.lock().expect("no panic").clone();
             String::from_utf8(bytes).expect("text").lines().map(str::to_owned).collect()
@@ -169,8 +172,8 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_repeats_is_cut_and_others_are_not() {
-        let page = Page::default();
+    fn a_repeating_call_site_is_throttled_and_others_are_not() {
+        let page = CapturedLog::default();
         let writer = page.clone();
         let lines = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
         let lines = lines.event_format(Throttled::new(Format::default().with_ansi(false)));
@@ -189,34 +192,34 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_out_is_told_when_the_window_is_over() {
-        let (mut place, start) = (Place::default(), Instant::now());
-        let first: Vec<_> = (0..25).map(|_| place.may_say(start)).collect();
-        assert_eq!(first[..19], [Some(Aside::None); 19]);
-        assert_eq!(first[19], Some(Aside::WillBeLeftOut));
+    fn the_suppressed_count_is_reported_when_the_window_ends() {
+        let (mut target, start) = (CallSite::default(), Instant::now());
+        let first: Vec<_> = (0..25).map(|_| target.admit(start)).collect();
+        assert_eq!(first[..19], [Some(SuppressionNote::None); 19]);
+        assert_eq!(first[19], Some(SuppressionNote::WillBeSuppressed));
         assert_eq!(first[20..], [None; 5]);
-        assert_eq!(place.may_say(start + WINDOW - Duration::from_millis(1)), None);
-        assert_eq!(place.may_say(start + WINDOW), Some(Aside::WereLeftOut(6)));
-        assert_eq!(place.may_say(start + WINDOW), Some(Aside::None));
+        assert_eq!(target.admit(start + WINDOW - Duration::from_millis(1)), None);
+        assert_eq!(target.admit(start + WINDOW), Some(SuppressionNote::WereSuppressed(6)));
+        assert_eq!(target.admit(start + WINDOW), Some(SuppressionNote::None));
     }
 
     #[test]
-    fn both_formats_say_it_in_a_line_of_their_own() {
+    fn both_formats_write_the_note_on_its_own_line() {
         let plain = |aside| {
             let mut text = String::new();
-            Format::default().aside(Writer::new(&mut text), aside).expect("room");
+            Format::default().write_note(Writer::new(&mut text), aside).expect("room");
             text
         };
         let json = |aside| {
             let mut text = String::new();
-            Format::default().json().aside(Writer::new(&mut text), aside).expect("room");
+            Format::default().json().write_note(Writer::new(&mut text), aside).expect("room");
             text
         };
-        assert_eq!((plain(Aside::None), json(Aside::None)), Default::default());
-        let were = Aside::WereLeftOut(7);
+        assert_eq!((plain(SuppressionNote::None), json(SuppressionNote::None)), Default::default());
+        let were = SuppressionNote::WereSuppressed(7);
         assert_eq!(plain(were), "    (7 more lines like this were left out before it)\n");
         assert!(json(were).starts_with('{') && json(were).ends_with("\"count\":7}\n"));
-        let last = json(Aside::WillBeLeftOut);
+        let last = json(SuppressionNote::WillBeSuppressed);
         assert!(last.starts_with('{') && last.ends_with("for up to a minute\"}\n"), "{last}");
     }
 }

@@ -1,6 +1,6 @@
-//! What the process says, and to whom: log lines to stderr, as text or JSON.
+//! Sets up logging to stderr, as text or JSON.
 //!
-//! The level can change while the process runs. A line that repeats is left out after a while.
+//! The level can change at run time. Repeated lines are rate-limited.
 
 use std::{
     env::{self, VarError},
@@ -20,29 +20,29 @@ use tracing_subscriber::{
 
 use crate::monitoring::log_throttle::Throttled;
 
-/// Chooses levels in the usual form: `debug`, `info,tidelog_raft=trace`. Wins over the setting that
-/// the process is started with, not over what it was changed to while brokers ran.
+/// The variable that sets the log filter, such as `debug` or `info,tidelog_raft=trace`. It
+/// overrides the static `logging.level`, but not a dynamic change of that setting.
 const VARIABLE: &str = "TIDELOG_LOG";
 
-/// How lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     Plain,
     /// One JSON object a line, for machines.
     Json,
 }
 
 impl Format {
-    /// What the setting `logging.format` asks for.
+    /// Returns the format for a value of `logging.format`.
     pub fn of(setting: Option<&str>) -> Format {
         if setting == Some("json") { Format::Json } else { Format::Plain }
     }
 }
 
-/// The level of what is logged, changed at run time.
+/// A handle for changing the log level at run time.
 pub struct Level {
-    /// What the environment or the setting asked for at start.
+    /// The filter that the environment or the setting specified at startup.
     started_with: String,
     in_force: Mutex<String>,
     handle: Handle<EnvFilter, Registry>,
@@ -53,9 +53,8 @@ impl Level {
         Level { in_force: Mutex::new(started_with.clone()), started_with, handle }
     }
 
-    /// Heeds what `logging.level` was changed to; without a change, what the process was started
-    /// with.
-    pub fn follow(&self, changed: Option<&str>) {
+    /// Applies a dynamic change of `logging.level`. `None` restores the startup level.
+    pub fn apply(&self, changed: Option<&str>) {
         let wanted = changed.unwrap_or(&self.started_with);
         let mut in_force = self.in_force.lock().unwrap_or_else(PoisonError::into_inner);
         if *in_force == wanted {
@@ -76,7 +75,7 @@ impl Level {
 /// Starts logging; `setting` is the value of `logging.level`.
 ///
 /// # Errors
-/// When the environment or the setting asks for something that is no level.
+/// If the environment or the setting specifies an invalid level.
 pub fn start(format: Format, setting: &str) -> Result<Level, String> {
     let (origin, text) = match env::var(VARIABLE) {
         Ok(text) if !text.trim().is_empty() => (VARIABLE, text),
@@ -102,13 +101,14 @@ pub fn start(format: Format, setting: &str) -> Result<Level, String> {
     Ok(Level::new(text, handle))
 }
 
-/// Writes an ERROR line, whatever the level: the process cannot go on.
-pub fn tell_in_json(message: &str) {
+/// Writes a fatal error as a JSON line, regardless of the log level.
+pub fn log_fatal_json(message: &str) {
     let lines = fmt().json().flatten_event(true).with_writer(io::stderr).finish();
     tracing::subscriber::with_default(lines, || tracing::error!("{message}"));
 }
 
-/// A lone word must be a level: otherwise it would name a module, and nothing at all be logged.
+/// Parses a log filter. A bare word must be a level: `EnvFilter` would take it for a module name
+/// and log nothing.
 fn filter(text: &str) -> Result<EnvFilter, &'static str> {
     const EXPECTED: &str =
         "expected off, error, warn, info, debug or trace, or module=level, separated by commas";
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_is_read_and_anything_else_refused() {
+    fn valid_levels_are_parsed_and_anything_else_is_rejected() {
         for text in ["info", "debug", "OFF", "info,tidelog_raft=trace", "warn, tidelog_wal=debug"] {
             assert!(filter(text).is_ok(), "{text}");
         }
@@ -141,23 +141,23 @@ mod tests {
         let subscriber = tracing_subscriber::registry().with(layer);
         tracing::subscriber::with_default(subscriber, || {
             assert!(!tracing::enabled!(tracing::Level::DEBUG));
-            level.follow(Some("debug"));
+            level.apply(Some("debug"));
             assert!(tracing::enabled!(tracing::Level::DEBUG));
-            level.follow(Some("no level"));
+            level.apply(Some("no level"));
             assert!(tracing::enabled!(tracing::Level::DEBUG), "what cannot be heeded is not");
-            level.follow(Some("info"));
+            level.apply(Some("info"));
             assert!(!tracing::enabled!(tracing::Level::DEBUG));
         });
     }
 
     #[test]
-    fn a_changed_level_wins_over_the_environments_until_the_change_is_taken_back() {
+    fn a_dynamic_level_overrides_the_environment_until_it_is_removed() {
         let (layer, handle) = reload::Layer::new(filter("debug").expect("a level"));
         let level = Level::new("debug".to_owned(), handle);
         let subscriber = tracing_subscriber::registry().with(layer);
         tracing::subscriber::with_default(subscriber, || {
             for (changed, logs_debug) in [(None, true), (Some("info"), false), (None, true)] {
-                level.follow(changed);
+                level.apply(changed);
                 assert_eq!(tracing::enabled!(tracing::Level::DEBUG), logs_debug, "{changed:?}");
             }
         });

@@ -3,4 +3,4 @@
 pub mod admin_http;
 pub mod log_throttle;
 pub mod logging;
-pub mod stage;
+pub mod readiness;

@@ -1,27 +1,27 @@
-//! What a person reads after starting a node: where it listens, and lines to copy.
+//! The startup banner: the node's addresses and example commands.
 
 use std::{env, io, net::SocketAddr, path::Path};
 
 use tidelog_broker::config::Endpoint;
 
-use crate::{data_dir::identity::Identity, runtime::sockets::Place};
+use crate::{data_dir::identity::Identity, runtime::sockets::ListenerAddresses};
 
-/// Between a node's name and why it runs and isn't ready.
+/// The banner text between the program's version and the reason why the node is not ready.
 pub const NOT_READY: &str = " is running, but not ready: ";
 
-/// Prints whether the node is ready, where it listens, and whether its directory is new. Whoever
-/// does not read standard output misses nothing else.
+/// Prints whether the node is ready, where it listens, and whether its directory is new. Errors
+/// writing to standard output are ignored.
 pub fn print(
     problem: Option<String>,
     dir: (&Path, bool),
     identity: &Identity,
-    places: &[Place],
+    listeners: &[ListenerAddresses],
     admin: Option<SocketAddr>,
 ) {
-    // As it was typed: it need not be on the path.
+    // Use the program name as typed, since the binary may not be on the `PATH`.
     let program = env::args().next().unwrap_or_else(|| "tidelog".to_owned());
     let out = &mut io::stdout().lock();
-    let _ = write(out, &program, problem.as_deref(), dir, identity, places, admin);
+    let _ = write(out, &program, problem.as_deref(), dir, identity, listeners, admin);
 }
 
 fn write(
@@ -30,11 +30,11 @@ fn write(
     problem: Option<&str>,
     (dir, is_new): (&Path, bool),
     identity: &Identity,
-    places: &[Place],
+    listeners: &[ListenerAddresses],
     admin: Option<SocketAddr>,
 ) -> io::Result<()> {
     let (cluster_id, node_id) = (identity.cluster_id, identity.node_id);
-    // Its name may be mistyped.
+    // Point out a new directory, since its path may be mistyped.
     let new = if is_new { "new and empty; " } else { "" };
     let version = env!("CARGO_PKG_VERSION");
     match problem {
@@ -43,16 +43,19 @@ fn write(
     }
     writeln!(out, "  data      {} ({new}cluster {cluster_id}, node {node_id})", dir.display())?;
     let mut heading = "clients";
-    for Place { config, listening, told } in places {
-        let name = if places.len() > 1 { format!("{}, ", config.name) } else { String::new() };
-        let told = told.as_ref().map(|Endpoint { host, port }| format!("{host}:{port}"));
-        let told = told.as_deref().unwrap_or("no address");
-        writeln!(out, "  {heading:9} {told} ({name}listening on {listening})")?;
+    for ListenerAddresses { config, listening, advertised } in listeners {
+        let name = if listeners.len() > 1 { format!("{}, ", config.name) } else { String::new() };
+        let advertised =
+            advertised.as_ref().map(|Endpoint { host, port }| format!("{host}:{port}"));
+        let advertised = advertised.as_deref().unwrap_or("no address");
+        writeln!(out, "  {heading:9} {advertised} ({name}listening on {listening})")?;
         heading = "";
     }
-    if places.iter().all(is_for_this_machine) {
-        let address = match places {
-            [Place { told: Some(Endpoint { port, .. }), .. }] => format!("HOST:{port}"),
+    if listeners.iter().all(advertises_only_localhost) {
+        let address = match listeners {
+            [ListenerAddresses { advertised: Some(Endpoint { port, .. }), .. }] => {
+                format!("HOST:{port}")
+            }
             _ => "NAME://HOST:PORT,...".to_owned(),
         };
         writeln!(out, "            other machines need --advertise {address}")?;
@@ -60,8 +63,8 @@ fn write(
     if let Some(admin) = admin {
         writeln!(out, "  metrics   http://{admin}/metrics")?;
     }
-    let first = places.iter().find_map(|place| place.told.as_ref());
-    // Nobody is to try in vain.
+    let first = listeners.iter().find_map(|place| place.advertised.as_ref());
+    // Show example commands only if the node is ready.
     if let Some(Endpoint { host, port }) = first.filter(|_| problem.is_none()) {
         let broker = match (host.as_str(), port) {
             ("localhost", 9092) => String::new(),
@@ -74,10 +77,11 @@ fn write(
     out.flush()
 }
 
-/// Whether other machines reach a listener whose clients are sent to their own machine.
-fn is_for_this_machine(place: &Place) -> bool {
-    let told = place.told.as_ref();
-    place.listening.ip().is_unspecified() && told.is_some_and(|told| told.host == "localhost")
+/// Returns whether a listener binds all interfaces but advertises `localhost`.
+fn advertises_only_localhost(listener: &ListenerAddresses) -> bool {
+    let advertised = listener.advertised.as_ref();
+    listener.listening.ip().is_unspecified()
+        && advertised.is_some_and(|advertised| advertised.host == "localhost")
 }
 
 #[cfg(test)]
@@ -87,9 +91,9 @@ mod tests {
     use tidelog_types::{BrokerId, Uuid};
 
     use super::*;
-    use crate::data_dir::identity::Beginning;
+    use crate::data_dir::identity::JoinMode;
 
-    fn place(name: &str, listening: &str, told: Option<(&str, u16)>) -> Place {
+    fn listener(name: &str, listening: &str, advertised: Option<(&str, u16)>) -> ListenerAddresses {
         let listening: SocketAddr = listening.parse().expect("an address");
         let config = ListenerConfig {
             name: name.to_owned(),
@@ -98,18 +102,22 @@ mod tests {
             security_protocol: SecurityProtocol::Plaintext,
             advertised: None,
         };
-        let told = told.map(|(host, port)| Endpoint { host: host.to_owned(), port });
-        Place { config, listening, told }
+        let advertised = advertised.map(|(host, port)| Endpoint { host: host.to_owned(), port });
+        ListenerAddresses { config, listening, advertised }
     }
 
-    fn printed(places: &[Place], is_new: bool) -> String {
-        printed_with(None, places, is_new)
+    fn printed(listeners: &[ListenerAddresses], is_new: bool) -> String {
+        printed_with(None, listeners, is_new)
     }
 
-    fn printed_with(problem: Option<&str>, places: &[Place], is_new: bool) -> String {
+    fn printed_with(
+        problem: Option<&str>,
+        listeners: &[ListenerAddresses],
+        is_new: bool,
+    ) -> String {
         let uuid = Uuid([1; 16]);
         let node_id = BrokerId(1);
-        let (cluster_id, directory_id, beginning) = (uuid, uuid, Beginning::Alone);
+        let (cluster_id, directory_id, beginning) = (uuid, uuid, JoinMode::Alone);
         let identity = Identity {
             cluster_id,
             node_id,
@@ -122,7 +130,7 @@ mod tests {
         };
         let mut out = Vec::new();
         let dir = (Path::new("data"), is_new);
-        write(&mut out, "./tidelog", problem, dir, &identity, places, None).expect("memory");
+        write(&mut out, "./tidelog", problem, dir, &identity, listeners, None).expect("memory");
         String::from_utf8(out).expect("text")
     }
 
@@ -137,15 +145,15 @@ mod tests {
 
     #[test]
     fn a_node_that_is_not_ready_says_why_and_gives_no_example() {
-        let places = [place("PLAINTEXT", "[::]:9092", Some(("kafka-1", 9092)))];
-        let printed = printed_with(Some("disk full"), &places, false);
+        let listeners = [listener("PLAINTEXT", "[::]:9092", Some(("kafka-1", 9092)))];
+        let printed = printed_with(Some("disk full"), &listeners, false);
         let first = concat!("tidelog ", env!("CARGO_PKG_VERSION"), " is running, but not ready: ");
         assert!(printed.starts_with(&format!("{first}disk full\n")), "{printed}");
         assert!(printed.contains("kafka-1:9092") && !printed.contains("produce"), "{printed}");
     }
 
     #[test]
-    fn a_node_that_only_its_own_machine_is_told_of_says_so() {
+    fn a_node_that_advertises_only_localhost_prints_a_hint() {
         let hint = "other machines need --advertise HOST:9092";
         for (host, listening, hinted) in [
             ("localhost", "0.0.0.0:9092", true),
@@ -153,21 +161,21 @@ mod tests {
             ("localhost", "127.0.0.1:9092", false),
             ("kafka-1", "0.0.0.0:9092", false),
         ] {
-            let printed = printed(&[place("PLAINTEXT", listening, Some((host, 9092)))], false);
+            let printed = printed(&[listener("PLAINTEXT", listening, Some((host, 9092)))], false);
             assert_eq!(printed.contains(hint), hinted, "{host} {listening}");
         }
     }
 
     #[test]
     fn each_listener_says_what_to_connect_to() {
-        let inside = || place("IN", "[::]:19092", Some(("broker", 19092)));
-        let outside = || place("OUT", "[::]:9092", Some(("localhost", 9092)));
-        let shown = |places: &[Place]| {
-            let printed = printed(places, false);
+        let inside = || listener("IN", "[::]:19092", Some(("broker", 19092)));
+        let outside = || listener("OUT", "[::]:9092", Some(("localhost", 9092)));
+        let shown = |listeners: &[ListenerAddresses]| {
+            let printed = printed(listeners, false);
             let lines = printed.lines().skip(2).filter(|line| !line.is_empty());
             lines.map(str::to_owned).collect::<Vec<_>>()
         };
-        let hidden = place("HIDDEN", "[::]:1", None);
+        let hidden = listener("HIDDEN", "[::]:1", None);
         assert_eq!(
             shown(&[hidden.clone(), outside(), inside()]),
             [

@@ -1,17 +1,17 @@
-//! The clock that a node runs by: the machine's, which test builds can set ahead.
+//! The node's clock: the system clock, which test builds can set ahead.
 
 use std::sync::Arc;
 
 use tidelog_broker::SystemClock;
 use tidelog_types::Clock;
 
-/// The machine's clock.
+/// Returns the system clock.
 #[cfg(not(feature = "held"))]
 pub fn machine_clock() -> Arc<dyn Clock> {
     Arc::new(SystemClock::default())
 }
 
-/// The machine's clock, `TIDELOG_TEST_CLOCK_AHEAD_MS` ahead.
+/// Returns the system clock, set ahead by `TIDELOG_TEST_CLOCK_AHEAD_MS`.
 #[cfg(feature = "held")]
 pub fn machine_clock() -> Arc<dyn Clock> {
     struct Ahead(SystemClock, i64);

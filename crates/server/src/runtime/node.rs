@@ -1,4 +1,4 @@
-//! One node's logs and the broker over them: opened in this order, closed in the other.
+//! Starts a node's WAL, metadata log and broker in that order, and stops them again.
 
 use std::{
     path::Path,
@@ -9,8 +9,8 @@ use std::{
 
 use prometheus::Registry;
 use tidelog_broker::{
-    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, Joining, NodeSettings, OnSettings,
-    config::BrokerSettings, metadata_events,
+    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, ClusterParts, NodeSettings,
+    ReconfigureCallback, config::BrokerSettings, metadata_events,
 };
 use tidelog_journal::{
     env::{FileSystem, reserve::ReserveFileSystem},
@@ -18,7 +18,9 @@ use tidelog_journal::{
 };
 use tidelog_metadata::record::Endpoint;
 use tidelog_peers::Peers;
-use tidelog_raft::{Begins, RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftNode, Transport};
+use tidelog_raft::{
+    Bootstrap, RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftNode, Transport,
+};
 use tidelog_types::Uuid;
 use tidelog_wal::{Durability, Recovered, Wal, WalConfig, WalMetrics};
 use tokio::{
@@ -30,84 +32,86 @@ use tracing::info;
 
 use crate::{
     bootstrap::{
-        cluster::{self, Nobody},
-        strangers::Strangers,
+        cluster_formation::{self, NullTransport},
+        foreign_cluster::ForeignClusterCheck,
     },
     data_dir::{
-        identity::{Beginning, Identity},
-        reserve, topic_names,
+        disk_reserve,
+        identity::{Identity, JoinMode},
+        topic_names,
     },
-    monitoring::stage::{Doing, Health, Stage},
-    runtime::{clock::machine_clock, signals::Start},
+    monitoring::readiness::{Health, LifecycleState, NodeStatus},
+    runtime::{clock::machine_clock, signals::StartupSignals},
 };
 
-/// Bytes with which any start succeeds: a small file for each of the two logs, and checkpoints.
+/// The free disk space that any startup fits in: a small file for each of the two logs, and
+/// checkpoints.
 const START_BYTES: u64 = 4 << 20;
-/// Why a node is not ready whose disk takes nothing and says nothing.
+/// The not-ready reason for a disk that hangs without returning an error.
 const DISK_HANGS: &str = "a write to the metadata log is overdue: the disk hangs or is full";
 
-/// A node that is recovered and may be served.
+/// A node that has recovered and can serve clients.
 pub struct Node {
-    /// Answers clients.
+    /// The broker that handles client requests.
     pub broker: Arc<Broker>,
     wal: Wal,
     raft: RaftHandle,
-    /// The other nodes; `None` where this one is alone.
+    /// The connections to other nodes; `None` on a standalone node.
     peers: Option<Peers>,
-    strangers: Option<Strangers>,
+    foreign_cluster: Option<ForeignClusterCheck>,
     /// The disk reserve is refilled until this is dropped.
     _refilling: Option<SyncSender<()>>,
 }
 
-/// What a node is made of, once its directory and its ports are its own.
-pub struct Parts<'a> {
-    /// What holds for it.
+/// The inputs for starting a node, once it holds its directory and ports.
+pub struct NodeParts<'a> {
+    /// The node's settings.
     pub settings: &'a NodeSettings,
-    /// Who it is.
+    /// The identity of the data directory.
     pub identity: Identity,
-    /// This process.
+    /// The id of this run of the process.
     pub incarnation_id: Uuid,
-    /// Where clients and other nodes find it.
+    /// The endpoints advertised to clients and other nodes.
     pub endpoints: Vec<Endpoint>,
-    /// The other nodes; `None` where it is alone.
+    /// The connections to other nodes; `None` on a standalone node.
     pub peers: Option<Peers>,
-    /// Its files.
+    /// The file system for the node's files.
     pub fs: &'a Arc<dyn FileSystem>,
-    /// The same, for the disk space that is set aside.
+    /// The same file system, as the handle that manages the disk reserve.
     pub reserve: ReserveFileSystem,
-    /// The log of its records.
+    /// The configuration of the WAL.
     pub wal: WalConfig,
-    /// Its metrics.
+    /// The registry for the node's metrics.
     pub registry: &'a Registry,
-    /// Whoever else heeds settings that were changed.
-    pub on_settings: OnSettings,
+    /// The callback that applies dynamic settings outside the broker.
+    pub on_settings: ReconfigureCallback,
 }
 
-impl Parts<'_> {
-    /// Opens the log, then the metadata, then the broker over both. Among other nodes that takes as
-    /// long as it takes to be let in.
+impl NodeParts<'_> {
+    /// Opens the WAL, then the metadata log, then starts the broker. In a cluster this blocks until
+    /// the broker is registered.
     ///
     /// # Errors
-    /// If one of them can't be opened, or a signal ended the start.
+    /// If a component can't be opened, or a signal interrupted the startup.
     pub fn start(
         self,
-        start: &Start,
+        start: &StartupSignals,
         runtime: &Runtime,
-        stage: &Stage,
+        stage: &NodeStatus,
         was_member: bool,
     ) -> anyhow::Result<Node> {
-        let Parts { settings, identity, peers, fs, registry, .. } = self;
+        let NodeParts { settings, identity, peers, fs, registry, .. } = self;
         let dir = self.wal.dir.clone();
         let (events, raft_events) = metadata_events();
         let config = RaftConfig {
             settings: settings.raft.clone(),
-            begins: begins(identity),
-            goes_first: peers.is_some(),
+            bootstrap: bootstrap_mode(identity),
+            high_priority: peers.is_some(),
             ..RaftConfig::sole_voter(identity.raft_id, dir.join("raft").join("group-0"))
         };
         let transport: Box<dyn Transport> = match &peers {
             Some(peers) => peers.transport(),
-            None => Box::new(Nobody),
+            None => Box::new(NullTransport),
         };
         let (log_metrics, metrics) =
             (WalMetrics::register(registry)?, RaftMetrics::register(registry)?);
@@ -117,9 +121,10 @@ impl Parts<'_> {
             peers.is_none(),
         )?;
         self.reserve.end_recovery();
-        let refilling = peers.is_some().then(|| reserve::keep_filled(self.reserve)).transpose()?;
+        let refilling =
+            peers.is_some().then(|| disk_reserve::keep_filled(self.reserve)).transpose()?;
         if peers.is_some() {
-            stage.change(joining(settings, was_member, &wal, &raft));
+            stage.set_state(joining(settings, was_member, &wal, &raft));
         }
         let parts = BrokerParts {
             settings: settings.clone(),
@@ -134,34 +139,37 @@ impl Parts<'_> {
             recovered: recovered.partitions,
             raft: raft.clone(),
             raft_events,
-            joining: peers
+            cluster: peers
                 .clone()
-                .map(|peers| Joining { peers, runtime: runtime.handle().clone() }),
+                .map(|peers| ClusterParts { peers, runtime: runtime.handle().clone() }),
             clock: machine_clock(),
             metrics: BrokerMetrics::register(registry)?,
-            on_settings: self.on_settings,
+            on_reconfigure: self.on_settings,
         };
         let (ended, ends) = (raft.clone(), peers.clone());
         let end = move || {
-            // What keeps Raft from ending is told by whoever ends it next.
+            // The next call to `shutdown` reports any error.
             let _ = ended.shutdown();
             ends.iter().for_each(Peers::stop);
         };
         let (lost, mut is_lost) = oneshot::channel();
-        let looking =
-            peers.is_none().then(|| runtime.spawn(end_without_others(raft.clone(), lost)));
+        let voter_check =
+            peers.is_none().then(|| runtime.spawn(abort_if_not_sole_voter(raft.clone(), lost)));
         let broker = start.wait(end, || Broker::start(parts));
-        looking.iter().for_each(JoinHandle::abort);
+        voter_check.iter().for_each(JoinHandle::abort);
         match broker {
-            Ok(Err(_)) if is_lost.try_recv().is_ok() => Err(cluster::refuse_alone(&dir)),
+            Ok(Err(_)) if is_lost.try_recv().is_ok() => {
+                Err(cluster_formation::missing_seeds_error(&dir))
+            }
             Ok(broker) => {
                 let broker = broker?;
-                let strangers =
-                    peers.clone().map(|peers| Strangers::new(peers, identity.cluster_id, &dir));
-                if let (Some(peers), Some(strangers)) = (&peers, strangers.clone()) {
-                    peers.runtime().spawn(strangers.log_first());
+                let foreign_cluster = peers
+                    .clone()
+                    .map(|peers| ForeignClusterCheck::new(peers, identity.cluster_id, &dir));
+                if let (Some(peers), Some(foreign_cluster)) = (&peers, foreign_cluster.clone()) {
+                    peers.runtime().spawn(foreign_cluster.log_first());
                 }
-                Ok(Node { broker, wal, raft, peers, strangers, _refilling: refilling })
+                Ok(Node { broker, wal, raft, peers, foreign_cluster, _refilling: refilling })
             }
             Err((stopped, broker)) => {
                 raft.shutdown()?;
@@ -175,22 +183,27 @@ impl Parts<'_> {
 
 /// Explains why a recovered node has not registered yet. `lead-alone` is suggested only while no
 /// controller is known and the node's own disk is not the cause.
-fn joining(settings: &NodeSettings, was_member: bool, wal: &Wal, raft: &RaftHandle) -> Doing {
+fn joining(
+    settings: &NodeSettings,
+    was_member: bool,
+    wal: &Wal,
+    raft: &RaftHandle,
+) -> LifecycleState {
     let (settings, wal, raft) = (settings.clone(), wal.clone(), raft.clone());
-    Doing::Joining(Box::new(move || {
-        let (status, refusal) = (raft.status(), wal.refusal());
+    LifecycleState::Joining(Box::new(move || {
+        let (status, refusal) = (raft.status(), wal.append_error());
         let may_lack_majority = was_member && status.leader.is_none() && refusal.is_none();
-        let waits = cluster::waits_for(&settings, may_lack_majority);
+        let waiting = cluster_formation::waiting_message(&settings, may_lack_majority);
         match (refusal, status.is_sync_overdue) {
             (Some(refusal), true) => format!("{refusal}; {DISK_HANGS}"),
-            (Some(refusal), false) => format!("{refusal}; {waits}"),
+            (Some(refusal), false) => format!("{refusal}; {waiting}"),
             (None, true) => DISK_HANGS.to_owned(),
-            (None, false) => waits,
+            (None, false) => waiting,
         }
     }))
 }
 
-/// Recovers the log of records and that of the metadata.
+/// Recovers the WAL and the metadata log.
 fn recover(
     open_log: impl FnOnce() -> Result<(Wal, Recovered), DiskError> + Send,
     start_raft: impl FnOnce() -> Result<RaftHandle, RaftError>,
@@ -198,8 +211,9 @@ fn recover(
 ) -> anyhow::Result<((Wal, Recovered), RaftHandle)> {
     let started = Instant::now();
     let (opened, raft) = match is_alone {
-        true => side_by_side(open_log, start_raft),
-        // Nobody is to wait for a metadata leader that still reads its records.
+        true => run_in_parallel(open_log, start_raft),
+        // Recover the WAL first, so that the cluster never waits for a controller that is still
+        // replaying it.
         false => (Ok(open_log()?), start_raft()),
     };
     let (opened, raft) = (opened?, raft?);
@@ -209,8 +223,11 @@ fn recover(
     Ok((opened, raft))
 }
 
-/// Does both at once: each spends its time waiting for the disk.
-fn side_by_side<A: Send, B>(one: impl FnOnce() -> A + Send, other: impl FnOnce() -> B) -> (A, B) {
+/// Runs two closures in parallel, since each mostly waits for the disk.
+fn run_in_parallel<A: Send, B>(
+    one: impl FnOnce() -> A + Send,
+    other: impl FnOnce() -> B,
+) -> (A, B) {
     thread::scope(|scope| {
         let one = scope.spawn(one);
         let other = other();
@@ -219,34 +236,35 @@ fn side_by_side<A: Send, B>(one: impl FnOnce() -> A + Send, other: impl FnOnce()
 }
 
 impl Node {
-    /// How well it is, for probes.
+    /// Returns the health checks for the readiness probe.
     pub fn health(&self) -> Health {
         let (raft, broker, problem) = (self.raft.clone(), Arc::clone(&self.broker), self.problem());
         let hangs = move || raft.status().is_sync_overdue.then(|| DISK_HANGS.to_owned());
-        let heard = Arc::clone(&broker);
-        let waits = move || heard.out_of_touch().or_else(|| heard.catching_up());
+        let probed = Arc::clone(&broker);
+        let waits = move || probed.expired_session_message().or_else(|| probed.catching_up());
         Health {
-            refusal: Box::new(move || problem().or_else(&hangs).or_else(&waits)),
+            unready_reason: Box::new(move || problem().or_else(&hangs).or_else(&waits)),
             damage: Box::new(move || broker.damaged_partitions()),
         }
     }
 
-    /// Tells what keeps it from being ready until somebody mends it. Catching up ends by itself.
+    /// Returns a check for problems that keep the node unready until an operator fixes them.
+    /// Catching up is not included, since it ends by itself.
     pub fn problem(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
-        let (wal, strangers) = (self.wal.clone(), self.strangers.clone());
+        let (wal, strangers) = (self.wal.clone(), self.foreign_cluster.clone());
         move || {
-            let refusal = wal.refusal().map(|refusal| refusal.to_string());
+            let refusal = wal.append_error().map(|refusal| refusal.to_string());
             refusal.or_else(|| strangers.as_ref()?.problem())
         }
     }
 
-    /// Other nodes hear of it first. Then metadata, so that nothing is opened any more; then the
-    /// log, with all that it holds.
+    /// Shuts the node down. Notifies the other nodes first, then stops the metadata log so that no
+    /// more partitions are opened, then syncs and closes the WAL.
     ///
     /// # Errors
-    /// If something is not on disk as it should be.
+    /// If the metadata log or the WAL cannot be closed cleanly.
     pub fn stop(&self) -> anyhow::Result<()> {
-        self.broker.leave();
+        self.broker.controlled_shutdown();
         self.raft.shutdown()?;
         self.broker.join();
         self.peers.iter().for_each(Peers::stop);
@@ -256,23 +274,26 @@ impl Node {
     }
 }
 
-/// Whoever joined waits for the members that others have, whenever it was killed.
-fn begins(identity: Identity) -> Begins {
+/// Returns Raft's bootstrap mode. A node that joined always waits for the existing membership,
+/// regardless of when it crashed.
+fn bootstrap_mode(identity: Identity) -> Bootstrap {
     match identity.beginning {
-        Beginning::Alone | Beginning::Founded => Begins::Founder,
-        Beginning::Joined => Begins::Joiner,
+        JoinMode::Alone | JoinMode::Founded => Bootstrap::Founder,
+        JoinMode::Joined => Bootstrap::Joiner,
     }
 }
 
-/// A node without others would wait for ever for those that its metadata names.
-async fn end_without_others(raft: RaftHandle, lost: oneshot::Sender<()>) {
-    cluster::find_other_voters(&raft).await;
-    // Whoever waits for the metadata hears that it stopped, and asks why.
+/// Aborts the startup of a standalone node whose metadata has other voters, for which it would wait
+/// forever.
+async fn abort_if_not_sole_voter(raft: RaftHandle, lost: oneshot::Sender<()>) {
+    cluster_formation::find_other_voters(&raft).await;
+    // Send this first: the startup checks this channel for the reason once Raft stops.
     let _ = lost.send(());
     spawn_blocking(move || raft.shutdown());
 }
 
-/// A start takes next to no room, but some: says how much, and what must not be removed for it.
+/// Adds advice to a disk-full error at startup: how much space is needed, and which files must not
+/// be deleted.
 pub fn explain_full_disk(error: anyhow::Error, fs: &dyn FileSystem, dir: &Path) -> anyhow::Error {
     let is_full = |cause: &(dyn std::error::Error + 'static)| {
         matches!(cause.downcast_ref(), Some(DiskError::DiskFull { .. }))
@@ -288,7 +309,7 @@ pub fn explain_full_disk(error: anyhow::Error, fs: &dyn FileSystem, dir: &Path) 
     ))
 }
 
-/// How the log of records is kept.
+/// Builds the WAL's configuration from the broker's settings.
 pub fn wal_config(settings: &BrokerSettings, dir: &Path) -> WalConfig {
     let bytes = |value: i64| u64::try_from(value).expect("the setting's bounds begin above 0");
     let count = |value: i32| usize::try_from(value).expect("the setting's bounds begin above 0");
@@ -319,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_without_room_for_a_start_is_told_in_bytes_and_nothing_else_is() {
+    fn only_a_disk_full_error_gets_the_needed_bytes_added() {
         let dir = tempfile::tempdir().expect("a directory");
         let full = DiskError::DiskFull { path: dir.path().join("wal") };
         let told = explain_full_disk(full.into(), &StdFileSystem, dir.path());

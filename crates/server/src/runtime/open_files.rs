@@ -1,125 +1,127 @@
-//! Shares out the files that this process may open: the node's own come first, then clients.
+//! Divides the process's file descriptor limit: the node's own files come first, then clients.
 //!
-//! Architecture invariant: pure. Where few are allowed, everybody gets less, down to what a node
-//! cannot work without.
+//! Architecture invariant: pure. Under a low limit every share shrinks, down to the minimum that a
+//! node needs.
 
 use tidelog_broker::NodeSettings;
-use tidelog_net::limits::Places;
+use tidelog_net::limits::DescriptorLimits;
 use tidelog_wal::{SegmentFilesMax, WalConfig};
 
-/// Open whatever is set: standard streams, queues of events, signals, locks, disks.
+/// Descriptors that are always open: standard streams, event queues, signals, locks, disks.
 const ALWAYS: u64 = 28;
-/// Opened for a moment, by all threads together: directories, checkpoints, snapshots, what the
-/// system tells of itself. No connection keeps one of the last so many descriptors, should more
-/// files of the node be open than expected.
-const FOR_A_MOMENT: u64 = 20;
-/// Files of the log of records beyond its bound: those being made, and the newest a second time.
-const WAL_BESIDE: u64 = 8;
-/// Files of the log of records with which a node works, whatever its bound.
-const WAL_LEAST: u64 = 16;
-/// Files of the metadata log that are counted on at most, and those being written or used again.
+/// Descriptors for short-lived files of all threads: directories, checkpoints, snapshots, system
+/// information. No connection may keep one of this many highest descriptors, in case the node has
+/// more files open than expected.
+const TRANSIENT: u64 = 20;
+/// WAL files beyond the configured limit: those being created, and a second descriptor for the
+/// newest.
+const WAL_EXTRA: u64 = 8;
+/// The minimum number of WAL files that a node needs, regardless of the WAL's size limit.
+const WAL_MIN: u64 = 16;
+/// The most metadata log files budgeted for, and the extra files being written or recycled.
 const RAFT_TAIL_MAX: u64 = 256;
-const RAFT_BESIDE: u64 = 8;
-/// Files open for writing, at most: a sync of everything covers them at once.
+const RAFT_EXTRA: u64 = 8;
+/// The maximum number of segment files open for writing. One full sync covers all of them.
 const WRITING_MAX: u64 = 256;
-/// Files of which parts are being sent, at most: parts of others are copied.
+/// The maximum number of segment files open for `sendfile`. Data from further files is copied.
 const SENDING_MAX: u64 = 1024;
 
-/// Connections with other nodes that are reserved at the start, when the cluster's size is unknown.
+/// Descriptors reserved for connections to other nodes at startup, when the cluster's size is
+/// unknown.
 const NODES: u64 = 64;
 /// Connections with one other node, in both directions: Raft's heartbeats, entries and snapshots,
 /// requests, and records.
 const PER_PEER: u64 = 10;
-/// The part of [`NODES`] for the listener, the name server and connections that are being replaced.
-const BESIDE_PEERS: u64 = 14;
-/// Connections of clients with which a node works.
-const CLIENTS_LEAST: u64 = 8;
+/// The part of [`NODES`] for the listener, DNS lookups and connections that are being replaced.
+const PEER_OVERHEAD: u64 = 14;
+/// The minimum number of client connections that a node needs.
+const CLIENTS_MIN: u64 = 8;
 
-/// What a node needs descriptors for, as far as its settings say.
+/// The file descriptors that a node needs according to its settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Needs {
-    /// Sockets that it listens on.
+pub struct DescriptorNeeds {
+    /// The number of listening sockets.
     pub listeners: u64,
-    /// Connections with other nodes; 0 where it is alone.
+    /// Connections to other nodes; 0 on a standalone node.
     pub nodes: u64,
-    /// Files of the log of records: `wal.max.bytes` by `wal.file.bytes`.
+    /// WAL files: `wal.max.bytes` divided by `wal.file.bytes`.
     pub wal_files: u64,
-    /// Files of the metadata log: `raft.log.tail.bytes` by `raft.segment.bytes`.
+    /// Metadata log files: `raft.log.tail.bytes` divided by `raft.segment.bytes`.
     pub raft_files: u64,
     /// Segments that are kept open for reading: `wal.open.files.max`.
     pub reading: u64,
 }
 
-impl Needs {
-    /// What a node with these settings needs.
+impl DescriptorNeeds {
+    /// Computes the needs of a node with these settings.
     #[must_use]
-    pub fn of(settings: &NodeSettings, wal: &WalConfig) -> Needs {
+    pub fn of(settings: &NodeSettings, wal: &WalConfig) -> DescriptorNeeds {
         let listeners = settings.broker.listeners.split(',').count() as u64;
         let raft = &settings.raft;
-        Needs {
+        DescriptorNeeds {
             listeners: listeners + u64::from(!settings.broker.admin_listener.is_empty()),
-            nodes: if settings.broker.is_alone() { 0 } else { NODES },
+            nodes: if settings.broker.is_standalone() { 0 } else { NODES },
             wal_files: wal.files_max() as u64,
-            // Who keeps more than this keeps it in files that are small and seldom full.
-            raft_files: (raft.tail_bytes / raft.segment_bytes).min(RAFT_TAIL_MAX) + RAFT_BESIDE,
+            // A ratio above the cap means small files that are seldom full.
+            raft_files: (raft.tail_bytes / raft.segment_bytes).min(RAFT_TAIL_MAX) + RAFT_EXTRA,
             reading: wal.open_files_max.reading as u64,
         }
     }
 }
 
-/// Who may have how many open.
+/// The file descriptor budget for each use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenFiles {
-    /// How many the system allows.
+    /// The process's limit on open files.
     pub allowed: u64,
-    /// Connections of clients.
+    /// The maximum number of client connections.
     pub clients: u64,
-    /// Connections to the admin pages.
+    /// The maximum number of connections to the admin port.
     pub admin: usize,
-    /// Files of segments.
+    /// The limits on open segment files.
     pub segments: SegmentFilesMax,
 }
 
-/// The system allows fewer than a node works with.
+/// The limit on open files is too low for a node to start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this process may open {allowed} files and needs at least {needed}: raise the limit \
      (`ulimit -n`, LimitNOFILE= of a systemd service)"
 )]
 pub struct TooFewFiles {
-    /// How many the system allows.
+    /// The process's limit on open files.
     pub allowed: u64,
-    /// With how many it would start.
+    /// The lowest limit with which the node would start.
     pub needed: u64,
 }
 
-/// What one use gets: a part of what is left, within its bounds.
+/// One use's share of the descriptors: a fraction of the remainder, clamped to a range.
 struct Share {
-    part: u64,
-    least: u64,
-    most: u64,
+    divisor: u64,
+    min: u64,
+    max: u64,
 }
 
 impl Share {
     fn of(&self, left: u64) -> u64 {
-        (left / self.part).clamp(self.least, self.most.max(self.least))
+        (left / self.divisor).clamp(self.min, self.max.max(self.min))
     }
 }
 
 impl OpenFiles {
-    /// Shares out `allowed` files.
+    /// Divides `allowed` descriptors among the uses.
     ///
     /// # Errors
-    /// Where they are too few for the node itself and a handful of clients.
-    pub fn share(allowed: u64, needs: Needs) -> Result<OpenFiles, TooFewFiles> {
-        let always = ALWAYS + FOR_A_MOMENT + 2 * needs.listeners + needs.nodes + WAL_BESIDE;
-        // Where there is no descriptor for another file, producers wait until one is free again.
-        let wal = Share { part: 4, least: needs.wal_files.min(WAL_LEAST), most: needs.wal_files };
-        let admin = Share { part: 16, least: 4, most: 64 };
-        let raft = Share { part: 12, least: 6, most: needs.raft_files };
+    /// If `allowed` is too low for the node itself and a few clients.
+    pub fn share(allowed: u64, needs: DescriptorNeeds) -> Result<OpenFiles, TooFewFiles> {
+        let always = ALWAYS + TRANSIENT + 2 * needs.listeners + needs.nodes + WAL_EXTRA;
+        // If the WAL has no descriptor for a new file, producers wait until one is free.
+        let wal = Share { divisor: 4, min: needs.wal_files.min(WAL_MIN), max: needs.wal_files };
+        let admin = Share { divisor: 16, min: 4, max: 64 };
+        let raft = Share { divisor: 12, min: 6, max: needs.raft_files };
         let segments_most = WRITING_MAX + SENDING_MAX + needs.reading;
-        let segments = Share { part: 4, least: 16, most: segments_most };
-        let needed = always + wal.least + admin.least + raft.least + segments.least + CLIENTS_LEAST;
+        let segments = Share { divisor: 4, min: 16, max: segments_most };
+        let needed = always + wal.min + admin.min + raft.min + segments.min + CLIENTS_MIN;
         if allowed < needed {
             return Err(TooFewFiles { allowed, needed });
         }
@@ -142,19 +144,19 @@ impl OpenFiles {
         })
     }
 
-    /// How many of the clients' descriptors go to other nodes in a cluster of this size.
+    /// Returns how many of the clients' descriptors go to other nodes in a cluster of this size.
     #[must_use]
     pub fn reserved_for_peers(&self, brokers: usize) -> usize {
-        let needed = PER_PEER * (brokers as u64).saturating_sub(1) + BESIDE_PEERS;
-        let reserved = needed.saturating_sub(NODES).min(self.clients.saturating_sub(CLIENTS_LEAST));
+        let needed = PER_PEER * (brokers as u64).saturating_sub(1) + PEER_OVERHEAD;
+        let reserved = needed.saturating_sub(NODES).min(self.clients.saturating_sub(CLIENTS_MIN));
         usize::try_from(reserved).unwrap_or(usize::MAX)
     }
 
-    /// What is left for clients.
+    /// Returns the limits for client connections.
     #[must_use]
-    pub fn places(&self) -> Places {
+    pub fn client_limits(&self) -> DescriptorLimits {
         let connections_max = usize::try_from(self.clients).unwrap_or(usize::MAX);
-        Places { connections_max, descriptors_end: self.allowed - FOR_A_MOMENT }
+        DescriptorLimits { connections_max, descriptors_end: self.allowed - TRANSIENT }
     }
 }
 
@@ -162,8 +164,8 @@ impl OpenFiles {
 mod tests {
     use super::*;
 
-    const NEEDS: Needs =
-        Needs { listeners: 2, nodes: 0, wal_files: 16, raft_files: 72, reading: 1024 };
+    const NEEDS: DescriptorNeeds =
+        DescriptorNeeds { listeners: 2, nodes: 0, wal_files: 16, raft_files: 72, reading: 1024 };
 
     fn share(allowed: u64) -> OpenFiles {
         OpenFiles::share(allowed, NEEDS).expect("enough for a node")
@@ -183,11 +185,11 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_given_out_twice() {
+    fn no_descriptor_is_budgeted_twice() {
         for allowed in (112..5000).chain([1 << 20, u64::MAX]) {
             let OpenFiles { clients, admin, segments, .. } = share(allowed);
             let SegmentFilesMax { reading, writing, sending } = segments;
-            let own = ALWAYS + FOR_A_MOMENT + 4 + 16 + WAL_BESIDE;
+            let own = ALWAYS + TRANSIENT + 4 + 16 + WAL_EXTRA;
             let given =
                 [own, clients, admin as u64, reading as u64, writing as u64, sending as u64];
             let given = given.into_iter().fold(0_u64, u64::saturating_add);
@@ -196,9 +198,10 @@ mod tests {
     }
 
     #[test]
-    fn other_nodes_get_theirs_before_clients_do() {
+    fn peers_get_their_descriptors_before_clients() {
         let alone = share(1024);
-        let among = OpenFiles::share(1024, Needs { nodes: NODES, ..NEEDS }).expect("enough");
+        let among =
+            OpenFiles::share(1024, DescriptorNeeds { nodes: NODES, ..NEEDS }).expect("enough");
         let given = |shared: OpenFiles| {
             let SegmentFilesMax { reading, writing, sending } = shared.segments;
             shared.clients + (shared.admin + reading + writing + sending) as u64
@@ -208,21 +211,22 @@ mod tests {
 
     #[test]
     fn each_broker_beyond_the_sixth_takes_descriptors_from_clients() {
-        let shared = OpenFiles::share(1024, Needs { nodes: NODES, ..NEEDS }).expect("enough");
+        let shared =
+            OpenFiles::share(1024, DescriptorNeeds { nodes: NODES, ..NEEDS }).expect("enough");
         let reserved =
             [0, 3, 6, 7, 17, 1000].map(|brokers| shared.reserved_for_peers(brokers) as u64);
-        assert_eq!(reserved, [0, 0, 0, 10, 110, shared.clients - CLIENTS_LEAST]);
+        assert_eq!(reserved, [0, 0, 0, 10, 110, shared.clients - CLIENTS_MIN]);
     }
 
     #[test]
-    fn a_large_log_of_records_keeps_no_node_from_starting() {
-        let needs = Needs { wal_files: 16_384, ..NEEDS };
+    fn a_large_wal_does_not_prevent_startup() {
+        let needs = DescriptorNeeds { wal_files: 16_384, ..NEEDS };
         let shared = OpenFiles::share(1024, needs).expect("enough for a node");
         assert!(shared.clients > 300, "{shared:?}");
     }
 
     #[test]
-    fn too_few_are_refused_and_as_many_as_is_said_suffice() {
+    fn a_limit_that_is_too_low_is_rejected_and_the_reported_minimum_suffices() {
         let refused = OpenFiles::share(64, NEEDS).expect_err("too few");
         assert!(OpenFiles::share(refused.needed, NEEDS).is_ok());
         assert!(OpenFiles::share(refused.needed - 1, NEEDS).is_err());

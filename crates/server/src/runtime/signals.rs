@@ -1,4 +1,4 @@
-//! SIGTERM and SIGINT, from the first moment of a start on: one that waits for other nodes ends at
+//! Handles SIGTERM and SIGINT, also during startup, so that a node waiting for its peers stops at
 //! once.
 
 use std::{
@@ -17,14 +17,14 @@ use tokio::{
 };
 use tracing::info;
 
-/// A signal so soon after the first is the first again: some tools send it twice.
+/// A second signal within this time counts as a duplicate of the first: some tools send it twice.
 const SIGNAL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// What asks a process to stop.
+/// The signals that request a shutdown.
 pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    /// The terminal was closed; `None` where that ends the process anyway.
+    /// SIGHUP, sent when the terminal closes; `None` if its default action ends the process.
     hangup: Option<Signal>,
 }
 
@@ -34,15 +34,15 @@ impl Signals {
         Ok(Signals { terminate, interrupt: signal(SignalKind::interrupt())?, hangup: None })
     }
 
-    /// For a process that has others to end when its terminal is closed.
+    /// Also handles SIGHUP, for a process that must stop its children when its terminal closes.
     ///
     /// # Errors
-    /// As the system says.
+    /// If a signal handler cannot be installed.
     pub fn with_hangup() -> io::Result<Signals> {
         Ok(Signals { hangup: Some(signal(SignalKind::hangup())?), ..Signals::new()? })
     }
 
-    /// The next one's name.
+    /// Waits for the next signal and returns its name.
     pub async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
@@ -51,12 +51,12 @@ impl Signals {
         }
     }
 
-    /// The next one that somebody sent who has waited since the first.
+    /// Waits for a deliberate second signal, ignoring duplicates that closely follow the first.
     pub async fn again(&mut self) -> &'static str {
-        let told = Instant::now();
+        let first_at = Instant::now();
         loop {
             let signal = self.next().await;
-            if told.elapsed() >= SIGNAL_AGAIN_AFTER {
+            if first_at.elapsed() >= SIGNAL_AGAIN_AFTER {
                 return signal;
             }
         }
@@ -70,86 +70,87 @@ async fn closed(hangup: Option<&mut Signal>) {
     }
 }
 
-/// A start that signals can end.
-pub struct Start {
-    phase: Arc<Mutex<Phase>>,
+/// Signal handling during startup: lets a signal interrupt the wait for other nodes.
+pub struct StartupSignals {
+    phase: Arc<Mutex<StartupPhase>>,
     ready: oneshot::Sender<()>,
-    hearing: JoinHandle<Signals>,
+    listener: JoinHandle<Signals>,
 }
 
-/// The node was told to stop before it served anybody.
+/// The error for a shutdown signal that arrived before the node was ready.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("told to stop before the node was ready")]
 pub struct Stopped;
 
-enum Phase {
-    /// It reads its own files. Nobody is served yet, so ending here loses nothing.
+enum StartupPhase {
+    /// The node reads its own files. It serves no clients yet, so exiting loses nothing.
     Working,
-    /// It waits for other nodes. This ends the wait.
+    /// The node waits for its peers. The callback interrupts the wait.
     Waiting(Box<dyn FnOnce() + Send>),
-    /// A signal came.
-    Ended,
+    /// A signal has arrived.
+    Interrupted,
 }
 
-impl Start {
-    /// Hears signals from now on.
+impl StartupSignals {
+    /// Starts listening for signals.
     ///
     /// # Errors
-    /// As the system says.
-    pub fn begin(runtime: &Runtime) -> io::Result<Start> {
+    /// If a signal handler cannot be installed.
+    pub fn begin(runtime: &Runtime) -> io::Result<StartupSignals> {
         let signals = {
             let _entered = runtime.enter();
             Signals::new()?
         };
-        let phase = Arc::new(Mutex::new(Phase::Working));
+        let phase = Arc::new(Mutex::new(StartupPhase::Working));
         let (ready, is_ready) = oneshot::channel();
-        let hearing = runtime.spawn(hear(signals, Arc::clone(&phase), is_ready));
-        Ok(Start { phase, ready, hearing })
+        let listener = runtime.spawn(listen_during_startup(signals, Arc::clone(&phase), is_ready));
+        Ok(StartupSignals { phase, ready, listener })
     }
 
-    /// Waits for other nodes; a signal calls `end`, which must end the wait.
+    /// Runs the blocking `wait`. A signal calls `end`, which must make `wait` return.
     ///
     /// # Errors
-    /// If a signal came, with what the wait has given all the same.
+    /// If a signal arrived. The error includes the result of `wait`.
     pub fn wait<T>(
         &self,
         end: impl FnOnce() + Send + 'static,
         wait: impl FnOnce() -> T,
     ) -> Result<T, (Stopped, T)> {
-        *lock(&self.phase) = Phase::Waiting(Box::new(end));
-        let given = wait();
+        *lock(&self.phase) = StartupPhase::Waiting(Box::new(end));
+        let result = wait();
         let mut phase = lock(&self.phase);
-        if matches!(*phase, Phase::Ended) {
-            return Err((Stopped, given));
+        if matches!(*phase, StartupPhase::Interrupted) {
+            return Err((Stopped, result));
         }
-        *phase = Phase::Working;
-        Ok(given)
+        *phase = StartupPhase::Working;
+        Ok(result)
     }
 
-    /// The start is over: whoever serves hears the signals.
+    /// Ends the startup phase and hands the signals over to the serving loop.
     ///
     /// # Errors
-    /// If one came at the last moment.
+    /// If a signal arrived at the last moment.
     pub fn end(self, runtime: &Runtime) -> Result<Signals, Stopped> {
-        // Where nobody hears it, a signal is ending the process.
+        // If the receiver is gone, a signal is already ending the process.
         let _ = self.ready.send(());
-        runtime.block_on(self.hearing).map_err(|_| Stopped)
+        runtime.block_on(self.listener).map_err(|_| Stopped)
     }
 }
 
-async fn hear(
+async fn listen_during_startup(
     mut signals: Signals,
-    phase: Arc<Mutex<Phase>>,
+    phase: Arc<Mutex<StartupPhase>>,
     mut is_ready: oneshot::Receiver<()>,
 ) -> Signals {
     let signal = tokio::select! {
         biased;
-        // An error means that the start has failed: the process ends by itself.
+        // A closed channel means that the startup failed and the process is exiting anyway.
         _ = &mut is_ready => return signals,
         signal = signals.next() => signal,
     };
     info!(signal, "stopping before this node was ready");
-    let Phase::Waiting(end) = mem::replace(&mut *lock(&phase), Phase::Ended) else {
+    let StartupPhase::Waiting(end) = mem::replace(&mut *lock(&phase), StartupPhase::Interrupted)
+    else {
         process::exit(0);
     };
     task::spawn_blocking(end);
@@ -167,10 +168,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_ends_a_wait_for_others_and_nothing_else_does() {
+    fn only_a_signal_interrupts_the_wait_for_peers() {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a runtime");
-        let start = Start::begin(&runtime).expect("signals are heard");
+        let start = StartupSignals::begin(&runtime).expect("signals are heard");
         assert_eq!(start.wait(|| panic!("nobody told it to"), || 7).ok(), Some(7));
         let (end, ended) = mpsc::sync_channel(1);
         let waited = start.wait(

@@ -1,4 +1,5 @@
-//! The ports of a node: taken before anything is made on disk, served once it is ready.
+//! A node's listening sockets: bound before anything is created on disk, served once the node is
+//! ready.
 
 use std::{
     io,
@@ -17,69 +18,69 @@ use tidelog_broker::{
     },
 };
 use tidelog_metadata::record;
-use tidelog_net::{Limits, Listener, NetMetrics, limits::Places, listener};
+use tidelog_net::{Limits, Listener, NetMetrics, limits::DescriptorLimits, listener};
 use tracing::{info, warn};
 
 /// Every socket that a node listens on.
 pub struct Sockets {
-    /// Where clients connect.
+    /// The client listeners.
     pub clients: Vec<Listener>,
-    /// Where each of `clients` is to be found, in the same order.
-    pub places: Vec<Place>,
-    /// Where other nodes connect; `None` where this node is alone.
+    /// The addresses of each of `clients`, in the same order.
+    pub addresses: Vec<ListenerAddresses>,
+    /// The controller listener for other nodes; `None` on a standalone node.
     pub nodes: Option<NodeSocket>,
-    /// What connections share.
+    /// The limits that all connections share.
     pub limits: Arc<Limits>,
-    /// Where metrics and health are served.
+    /// The listener for metrics and health checks.
     pub admin: Option<StdListener>,
 }
 
-/// A listener as whoever wants to connect sees it.
+/// A listener's configuration with its bound and advertised addresses.
 #[derive(Debug, Clone)]
-pub struct Place {
-    /// What it is called, how to talk there, and where it was to listen.
+pub struct ListenerAddresses {
+    /// The listener's name, security protocol and configured address.
     pub config: ListenerConfig,
-    /// Where it listens.
+    /// The address that the socket is bound to.
     pub listening: SocketAddr,
-    /// Where its clients are told to connect, if anywhere.
-    pub told: Option<Endpoint>,
+    /// The address advertised to clients, if any.
+    pub advertised: Option<Endpoint>,
 }
 
-/// Where other nodes connect.
+/// The controller listener, to which other nodes connect.
 pub struct NodeSocket {
-    /// It listens already, and nobody accepts yet.
+    /// The socket, which is listening but not accepting yet.
     pub socket: StdListener,
-    /// Where it is to be found.
-    pub place: Place,
+    /// The listener's bound and advertised addresses.
+    pub addresses: ListenerAddresses,
 }
 
 impl NodeSocket {
-    /// What other nodes are told.
+    /// Returns the address advertised to other nodes.
     pub fn address(&self) -> &Endpoint {
-        self.place.told.as_ref().expect("other nodes are always told")
+        self.addresses.advertised.as_ref().expect("other nodes are always told")
     }
 }
 
 impl Sockets {
-    /// Listens wherever the settings say.
+    /// Binds all listeners in the settings.
     ///
     /// # Errors
-    /// When the settings are wrong or the system refuses an address.
+    /// If the settings are invalid or an address cannot be bound.
     pub fn bind(
         settings: &NodeSettings,
         registry: &Registry,
-        places: Places,
+        addresses: DescriptorLimits,
     ) -> anyhow::Result<Sockets> {
-        let limits = Limits::new(settings.net.clone(), NetMetrics::register(registry)?, places);
+        let limits = Limits::new(settings.net.clone(), NetMetrics::register(registry)?, addresses);
         let listeners = Listeners::read(&settings.broker).map_err(|problems| {
             let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
             anyhow!(problems.join("; "))
         })?;
         let nodes = match is_alone(&settings.broker, &listeners)? {
             true => None,
-            false => Some(bind_nodes(listeners.for_nodes(&settings.broker))?),
+            false => Some(bind_nodes(listeners.controller_listener(&settings.broker))?),
         };
-        let used = nodes.as_ref().map(|nodes| nodes.place.config.name.as_str());
+        let used = nodes.as_ref().map(|nodes| nodes.addresses.config.name.as_str());
         for ListenerConfig { name, .. } in &listeners.controllers {
             if used != Some(name) {
                 info!(
@@ -88,51 +89,51 @@ impl Sockets {
                 );
             }
         }
-        let (mut clients, mut places) = (Vec::new(), Vec::new());
+        let (mut clients, mut addresses) = (Vec::new(), Vec::new());
         for config in listeners.clients {
             let socket = bind_clients(&config, &limits);
             let socket = socket.map_err(|error| with_remedy(error, "--listen"));
             let socket = socket.context("listeners (--listen)")?;
             let listening = socket.local_addr();
-            let told = config.told(listening.port());
-            if told.is_none() {
+            let advertised = config.advertised_endpoint(listening.port());
+            if advertised.is_none() {
                 let listener = &config.name;
                 warn!(%listener, "not in advertised.listeners: its clients find no broker");
             }
             clients.push(socket);
-            places.push(Place { config, listening, told });
+            addresses.push(ListenerAddresses { config, listening, advertised });
         }
         let admin = settings.broker.admin()?;
         let admin = admin.as_ref().map(bind).transpose();
         let admin = admin.map_err(|error| with_remedy(error, "--admin"));
         let admin = admin.context("admin.listener (--admin)")?;
-        Ok(Sockets { clients, places, nodes, limits, admin })
+        Ok(Sockets { clients, addresses, nodes, limits, admin })
     }
 
-    /// What other brokers and clients are told of this one.
+    /// Returns the advertised endpoints for the broker's registration.
     pub fn endpoints(&self) -> Vec<record::Endpoint> {
-        let endpoint = |place: &Place| {
-            let Endpoint { host, port } = place.told.clone()?;
-            let ListenerConfig { name, security_protocol, .. } = &place.config;
+        let endpoint = |addresses: &ListenerAddresses| {
+            let Endpoint { host, port } = addresses.advertised.clone()?;
+            let ListenerConfig { name, security_protocol, .. } = &addresses.config;
             let (listener, security_protocol) = (name.clone(), *security_protocol);
             Some(record::Endpoint { listener, host, port, security_protocol })
         };
-        let nodes = self.nodes.as_ref().map(|nodes| &nodes.place);
-        self.places.iter().chain(nodes).filter_map(endpoint).collect()
+        let nodes = self.nodes.as_ref().map(|nodes| &nodes.addresses);
+        self.addresses.iter().chain(nodes).filter_map(endpoint).collect()
     }
 }
 
-/// Whether this node has no others to find. A single seed may be this machine, which only its
-/// addresses tell.
+/// Returns whether this node is standalone. A single seed may be this machine, which only resolving
+/// it shows.
 fn is_alone(settings: &BrokerSettings, listeners: &Listeners) -> anyhow::Result<bool> {
-    if settings.is_alone() {
+    if settings.is_standalone() {
         return Ok(true);
     }
-    let own = listeners.for_nodes(settings);
+    let own = listeners.controller_listener(settings);
     let seeds = settings.seeds().unwrap_or_default();
     let [Seed { address, .. }] = &seeds[..] else { return Ok(false) };
     let Some(problem) = settings.unreachable(&seeds, &own) else { return Ok(false) };
-    // Only a machine's own addresses can be listened on.
+    // Binding succeeds only for a local address.
     let is_here = |address: SocketAddr| StdListener::bind((address.ip(), 0)).is_ok();
     if address.port == own.address.port && resolve(address).is_ok_and(is_here) {
         return Ok(true);
@@ -148,8 +149,8 @@ fn bind_nodes(config: ListenerConfig) -> anyhow::Result<NodeSocket> {
         )
     })?;
     let listening = socket.local_addr()?;
-    let told = config.told(listening.port());
-    Ok(NodeSocket { socket, place: Place { config, listening, told } })
+    let advertised = config.advertised_endpoint(listening.port());
+    Ok(NodeSocket { socket, addresses: ListenerAddresses { config, listening, advertised } })
 }
 
 fn bind_clients(config: &ListenerConfig, limits: &Arc<Limits>) -> anyhow::Result<Listener> {
@@ -158,7 +159,7 @@ fn bind_clients(config: &ListenerConfig, limits: &Arc<Limits>) -> anyhow::Result
     Ok(bind(&config.name, address, limits)?)
 }
 
-/// Says what to do where another process has the port.
+/// Adds advice to an address-in-use error.
 fn with_remedy(error: anyhow::Error, flag: &str) -> anyhow::Error {
     match error.root_cause().downcast_ref().map(io::Error::kind) {
         Some(io::ErrorKind::AddrInUse) => {
@@ -168,7 +169,7 @@ fn with_remedy(error: anyhow::Error, flag: &str) -> anyhow::Error {
     }
 }
 
-/// For whoever does not speak Kafka's protocol.
+/// Binds a plain TCP listener, for a protocol other than Kafka's.
 fn bind(endpoint: &Endpoint) -> anyhow::Result<StdListener> {
     let address = resolve(endpoint)?;
     listener::bind(address).with_context(|| format!("cannot listen on {address}"))
@@ -177,15 +178,15 @@ fn bind(endpoint: &Endpoint) -> anyhow::Result<StdListener> {
 fn resolve(endpoint: &Endpoint) -> anyhow::Result<SocketAddr> {
     let Endpoint { host, port } = endpoint;
     if host.is_empty() {
-        return Ok(SocketAddr::new(every_address(), *port));
+        return Ok(SocketAddr::new(wildcard_address(), *port));
     }
     let mut addresses =
         (&**host, *port).to_socket_addrs().with_context(|| format!("{host}:{port}"))?;
     addresses.next().with_context(|| format!("{host} has no address"))
 }
 
-/// The address that stands for all of them: IPv6's covers IPv4 too, where the machine has it.
-fn every_address() -> IpAddr {
+/// Returns the wildcard address: IPv6's if the machine supports it, since that covers IPv4 too.
+fn wildcard_address() -> IpAddr {
     match StdListener::bind((Ipv6Addr::UNSPECIFIED, 0)) {
         Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
         Err(_) => Ipv4Addr::UNSPECIFIED.into(),

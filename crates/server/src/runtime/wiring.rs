@@ -1,4 +1,4 @@
-//! Puts a node together, serves, and takes it apart again.
+//! Assembles a node from its components, serves clients, and shuts the node down.
 
 use std::{io, net::TcpListener as StdListener, path::Path, sync::Arc, thread, time::Duration};
 
@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use futures_util::future::try_join_all;
 use prometheus::{IntGauge, Opts, Registry, process_collector::ProcessCollector};
 use rustix::fs::statvfs;
-use tidelog_broker::{Broker, BrokerService, NodeSettings, OnSettings, random_uuid};
+use tidelog_broker::{Broker, BrokerService, NodeSettings, ReconfigureCallback, random_uuid};
 use tidelog_journal::env::{FileSystem, reserve::ReserveFileSystem, std::StdFileSystem};
 use tidelog_net::limits::raise_open_files;
 use tidelog_wal::WalConfig;
@@ -19,31 +19,31 @@ use tracing::{info, warn};
 
 use crate::{
     bootstrap::{
-        cluster::{self, Place},
-        restore,
+        cluster_formation::{self, DataDir},
+        restore_from_backup,
     },
     monitoring::{
         admin_http::{self, AdminState},
         logging::Level,
-        stage::{Doing, Stage},
+        readiness::{LifecycleState, NodeStatus},
     },
     runtime::{
         banner,
-        claim::{Claim, file_system},
-        node::{Parts, explain_full_disk, wal_config},
-        open_files::{Needs, OpenFiles},
-        signals::{Signals, Start, Stopped},
+        exclusive_resources::{ExclusiveResources, file_system},
+        node::{NodeParts, explain_full_disk, wal_config},
+        open_files::{DescriptorNeeds, OpenFiles},
+        signals::{Signals, StartupSignals, Stopped},
         sockets::Sockets,
     },
 };
 
 /// How long the data runtime's tasks are waited for once the listeners have stopped.
-const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs a node until it is told to stop.
+/// Runs a node until it receives a shutdown signal.
 ///
 /// # Errors
-/// When it cannot start, or not stop cleanly.
+/// If the node cannot start or cannot stop cleanly.
 pub fn run(settings: &NodeSettings, level: Level) -> anyhow::Result<()> {
     match start_and_serve(settings.clone(), level) {
         Err(error) if error.is::<Stopped>() => {
@@ -60,44 +60,56 @@ fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<(
     let reserve = ReserveFileSystem::new(file_system()?, &dir);
     let fs: Arc<dyn FileSystem> = Arc::new(reserve.clone());
     let wal = wal_config(&settings.broker, &dir);
-    let open_files = OpenFiles::share(raise_open_files(), Needs::of(&settings, &wal))?;
+    let open_files = OpenFiles::share(raise_open_files(), DescriptorNeeds::of(&settings, &wal))?;
     let wal = WalConfig { open_files_max: open_files.segments, ..wal };
-    let Claim { lock: _lock, known, mut sockets } =
-        Claim::stake(&settings, &*fs, &dir, &registry, open_files.places())?;
-    tell_clients_max(&settings, &open_files);
+    let ExclusiveResources { lock: _lock, known, mut sockets } =
+        ExclusiveResources::acquire(&settings, &*fs, &dir, &registry, open_files.client_limits())?;
+    log_client_limit(&settings, &open_files);
     if let Some(risk) = StdFileSystem.sync_risk(&dir) {
         warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
     }
     let limits = Arc::clone(&sockets.limits);
-    let on_settings: OnSettings = Box::new(move |net, changed_level| {
-        limits.follow(net);
-        level.follow(changed_level);
+    let on_settings: ReconfigureCallback = Box::new(move |net, changed_level| {
+        limits.reconfigure(net);
+        level.apply(changed_level);
     });
     let runtime = runtime()?;
-    let start = Start::begin(&runtime)?;
-    let stage = Arc::new(Stage::new("starting"));
+    let start = StartupSignals::begin(&runtime)?;
+    let stage = Arc::new(NodeStatus::new("starting"));
     let admin_address = sockets.admin.as_ref().map(StdListener::local_addr).transpose()?;
     if let Some(admin) = sockets.admin.take() {
         let state = admin_state(&registry, &fs, &dir, &stage)?;
         admin_http::start(admin, open_files.admin, state)?;
     }
     let endpoints = sockets.endpoints();
-    let place = Place { fs: &*fs, shared_fs: &fs, dir: &dir, known };
+    let data_dir = DataDir { fs: &*fs, shared_fs: &fs, dir: &dir, known };
     let (identity, incarnation_id, peers) = match sockets.nodes.take() {
-        None => (cluster::be_alone(&place, &settings)?, random_uuid(), None),
+        None => {
+            (cluster_formation::standalone_identity(&data_dir, &settings)?, random_uuid(), None)
+        }
         Some(nodes) => {
-            cluster::adapt(&mut settings);
-            stage.change(Doing::Starting(cluster::waits_for(&settings, false)));
-            let met = cluster::meet(&place, &settings, nodes, &registry, (&start, &stage))?;
-            let (identity, peers) = met;
-            stage.change(Doing::Starting(cluster::waits_for(&settings, false)));
+            cluster_formation::adjust_raft_tick(&mut settings);
+            stage.set_state(LifecycleState::Starting(cluster_formation::waiting_message(
+                &settings, false,
+            )));
+            let joined = cluster_formation::join_cluster(
+                &data_dir,
+                &settings,
+                nodes,
+                &registry,
+                (&start, &stage),
+            )?;
+            let (identity, peers) = joined;
+            stage.set_state(LifecycleState::Starting(cluster_formation::waiting_message(
+                &settings, false,
+            )));
             let (fs, stage) = (Arc::clone(&fs), Arc::clone(&stage));
-            runtime.spawn(restore::watch(peers.clone(), fs, dir.clone(), stage));
+            runtime.spawn(restore_from_backup::watch(peers.clone(), fs, dir.clone(), stage));
             let incarnation_id = identity.incarnation_id.expect("it has started");
             (identity, incarnation_id, Some(peers))
         }
     };
-    let parts = Parts {
+    let parts = NodeParts {
         settings: &settings,
         identity,
         incarnation_id,
@@ -113,26 +125,26 @@ fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<(
     let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir))?;
     let signals = start.end(&runtime)?;
     let problem = node.problem()();
-    banner::print(problem, (&dir, known.is_none()), &identity, &sockets.places, admin_address);
-    stage.change(Doing::Serving(node.health()));
+    banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_address);
+    stage.set_state(LifecycleState::Serving(node.health()));
     let (broker, limits) = (Arc::clone(&node.broker), Arc::clone(&sockets.limits));
     runtime.spawn(async move {
-        let reserve = |brokers| limits.reserve_places(open_files.reserved_for_peers(brokers));
+        let reserve = |brokers| limits.reserve_slots(open_files.reserved_for_peers(brokers));
         broker.watch_broker_count(reserve).await;
     });
     let served = runtime.block_on(serve(sockets, Arc::clone(&node.broker), signals, &stage));
-    // A task that does not come to its end must not keep the log from coming to its own.
-    runtime.shutdown_timeout(SHUTDOWN_PATIENCE);
+    // A stuck task must not prevent the WAL from closing.
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     served?;
     node.stop()
 }
 
-/// Serves clients until a signal, then lets replies in flight finish.
+/// Serves clients until a signal arrives, then lets in-flight responses finish.
 async fn serve(
     sockets: Sockets,
     broker: Arc<Broker>,
     mut signals: Signals,
-    stage: &Stage,
+    stage: &NodeStatus,
 ) -> anyhow::Result<()> {
     let (stop, stopping) = watch::channel(false);
     let (watched, limits) = (Arc::clone(&broker), Arc::clone(&sockets.limits));
@@ -149,13 +161,13 @@ async fn serve(
             drained.with_context(|| format!("the listener {name} failed"))
         }
     });
-    let asked_twice = async {
-        // Not among the line's values: those are worked out only where INFO is logged.
+    let second_signal = async {
+        // Await outside of `info!`, whose arguments are evaluated only if INFO is enabled.
         let signal = signals.next().await;
         info!(signal, "stopping");
-        stage.change(Doing::Stopping);
-        // Clients are served meanwhile, and then told who leads instead.
-        let left = spawn_blocking(move || leaving.leave());
+        stage.set_state(LifecycleState::Stopping);
+        // Keep serving during the controlled shutdown, so that clients learn the new leaders.
+        let left = spawn_blocking(move || leaving.controlled_shutdown());
         tokio::select! {
             signal = signals.again() => return signal,
             _ = left => {}
@@ -165,25 +177,29 @@ async fn serve(
     };
     tokio::select! {
         drained = try_join_all(serving) => drained.map(|_| ()),
-        never = watched.watch_touch(|| limits.send_everybody_away()) => match never {},
-        signal = asked_twice => {
+        never = watched.watch_lease(|| limits.abort_all_connections()) => match never {},
+        signal = second_signal => {
             bail!("{signal} again; what was not written is recovered next time")
         }
     }
 }
 
-/// Says how many clients find a place: whoever sets fewer open files, or more clients, hears of it
-/// before they do.
-fn tell_clients_max(settings: &NodeSettings, open_files: &OpenFiles) {
+/// Logs the client connection limit, and warns if the limit on open files can't cover
+/// `max.connections`.
+fn log_client_limit(settings: &NodeSettings, open_files: &OpenFiles) {
     let OpenFiles { allowed, clients, .. } = *open_files;
-    let asked = settings.net.connections();
+    let configured = settings.net.connections();
     let clients = usize::try_from(clients).unwrap_or(usize::MAX);
-    info!(clients = asked.min(clients), open_files = allowed, "so many clients can be connected");
-    // Kafka's default, the greatest number, asks for no limit.
-    let is_asked = (1..i32::MAX).contains(&settings.net.connections_max);
-    if is_asked && asked > clients {
+    info!(
+        clients = configured.min(clients),
+        open_files = allowed,
+        "so many clients can be connected"
+    );
+    // Kafka's default, `i32::MAX`, means no limit.
+    let is_limited = (1..i32::MAX).contains(&settings.net.connections_max);
+    if is_limited && configured > clients {
         warn!(
-            max_connections = asked,
+            max_connections = configured,
             clients,
             open_files = allowed,
             "max.connections is more than the open files allowed leave for clients"
@@ -191,7 +207,7 @@ fn tell_clients_max(settings: &NodeSettings, open_files: &OpenFiles) {
     }
 }
 
-/// One core is left to the log's thread.
+/// Builds the data runtime, leaving one core for the WAL's thread.
 fn runtime() -> io::Result<Runtime> {
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let workers = cores.saturating_sub(1).max(1);
@@ -204,12 +220,12 @@ fn runtime() -> io::Result<Runtime> {
         .build()
 }
 
-/// What the admin pages show, with the gauges that nobody else keeps.
+/// Builds the admin server's state, and registers the build, disk and process metrics.
 fn admin_state(
     registry: &Registry,
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
-    stage: &Arc<Stage>,
+    stage: &Arc<NodeStatus>,
 ) -> Result<AdminState, prometheus::Error> {
     let opts = Opts::new("tidelog_build_info", "Always 1. The label names the version.");
     let info = IntGauge::with_opts(opts.const_label("version", env!("CARGO_PKG_VERSION")))?;
@@ -221,7 +237,7 @@ fn admin_state(
     let help = "Size of the data directory's disk, in bytes.";
     let total = IntGauge::new("tidelog_storage_total_bytes", help)?;
     registry.register(Box::new(total.clone()))?;
-    // Processor time, memory, descriptors: under the names that every Prometheus client uses.
+    // CPU time, memory and descriptors, under the standard Prometheus names.
     registry.register(Box::new(ProcessCollector::for_self()))?;
     let (fs, dir) = (Arc::clone(fs), dir.to_owned());
     let refresh = move || {

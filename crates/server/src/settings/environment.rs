@@ -1,4 +1,4 @@
-//! Settings from the environment: `TIDELOG_*`, and `KAFKA_*` as Kafka's container image takes them.
+//! Reads settings from the environment: `TIDELOG_*`, and `KAFKA_*` as in Kafka's container image.
 //!
 //! A variable is its key in capitals, with `_` for `.`, `__` for `_` and `___` for `-`.
 
@@ -10,17 +10,17 @@ use std::{
 use tidelog_broker::config::NodeSettings;
 use tidelog_types::property::{Property, nearest};
 
-use super::{Given, Origin, Remark, kafka_keys};
+use super::{Diagnostic, Origin, RawSetting, kafka_keys};
 
-const OURS: &str = "TIDELOG_";
-const KAFKAS: &str = "KAFKA_";
-/// Whoever packs Tidelog changes a default with these: any other place to set it wins.
+const TIDELOG_PREFIX: &str = "TIDELOG_";
+const KAFKA_PREFIX: &str = "KAFKA_";
+/// The prefix with which packagers change a default. Every other source overrides these variables.
 const FALLBACK: &str = "TIDELOG_FALLBACK_";
 /// Names the file of settings, as `--config` does.
 const CONFIG: &str = "TIDELOG_CONFIG";
-/// What others read: the log's levels, the commands for clients, and Tidelog's own scripts and
-/// tests, which start nodes.
-const NO_SETTINGS: &[&str] = &[
+/// `TIDELOG_*` variables that are not node settings: they belong to logging, the client commands,
+/// and the scripts and tests that start nodes.
+const NON_SETTING_VARIABLES: &[&str] = &[
     "TIDELOG_BIN",
     "TIDELOG_BOOTSTRAP_SERVERS",
     "TIDELOG_HISTORIES",
@@ -33,10 +33,10 @@ const NO_SETTINGS: &[&str] = &[
     "TIDELOG_STEPS",
     "TIDELOG_TRACE",
 ];
-/// Variables of Tidelog's own tests begin so.
+/// The prefix of variables for Tidelog's own tests.
 const TEST: &str = "TIDELOG_TEST_";
-/// What Kafka's image keeps for its scripts, though the names look like settings.
-const OF_KAFKAS_SCRIPTS: &[&str] = &[
+/// Variables that Kafka's image uses in its scripts, although they look like settings.
+const KAFKA_SCRIPT_VARIABLES: &[&str] = &[
     "KAFKA_GC_LOG_OPTS",
     "KAFKA_HEAP_OPTS",
     "KAFKA_JMX_HOSTNAME",
@@ -49,7 +49,7 @@ const OF_KAFKAS_SCRIPTS: &[&str] = &[
     "KAFKA_TOOLS_LOG4J_LOGLEVEL",
     "KAFKA_VERSION",
 ];
-/// What people call settings after their flags.
+/// Flag names that users mistake for keys, each with the real key.
 const FLAGS: &[(&str, &str)] = &[
     ("admin", "admin.listener"),
     ("advertise", "advertised.listeners"),
@@ -57,26 +57,26 @@ const FLAGS: &[(&str, &str)] = &[
     ("listen", "listeners"),
 ];
 
-/// What the environment says about settings.
+/// The settings found in the environment.
 #[derive(Debug, Default)]
 pub struct Environment {
-    /// The file of settings.
+    /// The configuration file that `TIDELOG_CONFIG` names.
     pub config: Option<PathBuf>,
-    /// Values that any other place changes.
-    pub fallbacks: Vec<Given>,
-    /// From `KAFKA_*`.
-    pub kafkas: Vec<Given>,
-    /// From `TIDELOG_*`.
-    pub ours: Vec<Given>,
+    /// Defaults that every other source overrides.
+    pub fallbacks: Vec<RawSetting>,
+    /// Settings from `KAFKA_*` variables.
+    pub kafka_vars: Vec<RawSetting>,
+    /// Settings from `TIDELOG_*` variables.
+    pub tidelog_vars: Vec<RawSetting>,
     /// All variables that set nothing, those of other programs too.
-    pub ignored: Vec<Given>,
-    /// Variables that cannot be meant as they are.
-    pub problems: Vec<Remark>,
-    /// Variables that are probably a slip.
-    pub warnings: Vec<Remark>,
+    pub ignored: Vec<RawSetting>,
+    /// Errors for invalid variables.
+    pub problems: Vec<Diagnostic>,
+    /// Warnings for variables that are probably misspelled.
+    pub warnings: Vec<Diagnostic>,
 }
 
-/// Finds what is meant for a node among all variables.
+/// Extracts a node's settings from all environment variables.
 pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Environment {
     let mut found = Environment::default();
     let mut variables: Vec<(String, OsString)> = variables
@@ -85,16 +85,17 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
         .collect();
     variables.sort();
     for (name, value) in variables {
-        if !name.starts_with(OURS) && !name.starts_with(KAFKAS) {
+        if !name.starts_with(TIDELOG_PREFIX) && !name.starts_with(KAFKA_PREFIX) {
             let (key, value) = (key(&name), value.to_string_lossy().trim().to_owned());
-            found.ignored.push(Given { key, value, origin: Origin::Variable(name) });
+            found.ignored.push(RawSetting { key, value, origin: Origin::Variable(name) });
             continue;
         }
         if name == CONFIG {
             found.config = Some(value.into()).filter(|path: &PathBuf| !path.as_os_str().is_empty());
             continue;
         }
-        let is_other = NO_SETTINGS.contains(&&*name) || OF_KAFKAS_SCRIPTS.contains(&&*name);
+        let is_other =
+            NON_SETTING_VARIABLES.contains(&&*name) || KAFKA_SCRIPT_VARIABLES.contains(&&*name);
         if is_other || name.starts_with(TEST) || is_service_link(&name, &value) {
             continue;
         }
@@ -102,7 +103,7 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
             Ok(value) => found.add(name, value.trim()),
             Err(_) => {
                 let text = "not text in UTF-8".to_owned();
-                found.problems.push(Remark { origin: Origin::Variable(name), text });
+                found.problems.push(Diagnostic { origin: Origin::Variable(name), text });
             }
         }
     }
@@ -112,70 +113,76 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
 impl Environment {
     fn add(&mut self, name: String, value: &str) {
         let origin = Origin::Variable(name.clone());
-        let given = |key: String| Given { key, value: value.to_owned(), origin: origin.clone() };
-        if let Some(rest) = name.strip_prefix(KAFKAS) {
+        let given =
+            |key: String| RawSetting { key, value: value.to_owned(), origin: origin.clone() };
+        if let Some(rest) = name.strip_prefix(KAFKA_PREFIX) {
             let key = key(rest);
             if NodeSettings::property(&key).is_some() || kafka_keys::class(&key).is_some() {
-                // Kafka's image listens wherever clients are told to connect.
+                // As in Kafka's image, `listeners` defaults to the advertised ports on all
+                // interfaces.
                 if key == "advertised.listeners" {
-                    self.fallbacks
-                        .push(Given { value: everywhere(value), ..given("listeners".into()) });
+                    self.fallbacks.push(RawSetting {
+                        value: on_all_interfaces(value),
+                        ..given("listeners".into())
+                    });
                 }
-                self.kafkas.push(given(key));
+                self.kafka_vars.push(given(key));
                 return;
             }
-            if let Some(meant) = slip(&key) {
-                let text = format!("no setting; did you mean {KAFKAS}{}?", variable(meant));
-                self.warnings.push(Remark { origin: origin.clone(), text });
+            if let Some(meant) = suggest_kafka_key(&key) {
+                let text = format!("no setting; did you mean {KAFKA_PREFIX}{}?", variable(meant));
+                self.warnings.push(Diagnostic { origin: origin.clone(), text });
             }
             self.ignored.push(given(key));
             return;
         }
-        let (place, rest) = match name.strip_prefix(FALLBACK) {
+        let (target, rest) = match name.strip_prefix(FALLBACK) {
             Some(rest) => (&mut self.fallbacks, rest),
-            None => (&mut self.ours, &name[OURS.len()..]),
+            None => (&mut self.tidelog_vars, &name[TIDELOG_PREFIX.len()..]),
         };
         let key = key(rest);
         if NodeSettings::property(&key).is_some() {
-            place.push(given(key));
+            target.push(given(key));
             return;
         }
-        let instead = match meant(&key) {
-            Some(meant) => format!("did you mean {OURS}{}?", variable(meant)),
+        let instead = match suggest_key(&key) {
+            Some(meant) => format!("did you mean {TIDELOG_PREFIX}{}?", variable(meant)),
             None => "`tidelog settings` prints all that there are".to_owned(),
         };
         let text = format!("no setting; {instead}");
-        self.problems.push(Remark { origin, text });
+        self.problems.push(Diagnostic { origin, text });
     }
 }
 
-/// The key that a variable's name stands for, without what it begins with.
+/// Converts a variable's name, without its prefix, to a key.
 fn key(name: &str) -> String {
     name.to_ascii_lowercase().replace('_', ".").replace("...", "-").replace("..", "_")
 }
 
-/// How a key is written in a variable's name.
+/// Converts a key to a variable's name, without a prefix.
 fn variable(key: &str) -> String {
     key.replace('_', "__").replace('-', "___").replace('.', "_").to_ascii_uppercase()
 }
 
-fn meant(key: &str) -> Option<&'static str> {
+fn suggest_key(key: &str) -> Option<&'static str> {
     let flag = FLAGS.iter().find(|(flag, _)| *flag == key).map(|(_, meant)| *meant);
     let every: Vec<Property> = NodeSettings::properties().copied().collect();
     flag.or_else(|| nearest(key, &every))
 }
 
-/// The setting that a variable of Kafka's image was meant for. One word alone, such as in
-/// `KAFKA_NODES`, is what other programs have. Another image's names begin with `KAFKA_CFG_`.
-fn slip(key: &str) -> Option<&str> {
+/// Returns the key that a misspelled `KAFKA_*` variable probably means. One-word names such as
+/// `KAFKA_NODES` usually belong to other programs. The `KAFKA_CFG_` prefix of another image is
+/// stripped.
+fn suggest_kafka_key(key: &str) -> Option<&str> {
     let key = key.strip_prefix("cfg.").unwrap_or(key);
     if kafka_keys::class(key).is_some() {
         return Some(key);
     }
-    meant(key).filter(|meant| key.contains('.') || !meant.contains('.'))
+    suggest_key(key).filter(|meant| key.contains('.') || !meant.contains('.'))
 }
 
-/// Kubernetes tells containers where services are. One called `kafka` makes it set `KAFKA_PORT`.
+/// Returns whether a variable is a Kubernetes service link. A service named `kafka` makes
+/// Kubernetes set `KAFKA_PORT`.
 fn is_service_link(name: &str, value: &OsStr) -> bool {
     let has_number = |rest: &str| rest.starts_with(|c: char| c.is_ascii_digit());
     let is_address = || value.as_encoded_bytes().windows(3).any(|part| part == b"://");
@@ -185,8 +192,8 @@ fn is_service_link(name: &str, value: &OsStr) -> bool {
         || name.ends_with("_PORT") && is_address()
 }
 
-/// Addresses of listeners, each on every host.
-fn everywhere(listeners: &str) -> String {
+/// Removes the host from each listener, so that it binds all interfaces.
+fn on_all_interfaces(listeners: &str) -> String {
     let everywhere = |listener: &str| match (listener.split_once("://"), listener.rsplit_once(':'))
     {
         (Some((name, _)), Some((_, port))) => format!("{name}://:{port}"),
@@ -206,16 +213,16 @@ mod tests {
         read(variables.iter().map(|(name, value)| (name.into(), value.into())))
     }
 
-    fn shown(given: &[Given]) -> Vec<String> {
+    fn shown(given: &[RawSetting]) -> Vec<String> {
         given.iter().map(|given| format!("{}={}", given.key, given.value)).collect()
     }
 
     #[test]
     fn every_setting_has_a_variable() {
         for property in NodeSettings::properties() {
-            let name = format!("{OURS}{}", variable(property.key));
+            let name = format!("{TIDELOG_PREFIX}{}", variable(property.key));
             let found = read_text(&[(&name, " 1 ")]);
-            assert_eq!(shown(&found.ours), [format!("{}=1", property.key)], "{name}");
+            assert_eq!(shown(&found.tidelog_vars), [format!("{}=1", property.key)], "{name}");
             assert!(!variable(property.key).starts_with("FALLBACK_"), "{name}");
         }
     }
@@ -236,13 +243,13 @@ mod tests {
         ]);
         let expected =
             ["log.dirs=/tmp/kraft-combined-logs", "node.id=7", "transaction.state.log.min.isr=1"];
-        assert_eq!(shown(&found.kafkas), expected);
-        assert_eq!((found.ours, found.fallbacks), (vec![], vec![]));
+        assert_eq!(shown(&found.kafka_vars), expected);
+        assert_eq!((found.tidelog_vars, found.fallbacks), (vec![], vec![]));
         assert_eq!((found.problems, found.warnings), (vec![], vec![]));
     }
 
     #[test]
-    fn what_kubernetes_says_of_a_service_is_no_setting() {
+    fn kubernetes_service_links_are_ignored() {
         for service in ["KAFKA", "KAFKA_LOG", "TIDELOG", "TIDELOG_ADMIN"] {
             let names = [
                 ("_SERVICE_HOST", "10.0.0.1"),
@@ -258,15 +265,15 @@ mod tests {
                 let name = format!("{service}{name}");
                 let found = read_text(&[(&name, value)]);
                 assert_eq!((found.problems, found.warnings), (vec![], vec![]), "{name}");
-                assert_eq!((found.kafkas, found.ours), (vec![], vec![]), "{name}");
+                assert_eq!((found.kafka_vars, found.tidelog_vars), (vec![], vec![]), "{name}");
             }
         }
     }
 
     #[test]
-    fn what_commands_read_from_the_environment_is_no_slip() {
+    fn variables_of_client_commands_are_not_reported_as_typos() {
         let mut all = Cli::command();
-        all.build(); // else some commands have no flags yet
+        all.build(); // adds the flags of lazily built commands
         let mut commands = vec![all];
         let mut names = Vec::new();
         while let Some(command) = commands.pop() {
@@ -282,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_in_our_variables_is_a_problem_and_in_kafkas_a_warning() {
+    fn a_typo_is_an_error_in_tidelog_variables_and_a_warning_in_kafka_variables() {
         let found = read_text(&[
             ("KAFKA_CFG_NODE_ID", "1"),
             ("KAFKA_LISTENER", "PLAINTEXT://:9092"),
@@ -294,7 +301,8 @@ mod tests {
             ("TIDELOG_PORT", "9092"),
             ("TIDELOG_TEST_FILE_SYSTEM", "held"),
         ]);
-        let said = |remarks: &[Remark]| remarks.iter().map(Remark::to_string).collect::<Vec<_>>();
+        let said =
+            |remarks: &[Diagnostic]| remarks.iter().map(Diagnostic::to_string).collect::<Vec<_>>();
         let expected = [
             "KAFKA_CFG_NODE_ID: no setting; did you mean KAFKA_NODE_ID?",
             "KAFKA_LISTENER: no setting; did you mean KAFKA_LISTENERS?",
@@ -311,14 +319,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_listens_wherever_kafkas_variable_tells_clients_to_connect() {
+    fn listeners_default_to_the_ports_of_kafka_advertised_listeners() {
         for (advertised, listeners) in [
             ("PLAINTEXT://localhost:29092", "PLAINTEXT://:29092"),
             ("A://broker:19092,B://[::1]:9092", "A://:19092,B://:9092"),
         ] {
             let found = read_text(&[("KAFKA_ADVERTISED_LISTENERS", advertised)]);
             assert_eq!(shown(&found.fallbacks), [format!("listeners={listeners}")]);
-            assert_eq!(shown(&found.kafkas), [format!("advertised.listeners={advertised}")]);
+            assert_eq!(shown(&found.kafka_vars), [format!("advertised.listeners={advertised}")]);
         }
     }
 }

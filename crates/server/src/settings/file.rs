@@ -1,6 +1,6 @@
-//! A file of settings: TOML, or Kafka's `server.properties`.
+//! Reads a configuration file: TOML, or Kafka's `server.properties`.
 //!
-//! The name's ending says which. Where it says nothing, the content does.
+//! The extension selects the format. Without a known extension, the content does.
 
 use std::{
     fs::File,
@@ -10,74 +10,75 @@ use std::{
 
 use super::{properties, toml};
 
-/// Bytes that a file of settings never has. More is something else, such as a device.
+/// The size limit of a configuration file. Anything larger is probably a device or the wrong file.
 const BYTES_MAX: u64 = 4 << 20;
 
 /// One key and its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Where it begins, from 1.
+    /// The 1-based line on which the entry begins.
     pub line: usize,
-    /// As written.
+    /// The key as the user wrote it.
     pub key: String,
-    /// As text, whatever it was.
+    /// The value as text, whatever its type in the file.
     pub value: String,
 }
 
-/// A line that cannot be read.
+/// A line that cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mistake {
-    /// From 1.
+pub struct SyntaxError {
+    /// The 1-based line number.
     pub line: usize,
-    /// What is wrong with it.
+    /// A description of the error.
     pub what: String,
 }
 
-/// How a file is written.
+/// The syntax of a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// Ours.
+    /// TOML, Tidelog's native format.
     Toml,
-    /// Kafka's.
+    /// Java properties, as Kafka uses.
     Properties,
 }
 
-/// What a file says.
+/// A parsed configuration file.
 #[derive(Debug)]
 pub struct SettingsFile {
-    /// How it was read.
+    /// The format that the file was parsed as.
     pub format: Format,
-    /// Whether there is not even a comment, as after a copy that failed.
+    /// Whether the file lacks even a comment, as after a failed copy.
     pub is_empty: bool,
-    /// In the order of lines.
+    /// The entries, in line order.
     pub entries: Vec<Entry>,
-    /// In the order of lines.
-    pub mistakes: Vec<Mistake>,
+    /// The syntax errors, in line order.
+    pub errors: Vec<SyntaxError>,
 }
 
-/// Reads a file.
+/// Reads and parses a configuration file.
 ///
 /// # Errors
-/// Says in words why it cannot be read at all.
+/// A message for the user, if the file cannot be read at all.
 pub fn read(path: &Path) -> Result<SettingsFile, String> {
     let text = decode(&read_bytes(path)?)?;
-    let by_ending = format_by_ending(path);
+    let by_ending = format_by_extension(path);
     let format = by_ending.unwrap_or_else(|| format_by_content(&text));
-    let (entries, mut mistakes) = match format {
+    let (entries, mut errors) = match format {
         Format::Toml => toml::read(&text),
         Format::Properties => properties::read(&text),
     };
-    if let Some(first) = mistakes.first_mut() {
+    if let Some(first) = errors.first_mut() {
         let assumed = match format {
             Format::Toml => "read as TOML; the name of a file like Kafka's ends in .properties",
             Format::Properties => "read as Kafka's properties; the name of TOML ends in .toml",
         };
-        // Where the name and the content agree, there is nothing to wonder about.
+        // Mention the assumed format only if the extension is unknown or disagrees with the
+        // content.
         if by_ending.is_none() || format != format_by_content(&text) {
             first.what = format!("{} ({assumed})", first.what);
         }
     }
-    Ok(SettingsFile { format, is_empty: text.trim().is_empty(), entries, mistakes })
+    Ok(SettingsFile { format, is_empty: text.trim().is_empty(), entries, errors })
 }
 
 fn read_bytes(path: &Path) -> Result<Vec<u8>, String> {
@@ -95,7 +96,8 @@ fn read_bytes(path: &Path) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-/// Text in UTF-8, in UTF-16 as Windows' shell writes what it redirects, or in Latin-1 as Java does.
+/// Decodes UTF-8, UTF-16 (which Windows' shell writes on redirection) or Latin-1 (which Java
+/// writes).
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
@@ -113,7 +115,7 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
     }
 }
 
-fn format_by_ending(path: &Path) -> Option<Format> {
+fn format_by_extension(path: &Path) -> Option<Format> {
     let ending = path.extension()?.to_str()?.to_ascii_lowercase();
     match ending.as_str() {
         "toml" => Some(Format::Toml),
@@ -122,7 +124,8 @@ fn format_by_ending(path: &Path) -> Option<Format> {
     }
 }
 
-/// What can be read as TOML is TOML. What cannot is meant as TOML where it has quotes or tables.
+/// Guesses the format: TOML if the text parses as TOML or has quotes or tables, otherwise
+/// properties.
 fn format_by_content(text: &str) -> Format {
     const SIGNS: [char; 3] = ['[', '"', '\''];
     let mut lines = text.lines().map(str::trim_start);
@@ -149,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_what_its_name_says_or_else_what_it_looks_like() {
+    fn the_format_follows_the_extension_or_else_the_content() {
         let (toml, properties) = ("\"broker.rack\" = \"a\"", "broker.rack=a\nbroker.rack=b");
         for (name, text, expected) in [
             ("node.toml", toml, Format::Toml),
@@ -166,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_in_a_file_that_may_be_something_else_says_what_it_was_taken_for() {
+    fn a_syntax_error_names_the_assumed_format_if_it_is_ambiguous() {
         for (name, text, assumed) in [
             ("node.toml", "a = = 1\n\"b\" = 2", None),
             ("node.toml", "listeners=PLAINTEXT://:9092", Some("read as TOML; ")),
@@ -175,7 +178,7 @@ mod tests {
             ("node", "a=\\u1", Some("read as Kafka's properties; ")),
         ] {
             let found = save_and_read(name, text.as_bytes());
-            let what = &found.mistakes.first().expect(text).what;
+            let what = &found.errors.first().expect(text).what;
             assert_eq!(what.contains("(read as"), assumed.is_some(), "{what}");
             assert!(what.contains(assumed.unwrap_or_default()), "{what}");
         }
@@ -200,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_file_of_settings_says_so() {
+    fn an_unreadable_path_gets_a_clear_error() {
         let refused = |path: &str| read(Path::new(path)).expect_err(path);
         assert_eq!(refused("/nowhere/node.toml"), "no such file");
         assert_eq!(refused("/"), "not a file");

@@ -1,27 +1,29 @@
-//! Keys that Kafka's brokers have and a node's settings do not: what each asks for, and whether it
-//! is there.
+//! Classifies the Kafka broker settings that Tidelog doesn't have: renamed, satisfied, without
+//! effect, removed or unsupported.
 
 use std::collections::BTreeSet;
 
 use tidelog_broker::config::topic_config::broker_synonyms;
 use tidelog_types::topic_settings::{Support, TopicSettings};
 
-/// What follows from a key of Kafka's.
+/// How Tidelog treats a Kafka setting that it doesn't have.
 #[derive(Clone, Copy)]
-pub enum Class {
-    /// A setting of a node has taken its place.
+pub enum KeyClass {
+    /// An alias for the given node setting.
     Renamed(&'static str),
-    /// Whatever it says happens anyway.
-    Met,
-    /// Nothing follows from it, for this reason.
+    /// Tidelog already behaves as the setting requests.
+    Satisfied,
+    /// The setting has no effect, for the given reason.
     NoEffect(&'static str),
-    /// Kafka itself has given it up: what to use instead. Its effect would be missed.
+    /// Kafka has removed the setting, and ignoring it would change behaviour. Holds the
+    /// replacement.
     Replaced(&'static str),
-    /// With such values it asks for something that is not there: what, and what to do.
-    Missing(fn(&str) -> bool, &'static str),
+    /// Some values request an unsupported feature. Holds the test for those values and the error
+    /// message.
+    Unsupported(fn(&str) -> bool, &'static str),
 }
 
-use Class::{Met, Missing, NoEffect, Renamed, Replaced};
+use KeyClass::{NoEffect, Renamed, Replaced, Satisfied, Unsupported};
 
 const BOTH_ROLES: &str = "a node is broker and controller in one; set broker,controller";
 const COMPACTED: &str = "each topic decides for itself; change its cleanup.policy";
@@ -60,22 +62,22 @@ const TO_ADVERTISE: &str = "advertised.listeners = PLAINTEXT://HOST:PORT";
 const TO_LISTEN: &str = "listeners = PLAINTEXT://HOST:PORT";
 const ZOOKEEPER: &str = "a node stores its metadata itself and needs no ZooKeeper";
 
-/// Where the nodes of a cluster find each other, and Kafka's names for it.
+/// The key for the cluster's seeds, and Kafka's names for the same setting.
 pub const SEEDS: &str = "cluster.seeds";
 const NAMES_OF_SEEDS: [&str; 2] =
     ["controller.quorum.voters", "controller.quorum.bootstrap.servers"];
 
-/// Keys, or with a `*` how they begin, and what follows from them. The first that fits counts.
-const KEYS: &[(&str, Class)] = &[
+/// Kafka's keys and their classes. A trailing `*` matches a prefix, and the first match wins.
+const KEYS: &[(&str, KeyClass)] = &[
     // The node and its cluster.
     ("broker.id", Renamed("node.id")),
-    ("process.roles", Missing(lacks_a_role, BOTH_ROLES)),
+    ("process.roles", Unsupported(lacks_a_role, BOTH_ROLES)),
     ("controller.quorum.voters", Renamed(SEEDS)),
     ("controller.quorum.bootstrap.servers", Renamed(SEEDS)),
-    ("inter.broker.listener.name", Met),
-    ("security.inter.broker.protocol", Missing(is_not_plaintext, NO_TLS_INSIDE)),
-    ("controlled.shutdown.enable", Met),
-    ("unclean.leader.election.enable", Missing(is_true, ELECTION)),
+    ("inter.broker.listener.name", Satisfied),
+    ("security.inter.broker.protocol", Unsupported(is_not_plaintext, NO_TLS_INSIDE)),
+    ("controlled.shutdown.enable", Satisfied),
+    ("unclean.leader.election.enable", Unsupported(is_true, ELECTION)),
     ("broker.id.generation.enable", NoEffect(NODE_ID)),
     ("reserved.broker.max.id", NoEffect(NODE_ID)),
     ("zookeeper.*", NoEffect(ZOOKEEPER)),
@@ -98,9 +100,10 @@ const KEYS: &[(&str, Class)] = &[
     ("port", Replaced(TO_LISTEN)),
     ("advertised.host.name", Replaced(TO_ADVERTISE)),
     ("advertised.port", Replaced(TO_ADVERTISE)),
-    ("early.start.listeners", Met),
-    // Who may do what. Without a listener for it, a key or a certificate changes nothing.
-    ("authorizer.class.name", Missing(is_set, NO_AUTHORIZER)),
+    ("early.start.listeners", Satisfied),
+    // Authentication and authorization. Keys and certificates have no effect without a TLS or SASL
+    // listener.
+    ("authorizer.class.name", Unsupported(is_set, NO_AUTHORIZER)),
     ("allow.everyone.if.no.acl.found", NoEffect(NO_ACLS)),
     ("super.users", NoEffect(NO_ACLS)),
     ("connection.failed.authentication.delay.ms", NoEffect(NO_TLS)),
@@ -112,12 +115,12 @@ const KEYS: &[(&str, Class)] = &[
     ("sasl.*", NoEffect(NO_TLS)),
     ("security.providers", NoEffect(NO_TLS)),
     ("ssl.*", NoEffect(NO_TLS)),
-    // What Java's classes would do.
-    ("alter.config.policy.class.name", Missing(is_set, NO_PLUGINS)),
-    ("client.quota.callback.class", Missing(is_set, NO_PLUGINS)),
-    ("create.topic.policy.class.name", Missing(is_set, NO_PLUGINS)),
-    ("config.providers", Missing(is_set, LITERAL)),
-    ("config.providers.*", Met),
+    // Java plugins and metrics reporters.
+    ("alter.config.policy.class.name", Unsupported(is_set, NO_PLUGINS)),
+    ("client.quota.callback.class", Unsupported(is_set, NO_PLUGINS)),
+    ("create.topic.policy.class.name", Unsupported(is_set, NO_PLUGINS)),
+    ("config.providers", Unsupported(is_set, LITERAL)),
+    ("config.providers.*", Satisfied),
     ("auto.include.jmx.reporter", NoEffect(METRICS)),
     ("kafka.metrics.*", NoEffect(METRICS)),
     ("metric.reporters", NoEffect(METRICS)),
@@ -125,11 +128,11 @@ const KEYS: &[(&str, Class)] = &[
     ("telemetry.max.bytes", NoEffect(METRICS)),
     // Logs.
     ("log.dir", Renamed("log.dirs")),
-    ("cordoned.log.dirs", Missing(is_set, NO_CORDON)),
-    ("log.cleaner.enable", Missing(is_false, COMPACTED)),
+    ("cordoned.log.dirs", Unsupported(is_set, NO_CORDON)),
+    ("log.cleaner.enable", Unsupported(is_false, COMPACTED)),
     ("log.cleaner.*", NoEffect(CLEANER)),
     ("log.dir.failure.timeout.ms", NoEffect("a node stops when its disk fails")),
-    ("log.flush.*", Met),
+    ("log.flush.*", Satisfied),
     ("log.index.size.max.bytes", NoEffect("an index grows with its segment")),
     ("log.initial.task.delay.ms", NoEffect("this work begins with the start")),
     ("log.local.retention.*", NoEffect(NO_TIERS)),
@@ -138,14 +141,14 @@ const KEYS: &[(&str, Class)] = &[
     ("log.message.timestamp.difference.max.ms", Replaced(TIMESTAMPS)),
     ("log.preallocate", NoEffect("segments are written in large pieces")),
     ("inter.broker.protocol.version", NoEffect(OLD_FORMATS)),
-    ("remote.log.storage.system.enable", Missing(is_true, NO_TIERS_TO_ENABLE)),
+    ("remote.log.storage.system.enable", Unsupported(is_true, NO_TIERS_TO_ENABLE)),
     ("follower.fetch.last.tiered.offset.enable", NoEffect(NO_TIERS)),
     ("remote.*", NoEffect(NO_TIERS)),
     // Producers and transactions.
-    ("transaction.two.phase.commit.enable", Missing(is_true, NO_TWO_PHASES)),
-    ("transaction.partition.verification.enable", Met),
-    ("transaction.state.log.min.isr", Met),
-    ("transaction.state.log.replication.factor", Met),
+    ("transaction.two.phase.commit.enable", Unsupported(is_true, NO_TWO_PHASES)),
+    ("transaction.partition.verification.enable", Satisfied),
+    ("transaction.state.log.min.isr", Satisfied),
+    ("transaction.state.log.replication.factor", Satisfied),
     ("add.partitions.to.txn.*", NoEffect(NO_TRANSACTIONS)),
     ("transaction.*", NoEffect(NO_TRANSACTIONS)),
     ("transactional.*", NoEffect(NO_TRANSACTIONS)),
@@ -158,8 +161,8 @@ const KEYS: &[(&str, Class)] = &[
     ("offsets.commit.*", NoEffect(LIKE_RECORDS)),
     ("offsets.load.buffer.size", NoEffect(LIKE_RECORDS)),
     ("offsets.topic.compression.codec", NoEffect("offsets are stored uncompressed")),
-    ("share.coordinator.state.topic.min.isr", Met),
-    ("share.coordinator.state.topic.replication.factor", Met),
+    ("share.coordinator.state.topic.min.isr", Satisfied),
+    ("share.coordinator.state.topic.replication.factor", Satisfied),
     ("share.*", NoEffect(NO_SHARING)),
     // Threads, queues and quotas.
     ("background.threads", NoEffect(THREADS)),
@@ -177,12 +180,13 @@ const KEYS: &[(&str, Class)] = &[
     ("unstable.*", NoEffect("unfinished features are never served")),
 ];
 
-/// What follows from a key that is no setting of a node; `None` where it is none of Kafka's either.
-pub fn class(key: &str) -> Option<Class> {
+/// Classifies a key that is not a node setting. Returns `None` if Kafka doesn't have the key
+/// either.
+pub fn class(key: &str) -> Option<KeyClass> {
     find(key).map(|(_, class)| *class)
 }
 
-fn find(key: &str) -> Option<&'static (&'static str, Class)> {
+fn find(key: &str) -> Option<&'static (&'static str, KeyClass)> {
     let fits = |pattern: &str| match pattern.strip_suffix('*') {
         Some(start) => key.starts_with(start),
         None => key == pattern,
@@ -190,7 +194,8 @@ fn find(key: &str) -> Option<&'static (&'static str, Class)> {
     KEYS.iter().find(|(pattern, _)| fits(pattern))
 }
 
-/// What to say of a topic's setting among a node's; `None` for any other key.
+/// Returns the explanation for a topic setting that appears among a node's settings; `None` for any
+/// other key.
 pub fn explain_topic_setting(key: &str) -> Option<String> {
     let why_not = match TopicSettings::support(key)? {
         Support::Honoured | Support::Accepted(_) => String::new(),
@@ -202,12 +207,12 @@ pub fn explain_topic_setting(key: &str) -> Option<String> {
     Some(format!("a topic's setting, given when it is created{why_not}{default}"))
 }
 
-/// Whether a value is Kafka's way to leave a key out.
-pub fn says_nothing(key: &str, value: &str) -> bool {
+/// Returns whether a value is Kafka's way of leaving a key unset.
+pub fn means_unset(key: &str, value: &str) -> bool {
     (key, value) == ("broker.id", "-1") || value.is_empty() && NAMES_OF_SEEDS.contains(&key)
 }
 
-/// Whether two values name the same nodes, with or without their numbers, in any order.
+/// Returns whether two seed lists have the same addresses, ignoring node ids and order.
 pub fn names_same_nodes(one: &str, other: &str) -> bool {
     let nodes = |list: &str| -> BTreeSet<String> {
         let parts = list.split(',').map(str::trim).filter(|part| !part.is_empty());
@@ -217,7 +222,8 @@ pub fn names_same_nodes(one: &str, other: &str) -> bool {
     nodes(one) == nodes(other)
 }
 
-/// A value as a node's setting takes it. Kafka has this one as a fraction, even without a bound.
+/// Converts a Kafka value to Tidelog's form. Only the cleaner's I/O limit differs: Kafka has it as
+/// a double, even when unlimited.
 pub fn translate(key: &str, value: &str) -> String {
     match value.parse::<f64>() {
         Ok(number) if key == "log.cleaner.io.max.bytes.per.second" && number >= 1.0 => {
@@ -266,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_of_kafkas_has_a_class_and_its_default_stops_no_start() {
+    fn every_kafka_key_has_a_class_and_its_default_is_accepted() {
         let (present, old) = every_key();
         assert_eq!((present.len(), old.len()), (360, 52));
         for (key, default) in present {
@@ -277,8 +283,8 @@ mod tests {
             if let Some(setting) = setting {
                 let value = translate(key, default);
                 assert_eq!(setting.check(&value), Ok(()), "{key}");
-            } else if let Some(Missing(asks, what)) = class {
-                assert!(!asks(default), "{key}={default}: {what}");
+            } else if let Some(Unsupported(is_requested, what)) = class {
+                assert!(!is_requested(default), "{key}={default}: {what}");
             }
         }
         for key in old {
@@ -287,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn every_line_of_the_table_is_the_first_to_fit_a_key_that_is_no_setting() {
+    fn every_row_of_the_table_is_the_first_match_for_some_key() {
         let (present, old) = every_key();
         let of_plugins =
             ["allow.everyone.if.no.acl.found", "super.users", "config.providers.a.class"];
@@ -304,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_key_asks_for_depends_on_its_value() {
+    fn whether_a_key_is_unsupported_depends_on_its_value() {
         for (key, fine, missing) in [
             ("process.roles", &["broker,controller", "controller, broker"][..], &["broker"][..]),
             ("authorizer.class.name", &[""], &["org.example.Authorizer"]),
@@ -312,9 +318,9 @@ mod tests {
             ("log.cleaner.enable", &["true", "TRUE"], &["false", "False"]),
             ("remote.log.storage.system.enable", &["false"], &["true"]),
         ] {
-            let Some(Missing(asks, _)) = class(key) else { panic!("{key}") };
-            assert!(!fine.iter().any(|value| asks(value)), "{key}");
-            assert!(missing.iter().all(|value| asks(value)), "{key}");
+            let Some(Unsupported(is_requested, _)) = class(key) else { panic!("{key}") };
+            assert!(!fine.iter().any(|value| is_requested(value)), "{key}");
+            assert!(missing.iter().all(|value| is_requested(value)), "{key}");
         }
     }
 

@@ -1,15 +1,15 @@
-//! What a node is told about its settings: by files, the environment and flags.
+//! Loads a node's settings from a file, the environment and flags.
 //!
-//! Every problem is found, not only the first. Only the value that counts is judged: what a later
-//! place changes need not have been right.
+//! All problems are reported, not only the first. Only a key's effective value is validated: an
+//! overridden value may be invalid.
 
-mod alone;
+mod accidental_standalone;
+pub mod default_config;
 mod environment;
 mod file;
 mod kafka_keys;
 mod properties;
 pub mod report;
-pub mod text;
 mod toml;
 
 use std::{
@@ -27,24 +27,26 @@ use tidelog_broker::config::{
 use tidelog_journal::env::std::StdFileSystem;
 use tidelog_types::property::PropertyError;
 
-use self::{file::Format, kafka_keys::Class};
-use crate::{cli::ServeArgs, data_dir::identity::Identity, runtime::claim::refuse_others};
+use self::{file::Format, kafka_keys::KeyClass};
+use crate::{
+    cli::ServeArgs, data_dir::identity::Identity, runtime::exclusive_resources::reject_foreign_dir,
+};
 
-/// Where a value was set.
+/// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
-    /// Nowhere.
+    /// The value was not set.
     Default,
-    /// In a file.
+    /// A configuration file.
     File {
-        /// As it was named.
+        /// The path as the user gave it.
         path: PathBuf,
-        /// From 1; 0 stands for the whole file.
+        /// The 1-based line number; 0 means the whole file.
         line: usize,
     },
-    /// In the environment.
+    /// An environment variable.
     Variable(String),
-    /// On the command line.
+    /// A command-line flag.
     Flag(&'static str),
 }
 
@@ -60,124 +62,125 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A value that somebody set.
+/// A key and value as the user supplied them, not yet validated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Given {
-    /// The setting, or what somebody takes for one.
+pub struct RawSetting {
+    /// The key, which may be unknown.
     pub key: String,
-    /// As text.
+    /// The unparsed value.
     pub value: String,
-    /// By whom.
+    /// The source of the value.
     pub origin: Origin,
 }
 
-/// Something about a setting that somebody should know.
+/// An error or warning about a setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Remark {
-    /// Where it was set.
+pub struct Diagnostic {
+    /// The source of the setting.
     pub origin: Origin,
-    /// What there is to know.
+    /// The message for the operator.
     pub text: String,
 }
 
-impl fmt::Display for Remark {
+impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.origin, self.text)
     }
 }
 
-/// A key that changes nothing here.
+/// A Kafka setting that is accepted but has no effect in Tidelog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Idle {
-    /// As written.
+pub struct NoEffectKey {
+    /// The key as the user wrote it.
     pub key: String,
-    /// Where.
+    /// The source of the setting.
     pub origin: Origin,
-    /// Why.
+    /// The reason why the setting has no effect.
     pub reason: &'static str,
 }
 
-/// A node's settings, and all that there is to say about them.
+/// A node's settings, with the errors and warnings from loading them.
 #[derive(Debug, Default)]
-pub struct Loaded {
-    /// Complete where there are no problems.
+pub struct LoadedSettings {
+    /// The parsed settings. Complete only if `problems` is empty.
     pub settings: NodeSettings,
-    /// Where settings were set, by key.
+    /// The source of each explicit setting, by key.
     origins: BTreeMap<String, Origin>,
-    /// Why a node cannot start with them.
-    pub problems: Vec<Remark>,
-    /// What may not be as whoever set them thinks.
-    pub warnings: Vec<Remark>,
-    /// Keys of Kafka's without effect.
-    pub idle: Vec<Idle>,
+    /// Errors that prevent the node from starting.
+    pub problems: Vec<Diagnostic>,
+    /// Warnings about settings that may not do what the operator intends.
+    pub warnings: Vec<Diagnostic>,
+    /// Kafka settings that have no effect here.
+    pub no_effect: Vec<NoEffectKey>,
     /// Keys and variables that set nothing.
-    ignored: Vec<Given>,
+    ignored: Vec<RawSetting>,
     /// Ignored settings that name other nodes. They stop the start on a new directory.
-    cluster_signs: Vec<Remark>,
+    cluster_signs: Vec<Diagnostic>,
 }
 
-/// Everything that one place says, and whose rules it follows.
+/// The settings from one source, such as the file or the flags.
 struct Layer {
-    given: Vec<Given>,
-    /// Kafka passes over keys that it does not know.
-    is_kafkas: bool,
+    given: Vec<RawSetting>,
+    /// Whether Kafka's rule applies, under which an unknown key is not an error.
+    is_kafka_source: bool,
 }
 
-/// The value of a key that no later one changes.
-struct Counting {
-    /// In the order in which values were found.
-    place: usize,
-    is_kafkas: bool,
-    given: Given,
+/// A key's effective value, which no later source overrides.
+struct EffectiveValue {
+    /// The value's position in the order of reading.
+    order: usize,
+    is_kafka_source: bool,
+    given: RawSetting,
 }
 
-impl Loaded {
+impl LoadedSettings {
     /// Reads the file, the environment of this process and the flags.
-    pub fn read(args: &ServeArgs) -> Loaded {
-        Loaded::read_with(args, env::vars_os())
+    pub fn read(args: &ServeArgs) -> LoadedSettings {
+        LoadedSettings::read_with(args, env::vars_os())
     }
 
     fn read_with(
         args: &ServeArgs,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Loaded {
-        let mut loaded = Loaded::default();
+    ) -> LoadedSettings {
+        let mut loaded = LoadedSettings::default();
         let environment = environment::read(variables);
         let path = args.config.clone().or(environment.config);
         let file = path.and_then(|path| loaded.read_file(&path));
-        let flags = args.given(&mut loaded.problems);
+        let flags = args.to_settings(&mut loaded.problems);
         loaded.problems.extend(environment.problems);
         loaded.warnings.extend(environment.warnings);
         loaded.ignored = environment.ignored;
-        let ours = |given| Layer { given, is_kafkas: false };
+        let ours = |given| Layer { given, is_kafka_source: false };
         let mut layers = vec![ours(environment.fallbacks)];
         layers.extend(file);
-        layers.push(Layer { given: environment.kafkas, is_kafkas: true });
-        layers.extend([ours(environment.ours), ours(flags)]);
-        loaded.settle(layers);
-        loaded.check_places();
-        loaded.note_risks();
+        layers.push(Layer { given: environment.kafka_vars, is_kafka_source: true });
+        layers.extend([ours(environment.tidelog_vars), ours(flags)]);
+        loaded.merge_layers(layers);
+        loaded.check_dir_and_addresses();
+        loaded.warn_about_risks();
         loaded.note_cluster_signs();
         loaded.problems.sort_by(|one, other| one.origin.cmp(&other.origin));
         loaded
     }
 
-    /// Where a setting's value was set.
+    /// Returns the source of a setting's value.
     pub fn origin(&self, key: &str) -> &Origin {
         self.origins.get(key).unwrap_or(&Origin::Default)
     }
 
-    /// Refuses a directory that holds what is not a node's, and a new one if the node would run
-    /// alone by mistake. A directory in use starts with a warning: its clients depend on it.
+    /// Rejects a data directory with foreign files, and a new one if the node would run standalone
+    /// by mistake. An existing directory only gets a warning for the latter, since clients depend
+    /// on it.
     pub fn check_directory(&mut self) {
         let Ok(dir) = self.settings.broker.data_dir() else { return };
         match Identity::exists(&StdFileSystem, &dir) {
             true => self.warnings.append(&mut self.cluster_signs),
             false => self.problems.append(&mut self.cluster_signs),
         }
-        if let Err(error) = refuse_others(&StdFileSystem, &dir) {
+        if let Err(error) = reject_foreign_dir(&StdFileSystem, &dir) {
             let origin = self.origin("log.dirs").clone();
-            self.problems.push(Remark { origin, text: error.to_string() });
+            self.problems.push(Diagnostic { origin, text: error.to_string() });
         }
     }
 
@@ -186,24 +189,25 @@ impl Loaded {
         let file = match file::read(path) {
             Ok(file) => file,
             Err(text) => {
-                self.problems.push(Remark { origin: origin(0), text });
+                self.problems.push(Diagnostic { origin: origin(0), text });
                 return None;
             }
         };
-        let mistakes = file.mistakes.into_iter();
-        self.problems.extend(mistakes.map(|m| Remark { origin: origin(m.line), text: m.what }));
+        let mistakes = file.errors.into_iter();
+        self.problems.extend(mistakes.map(|m| Diagnostic { origin: origin(m.line), text: m.what }));
         if file.is_empty {
-            self.warnings.push(Remark { origin: origin(0), text: "empty".to_owned() });
+            self.warnings.push(Diagnostic { origin: origin(0), text: "empty".to_owned() });
         }
         let given = file.entries.into_iter();
-        let given = given.map(|e| Given { key: e.key, value: e.value, origin: origin(e.line) });
-        Some(Layer { given: given.collect(), is_kafkas: file.format == Format::Properties })
+        let given =
+            given.map(|e| RawSetting { key: e.key, value: e.value, origin: origin(e.line) });
+        Some(Layer { given: given.collect(), is_kafka_source: file.format == Format::Properties })
     }
 
-    /// Values that a node starts with and that few people want.
-    fn note_risks(&mut self) {
+    /// Warns about values that are valid but rarely intended.
+    fn warn_about_risks(&mut self) {
         let broker = &self.settings.broker;
-        let everywhere = broker.open_to_all().map(|ListenerConfig { name, address, .. }| {
+        let everywhere = broker.exposed_controller_listener().map(|ListenerConfig { name, address, .. }| {
             let port = address.port;
             format!(
                 "{name} listens on every address: whoever reaches port {port} can speak to this \
@@ -211,7 +215,7 @@ impl Loaded {
             )
         });
         let factor = broker.default_replication_factor;
-        let factor = (factor > 1 && broker.is_alone()).then(|| {
+        let factor = (factor > 1 && broker.is_standalone()).then(|| {
             format!(
                 "default.replication.factor = {factor}: there is one node, so a topic whose \
                  creator names no replication factor cannot be created; set it to 1, or list all \
@@ -226,57 +230,61 @@ impl Loaded {
             ("wal.durability", durability),
             ("listeners", everywhere),
         ] {
-            let remark = |text| Remark { origin: self.origin(key).clone(), text };
+            let remark = |text| Diagnostic { origin: self.origin(key).clone(), text };
             self.warnings.extend(text.map(remark));
         }
     }
 
-    /// Finds the value of each key that counts, and judges it.
-    fn settle(&mut self, layers: Vec<Layer>) {
-        let mut counting: BTreeMap<String, Counting> = BTreeMap::new();
-        let mut place = 0;
-        for Layer { given, is_kafkas } in layers {
+    /// Determines each key's effective value, then validates and applies it.
+    fn merge_layers(&mut self, layers: Vec<Layer>) {
+        let mut effective: BTreeMap<String, EffectiveValue> = BTreeMap::new();
+        let mut order = 0;
+        for Layer { given, is_kafka_source } in layers {
             let mut of_layer: BTreeSet<String> = BTreeSet::new();
-            // A new name beside the old one counts more, as in Kafka.
-            let given = given.into_iter().filter(|g| !kafka_keys::says_nothing(&g.key, &g.value));
+            // If a source has both a key's old and new name, the new one wins, as in Kafka.
+            let given = given.into_iter().filter(|g| !kafka_keys::means_unset(&g.key, &g.value));
             let (old, new): (Vec<_>, Vec<_>) = given.partition(|given| new_name(given).is_some());
             for given in old.into_iter().chain(new) {
                 let key = new_name(&given).unwrap_or(&given.key).to_owned();
-                place += 1;
-                let is_again = !of_layer.insert(key.clone());
-                let found = Counting { place, is_kafkas, given: given.clone() };
-                match counting.insert(key.clone(), found) {
-                    Some(earlier) if is_again && key == kafka_keys::SEEDS => {
-                        self.refuse_other_seeds(&earlier.given, &given);
+                order += 1;
+                let is_duplicate = !of_layer.insert(key.clone());
+                let found = EffectiveValue { order, is_kafka_source, given: given.clone() };
+                match effective.insert(key.clone(), found) {
+                    Some(earlier) if is_duplicate && key == kafka_keys::SEEDS => {
+                        self.reject_conflicting_seeds(&earlier.given, &given);
                     }
-                    Some(earlier) if is_again => self.note_repetition(&earlier.given, &given),
+                    Some(earlier) if is_duplicate => {
+                        self.warn_about_duplicate(&earlier.given, &given)
+                    }
                     Some(earlier) if key == "log.dirs" => {
-                        self.note_other_directory(&earlier.given, &given);
+                        self.warn_about_dir_override(&earlier.given, &given);
                     }
                     Some(_) | None => {}
                 }
             }
         }
-        let mut counting: Vec<(String, Counting)> = counting.into_iter().collect();
-        counting.sort_by_key(|(_, found)| found.place);
-        for (key, Counting { is_kafkas, given, .. }) in counting {
-            self.judge(key, given, is_kafkas);
+        let mut effective: Vec<(String, EffectiveValue)> = effective.into_iter().collect();
+        effective.sort_by_key(|(_, found)| found.order);
+        for (key, EffectiveValue { is_kafka_source, given, .. }) in effective {
+            self.apply_value(key, given, is_kafka_source);
         }
     }
 
-    /// Flags may be repeated; in a file nobody sees the second value.
-    fn note_repetition(&mut self, earlier: &Given, given: &Given) {
+    /// Warns if a file sets a key twice with different values, which is easy to overlook. Flags may
+    /// be repeated.
+    fn warn_about_duplicate(&mut self, earlier: &RawSetting, given: &RawSetting) {
         let Origin::File { line, .. } = &earlier.origin else { return };
         if earlier.value == given.value {
             return;
         }
         let (key, origin) = (&given.key, given.origin.clone());
         let text = format!("{key} counts here, not {} in line {line}", earlier.key);
-        self.warnings.push(Remark { origin, text });
+        self.warnings.push(Diagnostic { origin, text });
     }
 
-    /// A node that looks for the wrong cluster waits for ever, or joins it.
-    fn refuse_other_seeds(&mut self, earlier: &Given, given: &Given) {
+    /// Rejects conflicting seed lists: with the wrong seeds, a node waits forever or joins the
+    /// wrong cluster.
+    fn reject_conflicting_seeds(&mut self, earlier: &RawSetting, given: &RawSetting) {
         if matches!(given.origin, Origin::Flag(_))
             || kafka_keys::names_same_nodes(&earlier.value, &given.value)
         {
@@ -286,23 +294,24 @@ impl Loaded {
             "{} = {:?} and {} = {:?} ({}) name different nodes: remove one of them",
             given.key, given.value, earlier.key, earlier.value, earlier.origin
         );
-        self.problems.push(Remark { origin: given.origin.clone(), text });
+        self.problems.push(Diagnostic { origin: given.origin.clone(), text });
     }
 
-    /// A variable that was left over would open another directory, and all topics would seem gone.
-    fn note_other_directory(&mut self, earlier: &Given, given: &Given) {
+    /// Warns if a variable overrides the file's `log.dirs`. A leftover variable would open another
+    /// directory, and all topics would seem lost.
+    fn warn_about_dir_override(&mut self, earlier: &RawSetting, given: &RawSetting) {
         let (Origin::File { .. }, Origin::Variable(_)) = (&earlier.origin, &given.origin) else {
             return;
         };
         if earlier.value != given.value {
             let (dir, unused, origin) = (&given.value, &earlier.value, given.origin.clone());
             let text = format!("data is in {dir}, not in {unused} as {} says", earlier.origin);
-            self.warnings.push(Remark { origin, text });
+            self.warnings.push(Diagnostic { origin, text });
         }
     }
 
-    fn judge(&mut self, key: String, given: Given, is_kafkas: bool) {
-        let Given { key: written, value, origin } = &given;
+    fn apply_value(&mut self, key: String, given: RawSetting, is_kafka_source: bool) {
+        let RawSetting { key: written, value, origin } = &given;
         let text = if NodeSettings::property(&key).is_some() && is_quoted(value) {
             format!("{written} = {value}: the quotes are part of the value; remove them")
         } else {
@@ -312,31 +321,40 @@ impl Loaded {
                     return;
                 }
                 Err(PropertyError::Unknown { nearest, .. }) => {
-                    return self.judge_unknown(given, nearest, is_kafkas);
+                    return self.handle_unknown_key(given, nearest, is_kafka_source);
                 }
                 Err(error) => error.to_string(),
             }
         };
-        self.problems.push(Remark { origin: origin.clone(), text });
+        self.problems.push(Diagnostic { origin: origin.clone(), text });
     }
 
-    /// Judges a key that is no setting of a node.
-    fn judge_unknown(&mut self, given: Given, nearest: Option<&'static str>, is_kafkas: bool) {
+    /// Classifies a key that is not a node setting: accepted silently, without effect, a warning or
+    /// an error.
+    fn handle_unknown_key(
+        &mut self,
+        given: RawSetting,
+        nearest: Option<&'static str>,
+        is_kafka_source: bool,
+    ) {
         self.ignored.push(given.clone());
-        let Given { key, value, origin } = given;
-        // Many programs read variables such as KAFKA_PORT, and know no node.
+        let RawSetting { key, value, origin } = given;
+        // Many other programs use variables such as KAFKA_PORT, so a removed key in a variable is
+        // only a warning.
         let is_variable = matches!(origin, Origin::Variable(_));
         let (is_problem, text) = match kafka_keys::class(&key) {
-            Some(Class::Met | Class::Renamed(_)) => return,
-            Some(Class::NoEffect(reason)) => return self.idle.push(Idle { key, origin, reason }),
-            Some(Class::Missing(asks, _)) if !asks(&value) => return,
-            Some(Class::Missing(_, what)) => (true, format!("{key} = {value:?}: {what}")),
-            Some(Class::Replaced(instead)) => {
+            Some(KeyClass::Satisfied | KeyClass::Renamed(_)) => return,
+            Some(KeyClass::NoEffect(reason)) => {
+                return self.no_effect.push(NoEffectKey { key, origin, reason });
+            }
+            Some(KeyClass::Unsupported(is_requested, _)) if !is_requested(&value) => return,
+            Some(KeyClass::Unsupported(_, what)) => (true, format!("{key} = {value:?}: {what}")),
+            Some(KeyClass::Replaced(instead)) => {
                 (!is_variable, format!("{key}: Kafka has given it up; set {instead} instead"))
             }
             None => match (kafka_keys::explain_topic_setting(&key), nearest) {
                 (Some(what), _) => (true, format!("{key:?} is {what}")),
-                (None, None) if is_kafkas => {
+                (None, None) if is_kafka_source => {
                     (false, format!("{key:?} is no setting of Kafka's or Tidelog's"))
                 }
                 (None, None) => {
@@ -347,38 +365,39 @@ impl Loaded {
             },
         };
         let remarks = if is_problem { &mut self.problems } else { &mut self.warnings };
-        remarks.push(Remark { origin, text });
+        remarks.push(Diagnostic { origin, text });
     }
 
-    /// Where data lies and where clients connect: more than a table of settings can check.
-    fn check_places(&mut self) {
+    /// Validates the data directory, listeners and seeds, which the per-setting checks don't cover.
+    fn check_dir_and_addresses(&mut self) {
         let broker = &self.settings.broker;
         let mut found: Vec<(&str, String)> = Vec::new();
-        let places = [broker.data_dir().err(), broker.admin().err()];
+        let errors = [broker.data_dir().err(), broker.admin().err()];
         let explain = |error: &ConfigError| error.to_string();
-        found.extend(places.iter().flatten().map(|error| (error.key(), explain(error))));
+        found.extend(errors.iter().flatten().map(|error| (error.key(), explain(error))));
         if let Err(problems) = Listeners::read(broker) {
             found.extend(problems.into_iter().map(|problem| (problem.key, problem.to_string())));
         }
         let problems = broker.cluster_problems().into_iter();
         found.extend(problems.map(|problem| (problem.key, problem.to_string())));
-        let remark = |(key, text)| Remark { origin: self.origin(key).clone(), text };
-        let found: Vec<Remark> = found.into_iter().map(remark).collect();
+        let remark = |(key, text)| Diagnostic { origin: self.origin(key).clone(), text };
+        let found: Vec<Diagnostic> = found.into_iter().map(remark).collect();
         self.problems.extend(found);
     }
 }
 
-/// Only TOML takes quotes for its own; in other places they are there by mistake.
+/// Returns whether a value is enclosed in quotes. Only TOML strips quotes; elsewhere they are a
+/// mistake.
 fn is_quoted(value: &str) -> bool {
     let is_within =
         |quote: char| value.len() > 1 && value.starts_with(quote) && value.ends_with(quote);
     is_within('"') || is_within('\'')
 }
 
-/// What a key that Kafka has renamed is called now.
-fn new_name(given: &Given) -> Option<&'static str> {
+/// Returns the current name of a key that Kafka has renamed.
+fn new_name(given: &RawSetting) -> Option<&'static str> {
     match kafka_keys::class(&given.key) {
-        Some(Class::Renamed(name)) => Some(name),
+        Some(KeyClass::Renamed(name)) => Some(name),
         _ => None,
     }
 }

@@ -2,40 +2,40 @@
 //!
 //! Differs from it in one thing: a line without a key is skipped.
 
-use super::file::{Entry, Mistake};
+use super::file::{Entry, SyntaxError};
 
-/// What may stand between a key and its value, besides `=` and `:`.
+/// The whitespace that may separate a key from its value, besides `=` and `:`.
 const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
 
-/// Every key and value in order, and the lines that cannot be read.
-pub fn read(text: &str) -> (Vec<Entry>, Vec<Mistake>) {
+/// Returns all entries in order, and the lines that cannot be parsed.
+pub fn read(text: &str) -> (Vec<Entry>, Vec<SyntaxError>) {
     let (mut entries, mut mistakes) = (Vec::new(), Vec::new());
     for LogicalLine { line, text } in logical_lines(text) {
         let (key, value) = split(&text);
         match (unescape(key), unescape(value)) {
             (Some(key), _) if key.is_empty() => {}
-            // Kafka trims values too, and blanks at a line's end are not seen.
+            // Kafka trims values too, and trailing whitespace is invisible.
             (Some(key), Some(value)) => {
                 entries.push(Entry { line, key, value: value.trim().to_owned() });
             }
             _ => {
                 let what = "expected four hexadecimal digits behind \\u; a backslash itself is \
                             written \\\\";
-                mistakes.push(Mistake { line, what: what.to_owned() });
+                mistakes.push(SyntaxError { line, what: what.to_owned() });
             }
         }
     }
     (entries, mistakes)
 }
 
-/// A line with those that a backslash at its end joins to it.
+/// A line together with its backslash continuation lines.
 struct LogicalLine {
-    /// The number of the first one.
+    /// The number of the first physical line.
     line: usize,
     text: String,
 }
 
-/// All but comments and empty lines.
+/// Splits text into logical lines, without comments and empty lines.
 fn logical_lines(text: &str) -> Vec<LogicalLine> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let mut found: Vec<LogicalLine> = Vec::new();
@@ -59,7 +59,7 @@ fn logical_lines(text: &str) -> Vec<LogicalLine> {
     found
 }
 
-/// The key and the value, still escaped. The first separator that is not escaped ends the key.
+/// Splits a line into key and value, still escaped. The first unescaped separator ends the key.
 fn split(line: &str) -> (&str, &str) {
     let mut is_escaped = false;
     let end = line.find(|c| {
@@ -73,9 +73,9 @@ fn split(line: &str) -> (&str, &str) {
     (key, value.trim_start_matches(BLANKS))
 }
 
-/// `None` where `\u` is not followed by four hexadecimal digits.
+/// Resolves Java escapes. Returns `None` if `\u` is not followed by four hexadecimal digits.
 fn unescape(text: &str) -> Option<String> {
-    // Java escapes what lies beyond 16 bits as two surrogates.
+    // Java escapes a character beyond 16 bits as a surrogate pair.
     let mut units: Vec<u16> = Vec::new();
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_java_refuses_is_refused_by_line_and_the_rest_is_read() {
+    fn lines_that_java_rejects_are_reported_and_the_rest_is_read() {
         let (entries, mistakes) = read("a=b\n# C:\\users\nc=C:\\users\nd=\\u+123\ne=f\\u00e");
         assert_eq!(entries.len(), 1);
         let lines: Vec<usize> = mistakes.iter().map(|mistake| mistake.line).collect();

@@ -1,5 +1,5 @@
-//! What is said of a node's settings: at its start, by `tidelog config check` and by
-//! `tidelog settings --effective`.
+//! Reports on a node's settings: at startup, in `tidelog config check` and in `tidelog settings
+//! --effective`.
 
 use std::io::{self, Write};
 
@@ -9,14 +9,14 @@ use tidelog_broker::{NodeSettings, config::topic_config::broker_synonyms};
 use tidelog_types::topic_settings::TopicSettings;
 use tracing::warn;
 
-use super::{Idle, Loaded, Origin, Remark};
-use crate::tools::look::Output;
+use super::{Diagnostic, LoadedSettings, NoEffectKey, Origin};
+use crate::tools::inspect::Output;
 
-/// Keys without effect that one line of the log names; a file of Kafka's may have hundreds.
+/// The most keys without effect that one log line lists. A Kafka configuration may have hundreds.
 const NAMED_MAX: usize = 20;
 
-/// Every problem in one text; `None` where a node can start.
-pub fn refusal(loaded: &Loaded) -> Option<String> {
+/// Formats all errors as one message. Returns `None` if the node can start.
+pub fn error_message(loaded: &LoadedSettings) -> Option<String> {
     match loaded.problems.as_slice() {
         [] => None,
         [problem] => Some(problem.to_string()),
@@ -27,18 +27,18 @@ pub fn refusal(loaded: &Loaded) -> Option<String> {
     }
 }
 
-/// Tells the log what may not be as it was meant.
-pub fn warn(loaded: &Loaded) {
+/// Logs the warnings about the settings.
+pub fn warn(loaded: &LoadedSettings) {
     for warning in &loaded.warnings {
         warn!("{warning}");
     }
-    if let Some(text) = idle_text(&loaded.idle) {
+    if let Some(text) = no_effect_warning(&loaded.no_effect) {
         warn!("{text}");
     }
 }
 
-fn idle_text(idle: &[Idle]) -> Option<String> {
-    let mut names: Vec<&str> = idle.iter().take(NAMED_MAX).map(Idle::name).collect();
+fn no_effect_warning(idle: &[NoEffectKey]) -> Option<String> {
+    let mut names: Vec<&str> = idle.iter().take(NAMED_MAX).map(NoEffectKey::name).collect();
     let more = idle.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
     let more = more.map(|more| format!("{more} more"));
     names.extend(more.as_deref());
@@ -47,8 +47,8 @@ fn idle_text(idle: &[Idle]) -> Option<String> {
         .then(|| format!("settings without effect here: {}; {why}", names.join(", ")))
 }
 
-impl Idle {
-    /// The variable, where it was one.
+impl NoEffectKey {
+    /// Returns the variable's name if the setting came from the environment, otherwise the key.
     fn name(&self) -> &str {
         match &self.origin {
             Origin::Variable(name) => name,
@@ -57,18 +57,19 @@ impl Idle {
     }
 }
 
-/// Prints what a start would say of its settings.
+/// Prints the errors and warnings that a startup would report.
 ///
 /// # Errors
-/// When nobody reads it.
-pub fn check(out: &mut impl Write, loaded: &Loaded, output: Output) -> io::Result<()> {
+/// If writing to `out` fails.
+pub fn check(out: &mut impl Write, loaded: &LoadedSettings, output: Output) -> io::Result<()> {
     if output == Output::Json {
-        let remarks = |remarks: &[Remark]| -> Vec<Value> {
-            let one = |r: &Remark| with_origin(&r.origin, json!({ "text": r.text }));
+        let remarks = |remarks: &[Diagnostic]| -> Vec<Value> {
+            let one = |r: &Diagnostic| with_origin(&r.origin, json!({ "text": r.text }));
             remarks.iter().map(one).collect()
         };
-        let idle = |i: &Idle| with_origin(&i.origin, json!({ "key": i.key, "reason": i.reason }));
-        let idle: Vec<Value> = loaded.idle.iter().map(idle).collect();
+        let idle =
+            |i: &NoEffectKey| with_origin(&i.origin, json!({ "key": i.key, "reason": i.reason }));
+        let idle: Vec<Value> = loaded.no_effect.iter().map(idle).collect();
         let found = json!({
             "problems": remarks(&loaded.problems),
             "warnings": remarks(&loaded.warnings),
@@ -82,10 +83,11 @@ pub fn check(out: &mut impl Write, loaded: &Loaded, output: Output) -> io::Resul
     for warning in &loaded.warnings {
         writeln!(out, "warning: {warning}")?;
     }
-    for Idle { key, origin, reason } in &loaded.idle {
+    for NoEffectKey { key, origin, reason } in &loaded.no_effect {
         writeln!(out, "warning: {origin}: {key} has no effect: {reason}")?;
     }
-    let (problems, warnings) = (loaded.problems.len(), loaded.warnings.len() + loaded.idle.len());
+    let (problems, warnings) =
+        (loaded.problems.len(), loaded.warnings.len() + loaded.no_effect.len());
     let verdict = if problems == 0 { "a node can start" } else { "a node cannot start" };
     writeln!(out, "{verdict} with these settings (errors: {problems}, warnings: {warnings})")
 }
@@ -93,8 +95,8 @@ pub fn check(out: &mut impl Write, loaded: &Loaded, output: Output) -> io::Resul
 /// Prints every setting's value and where it was set.
 ///
 /// # Errors
-/// When nobody reads it.
-pub fn effective(out: &mut impl Write, loaded: &Loaded, output: Output) -> io::Result<()> {
+/// If writing to `out` fails.
+pub fn effective(out: &mut impl Write, loaded: &LoadedSettings, output: Output) -> io::Result<()> {
     let settings = NodeSettings::properties().map(|property| {
         let value = loaded.settings.get(property.key).expect("every setting has a value");
         (property.key, value, loaded.origin(property.key))
@@ -123,13 +125,13 @@ pub fn effective(out: &mut impl Write, loaded: &Loaded, output: Output) -> io::R
     writeln!(out, "{}", table.trim_fmt())
 }
 
-/// The setting that says the same in another unit and that counts instead, as hours do where nobody
-/// set milliseconds.
+/// Returns the synonym in another unit that overrides `key`, such as `log.retention.hours` when
+/// `log.retention.ms` is not set.
 fn overruled_by(settings: &NodeSettings, key: &str) -> Option<&'static str> {
     let mut groups = TopicSettings::PROPERTIES.iter().map(|topic| broker_synonyms(topic.key));
     let group = groups.find(|group| group.iter().any(|synonym| synonym.key == key))?;
-    let counting = group.iter().find(|synonym| settings.is_explicit(synonym.key))?;
-    Some(counting.key).filter(|counting| *counting != key)
+    let effective = group.iter().find(|synonym| settings.is_explicit(synonym.key))?;
+    Some(effective.key).filter(|effective| *effective != key)
 }
 
 fn with_origin(origin: &Origin, mut object: Value) -> Value {
@@ -152,14 +154,14 @@ mod tests {
     use super::*;
     use crate::cli::ServeArgs;
 
-    fn loaded(set: &[&str], variables: &[(&str, &str)]) -> Loaded {
+    fn loaded(set: &[&str], variables: &[(&str, &str)]) -> LoadedSettings {
         let set = set.iter().map(|&text| text.to_owned()).collect();
         let variables = variables.iter().map(|(name, value)| (name.into(), value.into()));
-        Loaded::read_with(&ServeArgs { set, ..ServeArgs::default() }, variables)
+        LoadedSettings::read_with(&ServeArgs { set, ..ServeArgs::default() }, variables)
     }
 
     #[test]
-    fn every_value_is_printed_with_the_place_that_set_it() {
+    fn every_value_is_printed_with_its_source() {
         let loaded = loaded(&["log.retention.hours=2"], &[("KAFKA_BROKER_RACK", "a")]);
         let mut out = Vec::new();
         effective(&mut out, &loaded, Output::Table).expect("memory");
@@ -188,22 +190,22 @@ mod tests {
     }
 
     #[test]
-    fn one_warning_names_what_has_no_effect_as_it_was_set_and_stays_short() {
-        let told = |loaded: &Loaded| idle_text(&loaded.idle);
-        assert_eq!(told(&loaded(&["process.roles=broker,controller"], &[])), None);
+    fn one_short_warning_lists_the_keys_without_effect() {
+        let expected_text = |loaded: &LoadedSettings| no_effect_warning(&loaded.no_effect);
+        assert_eq!(expected_text(&loaded(&["process.roles=broker,controller"], &[])), None);
         let some = loaded(&["num.io.threads=8"], &[("KAFKA_NUM_NETWORK_THREADS", "3")]);
         let expected = "settings without effect here: KAFKA_NUM_NETWORK_THREADS, num.io.threads; \
                         `tidelog config check [FILE]` says why";
-        assert_eq!(told(&some).as_deref(), Some(expected));
+        assert_eq!(expected_text(&some).as_deref(), Some(expected));
         let many: Vec<String> = (0..23).map(|i| format!("ssl.{i}=x")).collect();
         let many = loaded(&many.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
-        let text = told(&many).expect("a warning");
+        let text = expected_text(&many).expect("a warning");
         assert!(text.contains("ssl.19, 3 more; "), "{text}");
     }
 
     #[test]
-    fn a_refusal_has_a_line_for_each_problem_and_one_alone_is_the_line() {
-        let refused = |set: &[&str]| refusal(&loaded(set, &[]));
+    fn the_error_message_has_one_line_per_problem() {
+        let refused = |set: &[&str]| error_message(&loaded(set, &[]));
         assert_eq!(refused(&[]), None);
         let one = "--set: \"x\": expected KEY=VALUE";
         assert_eq!(refused(&["x"]).as_deref(), Some(one));

@@ -1,4 +1,4 @@
-//! What counts where files, the environment and flags speak of the same settings.
+//! Tests of precedence and validation across the configuration file, the environment and flags.
 
 use std::fs;
 
@@ -7,17 +7,17 @@ use tidelog_types::property::Kind;
 
 use super::*;
 
-/// A file of settings, variables and flags, as a start finds them.
+/// The configuration file, variables and flags of one simulated startup.
 #[derive(Default)]
-struct Start<'a> {
-    /// Its name and content.
+struct StartupInput<'a> {
+    /// The file's name and content.
     file: Option<(&'a str, &'a str)>,
     variables: &'a [(&'a str, &'a str)],
     set: &'a [&'a str],
 }
 
-impl Start<'_> {
-    fn load(&self) -> (Loaded, TempDir) {
+impl StartupInput<'_> {
+    fn load(&self) -> (LoadedSettings, TempDir) {
         let dir = tempfile::tempdir().expect("a directory");
         let config = self.file.map(|(name, text)| {
             let path = dir.path().join(name);
@@ -27,29 +27,31 @@ impl Start<'_> {
         let set = self.set.iter().map(|&text| text.to_owned()).collect();
         let args = ServeArgs { config, set, ..ServeArgs::default() };
         let variables = self.variables.iter().map(|(name, value)| (name.into(), value.into()));
-        (Loaded::read_with(&args, variables), dir)
+        (LoadedSettings::read_with(&args, variables), dir)
     }
 
-    /// Problems, then warnings, then keys without effect, with the file's name alone.
-    fn said(&self) -> [Vec<String>; 3] {
+    /// Returns the errors, warnings and keys without effect, with the directory removed from file
+    /// paths.
+    fn diagnostics(&self) -> [Vec<String>; 3] {
         let (loaded, dir) = self.load();
         let dir = format!("{}/", dir.path().display());
-        let short = |remark: &Remark| remark.to_string().replace(&dir, "");
+        let short = |remark: &Diagnostic| remark.to_string().replace(&dir, "");
         [
             loaded.problems.iter().map(short).collect(),
             loaded.warnings.iter().map(short).collect(),
-            loaded.idle.iter().map(|idle| idle.key.clone()).collect(),
+            loaded.no_effect.iter().map(|idle| idle.key.clone()).collect(),
         ]
     }
 }
 
 fn problems(name: &str, text: &str) -> Vec<String> {
-    let [problems, _, _] = Start { file: Some((name, text)), ..Start::default() }.said();
+    let [problems, _, _] =
+        StartupInput { file: Some((name, text)), ..StartupInput::default() }.diagnostics();
     problems
 }
 
 #[test]
-fn a_later_place_wins_and_each_value_knows_its_place() {
+fn a_later_source_wins_and_each_value_knows_its_source() {
     let key = "num.partitions";
     let file = Some(("node.toml", "\n\"num.partitions\" = 3"));
     let variables = [
@@ -57,15 +59,15 @@ fn a_later_place_wins_and_each_value_knows_its_place() {
         ("KAFKA_NUM_PARTITIONS", "4"),
         ("TIDELOG_NUM_PARTITIONS", "5"),
     ];
-    let start = Start::default();
+    let start = StartupInput::default();
     for (start, expected) in [
-        (Start { ..start }, "1 default"),
-        (Start { variables: &variables[..1], ..start }, "2 TIDELOG_FALLBACK_NUM_PARTITIONS"),
-        (Start { file, variables: &variables[..1], ..start }, "3 node.toml:2"),
-        (Start { file, variables: &variables[..2], ..start }, "4 KAFKA_NUM_PARTITIONS"),
-        (Start { file, variables: &variables, ..start }, "5 TIDELOG_NUM_PARTITIONS"),
-        (Start { file, variables: &variables, set: &["num.partitions=6"] }, "6 --set"),
-        (Start { set: &["num.partitions=6", "num.partitions=7"], ..start }, "7 --set"),
+        (StartupInput { ..start }, "1 default"),
+        (StartupInput { variables: &variables[..1], ..start }, "2 TIDELOG_FALLBACK_NUM_PARTITIONS"),
+        (StartupInput { file, variables: &variables[..1], ..start }, "3 node.toml:2"),
+        (StartupInput { file, variables: &variables[..2], ..start }, "4 KAFKA_NUM_PARTITIONS"),
+        (StartupInput { file, variables: &variables, ..start }, "5 TIDELOG_NUM_PARTITIONS"),
+        (StartupInput { file, variables: &variables, set: &["num.partitions=6"] }, "6 --set"),
+        (StartupInput { set: &["num.partitions=6", "num.partitions=7"], ..start }, "7 --set"),
     ] {
         let (loaded, dir) = start.load();
         let value = loaded.settings.get(key).expect("a setting");
@@ -77,9 +79,10 @@ fn a_later_place_wins_and_each_value_knows_its_place() {
 }
 
 #[test]
-fn only_the_value_that_counts_is_judged() {
+fn only_the_effective_value_is_validated() {
     let file = Some(("node.toml", "\"num.partitions\" = \"many\""));
-    let [problems, ..] = Start { file, set: &["num.partitions=6"], ..Start::default() }.said();
+    let [problems, ..] =
+        StartupInput { file, set: &["num.partitions=6"], ..StartupInput::default() }.diagnostics();
     assert_eq!(problems, [""; 0]);
 }
 
@@ -128,21 +131,22 @@ fn a_bad_setting_is_named_with_its_value_and_line() {
         let message = message.replace("MAX", &max.to_string());
         assert_eq!(problems("node.toml", text), [format!("node.toml:1: {message}")], "{text}");
     }
-    let [problems, ..] = Start { set: &["num.partitons=3"], ..Start::default() }.said();
+    let [problems, ..] =
+        StartupInput { set: &["num.partitons=3"], ..StartupInput::default() }.diagnostics();
     let message = "--set: unknown setting \"num.partitons\"; did you mean \"num.partitions\"?";
     assert_eq!(problems, [message]);
 }
 
 #[test]
-fn every_problem_of_a_start_is_told_at_once_in_the_order_of_places() {
+fn all_problems_are_reported_at_once_in_source_order() {
     let text = "a = = 1\n\"num.partitions\" = 0\n\"log.dirs\" = \"\"\nlisteners = \"SSL://:9092\"\n\
                 \"authorizer.class.name\" = \"A\"";
-    let start = Start {
+    let start = StartupInput {
         file: Some(("node.toml", text)),
         variables: &[("TIDELOG_NO_SUCH", "1"), ("KAFKA_NODE_ID", "x")],
         set: &["nonsense", "node.rack=1"],
     };
-    let [problems, ..] = start.said();
+    let [problems, ..] = start.diagnostics();
     let places = ["node.toml:1", "node.toml:2", "node.toml:3", "node.toml:4", "node.toml:5"];
     let places = places.iter().chain(&["KAFKA_NODE_ID", "TIDELOG_NO_SUCH", "--set", "--set"]);
     let found: Vec<&str> = problems.iter().filter_map(|p| Some(p.split_once(": ")?.0)).collect();
@@ -150,16 +154,17 @@ fn every_problem_of_a_start_is_told_at_once_in_the_order_of_places() {
 }
 
 #[test]
-fn old_names_lead_to_new_ones_and_what_counts_is_said() {
-    let loaded =
-        |text| Start { file: Some(("server.properties", text)), ..Start::default() }.load().0;
+fn old_names_map_to_new_ones_and_duplicates_are_reported() {
+    let loaded = |text| {
+        StartupInput { file: Some(("server.properties", text)), ..StartupInput::default() }.load().0
+    };
     let found = loaded("broker.id=7\nlog.dir=/data");
     assert_eq!((found.settings.broker.node_id, &*found.settings.broker.log_dirs), (7, "/data"));
     assert_eq!(loaded("broker.id=-1").settings.broker.node_id, 1, "Kafka's word for none");
     let text = "node.id=1\nbroker.id=2\nbroker.rack=a\nbroker.rack=b\nlog.dir=c\nlog.dirs=c";
-    let start = Start { file: Some(("server.properties", text)), ..Start::default() };
+    let start = StartupInput { file: Some(("server.properties", text)), ..StartupInput::default() };
     assert_eq!(start.load().0.settings.broker.node_id, 1);
-    let [problems, warnings, _] = start.said();
+    let [problems, warnings, _] = start.diagnostics();
     assert_eq!(problems, [""; 0]);
     let expected = [
         "server.properties:1: node.id counts here, not broker.id in line 2",
@@ -169,10 +174,11 @@ fn old_names_lead_to_new_ones_and_what_counts_is_said() {
 }
 
 #[test]
-fn what_kafka_does_not_know_is_passed_over_in_its_files_unless_it_is_a_slip() {
+fn an_unknown_key_in_a_kafka_file_is_a_warning_unless_it_is_a_typo() {
     let text = "cruise.control.metrics.topic=x\nnum.partitons=3";
     let [problems, warnings, _] =
-        Start { file: Some(("server.properties", text)), ..Start::default() }.said();
+        StartupInput { file: Some(("server.properties", text)), ..StartupInput::default() }
+            .diagnostics();
     let slip = "unknown setting \"num.partitons\"; did you mean \"num.partitions\"?";
     assert_eq!(problems, [format!("server.properties:2: {slip}")]);
     let unknown = "\"cruise.control.metrics.topic\" is no setting of Kafka's or Tidelog's";
@@ -180,10 +186,11 @@ fn what_kafka_does_not_know_is_passed_over_in_its_files_unless_it_is_a_slip() {
 }
 
 #[test]
-fn a_file_without_a_word_is_told_of() {
+fn an_empty_file_gets_a_warning() {
     for (text, expected) in [(" \n", &["node.toml: empty"][..]), ("# nothing yet", &[])] {
         let [problems, warnings, _] =
-            Start { file: Some(("node.toml", text)), ..Start::default() }.said();
+            StartupInput { file: Some(("node.toml", text)), ..StartupInput::default() }
+                .diagnostics();
         assert_eq!(problems, [""; 0], "{text:?}");
         assert_eq!(warnings, expected, "{text:?}");
     }
@@ -192,8 +199,8 @@ fn a_file_without_a_word_is_told_of() {
 #[test]
 fn a_file_that_is_not_there_is_named_once() {
     let args = ServeArgs { config: Some("/nowhere/node.toml".into()), ..ServeArgs::default() };
-    let loaded = Loaded::read_with(&args, []);
-    let said: Vec<String> = loaded.problems.iter().map(Remark::to_string).collect();
+    let loaded = LoadedSettings::read_with(&args, []);
+    let said: Vec<String> = loaded.problems.iter().map(Diagnostic::to_string).collect();
     assert_eq!(said, ["/nowhere/node.toml: no such file"]);
 }
 
@@ -203,30 +210,31 @@ fn the_environment_names_the_file_where_no_flag_does() {
     let path = dir.path().join("node.toml");
     fs::write(&path, "\"node.id\" = 7").expect("a file");
     let variable = (OsString::from("TIDELOG_CONFIG"), path.into_os_string());
-    let loaded = Loaded::read_with(&ServeArgs::default(), [variable]);
+    let loaded = LoadedSettings::read_with(&ServeArgs::default(), [variable]);
     assert_eq!(loaded.settings.broker.node_id, 7);
 }
 
 #[test]
-fn a_variable_that_moves_the_data_away_from_where_the_file_has_it_is_told() {
+fn a_variable_that_overrides_the_files_data_directory_gets_a_warning() {
     let file = Some(("node.toml", "\"log.dirs\" = \"/data\""));
     let warnings = |value| {
         let variables = &[("KAFKA_LOG_DIRS", value)];
-        let [_, warnings, _] = Start { file, variables, ..Start::default() }.said();
+        let [_, warnings, _] =
+            StartupInput { file, variables, ..StartupInput::default() }.diagnostics();
         warnings
     };
     assert_eq!(warnings("/data"), Vec::<String>::new());
-    let told = "KAFKA_LOG_DIRS: data is in /other, not in /data as node.toml:1 says";
-    assert_eq!(warnings("/other"), [told]);
+    let expected_text = "KAFKA_LOG_DIRS: data is in /other, not in /data as node.toml:1 says";
+    assert_eq!(warnings("/other"), [expected_text]);
 }
 
 #[test]
-fn what_one_node_cannot_give_is_told_before_a_start() {
+fn a_replication_factor_above_one_gets_a_warning_on_a_standalone_node() {
     let file = Some(("server.properties", "default.replication.factor=3\nnum.partitions=2"));
-    let [problems, warnings, _] = Start { file, ..Start::default() }.said();
+    let [problems, warnings, _] = StartupInput { file, ..StartupInput::default() }.diagnostics();
     assert_eq!(problems, Vec::<String>::new());
-    let told = "server.properties:1: default.replication.factor = 3: there is one node";
-    assert!(warnings.len() == 1 && warnings[0].starts_with(told), "{warnings:?}");
+    let expected_text = "server.properties:1: default.replication.factor = 3: there is one node";
+    assert!(warnings.len() == 1 && warnings[0].starts_with(expected_text), "{warnings:?}");
 }
 
 #[test]
@@ -236,8 +244,9 @@ fn kafkas_names_for_seeds_lead_to_one_setting_and_must_agree() {
     const HOST: &str = "advertised.listeners=PLAINTEXT://a:9092";
     let said = |lines: &[&str]| {
         let text = [lines, &[HOST]].concat().join("\n");
-        let start = Start { file: Some(("server.properties", &text)), ..Start::default() };
-        (start.load().0.settings.broker.cluster_seeds, start.said())
+        let start =
+            StartupInput { file: Some(("server.properties", &text)), ..StartupInput::default() };
+        (start.load().0.settings.broker.cluster_seeds, start.diagnostics())
     };
     for (lines, seeds) in [
         (&[VOTERS][..], "1@a:9093,2@b:9093"),
@@ -249,40 +258,43 @@ fn kafkas_names_for_seeds_lead_to_one_setting_and_must_agree() {
         assert_eq!([problems, warnings, idle], [vec![], vec![], vec![]] as [Vec<String>; 3]);
     }
     let (_, [problems, ..]) = said(&[VOTERS, "cluster.seeds=a:9093"]);
-    let told = "server.properties:2: cluster.seeds = \"a:9093\" and controller.quorum.voters = \
-                \"1@a:9093,2@b:9093\" (server.properties:1) name different nodes: remove one of \
-                them";
-    assert_eq!(problems, [told]);
+    let expected_text = "server.properties:2: cluster.seeds = \"a:9093\" and \
+                controller.quorum.voters = \"1@a:9093,2@b:9093\" (server.properties:1) name \
+                different nodes: remove one of them";
+    assert_eq!(problems, [expected_text]);
 }
 
 #[test]
-fn a_listener_for_nodes_on_every_address_is_told_of_where_there_are_other_nodes() {
+fn a_wildcard_controller_listener_gets_a_warning_only_in_a_cluster() {
     let warnings = |seeds: &str| {
         let set = [
             "listeners=PLAINTEXT://:9092,CONTROLLER://:9093",
             "controller.listener.names=CONTROLLER",
             seeds,
         ];
-        let [problems, warnings, _] = Start { set: &set, ..Start::default() }.said();
+        let [problems, warnings, _] =
+            StartupInput { set: &set, ..StartupInput::default() }.diagnostics();
         assert_eq!(problems, [""; 0]);
         warnings
     };
     assert_eq!(warnings("cluster.seeds=localhost:9093"), [""; 0]);
     let warnings = warnings("cluster.seeds=localhost:9093,localhost:9094");
-    let told = "--set: CONTROLLER listens on every address: whoever reaches port 9093 can speak";
-    assert!(warnings.len() == 1 && warnings[0].starts_with(told), "{warnings:?}");
+    let expected_text =
+        "--set: CONTROLLER listens on every address: whoever reaches port 9093 can speak";
+    assert!(warnings.len() == 1 && warnings[0].starts_with(expected_text), "{warnings:?}");
 }
 
-/// What a start says about these variables: problems, then warnings that name `cluster.seeds`.
-fn said_of_seeds(variables: &[(&str, &str)], is_in_use: bool) -> (usize, usize) {
+/// Returns how many errors and how many warnings mention `cluster.seeds` for these variables.
+fn count_seed_diagnostics(variables: &[(&str, &str)], is_in_use: bool) -> (usize, usize) {
     let dir = tempfile::tempdir().expect("a directory");
     if is_in_use {
         fs::write(dir.path().join("identity"), "").expect("a file");
     }
     let log_dirs = format!("log.dirs={}", dir.path().display());
-    let (mut loaded, _) = Start { variables, set: &[&log_dirs], file: None }.load();
+    let (mut loaded, _) = StartupInput { variables, set: &[&log_dirs], file: None }.load();
     loaded.check_directory();
-    let count = |all: &[Remark]| all.iter().filter(|it| it.text.contains("cluster.seeds")).count();
+    let count =
+        |all: &[Diagnostic]| all.iter().filter(|it| it.text.contains("cluster.seeds")).count();
     assert_eq!(count(&loaded.problems), loaded.problems.len(), "{:?}", loaded.problems);
     (loaded.problems.len(), count(&loaded.warnings))
 }
@@ -302,8 +314,8 @@ fn an_unread_list_of_other_nodes_stops_a_new_directory_and_warns_in_a_used_one()
         &[("CONTROLLER_QUORUM_VOTERS", THREE)],
         &[("controller.quorum.voters", THREE)],
     ] {
-        assert_eq!(said_of_seeds(variables, false), (1, 0), "{variables:?}");
-        assert_eq!(said_of_seeds(variables, true), (0, 1), "{variables:?}");
+        assert_eq!(count_seed_diagnostics(variables, false), (1, 0), "{variables:?}");
+        assert_eq!(count_seed_diagnostics(variables, true), (0, 1), "{variables:?}");
     }
 }
 
@@ -324,6 +336,6 @@ fn settings_that_may_mean_one_node_start_and_warn_only_if_they_may_mean_a_cluste
         (&[("KAFKA_CFG_ZOOKEEPER_CONNECT", "zookeeper:2181")], 1),
         (&[("KAFKA_ZOOKEEPER_CONNECT", "z:2181"), ("KAFKA_CLUSTER_SEEDS", "localhost:1")], 0),
     ] {
-        assert_eq!(said_of_seeds(variables, false), (0, warnings), "{variables:?}");
+        assert_eq!(count_seed_diagnostics(variables, false), (0, warnings), "{variables:?}");
     }
 }

@@ -8,39 +8,39 @@ use std::{collections::BTreeMap, ops::Range};
 
 use toml::de::{DeTable, DeValue, Error};
 
-use super::file::{Entry, Mistake};
+use super::file::{Entry, SyntaxError};
 
-/// What the parser says of a key that a table has already.
+/// The parser's message for a duplicate key.
 const DUPLICATE: &str = "duplicate key";
 
-/// Every key and value in the order of lines, and what is wrong with the file.
-pub fn read(text: &str) -> (Vec<Entry>, Vec<Mistake>) {
+/// Returns all entries in line order, and the file's syntax errors.
+pub fn read(text: &str) -> (Vec<Entry>, Vec<SyntaxError>) {
     let (table, errors) = DeTable::parse_recoverable(text);
-    let mut found = Found { text, entries: Vec::new(), mistakes: Vec::new() };
+    let mut found = EntryCollector { text, entries: Vec::new(), mistakes: Vec::new() };
     found.flatten("", table.get_ref());
     let mut entries = found.entries;
     entries.sort_by_key(|entry| entry.line);
     let mut mistakes = found.mistakes;
     for error in &errors {
-        // One slip often makes several errors of a line; the first says most.
-        let mistake = mistake(text, error, &entries);
-        if mistakes.iter().all(|other: &Mistake| other.line != mistake.line) {
+        // One typo often causes several errors on a line. Keep the first, which is the most useful.
+        let mistake = to_syntax_error(text, error, &entries);
+        if mistakes.iter().all(|other: &SyntaxError| other.line != mistake.line) {
             mistakes.push(mistake);
         }
     }
     entries.retain(|entry| mistakes.iter().all(|mistake| mistake.line != entry.line));
-    mistakes.extend(repeated(&mut entries));
+    mistakes.extend(remove_duplicates(&mut entries));
     mistakes.sort_by_key(|mistake| mistake.line);
     (entries, mistakes)
 }
 
-struct Found<'a> {
+struct EntryCollector<'a> {
     text: &'a str,
     entries: Vec<Entry>,
-    mistakes: Vec<Mistake>,
+    mistakes: Vec<SyntaxError>,
 }
 
-impl Found<'_> {
+impl EntryCollector<'_> {
     fn flatten(&mut self, prefix: &str, table: &DeTable<'_>) {
         for (name, value) in table {
             let key = format!("{prefix}{}", name.get_ref());
@@ -56,7 +56,7 @@ impl Found<'_> {
                     let read = i128::from_str_radix(number.as_str(), number.radix());
                     read.ok().map(|number| number.to_string())
                 }
-                // The setting's own check says whether a fraction will do.
+                // The setting's own validation decides whether a fraction is allowed.
                 DeValue::Float(number) => {
                     number.as_str().parse().ok().map(|number: f64| number.to_string())
                 }
@@ -66,45 +66,45 @@ impl Found<'_> {
                 Some(value) => self.entries.push(Entry { line, key, value }),
                 None => {
                     let what = format!("{key}: expected text, a number, true or false");
-                    self.mistakes.push(Mistake { line, what });
+                    self.mistakes.push(SyntaxError { line, what });
                 }
             }
         }
     }
 }
 
-fn mistake(text: &str, error: &Error, entries: &[Entry]) -> Mistake {
+fn to_syntax_error(text: &str, error: &Error, entries: &[Entry]) -> SyntaxError {
     let span = error.span().unwrap_or_default();
     let line = line_at(text, &span);
     if error.message() == DUPLICATE
         && let Some(key) = key_in(text, line)
         && let Some(first) = entries.iter().find(|entry| entry.key == key)
     {
-        return Mistake { line, what: said_twice(&key, first.line) };
+        return SyntaxError { line, what: duplicate_message(&key, first.line) };
     }
     let written = text.lines().nth(line - 1).unwrap_or_default().trim();
-    Mistake { line, what: format!("{}: {written}", error.message()) }
+    SyntaxError { line, what: format!("{}: {written}", error.message()) }
 }
 
-/// The whole key of a line that says it again: what the parser names is its last part.
+/// Returns the full key on a line. The parser's duplicate-key error names only its last part.
 fn key_in(text: &str, line: usize) -> Option<String> {
     let is_header = |text: &&str| text.trim_start().starts_with('[');
     let header = text.lines().take(line - 1).filter(is_header).last().unwrap_or_default();
     let alone = format!("{header}\n{}", text.lines().nth(line - 1)?);
     let table = DeTable::parse(&alone).ok()?;
-    let mut found = Found { text: &alone, entries: Vec::new(), mistakes: Vec::new() };
+    let mut found = EntryCollector { text: &alone, entries: Vec::new(), mistakes: Vec::new() };
     found.flatten("", table.get_ref());
     found.entries.pop().map(|entry| entry.key)
 }
 
-/// Keys that TOML takes for two and that are one here: quoted, dotted or in a table. Only the first
-/// entry of each is left.
-fn repeated(entries: &mut Vec<Entry>) -> Vec<Mistake> {
+/// Reports keys that are distinct in TOML but equal once flattened (quoted, dotted or in a table).
+/// Keeps only the first entry of each.
+fn remove_duplicates(entries: &mut Vec<Entry>) -> Vec<SyntaxError> {
     let mut first_lines: BTreeMap<String, usize> = BTreeMap::new();
     let mut mistakes = Vec::new();
     entries.retain(|Entry { line, key, .. }| match first_lines.get(key) {
         Some(first) => {
-            mistakes.push(Mistake { line: *line, what: said_twice(key, *first) });
+            mistakes.push(SyntaxError { line: *line, what: duplicate_message(key, *first) });
             false
         }
         None => first_lines.insert(key.clone(), *line).is_none(),
@@ -112,7 +112,7 @@ fn repeated(entries: &mut Vec<Entry>) -> Vec<Mistake> {
     mistakes
 }
 
-fn said_twice(key: &str, first: usize) -> String {
+fn duplicate_message(key: &str, first: usize) -> String {
     format!("{key} is set here and in line {first}: remove one of them")
 }
 
@@ -165,7 +165,11 @@ mod tests {
         ] {
             let (entries, mistakes) = read(text);
             assert_eq!(entries.iter().filter(|entry| entry.key == "a.b").count(), 1, "{text}");
-            assert_eq!(mistakes, [Mistake { line, what: said_twice("a.b", first) }], "{text}");
+            assert_eq!(
+                mistakes,
+                [SyntaxError { line, what: duplicate_message("a.b", first) }],
+                "{text}"
+            );
         }
     }
 }

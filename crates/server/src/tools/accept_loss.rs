@@ -1,5 +1,5 @@
-//! `tidelog wal accept-loss`: shows what a stopped node has lost, asks, and opens the partitions
-//! again without it.
+//! `tidelog wal accept-loss`: lists the records that a stopped node has lost and, after
+//! confirmation, makes their partitions available again without them.
 
 use std::{
     collections::BTreeMap,
@@ -21,28 +21,28 @@ use tidelog_raft::{Inspection, eraftpb::EntryType};
 use tidelog_types::{TopicId, TopicIdPartition};
 use tidelog_wal::{
     WalConfig, WalMetrics,
-    loss::{Loss, StoppedLog},
+    data_loss::{Loss, StoppedLog},
 };
 
 use crate::{
     data_dir::{
-        identity::{Identity, refuse_lost_log},
+        identity::{Identity, reject_missing_wal},
         topic_names,
     },
     monitoring::logging::{self, Format},
-    tools::look::{self, Output, Where, done, print_json, table},
+    tools::inspect::{self, DataDirArgs, Output, ignore_broken_pipe, print_json, table},
 };
 
-/// What to give up.
+/// Arguments of `tidelog wal accept-loss`.
 #[derive(Debug, Args)]
 pub struct AcceptLoss {
     /// Such as orders-0, or with the topic's id; every partition that has lost something unless
     /// given
     #[arg(value_name = "TOPIC-PARTITION")]
     partitions: Vec<String>,
-    /// Which directory, and how to print.
+    /// The data directory and output format.
     #[command(flatten)]
-    place: Where,
+    place: DataDirArgs,
     /// Don't ask for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -51,17 +51,17 @@ pub struct AcceptLoss {
 /// Runs the command.
 ///
 /// # Errors
-/// When there is no such log, it is another user's, a node runs over it, or it cannot be read.
+/// If the log is missing, belongs to another user, is in use by a running node, or cannot be read.
 pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     let dir = &args.place.data_dir;
-    refuse_other_user(dir, geteuid().as_raw())?;
+    check_owner(dir, geteuid().as_raw())?;
     if dir.is_dir() {
-        refuse_lost_log(&StdFileSystem, dir)?;
+        reject_missing_wal(&StdFileSystem, dir)?;
     }
     if !dir.join("wal").is_dir() {
         bail!("{}: no log here; name a node's data directory with --data-dir", dir.display());
     }
-    // What a start would say of the log, this one says too.
+    // Print the same warnings about the log as a node's startup would.
     logging::start(Format::Plain, "warn").map_err(anyhow::Error::msg)?;
     let known = partitions_of_node(dir)?;
     let metrics = WalMetrics::register(&prometheus::Registry::new())?;
@@ -73,14 +73,15 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     );
     let mut log = opened.with_context(|| format!("cannot open the log in {}", dir.display()))?;
     let names = topic_names::read(dir);
-    let wanted = choose(&args.partitions, &log.partitions().collect::<Vec<_>>(), &names)?;
+    let wanted =
+        select_partitions(&args.partitions, &log.partitions().collect::<Vec<_>>(), &names)?;
     let mut losses = Vec::new();
     for id in wanted {
         let found = log.find_loss(id);
         losses.extend(found.with_context(|| format!("cannot read {}", name_of(id, &names)))?);
     }
     let mut out = io::stdout().lock();
-    done(match args.place.output {
+    ignore_broken_pipe(match args.place.output {
         Output::Table if losses.is_empty() => writeln!(out, "{}", nothing_lost(&args.partitions)),
         Output::Table => print_table(&mut out, &losses, &names),
         Output::Json => print_json(&mut out, &to_json(&losses, &names)),
@@ -89,13 +90,14 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if !args.yes
-        && let Err(code) = tidelog_cli::ask(question(&losses), "nothing was given up")
+        && let Err(code) =
+            tidelog_cli::confirm(confirmation_prompt(&losses), "nothing was given up")
     {
         return Ok(code);
     }
     log.accept(&losses).context("the partitions are as they were")?;
     if args.place.output == Output::Table {
-        done(writeln!(
+        ignore_broken_pipe(writeln!(
             out,
             "done: start the node, and it serves all that is left of these partitions"
         ))?;
@@ -103,7 +105,8 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Says it of the partitions that were looked at only: others may have lost something.
+/// Returns the "nothing is lost" message, limited to the checked partitions: other partitions may
+/// have lost records.
 fn nothing_lost(named: &[String]) -> String {
     match named {
         [] => "nothing is lost".to_owned(),
@@ -111,33 +114,34 @@ fn nothing_lost(named: &[String]) -> String {
     }
 }
 
-fn question(losses: &[Loss]) -> &'static str {
-    match losses.iter().all(is_mended_without_loss) {
+fn confirmation_prompt(losses: &[Loss]) -> &'static str {
+    match losses.iter().all(is_repairable_without_loss) {
         true => "Write the damaged headers anew?",
         false => "Give these records up?",
     }
 }
 
-/// Whether a partition has damaged headers only, of which the records are all there.
-fn is_mended_without_loss(loss: &Loss) -> bool {
-    loss.offsets.is_empty() && loss.goes_on_at.is_none()
+/// Returns whether only headers are damaged, so that the partition can be repaired without losing
+/// records.
+fn is_repairable_without_loss(loss: &Loss) -> bool {
+    loss.offsets.is_empty() && loss.resume_offset.is_none()
 }
 
-/// The partitions that are meant; all where none is named.
-fn choose(
+/// Resolves partition names to local partitions. Returns all local partitions if no name is given.
+fn select_partitions(
     named: &[String],
-    here: &[TopicIdPartition],
+    local: &[TopicIdPartition],
     names: &BTreeMap<TopicId, String>,
 ) -> anyhow::Result<Vec<TopicIdPartition>> {
     if named.is_empty() {
-        return Ok(here.to_vec());
+        return Ok(local.to_vec());
     }
     let mut chosen = Vec::new();
     for name in named {
-        let is_meant =
+        let matches_name =
             |id: &&TopicIdPartition| name_of(**id, names) == *name || id.to_string() == *name;
         let before = chosen.len();
-        chosen.extend(here.iter().filter(is_meant));
+        chosen.extend(local.iter().filter(matches_name));
         if chosen.len() == before {
             bail!("{name}: no such partition here; name one as TOPIC-PARTITION, such as orders-0");
         }
@@ -166,15 +170,15 @@ fn print_table(
             _ => format!("{} to {}", lost.start, lost.end.0 - 1),
         });
         let unknown = loss
-            .goes_on_at
+            .resume_offset
             .map(|at| format!("unknown offsets at the end; new records begin at {at}"));
         let none =
-            is_mended_without_loss(loss).then(|| "none: only headers are damaged".to_owned());
+            is_repairable_without_loss(loss).then(|| "none: only headers are damaged".to_owned());
         let lost: Vec<String> = ranges.chain(unknown).chain(none).collect();
         rows.add_row([name_of(loss.id, names), lost.join("\n")]);
     }
     writeln!(out, "{rows}")?;
-    match losses.iter().all(is_mended_without_loss) {
+    match losses.iter().all(is_repairable_without_loss) {
         true => Ok(()),
         false => writeln!(out, "\nOnly a backup or a replica has these records."),
     }
@@ -188,18 +192,19 @@ fn to_json(losses: &[Loss], names: &BTreeMap<TopicId, String>) -> Value {
             "topic_id": loss.id.topic_id.to_string(),
             "partition": loss.id.partition,
             "lost": ranges.collect::<Vec<_>>(),
-            "goes_on_at": loss.goes_on_at.map(|at| at.0),
+            "goes_on_at": loss.resume_offset.map(|at| at.0),
         })
     };
     Value::Array(losses.iter().map(loss).collect())
 }
 
-/// The node runs as one user, and could not open the files that another one makes.
+/// Checks that `user` owns the data directory: the node could not open files that another user
+/// creates.
 ///
 /// # Errors
 /// If this process runs as another user.
-pub fn refuse_other_user(dir: &Path, user: u32) -> anyhow::Result<()> {
-    // The node itself has made its identity; its directory may be somebody else's.
+pub fn check_owner(dir: &Path, user: u32) -> anyhow::Result<()> {
+    // The node created the identity file itself, while the directory may have another owner.
     let found = fs::metadata(dir.join("identity")).or_else(|_| fs::metadata(dir));
     match found.map(|found| found.uid()) {
         Ok(owner) if owner != user => {
@@ -210,12 +215,12 @@ pub fn refuse_other_user(dir: &Path, user: u32) -> anyhow::Result<()> {
                 dir.display()
             );
         }
-        // What isn't there is told next.
+        // The caller reports a missing directory.
         _ => Ok(()),
     }
 }
 
-/// A user as `sudo -u` takes it: by number where this machine's own list doesn't have the name.
+/// Formats a user for `sudo -u`: by name, or as `#uid` if `/etc/passwd` doesn't list the user.
 fn user_name(id: u32) -> String {
     let id = id.to_string();
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
@@ -226,7 +231,7 @@ fn user_name(id: u32) -> String {
     name.unwrap_or_else(|| format!("#{id}"))
 }
 
-/// The partitions that metadata has on this node.
+/// Returns the partitions that the metadata assigns to this node.
 fn partitions_of_node(dir: &Path) -> anyhow::Result<Vec<TopicIdPartition>> {
     let own = Identity::read(&StdFileSystem, dir)?;
     let image = image(dir)?;
@@ -238,27 +243,27 @@ fn partitions_of_node(dir: &Path) -> anyhow::Result<Vec<TopicIdPartition>> {
     Ok(topics.collect())
 }
 
-/// The metadata as its log has it, what may not be committed included.
+/// Builds the metadata image from the Raft log on disk, including uncommitted entries.
 ///
 /// # Errors
-/// If there is none, or it is damaged.
+/// If the metadata log is missing or damaged.
 pub fn image(dir: &Path) -> anyhow::Result<MetadataImage> {
-    let found = look::read(dir)?;
+    let found = inspect::read(dir)?;
     image_of(&found).with_context(|| format!("cannot read the metadata in {}", dir.display()))
 }
 
-/// As [`image`], of a log that was read.
+/// Like [`image`], for a metadata log that has already been read.
 ///
 /// # Errors
 /// If its snapshot or an entry is damaged.
-pub fn image_of(found: &Inspection) -> anyhow::Result<MetadataImage> {
-    let image = match (&found.snapshot_data, found.snapshot) {
+pub fn image_of(log: &Inspection) -> anyhow::Result<MetadataImage> {
+    let image = match (&log.snapshot_data, log.snapshot) {
         (Some(data), _) => snapshot::decode(data)?,
         (None, Some((index @ 1.., _))) => bail!("the snapshot at index {index} is unreadable"),
         (None, _) => MetadataImage::default(),
     };
     let (mut records, mut last_index) = (Vec::new(), None);
-    for entry in found.entries(image.index() + 1, u64::MAX) {
+    for entry in log.entries(image.index() + 1, u64::MAX) {
         if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
             records.append(&mut decode_records(&entry.data)?);
             last_index = Some(entry.index);
@@ -280,7 +285,7 @@ mod tests {
         let names = BTreeMap::from([(Uuid([1; 16]), "a-b".to_owned())]);
         let chosen = |named: &[&str]| {
             let named: Vec<String> = named.iter().map(|name| (*name).to_owned()).collect();
-            choose(&named, &here, &names).map_err(|error| error.to_string())
+            select_partitions(&named, &here, &names).map_err(|error| error.to_string())
         };
         assert_eq!(chosen(&[]), Ok(here.to_vec()));
         assert_eq!(chosen(&["a-b-1", "a-b-1"]), Ok(vec![id(1, 1)]));
@@ -290,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_said_of_partitions_that_nobody_asked_for() {
+    fn the_nothing_lost_message_covers_only_the_named_partitions() {
         let named = ["pay-1", "pay-2"].map(str::to_owned);
         assert_eq!(nothing_lost(&[]), "nothing is lost");
         assert_eq!(nothing_lost(&named[..1]), "nothing is lost in pay-1");
@@ -305,13 +310,13 @@ mod tests {
             if has_identity {
                 fs::write(dir.path().join("identity"), "").expect("a file");
             }
-            assert!(refuse_other_user(dir.path(), own).is_ok(), "be it root");
-            let refused = refuse_other_user(dir.path(), own + 1).expect_err("not the owner");
+            assert!(check_owner(dir.path(), own).is_ok(), "be it root");
+            let refused = check_owner(dir.path(), own + 1).expect_err("not the owner");
             let (at, owner) = (dir.path().display(), user_name(own));
             let said = format!("{at}: belongs to the user {owner}; run this command as that user");
             assert!(refused.to_string().starts_with(&said), "{refused}");
         }
-        assert!(refuse_other_user(&dir.path().join("none"), own).is_ok());
+        assert!(check_owner(&dir.path().join("none"), own).is_ok());
         assert_eq!((user_name(0), user_name(u32::MAX - 7)), ("root".into(), "#4294967288".into()));
     }
 }

@@ -1,10 +1,10 @@
-//! `tidelog raft lead-alone`: lets a stopped node lead the metadata without the voters that are
-//! lost for good.
+//! `tidelog raft lead-alone`: makes a stopped node the sole voter after the other voters are
+//! permanently lost.
 //!
-//! Two things change, each in one step that a power loss can't halve. First the generation in the
-//! node's identity: from its next start on, nodes of an older one are refused. Only then its
-//! metadata log, in which it is the only voter. In between it waits for the others as before, and
-//! the command can be run again.
+//! The command takes two crash-atomic steps. First it increments the generation in the node's
+//! identity, so that the node rejects peers of an older generation from its next start on. Then it
+//! rewrites the metadata log with the node as the only voter. After a crash between the steps the
+//! node waits for its peers as before, and the command can be run again.
 
 use std::{
     io::{self, Write},
@@ -26,44 +26,44 @@ use tidelog_raft::{RaftConfig, StoppedNode};
 use tidelog_types::BrokerId;
 
 use crate::{
-    data_dir::{identity::Identity, original},
+    data_dir::{copy_marker, identity::Identity},
     monitoring::logging::{self, Format},
     tools::{
-        accept_loss::{image, refuse_other_user},
-        look::{Output, Where, done, print_json, table},
+        accept_loss::{check_owner, image},
+        inspect::{DataDirArgs, Output, ignore_broken_pipe, print_json, table},
     },
 };
 
-/// Which node goes on.
+/// Arguments of `tidelog raft lead-alone`.
 #[derive(Debug, Args)]
 pub struct LeadAlone {
-    /// Which directory, and how to print.
+    /// The data directory and output format.
     #[command(flatten)]
-    place: Where,
+    place: DataDirArgs,
     /// Don't ask for confirmation
     #[arg(long, short)]
     yes: bool,
 }
 
-/// A node without which the cluster goes on.
+/// A node that the command excludes from the cluster.
 #[derive(Debug, PartialEq, Eq)]
-struct LeftOut {
+struct ExcludedNode {
     node_id: BrokerId,
-    /// Where clients or nodes found it.
+    /// The node's first registered endpoint.
     address: String,
-    /// Partitions that it has in full and this node hasn't.
+    /// The number of partitions that are complete on the excluded node but not on this one.
     partitions: usize,
 }
 
 /// Runs the command.
 ///
 /// # Errors
-/// When there is no metadata, the directory is another user's, a node runs over it, or it cannot be
-/// read or written.
+/// If there is no metadata, or the directory belongs to another user, is in use by a running node,
+/// or cannot be read or written.
 pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
     let (dir, fs) = (&args.place.data_dir, Arc::new(StdFileSystem));
-    refuse_other_user(dir, geteuid().as_raw())?;
-    // What a start would say of the log, this one says too.
+    check_owner(dir, geteuid().as_raw())?;
+    // Print the same warnings about the log as a node's startup would.
     logging::start(Format::Plain, "warn").map_err(anyhow::Error::msg)?;
     if !dir.join("raft").is_dir() {
         bail!(
@@ -77,24 +77,27 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
     if image.index() == 0 {
         bail!("{}: this node has no metadata yet, so it can't lead others", dir.display());
     }
-    let left_out = left_out(&image, own.node_id);
+    let left_out = excluded_nodes(&image, own.node_id);
     if left_out.is_empty() {
         bail!("{}: this node is alone in its cluster: start it as it is", dir.display());
     }
     let mut out = io::stdout().lock();
-    done(match args.place.output {
+    ignore_broken_pipe(match args.place.output {
         Output::Table => print_table(&mut out, own.node_id, image.index(), &left_out),
         Output::Json => print_json(&mut out, &to_json(own.node_id, image.index(), &left_out)),
     })?;
     if !args.yes
-        && let Err(code) = tidelog_cli::ask("Go on without them?", "nothing was changed")
+        && let Err(code) = tidelog_cli::confirm("Go on without them?", "nothing was changed")
     {
         return Ok(code);
     }
     let goes_on = become_sole_voter(fs, dir, own, &image.without_others(own.node_id));
     goes_on.context("this may be half done; run the command again before you start the node")?;
     if args.place.output == Output::Table {
-        done(writeln!(out, "done: start this node, then new ones in the place of the others"))?;
+        ignore_broken_pipe(writeln!(
+            out,
+            "done: start this node, then new ones in the place of the others"
+        ))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -103,7 +106,7 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
 /// new identity.
 ///
 /// # Errors
-/// If its metadata log is damaged, or the file system refuses.
+/// If the metadata log is damaged, or I/O fails.
 pub fn become_sole_voter(
     fs: Arc<dyn FileSystem>,
     dir: &Path,
@@ -111,18 +114,18 @@ pub fn become_sole_voter(
     image: &MetadataImage,
 ) -> anyhow::Result<Identity> {
     let config = RaftConfig::sole_voter(own.raft_id, dir.join("raft").join("group-0"));
-    // Damage is told before anything is changed.
+    // Open the log first, to report damage before anything is changed.
     let node = StoppedNode::open(config, Arc::clone(&fs))?;
     let generation = own.generation.checked_add(1).context("no generation is left")?;
     let own = Identity { generation, ..own };
     own.create(&*fs, dir)?;
     node.become_sole_voter(snapshot::encode(image))?;
-    // Last: a directory that was put back from a copy may vote only as the sole voter.
-    original::mark(&*fs, dir)?;
+    // Mark the directory last: a restored copy may vote only as the sole voter.
+    copy_marker::mark(&*fs, dir)?;
     Ok(own)
 }
 
-/// As a start does it.
+/// Takes the same directory lock as a node's startup.
 fn lock(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<Box<dyn Send + Sync>> {
     fs.lock(&dir.join("raft")).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => DiskError::Locked { path: dir.to_owned() }.into(),
@@ -130,15 +133,16 @@ fn lock(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<Box<dyn Send + Sync>>
     })
 }
 
-/// Everybody but this node.
-fn left_out(image: &MetadataImage, me: BrokerId) -> Vec<LeftOut> {
+/// Returns all registered brokers except this node.
+fn excluded_nodes(image: &MetadataImage, me: BrokerId) -> Vec<ExcludedNode> {
     let others = image.cluster().brokers().filter(|broker| broker.broker_id != me);
     let others = others.map(|broker| {
         let (node_id, endpoint) = (broker.broker_id, broker.endpoints.first());
         let partitions = image.topics().iter().flat_map(|topic| topic.partitions());
         let partitions = partitions.map(|(_, partition)| partition);
-        let only_there = partitions.filter(|it| is_whole(it, node_id) && !is_whole(it, me));
-        LeftOut {
+        let only_there =
+            partitions.filter(|it| is_complete_on(it, node_id) && !is_complete_on(it, me));
+        ExcludedNode {
             node_id,
             address: endpoint.map(|at| format!("{}:{}", at.host, at.port)).unwrap_or_default(),
             partitions: only_there.count(),
@@ -147,8 +151,8 @@ fn left_out(image: &MetadataImage, me: BrokerId) -> Vec<LeftOut> {
     others.collect()
 }
 
-/// Whether a broker has every acknowledged record of a partition.
-fn is_whole(partition: &PartitionRegistration, broker: BrokerId) -> bool {
+/// Returns whether a broker has every acknowledged record of a partition (it is in the ISR or ELR).
+fn is_complete_on(partition: &PartitionRegistration, broker: BrokerId) -> bool {
     partition.isr.contains(&broker) || partition.elr.contains(&broker)
 }
 
@@ -156,7 +160,7 @@ fn print_table(
     out: &mut impl Write,
     me: BrokerId,
     index: u64,
-    left_out: &[LeftOut],
+    left_out: &[ExcludedNode],
 ) -> io::Result<()> {
     let missing = format!("partitions that node {me} lacks");
     let mut rows = table(&["node.id", "address", &missing]);
@@ -173,8 +177,8 @@ fn print_table(
     )
 }
 
-fn to_json(me: BrokerId, index: u64, left_out: &[LeftOut]) -> Value {
-    let node = |node: &LeftOut| {
+fn to_json(me: BrokerId, index: u64, left_out: &[ExcludedNode]) -> Value {
+    let node = |node: &ExcludedNode| {
         json!({
             "node_id": node.node_id.0,
             "address": node.address,

@@ -1,4 +1,4 @@
-//! Nodes of one cluster as processes of their own: formed, looked at, and ended.
+//! Tests of `tidelog dev` and of cluster formation, with each node as a separate process.
 
 use std::{
     fs::{self, File},
@@ -13,10 +13,10 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// Far longer than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout far longer than any step of these tests takes.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A process that is ended with the test.
+/// A child process that is killed when the test ends.
 struct Running(Child);
 
 impl Running {
@@ -25,10 +25,10 @@ impl Running {
         Running(command.spawn().expect("it starts"))
     }
 
-    /// SIGTERM, and the exit code.
+    /// Sends SIGTERM and returns the exit code.
     fn terminate(&mut self) -> Option<i32> {
         kill_process(Pid::from_child(&self.0), Signal::TERM).expect("a child of ours");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = self.0.try_wait().expect("a child of ours") {
                 return status.code();
@@ -50,13 +50,13 @@ fn tidelog() -> Command {
     Command::new(env!("CARGO_BIN_EXE_tidelog"))
 }
 
-fn answer(line: &[&str]) -> String {
+fn run_tidelog(line: &[&str]) -> String {
     let Output { status, stdout, stderr } = tidelog().args(line).output().expect("it runs");
     assert!(status.success(), "{line:?}: {}", String::from_utf8_lossy(&stderr));
     String::from_utf8(stdout).expect("text")
 }
 
-/// A word of the next line that begins with this name.
+/// Finds the next line that starts with `name` and returns its word at index `word`.
 fn value(lines: &mut impl Iterator<Item = String>, name: &str, word: usize) -> String {
     let line = lines.find(|line| line.trim_start().starts_with(name));
     let line = line.unwrap_or_else(|| panic!("no line for {name}"));
@@ -76,7 +76,7 @@ fn page(port: u16, path: &str) -> Option<String> {
     Some(answer)
 }
 
-/// What `--help` promises of `dev`: the nodes are one cluster, and nothing is left of them.
+/// Checks what `--help` promises for `dev`: the nodes form one cluster and leave nothing behind.
 #[test]
 fn three_nodes_on_one_machine_are_one_cluster_and_end_together() {
     let mut dev = Running::start(tidelog().args(["dev", "--port-base", "0"]));
@@ -89,26 +89,26 @@ fn three_nodes_on_one_machine_are_one_cluster_and_end_together() {
     assert!(Path::new(&dir).join("node-3").is_dir());
     let leaders = brokers.iter().map(|broker| {
         let line = ["raft", "status", "--bootstrap-server", broker, "--output", "json"];
-        let found: Value = serde_json::from_str(&answer(&line)).expect("JSON");
+        let found: Value = serde_json::from_str(&run_tidelog(&line)).expect("JSON");
         assert_eq!(found["members"].as_array().map(Vec::len), Some(3), "{found}");
         found["leader"].as_i64().expect("a number")
     });
     let leaders: Vec<i64> = leaders.collect();
     assert!(leaders.iter().all(|leader| *leader == leaders[0]), "{leaders:?}");
-    answer(&["topic", "create", "greetings", "-b", brokers[0]]);
-    // The other nodes hear of it a moment later.
+    run_tidelog(&["topic", "create", "greetings", "-b", brokers[0]]);
+    // The new topic reaches the other nodes' metadata with a short delay.
     let created = Instant::now();
-    while !answer(&["topic", "list", "-b", brokers[2]]).contains("greetings") {
+    while !run_tidelog(&["topic", "list", "-b", brokers[2]]).contains("greetings") {
         assert!(created.elapsed() < Duration::from_secs(20), "a node does not know the topic");
     }
-    let status = answer(&["status", "-b", brokers[1]]);
+    let status = run_tidelog(&["status", "-b", brokers[1]]);
     assert!(status.contains("\ndisk     "), "it finds the node's admin port: {status}");
     assert_eq!(dev.terminate(), Some(0));
     assert!(!Path::new(&dir).exists(), "the temporary directory is gone");
 }
 
 #[test]
-fn the_others_go_on_when_a_node_ends_and_enter_starts_it_again() {
+fn the_others_keep_running_when_a_node_exits_and_enter_restarts_it() {
     let mut dev = tidelog();
     dev.args(["dev", "--port-base", "0"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut dev = Running(dev.spawn().expect("it starts"));
@@ -130,10 +130,10 @@ fn the_others_go_on_when_a_node_ends_and_enter_starts_it_again() {
         let said = lines.next().expect("what has happened");
         assert!(said.starts_with("node 2 has ended (signal: 9 (SIGKILL)); its log is "), "{said}");
         assert!(said.ends_with("node-2.log; Enter starts it again"), "{said}");
-        answer(&["raft", "status", "-b", brokers[0]]);
+        run_tidelog(&["raft", "status", "-b", brokers[0]]);
         dev.0.stdin.as_ref().expect("a piped input").write_all(b"\n").expect("it listens");
         let said = lines.next().expect("what has happened");
-        answer(&["raft", "status", "-b", brokers[1]]);
+        run_tidelog(&["raft", "status", "-b", brokers[1]]);
         let process = said.strip_prefix("node 2 is ready again (process ");
         process.and_then(|rest| rest.strip_suffix(')')).expect(&said).to_owned()
     };
@@ -144,7 +144,7 @@ fn the_others_go_on_when_a_node_ends_and_enter_starts_it_again() {
 }
 
 #[test]
-fn where_nobody_can_press_enter_a_node_is_started_by_hand_and_keeps_its_data() {
+fn without_standard_input_a_node_is_restarted_by_hand_and_keeps_its_data() {
     let above = tempfile::tempdir().expect("a directory");
     let line = ["dev", "--nodes", "2", "--port-base", "0"];
     let mut dev = Running::start(tidelog().args(line).env("TMPDIR", above.path()));
@@ -166,7 +166,7 @@ fn where_nobody_can_press_enter_a_node_is_started_by_hand_and_keeps_its_data() {
 }
 
 #[test]
-fn a_node_that_waits_for_its_cluster_says_so_and_ends_when_told() {
+fn a_node_waiting_for_its_cluster_reports_it_and_stops_on_sigterm() {
     let dir = tempfile::tempdir().expect("a directory");
     let ports = [(); 4].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port"));
     let [clients, controller, admin, nobody] =
@@ -180,7 +180,7 @@ fn a_node_that_waits_for_its_cluster_says_so_and_ends_when_told() {
         "--set",
         &format!("cluster.seeds=127.0.0.1:{controller},127.0.0.1:{nobody}"),
     ]));
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let why = loop {
         let found = page(admin, "/readyz").filter(|page| page.contains("waiting for the cluster"));
         if let Some(found) = found {
@@ -191,10 +191,14 @@ fn a_node_that_waits_for_its_cluster_says_so_and_ends_when_told() {
     };
     assert!(why.starts_with("HTTP/1.1 503"), "{why}");
     assert!(page(admin, "/healthz").is_some_and(|page| page.starts_with("HTTP/1.1 200")));
-    let told = Instant::now();
+    let signalled_at = Instant::now();
     assert_eq!(node.terminate(), Some(0));
     if std::env::var_os("TIDELOG_TEST_FULL").is_some() {
-        assert!(told.elapsed() < Duration::from_secs(2), "after {:?}", told.elapsed());
+        assert!(
+            signalled_at.elapsed() < Duration::from_secs(2),
+            "after {:?}",
+            signalled_at.elapsed()
+        );
     }
     let left = fs::read_dir(&data).expect("a directory").map(|file| file.expect("one").file_name());
     assert_eq!(left.collect::<Vec<_>>(), ["raft"], "nobody knows its cluster yet");
@@ -211,7 +215,7 @@ fn a_node_of_a_cluster_does_not_start_as_if_it_were_alone() {
     out.read_line(&mut said).expect("text");
     assert!(said.starts_with("2 nodes are ready"), "{said}");
     assert_eq!(dev.terminate(), Some(0));
-    // The second one joined, and never votes by itself.
+    // Node 2 joined the cluster, so it never makes itself a voter.
     let alone = tidelog()
         .args(["serve", "--node-id", "2", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"])
         .args(["--data-dir", &format!("{data}/node-2")])
@@ -222,8 +226,9 @@ fn a_node_of_a_cluster_does_not_start_as_if_it_were_alone() {
     assert!(said.contains("this node belongs to a cluster with others"), "{said}");
 }
 
-/// As with a backup whose metadata log is older than what the node has acknowledged since. Each
-/// partition is on one node: with more replicas, others lead before one that may lack records.
+/// Simulates a backup whose metadata log is older than the node's acknowledged records. Each
+/// partition has one replica: with more, another replica would be elected before one that may lack
+/// records.
 #[test]
 fn a_node_without_its_metadata_gets_it_from_the_others_and_keeps_its_records() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -239,7 +244,7 @@ fn a_node_without_its_metadata_gets_it_from_the_others_and_keeps_its_records() {
     };
     let (mut dev, brokers) = start();
     let line = ["topic", "create", "kept", "--partitions", "3", "--replication-factor", "1"];
-    answer(&[line.as_slice(), &["-b", &brokers]].concat());
+    run_tidelog(&[line.as_slice(), &["-b", &brokers]].concat());
     for partition in ["0", "1", "2"] {
         let mut produce = tidelog();
         produce.args(["produce", "kept", "-p", partition, "-b", &brokers]);
@@ -254,15 +259,15 @@ fn a_node_without_its_metadata_gets_it_from_the_others_and_keeps_its_records() {
 
     let (mut dev, brokers) = start();
     let line = ["consume", "kept", "--from", "start", "-n", "3", "-b", &brokers];
-    let mut read: Vec<String> = answer(&line).lines().map(str::to_owned).collect();
+    let mut read: Vec<String> = run_tidelog(&line).lines().map(str::to_owned).collect();
     read.sort();
     assert_eq!(read, ["in 0", "in 1", "in 2"]);
     assert_eq!(fs::read_to_string(node.join("identity.old")).expect("text"), known);
     assert_eq!(dev.terminate(), Some(0));
 }
 
-/// A node on this machine, and what it is started with.
-struct Place {
+/// The id, data directory and ports of a local test node.
+struct NodeConfig {
     number: usize,
     data: PathBuf,
     clients: u16,
@@ -270,10 +275,11 @@ struct Place {
     admin: u16,
 }
 
-impl Place {
-    /// Starts it, alone or with these seeds. Its log goes to a file beside its data.
+impl NodeConfig {
+    /// Starts the node, standalone or with these seeds. It logs to a file next to its data
+    /// directory.
     fn start(&self, seeds: Option<&str>) -> Running {
-        let Place { number, data, clients, controller, admin } = self;
+        let NodeConfig { number, data, clients, controller, admin } = self;
         let log = File::options().create(true).append(true).open(data.with_extension("log"));
         let mut command = tidelog();
         command.args(["serve", "--node-id", &number.to_string(), "--data-dir"]).arg(data);
@@ -287,9 +293,9 @@ impl Place {
         Running(command.spawn().expect("it starts"))
     }
 
-    /// Waits until `/readyz` answers with this status and text.
-    fn says(&self, status: &str, text: &str) -> String {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits until `/readyz` responds with this status and text.
+    fn wait_for_readyz(&self, status: &str, text: &str) -> String {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let found = page(self.admin, "/readyz").unwrap_or_default();
             if found.starts_with(&format!("HTTP/1.1 {status}")) && found.contains(text) {
@@ -302,31 +308,34 @@ impl Place {
 }
 
 #[test]
-fn nodes_that_ran_alone_are_not_ready_together_until_one_begins_anew_and_joins() {
+fn former_standalone_nodes_are_not_ready_together_until_one_is_wiped_and_joins() {
     let dir = tempfile::tempdir().expect("a directory");
     let ports = [(); 6].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port"));
     let ports = ports.map(|port| port.local_addr().expect("an address").port());
     let nodes = [1, 2].map(|number| {
         let [clients, controller, admin] = [0, 1, 2].map(|port| ports[3 * (number - 1) + port]);
         let data = dir.path().join(format!("node-{number}"));
-        Place { number, data, clients, controller, admin }
+        NodeConfig { number, data, clients, controller, admin }
     });
     let [one, two] = &nodes;
     for node in &nodes {
         let mut alone = node.start(None);
-        node.says("200", "ready");
+        node.wait_for_readyz("200", "ready");
         let broker = format!("127.0.0.1:{}", node.clients);
-        answer(&["topic", "create", &format!("of-{}", node.number), "-b", &broker]);
+        run_tidelog(&["topic", "create", &format!("of-{}", node.number), "-b", &broker]);
         assert_eq!(alone.terminate(), Some(0));
     }
     let seeds = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.controller));
     let (_first, mut second) =
         (one.start(Some(&seeds.join(","))), two.start(Some(&seeds.join(","))));
-    let why = one.says("503", "belongs to the cluster");
+    let why = one.wait_for_readyz("503", "belongs to the cluster");
     assert!(why.contains(&seeds[1]) && why.contains(one.data.to_str().expect("text")), "{why}");
-    two.says("503", "belongs to the cluster");
+    two.wait_for_readyz("503", "belongs to the cluster");
     let broker = format!("127.0.0.1:{}", one.clients);
-    assert!(answer(&["topic", "list", "-b", &broker]).contains("of-1"), "it serves its clients");
+    assert!(
+        run_tidelog(&["topic", "list", "-b", &broker]).contains("of-1"),
+        "it serves its clients"
+    );
     let status = tidelog().args(["status", "-b", &broker]).output().expect("it runs");
     let status = String::from_utf8_lossy(&status.stdout).into_owned();
     assert!(status.contains("belongs to the cluster"), "{status}");
@@ -334,9 +343,12 @@ fn nodes_that_ran_alone_are_not_ready_together_until_one_begins_anew_and_joins()
     assert_eq!(second.terminate(), Some(0));
     fs::rename(&two.data, dir.path().join("away")).expect("a directory of ours");
     let _second = two.start(Some(&seeds.join(",")));
-    nodes.iter().for_each(|node| drop(node.says("200", "ready")));
+    nodes.iter().for_each(|node| drop(node.wait_for_readyz("200", "ready")));
     let broker = format!("127.0.0.1:{}", two.clients);
-    assert!(answer(&["topic", "list", "-b", &broker]).contains("of-1"), "they are one cluster");
+    assert!(
+        run_tidelog(&["topic", "list", "-b", &broker]).contains("of-1"),
+        "they are one cluster"
+    );
     let log = fs::read_to_string(one.data.with_extension("log")).expect("text");
     let errors: Vec<&str> = log.lines().filter(|line| line.contains("ERROR")).collect();
     assert!(errors.len() == 1 && errors[0].contains("belongs to the cluster"), "{errors:?}");

@@ -1,4 +1,4 @@
-//! `tests/cluster/start.sh`, in a directory and on ports of the test's own.
+//! Tests `tests/cluster/start.sh`, in a temporary directory and on free ports.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/cluster");
 
-/// The scripts with their settings. Whatever runs is ended with it.
+/// A temporary copy of the scripts and node settings. Dropping it stops all nodes.
 struct Scripts(TempDir);
 
 impl Scripts {
@@ -23,15 +23,16 @@ impl Scripts {
         for name in ["start.sh", "stop.sh"] {
             fs::copy(Path::new(SCRIPTS).join(name), scripts.path(name)).expect("a script");
         }
-        let known = [1, 2, 3].map(|node| [9091 + node, 19091 + node, 9643 + node]).concat();
+        let default_ports = [1, 2, 3].map(|node| [9091 + node, 19091 + node, 9643 + node]).concat();
         let free = [(); 9].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port"));
         for node in [1, 2, 3] {
             let name = format!("node{node}.toml");
             let mut text = fs::read_to_string(Path::new(SCRIPTS).join(&name)).expect("settings");
-            for (known, free) in known.iter().zip(&free) {
+            for (default_ports, free) in default_ports.iter().zip(&free) {
                 let port = free.local_addr().expect("an address").port();
-                // Marked, so that no free port is taken for a known one.
-                text = text.replace(&format!(":{known}"), &format!(":<{port}>"));
+                // Bracket the new port, so that a later replacement can't mistake it for a default
+                // port.
+                text = text.replace(&format!(":{default_ports}"), &format!(":<{port}>"));
             }
             fs::write(scripts.path(&name), text.replace(['<', '>'], "")).expect("a file of ours");
         }
@@ -42,7 +43,7 @@ impl Scripts {
         self.0.path().join(name)
     }
 
-    /// Whether the script succeeds, and what it says on standard error.
+    /// Runs a script. Returns whether it succeeded, and its standard error.
     fn run(&self, name: &str) -> (bool, String) {
         let mut script = Command::new("bash");
         script.arg(self.path(name)).env("TIDELOG_BIN", env!("CARGO_BIN_EXE_tidelog"));
@@ -56,8 +57,8 @@ impl Scripts {
         Pid::from_raw(pid).expect("a process")
     }
 
-    /// Whether a node runs: its process may have ended.
-    fn runs(&self, node: usize) -> bool {
+    /// Returns whether a node is running. Its pid file may be stale.
+    fn is_running(&self, node: usize) -> bool {
         let line = format!("/proc/{}/cmdline", self.process(node).as_raw_nonzero());
         let settings = self.path(&format!("node{node}.toml"));
         let line = fs::read_to_string(line).unwrap_or_default();
@@ -72,29 +73,32 @@ impl Drop for Scripts {
 }
 
 #[test]
-fn a_node_that_fails_takes_others_along_only_if_the_cluster_has_never_come_up() {
+fn a_failed_node_stops_the_others_only_if_the_cluster_has_never_come_up() {
     let scripts = Scripts::new();
     let settings = scripts.path("node2.toml");
     let right = fs::read_to_string(&settings).expect("text");
     let wrong = format!("{right}\"num.partitions\" = \"many\"\n");
     fs::write(&settings, &wrong).expect("a file of ours");
-    let (is_done, said) = scripts.run("start.sh");
-    assert!(!is_done && said.contains("Node 2 has ended."), "{said}");
-    assert!(said.ends_with("because the cluster has never come up: node 1 3.\n"), "{said}");
-    assert_eq!([1, 2, 3].map(|node| scripts.runs(node)), [false; 3]);
+    let (succeeded, stderr) = scripts.run("start.sh");
+    assert!(!succeeded && stderr.contains("Node 2 has ended."), "{stderr}");
+    assert!(stderr.ends_with("because the cluster has never come up: node 1 3.\n"), "{stderr}");
+    assert_eq!([1, 2, 3].map(|node| scripts.is_running(node)), [false; 3]);
 
     fs::write(&settings, right).expect("a file of ours");
-    let (is_done, said) = scripts.run("start.sh");
-    assert!(is_done, "{said}");
+    let (succeeded, stderr) = scripts.run("start.sh");
+    assert!(succeeded, "{stderr}");
     for node in [1, 2] {
         kill_process(scripts.process(node), Signal::KILL).expect("a node of ours");
-        while scripts.runs(node) {
+        while scripts.is_running(node) {
             thread::sleep(Duration::from_millis(5));
         }
     }
     fs::write(&settings, wrong).expect("a file of ours");
-    let (is_done, said) = scripts.run("start.sh");
-    assert!(!is_done && said.contains("Node 2 has ended."), "{said}");
-    assert!(said.ends_with("Started and still running: node 1. stop.sh ends them.\n"), "{said}");
-    assert_eq!([1, 2, 3].map(|node| scripts.runs(node)), [true, false, true]);
+    let (succeeded, stderr) = scripts.run("start.sh");
+    assert!(!succeeded && stderr.contains("Node 2 has ended."), "{stderr}");
+    assert!(
+        stderr.ends_with("Started and still running: node 1. stop.sh ends them.\n"),
+        "{stderr}"
+    );
+    assert_eq!([1, 2, 3].map(|node| scripts.is_running(node)), [true, false, true]);
 }

@@ -1,8 +1,8 @@
-//! The two copies of the checkpoint, in files of their own: neither a flipped bit nor an unreadable
-//! block of one of them stops a node.
+//! Stores the checkpoint as two copies in separate files, so that a flipped bit or an unreadable
+//! block in one copy does not stop the node.
 //!
-//! Both are on the disk before anything relies on what they say. So nothing has relied on the newer
-//! one yet where they differ, and whichever is left will do.
+//! Both copies are durable before anything relies on their contents. If they differ, nothing has
+//! relied on the newer one yet, so either copy is safe to use.
 
 use std::{
     io::ErrorKind,
@@ -15,48 +15,50 @@ use tidelog_journal::{
     error::{DiskError, sync_dir},
 };
 
-use super::{Checkpoint, read_whole, write_synced};
+use super::{Checkpoint, read_file, write_synced};
 
-/// The files. The first release has only the first.
+/// The file names of the two copies. The first release writes only the first.
 const NAMES: [&str; 2] = ["checkpoint", "checkpoint.copy"];
-/// A checkpoint with a higher number follows another one, which had two copies.
+/// The number of the first checkpoint. A checkpoint with a higher number had a predecessor, so both
+/// files must exist.
 const FIRST_NUMBER: u64 = 1;
 
-/// What both copies say.
+/// The result of reading both copies of the checkpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Copies {
-    /// Those that can be read, the newest last.
-    pub(crate) whole: Vec<Checkpoint>,
-    /// Those that cannot.
-    pub(crate) spoilt: Vec<SpoiltCopy>,
+pub(crate) struct CheckpointCopies {
+    /// The valid copies, newest last.
+    pub(crate) valid: Vec<Checkpoint>,
+    /// The copies that are missing, unreadable or corrupt.
+    pub(crate) unusable: Vec<UnusableCopy>,
 }
 
-/// A copy that cannot be used.
+/// A copy of the checkpoint that is missing, unreadable or corrupt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SpoiltCopy {
-    /// The file.
+pub(crate) struct UnusableCopy {
+    /// The path of the copy.
     pub(crate) path: PathBuf,
-    /// Why not.
-    pub(crate) what: String,
+    /// The reason why the copy is unusable.
+    pub(crate) reason: String,
 }
 
-impl Copies {
-    /// Reads both.
+impl CheckpointCopies {
+    /// Reads both copies of the checkpoint.
     ///
     /// # Errors
-    /// Where the system refuses to read, which says nothing about the disk.
-    pub(crate) fn read(fs: &dyn FileSystem, dir: &Path) -> Result<Copies, DiskError> {
-        let (mut copies, mut missing) = (Copies::default(), Vec::new());
+    /// If the operating system rejects the read (permissions, for example), which does not indicate
+    /// disk damage.
+    pub(crate) fn read(fs: &dyn FileSystem, dir: &Path) -> Result<CheckpointCopies, DiskError> {
+        let (mut copies, mut missing) = (CheckpointCopies::default(), Vec::new());
         for name in NAMES {
             let path = dir.join(name);
-            let what = match read_whole(fs, &path) {
+            let reason = match read_file(fs, &path) {
                 Ok(None) => {
-                    missing.push(SpoiltCopy { path, what: "it is missing".to_owned() });
+                    missing.push(UnusableCopy { path, reason: "it is missing".to_owned() });
                     continue;
                 }
                 Ok(Some(bytes)) => match Checkpoint::decode(&bytes) {
                     Some(checkpoint) => {
-                        copies.whole.push(checkpoint);
+                        copies.valid.push(checkpoint);
                         continue;
                     }
                     None => "it is damaged, or of a later version".to_owned(),
@@ -68,23 +70,24 @@ impl Copies {
                 }
                 Err(error) => return Err(error),
             };
-            copies.spoilt.push(SpoiltCopy { path, what });
+            copies.unusable.push(UnusableCopy { path, reason });
         }
-        copies.whole.sort_by_key(|checkpoint| checkpoint.number);
-        // The first one may have been cut short between its two names.
-        if copies.whole.last().is_some_and(|newest| newest.number > FIRST_NUMBER) {
-            copies.spoilt.extend(missing);
+        copies.valid.sort_by_key(|checkpoint| checkpoint.number);
+        // A crash may have interrupted the very first checkpoint between its two renames, so a
+        // missing copy is only a fault for later checkpoints.
+        if copies.valid.last().is_some_and(|newest| newest.number > FIRST_NUMBER) {
+            copies.unusable.extend(missing);
         }
         Ok(copies)
     }
 
-    /// The newest; `None` where there never was any.
+    /// Returns the newest valid checkpoint, or `None` if none was ever written.
     ///
     /// # Errors
-    /// [`DiskError::Corrupt`] where there was one, and no copy of it can be read.
+    /// [`DiskError::Corrupt`] if a checkpoint was written but neither copy is valid.
     pub(crate) fn newest(mut self) -> Result<Option<Checkpoint>, DiskError> {
-        match (self.whole.pop(), self.spoilt.into_iter().next()) {
-            (None, Some(SpoiltCopy { path, .. })) => Err(DiskError::Corrupt {
+        match (self.valid.pop(), self.unusable.into_iter().next()) {
+            (None, Some(UnusableCopy { path, .. })) => Err(DiskError::Corrupt {
                 path,
                 what: "neither the checkpoint nor its copy can be read: restore the data \
                        directory from a backup",
@@ -93,49 +96,51 @@ impl Copies {
         }
     }
 
-    fn are_alike(&self) -> bool {
-        self.whole.len() == NAMES.len() && self.whole[0] == self.whole[1]
+    fn are_identical(&self) -> bool {
+        self.valid.len() == NAMES.len() && self.valid[0] == self.valid[1]
     }
 }
 
-/// Reads the newest for a start, which may rely on it: both copies are alike and durable then.
+/// Reads the newest checkpoint at startup and repairs the other copy. Afterwards both copies are
+/// identical and durable, so recovery can rely on them.
 ///
 /// # Errors
-/// As [`Copies::newest`] and [`write`].
-pub(crate) fn settle(
+/// As [`CheckpointCopies::newest`] and [`write`].
+pub(crate) fn read_and_repair(
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
 ) -> Result<Option<Checkpoint>, DiskError> {
-    let copies = Copies::read(&**fs, dir)?;
-    for SpoiltCopy { path, what } in &copies.spoilt {
+    let copies = CheckpointCopies::read(&**fs, dir)?;
+    for UnusableCopy { path, reason } in &copies.unusable {
         let path = path.display();
-        match copies.whole.is_empty() {
+        match copies.valid.is_empty() {
             false => tracing::warn!(
-                %path, reason = %what,
+                %path, reason = %reason,
                 "cannot use a copy of the checkpoint: it is made again from the other one"
             ),
-            true => tracing::error!(%path, reason = %what, "cannot use a copy of the checkpoint"),
+            true => tracing::error!(%path, reason = %reason, "cannot use a copy of the checkpoint"),
         }
     }
-    let are_alike = copies.are_alike();
+    let are_identical = copies.are_identical();
     let newest = copies.newest()?;
-    if let Some(newest) = newest.as_ref().filter(|newest| !are_alike && newest.number > 0) {
+    if let Some(newest) = newest.as_ref().filter(|newest| !are_identical && newest.number > 0) {
         match newest.write(fs, dir) {
-            // The start makes room for a checkpoint of its own.
+            // Recovery frees disk space later, when it writes its own checkpoint.
             Err(DiskError::DiskFull { .. }) => {}
             written => written?,
         }
     }
-    // Its name may be in memory only, and a power loss would bring back the one before: nothing may
-    // be cut or unlinked by what this one says until it is there to stay.
+    // The checkpoint's directory entry may not be durable yet, and a power loss would bring back
+    // the previous checkpoint. Sync it before any file is truncated or deleted based on its
+    // contents.
     sync_dir(&**fs, dir)?;
     Ok(newest)
 }
 
-/// Puts both in place of those before, durably.
+/// Durably replaces both copies of the checkpoint with `bytes`.
 ///
 /// # Errors
-/// [`DiskError::DiskFull`] leaves a whole one under each name; a failed sync is fatal.
+/// [`DiskError::DiskFull`] leaves a valid checkpoint under each name; a failed sync is fatal.
 pub(super) fn write(fs: &dyn FileSystem, dir: &Path, bytes: &[u8]) -> Result<(), DiskError> {
     let temporary = |name: &str| dir.join(format!("{name}.tmp"));
     for name in NAMES {
@@ -153,7 +158,7 @@ pub(super) fn write(fs: &dyn FileSystem, dir: &Path, bytes: &[u8]) -> Result<(),
 mod tests {
     use super::*;
     use tidelog_journal::env::{
-        fault::{Call, Effect, Fault, FaultFileSystem},
+        fault_injection::{Call, Fault, FaultEffect, FaultFileSystem},
         mem::MemFileSystem,
     };
 
@@ -163,7 +168,7 @@ mod tests {
         Checkpoint { number, durable_sequence: 10 * number, ..Checkpoint::default() }
     }
 
-    /// A directory with both copies of a checkpoint.
+    /// Creates an in-memory directory that contains both copies of a checkpoint.
     fn written(number: u64) -> (MemFileSystem, FaultFileSystem, Arc<dyn FileSystem>) {
         let mem = MemFileSystem::new();
         let faults = FaultFileSystem::new(Arc::new(mem.clone()));
@@ -174,56 +179,60 @@ mod tests {
         (mem, faults, fs)
     }
 
-    fn spoilt(fs: &Arc<dyn FileSystem>) -> Vec<String> {
-        let copies = Copies::read(&**fs, Path::new(DIR)).unwrap();
-        let name = |copy: SpoiltCopy| {
+    fn unusable_copies(fs: &Arc<dyn FileSystem>) -> Vec<String> {
+        let copies = CheckpointCopies::read(&**fs, Path::new(DIR)).unwrap();
+        let name = |copy: UnusableCopy| {
             let name = copy.path.file_name().unwrap().to_string_lossy().into_owned();
-            format!("{name}: {}", copy.what)
+            format!("{name}: {}", copy.reason)
         };
-        copies.spoilt.into_iter().map(name).collect()
+        copies.unusable.into_iter().map(name).collect()
     }
 
-    /// What is done to a copy, and how that is told.
+    /// The expected error text, and a function that damages one copy of the checkpoint.
     type Harm = (&'static str, fn(&MemFileSystem, &FaultFileSystem, &Path));
 
     const HARMS: [Harm; 4] = [
         ("it is damaged, or of a later version", |mem, _, path| mem.flip(path, 30, 1).unwrap()),
         ("it is missing", |mem, _, path| mem.remove_file(path).unwrap()),
-        // The name of the first one is in the other's too, but the first one is read first.
+        // The fault's path also matches `checkpoint.copy`, but `checkpoint` is read first and uses
+        // it up.
         ("Input/output error (os error 5)", |_, faults, path| {
             faults.inject(Fault::eio(Call::Read).on_path(path.to_string_lossy()).times(1));
         }),
         ("unexpected end of file", |_, faults, path| {
-            let ends = Fault::every(Call::Read, Effect::Short(0));
+            let ends = Fault::every(Call::Read, FaultEffect::Short(0));
             faults.inject(ends.on_path(path.to_string_lossy()).times(1));
         }),
     ];
 
     #[test]
-    fn one_copy_is_enough_and_a_start_makes_the_other_again() {
+    fn one_valid_copy_is_enough_and_startup_repairs_the_other() {
         for (name, (what, harm)) in NAMES.iter().flat_map(|name| HARMS.map(|harm| (name, harm))) {
             let path = Path::new(DIR).join(name);
             let (mem, faults, fs) = written(7);
             harm(&mem, &faults, &path);
-            assert_eq!(spoilt(&fs), [format!("{name}: {what}")]);
+            assert_eq!(unusable_copies(&fs), [format!("{name}: {what}")]);
 
             let (mem, faults, fs) = written(7);
             harm(&mem, &faults, &path);
-            let found = settle(&fs, Path::new(DIR)).unwrap();
+            let found = read_and_repair(&fs, Path::new(DIR)).unwrap();
             assert_eq!(found, Some(checkpoint(7)), "{name}: {what}");
             mem.crash(1);
-            let copies = Copies::read(&*fs, Path::new(DIR)).unwrap();
-            assert!(copies.are_alike() && copies.spoilt.is_empty(), "{name}: {what}: {copies:?}");
+            let copies = CheckpointCopies::read(&*fs, Path::new(DIR)).unwrap();
+            assert!(
+                copies.are_identical() && copies.unusable.is_empty(),
+                "{name}: {what}: {copies:?}"
+            );
         }
     }
 
     #[test]
-    fn without_either_copy_a_start_is_refused_and_says_what_to_do() {
+    fn startup_without_a_valid_copy_fails_with_advice() {
         for (what, harm) in HARMS.into_iter().filter(|(what, _)| *what != "it is missing") {
             let (mem, faults, fs) = written(7);
             mem.flip(Path::new(DIR).join(NAMES[1]), 9, 0).unwrap();
             harm(&mem, &faults, &Path::new(DIR).join(NAMES[0]));
-            let refused = settle(&fs, Path::new(DIR)).expect_err(what).to_string();
+            let refused = read_and_repair(&fs, Path::new(DIR)).expect_err(what).to_string();
             assert!(refused.contains("restore the data directory from a backup"), "{refused}");
         }
     }
@@ -235,13 +244,13 @@ mod tests {
             faults.inject(Fault::enospc(Call::Write).after(writes));
             let refused = checkpoint(8).write(&fs, Path::new(DIR));
             assert!(matches!(refused, Err(DiskError::DiskFull { .. })), "{refused:?}");
-            let copies = Copies::read(&*fs, Path::new(DIR)).unwrap();
-            assert_eq!(copies.whole, [7, 7].map(checkpoint));
+            let copies = CheckpointCopies::read(&*fs, Path::new(DIR)).unwrap();
+            assert_eq!(copies.valid, [7, 7].map(checkpoint));
         }
     }
 
     #[test]
-    fn a_power_loss_at_any_call_leaves_two_whole_copies() {
+    fn a_power_loss_at_any_call_leaves_two_valid_copies() {
         let mut is_over = false;
         for call in 1.. {
             for seed in 0..16 {
@@ -249,11 +258,11 @@ mod tests {
                 mem.crash_at(mem.calls() + call);
                 is_over = checkpoint(8).write(&fs, Path::new(DIR)).is_ok();
                 mem.crash(seed);
-                let copies = Copies::read(&*fs, Path::new(DIR)).unwrap();
-                let numbers: Vec<u64> = copies.whole.iter().map(|copy| copy.number).collect();
-                let lawful: &[[u64; 2]] =
+                let copies = CheckpointCopies::read(&*fs, Path::new(DIR)).unwrap();
+                let numbers: Vec<u64> = copies.valid.iter().map(|copy| copy.number).collect();
+                let allowed: &[[u64; 2]] =
                     if is_over { &[[8, 8]] } else { &[[7, 7], [7, 8], [8, 8]] };
-                assert!(lawful.iter().any(|pair| numbers == pair), "call {call}: {numbers:?}");
+                assert!(allowed.iter().any(|pair| numbers == pair), "call {call}: {numbers:?}");
             }
             if is_over {
                 return;
@@ -262,19 +271,19 @@ mod tests {
     }
 
     #[test]
-    fn only_one_that_followed_another_has_to_have_two_copies() {
+    fn only_checkpoints_after_the_first_must_have_two_copies() {
         for (number, expected) in [(0, 0), (1, 0), (2, 1)] {
             let (mem, _, fs) = written(number);
             mem.remove_file(&Path::new(DIR).join(NAMES[1])).unwrap();
-            assert_eq!(spoilt(&fs).len(), expected, "number {number}");
+            assert_eq!(unusable_copies(&fs).len(), expected, "number {number}");
         }
     }
 
     #[test]
-    fn who_may_not_read_is_told_that_and_not_that_the_disk_is_damaged() {
+    fn a_permission_error_is_not_reported_as_disk_damage() {
         let (_, faults, fs) = written(7);
-        faults.inject(Fault::every(Call::Open, Effect::Error(13)));
-        let refused = settle(&fs, Path::new(DIR)).expect_err("it may not").to_string();
+        faults.inject(Fault::every(Call::Open, FaultEffect::Error(13)));
+        let refused = read_and_repair(&fs, Path::new(DIR)).expect_err("it may not").to_string();
         assert!(refused.contains("Permission denied"), "{refused}");
     }
 }

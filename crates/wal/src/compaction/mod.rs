@@ -1,48 +1,52 @@
-//! Log compaction: of each key the newest record stays, as Kafka's log cleaner does it.
+//! Log compaction: keeps the newest record of each key, like Kafka's log cleaner.
 //!
 //! Architecture invariants:
-//! * Offsets never change, and no record moves in front of another.
-//! * The last segment is never touched, nor anything that may not be told to everybody yet.
-//! * What cannot be understood stays as it is, and with it every tombstone behind it.
+//! * Offsets never change, and records are never reordered.
+//! * Neither the active segment nor anything at or above the last stable offset is compacted.
+//! * A batch that cannot be decoded is kept unchanged, and so is every tombstone after it.
 //! * A tombstone is removed only after the checkpoint covers its offset.
 //!
-//! `plan`, `keys`, `retain` and `throttle` decide; `cleaner` reads and writes in steps of
-//! its thread; the spill thread, which owns segments, puts the result in its place.
+//! `plan`, `offset_map`, `retain` and `throttle` make the decisions. `cleaner` does the I/O, one
+//! step at a time on its own thread. The spill thread, which owns the segments, swaps in the
+//! result.
 
 pub(crate) mod cleaner;
-mod keys;
+mod offset_map;
 mod pass;
 mod plan;
 mod retain;
 mod throttle;
 
-pub(crate) use self::{pass::batches_in, plan::SegmentFacts};
+pub(crate) use self::{pass::batches_in, plan::SegmentInfo};
 use bytes::Bytes;
 use tidelog_types::{Entry, Offset};
 
-/// What a topic asks of compaction.
+/// A topic's compaction settings.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Compaction {
-    /// Part of the log that must be dirty before it is compacted again.
+pub struct CompactionConfig {
+    /// The fraction of the log that must be dirty before it is compacted again.
     /// `min.cleanable.dirty.ratio`
     pub min_dirty_ratio: f64,
     /// Milliseconds before a record may be compacted. `min.compaction.lag.ms`
     pub min_lag_ms: i64,
-    /// Milliseconds after which it must have been. `max.compaction.lag.ms`
+    /// Milliseconds after which a record is overdue for compaction. `max.compaction.lag.ms`
     pub max_lag_ms: i64,
-    /// Milliseconds that a tombstone outlives what it deletes. `delete.retention.ms`
+    /// Milliseconds that a tombstone is retained after the records it deletes are removed.
+    /// `delete.retention.ms`
     pub delete_retention_ms: i64,
 }
 
-/// What compaction may use.
+/// The log cleaner's resource limits.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct CleanerConfig {
-    /// Bytes for the keys of one pass over a log. `log.cleaner.dedupe.buffer.size`
+    /// The memory for the offset map of one compaction pass, in bytes.
+    /// `log.cleaner.dedupe.buffer.size`
     pub dedupe_bytes: u64,
-    /// Bytes read and written in a second. `log.cleaner.io.max.bytes.per.second`
+    /// The cleaner's I/O limit, in bytes read and written per second.
+    /// `log.cleaner.io.max.bytes.per.second`
     pub io_bytes_per_second: f64,
-    /// Milliseconds after its delete horizon that a tombstone waits for a replica.
-    /// `log.cleaner.replica.wait.max.ms`
+    /// Milliseconds that a tombstone is retained past its delete horizon for a replica that has not
+    /// fetched it. `log.cleaner.replica.wait.max.ms`
     pub replica_wait_ms: i64,
 }
 
@@ -56,88 +60,92 @@ impl Default for CleanerConfig {
     }
 }
 
-/// How far a partition's other replicas have copied its log.
+/// The replication progress of a partition's other replicas, which limits tombstone removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaProgress {
-    /// Every assigned replica has all records below. Tombstones above wait for a limited time.
+    /// The offset below which every assigned replica has all records. Tombstones at or above it are
+    /// retained for a limited extra time.
     pub replicated_below: Offset,
-    /// The same of the followers that are copying the whole log. Tombstones above stay, or such a
-    /// copy could have to restart again and again.
+    /// The offset reached by the followers that are replicating the whole log from its start.
+    /// Tombstones at or above it are always retained; otherwise such a follower might have to
+    /// restart repeatedly.
     pub copied_below: Offset,
 }
 
 impl ReplicaProgress {
-    /// A log without other replicas.
-    pub const ALONE: ReplicaProgress =
+    /// The progress of a partition that has no other replicas.
+    pub const NO_OTHER_REPLICAS: ReplicaProgress =
         ReplicaProgress { replicated_below: Offset(i64::MAX), copied_below: Offset(i64::MAX) };
 }
 
-/// The time of a compaction run, in milliseconds since 1970. The two differ on a node whose clock
-/// is wrong, so that tombstones stay longer and never shorter.
+/// The time of a compaction run, in milliseconds since 1970. The two fields differ on a node whose
+/// clock is wrong, so that tombstones are kept too long rather than too briefly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactionTime {
-    /// New delete horizons count from this time.
+    /// The wall-clock time from which new delete horizons are counted.
     pub wall_ms: i64,
     /// Delete horizons and the ages of records are compared with this time.
     pub expiry_ms: i64,
 }
 
 impl CompactionTime {
-    /// The time on a node whose clock is right.
+    /// Returns the time for a node whose clock is correct: both fields are `now_ms`.
     #[must_use]
     pub fn at(now_ms: i64) -> CompactionTime {
         CompactionTime { wall_ms: now_ms, expiry_ms: now_ms }
     }
 }
 
-/// Understands the records of a batch, which to the log are bytes.
+/// Decodes and rewrites the records of a batch for compaction. The log itself treats records as
+/// opaque bytes.
 pub trait BatchRewriter: Send + Sync {
-    /// Opens a batch's records into `opened`, whatever it held before. False where they take too
-    /// much room or are not what the header says: the batch stays as it is then.
-    fn open(&self, batch: &Entry, opened: &mut OpenedBatch) -> bool;
+    /// Decompresses a batch's records into `decompressed`, replacing its contents. Returns false if
+    /// the records are too large or do not match the header; compaction then keeps the batch
+    /// unchanged.
+    fn decompress(&self, batch: &Entry, decompressed: &mut DecompressedBatch) -> bool;
 
-    /// The batch with only the records whose place in `keeps` says so, and the time until which
-    /// its tombstones stay, if that is to be set. Offsets, sequences and codec are what they were.
+    /// Returns the batch with only the records whose entry in `keeps` is true, and sets its delete
+    /// horizon if one is given. Offsets, sequence numbers and the codec are preserved.
     fn rewrite(
         &self,
         batch: &Entry,
-        opened: &OpenedBatch,
+        decompressed: &DecompressedBatch,
         keeps: &[bool],
         delete_horizon_ms: Option<i64>,
     ) -> Entry;
 
-    /// The batch without a record.
+    /// Returns the batch with all its records removed.
     fn empty(&self, batch: &Entry) -> Entry;
 }
 
-/// A batch's records, open.
+/// The decompressed records of one batch.
 #[derive(Debug, Default)]
-pub struct OpenedBatch {
-    /// All of them, without compression.
+pub struct DecompressedBatch {
+    /// The uncompressed bytes of all records.
     pub bytes: Bytes,
-    /// Where each lies in them.
-    pub records: Vec<OpenedRecord>,
+    /// The position and metadata of each record in `bytes`.
+    pub records: Vec<DecompressedRecord>,
 }
 
-/// One record of an opened batch. Positions are in [`OpenedBatch::bytes`].
+/// One record of a decompressed batch. Positions refer to [`DecompressedBatch::bytes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OpenedRecord {
-    /// Its offset less the batch's base offset.
+pub struct DecompressedRecord {
+    /// The record's offset relative to the batch's base offset.
     pub offset_delta: i32,
-    /// Where its bytes start and end.
+    /// The start and end position of the record.
     pub bytes: (u32, u32),
-    /// Where its key starts and ends, if it has one.
+    /// The start and end position of the record's key, if it has one.
     pub key: Option<(u32, u32)>,
-    /// Whether its value is not null.
+    /// Whether the record's value is non-null. False for a tombstone.
     pub has_value: bool,
-    /// In milliseconds since 1970.
+    /// The record's timestamp, in milliseconds since 1970.
     pub timestamp_ms: i64,
 }
 
-impl OpenedBatch {
-    /// A record's key.
+impl DecompressedBatch {
+    /// Returns the key of `record`, if it has one.
     #[must_use]
-    pub fn key(&self, record: &OpenedRecord) -> Option<&[u8]> {
+    pub fn key(&self, record: &DecompressedRecord) -> Option<&[u8]> {
         record.key.map(|(start, end)| &self.bytes[start as usize..end as usize])
     }
 }

@@ -1,7 +1,8 @@
-//! One pass over one log: learn its keys, then write it anew, a piece at a step.
+//! One compaction pass over one log: builds the offset map, then rewrites the segments in small
+//! steps.
 //!
-//! Segments are written in the order of their offsets, from the log's start: when a tombstone's
-//! time begins, nothing that it deletes is left in front of it, whenever the pass ends early.
+//! Segments are rewritten in offset order from the log start. So even if the pass ends early, a
+//! tombstone gets its delete horizon only after all the older records that it deletes are gone.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -14,59 +15,60 @@ use tidelog_journal::error::DiskError;
 use tidelog_types::{BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset};
 
 use super::{
-    BatchRewriter, Compaction, CompactionTime, OpenedBatch, OpenedRecord,
-    keys::{KeyHash, KeyMap},
-    plan::{Dirty, Group, SegmentFacts, groups},
-    retain::{Candidate, RecordAction, Retain, Sight, TombstoneRules},
+    BatchRewriter, CompactionConfig, CompactionTime, DecompressedBatch, DecompressedRecord,
+    offset_map::{KeyHash, OffsetMap},
+    plan::{DirtyRange, SegmentGroup, SegmentInfo, groups},
+    retain::{BatchAction, RecordAction, RecordFilter, RecordInfo, TombstoneRules},
 };
 use crate::{
     error::ReadError,
     files::file_cache::FileCache,
     metrics::WalMetrics,
-    segment::{Compacted, CompactedWriter, SegmentReader},
-    shard::{LogInner, Shard, SwapJob, SwapOutcome, partition_dir},
+    segment::{CompactedSegment, CompactedWriter, SegmentReader},
+    shared::{LogInner, SwapJob, SwapOutcome, WalShared, partition_dir},
 };
 
-/// Bytes that are read in one step.
+/// The number of bytes read in one step.
 const STEP_BYTES: usize = 1 << 20;
-/// Keys that are hashed before the first is looked for: a batch may have millions. In tests fewer,
-/// so that most batches have more.
+/// The number of keys hashed before the first lookup; a batch may have millions. Smaller in tests,
+/// so that most batches need several chunks.
 const KEYS_AT_ONCE: usize = if cfg!(test) { 2 } else { 1024 };
 
-/// What a pass works with.
-pub(super) struct Tools<'a> {
-    pub(super) shard: &'a Shard,
+/// The cleaner's shared resources, borrowed for one step of a pass.
+pub(super) struct PassContext<'a> {
+    pub(super) shared: &'a WalShared,
     pub(super) files: &'a Arc<FileCache>,
     pub(super) rewriter: &'a dyn BatchRewriter,
 }
 
-/// One log on its way to be compacted. While it is here, the log's directory stays.
-pub(super) struct Pass {
+/// A compaction pass in progress over one log. The log's directory is not deleted while the pass
+/// exists.
+pub(super) struct CleanerPass {
     pub(super) log: Arc<LogInner>,
     reader: Arc<SegmentReader>,
-    /// The partition's count of cuts when the pass began.
-    pub(super) cuts: u64,
+    /// The partition's truncation count when the pass began.
+    pub(super) truncation_count: u64,
     /// The delete horizon that this pass gives to tombstones without one.
     horizon_ms: i64,
     tombstones: TombstoneRules,
-    /// One above the highest tombstone that this pass has left out.
+    /// One above the offset of the highest tombstone that this pass has removed.
     removed_below: Offset,
     pub(super) waiting: Option<WaitingTombstones>,
-    pieces: Vec<SegmentFacts>,
+    segments: Vec<SegmentInfo>,
     upper: Offset,
-    keys: KeyMap,
-    /// The last offsets of batches without which a producer would be forgotten.
+    keys: OffsetMap,
+    /// The last offsets of the batches that must be kept to rebuild the producer state.
     producers: BTreeSet<Offset>,
-    /// Of the last batch that was looked at while writing.
+    /// The leader epoch of the previous batch seen while rewriting.
     leader_epoch: Option<LeaderEpoch>,
-    /// Keys are known below.
+    /// The offset up to which the offset map has been built.
     end: Offset,
-    groups: VecDeque<Group>,
-    /// Batches were passed that nobody could read.
-    has_unread: bool,
+    groups: VecDeque<SegmentGroup>,
+    /// Whether the pass has skipped a batch whose keys it could not read.
+    has_unreadable_batch: bool,
     stage: PassStage,
-    opened: OpenedBatch,
-    /// Of a piece of the opened batch's keys.
+    decompressed: DecompressedBatch,
+    /// Scratch space for the hashes of one chunk of the current batch's keys.
     hashes: Box<[Option<KeyHash>; KEYS_AT_ONCE]>,
     keeps: Vec<bool>,
 }
@@ -79,54 +81,55 @@ pub(super) struct WaitingTombstones {
 }
 
 enum PassStage {
-    Beginning,
-    Learning,
-    /// The checkpoint is to say that there may be holes.
-    Telling,
-    Writing(Box<Writing>),
-    /// The spill thread puts a segment in its place.
-    Placing,
+    CheckingSpace,
+    BuildingOffsetMap,
+    /// Waiting for a checkpoint to record that the log may have holes.
+    AwaitingCheckpoint,
+    Writing(Box<SegmentRewrite>),
+    /// Waiting for the spill thread to swap in a compacted segment.
+    AwaitingSwap,
 }
 
-struct Writing {
-    group: Group,
+struct SegmentRewrite {
+    group: SegmentGroup,
     writer: CompactedWriter,
     next: Offset,
-    /// Something is other than it was.
+    /// Whether the output differs from the original segments, so that a swap is needed.
     has_changed: bool,
 }
 
-/// A log that has something to be compacted.
+/// A log that has a dirty range to compact.
 pub(super) struct DirtyLog {
-    /// Its count of cuts before the rest was looked at.
-    pub(super) cuts: u64,
-    pub(super) dirty: Dirty,
-    pub(super) pieces: Vec<SegmentFacts>,
+    /// The log's truncation count, read before the other fields were computed.
+    pub(super) truncation_count: u64,
+    pub(super) dirty: DirtyRange,
+    pub(super) segments: Vec<SegmentInfo>,
 }
 
-/// What became of a step.
+/// The result of one step of a compaction pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Progress {
-    /// So many bytes were read and written.
+pub(super) enum PassProgress {
+    /// The step read and wrote this many bytes.
     Worked(u64),
-    /// Another thread is to do something first.
-    Waits,
-    /// The log is clean as far as its keys were known.
+    /// The pass is waiting for the spill thread.
+    Waiting,
+    /// The log is compacted up to the end of the offset map.
     Done,
 }
 
-/// Why a pass ends early.
+/// The reason why a compaction pass ended early.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PassError {
-    /// The log was cut, removed or deleted from meanwhile; it may be tried again.
+    /// The log was truncated, removed or had its start advanced during the pass. The pass can be
+    /// retried.
     #[error("the log has changed")]
     Changed,
-    /// The log is damaged, or the disk does not give it back.
+    /// The log is damaged, or the disk cannot read it.
     #[error("the log cannot be read: {0}")]
     Unreadable(ReadError),
-    /// The disk is full, or the like; it may be tried again.
+    /// A transient disk error, such as a full disk. The pass can be retried.
     #[error(transparent)]
-    Refused(DiskError),
+    Disk(DiskError),
 }
 
 impl From<ReadError> for PassError {
@@ -136,7 +139,7 @@ impl From<ReadError> for PassError {
                 PassError::Changed
             }
             ReadError::TooManyOpenFiles | ReadError::Busy => {
-                PassError::Refused(DiskError::TooManyOpenFiles {
+                PassError::Disk(DiskError::TooManyOpenFiles {
                     path: std::path::PathBuf::from("segments"),
                 })
             }
@@ -147,24 +150,24 @@ impl From<ReadError> for PassError {
 
 impl<E: Into<DiskError>> From<E> for PassError {
     fn from(error: E) -> PassError {
-        PassError::Refused(error.into())
+        PassError::Disk(error.into())
     }
 }
 
-impl Pass {
-    /// Begins with what is dirty. `None` for a log that is being removed.
+impl CleanerPass {
+    /// Starts a pass over the log's dirty range. Returns `None` if the log is being removed.
     pub(super) fn begin(
         log: Arc<LogInner>,
-        limits: Compaction,
+        limits: CompactionConfig,
         time: CompactionTime,
         replica_wait_ms: i64,
-        DirtyLog { cuts, dirty, pieces }: DirtyLog,
-        keys: KeyMap,
-    ) -> Option<Pass> {
+        DirtyLog { truncation_count, dirty, segments }: DirtyLog,
+        keys: OffsetMap,
+    ) -> Option<CleanerPass> {
         let (reader, observer) = (log.reader()?, log.observer()?);
         log.is_cleaning.store(true, Ordering::SeqCst);
-        let pass = Pass {
-            cuts,
+        let pass = CleanerPass {
+            truncation_count,
             producers: observer.producers_last_offsets(),
             log,
             reader,
@@ -177,151 +180,169 @@ impl Pass {
             },
             removed_below: Offset::ZERO,
             waiting: None,
-            pieces,
+            segments,
             upper: dirty.upper,
             keys,
             leader_epoch: None,
             end: dirty.from,
             groups: VecDeque::new(),
-            has_unread: false,
-            stage: PassStage::Beginning,
-            opened: OpenedBatch::default(),
+            has_unreadable_batch: false,
+            stage: PassStage::CheckingSpace,
+            decompressed: DecompressedBatch::default(),
             hashes: Box::new([None; KEYS_AT_ONCE]),
             keeps: Vec::new(),
         };
-        // Asked after it was told: whoever removes it sees one or the other.
+        // Check for removal after setting `is_cleaning`: either this pass sees the removal, or the
+        // removal sees the flag.
         (!pass.log.is_removed()).then_some(pass)
     }
 
-    /// Does a piece of work.
-    pub(super) fn step(&mut self, tools: &Tools<'_>) -> Result<Progress, PassError> {
-        let is_placing = matches!(self.stage, PassStage::Placing); // whose outcome tells of it too
-        if !is_placing && (self.log.is_removed() || self.log.state().cuts != self.cuts) {
+    /// Runs one step of the current stage.
+    pub(super) fn step(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+        // the swap outcome reports changes
+        let is_swapping = matches!(self.stage, PassStage::AwaitingSwap);
+        if !is_swapping
+            && (self.log.is_removed() || self.log.state().truncation_count != self.truncation_count)
+        {
             return Err(PassError::Changed);
         }
-        match std::mem::replace(&mut self.stage, PassStage::Learning) {
-            PassStage::Beginning => self.ask_for_room(tools),
-            PassStage::Learning => self.learn(tools),
-            PassStage::Telling => self.await_told(tools),
-            PassStage::Writing(writing) => self.write(writing, tools),
-            PassStage::Placing => self.await_placed(tools),
+        match std::mem::replace(&mut self.stage, PassStage::BuildingOffsetMap) {
+            PassStage::CheckingSpace => self.check_initial_space(context),
+            PassStage::BuildingOffsetMap => self.build_offset_map(context),
+            PassStage::AwaitingCheckpoint => self.await_checkpoint(context),
+            PassStage::Writing(writing) => self.write(writing, context),
+            PassStage::AwaitingSwap => self.await_swap(context),
         }
     }
 
-    /// Gives up what was prepared.
+    /// Deletes the partly written segment, if there is one.
     pub(super) fn abandon(&mut self) -> Result<(), DiskError> {
-        match std::mem::replace(&mut self.stage, PassStage::Learning) {
+        match std::mem::replace(&mut self.stage, PassStage::BuildingOffsetMap) {
             PassStage::Writing(writing) => Ok(writing.writer.discard()?),
-            PassStage::Beginning
-            | PassStage::Learning
-            | PassStage::Telling
-            | PassStage::Placing => Ok(()),
+            PassStage::CheckingSpace
+            | PassStage::BuildingOffsetMap
+            | PassStage::AwaitingCheckpoint
+            | PassStage::AwaitingSwap => Ok(()),
         }
     }
 
-    // ---- first: keys
+    // ---- stage 1: build the offset map
 
-    /// Learning a large log's keys takes long, and is in vain where nothing can be written then.
-    fn ask_for_room(&mut self, tools: &Tools<'_>) -> Result<Progress, PassError> {
-        if let Some(first) = groups(&self.pieces, self.upper, self.segment_bytes()).first() {
-            self.check_space(*first, &partition_dir(&tools.shard.config, self.log.id), tools)?;
+    /// Fails early if the disk has no space for the first rewritten segment, because building a
+    /// large log's offset map is slow and would be wasted.
+    fn check_initial_space(
+        &mut self,
+        context: &PassContext<'_>,
+    ) -> Result<PassProgress, PassError> {
+        if let Some(first) = groups(&self.segments, self.upper, self.segment_bytes()).first() {
+            self.check_space(*first, &partition_dir(&context.shared.config, self.log.id), context)?;
         }
-        Ok(Progress::Worked(0))
+        Ok(PassProgress::Worked(0))
     }
 
-    fn learn(&mut self, tools: &Tools<'_>) -> Result<Progress, PassError> {
+    fn build_offset_map(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
         if self.end >= self.upper {
-            return self.tell(tools);
+            return self.request_checkpoint(context);
         }
         let (batches, bytes) = read(&self.reader, self.end, self.upper)?;
-        metrics(tools).cleaner_read_bytes.inc_by(bytes);
+        metrics(context).cleaner_read_bytes.inc_by(bytes);
         for batch in batches {
-            if !self.learn_batch(&batch, tools) {
-                return self.tell(tools);
+            if !self.map_batch_keys(&batch, context) {
+                return self.request_checkpoint(context);
             }
-            self.end = batch.facts().next_offset();
+            self.end = batch.batch_header().next_offset();
         }
-        Ok(Progress::Worked(bytes))
+        Ok(PassProgress::Worked(bytes))
     }
 
-    /// False where the batch's keys have no room any more.
-    fn learn_batch(&mut self, batch: &Entry, tools: &Tools<'_>) -> bool {
-        let facts = batch.facts();
-        if self.retain(self.upper).sight(&facts) != Sight::Opens || !self.open(batch, tools) {
+    /// Adds a batch's keys to the offset map. Returns false if they do not fit.
+    fn map_batch_keys(&mut self, batch: &Entry, context: &PassContext<'_>) -> bool {
+        let batch_header = batch.batch_header();
+        if self.retain(self.upper).batch_action(&batch_header) != BatchAction::FilterRecords
+            || !self.decompress(batch, context)
+        {
             return true;
         }
-        if self.opened.records.len() > self.keys.room() {
+        if self.decompressed.records.len() > self.keys.remaining_capacity() {
             return false;
         }
-        let Pass { opened, keys, hashes, .. } = self;
-        for records in opened.records.chunks(KEYS_AT_ONCE) {
-            hash_keys(keys, opened, records, hashes);
+        let CleanerPass { decompressed, keys, hashes, .. } = self;
+        for records in decompressed.records.chunks(KEYS_AT_ONCE) {
+            hash_keys(keys, decompressed, records, hashes);
             for (record, key) in records.iter().zip(&**hashes) {
                 if let Some(key) = key {
-                    keys.put(*key, facts.base_offset.plus(i64::from(record.offset_delta)));
+                    keys.put(*key, batch_header.base_offset.plus(i64::from(record.offset_delta)));
                 }
             }
         }
         true
     }
 
-    // ---- second: the checkpoint says that there will be holes
+    // ---- stage 2: record in the checkpoint that the log will have holes
 
-    fn tell(&mut self, tools: &Tools<'_>) -> Result<Progress, PassError> {
-        self.groups = groups(&self.pieces, self.end, self.segment_bytes()).into();
-        let Some(last) = self.groups.back() else { return Ok(self.finish(tools)) };
+    fn request_checkpoint(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+        self.groups = groups(&self.segments, self.end, self.segment_bytes()).into();
+        let Some(last) = self.groups.back() else { return Ok(self.finish(context)) };
         {
             let mut state = self.log.state();
-            if state.cuts != self.cuts {
+            if state.truncation_count != self.truncation_count {
                 return Err(PassError::Changed);
             }
             state.expect_holes(last.end);
         }
-        tools.shard.want_spill_of(&self.log);
-        self.stage = PassStage::Telling;
-        Ok(Progress::Worked(0))
+        context.shared.request_spill_of(&self.log);
+        self.stage = PassStage::AwaitingCheckpoint;
+        Ok(PassProgress::Worked(0))
     }
 
-    fn await_told(&mut self, tools: &Tools<'_>) -> Result<Progress, PassError> {
+    fn await_checkpoint(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
         let end = self.groups.back().expect("told for its sake").end;
-        if !holds_told(&self.log, end) {
-            self.stage = PassStage::Telling;
-            return Ok(Progress::Waits);
+        if !are_holes_checkpointed(&self.log, end) {
+            self.stage = PassStage::AwaitingCheckpoint;
+            return Ok(PassProgress::Waiting);
         }
-        self.next_group(tools)
+        self.next_group(context)
     }
 
-    // ---- third: segments
+    // ---- stage 3: rewrite the segments
 
-    fn next_group(&mut self, tools: &Tools<'_>) -> Result<Progress, PassError> {
+    fn next_group(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
         let start = self.reader.start_offset();
-        // What lies below the log start is about to be dropped.
+        // Skip groups below the log start offset; they are about to be deleted.
         while self.groups.pop_front_if(|group| group.end <= start).is_some() {}
-        let Some(group) = self.groups.pop_front() else { return Ok(self.finish(tools)) };
-        let dir = partition_dir(&tools.shard.config, self.log.id);
-        self.check_space(group, &dir, tools)?;
+        let Some(group) = self.groups.pop_front() else { return Ok(self.finish(context)) };
+        let dir = partition_dir(&context.shared.config, self.log.id);
+        self.check_space(group, &dir, context)?;
         let interval_bytes = self.log.settings().index_interval();
         let (base, end) = (group.base, group.end);
-        let writer = CompactedWriter::create(tools.files, &dir, base, end, interval_bytes)?;
+        let writer = CompactedWriter::create(context.files, &dir, base, end, interval_bytes)?;
         let next = base.max(start);
-        let has_changed = self.pieces.iter().all(|piece| piece.base != base || piece.end != end);
-        self.stage = PassStage::Writing(Box::new(Writing { group, writer, next, has_changed }));
-        Ok(Progress::Worked(0))
+        let has_changed =
+            self.segments.iter().all(|segment| segment.base != base || segment.end != end);
+        self.stage =
+            PassStage::Writing(Box::new(SegmentRewrite { group, writer, next, has_changed }));
+        Ok(PassProgress::Worked(0))
     }
 
-    /// How large segments may become.
+    /// Returns the maximum size of a rewritten segment.
     fn segment_bytes(&self) -> u64 {
         self.log.settings().segment_bytes.min(i32::MAX as u64)
     }
 
-    /// What is spare is the producers', not ours to fill up.
-    fn check_space(&self, group: Group, dir: &Path, tools: &Tools<'_>) -> Result<(), PassError> {
-        let inside = |piece: &&SegmentFacts| (group.base..group.end).contains(&piece.base);
-        let wanted: u64 = self.pieces.iter().filter(inside).map(|piece| piece.bytes).sum();
-        let spare = 2 * tools.shard.config.file_bytes;
-        // A file system that does not say is one that is asked by writing.
-        let free = tools.shard.fs.free_bytes(dir).unwrap_or(u64::MAX);
-        match tools.shard.is_disk_full() || free < wanted.saturating_add(spare) {
+    /// Checks that the disk can hold the rewritten group and still has two WAL files' worth of
+    /// space left for producers.
+    fn check_space(
+        &self,
+        group: SegmentGroup,
+        dir: &Path,
+        context: &PassContext<'_>,
+    ) -> Result<(), PassError> {
+        let inside = |segment: &&SegmentInfo| (group.base..group.end).contains(&segment.base);
+        let needed: u64 = self.segments.iter().filter(inside).map(|segment| segment.bytes).sum();
+        let reserve = 2 * context.shared.config.file_bytes;
+        // If the file system does not report free space, just try the write.
+        let free = context.shared.fs.free_bytes(dir).unwrap_or(u64::MAX);
+        match context.shared.is_disk_full() || free < needed.saturating_add(reserve) {
             true => Err(DiskError::DiskFull { path: dir.to_owned() }.into()),
             false => Ok(()),
         }
@@ -329,100 +350,117 @@ impl Pass {
 
     fn write(
         &mut self,
-        mut writing: Box<Writing>,
-        tools: &Tools<'_>,
-    ) -> Result<Progress, PassError> {
+        mut writing: Box<SegmentRewrite>,
+        context: &PassContext<'_>,
+    ) -> Result<PassProgress, PassError> {
         let group = writing.group;
         if writing.next >= group.end {
-            if !self.record_removed_tombstones(tools) {
+            if !self.record_removed_tombstones(context) {
                 self.stage = PassStage::Writing(writing);
-                return Ok(Progress::Waits);
+                return Ok(PassProgress::Waiting);
             }
-            return self.place(*writing, tools);
+            return self.request_swap(*writing, context);
         }
         let before = writing.writer.bytes();
-        let done = match tools.shard.is_disk_full() {
-            true => Err(DiskError::DiskFull { path: tools.shard.config.dir.clone() }.into()),
-            false => self.write_some(&mut writing, tools),
+        let done = match context.shared.is_disk_full() {
+            true => Err(DiskError::DiskFull { path: context.shared.config.dir.clone() }.into()),
+            false => self.write_some(&mut writing, context),
         };
         let written = writing.writer.bytes() - before;
-        // Whoever gives up finds what to remove.
+        // Restore the stage before returning an error, so that `abandon` can delete the partial
+        // segment.
         self.stage = PassStage::Writing(writing);
         let read = done?;
-        metrics(tools).cleaner_read_bytes.inc_by(read);
-        metrics(tools).cleaner_written_bytes.inc_by(written);
-        Ok(Progress::Worked(read + written))
+        metrics(context).cleaner_read_bytes.inc_by(read);
+        metrics(context).cleaner_written_bytes.inc_by(written);
+        Ok(PassProgress::Worked(read + written))
     }
 
-    fn write_some(&mut self, writing: &mut Writing, tools: &Tools<'_>) -> Result<u64, PassError> {
+    fn write_some(
+        &mut self,
+        writing: &mut SegmentRewrite,
+        context: &PassContext<'_>,
+    ) -> Result<u64, PassError> {
         let end = writing.group.end;
         let (batches, bytes) = read(&self.reader, writing.next, end)?;
         for batch in batches {
-            let facts = batch.facts();
-            let ends_segment = facts.next_offset() == end;
-            let left = self.left_of(&batch, ends_segment, tools);
-            writing.has_changed |= left.as_ref() != Some(&batch);
-            if let Some(left) = left {
-                assert!(left.facts().next_offset() == facts.next_offset(), "offsets never change");
-                writing.writer.add(left)?;
+            let batch_header = batch.batch_header();
+            let ends_segment = batch_header.next_offset() == end;
+            let retained = self.filter_batch(&batch, ends_segment, context);
+            writing.has_changed |= retained.as_ref() != Some(&batch);
+            if let Some(retained) = retained {
+                assert!(
+                    retained.batch_header().next_offset() == batch_header.next_offset(),
+                    "offsets never change"
+                );
+                writing.writer.add(retained)?;
             }
-            writing.next = facts.next_offset();
+            writing.next = batch_header.next_offset();
         }
         Ok(bytes)
     }
 
-    /// What stays of a batch.
-    fn left_of(&mut self, batch: &Entry, ends_segment: bool, tools: &Tools<'_>) -> Option<Entry> {
-        let facts = batch.facts();
-        // A start may have to learn from the batches where each leader epoch began.
+    /// Returns what compaction retains of a batch, or `None` if the whole batch is dropped.
+    fn filter_batch(
+        &mut self,
+        batch: &Entry,
+        ends_segment: bool,
+        context: &PassContext<'_>,
+    ) -> Option<Entry> {
+        let batch_header = batch.batch_header();
+        // Keep the first batch of each leader epoch: startup may have to rebuild the leader epoch
+        // cache from the batches.
         let begins_epoch =
-            self.leader_epoch.replace(facts.leader_epoch) != Some(facts.leader_epoch);
+            self.leader_epoch.replace(batch_header.leader_epoch) != Some(batch_header.leader_epoch);
         let is_needed =
-            ends_segment || begins_epoch || self.producers.contains(&facts.last_offset());
-        let sight = self.retain(self.end).sight(&facts);
-        match sight {
-            Sight::Stays => return Some(batch.clone()),
-            Sight::StaysUnread => {
-                self.has_unread = true;
+            ends_segment || begins_epoch || self.producers.contains(&batch_header.last_offset());
+        let batch_action = self.retain(self.end).batch_action(&batch_header);
+        match batch_action {
+            BatchAction::Keep => return Some(batch.clone()),
+            BatchAction::KeepUnread => {
+                self.has_unreadable_batch = true;
                 return Some(batch.clone());
             }
-            Sight::IsEmpty => return is_needed.then(|| batch.clone()),
-            Sight::Opens => {}
+            BatchAction::IsEmpty => return is_needed.then(|| batch.clone()),
+            BatchAction::FilterRecords => {}
         }
-        if !self.open(batch, tools) {
-            self.has_unread = true;
-            metrics(tools).cleaner_unread_batches.inc();
+        if !self.decompress(batch, context) {
+            self.has_unreadable_batch = true;
+            metrics(context).cleaner_unread_batches.inc();
             return Some(batch.clone());
         }
-        let (kept, starts_horizon) = self.choose(facts.base_offset, facts.delete_horizon_ms());
-        metrics(tools).cleaner_removed_records.inc_by((self.keeps.len() - kept) as u64);
+        let (kept, starts_horizon) =
+            self.select_records(batch_header.base_offset, batch_header.delete_horizon_ms());
+        metrics(context).cleaner_removed_records.inc_by((self.keeps.len() - kept) as u64);
         let horizon_ms = starts_horizon.then_some(self.horizon_ms);
         match kept {
-            0 => is_needed.then(|| tools.rewriter.empty(batch)),
+            0 => is_needed.then(|| context.rewriter.empty(batch)),
             kept if kept == self.keeps.len() && horizon_ms.is_none() => Some(batch.clone()),
-            _ => Some(tools.rewriter.rewrite(batch, &self.opened, &self.keeps, horizon_ms)),
+            _ => Some(context.rewriter.rewrite(batch, &self.decompressed, &self.keeps, horizon_ms)),
         }
     }
 
-    /// Opens a batch. One with more records than there can be keys counts as one that cannot be
-    /// opened, now as when keys were learned: nobody knows what its tombstones delete.
-    fn open(&mut self, batch: &Entry, tools: &Tools<'_>) -> bool {
-        tools.rewriter.open(batch, &mut self.opened)
-            && self.opened.records.len() <= self.keys.capacity()
+    /// Decompresses a batch. A batch with more records than the offset map can hold counts as
+    /// unreadable, as it did when the map was built, because the keys that its tombstones delete
+    /// are unknown.
+    fn decompress(&mut self, batch: &Entry, context: &PassContext<'_>) -> bool {
+        context.rewriter.decompress(batch, &mut self.decompressed)
+            && self.decompressed.records.len() <= self.keys.capacity()
     }
 
-    /// Judges the opened batch's records; returns how many stay, and whether a tombstone's time
-    /// begins.
-    fn choose(&mut self, base: Offset, delete_horizon_ms: Option<i64>) -> (usize, bool) {
-        let Pass { opened, keys, hashes, keeps, removed_below, waiting, .. } = self;
-        let (end, tombstones, keeps_tombstones) = (self.end, self.tombstones, self.has_unread);
-        let retain = Retain { keys, end, tombstones, keeps_tombstones };
+    /// Decides which records of the decompressed batch to keep. Returns how many are kept, and
+    /// whether the batch needs a delete horizon for a tombstone.
+    fn select_records(&mut self, base: Offset, delete_horizon_ms: Option<i64>) -> (usize, bool) {
+        let CleanerPass { decompressed, keys, hashes, keeps, removed_below, waiting, .. } = self;
+        let (end, tombstones, keeps_tombstones) =
+            (self.end, self.tombstones, self.has_unreadable_batch);
+        let retain = RecordFilter { keys, end, tombstones, keeps_tombstones };
         keeps.clear();
         let mut starts_horizon = false;
-        for records in opened.records.chunks(KEYS_AT_ONCE) {
-            hash_keys(keys, opened, records, hashes);
+        for records in decompressed.records.chunks(KEYS_AT_ONCE) {
+            hash_keys(keys, decompressed, records, hashes);
             for (record, key) in records.iter().zip(&**hashes) {
-                let candidate = Candidate {
+                let candidate = RecordInfo {
                     offset: base.plus(i64::from(record.offset_delta)),
                     key: *key,
                     has_value: record.has_value,
@@ -438,110 +476,115 @@ impl Pass {
                     }
                     RecordAction::Keep | RecordAction::Remove => {}
                 }
-                let stays = action.keeps();
-                starts_horizon |= stays && retain.starts_horizon(&candidate, delete_horizon_ms);
-                keeps.push(stays);
+                let is_kept = action.keeps();
+                starts_horizon |= is_kept && retain.starts_horizon(&candidate, delete_horizon_ms);
+                keeps.push(is_kept);
             }
         }
-        (keeps.iter().filter(|stays| **stays).count(), starts_horizon)
+        (keeps.iter().filter(|is_kept| **is_kept).count(), starts_horizon)
     }
 
-    fn retain(&self, end: Offset) -> Retain<'_> {
-        let keeps_tombstones = self.has_unread;
-        Retain { keys: &self.keys, end, tombstones: self.tombstones, keeps_tombstones }
+    fn retain(&self, end: Offset) -> RecordFilter<'_> {
+        let keeps_tombstones = self.has_unreadable_batch;
+        RecordFilter { keys: &self.keys, end, tombstones: self.tombstones, keeps_tombstones }
     }
 
-    // ---- fourth: in their place
+    // ---- stage 4: swap in the rewritten segments
 
-    /// Whether the durable checkpoint covers the omitted tombstones; requests one if not.
-    fn record_removed_tombstones(&self, tools: &Tools<'_>) -> bool {
+    /// Returns whether the durable checkpoint covers the removed tombstones, and requests a
+    /// checkpoint if it does not.
+    fn record_removed_tombstones(&self, context: &PassContext<'_>) -> bool {
         assert!(self.removed_below <= self.end, "only tombstones with known keys are removed");
         let mut state = self.log.state();
-        if state.cuts != self.cuts {
+        if state.truncation_count != self.truncation_count {
             return false; // the next step ends the pass
         }
         if state.tombstones_removed_below < self.removed_below {
             state.on_tombstones_removed(self.removed_below);
-            tools.shard.want_spill_of(&self.log);
+            context.shared.request_spill_of(&self.log);
         }
         state.entry.tombstones_removed_below >= self.removed_below
     }
 
-    fn place(&mut self, writing: Writing, tools: &Tools<'_>) -> Result<Progress, PassError> {
+    fn request_swap(
+        &mut self,
+        writing: SegmentRewrite,
+        context: &PassContext<'_>,
+    ) -> Result<PassProgress, PassError> {
         if !writing.has_changed {
             writing.writer.discard()?;
-            return self.next_group(tools);
+            return self.next_group(context);
         }
-        let compacted: Compacted = writing.writer.finish()?;
-        let (log, cuts) = (Arc::clone(&self.log), self.cuts);
-        tools.shard.want_swap(SwapJob { log, cuts, compacted });
-        self.stage = PassStage::Placing;
-        Ok(Progress::Worked(0))
+        let compacted: CompactedSegment = writing.writer.finish()?;
+        let (log, truncation_count) = (Arc::clone(&self.log), self.truncation_count);
+        context.shared.request_swap(SwapJob { log, truncation_count, compacted });
+        self.stage = PassStage::AwaitingSwap;
+        Ok(PassProgress::Worked(0))
     }
 
-    fn await_placed(&mut self, tools: &Tools<'_>) -> Result<Progress, PassError> {
-        match tools.shard.take_swap_outcome() {
+    fn await_swap(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+        match context.shared.take_swap_outcome() {
             None => {
-                self.stage = PassStage::Placing;
-                Ok(Progress::Waits)
+                self.stage = PassStage::AwaitingSwap;
+                Ok(PassProgress::Waiting)
             }
-            Some(SwapOutcome::Placed) => self.next_group(tools),
+            Some(SwapOutcome::Swapped) => self.next_group(context),
             Some(SwapOutcome::Stale) => Err(PassError::Changed),
-            Some(SwapOutcome::Refused(error)) => Err(PassError::Refused(error)),
+            Some(SwapOutcome::Failed(error)) => Err(PassError::Disk(error)),
         }
     }
 
-    fn finish(&mut self, tools: &Tools<'_>) -> Progress {
+    fn finish(&mut self, context: &PassContext<'_>) -> PassProgress {
         let mut state = self.log.state();
-        if state.cuts == self.cuts && self.end <= state.holes_below {
+        if state.truncation_count == self.truncation_count && self.end <= state.holes_below {
             state.on_cleaned(self.end);
-            tools.shard.want_spill_of(&self.log);
+            context.shared.request_spill_of(&self.log);
         }
-        Progress::Done
+        PassProgress::Done
     }
 }
 
-impl Drop for Pass {
+impl Drop for CleanerPass {
     fn drop(&mut self) {
         self.log.is_cleaning.store(false, Ordering::SeqCst);
     }
 }
 
-/// What the map knows the keys of some of a batch's records by.
+/// Hashes the keys of one chunk of a batch's records into `hashes`.
 fn hash_keys(
-    keys: &KeyMap,
-    opened: &OpenedBatch,
-    records: &[OpenedRecord],
+    keys: &OffsetMap,
+    decompressed: &DecompressedBatch,
+    records: &[DecompressedRecord],
     hashes: &mut [Option<KeyHash>; KEYS_AT_ONCE],
 ) {
     assert!(records.len() <= KEYS_AT_ONCE, "records are taken a piece at a time");
     for (hash, record) in hashes.iter_mut().zip(records) {
-        *hash = opened.key(record).map(|key| keys.hash(key));
+        *hash = decompressed.key(record).map(|key| keys.hash(key));
     }
 }
 
-/// Whether the durable checkpoint tells of holes below `end`.
-fn holds_told(log: &LogInner, end: Offset) -> bool {
+/// Returns whether the durable checkpoint records that there may be holes below `end`.
+fn are_holes_checkpointed(log: &LogInner, end: Offset) -> bool {
     log.state().entry.holes_below >= end
 }
 
-fn metrics<'a>(tools: &Tools<'a>) -> &'a WalMetrics {
-    &tools.shard.metrics
+fn metrics<'a>(context: &PassContext<'a>) -> &'a WalMetrics {
+    &context.shared.metrics
 }
 
-/// Whole batches from `from` on, and their bytes: at least one, and none that reaches above
-/// `upper`.
+/// Reads whole batches from `from` on, at least one and none beyond `upper`. Returns the batches
+/// and their total size.
 fn read(
     reader: &SegmentReader,
     from: Offset,
     upper: Offset,
 ) -> Result<(Vec<Entry>, u64), PassError> {
-    let pieces = reader.read(from, upper, STEP_BYTES, true)?;
+    let chunks = reader.read(from, upper, STEP_BYTES, true)?;
     let mut batches = Vec::new();
     let mut bytes = 0;
-    for piece in &pieces {
-        bytes += piece.len() as u64;
-        batches.extend(batches_in(piece));
+    for chunk in &chunks {
+        bytes += chunk.len() as u64;
+        batches.extend(batches_in(chunk));
     }
     match batches.is_empty() {
         true => Err(PassError::Unreadable(ReadError::Damaged { range: from..upper })),
@@ -549,16 +592,19 @@ fn read(
     }
 }
 
-/// The batches of a piece that a read gave.
-pub(crate) fn batches_in(piece: &Bytes) -> Vec<Entry> {
+/// Splits a chunk returned by a segment read into its batches.
+pub(crate) fn batches_in(chunk: &Bytes) -> Vec<Entry> {
     let mut batches = Vec::new();
-    let mut at = 0;
-    while let Some(header) = piece[at..].first_chunk::<BATCH_HEADER_LEN>() {
-        let facts = tidelog_types::BatchHeader::decode(header);
-        let end = at + facts.batch_bytes() as usize;
-        assert!(end <= piece.len(), "a read ends with a whole batch");
-        batches.push(Entry { header: *header, records: piece.slice(at + BATCH_HEADER_LEN..end) });
-        at = end;
+    let mut position = 0;
+    while let Some(header) = chunk[position..].first_chunk::<BATCH_HEADER_LEN>() {
+        let batch_header = tidelog_types::BatchHeader::decode(header);
+        let end = position + batch_header.batch_bytes() as usize;
+        assert!(end <= chunk.len(), "a read ends with a whole batch");
+        batches.push(Entry {
+            header: *header,
+            records: chunk.slice(position + BATCH_HEADER_LEN..end),
+        });
+        position = end;
     }
     batches
 }

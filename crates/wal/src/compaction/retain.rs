@@ -1,96 +1,99 @@
-//! What stays of a batch, and of each of its records.
+//! Decides which batches and records compaction retains.
 //!
-//! Architecture invariant: pure. The rules are those of Kafka's cleaner: of each key the newest
-//! record stays, a tombstone for a while longer; a batch that a producer's state needs, or that
-//! ends a segment or begins a leader epoch, stays without its records.
+//! Architecture invariant: pure. The rules are those of Kafka's cleaner. The newest record of each
+//! key is kept, and a tombstone is kept until its delete horizon. A batch is kept as an empty batch
+//! if the producer state needs it, if it ends a segment, or if it starts a leader epoch.
 
 use tidelog_types::{BatchHeader, Offset};
 
 use super::{
     ReplicaProgress,
-    keys::{KeyHash, KeyMap},
+    offset_map::{KeyHash, OffsetMap},
 };
 
-/// What compaction knows while it writes a log anew.
+/// The inputs that decide which records compaction retains while it rewrites a log.
 #[derive(Debug)]
-pub(crate) struct Retain<'a> {
+pub(crate) struct RecordFilter<'a> {
     /// The newest offsets of the keys below `end`.
-    pub(crate) keys: &'a KeyMap,
-    /// What is at or above was not looked at.
+    pub(crate) keys: &'a OffsetMap,
+    /// The end of the range that the offset map covers. Records at or above it are always kept.
     pub(crate) end: Offset,
     pub(crate) tombstones: TombstoneRules,
-    /// Something in front may hold older records of keys that nobody could read: what deletes them
-    /// must stay.
+    /// Whether all tombstones must be kept, because an earlier unreadable batch may hold older
+    /// records of their keys.
     pub(crate) keeps_tombstones: bool,
 }
 
-/// When a pass may remove a tombstone. Fixed when the pass begins.
+/// The conditions under which a compaction pass may remove a tombstone, fixed when the pass begins.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TombstoneRules {
     /// The time that delete horizons are compared with, in milliseconds since 1970.
     pub(crate) now_ms: i64,
-    /// Earlier passes have removed what the tombstones below delete. Only those may go: a follower
-    /// that starts to copy during this pass could otherwise get a value and miss its tombstone.
+    /// The first dirty offset. Only tombstones below it may be removed, because earlier passes have
+    /// removed the records they delete. Otherwise a follower that starts replicating during this
+    /// pass could fetch a value and miss its tombstone.
     pub(crate) clean_below: Offset,
     pub(crate) replicas: ReplicaProgress,
+    /// Milliseconds that a tombstone is retained past its delete horizon for a lagging replica.
     /// `log.cleaner.replica.wait.max.ms`
     pub(crate) replica_wait_ms: i64,
 }
 
-/// What a pass does with one record.
+/// The decision of a compaction pass about one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordAction {
     Keep,
-    /// It is a tombstone past this delete horizon, which a replica still lacks.
+    /// Keeps a tombstone that is past this delete horizon, because a replica has not fetched it
+    /// yet.
     KeepForReplica {
         horizon_ms: i64,
     },
-    /// It has no key, or a newer record has its key.
+    /// Removes a record that has no key, or whose key has a newer record.
     Remove,
-    /// It is a tombstone, and the last record of its key.
+    /// Removes an expired tombstone, which is the last record of its key.
     RemoveTombstone,
 }
 
-/// One record, as far as it matters here.
+/// The fields of a record that decide whether compaction keeps it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Candidate {
+pub(crate) struct RecordInfo {
     pub(crate) offset: Offset,
     pub(crate) key: Option<KeyHash>,
     pub(crate) has_value: bool,
 }
 
-/// What is to be done with a batch before its records are looked at.
+/// What a compaction pass does with a batch, decided from its header alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sight {
-    /// It stays as it is.
-    Stays,
-    /// It stays as it is, and nobody knows its keys: which of a transaction's records count, only
-    /// its end says.
-    StaysUnread,
-    /// It has no records any more.
+pub(crate) enum BatchAction {
+    /// Keeps the batch unchanged.
+    Keep,
+    /// Keeps a transactional or control batch unchanged without reading its keys, because only the
+    /// transaction's end marker says whether its records count.
+    KeepUnread,
+    /// The batch has no records left.
     IsEmpty,
-    /// Its records are to be looked at.
-    Opens,
+    /// Decompresses the batch and filters its records one by one.
+    FilterRecords,
 }
 
-impl Retain<'_> {
-    /// What a batch's header says.
-    pub(crate) fn sight(&self, batch: &BatchHeader) -> Sight {
+impl RecordFilter<'_> {
+    /// Decides from a batch's header how the batch is handled.
+    pub(crate) fn batch_action(&self, batch: &BatchHeader) -> BatchAction {
         if batch.is_control() || batch.is_transactional() {
-            Sight::StaysUnread
+            BatchAction::KeepUnread
         } else if batch.records_count == 0 {
-            Sight::IsEmpty
+            BatchAction::IsEmpty
         } else if batch.base_offset >= self.end {
-            Sight::Stays
+            BatchAction::Keep
         } else {
-            Sight::Opens
+            BatchAction::FilterRecords
         }
     }
 
-    /// Whether a record stays. One without a key is nobody's newest.
+    /// Decides whether a record is kept. A record without a key is removed.
     pub(crate) fn action(
         &self,
-        record: &Candidate,
+        record: &RecordInfo,
         delete_horizon_ms: Option<i64>,
     ) -> RecordAction {
         if record.offset >= self.end {
@@ -106,10 +109,11 @@ impl Retain<'_> {
         }
     }
 
-    /// Whether a record that stays is a tombstone whose time begins now: what it deletes is gone.
+    /// Returns whether a retained record is a tombstone that needs a delete horizon now, because
+    /// this pass has removed the records it deletes.
     pub(crate) fn starts_horizon(
         &self,
-        record: &Candidate,
+        record: &RecordInfo,
         delete_horizon_ms: Option<i64>,
     ) -> bool {
         !record.has_value && record.offset < self.end && delete_horizon_ms.is_none()
@@ -146,33 +150,33 @@ mod tests {
     const RULES: TombstoneRules = TombstoneRules {
         now_ms: NOW_MS,
         clean_below: Offset(25),
-        replicas: ReplicaProgress::ALONE,
+        replicas: ReplicaProgress::NO_OTHER_REPLICAS,
         replica_wait_ms: 100,
     };
 
-    /// Knows that `a` was last seen at 10 and `b` at 20.
-    fn keys() -> KeyMap {
-        let mut keys = KeyMap::new(0, [3, 4]);
+    /// Returns an offset map with key `a` at offset 10 and key `b` at offset 20.
+    fn keys() -> OffsetMap {
+        let mut keys = OffsetMap::new(0, [3, 4]);
         keys.put(keys.hash(b"a"), Offset(10));
         keys.put(keys.hash(b"b"), Offset(20));
         keys
     }
 
-    fn retain(keys: &KeyMap, keeps_tombstones: bool) -> Retain<'_> {
-        Retain { keys, end: Offset(30), tombstones: RULES, keeps_tombstones }
+    fn retain(keys: &OffsetMap, keeps_tombstones: bool) -> RecordFilter<'_> {
+        RecordFilter { keys, end: Offset(30), tombstones: RULES, keeps_tombstones }
     }
 
     #[test]
-    fn the_newest_record_of_a_key_stays_and_a_tombstone_until_its_time() {
+    fn the_newest_record_of_a_key_is_kept_and_a_tombstone_until_its_horizon() {
         let keys = keys();
         let [a, c] = [Some(keys.hash(b"a")), Some(keys.hash(b"c"))];
         for (offset, key, has_value, horizon_ms, stays) in [
             (9, a, true, None, false),
             (10, a, true, None, true),
-            (12, a, true, None, true), // what was unknown to the map is newer
+            (12, a, true, None, true), // newer than the offset in the map
             (5, c, true, None, true),
             (5, None, true, None, false),
-            (30, None, true, None, true), // nobody looked there
+            (30, None, true, None, true), // beyond the end of the offset map
             (10, a, false, None, true),
             (10, a, false, Some(NOW_MS + 1), true),
             (10, a, false, Some(NOW_MS), false),
@@ -180,11 +184,11 @@ mod tests {
             (10, a, true, Some(NOW_MS), true),
             (31, a, false, Some(0), true),
         ] {
-            let record = Candidate { offset: Offset(offset), key, has_value };
+            let record = RecordInfo { offset: Offset(offset), key, has_value };
             let found = retain(&keys, false).action(&record, horizon_ms).keeps();
             assert_eq!(found, stays, "{record:?} {horizon_ms:?}");
         }
-        let tombstone = Candidate { offset: Offset(10), key: a, has_value: false };
+        let tombstone = RecordInfo { offset: Offset(10), key: a, has_value: false };
         assert!(
             retain(&keys, true).action(&tombstone, Some(0)).keeps(),
             "older ones may be in front"
@@ -199,7 +203,7 @@ mod tests {
             (10, NOW_MS, 10, 99, KeepForReplica { horizon_ms: NOW_MS }),
             (10, NOW_MS - 99, 10, 99, KeepForReplica { horizon_ms: NOW_MS - 99 }),
             (10, NOW_MS - 100, 10, 99, RemoveTombstone),
-            (10, 0, 10, 10, KeepForReplica { horizon_ms: 0 }), // a copy is making progress
+            (10, 0, 10, 10, KeepForReplica { horizon_ms: 0 }), // a full re-fetch is in progress
             (25, 0, 99, 99, Keep),                             // another replica set this horizon
         ] {
             let [replicated_below, copied_below] = [replicated_below, copied_below].map(Offset);
@@ -210,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_tombstone_that_was_looked_at_and_has_no_time_gets_one() {
+    fn only_a_mapped_tombstone_without_a_delete_horizon_gets_one() {
         let keys = keys();
         for (offset, has_value, horizon_ms, starts) in [
             (10, false, None, true),
@@ -219,7 +223,7 @@ mod tests {
             (30, false, None, false),
         ] {
             let record =
-                Candidate { offset: Offset(offset), key: Some(keys.hash(b"a")), has_value };
+                RecordInfo { offset: Offset(offset), key: Some(keys.hash(b"a")), has_value };
             assert_eq!(retain(&keys, false).starts_horizon(&record, horizon_ms), starts);
         }
     }
@@ -232,14 +236,14 @@ mod tests {
             records_count: 1,
             ..BatchHeader::decode(&[0; BATCH_HEADER_LEN])
         };
-        for (batch, sight) in [
-            (plain, Sight::Opens),
-            (BatchHeader { base_offset: Offset(30), ..plain }, Sight::Stays),
-            (BatchHeader { records_count: 0, ..plain }, Sight::IsEmpty),
-            (BatchHeader { attributes: 0x10, ..plain }, Sight::StaysUnread),
-            (BatchHeader { attributes: 0x30, ..plain }, Sight::StaysUnread),
+        for (batch, expected) in [
+            (plain, BatchAction::FilterRecords),
+            (BatchHeader { base_offset: Offset(30), ..plain }, BatchAction::Keep),
+            (BatchHeader { records_count: 0, ..plain }, BatchAction::IsEmpty),
+            (BatchHeader { attributes: 0x10, ..plain }, BatchAction::KeepUnread),
+            (BatchHeader { attributes: 0x30, ..plain }, BatchAction::KeepUnread),
         ] {
-            assert_eq!(retain(&keys, false).sight(&batch), sight, "{batch:?}");
+            assert_eq!(retain(&keys, false).batch_action(&batch), expected, "{batch:?}");
         }
     }
 }

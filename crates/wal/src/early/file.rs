@@ -1,4 +1,5 @@
-//! One early file: where its batches go, and who still needs them.
+//! One early file: assigns positions to its batches, writes them, and tracks which WAL frames still
+//! need it.
 
 use std::{
     io::{self, IoSlice},
@@ -10,9 +11,9 @@ use std::{
 };
 
 use tidelog_journal::{
+    buffer_pool::DiskBuffer,
     direct_write::DirectWrite,
-    disk_buffers::DiskBuffer,
-    env::{Caching, DIRECT_ALIGN, File, FileSystem, Open, write_all_at},
+    env::{Caching, DIRECT_ALIGN, File, FileSystem, OpenMode, write_all_at},
     error::{DiskError, Fatal},
     lock,
 };
@@ -22,58 +23,59 @@ use crate::config::WalConfig;
 
 static ZEROS: [u8; DIRECT_ALIGN] = [0; DIRECT_ALIGN];
 
-/// A segment file that the writer fills.
+/// A future segment file that the WAL writer fills directly.
 #[derive(Debug)]
 pub(crate) struct EarlyFile {
-    /// Its name: frames say it.
+    /// The file's number, which is its name and how WAL frames refer to it.
     pub(crate) number: u64,
     pub(crate) path: PathBuf,
-    /// Bytes that it had when it was opened, of an earlier use.
-    pub(crate) bytes_there: u64,
-    /// What is written below, past the page cache, the sync of the WAL makes durable.
+    /// The file's size when it was opened. Nonzero for a recycled file.
+    pub(crate) initial_bytes: u64,
+    /// The position below which direct writes are made durable by the WAL's own sync.
     covered_below: u64,
-    /// Where its segment begins, once a batch was placed in it.
+    /// The base offset of the file's segment, set by its first batch.
     base: OnceLock<Offset>,
-    /// Bytes of all batches that were placed in it.
+    /// The total size of the batches assigned to this file.
     filled: AtomicU64,
-    /// Of the newest frame that needs it.
+    /// The sequence of the newest WAL frame that points into this file.
     last_sequence: AtomicU64,
-    /// No batch comes any more.
+    /// Whether the file is closed to further batches.
     is_done: AtomicBool,
-    /// No frame needs it any more, and its own name is gone or going.
+    /// Whether no frame needs the file any more, so that its early-file name is removed or being
+    /// removed.
     is_released: AtomicBool,
-    /// Open while somebody may write to it.
-    handles: Mutex<Option<Handles>>,
+    /// The file's descriptors, open while it may still be written.
+    handles: Mutex<Option<WriteHandles>>,
 }
 
-/// Where a batch lies in an early file.
+/// The location of a batch in an early file.
 #[derive(Debug, Clone)]
-pub(crate) struct EarlyPlace {
+pub(crate) struct EarlyLocation {
     pub(crate) file: Arc<EarlyFile>,
     pub(crate) position: u64,
 }
 
 #[derive(Debug)]
-struct Handles {
+struct WriteHandles {
     file: Arc<dyn File>,
-    /// The same past the page cache, where the file system takes that.
+    /// A second descriptor for direct I/O, if the file system supports it.
     direct: Option<Arc<dyn File>>,
-    end: Unfinished,
+    end: PartialBlock,
     needs_sync: bool,
-    /// Counts those that are open.
+    /// A token whose reference count is the number of open early files.
     _open: Arc<()>,
 }
 
-/// The file's last block, of which the beginning is written. The next write repeats it.
+/// The partly filled last block of an early file. The next direct write rewrites it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Unfinished {
+pub(crate) struct PartialBlock {
     position: u64,
     bytes: Vec<u8>,
 }
 
 impl EarlyFile {
-    /// Opens a file whose name is durable. `wal_dir` holds what is synced after each write; `open`
-    /// counts the files that are open.
+    /// Opens an early file whose directory entry is already durable. `wal_dir` holds the WAL files
+    /// that are synced after each write; `open` counts the open early files.
     pub(crate) fn open(
         fs: &dyn FileSystem,
         path: &Path,
@@ -81,26 +83,26 @@ impl EarlyFile {
         wal_dir: &Path,
         open: &Arc<()>,
     ) -> io::Result<EarlyFile> {
-        let file = fs.open(path, Open::Write, Caching::Buffered)?;
-        let direct = fs.open(path, Open::Write, Caching::Direct).ok();
+        let file = fs.open(path, OpenMode::Write, Caching::Buffered)?;
+        let direct = fs.open(path, OpenMode::Write, Caching::Direct).ok();
         let bytes = file.len()?;
         let is_covered = bytes > 0 && direct.is_some() && fs.sync_covers(wal_dir, path);
         let covered_below = if is_covered { bytes - bytes % DIRECT_ALIGN as u64 } else { 0 };
-        let end = Unfinished::default();
+        let end = PartialBlock::default();
         let _open = Arc::clone(open);
-        let handles = Handles { file, direct, end, needs_sync: false, _open };
+        let handles = WriteHandles { file, direct, end, needs_sync: false, _open };
         let early =
-            EarlyFile { bytes_there: bytes, covered_below, ..EarlyFile::known(path, number) };
+            EarlyFile { initial_bytes: bytes, covered_below, ..EarlyFile::unopened(path, number) };
         *lock(&early.handles) = Some(handles);
         Ok(early)
     }
 
-    /// A file that nobody writes to.
-    fn known(path: &Path, number: u64) -> EarlyFile {
+    /// Creates an `EarlyFile` with no open descriptors.
+    fn unopened(path: &Path, number: u64) -> EarlyFile {
         EarlyFile {
             number,
             path: path.to_owned(),
-            bytes_there: 0,
+            initial_bytes: 0,
             covered_below: 0,
             base: OnceLock::new(),
             filled: AtomicU64::new(0),
@@ -111,56 +113,58 @@ impl EarlyFile {
         }
     }
 
-    /// A file of an earlier life.
-    pub(crate) fn found(path: &Path, number: u64, base: Offset) -> EarlyFile {
-        let early = EarlyFile::known(path, number);
+    /// Creates a finished `EarlyFile` for a file that recovery found on disk.
+    pub(crate) fn recovered(path: &Path, number: u64, base: Offset) -> EarlyFile {
+        let early = EarlyFile::unopened(path, number);
         early.base.get_or_init(|| base);
         early.finish();
         early
     }
 
-    /// Places a batch behind the others. Whoever calls holds the partition's lock.
-    pub(crate) fn place(self: &Arc<Self>, facts_base: Offset, bytes: usize) -> EarlyPlace {
+    /// Reserves space for a batch at the end of the file. The caller holds the partition's lock.
+    pub(crate) fn allocate(self: &Arc<Self>, base_offset: Offset, bytes: usize) -> EarlyLocation {
         assert!(!self.is_done(), "nothing is placed in a file that is done");
-        self.base.get_or_init(|| facts_base);
+        self.base.get_or_init(|| base_offset);
         let position = self.filled.fetch_add(bytes as u64, Ordering::Relaxed);
-        EarlyPlace { file: Arc::clone(self), position }
+        EarlyLocation { file: Arc::clone(self), position }
     }
 
-    /// Unsynced bytes from which a partition begins to use this file: more where it needs a sync of
-    /// its own.
+    /// Returns the unsynced bytes at which a partition starts using this file. The threshold is
+    /// higher if the file needs its own sync.
     pub(crate) fn bytes_to_begin(&self, config: &WalConfig) -> u64 {
         config.early_bytes_min * if self.is_covered() { 1 } else { config.early_sync_factor }
     }
 
-    /// Unsynced bytes from which a partition goes on using it. They are few, so that a short file
-    /// that is used again can grow: else all files would become ever shorter, and all segments.
-    pub(crate) fn bytes_to_go_on(&self, config: &WalConfig) -> u64 {
+    /// Returns the unsynced bytes at which a partition keeps using this file. The threshold is low
+    /// so that a short recycled file can grow; otherwise files, and therefore segments, would keep
+    /// getting shorter.
+    pub(crate) fn bytes_to_continue(&self, config: &WalConfig) -> u64 {
         config.early_bytes_min / if self.is_covered() { 2 } else { 1 }
     }
 
-    /// Whether the sync of the WAL makes the next batch durable.
+    /// Returns whether the WAL's sync also makes the next batch in this file durable.
     pub(super) fn is_covered(&self) -> bool {
         self.filled() < self.covered_below
     }
 
-    /// Notes that a batch up to `end` was found in it, and that this frame needs it.
-    pub(crate) fn note(&self, end: u64, sequence: u64) {
+    /// Records that the frame `sequence` points to a batch in this file that ends at position
+    /// `end`.
+    pub(crate) fn record_frame(&self, end: u64, sequence: u64) {
         self.filled.fetch_max(end, Ordering::Relaxed);
         self.last_sequence.fetch_max(sequence, Ordering::Relaxed);
     }
 
-    /// Where its segment begins; `None` before its first batch.
+    /// Returns the base offset of the file's segment, or `None` before its first batch.
     pub(crate) fn base(&self) -> Option<Offset> {
         self.base.get().copied()
     }
 
-    /// Bytes of all its batches.
+    /// Returns the total size of the file's batches.
     pub(crate) fn filled(&self) -> u64 {
         self.filled.load(Ordering::Relaxed)
     }
 
-    /// No batch comes any more.
+    /// Closes the file to further batches.
     pub(crate) fn finish(&self) {
         self.is_done.store(true, Ordering::Release);
     }
@@ -169,18 +173,19 @@ impl EarlyFile {
         self.is_done.load(Ordering::Acquire)
     }
 
-    /// Whether a frame above `sequence` needs it, or will.
+    /// Returns whether a frame above `sequence` points into this file, or still may.
     pub(crate) fn is_needed_above(&self, sequence: u64) -> bool {
         !self.is_done() || self.last_sequence.load(Ordering::Relaxed) > sequence
     }
 
-    /// Whether its bytes have to stay as they are.
-    pub(crate) fn is_held(&self) -> bool {
+    /// Returns whether WAL frames may still need the file, so that its bytes must not change.
+    pub(crate) fn is_pinned(&self) -> bool {
         !self.is_released.load(Ordering::Acquire)
     }
 
-    /// Removes its own name: no frame needs it. What it holds is its segment's from now on, even if
-    /// the name stays: a truncation must be able to cut it.
+    /// Removes the early-file name once no frame needs the file. From then on the contents belong
+    /// to the segment, even if the removal fails, because a truncation must be able to shorten the
+    /// file.
     pub(crate) fn release(&self, fs: &dyn FileSystem) -> Result<(), DiskError> {
         lock(&self.handles).take();
         self.is_released.store(true, Ordering::Release);
@@ -192,14 +197,15 @@ impl EarlyFile {
         }
     }
 
-    /// Writes the bytes of batches at `position`, where those before end. Returns what
-    /// [`EarlyFile::go_on`] is to be told if the batches need not be written again.
+    /// Writes batches at `position`, the end of the previous write. Returns the new partial last
+    /// block, which the caller passes to [`EarlyFile::commit_write`] unless the write has to be
+    /// repeated.
     pub(crate) fn write(
         &self,
         buffer: &mut DiskBuffer,
         position: u64,
         parts: &[&[u8]],
-    ) -> Result<Unfinished, DiskError> {
+    ) -> Result<PartialBlock, DiskError> {
         let mut handles = lock(&self.handles);
         let handles = handles.as_mut().expect("a file is open while frames wait for it");
         let mut end = handles.end.clone();
@@ -215,7 +221,8 @@ impl EarlyFile {
             write.finish().map(|_| ())
         });
         if matches!(&written, Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput) {
-            // A file system that lets files be opened for it and does not take it all the same.
+            // Some file systems accept `O_DIRECT` on open but reject the write. Fall back to
+            // buffered I/O.
             (handles.direct, written) = (None, None);
         }
         let written_to = end.position + if end.bytes.is_empty() { 0 } else { DIRECT_ALIGN as u64 };
@@ -230,14 +237,14 @@ impl EarlyFile {
         Ok(end)
     }
 
-    /// The next batches follow those of the last write.
-    pub(crate) fn go_on(&self, end: Unfinished) {
+    /// Advances the write position past the last write, so that the next batches follow it.
+    pub(crate) fn commit_write(&self, end: PartialBlock) {
         if let Some(handles) = &mut *lock(&self.handles) {
             handles.end = end;
         }
     }
 
-    /// Makes durable what was written, but for what the sync of the WAL will.
+    /// Syncs the file, unless the WAL's sync covers everything written to it.
     pub(crate) fn sync(&self) -> Result<(), Fatal> {
         let mut handles = lock(&self.handles);
         let unsynced = handles.as_mut().filter(|handles| handles.needs_sync);
@@ -251,7 +258,7 @@ impl EarlyFile {
     }
 }
 
-impl Unfinished {
+impl PartialBlock {
     fn add(&mut self, bytes: &[u8]) {
         let end = self.bytes.len() + bytes.len();
         if end >= DIRECT_ALIGN {
@@ -267,53 +274,54 @@ impl Unfinished {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_journal::env::{fault::*, mem::MemFileSystem, read_exact_at};
+    use tidelog_journal::env::{fault_injection::*, mem::MemFileSystem, read_exact_at};
     use tidelog_types::Entry;
 
     use super::*;
     use crate::tests::support::batch;
 
     #[test]
-    fn a_sync_of_its_own_has_to_be_worth_it() {
-        let known = EarlyFile::known(Path::new("1.log"), 1);
+    fn a_file_that_needs_its_own_sync_has_higher_thresholds() {
+        let known = EarlyFile::unopened(Path::new("1.log"), 1);
         let file = Arc::new(EarlyFile { covered_below: 5000, ..known });
         let config = WalConfig::new("data");
-        let limits = || (file.bytes_to_begin(&config), file.bytes_to_go_on(&config));
+        let limits = || (file.bytes_to_begin(&config), file.bytes_to_continue(&config));
         assert_eq!(limits(), (256 << 10, 128 << 10));
-        file.place(Offset(0), 5000);
+        file.allocate(Offset(0), 5000);
         assert_eq!(limits(), (2 << 20, 256 << 10), "what was there is written over");
     }
 
     #[test]
-    fn batches_lie_behind_each_other_however_they_are_written() {
+    fn batches_are_contiguous_with_direct_and_buffered_writes() {
         for refuses_direct in [false, true] {
             let fs = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
             let path = Path::new("1.log");
-            fs.open(path, Open::CreateNew, Caching::Buffered).unwrap();
+            fs.open(path, OpenMode::CreateNew, Caching::Buffered).unwrap();
             let file =
                 Arc::new(EarlyFile::open(&fs, path, 1, Path::new(""), &Arc::default()).unwrap());
             if refuses_direct {
                 lock(&file.handles).as_mut().unwrap().direct = None;
             }
-            let mut buffer = DiskBuffer::alone(2 * DIRECT_ALIGN);
+            let mut buffer = DiskBuffer::unpooled(2 * DIRECT_ALIGN);
             let (mut expected, mut base) = (Vec::new(), Offset(7));
             for sizes in [&[10, 20][..], &[5000], &[4096 - 61], &[9, 12_000, 30], &[1]] {
                 let entries: Vec<Entry> =
                     sizes.iter().map(|size| batch(base, 1, *size, 3)).collect();
-                let places = entries.iter().map(|entry| file.place(base, entry.len()).position);
-                let position = places.min().unwrap();
+                let positions =
+                    entries.iter().map(|entry| file.allocate(base, entry.len()).position);
+                let position = positions.min().unwrap();
                 assert_eq!(position, expected.len() as u64);
                 let parts: Vec<&[u8]> =
                     entries.iter().flat_map(|entry| [&entry.header[..], &entry.records]).collect();
-                // As often as it takes until there is room.
+                // A write can be repeated, as it is after a full disk.
                 file.write(&mut buffer, position, &parts).unwrap();
                 let end = file.write(&mut buffer, position, &parts).unwrap();
-                file.go_on(end);
+                file.commit_write(end);
                 expected.extend(parts.concat());
                 base = base.plus(1);
             }
             file.sync().unwrap();
-            let written = fs.open(path, Open::Read, Caching::Buffered).unwrap();
+            let written = fs.open(path, OpenMode::Read, Caching::Buffered).unwrap();
             let mut bytes = vec![0; expected.len()];
             read_exact_at(&*written, &mut bytes, 0).unwrap();
             assert!(bytes == expected && file.filled() == expected.len() as u64);

@@ -1,26 +1,27 @@
-//! Early files: segment files that the writer fills itself, so that large batches are written once.
+//! Early files: future segment files that the WAL writer fills directly, so that large batches are
+//! written only once.
 //!
-//! Elsewhere a batch is written to the WAL, and once more to its segment. Where much is on its way
-//! to one partition, the writer puts it straight where its segment will be, and the WAL gets a
-//! frame that says where. One sync covers both before anybody is told. The spill then only gives
-//! the file its name as a segment, and an index.
+//! Normally a batch is written to the WAL and later again to its segment. When a partition has many
+//! bytes in flight, the writer writes its batches straight to an early file, and the WAL gets only
+//! a frame with their location. One sync covers both before the batch is acknowledged. The spill
+//! then only links the file under its segment name and builds the index.
 //!
-//! Until a checkpoint covers them, the frames need these bytes: they are a part of the WAL. So an
-//! early file has a name of its own as well, and nobody changes, cuts or removes what it holds
-//! under either name before that one is gone.
+//! Until a checkpoint covers those frames, recovery needs the file's bytes, so the file is part of
+//! the WAL. It therefore keeps its own name as well. Until that name is removed, its contents must
+//! not be changed, truncated or deleted under either name.
 
+mod assign;
 mod file;
-mod fill;
-mod offer;
 mod pool;
-mod replay;
+mod recovery_reader;
+mod routing;
 mod writes;
 
 pub(crate) use self::{
-    file::{EarlyFile, EarlyPlace, Unfinished},
-    fill::EarlyFill,
-    offer::place,
-    pool::{EarlyFiles, clean_up, dir_in},
-    replay::{EarlyReader, FoundBatch},
+    assign::assign_location,
+    file::{EarlyFile, EarlyLocation, PartialBlock},
+    pool::{EarlyFilePool, clean_up, dir_in},
+    recovery_reader::{EarlyReader, RecoveredEarlyBatch},
+    routing::ActiveEarlyFile,
     writes::EarlyWrites,
 };

@@ -1,8 +1,9 @@
-//! Early files that are ready, so that no append waits for one.
+//! A pool of early files that are created in advance, so that no append waits for one.
 //!
-//! Their names are durable before a frame points into them. Segment files that retention freed come
-//! first: their blocks are there, and a sync need not write down which ones they are. The longest
-//! is taken first, because a file needs a sync of its own from where it has to grow.
+//! A file's directory entry is durable before a frame points into it. Segment files freed by
+//! retention are preferred: their blocks are already allocated, so a sync has no file system
+//! metadata to write. The longest file is taken first, because a file needs its own sync once it
+//! has to grow.
 
 use std::{
     collections::VecDeque,
@@ -15,93 +16,95 @@ use std::{
 };
 
 use tidelog_journal::{
-    env::{Caching, FileSystem, Open},
+    env::{Caching, FileSystem, OpenMode},
     error::{DiskError, Fatal, sync_dir},
 };
 
 use super::EarlyFile;
 use crate::{
     config::WalConfig,
-    files::removals::{Removals, is_doomed},
-    segment::remove_if_there,
-    shard::wal_dir,
+    files::file_deletion::{DeletionQueue, is_scheduled_for_delete},
+    segment::remove_if_exists,
+    shared::wal_dir,
 };
 
-/// Files kept ready while somebody takes them.
+/// The number of files kept ready while partitions are requesting them.
 const FILES_READY: usize = 4;
-/// Most files kept ready, those that were used before included.
+/// The maximum number of files in the pool, including recycled ones.
 const FILES_MAX: usize = 12;
-/// Used files take at most this share of the disk's free space.
-const FREE_FOR_USED: u64 = 4;
-/// The disk has to have room for so much as the WAL may take, so many times.
-const FREE_FOR_WAL: u64 = 4;
-/// How long they are kept when nobody does.
-const KEPT: Duration = Duration::from_secs(300);
+/// Recycled files may take at most the disk's free space divided by this.
+const RECYCLED_SPACE_DIVISOR: u64 = 4;
+/// Early files are used only while the free disk space is at least this multiple of the WAL's
+/// maximum size.
+const FREE_SPACE_FACTOR: u64 = 4;
+/// How long pooled files are kept after the last request for one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const EXTENSION: &str = "log";
 
-/// The early files of a data directory that no partition has.
+/// A data directory's pool of early files that are not assigned to a partition.
 #[derive(Debug)]
-pub(crate) struct EarlyFiles {
+pub(crate) struct EarlyFilePool {
     dir: PathBuf,
     wal_dir: PathBuf,
-    /// Bytes that the disk has to have left.
+    /// The free disk space, in bytes, that early files require.
     free_min: u64,
-    /// It has them, as far as anybody has looked.
-    has_room: AtomicBool,
-    /// Files that may be open at once.
+    /// Whether the disk had `free_min` bytes free at the last check.
+    has_space: AtomicBool,
+    /// The maximum number of early files open at once.
     open_max: usize,
-    /// Each that is open has a share of it.
+    /// A token that each open early file clones, so that its reference count counts them.
     open: Arc<()>,
     ready: Mutex<ReadyFiles>,
 }
 
 #[derive(Debug)]
 struct ReadyFiles {
-    /// The longest is in front.
+    /// The ready files, longest first.
     files: VecDeque<Arc<EarlyFile>>,
     next_number: u64,
-    /// When somebody asked for one last.
-    asked: Option<Instant>,
-    /// A name for a second time is more than this file system gives.
-    is_refused: bool,
+    /// The time of the last request for a file.
+    last_request: Option<Instant>,
+    /// Whether early files are disabled because the file system does not support hard links.
+    is_disabled: bool,
 }
 
-impl EarlyFiles {
-    /// Names from `next_number` on are free.
-    pub(crate) fn new(config: &WalConfig, next_number: u64) -> EarlyFiles {
-        let (files, asked, is_refused) = (VecDeque::new(), None, false);
-        let ready = Mutex::new(ReadyFiles { files, next_number, asked, is_refused });
-        let free_min = FREE_FOR_WAL * config.wal_bytes_max;
-        EarlyFiles {
+impl EarlyFilePool {
+    /// Creates an empty pool. File numbers from `next_number` on are unused.
+    pub(crate) fn new(config: &WalConfig, next_number: u64) -> EarlyFilePool {
+        let (files, last_request, is_disabled) = (VecDeque::new(), None, false);
+        let ready = Mutex::new(ReadyFiles { files, next_number, last_request, is_disabled });
+        let free_min = FREE_SPACE_FACTOR * config.wal_bytes_max;
+        EarlyFilePool {
             dir: dir_in(&config.dir),
             wal_dir: wal_dir(config),
             free_min,
-            has_room: AtomicBool::new(true),
+            has_space: AtomicBool::new(true),
             open_max: config.open_files_max.early(),
             open: Arc::default(),
             ready,
         }
     }
 
-    /// A file, if one is ready that so many bytes on their way are worth. If there is none, there
-    /// will soon be one.
-    pub(crate) fn take(&self, on_their_way: u64, config: &WalConfig) -> Option<Arc<EarlyFile>> {
+    /// Takes a ready file if `in_flight_bytes` justifies using it. Also records the demand, so that
+    /// an empty pool is refilled soon.
+    pub(crate) fn take(&self, in_flight_bytes: u64, config: &WalConfig) -> Option<Arc<EarlyFile>> {
         let mut ready = self.ready();
-        ready.asked = Some(Instant::now());
-        ready.files.pop_front_if(|file| on_their_way >= file.bytes_to_begin(config))
+        ready.last_request = Some(Instant::now());
+        ready.files.pop_front_if(|file| in_flight_bytes >= file.bytes_to_begin(config))
     }
 
-    /// A file that needs no sync of its own for so many bytes, if one is ready.
+    /// Takes a ready file that needs no sync of its own for at least `bytes_min` bytes, if there is
+    /// one.
     pub(super) fn take_covered(&self, bytes_min: u64) -> Option<Arc<EarlyFile>> {
         let mut ready = self.ready();
-        ready.asked = Some(Instant::now());
-        ready.files.pop_front_if(|file| file.is_covered() && file.bytes_there >= bytes_min)
+        ready.last_request = Some(Instant::now());
+        ready.files.pop_front_if(|file| file.is_covered() && file.initial_bytes >= bytes_min)
     }
 
-    /// From now on batches go through the WAL: the file system gives no second names, or not to the
-    /// files of this partition.
-    pub(crate) fn refuse(&self, partition: &str) {
-        if !std::mem::replace(&mut self.ready().is_refused, true) {
+    /// Disables early files, because the file system cannot hard-link them into this partition's
+    /// directory. All batches then go through the WAL.
+    pub(crate) fn disable(&self, partition: &str) {
+        if !std::mem::replace(&mut self.ready().is_disabled, true) {
             tracing::warn!(
                 partition,
                 dir = %self.dir.display(),
@@ -111,37 +114,38 @@ impl EarlyFiles {
         }
     }
 
-    /// Whether another file should be made ready.
-    pub(crate) fn is_short(&self) -> bool {
+    /// Returns whether the pool needs another ready file.
+    pub(crate) fn needs_refill(&self) -> bool {
         self.is_wanted() && self.ready().files.len() < FILES_READY
     }
 
-    /// Updates [`EarlyFiles::has_room`] from the disk's free space.
-    pub(crate) fn measure_room(&self, fs: &dyn FileSystem) {
-        let has_room = fs.free_bytes(&self.dir).unwrap_or(u64::MAX) >= self.free_min;
-        self.has_room.store(has_room, Ordering::Relaxed);
+    /// Updates [`EarlyFilePool::has_space`] from the disk's free space.
+    pub(crate) fn check_free_space(&self, fs: &dyn FileSystem) {
+        let has_space = fs.free_bytes(&self.dir).unwrap_or(u64::MAX) >= self.free_min;
+        self.has_space.store(has_space, Ordering::Relaxed);
     }
 
-    /// Makes a new file ready if one is wanted; whether it did.
+    /// Creates one new file if the pool needs it, and returns whether it did.
     ///
     /// # Errors
-    /// As the file system fails.
-    pub(crate) fn make_ready(&self, fs: &dyn FileSystem) -> Result<bool, DiskError> {
-        if !self.is_short() {
+    /// If a file system operation fails.
+    pub(crate) fn refill(&self, fs: &dyn FileSystem) -> Result<bool, DiskError> {
+        if !self.needs_refill() {
             return Ok(false);
         }
         let (number, path) = self.next_name();
-        let created = fs.open(&path, Open::CreateNew, Caching::Buffered);
+        let created = fs.open(&path, OpenMode::CreateNew, Caching::Buffered);
         created.map_err(|error| DiskError::of("cannot create", &path, error))?;
         let file = self.open(fs, &path, number)?;
         self.ready().files.push_back(file);
         Ok(true)
     }
 
-    /// Takes a file that no log has any more, if it is worth it and nobody reads it.
+    /// Recycles a deleted segment file as an early file, if it is large enough and has no other
+    /// readers or links. Returns whether the file was taken.
     ///
     /// # Errors
-    /// As the file system fails.
+    /// If a file system operation fails.
     pub(crate) fn reuse(
         &self,
         fs: &dyn FileSystem,
@@ -151,51 +155,52 @@ impl EarlyFiles {
         if !self.is_wanted() {
             return Ok(false);
         }
-        let Ok(file) = fs.open(used, Open::Write, Caching::Buffered) else { return Ok(false) };
-        let is_free = !file.has_other_names() && file.is_only_opener();
+        let Ok(file) = fs.open(used, OpenMode::Write, Caching::Buffered) else { return Ok(false) };
+        let is_free = !file.has_other_links() && file.is_only_opener();
         let bytes = file.len().unwrap_or(0);
-        let kept_max = fs.free_bytes(used).unwrap_or(u64::MAX) / FREE_FOR_USED;
-        let has_room = self.ready().has_room_for(bytes, kept_max);
-        if bytes < bytes_min || !is_free || !has_room {
+        let kept_max = fs.free_bytes(used).unwrap_or(u64::MAX) / RECYCLED_SPACE_DIVISOR;
+        let has_space = self.ready().accepts(bytes, kept_max);
+        if bytes < bytes_min || !is_free || !has_space {
             return Ok(false);
         }
-        // What is written over it need not be synced apart.
+        // Sync the old contents now, so that later overwrites need no separate sync.
         file.sync().map_err(|error| Fatal::new("cannot sync", used, error))?;
         let (number, path) = self.next_name();
         if fs.rename(used, &path).is_err() {
-            return Ok(false); // it may lie on another disk
+            return Ok(false); // it may be on another file system
         }
         let file = self.open(fs, &path, number)?;
         let mut ready = self.ready();
-        let place = ready.place_of(file.bytes_there);
-        ready.files.insert(place, file);
+        let index = ready.insertion_index(file.initial_bytes);
+        ready.files.insert(index, file);
         Ok(true)
     }
 
-    /// Whether early files may be filled. Where the disk is about to be full, it is better to write
-    /// to the WAL, whose files are there.
-    pub(crate) fn has_room(&self) -> bool {
-        self.has_room.load(Ordering::Relaxed)
+    /// Returns whether the disk has enough free space for early files. On a nearly full disk it is
+    /// safer to write to the WAL, whose files are preallocated.
+    pub(crate) fn has_space(&self) -> bool {
+        self.has_space.load(Ordering::Relaxed)
     }
 
-    /// Takes away the shortest where there are too many, and all where nobody asks for one any
-    /// more: they are to be deleted.
-    pub(crate) fn give_up(&self, all: bool) -> Vec<PathBuf> {
-        let is_over = all || !self.has_room() || !self.is_asked();
+    /// Removes the shortest files if the pool has too many, or all files if they are no longer
+    /// requested. Returns their paths for deletion.
+    pub(crate) fn evict(&self, all: bool) -> Vec<PathBuf> {
+        let evicts_all = all || !self.has_space() || !self.is_in_demand();
         let mut ready = self.ready();
-        let kept = if is_over { 0 } else { ready.files.len().min(FILES_MAX) };
+        let kept = if evicts_all { 0 } else { ready.files.len().min(FILES_MAX) };
         let files = ready.files.split_off(kept);
         drop(ready); // appends don't wait while the files are closed
         files.iter().map(|file| file.path.clone()).collect()
     }
 
     fn is_wanted(&self) -> bool {
-        self.is_asked() && self.has_room() && Arc::strong_count(&self.open) <= self.open_max
+        self.is_in_demand() && self.has_space() && Arc::strong_count(&self.open) <= self.open_max
     }
 
-    fn is_asked(&self) -> bool {
+    fn is_in_demand(&self) -> bool {
         let ready = self.ready();
-        !ready.is_refused && ready.asked.is_some_and(|asked| asked.elapsed() < KEPT)
+        !ready.is_disabled
+            && ready.last_request.is_some_and(|last_request| last_request.elapsed() < IDLE_TIMEOUT)
     }
 
     fn next_name(&self) -> (u64, PathBuf) {
@@ -213,7 +218,7 @@ impl EarlyFiles {
         sync_dir(fs, &self.dir)?;
         let opened = EarlyFile::open(fs, path, number, &self.wal_dir, &self.open);
         opened.map(Arc::new).map_err(|error| {
-            let _ = fs.remove_file(path); // or the next start does
+            let _ = fs.remove_file(path); // else the next startup removes it
             DiskError::of("cannot open", path, error)
         })
     }
@@ -224,20 +229,24 @@ impl EarlyFiles {
 }
 
 impl ReadyFiles {
-    /// Whether a file is one of the longest, and all together are small enough.
-    fn has_room_for(&self, bytes: u64, kept_max: u64) -> bool {
-        let kept: u64 = self.files.iter().map(|file| file.bytes_there).sum();
-        self.place_of(bytes) < FILES_MAX && kept + bytes <= kept_max
+    /// Returns whether a file of this size would be among the longest in the pool, and keep the
+    /// pool's total within `kept_max`.
+    fn accepts(&self, bytes: u64, kept_max: u64) -> bool {
+        let kept: u64 = self.files.iter().map(|file| file.initial_bytes).sum();
+        self.insertion_index(bytes) < FILES_MAX && kept + bytes <= kept_max
     }
 
-    /// Where a file of this length belongs.
-    fn place_of(&self, bytes: u64) -> usize {
-        assert!(self.files.iter().rev().is_sorted_by_key(|file| file.bytes_there), "longest first");
-        self.files.partition_point(|file| file.bytes_there >= bytes)
+    /// Returns the index at which a file of this size belongs in the sorted pool.
+    fn insertion_index(&self, bytes: u64) -> usize {
+        assert!(
+            self.files.iter().rev().is_sorted_by_key(|file| file.initial_bytes),
+            "longest first"
+        );
+        self.files.partition_point(|file| file.initial_bytes >= bytes)
     }
 }
 
-/// Where the early files of a data directory are.
+/// Returns the directory that holds a data directory's early files.
 pub(crate) fn dir_in(data_dir: &Path) -> PathBuf {
     data_dir.join("early")
 }
@@ -246,31 +255,32 @@ pub(super) fn path_in(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}.{EXTENSION}"))
 }
 
-/// Hands the early files that an earlier process left and no frame needs to `removals`: deleting a
-/// large file takes longer than all the rest of a start. Where space is short, they go at once.
-/// Returns the first number that no name has.
+/// Queues unneeded early files from the previous run for background deletion, because deleting a
+/// large file takes longer than all the rest of startup. If disk space is low, deletes them
+/// immediately. Returns the first unused file number.
 ///
 /// # Errors
-/// As the file system fails.
+/// If a file system operation fails.
 pub(crate) fn clean_up(
     fs: &dyn FileSystem,
     config: &WalConfig,
-    removals: &Removals,
+    removals: &DeletionQueue,
     is_needed: impl Fn(u64) -> bool,
 ) -> Result<u64, DiskError> {
     let dir = dir_in(&config.dir);
-    let may_wait = fs.free_bytes(&dir).unwrap_or(u64::MAX) >= FREE_FOR_WAL * config.wal_bytes_max;
+    let may_wait =
+        fs.free_bytes(&dir).unwrap_or(u64::MAX) >= FREE_SPACE_FACTOR * config.wal_bytes_max;
     let mut next = 0;
     for path in fs.list(&dir).map_err(|error| DiskError::of("cannot list", &dir, error))? {
         let number = path.file_prefix().and_then(|stem| stem.to_str()?.parse().ok());
         next = next.max(number.map_or(0, |number: u64| number + 1));
-        if !is_doomed(&path) && number.is_none_or(&is_needed) {
+        if !is_scheduled_for_delete(&path) && number.is_none_or(&is_needed) {
             continue;
         }
         match may_wait {
-            true if is_doomed(&path) => removals.add(path, Duration::ZERO),
-            true => removals.doom(fs, &path, Duration::ZERO)?,
-            false => remove_if_there(fs, &path)?,
+            true if is_scheduled_for_delete(&path) => removals.add(path, Duration::ZERO),
+            true => removals.schedule_delete(fs, &path, Duration::ZERO)?,
+            false => remove_if_exists(fs, &path)?,
         }
     }
     Ok(next)
@@ -285,23 +295,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_file_is_taken_first_and_the_shortest_is_given_up() {
+    fn the_longest_file_is_taken_first_and_the_shortest_is_evicted() {
         let (fs, config) = (MemFileSystem::new(), WalConfig::new("/data"));
         fs.create_dir_all(&dir_in(&config.dir)).unwrap();
-        let pool = EarlyFiles::new(&config, 0);
+        let pool = EarlyFilePool::new(&config, 0);
         assert!(pool.take(u64::MAX, &config).is_none());
         let offer = |bytes: usize| {
             let path = config.dir.join(format!("{bytes}.deleted"));
-            let file = fs.open(&path, Open::CreateNew, Caching::Buffered).unwrap();
+            let file = fs.open(&path, OpenMode::CreateNew, Caching::Buffered).unwrap();
             write_all_at(&*file, &mut [IoSlice::new(&vec![1; bytes])], 0).unwrap();
             drop(file);
             pool.reuse(&fs, &path, 1).unwrap()
         };
         assert_eq!([7, 2, 9, 4, 13, 6, 3, 12, 5, 10, 8, 11].map(offer), [true; FILES_MAX]);
         assert_eq!([1, 14].map(offer), [false, true]);
-        assert_eq!(pool.give_up(false), [path_in(&pool.dir, 1)], "the one of 2 bytes");
+        assert_eq!(pool.evict(false), [path_in(&pool.dir, 1)], "the one of 2 bytes");
         let taken = std::iter::from_fn(|| pool.take(u64::MAX, &config));
-        let lengths: Vec<u64> = taken.map(|file| file.bytes_there).collect();
+        let lengths: Vec<u64> = taken.map(|file| file.initial_bytes).collect();
         assert_eq!(lengths, (3..=14).rev().collect::<Vec<u64>>());
     }
 }

@@ -1,109 +1,112 @@
-//! The writer's part of a group that goes to early files.
+//! Writes the batches of a group commit that go to early files.
 
 use std::{ptr, sync::Arc};
 
 use tidelog_journal::{
-    disk_buffers::{DiskBuffer, HUGE_PAGE_BYTES},
+    buffer_pool::{DiskBuffer, HUGE_PAGE_BYTES},
     error::{DiskError, Fatal},
     staging::Staged,
 };
 use tidelog_types::Entry;
 
-use super::{EarlyFile, EarlyPlace, Unfinished};
-use crate::shard::Queued;
+use super::{EarlyFile, EarlyLocation, PartialBlock};
+use crate::shared::QueuedFrame;
 
-/// What one group wrote to early files.
+/// The early-file writes of one group commit.
 #[derive(Debug, Default)]
 pub(crate) struct EarlyWrites {
-    written: Vec<(Arc<EarlyFile>, Unfinished, u64)>,
+    written: Vec<(Arc<EarlyFile>, PartialBlock, u64)>,
     unsynced: Vec<Arc<EarlyFile>>,
-    /// Made for the first of them.
+    /// The direct I/O buffer, allocated on the first write.
     buffer: Option<DiskBuffer>,
 }
 
-/// Batches that lie behind each other in one file.
-struct Run<'a> {
-    place: &'a EarlyPlace,
-    parts: Vec<RunPart<'a>>,
+/// Batches that are contiguous in one early file.
+struct ContiguousWrite<'a> {
+    location: &'a EarlyLocation,
+    parts: Vec<WritePart<'a>>,
     bytes: u64,
 }
 
-enum RunPart<'a> {
-    /// Batches that lie behind each other in memory too.
+enum WritePart<'a> {
+    /// Staged batches that are also contiguous in memory.
     Staged(Staged),
-    Loose(&'a [u8]),
+    Unstaged(&'a [u8]),
 }
 
 impl EarlyWrites {
     /// Writes the batches of a group that go to early files.
     ///
     /// # Errors
-    /// [`DiskError::DiskFull`]: write the same group again when there is room.
+    /// [`DiskError::DiskFull`]: write the same group again once space is available.
     pub(crate) fn write<'a>(
         &mut self,
-        frames: impl Iterator<Item = &'a Queued>,
+        frames: impl Iterator<Item = &'a QueuedFrame>,
     ) -> Result<(), DiskError> {
         self.written.clear();
-        let mut runs: Vec<Run<'_>> = Vec::new();
+        let mut runs: Vec<ContiguousWrite<'_>> = Vec::new();
         for frame in frames {
-            let (Some(place), Some(entry)) = (&frame.early, &frame.entry) else { continue };
-            let found = runs.iter().position(|run| Arc::ptr_eq(&run.place.file, &place.file));
-            let at = found.unwrap_or_else(|| {
-                runs.push(Run { place, parts: Vec::new(), bytes: 0 });
+            let (Some(location), Some(entry)) = (&frame.early, &frame.entry) else { continue };
+            let existing =
+                runs.iter().position(|run| Arc::ptr_eq(&run.location.file, &location.file));
+            let index = existing.unwrap_or_else(|| {
+                runs.push(ContiguousWrite { location, parts: Vec::new(), bytes: 0 });
                 runs.len() - 1
             });
-            runs[at].add(entry, frame.staged.as_ref());
+            runs[index].add(entry, frame.staged.as_ref());
         }
-        for Run { place, parts, bytes } in runs {
-            let parts: Vec<&[u8]> = parts.iter().map(RunPart::bytes).collect();
-            let buffer = self.buffer.get_or_insert_with(|| DiskBuffer::alone(HUGE_PAGE_BYTES));
-            let end = place.file.write(buffer, place.position, &parts)?;
-            self.written.push((Arc::clone(&place.file), end, bytes));
+        for ContiguousWrite { location, parts, bytes } in runs {
+            let parts: Vec<&[u8]> = parts.iter().map(WritePart::bytes).collect();
+            let buffer = self.buffer.get_or_insert_with(|| DiskBuffer::unpooled(HUGE_PAGE_BYTES));
+            let end = location.file.write(buffer, location.position, &parts)?;
+            self.written.push((Arc::clone(&location.file), end, bytes));
         }
         Ok(())
     }
 
-    /// The group need not be written again. Returns the bytes that went to early files.
-    pub(crate) fn go_on(&mut self) -> u64 {
-        let mut all = 0;
+    /// Marks the group as written, so that it will not be repeated. Returns the bytes written to
+    /// early files.
+    pub(crate) fn commit_writes(&mut self) -> u64 {
+        let mut total = 0;
         for (file, end, bytes) in self.written.drain(..) {
-            file.go_on(end);
+            file.commit_write(end);
             self.unsynced.push(file);
-            all += bytes;
+            total += bytes;
         }
-        all
+        total
     }
 
-    /// Makes durable what was written. A sync of the WAL has to follow.
+    /// Syncs the early files written to. The caller must sync the WAL afterwards.
     pub(crate) fn sync(&mut self) -> Result<(), Fatal> {
         self.unsynced.drain(..).try_for_each(|file| file.sync())
     }
 }
 
-impl<'a> Run<'a> {
+impl<'a> ContiguousWrite<'a> {
     fn add(&mut self, entry: &'a Entry, staged: Option<&Staged>) {
         self.bytes += entry.len() as u64;
         let Some(staged) = staged else {
-            self.parts.extend([RunPart::Loose(&entry.header), RunPart::Loose(&entry.records)]);
+            self.parts
+                .extend([WritePart::Unstaged(&entry.header), WritePart::Unstaged(&entry.records)]);
             return;
         };
         let (header, records) = staged.as_ref().split_at(entry.header.len());
         let is_the_batch = header == entry.header && ptr::eq(records, &*entry.records);
         assert!(is_the_batch, "the disk gets what readers get");
-        if let Some(RunPart::Staged(last)) = self.parts.last_mut()
+        if let Some(WritePart::Staged(last)) = self.parts.last_mut()
             && last.join(staged)
         {
             return;
         }
-        self.parts.push(RunPart::Staged(staged.clone()));
+        self.parts.push(WritePart::Staged(staged.clone()));
     }
 }
 
-impl RunPart<'_> {
+impl WritePart<'_> {
     fn bytes(&self) -> &[u8] {
         match self {
-            RunPart::Staged(staged) => staged.as_ref(),
-            RunPart::Loose(bytes) => bytes,
+            WritePart::Staged(staged) => staged.as_ref(),
+            WritePart::Unstaged(bytes) => bytes,
         }
     }
 }

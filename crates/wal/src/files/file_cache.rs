@@ -1,5 +1,6 @@
-//! Descriptors of all segments of a data directory: so many for reading, kept by use, so many for
-//! writing, and so many for what the kernel sends. And the memory that reads go through.
+//! Manages the file descriptors and read buffers for all segments of a data directory.
+//!
+//! Reading (an LRU cache), writing and `sendfile` each have their own descriptor limit.
 
 use std::{
     io,
@@ -14,54 +15,57 @@ use std::{
 
 use lru::LruCache;
 use tidelog_journal::{
-    disk_buffers::DiskBuffers,
-    env::{Caching, File, FileSystem, Open},
-    error::{FsErrorClass, class},
+    buffer_pool::DiskBuffers,
+    env::{Caching, File, FileSystem, OpenMode},
+    error::{FsErrorClass, classify},
     lock,
 };
 use tidelog_types::FileBytes;
 
 use crate::{
-    files::{removals::Removals, spares::Spares},
+    files::{file_deletion::DeletionQueue, recycled_segments::RecycledSegments},
     segment::{SegmentError, sync_error},
 };
 
-/// Files open for writing where nobody says how many.
+/// The default limit on files open for writing.
 const WRITING_MAX: usize = 256;
-/// From so many on they are synced together: each sync of its own would wait for the file system's
-/// journal.
+/// The number of files at which one sync of the whole file system replaces individual syncs, each
+/// of which would wait for the file system's journal.
 const SYNC_ALL_MIN: usize = 12;
 
-/// Files that are being sent are counted anew when there are so many, at least.
-const SENT_COUNTED_MIN: usize = 64;
+/// The minimum length at which the list of files being sent is pruned of closed descriptors.
+const SENT_PRUNE_MIN: usize = 64;
 
-/// Names a file for as long as the process runs: a path may come to mean another file.
+/// Identifies a file for the life of the process. A path is not enough, because it can later refer
+/// to another file.
 pub(crate) type FileId = u64;
 
-/// How many descriptors segment files may take.
+/// The limits on file descriptors for segment files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentFilesMax {
     /// Files kept open for reading, at least one.
     pub reading: usize,
-    /// Files open for writing, in all, before whoever writes has to close his. He may exceed it by
-    /// the few that he has open.
+    /// The total number of files open for writing above which a writer must close its own. A writer
+    /// may exceed the limit by the few files that it has open.
     pub writing: usize,
-    /// Files kept open because the kernel sends parts of them. What is read beyond is copied.
+    /// The maximum number of files kept open for `sendfile`. Further reads are copied through
+    /// memory.
     pub sending: usize,
 }
 
-/// One in so many of the files open for writing may be an early file, which is opened twice.
-const WRITING_FOR_EARLY: usize = 8;
+/// Early files may take the limit for writing divided by this. Each early file uses two
+/// descriptors.
+const EARLY_FILES_DIVISOR: usize = 8;
 
 impl SegmentFilesMax {
-    /// Early files that may be open at once.
+    /// Returns the maximum number of early files open at once.
     pub(crate) fn early(&self) -> usize {
-        self.writing / WRITING_FOR_EARLY
+        self.writing / EARLY_FILES_DIVISOR
     }
 }
 
 impl From<usize> for SegmentFilesMax {
-    /// So many for reading, where nobody counts the others.
+    /// Sets the limit for reading, and uses defaults for the other limits.
     fn from(reading: usize) -> SegmentFilesMax {
         SegmentFilesMax { reading, writing: WRITING_MAX, sending: usize::MAX }
     }
@@ -73,45 +77,45 @@ pub struct FileCache {
     fs: Arc<dyn FileSystem>,
     readers: Mutex<LruCache<(FileId, Caching), Arc<dyn File>>>,
     buffers: Arc<DiskBuffers>,
-    /// Files that no log has any more.
-    removals: Removals,
-    spares: Spares,
+    /// Files that were removed from their logs and await deletion.
+    removals: DeletionQueue,
+    recycled_segments: RecycledSegments,
     writers: Arc<AtomicUsize>,
     writing_max: usize,
     sent: Mutex<SentFiles>,
     next_id: AtomicU64,
-    direct_refused: AtomicBool,
-    /// Syncs of everything that began, and the number of the last that succeeded.
+    is_direct_io_disabled: AtomicBool,
+    /// The number of file-system-wide syncs started, and the number of the last one that succeeded.
     syncs_begun: AtomicU64,
     last_sync: AtomicU64,
 }
 
 impl FileCache {
-    /// Keeps no more files open than that.
+    /// Creates a cache that keeps at most `files_max` files open.
     #[must_use]
     pub fn new(fs: Arc<dyn FileSystem>, files_max: impl Into<SegmentFilesMax>) -> Arc<FileCache> {
         let files_max = files_max.into();
         let SegmentFilesMax { reading, writing, sending } = files_max;
-        // Grows as files are opened: a bound may be set beyond what memory could hold.
+        // Allocate lazily: the configured limit may be larger than memory could hold.
         let mut readers = LruCache::unbounded();
         readers.resize(NonZeroUsize::new(reading).unwrap_or(NonZeroUsize::MIN));
         Arc::new(FileCache {
             fs,
             readers: Mutex::new(readers),
             buffers: Arc::default(),
-            removals: Removals::default(),
-            spares: Spares::default(),
+            removals: DeletionQueue::default(),
+            recycled_segments: RecycledSegments::default(),
             writers: Arc::default(),
             writing_max: writing - 2 * files_max.early(),
             sent: Mutex::new(SentFiles::new(sending)),
             next_id: AtomicU64::new(0),
-            direct_refused: AtomicBool::new(false),
+            is_direct_io_disabled: AtomicBool::new(false),
             syncs_begun: AtomicU64::new(0),
             last_sync: AtomicU64::new(0),
         })
     }
 
-    /// Files open for reading now.
+    /// Returns the number of files currently open for reading.
     #[must_use]
     pub fn open_readers(&self) -> usize {
         self.readers().len()
@@ -125,71 +129,74 @@ impl FileCache {
         &self.fs
     }
 
-    /// What waits to be deleted.
-    pub(crate) fn removals(&self) -> &Removals {
+    /// Returns the queue of files that await deletion.
+    pub(crate) fn removals(&self) -> &DeletionQueue {
         &self.removals
     }
 
-    /// What waits to be written again.
-    pub(crate) fn spares(&self) -> &Spares {
-        &self.spares
+    /// Returns the deleted segment files that are kept for recycling.
+    pub(crate) fn recycled_segments(&self) -> &RecycledSegments {
+        &self.recycled_segments
     }
 
-    /// An id that no other file has.
+    /// Returns a new unique file id.
     pub(crate) fn new_id(&self) -> FileId {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The file, opened for reading if it is not open.
+    /// Returns the cached read descriptor for a file, opening the file if necessary.
     pub(crate) fn read(&self, id: FileId, path: &Path) -> io::Result<Arc<dyn File>> {
         self.read_as(id, path, Caching::Buffered)
     }
 
-    /// The same past the page cache; `None` where the file system refuses.
+    /// Returns the cached direct I/O read descriptor for a file, or `None` if the file system does
+    /// not support direct I/O.
     pub(crate) fn read_direct(&self, id: FileId, path: &Path) -> io::Result<Option<Arc<dyn File>>> {
-        if self.direct_refused.load(Ordering::Relaxed) {
+        if self.is_direct_io_disabled.load(Ordering::Relaxed) {
             return Ok(None);
         }
         match self.read_as(id, path, Caching::Direct) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                self.refuse_direct();
+                self.disable_direct_io();
                 Ok(None)
             }
             opened => opened.map(Some),
         }
     }
 
-    /// Closes a file that is gone.
-    pub(crate) fn forget(&self, id: FileId) {
+    /// Closes the cached read descriptors of a deleted or replaced file.
+    pub(crate) fn evict(&self, id: FileId) {
         let mut readers = self.readers();
         readers.pop(&(id, Caching::Buffered));
         readers.pop(&(id, Caching::Direct));
     }
 
     /// Opens a file for writing.
-    pub(crate) fn write(&self, path: &Path, open: Open) -> io::Result<WriteHandle> {
+    pub(crate) fn write(&self, path: &Path, open: OpenMode) -> io::Result<WriteHandle> {
         let file = self.open(path, open, Caching::Buffered)?;
         self.writers.fetch_add(1, Ordering::Relaxed);
         Ok(WriteHandle { file, writers: Arc::clone(&self.writers) })
     }
 
-    /// To be asked after a write: what tells later whether a sync of everything covered it.
+    /// Returns a mark to take after a write. [`FileCache::is_synced_since`] later tells from it
+    /// whether a file-system-wide sync covered that write.
     pub(crate) fn write_mark(&self) -> u64 {
         self.syncs_begun.load(Ordering::SeqCst)
     }
 
-    /// Whether a sync of everything began after the mark was taken, and succeeded.
+    /// Returns whether a file-system-wide sync started after `mark` was taken, and succeeded.
     pub(crate) fn is_synced_since(&self, mark: u64) -> bool {
         self.last_sync.load(Ordering::SeqCst) > mark
     }
 
-    /// Whether to sync everything on the file system that holds `path`, and not one by one what is
-    /// open for writing: it costs less, where it works.
+    /// Returns whether syncing the whole file system that holds `path` is supported, and cheaper
+    /// than syncing each file open for writing.
     pub(crate) fn prefers_sync_all(&self, path: &Path) -> bool {
         self.prefers_sync_all_of(self.writers.load(Ordering::Relaxed), path)
     }
 
-    /// The same for so many files.
+    /// Returns whether syncing the whole file system is supported, and cheaper than syncing `files`
+    /// files one by one.
     pub(crate) fn prefers_sync_all_of(&self, files: usize, path: &Path) -> bool {
         files >= SYNC_ALL_MIN && self.fs.can_sync_all(path)
     }
@@ -197,26 +204,27 @@ impl FileCache {
     /// Syncs everything on the file system that holds `path`.
     ///
     /// # Errors
-    /// [`SegmentError::TooManyOpenFiles`] where the sync could not even begin: nothing was dropped,
-    /// so the same call may be made again. Any other error is fatal.
+    /// [`SegmentError::TooManyOpenFiles`] if the sync could not start. The kernel has then dropped
+    /// no data, so the call can be retried. Any other error is fatal.
     pub(crate) fn sync_all(&self, path: &Path) -> Result<(), SegmentError> {
-        let this = self.syncs_begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let number = self.syncs_begun.fetch_add(1, Ordering::SeqCst) + 1;
         let synced = self.with_descriptors(|| self.fs.sync_all(path));
         synced.map_err(|error| sync_error("cannot sync the disk of", path, error))?;
-        self.last_sync.fetch_max(this, Ordering::SeqCst);
+        self.last_sync.fetch_max(number, Ordering::SeqCst);
         Ok(())
     }
 
-    /// Whether so many files are open for writing that some must be closed.
-    pub(crate) fn is_short_of_writers(&self) -> bool {
+    /// Returns whether the limit on files open for writing is exceeded, so that some must be
+    /// closed.
+    pub(crate) fn has_too_many_writers(&self) -> bool {
         self.writers.load(Ordering::Relaxed) > self.writing_max
     }
 
-    /// Bytes of a file for the kernel to send, if it has them all in its page cache and not too
-    /// many files are on their way already.
+    /// Returns a file range for `sendfile`, if all of it is in the page cache and the limit on
+    /// files being sent is not reached.
     pub(crate) fn send(&self, file: &dyn File, position: u64, len: usize) -> Option<FileBytes> {
         let mut sent = lock(&self.sent);
-        if !sent.has_room() {
+        if !sent.has_capacity() {
             return None;
         }
         let bytes = file.if_cached(position, len)?;
@@ -224,25 +232,25 @@ impl FileCache {
         Some(bytes)
     }
 
-    /// Opens a file past the page cache; `None` where the file system refuses, or there is no
-    /// descriptor for a second way to the same file.
+    /// Opens a file for direct writes. Returns `None` if the file system does not support direct
+    /// I/O or no descriptor is available.
     pub(crate) fn write_direct(&self, path: &Path) -> io::Result<Option<Arc<dyn File>>> {
-        if self.direct_refused.load(Ordering::Relaxed) {
+        if self.is_direct_io_disabled.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        match self.open(path, Open::Write, Caching::Direct) {
+        match self.open(path, OpenMode::Write, Caching::Direct) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                self.refuse_direct();
+                self.disable_direct_io();
                 Ok(None)
             }
-            Err(error) if class(&error) == FsErrorClass::TooManyOpenFiles => Ok(None),
+            Err(error) if classify(&error) == FsErrorClass::TooManyOpenFiles => Ok(None),
             opened => opened.map(Some),
         }
     }
 
-    /// Remembers that this file system does not take direct writes.
-    pub(crate) fn refuse_direct(&self) {
-        if !self.direct_refused.swap(true, Ordering::Relaxed) {
+    /// Records that the file system does not support direct I/O.
+    pub(crate) fn disable_direct_io(&self) {
+        if !self.is_direct_io_disabled.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 "the file system refuses direct I/O: segments go through the page cache"
             );
@@ -253,28 +261,28 @@ impl FileCache {
         if let Some(file) = self.readers().get(&(id, caching)) {
             return Ok(Arc::clone(file));
         }
-        let file = self.open(path, Open::Read, caching)?;
+        let file = self.open(path, OpenMode::Read, caching)?;
         self.readers().put((id, caching), Arc::clone(&file));
         Ok(file)
     }
 
-    fn open(&self, path: &Path, open: Open, caching: Caching) -> io::Result<Arc<dyn File>> {
+    fn open(&self, path: &Path, open: OpenMode, caching: Caching) -> io::Result<Arc<dyn File>> {
         self.with_descriptors(|| self.fs.open(path, open, caching))
     }
 
-    /// Makes a call that needs a descriptor. Where there is none, half of what is only kept for
-    /// reading is closed, and the call is made once more.
+    /// Runs a call that needs a file descriptor. If the process has none left, closes half of the
+    /// cached read descriptors and retries once.
     fn with_descriptors<T>(&self, call: impl Fn() -> io::Result<T>) -> io::Result<T> {
         match call() {
-            Err(error) if class(&error) == FsErrorClass::TooManyOpenFiles => {
-                self.give_up_half();
+            Err(error) if classify(&error) == FsErrorClass::TooManyOpenFiles => {
+                self.evict_half();
                 call()
             }
             called => called,
         }
     }
 
-    fn give_up_half(&self) {
+    fn evict_half(&self) {
         let mut readers = self.readers();
         for _ in 0..readers.len().div_ceil(2) {
             readers.pop_lru();
@@ -286,31 +294,32 @@ impl FileCache {
     }
 }
 
-/// Files of which parts are on their way to clients: each has a descriptor of its own until then.
+/// The files being sent to clients with `sendfile`. Each holds its own descriptor until the send
+/// completes.
 #[derive(Debug)]
 struct SentFiles {
-    /// Some of them may be sent and closed by now.
+    /// The descriptors handed out, some of which may already be closed.
     files: Vec<Weak<OwnedFd>>,
     files_max: usize,
-    /// So many are looked through for those that are closed.
-    counted_at: usize,
+    /// The length of `files` at which closed descriptors are next pruned.
+    prune_at: usize,
 }
 
 impl SentFiles {
     fn new(files_max: usize) -> SentFiles {
-        SentFiles { files: Vec::new(), files_max, counted_at: SENT_COUNTED_MIN }
+        SentFiles { files: Vec::new(), files_max, prune_at: SENT_PRUNE_MIN }
     }
 
-    fn has_room(&mut self) -> bool {
-        if self.files.len() >= self.counted_at.min(self.files_max) {
+    fn has_capacity(&mut self) -> bool {
+        if self.files.len() >= self.prune_at.min(self.files_max) {
             self.files.retain(|file| file.strong_count() > 0);
-            self.counted_at = (2 * self.files.len()).max(SENT_COUNTED_MIN);
+            self.prune_at = (2 * self.files.len()).max(SENT_PRUNE_MIN);
         }
         self.files.len() < self.files_max
     }
 }
 
-/// A file open for writing, counted.
+/// A file open for writing that counts against the descriptor limit until it is dropped.
 #[derive(Debug)]
 pub(crate) struct WriteHandle {
     pub(crate) file: Arc<dyn File>,
@@ -330,7 +339,7 @@ mod tests {
     use super::*;
     use tidelog_journal::{
         env::{
-            fault::{Call, Fault, FaultFileSystem},
+            fault_injection::{Call, Fault, FaultFileSystem},
             mem::MemFileSystem,
             std::StdFileSystem,
         },
@@ -341,7 +350,7 @@ mod tests {
         let machine = MemFileSystem::new();
         let paths = ["a", "b", "c"].map(PathBuf::from);
         for path in &paths {
-            machine.open(path, Open::CreateNew, Caching::Buffered).unwrap();
+            machine.open(path, OpenMode::CreateNew, Caching::Buffered).unwrap();
         }
         let cache = FileCache::new(Arc::new(machine.clone()), files_max);
         (machine, cache, paths)
@@ -356,35 +365,35 @@ mod tests {
             }
         }
         assert_eq!((cache.open_readers(), machine.open_files()), (2, 2));
-        cache.forget(2);
+        cache.evict(2);
         assert_eq!(machine.open_files(), 1);
     }
 
     #[test]
-    fn a_bound_beyond_all_memory_costs_nothing_until_files_are_opened() {
+    fn a_huge_limit_allocates_nothing_until_files_are_opened() {
         let (_, cache, paths) = three_files(usize::MAX / 2);
         cache.read(0, &paths[0]).unwrap();
         assert_eq!(cache.open_readers(), 1);
     }
 
     #[test]
-    fn when_descriptors_are_short_the_cache_gives_up_its_own_first() {
+    fn the_cache_closes_its_own_descriptors_when_the_process_runs_out() {
         let (machine, cache, paths) = three_files(8);
         machine.set_open_files_max(2);
         for (id, path) in paths.iter().enumerate() {
             cache.read(id as u64, path).unwrap();
         }
-        let written = cache.write(&paths[0], Open::Write).unwrap();
+        let written = cache.write(&paths[0], OpenMode::Write).unwrap();
         assert_eq!((cache.open_readers(), machine.open_files()), (1, 2));
         machine.set_open_files_max(0);
         let error = cache.read(9, &paths[0]).unwrap_err();
-        assert_eq!(class(&error), FsErrorClass::TooManyOpenFiles);
+        assert_eq!(classify(&error), FsErrorClass::TooManyOpenFiles);
         drop(written);
         assert_eq!(machine.open_files(), cache.open_readers(), "what failed left nothing open");
     }
 
     #[test]
-    fn a_sync_of_everything_without_a_descriptor_is_tried_again_and_ends_no_process() {
+    fn a_file_system_sync_without_a_descriptor_is_retried_and_not_fatal() {
         let fs = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
         let cache = FileCache::new(Arc::new(fs.clone()), 8);
         let mark = cache.write_mark();
@@ -409,7 +418,7 @@ mod tests {
         let cache = FileCache::new(Arc::new(StdFileSystem), files_max);
         let file = cache.read(0, &path).unwrap();
         if file.if_cached(0, 4096).is_none() {
-            return; // a file system that does not say what it has in memory
+            return; // this file system does not report cached pages
         }
         let send = || cache.send(&*file, 0, 4096);
         let (first, second) = (send().unwrap(), send().unwrap());

@@ -1,4 +1,5 @@
-//! Looks into a data directory and changes nothing: for `tidelog wal inspect` and `wal verify`.
+//! Read-only inspection and verification of a data directory, for `tidelog wal inspect` and `wal
+//! verify`.
 
 mod segments;
 
@@ -11,149 +12,153 @@ use std::{
 
 use tidelog_journal::{
     chain::{FileHeader, FoundFiles},
-    env::{Caching, FileSystem, Open},
+    env::{Caching, FileSystem, OpenMode},
     error::DiskError,
-    recovery::{self, End, Extent, Item},
+    recovery::{self, FileEnd, ScanItem, ScanRange},
 };
 use tidelog_types::{Offset, TopicIdPartition};
 
 use self::segments::verify_partition;
 use crate::{
-    checkpoint::{Checkpoint, Copies, PartitionEntry},
+    checkpoint::{Checkpoint, CheckpointCopies, PartitionEntry},
     early::{self, EarlyReader},
-    files::{file_cache::FileCache, removals::is_doomed},
+    files::{file_cache::FileCache, file_deletion::is_scheduled_for_delete},
     recovery::{OWNER, batch_of, replay_needs},
-    segment::{Holes, Segment, Whereabouts, base_of},
-    shard::partition_dir_in,
-    spill::was_set_aside,
+    segment::{DamageLocation, Holes, Segment, base_of},
+    shared::partition_dir_in,
+    spill::was_renamed_as_stray,
     write::frame::{FrameHeader, FrameKind},
 };
 
-/// Enough to look at one segment and its index.
+/// The descriptor limit, which is enough for one segment and its index at a time.
 const OPEN_FILES_MAX: usize = 8;
 
-/// What a data directory says of itself, without looking at every record.
+/// A summary of a data directory, built from the checkpoint and file metadata without reading the
+/// records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inspection {
     /// Every WAL sequence up to here was synced when the checkpoint was written.
     pub durable_sequence: u64,
-    /// No partition needs a WAL frame below.
+    /// The lowest WAL sequence that any partition still needs for recovery.
     pub oldest_needed: u64,
     /// The partitions of the checkpoint, in order of id.
     pub partitions: Vec<PartitionView>,
-    /// WAL files, the oldest first; those that hold nothing come last.
+    /// The WAL files, oldest first, followed by the unused ones.
     pub files: Vec<FileView>,
-    /// Bytes of segment files that no partition needs: they wait to be used again or deleted.
+    /// The size of the segment files that no partition needs, which await recycling or deletion.
     pub unneeded_bytes: u64,
-    /// Bytes of early files that are no segment yet. They may have the only copy of a batch.
+    /// The size of the early files that are not segments yet. They may hold the only copy of a
+    /// batch.
     pub early_bytes: u64,
 }
 
 /// One partition as of the checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartitionView {
-    /// Which partition.
+    /// The partition's id.
     pub id: TopicIdPartition,
     /// The first offset that can be read.
     pub log_start: Offset,
-    /// Everything below is in segments; what is above is in the WAL.
+    /// The offset below which all records are in segments. Later records are in the WAL.
     pub recovery_point: Offset,
     /// The high watermark when the checkpoint was written.
     pub high_watermark: Offset,
-    /// Segment files.
+    /// The number of segment files.
     pub segments: usize,
     /// Bytes of the segment files.
     pub bytes: u64,
-    /// Offsets known to be damaged, of those that can still be asked for.
+    /// The ranges known to be damaged that extend above the log start offset.
     pub damaged: Vec<DamagedRange>,
-    /// Whether offsets may be missing that nobody can name: then nothing of it is served.
+    /// Whether the partition may have lost records at unknown offsets. A suspect partition serves
+    /// no reads.
     pub is_suspect: bool,
 }
 
-/// Offsets whose records are missing or are not what was written.
+/// A range of offsets whose records are missing or corrupt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedRange {
-    /// The offsets.
+    /// The damaged offsets.
     pub offsets: Range<Offset>,
-    /// Where the first of them belongs.
-    pub place: Whereabouts,
+    /// The segment file that holds, or should hold, the first damaged offset.
+    pub location: DamageLocation,
 }
 
 /// One WAL file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileView {
-    /// Its name.
+    /// The file's name.
     pub name: String,
-    /// Its length in bytes.
+    /// The file's size in bytes.
     pub bytes: u64,
-    /// What its header says; `None` for a file that holds nothing needed.
+    /// The file's header, or `None` if the file holds no needed frames.
     pub header: Option<FileHeader>,
-    /// Only the list of files has it.
+    /// Whether the file is in the WAL's list of files but missing on disk.
     pub is_missing: bool,
 }
 
-/// What [`verify`] read, and what was wrong with it.
+/// The counts of what [`verify`] read, and the damage that it found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verified {
-    /// WAL frames whose checksums hold.
+pub struct VerifyReport {
+    /// The number of WAL frames with valid checksums.
     pub frames: u64,
-    /// Batches in segments whose checksums hold.
+    /// The number of batches in segments with valid checksums.
     pub batches: u64,
-    /// Segment files read.
+    /// The number of segment files read.
     pub segments: u64,
-    /// Bytes of those batches.
+    /// The total size of the valid batches in segments.
     pub bytes: u64,
-    /// What the next start would cut off the end of the WAL: written, and never known synced.
+    /// The number of frames in the torn tail, which were written but never known to be synced. The
+    /// next startup truncates them.
     pub torn_frames: u64,
-    /// Everything that does not read.
+    /// All damage found.
     pub damage: Vec<Damage>,
 }
 
-/// Something that was synced and does not read.
+/// Data that was synced but is now missing, unreadable or corrupt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// The file, which may be missing; or the directory, for what spans files.
+    /// The damaged or missing file, or the directory if the damage spans files.
     pub path: PathBuf,
-    /// Where in the file, in bytes, if that is known.
+    /// The byte position in the file, if known.
     pub position: Option<u64>,
-    /// Whose records are damaged, if that is known.
+    /// The affected partition, if known.
     pub partition: Option<TopicIdPartition>,
-    /// What is wrong.
-    pub what: String,
+    /// A description of the damage.
+    pub description: String,
 }
 
-impl Verified {
+impl VerifyReport {
     fn report(
         &mut self,
         path: &Path,
         position: Option<u64>,
         partition: Option<TopicIdPartition>,
-        what: String,
+        description: String,
     ) {
-        self.damage.push(Damage { path: path.to_owned(), position, partition, what });
+        self.damage.push(Damage { path: path.to_owned(), position, partition, description });
     }
 }
 
-/// Reads the checkpoint and the names and headers of files. A node may be running over them: then
-/// this is a moment's picture.
+/// Summarizes a data directory from its checkpoint and its files' names and headers. If a node is
+/// running on the directory, the result is only a momentary view.
 ///
 /// # Errors
-/// [`DiskError::Corrupt`] when the checkpoint cannot be believed, and as the file system fails.
+/// [`DiskError::Corrupt`] if the checkpoint is invalid, or any file system error.
 pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, DiskError> {
     let dir = data_dir.join("wal");
     let checkpoint = Checkpoint::read(fs, &dir)?.unwrap_or_default();
     let mut partitions = Vec::new();
     let early_dir = early::dir_in(data_dir);
-    let early_bytes = bytes_in(&**fs, &early_dir, |path| !is_doomed(path))?;
-    let mut unneeded_bytes = bytes_in(&**fs, &early_dir, is_doomed)?;
+    let early_bytes = bytes_in(&**fs, &early_dir, |path| !is_scheduled_for_delete(path))?;
+    let mut unneeded_bytes = bytes_in(&**fs, &early_dir, is_scheduled_for_delete)?;
     for (id, entry) in &checkpoint.partitions {
-        let is_unneeded = |path: &Path| entry.is_removed || is_doomed(path);
+        let is_unneeded = |path: &Path| entry.is_removed || is_scheduled_for_delete(path);
         unneeded_bytes += bytes_in(&**fs, &partition_dir_in(data_dir, *id), is_unneeded)?;
         if !entry.is_removed {
-            partitions.push(view(fs, data_dir, *id, entry)?);
+            partitions.push(partition_view(fs, data_dir, *id, entry)?);
         }
     }
-    let found = FoundFiles::look(&**fs, &dir, OWNER, checkpoint.oldest_needed)?;
+    let found = FoundFiles::inspect(&**fs, &dir, OWNER, checkpoint.oldest_needed)?;
     let chain = found.chain.iter().map(|f| file_view(&**fs, &f.path, f.bytes, Some(f.header)));
     let free = found.free_files().map(|(path, bytes)| file_view(&**fs, path, bytes, None));
     let files = chain.chain(free).collect();
@@ -168,28 +173,28 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
     })
 }
 
-/// Reads every WAL frame and every batch of the log, and compares checksums and offsets.
-/// Takes the directory's lock: what a running node writes would look like damage.
+/// Reads every WAL frame and every batch, and verifies checksums and offsets. Locks the directory,
+/// because a running node's writes would look like damage.
 ///
 /// # Errors
-/// [`DiskError::Locked`] while a node runs over the directory, [`DiskError::Corrupt`] when the
-/// checkpoint cannot be believed, and as the file system fails.
-pub fn verify(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Verified, DiskError> {
+/// [`DiskError::Locked`] while a node is using the directory, [`DiskError::Corrupt`] if the
+/// checkpoint is invalid, or any file system error.
+pub fn verify(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<VerifyReport, DiskError> {
     let dir = data_dir.join("wal");
     let _lock = fs.lock(&dir).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => DiskError::Locked { path: dir.clone() },
         _ => DiskError::of("cannot lock", &dir, error),
     })?;
-    let copies = Copies::read(&**fs, &dir)?;
-    let mut verified = Verified::default();
-    for copy in &copies.spoilt {
-        let what = format!("a copy of the checkpoint cannot be used: {}", copy.what);
+    let copies = CheckpointCopies::read(&**fs, &dir)?;
+    let mut verified = VerifyReport::default();
+    for copy in &copies.unusable {
+        let what = format!("a copy of the checkpoint cannot be used: {}", copy.reason);
         verified.report(&copy.path, None, None, what);
     }
     let checkpoint = copies.newest()?.unwrap_or_default();
     verify_wal(&**fs, data_dir, &checkpoint, &mut verified)?;
     for (id, entry) in checkpoint.partitions.iter().filter(|(_, entry)| !entry.is_removed) {
-        if !was_set_aside(&**fs, data_dir, *id, entry)? {
+        if !was_renamed_as_stray(&**fs, data_dir, *id, entry)? {
             let dir = partition_dir_in(data_dir, *id);
             verify_partition(fs, &dir, *id, entry, &mut verified)?;
         }
@@ -197,7 +202,7 @@ pub fn verify(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Verified, Dis
     Ok(verified)
 }
 
-fn view(
+fn partition_view(
     fs: &Arc<dyn FileSystem>,
     data_dir: &Path,
     id: TopicIdPartition,
@@ -210,11 +215,11 @@ fn view(
         let file = open(&**fs, path)?;
         bytes += file.len().map_err(|error| DiskError::of("cannot read", path, error))?;
     }
-    let is_there = |range: &&Range<Offset>| range.end > entry.log_start;
-    let damaged = entry.damaged.iter().filter(is_there).map(|offsets| {
+    let is_above_log_start = |range: &&Range<Offset>| range.end > entry.log_start;
+    let damaged = entry.damaged.iter().filter(is_above_log_start).map(|offsets| {
         let before = segments.iter().map(|(_, base)| *base).rfind(|base| *base <= offsets.start);
-        let place = whereabouts(fs, &dir, before, offsets.start);
-        DamagedRange { offsets: offsets.clone(), place }
+        let location = locate_damage(fs, &dir, before, offsets.start);
+        DamagedRange { offsets: offsets.clone(), location }
     });
     Ok(PartitionView {
         id,
@@ -228,31 +233,33 @@ fn view(
     })
 }
 
-/// Where an offset belongs that follows the beginning of the segment `before`, if of any.
-fn whereabouts(
+/// Returns the file that holds, or should hold, `offset`. `before` is the base offset of the last
+/// segment that starts at or below it, if any.
+fn locate_damage(
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
     before: Option<Offset>,
     offset: Offset,
-) -> Whereabouts {
-    let Some(base) = before else { return Whereabouts::at_start(dir, offset) };
-    look_at(fs, dir, base, |files, segment| segment.whereabouts(files, dir, offset))
+) -> DamageLocation {
+    let Some(base) = before else { return DamageLocation::at_start(dir, offset) };
+    with_segment(fs, dir, base, |files, segment| segment.locate_damage(files, dir, offset))
 }
 
-/// Opens a segment for reading, without recovery, and calls `look`.
-fn look_at<T>(
+/// Opens a segment for reading, without recovery, and passes it to `read`.
+fn with_segment<T>(
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
     base: Offset,
-    look: impl FnOnce(&FileCache, &Segment) -> T,
+    read: impl FnOnce(&FileCache, &Segment) -> T,
 ) -> T {
     let files = FileCache::new(Arc::clone(fs), OPEN_FILES_MAX);
     let segment = Segment::new(&files, dir, base, 0, Holes::None, None);
-    segment.find_mark(&**fs);
-    look(&files, &segment)
+    segment.load_trim_marker(&**fs);
+    read(&files, &segment)
 }
 
-/// Bytes of files of a directory, but for those that a segment shares.
+/// Returns the total size of the matching files in a directory, excluding those hard-linked to a
+/// segment.
 fn bytes_in(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -260,10 +267,10 @@ fn bytes_in(
 ) -> Result<u64, DiskError> {
     let names = list_or_none(fs, dir)?;
     let files = names.iter().filter(|path| is_counted(path)).map(|path| {
-        match fs.open(path, Open::Read, Caching::Buffered) {
-            // A node may have deleted it meanwhile.
+        match fs.open(path, OpenMode::Read, Caching::Buffered) {
+            // A running node may have deleted the file since it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-            opened => opened.and_then(|f| if f.has_other_names() { Ok(0) } else { f.len() }),
+            opened => opened.and_then(|f| if f.has_other_links() { Ok(0) } else { f.len() }),
         }
         .map_err(|error| DiskError::of("cannot read", path, error))
     });
@@ -280,49 +287,49 @@ fn verify_wal(
     fs: &dyn FileSystem,
     data_dir: &Path,
     checkpoint: &Checkpoint,
-    verified: &mut Verified,
+    verified: &mut VerifyReport,
 ) -> Result<(), DiskError> {
     let dir = &*data_dir.join("wal");
-    let chain = FoundFiles::look(fs, dir, OWNER, checkpoint.oldest_needed)?.chain;
+    let chain = FoundFiles::inspect(fs, dir, OWNER, checkpoint.oldest_needed)?.chain;
     for file in chain.iter().filter(|file| file.is_own_header_lost) {
         let what = "the file's header is damaged; the list of files has it".to_owned();
         verified.report(&file.path, Some(0), None, what);
     }
     let oldest_needed = checkpoint.oldest_needed.max(1);
-    let extent = Extent { oldest_needed, end: End::Open };
+    let extent = ScanRange { oldest_needed, end: FileEnd::Open };
     let mut early = EarlyReader::new(fs, data_dir, false);
     let mut scan = recovery::scan(&chain, extent, |header: &FrameHeader, payload| {
         let is_early = header.kind == FrameKind::Early && replay_needs(checkpoint, header);
         is_early.then(|| batch_of(header, payload, &mut early)).flatten()
     })?;
-    early.judge(&mut scan, |header| replay_needs(checkpoint, header))?;
-    let judged = recovery::judge(scan, checkpoint.vouches_through());
-    for (item, place) in &judged.kept {
-        let file = chain.get(place.file).map_or(dir, |file| &file.path);
+    early.mark_damaged_frames(&mut scan, |header| replay_needs(checkpoint, header))?;
+    let judged = recovery::split_torn_tail(scan, checkpoint.proven_durable_through());
+    for (item, location) in &judged.kept {
+        let file = chain.get(location.file).map_or(dir, |file| &file.path);
         match item {
-            Item::Whole(..) => verified.frames += 1,
-            Item::Damaged(header) => {
+            ScanItem::Intact(..) => verified.frames += 1,
+            ScanItem::Damaged(header) => {
                 let (first, last) = (header.base_offset.0, header.last_offset.0);
                 let what = format!(
                     "WAL frame {}: the batch at offsets {first} to {last} does not match its \
                      checksum",
                     header.sequence
                 );
-                verified.report(file, Some(place.position), Some(header.id), what);
+                verified.report(file, Some(location.position), Some(header.id), what);
             }
-            Item::Lost { from, to } => {
+            ScanItem::Lost { from, to } => {
                 let what = format!("WAL frames {from} to {to} are lost");
-                verified.report(file, Some(place.position), None, what);
+                verified.report(file, Some(location.position), None, what);
             }
         }
     }
-    if let Some((last, _)) = judged.cut.last() {
+    if let Some((last, _)) = judged.truncated.last() {
         verified.torn_frames = last.last_sequence() + 1 - judged.next_sequence;
     }
     Ok(())
 }
 
-/// Segment files of a partition with their base offsets, in order.
+/// Returns a partition's segment files with their base offsets, in offset order.
 fn segment_files(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<(PathBuf, Offset)>, DiskError> {
     let names = list_or_none(fs, dir)?;
     let mut found: Vec<(PathBuf, Offset)> =
@@ -335,7 +342,7 @@ fn open(
     fs: &dyn FileSystem,
     path: &Path,
 ) -> Result<Arc<dyn tidelog_journal::env::File>, DiskError> {
-    let opened = fs.open(path, Open::Read, Caching::Buffered);
+    let opened = fs.open(path, OpenMode::Read, Caching::Buffered);
     opened.map_err(|error| DiskError::of("cannot open", path, error))
 }
 

@@ -1,5 +1,5 @@
-//! Verifies a partition's segments: by their index where that is whole, and else from one header to
-//! the next.
+//! Verifies a partition's segment files, using the index where it is intact and otherwise walking
+//! from one batch header to the next.
 
 use std::{
     io,
@@ -14,14 +14,14 @@ use tidelog_journal::{
 };
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Offset, TopicIdPartition};
 
-use super::{Verified, list_or_none, look_at, open, segment_files, whereabouts};
+use super::{VerifyReport, list_or_none, locate_damage, open, segment_files, with_segment};
 use crate::{
     checkpoint::PartitionEntry,
-    index::Interval,
-    segment::{Holes, batches_of, header_at, intended_by, is_whole},
+    index::IndexInterval,
+    segment::{Holes, batches_of, has_valid_crc, header_at, swap_range_of},
 };
 
-/// Bytes of the largest batch that a Kafka client can send.
+/// The size of the largest batch that a Kafka client can send.
 const BATCH_BYTES_MAX: i64 = i32::MAX as i64;
 
 pub(super) fn verify_partition(
@@ -29,16 +29,16 @@ pub(super) fn verify_partition(
     dir: &Path,
     id: TopicIdPartition,
     entry: &PartitionEntry,
-    verified: &mut Verified,
+    verified: &mut VerifyReport,
 ) -> Result<(), DiskError> {
     let files = files_of_log(&**fs, dir, entry)?;
     let ends: Vec<Offset> = files.iter().skip(1).map(|(_, base)| *base).collect();
     let ends = ends.into_iter().chain([entry.recovery_point]);
-    let report_gap = |verified: &mut Verified, before, gap: Range<Offset>| {
+    let report_gap = |verified: &mut VerifyReport, before, gap: Range<Offset>| {
         let first = gap.start.max(entry.log_start);
         if first < gap.end {
             let what = format!("offsets {first} to {} are missing or unreadable", gap.end.0 - 1);
-            verified.report(whereabouts(fs, dir, before, first).file(), None, Some(id), what);
+            verified.report(locate_damage(fs, dir, before, first).file(), None, Some(id), what);
         }
     };
     let (mut before, mut expected) = (None, Offset::ZERO);
@@ -49,9 +49,9 @@ pub(super) fn verify_partition(
             let what = format!("the segment before it has offsets {base} to {last} too");
             verified.report(&path, None, Some(id), what);
         }
-        let index = match intended_by(&path) {
+        let index = match swap_range_of(&path) {
             Some(_) => Vec::new(),
-            None => look_at(fs, dir, base, |files, segment| segment.whole_entries(files))
+            None => with_segment(fs, dir, base, |files, segment| segment.valid_entries(files))
                 .map_err(|error| DiskError::of("cannot read the index of", &path, error))?,
         };
         let holes = if base < entry.holes_below { Holes::Allowed } else { Holes::None };
@@ -59,14 +59,16 @@ pub(super) fn verify_partition(
         let length = file.len().map_err(|error| DiskError::of("cannot read", &path, error))?;
         verified.segments += 1;
         let log_start = entry.log_start;
-        let mut check = Check { file: &*file, path: &path, length, holes, log_start, id, verified };
-        (before, expected) = (Some(base), check.segment(base..end, &index)?);
+        let mut check =
+            SegmentVerifier { file: &*file, path: &path, length, holes, log_start, id, verified };
+        (before, expected) = (Some(base), check.verify_segment(base..end, &index)?);
     }
     report_gap(verified, before, expected..entry.recovery_point);
     Ok(())
 }
 
-/// The files that a start would take for the log, with their base offsets, in order.
+/// Returns the files that recovery would use as the partition's log, with their base offsets, in
+/// offset order.
 fn files_of_log(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -74,13 +76,14 @@ fn files_of_log(
 ) -> Result<Vec<(PathBuf, Offset)>, DiskError> {
     let mut files = segment_files(fs, dir)?;
     for path in list_or_none(fs, dir)? {
-        if let Some(replaced) = intended_by(&path) {
+        if let Some(replaced) = swap_range_of(&path) {
             files.retain(|(_, base)| !replaced.contains(base));
             files.push((path, replaced.start));
         }
     }
     files.sort_by_key(|(_, base)| *base);
-    // What was spilled and not checkpointed is in the WAL as well.
+    // Ignore segments at or above the recovery point: they are not checkpointed, so their batches
+    // are still in the WAL.
     files.retain(|(_, base)| *base < entry.recovery_point);
     let begun = files.partition_point(|(_, base)| *base <= entry.log_start);
     let is_empty = entry.log_start >= entry.recovery_point;
@@ -88,38 +91,43 @@ fn files_of_log(
 }
 
 /// One segment file that is being verified.
-struct Check<'a> {
+struct SegmentVerifier<'a> {
     file: &'a dyn File,
     path: &'a Path,
     length: u64,
     holes: Holes,
-    /// Damage below it was deleted with its records.
+    /// The log start offset. Damage below it is ignored, because those records are deleted.
     log_start: Offset,
     id: TopicIdPartition,
-    verified: &'a mut Verified,
+    verified: &'a mut VerifyReport,
 }
 
-/// Where the next batch is, in bytes, and the offset that it follows.
+/// The byte position of the next batch, and the end offset of the previous one.
 type Cursor = (u64, Offset);
 
-impl Check<'_> {
-    /// Returns the offset up to which everything either reads or was reported.
-    fn segment(&mut self, offsets: Range<Offset>, index: &[Interval]) -> Result<Offset, DiskError> {
+impl SegmentVerifier<'_> {
+    /// Verifies the segment, and returns the offset up to which every batch was either valid or
+    /// reported as damaged.
+    fn verify_segment(
+        &mut self,
+        offsets: Range<Offset>,
+        index: &[IndexInterval],
+    ) -> Result<Offset, DiskError> {
         let length = self.length;
-        let is_there = |entry: &&Interval| {
+        let is_in_range = |entry: &&IndexInterval| {
             entry.bytes > 0 && entry.next <= offsets.end && entry.end_position() <= length
         };
-        let mut entries = index.iter().filter(is_there).peekable();
+        let mut entries = index.iter().filter(is_in_range).peekable();
         let (mut position, mut expected) = (0, offsets.start);
         while position < length && expected < offsets.end {
             while entries.next_if(|entry| entry.position < position).is_some() {}
-            let vouched = entries.next_if(|e| (e.position, e.base) == (position, expected));
-            let next = match vouched {
+            let indexed = entries.next_if(|e| (e.position, e.base) == (position, expected));
+            let next = match indexed {
                 Some(entry) if entry.next <= self.log_start => {
                     Some((entry.end_position(), entry.next))
                 }
-                Some(entry) => Some(self.interval(entry)?),
-                None => self.batch((position, expected), offsets.end)?,
+                Some(entry) => Some(self.verify_interval(entry)?),
+                None => self.verify_batch((position, expected), offsets.end)?,
             };
             let Some(next) = next else { break };
             assert!(next.0 > position, "each batch is a step ahead");
@@ -128,15 +136,17 @@ impl Check<'_> {
         Ok(expected)
     }
 
-    fn interval(&mut self, entry: &Interval) -> Result<Cursor, DiskError> {
+    fn verify_interval(&mut self, entry: &IndexInterval) -> Result<Cursor, DiskError> {
         let offsets = format!("offsets {} to {}", entry.base, entry.next.0 - 1);
         let mut bytes = vec![0; entry.bytes as usize];
         if let Some(error) = self.read(&mut bytes, entry.position)? {
             self.report(entry.position, format!("{offsets} cannot be read: {error}"));
         } else if let Some(batches) = batches_of(&bytes, entry) {
             let log_start = self.log_start;
-            for (range, facts) in batches.into_iter().filter(|(_, f)| f.next_offset() > log_start) {
-                self.checksum(entry.position + range.start as u64, &bytes[range], &facts);
+            for (range, batch_header) in
+                batches.into_iter().filter(|(_, f)| f.next_offset() > log_start)
+            {
+                self.verify_crc(entry.position + range.start as u64, &bytes[range], &batch_header);
             }
         } else {
             self.report(entry.position, format!("the headers of {offsets} do not match the index"));
@@ -144,8 +154,9 @@ impl Check<'_> {
         Ok((entry.end_position(), entry.next))
     }
 
-    /// One batch that no entry vouches for; `None` where nothing tells how the file goes on.
-    fn batch(
+    /// Verifies one batch that no index entry covers. Returns `None` if the position of the next
+    /// batch cannot be determined.
+    fn verify_batch(
         &mut self,
         (position, expected): Cursor,
         upper: Offset,
@@ -155,28 +166,36 @@ impl Check<'_> {
             self.report(position, format!("cannot be read from offset {expected} on: {error}"));
             return Ok(None);
         }
-        let found = header_at(&header, expected, self.holes).map(|(_, facts)| facts);
+        let found = header_at(&header, expected, self.holes).map(|(_, batch_header)| batch_header);
         let fits = |bytes: i64| bytes <= BATCH_BYTES_MAX && position + bytes as u64 <= self.length;
-        let Some(facts) = found.filter(|facts| fits(facts.batch_bytes())) else {
+        let Some(batch_header) = found.filter(|batch_header| fits(batch_header.batch_bytes()))
+        else {
             self.report(position, format!("no whole batch begins at offset {expected}"));
             return Ok(None);
         };
-        let mut batch = vec![0; facts.batch_bytes() as usize];
-        let is_believed = match self.read(&mut batch, position)? {
+        let mut batch = vec![0; batch_header.batch_bytes() as usize];
+        let is_valid = match self.read(&mut batch, position)? {
             Some(error) => {
-                self.report(position, format!("{} cannot be read: {error}", batch_at(&facts)));
+                self.report(
+                    position,
+                    format!("{} cannot be read: {error}", batch_at(&batch_header)),
+                );
                 false
             }
-            None => self.checksum(position, &batch, &facts),
+            None => self.verify_crc(position, &batch, &batch_header),
         };
-        let next = (position + batch.len() as u64, facts.next_offset());
-        Ok((is_believed || next.1 <= upper).then_some(next))
+        let next = (position + batch.len() as u64, batch_header.next_offset());
+        Ok((is_valid || next.1 <= upper).then_some(next))
     }
 
-    /// Whether a batch is whole.
-    fn checksum(&mut self, position: u64, batch: &[u8], facts: &BatchHeader) -> bool {
-        if !is_whole(batch, facts) {
-            self.report(position, format!("{} does not match its checksum", batch_at(facts)));
+    /// Verifies a batch's CRC, counts the batch or reports it as damaged, and returns whether it is
+    /// valid.
+    fn verify_crc(&mut self, position: u64, batch: &[u8], batch_header: &BatchHeader) -> bool {
+        if !has_valid_crc(batch, batch_header) {
+            self.report(
+                position,
+                format!("{} does not match its checksum", batch_at(batch_header)),
+            );
             return false;
         }
         self.verified.batches += 1;
@@ -184,7 +203,7 @@ impl Check<'_> {
         true
     }
 
-    /// Fills the buffer; the error, if the disk has lost what was there.
+    /// Fills `buffer` from the file. Returns `Ok(Some(error))` if the disk cannot read those bytes.
     fn read(&self, buffer: &mut [u8], position: u64) -> Result<Option<io::Error>, DiskError> {
         match read_exact_at(self.file, buffer, position) {
             Ok(()) => Ok(None),
@@ -198,6 +217,6 @@ impl Check<'_> {
     }
 }
 
-fn batch_at(facts: &BatchHeader) -> String {
-    format!("the batch at offsets {} to {}", facts.base_offset, facts.last_offset())
+fn batch_at(batch_header: &BatchHeader) -> String {
+    format!("the batch at offsets {} to {}", batch_header.base_offset, batch_header.last_offset())
 }

@@ -1,4 +1,4 @@
-//! Cold reads and searches: what needs the disk waits for a thread of its own.
+//! The reader thread: serves the reads and timestamp searches that need the disk.
 
 use std::{
     ops::Range,
@@ -10,34 +10,35 @@ use tidelog_journal::error::Fatal;
 use tidelog_types::{Entry, Offset};
 
 use crate::{
+    damage_report::clear_damage,
     error::ReadError,
     files::file_cache::FileCache,
-    found_damage::forget,
-    log::{ColdRead, ReadDone, SearchDone, SendDone, ToSend},
-    partition::LogState,
-    read::{cache::TailEntry, read_ahead::Streams},
+    log::{ColdRead, ReadDone, SearchDone, SendDone, SendableBatches},
+    log_state::LogState,
+    read::{read_ahead::ReadStreams, tail_cache::TailEntry},
     segment::{
-        Candidates, LatestCandidates, Region, SegmentRead, SegmentReader, Take, hold_records,
+        FileRegion, MaxTimestampCandidates, ReadRequest, SegmentRead, SegmentReader,
+        TimestampCandidates, contains_records,
     },
-    shard::{LogInner, Shard},
+    shared::{LogInner, WalShared},
     threads::Step,
 };
 
-/// Bytes that are read ahead for one stream, at most.
+/// The maximum number of bytes read ahead for one stream.
 const AHEAD_BYTES_MAX: u64 = 4 << 20;
-/// Reads of batches without records that one answer may take.
+/// The maximum number of extra reads that one response may use to get past empty batches.
 const EMPTY_READS_MAX: u32 = 1000;
-/// Steps without a job, of about a second each, after which memory is given back.
+/// The number of idle steps, about a second each, after which the read buffers are freed.
 const IDLE_STEPS_MAX: u32 = 3;
 
-/// What the reader thread is asked.
+/// A request to the reader thread.
 pub(crate) enum ColdJob {
     Read {
         log: Arc<LogInner>,
         read: ColdRead,
         done: ReadDone,
     },
-    /// The same for whoever can send parts of files.
+    /// A read whose caller can send file ranges with `sendfile`.
     Send {
         log: Arc<LogInner>,
         read: ColdRead,
@@ -75,8 +76,8 @@ impl ColdJob {
         }
     }
 
-    /// Answers that it will not be done.
-    pub(crate) fn refuse(self, error: ReadError) {
+    /// Completes the job with `error` without running it.
+    pub(crate) fn reject(self, error: ReadError) {
         match self {
             ColdJob::Read { done, .. } => done.done(Err(error)),
             ColdJob::Send { done, .. } => done.done(Err(error)),
@@ -87,45 +88,51 @@ impl ColdJob {
     }
 }
 
-/// The reader thread's body.
+/// The state of the thread that reads segment files.
 #[derive(Debug)]
 pub(crate) struct ColdReader {
-    shard: Arc<Shard>,
+    shared: Arc<WalShared>,
     files: Arc<FileCache>,
-    streams: Streams<Region>,
+    streams: ReadStreams<FileRegion>,
     idle_steps: u32,
 }
 
 impl ColdReader {
-    pub(crate) fn new(shard: Arc<Shard>, files: Arc<FileCache>) -> ColdReader {
-        ColdReader { shard, files, streams: Streams::default(), idle_steps: 0 }
+    pub(crate) fn new(shared: Arc<WalShared>, files: Arc<FileCache>) -> ColdReader {
+        ColdReader { shared, files, streams: ReadStreams::default(), idle_steps: 0 }
     }
 
-    /// Does one job or, where none waits, what the next may ask for.
+    /// Runs one queued job, or reads ahead if the queue is empty.
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
-        let is_closing = self.shard.queue().is_closing;
-        let Some(job) = self.shard.next_cold(is_closing) else {
-            return Ok(if is_closing { Step::Done } else { self.work_ahead() });
+        let is_closing = self.shared.queue().is_closing;
+        let Some(job) = self.shared.next_cold(is_closing) else {
+            return Ok(if is_closing { Step::Done } else { self.read_ahead() });
         };
         self.idle_steps = 0;
         match job {
             job if job.is_abandoned() => {}
             ColdJob::Read { log, read, done } => {
-                done.done(self.read(&log, &read, false).map(|found| found.pieces));
+                done.done(self.read(&log, &read, false).map(|found| found.chunks));
             }
             ColdJob::Send { log, read, done } => {
                 let found = self.read(&log, &read, true);
-                done.done(found.map(|SegmentRead { pieces, file, .. }| ToSend { pieces, file }));
+                done.done(
+                    found.map(|SegmentRead { chunks, file, .. }| SendableBatches { chunks, file }),
+                );
             }
             ColdJob::FindByTimestamp { log, timestamp_ms, from, upper, done } => {
-                let cuts = log.state().cuts;
+                let truncation_count = log.state().truncation_count;
                 let found = find_by_timestamp(&log, timestamp_ms, from, upper);
-                done.done(found.inspect_err(|error| self.shard.report(&log, cuts, error)));
+                done.done(found.inspect_err(|error| {
+                    self.shared.report_read_error(&log, truncation_count, error)
+                }));
             }
             ColdJob::FindMaxTimestamp { log, from, upper, done } => {
-                let cuts = log.state().cuts;
+                let truncation_count = log.state().truncation_count;
                 let found = find_max_timestamp(&log, from, upper);
-                done.done(found.inspect_err(|error| self.shard.report(&log, cuts, error)));
+                done.done(found.inspect_err(|error| {
+                    self.shared.report_read_error(&log, truncation_count, error)
+                }));
             }
         }
         Ok(Step::Worked)
@@ -135,130 +142,145 @@ impl ColdReader {
         &mut self,
         log: &LogInner,
         read: &ColdRead,
-        is_to_send: bool,
+        allows_sendfile: bool,
     ) -> Result<SegmentRead, ReadError> {
-        let (cuts, damage) = {
+        let (truncation_count, damage) = {
             let state = log.state();
-            (state.cuts, state.damage_at(read.from))
+            (state.truncation_count, state.damage_at(read.from))
         };
-        // Of what is known to be damaged, the batches themselves are wanted.
-        let is_to_send = is_to_send && damage.is_none();
-        let found =
-            self.find(log, read, is_to_send).inspect_err(|e| self.shard.report(log, cuts, e));
-        let Some(range) = damage else { return found };
-        match found {
-            // A batch that begins behind it says nothing of what was in front of it.
-            Ok(whole) if whole.base().is_some_and(|base| base <= read.from) => {
-                self.mend(log, cuts, &(read.from..whole.next));
-                Ok(whole)
+        // In a range known to be damaged, read the batches into memory so that they are verified
+        // again.
+        let allows_sendfile = allows_sendfile && damage.is_none();
+        let result = self
+            .read_segments(log, read, allows_sendfile)
+            .inspect_err(|e| self.shared.report_read_error(log, truncation_count, e));
+        let Some(range) = damage else { return result };
+        match result {
+            // The damage is cleared only if the first batch covers `from`. A batch that starts
+            // later says nothing about the offsets before it.
+            Ok(intact) if intact.base().is_some_and(|base| base <= read.from) => {
+                self.clear_recovered_damage(log, truncation_count, &(read.from..intact.next));
+                Ok(intact)
             }
-            // Segments know nothing of what never came to them.
+            // The segments cannot report damage for batches that were lost before being spilled.
             Ok(_) | Err(ReadError::OffsetOutOfRange { .. }) => Err(ReadError::Damaged { range }),
             Err(error) => Err(error),
         }
     }
 
-    fn find(
+    fn read_segments(
         &mut self,
         log: &LogInner,
         read: &ColdRead,
-        is_to_send: bool,
+        allows_sendfile: bool,
     ) -> Result<SegmentRead, ReadError> {
         let started = Instant::now();
-        self.shard.metrics.cold_reads.inc();
+        self.shared.metrics.cold_reads.inc();
         if log.is_removed() {
             return Err(ReadError::Closed);
         }
-        // The entries may have left memory between the read and now, never the other way round.
+        // Batches may have been evicted from the tail cache since the read was queued, but they
+        // never move back, so the segments still have them.
         let reader = log.reader().ok_or_else(|| out_of_range(log, read.from))?;
         let ColdRead { from, upper, max_bytes, at_least_one } = *read;
-        let (goes_on, ahead) = self.streams.begin(log.id, from);
-        let take = Take { from, upper, max_bytes, at_least_one, is_to_send };
-        let mut found = reader.read_stream(&take, ahead.as_ref())?;
-        read_past_empty(&reader, &take, &mut found);
-        self.streams.end(log.id, found.next, goes_on, max_bytes as u64);
-        let metrics = &self.shard.metrics;
-        metrics.cold_reads_ahead.inc_by(u64::from(found.is_ahead));
-        metrics.cold_read_bytes.inc_by(found.bytes() as u64);
-        metrics.cold_sent_bytes.inc_by(found.file.as_ref().map_or(0, |file| file.len as u64));
+        let (is_sequential, ahead) = self.streams.begin(log.id, from);
+        let request = ReadRequest { from, upper, max_bytes, at_least_one, allows_sendfile };
+        let mut result = reader.read_stream(&request, ahead.as_ref())?;
+        read_past_empty(&reader, &request, &mut result);
+        self.streams.end(log.id, result.next, is_sequential, max_bytes as u64);
+        let metrics = &self.shared.metrics;
+        metrics.cold_reads_ahead.inc_by(u64::from(result.is_ahead));
+        metrics.cold_read_bytes.inc_by(result.bytes() as u64);
+        metrics.cold_sent_bytes.inc_by(result.file.as_ref().map_or(0, |file| file.len as u64));
         metrics.cold_read_duration.observe(started.elapsed().as_secs_f64());
-        Ok(found)
+        Ok(result)
     }
 
-    /// While one answer is sent, the disk may get the next.
-    fn work_ahead(&mut self) -> Step {
-        let Some(due) = self.streams.due() else {
+    /// Reads ahead for one sequential reader while its previous response is being sent. Frees the
+    /// buffers after a long idle period.
+    fn read_ahead(&mut self) -> Step {
+        let Some(due) = self.streams.take_due() else {
             self.idle_steps += 1;
             if self.idle_steps > IDLE_STEPS_MAX && self.streams.clear() {
                 self.files.buffers().clear();
             }
             return Step::Idle;
         };
-        let log = self.shard.logs().get(&due.id).cloned();
+        let log = self.shared.logs().get(&due.id).cloned();
         let reader = log.filter(|log| !log.is_removed()).and_then(|log| log.reader());
         let max_bytes = due.max_bytes.min(AHEAD_BYTES_MAX);
         if let Some(region) = reader.and_then(|reader| reader.read_ahead(due.from, max_bytes)) {
-            self.shard.metrics.read_ahead_bytes.inc_by(region.bytes.len() as u64);
-            self.streams.hold(&due, region);
+            self.shared.metrics.read_ahead_bytes.inc_by(region.bytes.len() as u64);
+            self.streams.store(&due, region);
         }
         Step::Worked
     }
 }
 
 impl ColdReader {
-    /// What was damaged and reads whole was a fault in the way to the disk, or was put back.
-    fn mend(&self, log: &LogInner, cuts: u64, whole: &Range<Offset>) {
+    /// Clears the damage of a range that now reads intact: the I/O fault was transient, or the file
+    /// was restored.
+    fn clear_recovered_damage(
+        &self,
+        log: &LogInner,
+        truncation_count: u64,
+        intact: &Range<Offset>,
+    ) {
         let mut state = log.state();
-        if state.cuts != cuts || !forget(&mut state.damaged, whole) {
+        if state.truncation_count != truncation_count || !clear_damage(&mut state.damaged, intact) {
             return;
         }
         drop(state);
-        self.shard.want_checkpoint();
+        self.shared.request_checkpoint();
         tracing::info!(
-            partition = self.shard.config.names.partition(log.id),
-            first_offset = whole.start.0,
-            last_offset = whole.end.0 - 1,
+            partition = self.shared.config.names.partition(log.id),
+            first_offset = intact.start.0,
+            last_offset = intact.end.0 - 1,
             "damaged records are whole again"
         );
     }
 }
 
-/// Where everything was superseded, compaction leaves one batch without records a segment. An
-/// answer of nothing else tells a client nothing, and librdkafka takes it for one that was cut
-/// short and gives up after ten of them: so what follows goes with it. What fails here fails in
-/// the next read.
-fn read_past_empty(reader: &SegmentReader, take: &Take, found: &mut SegmentRead) {
-    let take = &Take { is_to_send: false, ..*take };
+/// Extends a read that ends in empty batches with the batches that follow.
+///
+/// Compaction leaves one empty batch per segment whose records were all superseded. A response with
+/// only such batches is useless to a client, and librdkafka treats it as truncated and gives up
+/// after ten. Errors are ignored here, because the next read reports them.
+fn read_past_empty(reader: &SegmentReader, request: &ReadRequest, result: &mut SegmentRead) {
+    let request = &ReadRequest { allows_sendfile: false, ..*request };
     for _ in 0..EMPTY_READS_MAX {
-        let is_empty = found.pieces.last().is_some_and(|piece| !hold_records(piece));
-        if !is_empty || found.file.is_some() || found.next >= take.upper {
+        let is_empty = result.chunks.last().is_some_and(|chunk| !contains_records(chunk));
+        if !is_empty || result.file.is_some() || result.next >= request.upper {
             return;
         }
-        let bytes: usize = found.pieces.iter().map(|piece| piece.len()).sum();
-        let max_bytes = take.max_bytes.saturating_sub(bytes);
-        let more = reader.read_stream(&Take { from: found.next, max_bytes, ..*take }, None);
-        let Ok(more) = more.map(|more| (more.pieces, more.next)) else { return };
+        let bytes: usize = result.chunks.iter().map(|chunk| chunk.len()).sum();
+        let max_bytes = request.max_bytes.saturating_sub(bytes);
+        let more =
+            reader.read_stream(&ReadRequest { from: result.next, max_bytes, ..*request }, None);
+        let Ok(more) = more.map(|more| (more.chunks, more.next)) else { return };
         if more.0.is_empty() {
             return;
         }
-        assert!(more.1 > found.next, "a read goes on");
-        found.pieces.extend(more.0);
-        found.next = more.1;
+        assert!(more.1 > result.next, "a read goes on");
+        result.chunks.extend(more.0);
+        result.next = more.1;
     }
 }
 
-/// Segments hold the older batches, so they are searched first.
+/// Finds the batches that may hold the first record at or after `timestamp_ms`. Matches in segments
+/// take precedence over the tail cache, because they are older.
 fn find_by_timestamp(
     log: &LogInner,
     timestamp_ms: i64,
     from: Offset,
     upper: Offset,
 ) -> Result<Vec<Entry>, ReadError> {
-    // Memory and where segments end at one moment: what is spilled later is found in neither.
+    // Search the tail cache and read `spilled_end` under one lock, so that a concurrent spill
+    // cannot hide a batch from both searches.
     let (in_tail, from, spilled_end) = {
-        let state = readable(log)?;
+        let state = lock_if_readable(log)?;
         let from = from.max(state.log_start);
-        let mut found = Candidates::new(timestamp_ms);
+        let mut found = TimestampCandidates::new(timestamp_ms);
         for entry in in_memory(&state, from, upper) {
             if !found.add(entry) {
                 break;
@@ -279,9 +301,9 @@ fn find_max_timestamp(
     upper: Offset,
 ) -> Result<Vec<Entry>, ReadError> {
     let (in_tail, from, spilled_end) = {
-        let state = readable(log)?;
+        let state = lock_if_readable(log)?;
         let from = from.max(state.log_start);
-        let mut found = LatestCandidates::default();
+        let mut found = MaxTimestampCandidates::default();
         in_memory(&state, from, upper).for_each(|entry| found.add(entry));
         (found.into_entries(), from, state.spilled_end)
     };
@@ -289,18 +311,19 @@ fn find_max_timestamp(
         Some(reader) => reader.find_max_timestamp(from, upper.min(spilled_end))?,
         None => Vec::new(),
     };
-    let mut found = LatestCandidates::default();
+    let mut found = MaxTimestampCandidates::default();
     in_segments.iter().chain(&in_tail).for_each(|entry| found.add(entry));
     Ok(found.into_entries())
 }
 
-/// Batches in memory that may be found: what was deleted stays there for a while.
+/// Returns the cached batches between `from` and `upper`. The lower bound is needed because deleted
+/// records stay in the tail cache for a while.
 fn in_memory(state: &LogState, from: Offset, upper: Offset) -> impl Iterator<Item = &Entry> {
-    let found = move |entry: &&TailEntry| from <= entry.last && entry.last < upper;
-    state.tail.iter().filter(found).map(|entry| &entry.entry)
+    let is_in_range = move |entry: &&TailEntry| from <= entry.last && entry.last < upper;
+    state.tail.iter().filter(is_in_range).map(|entry| &entry.entry)
 }
 
-fn readable(log: &LogInner) -> Result<MutexGuard<'_, LogState>, ReadError> {
+fn lock_if_readable(log: &LogInner) -> Result<MutexGuard<'_, LogState>, ReadError> {
     if log.is_removed() {
         return Err(ReadError::Closed);
     }

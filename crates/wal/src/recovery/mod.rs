@@ -1,11 +1,12 @@
-//! What a data directory holds after whatever happened to the process before.
+//! Crash recovery: rebuilds the state of a data directory from its checkpoint and WAL.
 //!
-//! The order is what makes it safe: read what the disk holds, judge it, write a checkpoint that
-//! covers everything kept, and only then change files, go on in a fresh WAL file, and report.
+//! The order of the steps makes it safe. Recovery reads the disk, decides which frames to keep, and
+//! writes a checkpoint that covers them. Only then does it modify files, start a new WAL file and
+//! report the result.
 
-pub(crate) mod go_on;
-mod own_checkpoint;
+mod initial_checkpoint;
 pub(crate) mod replay;
+pub(crate) mod resume;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,72 +17,74 @@ use std::{
 
 use bytes::Bytes;
 #[cfg(not(test))]
-use tidelog_journal::recovery::{judge, scan};
+use tidelog_journal::recovery::{scan, split_torn_tail};
 use tidelog_journal::{
     chain::{self, ChainConfig, ChainFile, ChainWriter, FULL_DISK_FILE_BYTES, RecoveredChain},
     env::{Caching, FileSystem},
     error::{DiskError, sync_dir},
-    recovery::{self, End, Extent, Judged, Place},
+    recovery::{self, FileEnd, FrameLocation, RecoveredFrames, ScanRange},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset, TopicIdPartition, Uuid};
 
 #[cfg(not(test))]
-use self::go_on::go_on;
+use self::resume::resume_wal;
 use self::{
-    go_on::idle_from,
-    own_checkpoint::{cut_files, write_checkpoint},
+    initial_checkpoint::{apply_truncations, write_checkpoint},
     replay::Replay,
+    resume::idle_from,
 };
-// The same, but for the rule that a test switches off.
+// Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
 #[cfg(test)]
-use crate::tests::lapses::{go_on, judge, scan};
+use crate::tests::planted_bugs::{resume_wal, scan, split_torn_tail};
 use crate::{
     checkpoint::{self, Checkpoint, PartitionEntry, write_synced},
     config::{Durability, LogSettings, WalConfig},
+    damage_report,
     early::{self, EarlyReader},
     files::file_cache::FileCache,
-    found_damage,
     log::{RecoveredPartition, Snapshot},
+    log_state::LogState,
     metrics::WalMetrics,
-    names::TopicNames,
-    partition::LogState,
     segment::{Segments, SegmentsConfig, remove_dirs},
-    shard::{LogInner, Shard, ShardEnds, partition_dir, wal_dir},
+    shared::{LogInner, RecoveredCounters, WalShared, partition_dir, wal_dir},
     snapshot,
-    spill::was_set_aside,
-    wal::{CutReport, Recovered},
+    spill::was_renamed_as_stray,
+    topic_names::TopicNames,
+    wal::{Recovered, TornTailReport},
     write::frame::{FrameHeader, FrameKind},
 };
 
-/// Tells the partition WAL's files from those of other logs.
+/// The tag that distinguishes the partition WAL's files from those of other logs, such as the Raft
+/// log.
 pub(crate) const OWNER: [u8; 4] = *b"PART";
-/// Cuts whose bytes are kept aside.
-const CUTS_KEPT: usize = 4;
-/// Partitions up to which each directory is synced by itself.
+/// The number of files with saved torn-tail bytes that are kept.
+const TORN_TAIL_FILES_KEPT: usize = 4;
+/// The number of partitions up to which directories are synced one by one, instead of syncing the
+/// whole file system.
 const SYNC_EACH_MAX: usize = 16;
-/// WAL files kept zeroed and ready.
+/// The number of zeroed WAL files kept preallocated.
 const FILES_READY: usize = 2;
 
-/// A frame that was found in the WAL, with its batch where that will be needed; or a gap.
-pub(crate) type Item = recovery::Item<FrameHeader, Option<Entry>>;
+/// An item of the WAL scan: a frame, with its batch if replay needs it, or a gap of lost frames.
+pub(crate) type WalItem = recovery::ScanItem<FrameHeader, Option<Entry>>;
 
-/// A directory that is ready to be written to.
+/// A recovered data directory, ready for writes.
 #[derive(Debug)]
 pub(crate) struct Recovery {
-    pub(crate) shard: Shard,
+    pub(crate) shared: WalShared,
     pub(crate) chain: ChainWriter,
     pub(crate) segments: BTreeMap<TopicIdPartition, Segments>,
     pub(crate) files: Arc<FileCache>,
     pub(crate) recovered: Recovered,
-    /// Number of the checkpoint that recovery wrote.
+    /// The number of the checkpoint that recovery wrote.
     pub(crate) checkpoint_number: u64,
 }
 
 /// Recovers a directory that this process has locked.
 ///
 /// # Errors
-/// [`DiskError::Corrupt`] when the checkpoint or a WAL header cannot be believed, or a WAL file
-/// that is needed is missing; otherwise as the file system fails.
+/// [`DiskError::Corrupt`] if the checkpoint or a WAL file header is invalid, or a needed WAL file
+/// is missing; otherwise any file system error.
 pub(crate) fn recover(
     config: WalConfig,
     fs: Arc<dyn FileSystem>,
@@ -92,50 +95,53 @@ pub(crate) fn recover(
     let (mut checkpoint, mut chain) = read_directory(&config, &fs, &dir)?;
     let mut replay = Replay::new(&checkpoint);
     let end = match checkpoint.is_closed {
-        true => End::ClosedAt(checkpoint.durable_sequence + 1),
-        false => End::Open,
+        true => FileEnd::ClosedAt(checkpoint.durable_sequence + 1),
+        false => FileEnd::Open,
     };
-    let extent = Extent { oldest_needed: checkpoint.oldest_needed.max(1), end };
+    let extent = ScanRange { oldest_needed: checkpoint.oldest_needed.max(1), end };
     let mut early = EarlyReader::new(&*fs, &config.dir, true);
     let mut scan = scan(&chain.files, extent, |header, payload| {
         let is_needed = replay_needs(&checkpoint, header);
         is_needed.then(|| batch_of(header, payload, &mut early)).flatten()
     })?;
-    early.judge(&mut scan, |header| replay_needs(&checkpoint, header))?;
-    let Judged { kept, cut, next_sequence, headers } = judge(scan, checkpoint.vouches_through());
-    if let Some((_, place)) = cut.first() {
+    early.mark_damaged_frames(&mut scan, |header| replay_needs(&checkpoint, header))?;
+    let RecoveredFrames { kept, truncated: torn_tail, next_sequence, headers } =
+        split_torn_tail(scan, checkpoint.proven_durable_through());
+    if let Some((_, position)) = torn_tail.first() {
         let bytes_max = config.commit_bytes_max;
-        keep_aside(&*fs, &dir, &chain.files, *place, next_sequence, &early, bytes_max)?;
+        save_torn_tail(&*fs, &dir, &chain.files, *position, next_sequence, &early, bytes_max)?;
     }
-    let cut = report_cut(&cut, &config.names, &metrics);
+    let torn_tail = report_torn_tail(&torn_tail, &config.names, &metrics);
     count_damage(&kept, &chain.files, &config.names, &metrics);
-    let kept: Vec<Item> = kept.into_iter().map(|(item, _)| item).collect();
-    // What is cut is kept aside under its sequence, which must not come again.
-    let idle_from = if cut.is_some() { next_sequence } else { idle_from(&kept, next_sequence) };
+    let kept: Vec<WalItem> = kept.into_iter().map(|(item, _)| item).collect();
+    // The torn tail is saved in a file named after its first sequence, so that sequence must not be
+    // reused.
+    let idle_from =
+        if torn_tail.is_some() { next_sequence } else { idle_from(&kept, next_sequence) };
     let replayed_bytes = kept.iter().map(batch_bytes).sum();
-    replay.play(kept);
+    replay.replay_frames(kept);
     let next_early_file = early.next_number();
-    replay.place_early(early.into_found(next_sequence));
+    replay.attach_early_batches(early.into_batches(next_sequence));
 
     let files = FileCache::new(Arc::clone(&fs), config.open_files_max);
-    let dirs = remove_strays(&config, &*fs, &checkpoint)?;
-    bury_set_aside(&config, &*fs, &dirs, &mut checkpoint, &mut replay)?;
+    let dirs = remove_orphan_dirs(&config, &*fs, &checkpoint)?;
+    tombstone_stray_logs(&config, &*fs, &dirs, &mut checkpoint, &mut replay)?;
     let mut segments = open_segments(&config, &files, &checkpoint, &dirs, &mut replay)?;
     let snapshots = load_snapshots(&config, &*fs, &mut replay)?;
     sync_segments(&config, &files, &checkpoint, &mut segments)?;
     let head = Checkpoint {
         number: checkpoint.number + 1,
         durable_sequence: next_sequence - 1,
-        has_lost: replay.has_lost(),
-        // Nothing is appended yet. Were this start to end before it has a file of its own, the next
-        // one would take what a lost file may have held for lost. Without room it could not be
-        // taken back below.
-        is_closed: checkpoint.is_closed && has_room(&fs, &config, config.first_file_bytes),
+        has_lost_frames: replay.has_lost_frames(),
+        // Keep the clean-shutdown flag, because nothing has been appended yet. Otherwise, if this
+        // startup died before creating its own WAL file, the next one would treat a missing file as
+        // lost frames. Keep it only if the disk has space to clear it again below.
+        is_closed: checkpoint.is_closed && has_space(&fs, &config, config.first_file_bytes),
         allows_version_4: checkpoint.allows_version_4,
         ..Checkpoint::default()
     };
     let written = write_checkpoint(&mut replay, head, &mut chain, &fs, &dir)?;
-    cut_files(&*fs, &mut replay, &mut segments)?;
+    apply_truncations(&*fs, &mut replay, &mut segments)?;
     remove_unnamed_snapshots(&config, &*fs, &dirs, &replay)?;
     let is_needed = |number| replay.needs_early_file(number);
     let next_name = early::clean_up(&*fs, &config, files.removals(), is_needed)?;
@@ -146,24 +152,25 @@ pub(crate) fn recover(
         kept_through = next_sequence - 1,
         "the WAL was read"
     );
-    let (pool, chain, durable_sequence) = go_on(chain, idle_from, next_sequence, headers)?;
-    let checkpoint_number = open_again(&written, &fs, &dir)?;
+    let (pool, chain, durable_sequence) = resume_wal(chain, idle_from, next_sequence, headers)?;
+    let checkpoint_number = clear_closed_flag(&written, &fs, &dir)?;
     pool.recycle_below(written.oldest_needed)?;
-    let unknown_suspect = replay.has_lost();
+    let unknown_suspect = replay.has_lost_frames();
     let partitions = describe(&replay, snapshots, &config.names);
     let tombstones = std::mem::take(&mut replay.tombstones);
-    let logs = hand_over(replay, &segments);
+    let logs = into_logs(replay, &segments);
     metrics.wal_segments.set(pool.live_files().len() as i64);
     metrics.wal_recovery_seconds.observe(started.elapsed().as_secs_f64());
-    let ends = ShardEnds { durable_sequence, next_early_file };
-    let shard = Shard::new(config, fs, metrics, pool, logs, tombstones, ends);
-    let recovered = Recovered { partitions, replayed_bytes, cut, unknown_suspect };
-    shard.allows_checkpoint_version_4.store(written.allows_version_4, Ordering::Release);
-    Ok(Recovery { shard, chain, segments, files, recovered, checkpoint_number })
+    let ends = RecoveredCounters { durable_sequence, next_early_file };
+    let shared = WalShared::new(config, fs, metrics, pool, logs, tombstones, ends);
+    let recovered = Recovered { partitions, replayed_bytes, torn_tail, unknown_suspect };
+    shared.allows_checkpoint_version_4.store(written.allows_version_4, Ordering::Release);
+    Ok(Recovery { shared, chain, segments, files, recovered, checkpoint_number })
 }
 
-/// Takes back that nothing is appended, before anything is. Returns the newest checkpoint's number.
-fn open_again(
+/// Clears the checkpoint's clean-shutdown flag before anything is appended. Returns the newest
+/// checkpoint's number.
+fn clear_closed_flag(
     written: &Checkpoint,
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
@@ -176,9 +183,9 @@ fn open_again(
     Ok(open.number)
 }
 
-/// Whether there is room for a whole WAL file, and for so much beside it.
-fn has_room(fs: &Arc<dyn FileSystem>, config: &WalConfig, beside: u64) -> bool {
-    fs.free_bytes(&config.dir).unwrap_or(u64::MAX) >= config.file_bytes + beside
+/// Returns whether the disk has space for a full-size WAL file plus `extra_bytes`.
+fn has_space(fs: &Arc<dyn FileSystem>, config: &WalConfig, extra_bytes: u64) -> bool {
+    fs.free_bytes(&config.dir).unwrap_or(u64::MAX) >= config.file_bytes + extra_bytes
 }
 
 fn read_directory(
@@ -186,14 +193,15 @@ fn read_directory(
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
 ) -> Result<(Checkpoint, RecoveredChain), DiskError> {
-    let found = checkpoint::settle(fs, dir)?;
-    // Without room for a whole file appends are refused: a start needs no more than a small one.
-    let has_room = has_room(fs, config, 0);
+    let newest = checkpoint::read_and_repair(fs, dir)?;
+    // Without space for a full-size file, appends are rejected anyway, so startup needs only a
+    // small file.
+    let has_space_for_file = has_space(fs, config, 0);
     let chain_config = ChainConfig {
         dir: dir.to_owned(),
         owner: OWNER,
         file_bytes: config.file_bytes,
-        first_file_bytes: match has_room {
+        first_file_bytes: match has_space_for_file {
             true => config.first_file_bytes,
             false => config.first_file_bytes.min(FULL_DISK_FILE_BYTES),
         },
@@ -202,46 +210,49 @@ fn read_directory(
         files_recycled_max: usize::MAX,
         writes: match config.durability {
             Durability::Synced => Caching::Direct,
-            // Whoever asks for it does not want to wait for the disk.
+            // Page-cache durability is chosen to avoid waiting for the disk, so use buffered
+            // writes.
             Durability::PageCache => Caching::Buffered,
         },
     };
-    let oldest = found.as_ref().map_or(1, |checkpoint| checkpoint.oldest_needed);
+    let oldest = newest.as_ref().map_or(1, |checkpoint| checkpoint.oldest_needed);
     let chain = chain::recover(Arc::clone(fs), chain_config, oldest)?;
     let corrupt = |what| DiskError::Corrupt { path: dir.to_owned(), what };
-    match &found {
+    match &newest {
         // Recovery writes its checkpoint before the first WAL file.
         None if !chain.files.is_empty() => {
             Err(corrupt("WAL files without a checkpoint: restore the directory from a backup"))
         }
-        // What no checkpoint stands for is removed below: all of it, were this let through.
+        // Recovery deletes partitions that the checkpoint does not list. Without a checkpoint, that
+        // would delete all of them.
         None if !partition_dirs(config, &**fs)?.is_empty() => {
             Err(corrupt("no checkpoint, but topics have segments: is the WAL's disk mounted?"))
         }
         Some(checkpoint) if chain.files.is_empty() && checkpoint.durable_sequence > 0 => {
             Err(corrupt("there is a checkpoint and no WAL file"))
         }
-        _ => Ok((found.unwrap_or_default(), chain)),
+        _ => Ok((newest.unwrap_or_default(), chain)),
     }
 }
 
-fn batch_bytes(item: &Item) -> u64 {
+fn batch_bytes(item: &WalItem) -> u64 {
     match item {
-        Item::Whole(_, Some(batch)) => batch.len() as u64,
-        Item::Whole(_, None) | Item::Damaged(_) | Item::Lost { .. } => 0,
+        WalItem::Intact(_, Some(batch)) => batch.len() as u64,
+        WalItem::Intact(_, None) | WalItem::Damaged(_) | WalItem::Lost { .. } => 0,
     }
 }
 
-/// A cut is reported whatever it took: nothing says that it was not acknowledged.
-fn report_cut(
-    cut: &[(Item, Place)],
+/// Logs and returns the torn tail that recovery truncates. It is always reported, because nothing
+/// proves that its frames were unacknowledged.
+fn report_torn_tail(
+    torn: &[(WalItem, FrameLocation)],
     names: &TopicNames,
     metrics: &WalMetrics,
-) -> Option<CutReport> {
-    let sequences = cut.first()?.0.first_sequence()..=cut.last()?.0.last_sequence();
+) -> Option<TornTailReport> {
+    let sequences = torn.first()?.0.first_sequence()..=torn.last()?.0.last_sequence();
     metrics.wal_recovery_cuts.inc();
     let mut partitions: Vec<TopicIdPartition> = Vec::new();
-    for header in cut.iter().filter_map(|(item, _)| item.frame()) {
+    for header in torn.iter().filter_map(|(item, _)| item.frame()) {
         if header.kind != FrameKind::Idle && !partitions.contains(&header.id) {
             partitions.push(header.id);
             tracing::warn!(
@@ -257,33 +268,34 @@ fn report_cut(
         to_sequence = sequences.end(),
         "the WAL ended in an unfinished or damaged group; it was cut there"
     );
-    Some(CutReport { sequences, partitions })
+    Some(TornTailReport { sequences, partitions })
 }
 
-/// Keeps what is cut for whoever wants to look. Where there is no room, recovery does without.
-fn keep_aside(
+/// Saves the bytes of the torn tail to a file for inspection. Recovery continues without the copy
+/// if the disk is full.
+fn save_torn_tail(
     fs: &dyn FileSystem,
     dir: &Path,
     files: &[Arc<ChainFile>],
-    place: Place,
+    start: FrameLocation,
     sequence: u64,
     early: &EarlyReader<'_>,
     bytes_max: u64,
 ) -> Result<(), DiskError> {
-    let Some(file) = files.get(place.file) else { return Ok(()) };
-    let mut bytes = vec![0; bytes_max.min(file.bytes.saturating_sub(place.position)) as usize];
+    let Some(file) = files.get(start.file) else { return Ok(()) };
+    let mut bytes = vec![0; bytes_max.min(file.bytes.saturating_sub(start.position)) as usize];
     let path = dir.join(format!("cut-{sequence:020}.bytes"));
-    let kept = file.read_what_reads(&mut bytes, place.position).and_then(|()| {
+    let kept = file.read_best_effort(&mut bytes, start.position).and_then(|()| {
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         write_synced(fs, &path, &bytes[..end], true)?;
-        early.keep_aside(
+        early.save_discarded(
             &dir.join(format!("cut-{sequence:020}-early.bytes")),
             sequence,
             bytes_max,
         )?;
         let names = fs.list(dir).map_err(|error| DiskError::of("cannot list", dir, error))?;
-        let is_cut = |name: &&PathBuf| name.extension().is_some_and(|e| e == "bytes");
-        for old in names.iter().filter(is_cut).rev().skip(CUTS_KEPT) {
+        let is_saved_tail = |name: &&PathBuf| name.extension().is_some_and(|e| e == "bytes");
+        for old in names.iter().filter(is_saved_tail).rev().skip(TORN_TAIL_FILES_KEPT) {
             fs.remove_file(old).map_err(|error| DiskError::of("cannot remove", old, error))?;
         }
         Ok(())
@@ -298,16 +310,16 @@ fn keep_aside(
 }
 
 fn count_damage(
-    kept: &[(Item, Place)],
+    kept: &[(WalItem, FrameLocation)],
     files: &[Arc<ChainFile>],
     names: &TopicNames,
     metrics: &WalMetrics,
 ) {
-    for (item, place) in kept {
-        let file = || files.get(place.file).map(|file| file.path.display().to_string());
+    for (item, location) in kept {
+        let file = || files.get(location.file).map(|file| file.path.display().to_string());
         match item {
-            Item::Whole(..) => {}
-            Item::Damaged(header) => {
+            WalItem::Intact(..) => {}
+            WalItem::Damaged(header) => {
                 metrics.wal_corrupt_records.inc();
                 tracing::error!(
                     partition = names.partition(header.id),
@@ -317,7 +329,7 @@ fn count_damage(
                     "a batch in the WAL is damaged"
                 );
             }
-            Item::Lost { from, to } => {
+            WalItem::Lost { from, to } => {
                 metrics.wal_corrupt_records.inc_by(to - from + 1);
                 tracing::error!(
                     from_sequence = from,
@@ -330,27 +342,27 @@ fn count_damage(
     }
 }
 
-/// Removes directories that no checkpoint entry stands for: of removed partitions, and of those
-/// whose first spill was not checkpointed. Returns the partitions that have one.
-fn remove_strays(
+/// Deletes partition directories without a live checkpoint entry: removed partitions, and those
+/// whose first spill was never checkpointed. Returns the partitions whose directories remain.
+fn remove_orphan_dirs(
     config: &WalConfig,
     fs: &dyn FileSystem,
     checkpoint: &Checkpoint,
 ) -> Result<BTreeSet<TopicIdPartition>, DiskError> {
     let entries = &checkpoint.partitions;
-    let is_stray = |id: &TopicIdPartition| {
-        let found = entries.binary_search_by_key(id, |(id, _)| *id);
-        found.map_or(true, |found| entries[found].1.is_removed)
+    let is_orphan = |id: &TopicIdPartition| {
+        let index = entries.binary_search_by_key(id, |(id, _)| *id);
+        index.map_or(true, |index| entries[index].1.is_removed)
     };
-    let (strays, stay): (Vec<_>, Vec<_>) =
-        partition_dirs(config, fs)?.into_iter().partition(|(id, _)| is_stray(id));
-    let strays: Vec<PathBuf> = strays.into_iter().map(|(_, dir)| dir).collect();
-    remove_dirs(fs, &strays, &config.dir)?;
-    Ok(stay.into_iter().map(|(id, _)| id).collect())
+    let (orphans, kept): (Vec<_>, Vec<_>) =
+        partition_dirs(config, fs)?.into_iter().partition(|(id, _)| is_orphan(id));
+    let orphans: Vec<PathBuf> = orphans.into_iter().map(|(_, dir)| dir).collect();
+    remove_dirs(fs, &orphans, &config.dir)?;
+    Ok(kept.into_iter().map(|(id, _)| id).collect())
 }
 
-/// Logs that were set aside, of which no checkpoint came to tell, are removed ones from here on.
-fn bury_set_aside(
+/// Marks as removed the logs whose directories were renamed as stray after the last checkpoint.
+fn tombstone_stray_logs(
     config: &WalConfig,
     fs: &dyn FileSystem,
     dirs: &BTreeSet<TopicIdPartition>,
@@ -358,7 +370,7 @@ fn bury_set_aside(
     replay: &mut Replay,
 ) -> Result<(), DiskError> {
     for (id, entry) in checkpoint.partitions.iter_mut().filter(|(id, _)| !dirs.contains(id)) {
-        if !entry.is_removed && was_set_aside(fs, &config.dir, *id, entry)? {
+        if !entry.is_removed && was_renamed_as_stray(fs, &config.dir, *id, entry)? {
             *entry = PartitionEntry::tombstone(entry.spilled_through);
             replay.partitions.remove(id);
             replay.tombstones.insert(*id, entry.spilled_through);
@@ -367,7 +379,7 @@ fn bury_set_aside(
     Ok(())
 }
 
-/// Every directory of a partition's segments.
+/// Lists all partition directories in the data directory.
 fn partition_dirs(
     config: &WalConfig,
     fs: &dyn FileSystem,
@@ -392,8 +404,8 @@ fn list_or_none(fs: &dyn FileSystem, path: &Path) -> Result<Vec<PathBuf>, DiskEr
     }
 }
 
-/// Opens, and cuts to their recovery points, the segments of every partition of the checkpoint that
-/// has some or should have.
+/// Opens the segments of every checkpointed partition that has or should have any, and truncates
+/// them to the recovery point.
 fn open_segments(
     config: &WalConfig,
     files: &Arc<FileCache>,
@@ -413,13 +425,19 @@ fn open_segments(
         let dir = partition_dir(config, *id);
         let ends = (entry.recovery_point, start, entry.holes_below);
         let early = replay.partitions.get(id).map_or(&[][..], |state| &state.early_files);
-        let (segments, report) =
-            Segments::open_early(files, &dir, ends, segments_config, early, &entry.damaged)?;
+        let (segments, report) = Segments::open_with_early_files(
+            files,
+            &dir,
+            ends,
+            segments_config,
+            early,
+            &entry.damaged,
+        )?;
         if let Some(state) = replay.partitions.get_mut(id) {
             for range in report.damaged {
-                if let Some(new) = note_segment_damage(state, entry, range) {
-                    let place = segments.reader().whereabouts(&dir, new.start);
-                    found_damage::tell(&config.names.partition(*id), &new, &place);
+                if let Some(new) = record_segment_damage(state, entry, range) {
+                    let location = segments.reader().locate_damage(&dir, new.start);
+                    damage_report::log_damage(&config.names.partition(*id), &new, &location);
                 }
             }
         }
@@ -428,25 +446,27 @@ fn open_segments(
     Ok(opened)
 }
 
-/// Segments report what is missing as of the checkpoint; a cut at replay may have taken it, and
-/// the checkpoint may have recorded it. Returns what nobody was told of yet.
-fn note_segment_damage(
+/// Records a range that the segments report as missing as of the checkpoint. A replayed truncation
+/// may have removed it, or the checkpoint may already list it. Returns the range only if it is
+/// newly found damage.
+fn record_segment_damage(
     state: &mut LogState,
     entry: &PartitionEntry,
     range: std::ops::Range<Offset>,
 ) -> Option<std::ops::Range<Offset>> {
     let range = range.start.max(state.log_start)..range.end.min(state.spilled_end);
-    let is_reset = state.file_cut.is_some_and(|cut| cut.all);
+    let is_reset = state.segment_truncation.is_some_and(|truncation| truncation.is_reset);
     if range.start >= range.end || is_reset {
         return None;
     }
     let is_known =
         entry.damaged.iter().any(|known| known.start <= range.start && range.end <= known.end);
-    state.damage(range.clone());
+    state.mark_damaged(range.clone());
     (!is_known).then_some(range)
 }
 
-/// The newest snapshot of each partition that can be used; those that cannot are dropped.
+/// Loads each partition's newest valid producer snapshot, and drops any newer ones that are
+/// unusable.
 fn load_snapshots(
     config: &WalConfig,
     fs: &dyn FileSystem,
@@ -466,8 +486,8 @@ fn load_snapshots(
     Ok(loaded)
 }
 
-/// What was cut above is durable before a recovery point can rise; what an earlier process renamed
-/// or unlinked may not be durable yet.
+/// Syncs the segments and their directories. Their truncation must be durable before a recovery
+/// point advances, and the previous process's renames and unlinks may not be durable yet.
 fn sync_segments(
     config: &WalConfig,
     files: &FileCache,
@@ -475,29 +495,35 @@ fn sync_segments(
     segments: &mut BTreeMap<TopicIdPartition, Segments>,
 ) -> Result<(), DiskError> {
     let fs = &**files.fs();
-    // Made here, so that whoever adds a partition below need not sync the name of this one.
-    let all = config.dir.join("topics");
-    for dir in [&all, &early::dir_in(&config.dir)] {
+    // Create these directories here, so that adding a partition later does not have to sync their
+    // entries.
+    let topics_dir = config.dir.join("topics");
+    for dir in [&topics_dir, &early::dir_in(&config.dir)] {
         fs.create_dir_all(dir).map_err(|error| DiskError::of("cannot create", dir, error))?;
     }
-    let at_once = checkpoint.partitions.len() > SYNC_EACH_MAX && fs.can_sync_all(&all);
+    let at_once = checkpoint.partitions.len() > SYNC_EACH_MAX && fs.can_sync_all(&topics_dir);
     if at_once {
-        files.sync_all(&all)?;
+        files.sync_all(&topics_dir)?;
     }
     for segments in segments.values_mut() {
         segments.sync()?;
     }
     match at_once {
         true => Ok(()),
-        false => sync_names(config, fs, &all, checkpoint.partitions.iter().map(|(id, _)| id)),
+        false => sync_parent_dirs(
+            config,
+            fs,
+            &topics_dir,
+            checkpoint.partitions.iter().map(|(id, _)| id),
+        ),
     }
 }
 
-/// Syncs the directories above those of partitions.
-fn sync_names<'a>(
+/// Syncs the topic directories and their ancestors.
+fn sync_parent_dirs<'a>(
     config: &WalConfig,
     fs: &dyn FileSystem,
-    all: &Path,
+    topics_dir: &Path,
     partitions: impl Iterator<Item = &'a TopicIdPartition>,
 ) -> Result<(), DiskError> {
     let sync = |path: &Path| match sync_dir(fs, path) {
@@ -513,9 +539,9 @@ fn sync_names<'a>(
     for topic in topics {
         sync(&topic)?;
     }
-    sync(all)?;
+    sync(topics_dir)?;
     sync(&config.dir)?;
-    // The directory itself may be new.
+    // The data directory itself may be new, so sync its parent too.
     match config.dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         Some(parent) => sync(parent),
         None => Ok(()),
@@ -529,7 +555,7 @@ fn remove_unnamed_snapshots(
     replay: &Replay,
 ) -> Result<(), DiskError> {
     for (id, state) in replay.partitions.iter().filter(|(id, _)| dirs.contains(id)) {
-        snapshot::remove_unnamed(fs, &partition_dir(config, *id), &state.snapshots)?;
+        snapshot::remove_unreferenced(fs, &partition_dir(config, *id), &state.snapshots)?;
     }
     Ok(())
 }
@@ -540,8 +566,8 @@ fn describe(
     names: &TopicNames,
 ) -> Vec<RecoveredPartition> {
     let describe = |(id, state): (&TopicIdPartition, &LogState)| {
-        let is_there = |range: &&std::ops::Range<Offset>| range.end > state.log_start;
-        let damaged = state.damaged.iter().filter(is_there);
+        let is_above_log_start = |range: &&std::ops::Range<Offset>| range.end > state.log_start;
+        let damaged = state.damaged.iter().filter(is_above_log_start);
         let damaged: Vec<_> = damaged.map(|r| format!("{} to {}", r.start, r.end.0 - 1)).collect();
         if state.is_suspect {
             tracing::error!(
@@ -568,7 +594,7 @@ fn describe(
     replay.partitions.iter().map(describe).collect()
 }
 
-fn hand_over(
+fn into_logs(
     replay: Replay,
     segments: &BTreeMap<TopicIdPartition, Segments>,
 ) -> Vec<Arc<LogInner>> {
@@ -583,19 +609,19 @@ fn hand_over(
     logs
 }
 
-/// Whether a start has to read the frame's batch.
+/// Returns whether recovery must read the frame's batch.
 pub(crate) fn replay_needs(checkpoint: &Checkpoint, header: &FrameHeader) -> bool {
     if header.sequence < checkpoint.oldest_needed {
-        return false; // also of partitions that are gone, and that nothing tells of any more
+        return false; // also covers long-deleted partitions
     }
     let entries = &checkpoint.partitions;
     match entries.binary_search_by_key(&header.id, |(id, _)| *id) {
-        Ok(found) => header.sequence > entries[found].1.spilled_through,
+        Ok(index) => header.sequence > entries[index].1.spilled_through,
         Err(_) => true,
     }
 }
 
-/// The batch of a whole frame; `None` where it lies in an early file and is not what was written.
+/// Returns the batch of an intact frame, or `None` if the batch is in an early file and damaged.
 pub(crate) fn batch_of(
     header: &FrameHeader,
     payload: &[u8],

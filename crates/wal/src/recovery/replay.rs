@@ -1,4 +1,4 @@
-//! Plays what recovery kept into the partitions' state.
+//! Replays the recovered WAL frames into the partitions' log state.
 //!
 //! Architecture invariant: pure.
 
@@ -6,35 +6,39 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tidelog_types::{Entry, Offset, TopicIdPartition};
 
-use super::Item;
+use super::WalItem;
 use crate::{
     checkpoint::{Checkpoint, PartitionEntry},
-    early::FoundBatch,
-    partition::LogState,
+    early::RecoveredEarlyBatch,
+    log_state::LogState,
     write::frame::{FrameHeader, FrameKind},
 };
 
-/// The partitions while frames are played into them.
+/// The state of all partitions during WAL replay.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     pub(crate) partitions: BTreeMap<TopicIdPartition, LogState>,
     /// Removed partitions, with the last sequence of the removed log.
     pub(crate) tombstones: BTreeMap<TopicIdPartition, u64>,
-    /// Sequences below are in every partition's checkpoint entry.
+    /// The checkpoint's oldest needed sequence. All frames below it are already covered by the
+    /// checkpoint.
     oldest_needed: u64,
-    /// Lost sequences that a partition's next frame has not been seen to reach across.
-    unsure: BTreeMap<TopicIdPartition, (u64, u64)>,
-    /// All lost sequences, for partitions that are not known yet.
+    /// For each partition, the range of lost sequences that may include one of its frames. The back
+    /// link of the partition's next frame settles whether it does.
+    possible_losses: BTreeMap<TopicIdPartition, (u64, u64)>,
+    /// The range spanning all lost sequences, to apply to partitions that appear later in the
+    /// replay.
     lost: Option<(u64, u64)>,
-    /// Frames were lost in an earlier life, and nobody has said since who was there.
-    had_lost: bool,
+    /// Whether an earlier run lost frames, and the broker has not opened all its known partitions
+    /// since.
+    had_lost_frames: bool,
 }
 
 impl Replay {
     pub(crate) fn new(checkpoint: &Checkpoint) -> Replay {
         let mut replay = Replay {
             oldest_needed: checkpoint.oldest_needed,
-            had_lost: checkpoint.has_lost,
+            had_lost_frames: checkpoint.has_lost_frames,
             ..Replay::default()
         };
         for (id, entry) in &checkpoint.partitions {
@@ -47,16 +51,17 @@ impl Replay {
         replay
     }
 
-    /// Plays everything that was kept, then judges what no frame could clear.
-    pub(crate) fn play(&mut self, kept: Vec<Item>) {
+    /// Replays all recovered frames, then marks as suspect each partition that may have lost a
+    /// frame and has no later frame to rule that out.
+    pub(crate) fn replay_frames(&mut self, kept: Vec<WalItem>) {
         for item in kept {
             match item {
-                Item::Lost { from, to } => self.lose(from, to),
-                Item::Whole(header, entry) => self.frame(&header, entry),
-                Item::Damaged(header) => self.frame(&header, None),
+                WalItem::Lost { from, to } => self.on_lost_frames(from, to),
+                WalItem::Intact(header, entry) => self.replay_frame(&header, entry),
+                WalItem::Damaged(header) => self.replay_frame(&header, None),
             }
         }
-        for id in std::mem::take(&mut self.unsure).into_keys() {
+        for id in std::mem::take(&mut self.possible_losses).into_keys() {
             if let Some(state) = self.partitions.get_mut(&id) {
                 state.is_suspect = true;
             }
@@ -66,15 +71,19 @@ impl Replay {
         }
     }
 
-    /// Notes where batches lie in early files, which are needed until a checkpoint covers them.
-    pub(crate) fn place_early(&mut self, found: impl Iterator<Item = FoundBatch>) {
-        for FoundBatch { id, sequence, place, is_whole, .. } in found {
+    /// Records the early-file locations of replayed batches. Those files are needed until a
+    /// checkpoint covers the batches.
+    pub(crate) fn attach_early_batches(
+        &mut self,
+        batches: impl Iterator<Item = RecoveredEarlyBatch>,
+    ) {
+        for RecoveredEarlyBatch { id, sequence, location, is_intact, .. } in batches {
             let Some(state) = self.partitions.get_mut(&id) else { continue };
-            if !state.early_files.iter().any(|known| Arc::ptr_eq(known, &place.file)) {
-                state.early_files.push(Arc::clone(&place.file));
+            if !state.early_files.iter().any(|known| Arc::ptr_eq(known, &location.file)) {
+                state.early_files.push(Arc::clone(&location.file));
             }
-            if is_whole {
-                state.tail.set_early(sequence, place);
+            if is_intact {
+                state.tail.set_early(sequence, location);
             }
         }
     }
@@ -83,26 +92,27 @@ impl Replay {
         self.partitions.values().any(|s| s.early_files.iter().any(|file| file.number == number))
     }
 
-    /// Whether frames were lost that may have been of partitions nobody knows of.
-    pub(crate) fn has_lost(&self) -> bool {
-        self.lost.is_some() || self.had_lost
+    /// Returns whether lost frames may have belonged to partitions that recovery does not know.
+    pub(crate) fn has_lost_frames(&self) -> bool {
+        self.lost.is_some() || self.had_lost_frames
     }
 
-    /// Any partition that may have had frames there is unsure until its next frame's link.
-    fn lose(&mut self, from: u64, to: u64) {
+    /// Records a gap of lost frames. Each partition that may have had frames in it stays in doubt
+    /// until its next frame's back link is seen.
+    fn on_lost_frames(&mut self, from: u64, to: u64) {
         if to < self.oldest_needed {
             return;
         }
         self.lost = Some(self.lost.map_or((from, to), |(first, _)| (first, to)));
         for (id, state) in &self.partitions {
             if state.spilled_through < to {
-                let first = self.unsure.get(id).map_or(from, |(first, _)| *first);
-                self.unsure.insert(*id, (first, to));
+                let first = self.possible_losses.get(id).map_or(from, |(first, _)| *first);
+                self.possible_losses.insert(*id, (first, to));
             }
         }
     }
 
-    fn frame(&mut self, header: &FrameHeader, entry: Option<Entry>) {
+    fn replay_frame(&mut self, header: &FrameHeader, entry: Option<Entry>) {
         if header.kind == FrameKind::Idle || header.sequence < self.oldest_needed {
             return;
         }
@@ -110,17 +120,17 @@ impl Replay {
             return;
         }
         if !self.partitions.contains_key(&header.id) {
-            self.appear(header.id);
+            self.add_partition(header.id);
         }
         let Some(state) = self.partitions.get_mut(&header.id) else { return };
         if header.sequence <= state.spilled_through {
             state.last_sequence = header.sequence;
             return;
         }
-        if let Some((from, to)) = self.unsure.remove(&header.id) {
+        if let Some((from, to)) = self.possible_losses.remove(&header.id) {
             state.is_suspect |= (from..=to).contains(&header.previous_sequence);
         }
-        let before = state.note_frame(header.sequence);
+        let before = state.record_frame(header.sequence);
         let is_linked = header.previous_sequence == before
             || header.previous_sequence <= state.entry.spilled_through;
         match header.kind {
@@ -137,19 +147,20 @@ impl Replay {
         }
     }
 
-    /// A partition that no checkpoint knows: created since, or come back after its removal.
-    fn appear(&mut self, id: TopicIdPartition) {
+    /// Adds a partition that is not in the checkpoint: it was created since, or re-created after
+    /// its removal.
+    fn add_partition(&mut self, id: TopicIdPartition) {
         let spilled_through = self.tombstones.remove(&id).unwrap_or_default();
         let state = LogState::from_entry(PartitionEntry::fresh(spilled_through));
         if let Some((from, to)) = self.lost.filter(|(_, to)| spilled_through < *to) {
-            self.unsure.insert(id, (from, to));
+            self.possible_losses.insert(id, (from, to));
         }
         self.partitions.insert(id, state);
     }
 }
 
-/// `is_linked` says that no frame of the partition is missing in front of this one: then offsets
-/// that are missing never were there.
+/// Replays an append frame. `is_linked` means that no earlier frame of the partition is missing, so
+/// an offset gap is a compaction hole and not damage.
 fn replay_append(
     state: &mut LogState,
     header: &FrameHeader,
@@ -158,8 +169,8 @@ fn replay_append(
 ) {
     let (base, end) = (header.base_offset, header.last_offset.plus(1));
     if base < state.log_end {
-        // Only after a loss: a truncation between the two frames is gone. Which of the two is
-        // right, nobody here can say.
+        // Overlapping offsets mean that a truncate frame between the two appends was lost. There is
+        // no way to tell locally which batch is right.
         state.is_suspect = true;
         return;
     }
@@ -174,19 +185,20 @@ fn replay_append(
 }
 
 fn finish(state: &mut LogState) {
-    // What the checkpoint says was there, was there.
+    // The checkpoint proves that the log reached its log start offset and high watermark, so a
+    // shorter log has lost records.
     let proven = state.log_start.max(state.high_watermark);
     if state.log_end < proven {
         let gap = state.log_end..proven;
         state.append_damaged(gap);
     }
-    // It is as new as the checkpoint, and older truncations were played over it; the log start was
-    // never above it.
+    // The high watermark is as recent as the checkpoint, but replaying older truncations may have
+    // lowered it. It was never below the log start offset.
     state.high_watermark = state.high_watermark.max(state.log_start).min(state.log_end);
     state.durable_end = state.log_end;
     state.unsynced_bytes = 0;
-    assert!(!state.has_pending_cut(), "whatever is replayed is durable");
+    assert!(!state.has_pending_truncation(), "whatever is replayed is durable");
     assert!(state.log_start <= state.log_end, "a log starts at its end at the latest");
     let end: Offset = state.log_end;
-    state.snapshots.retain(|snapshot| snapshot.tag <= end);
+    state.snapshots.retain(|snapshot| snapshot.end_offset <= end);
 }

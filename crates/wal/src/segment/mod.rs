@@ -1,27 +1,29 @@
-//! One partition on disk: Kafka's `.log` files with 20-digit names, each with an index of ours.
+//! A partition's segments on disk: Kafka-format `.log` files with 20-digit names, each with a
+//! Tidelog index.
 //!
-//! One writer, many readers. A segment ends where the next one's name begins. A partition has no
-//! directory before its first append. Nothing is durable before [`Segments::sync`], what
-//! [`Segments::open`] unlinked included; only [`Segments::cut`], [`Segments::reset`] and the
-//! removals are durable when they return.
+//! There is one writer and any number of readers. A segment ends at the next segment's base offset.
+//! A partition has no directory before its first append. No change is durable before
+//! [`Segments::sync`], including the unlinks of [`Segments::open`]. The exceptions are
+//! [`Segments::truncate`], [`Segments::reset`] and the removals, which are durable when they
+//! return.
 
-mod batches;
-mod damaged;
-mod disk;
-mod early;
-mod ends;
-mod file;
-mod long;
-mod lost;
-mod pieces;
-mod plan;
-mod reader;
-mod rebuild;
-mod region;
-mod sendable;
+mod adopt_early;
+mod batch_scan;
+mod cold_reader;
+mod damage_location;
+mod damaged_reads;
+mod fs_ops;
+mod lifecycle;
+mod log_segment;
+mod read_region;
+mod rebuild_index;
+mod roll;
+mod sendfile;
+mod summaries;
 mod swap;
-mod times;
-mod whereabouts;
+mod timestamp_search;
+mod trim;
+mod unreadable_blocks;
 mod write;
 
 #[cfg(test)]
@@ -38,49 +40,50 @@ use std::{
 use tidelog_types::{Entry, Offset};
 
 pub(crate) use self::{
-    batches::{Holes, batches_of, header_at, hold_records, is_whole},
-    damaged::DamagedInterval,
-    disk::{remove_dirs, remove_if_there, sync_error, write_error},
-    early::Adopted,
-    file::{base_of, paths_of},
-};
-use self::{
-    disk::sync_dir,
-    file::Extent,
-    lost::{LostBlocks, is_lost},
-    plan::{Active, Run},
-    swap::Swap,
+    adopt_early::AdoptOutcome,
+    batch_scan::{Holes, batches_of, contains_records, has_valid_crc, header_at},
+    damaged_reads::DamagedInterval,
+    fs_ops::{remove_dirs, remove_if_exists, sync_error, write_error},
+    log_segment::{base_of, paths_of},
 };
 pub use self::{
-    disk::{SegmentError, remove_dir},
-    reader::{Headers, SegmentReader},
-    whereabouts::Whereabouts,
+    cold_reader::{Headers, SegmentReader},
+    damage_location::DamageLocation,
+    fs_ops::{SegmentError, remove_dir},
 };
 pub(crate) use self::{
-    file::Segment,
-    pieces::filling,
-    plan::{Filling, SegmentLimits},
-    reader::{SegmentRead, Take},
-    region::Region,
-    swap::{Compacted, CompactedWriter, intended_by},
-    times::{Candidates, LatestCandidates},
+    cold_reader::{ReadRequest, SegmentRead},
+    log_segment::Segment,
+    read_region::FileRegion,
+    roll::{RollTracker, SegmentLimits},
+    summaries::roll_tracker,
+    swap::{CompactedSegment, CompactedWriter, swap_range_of},
+    timestamp_search::{MaxTimestampCandidates, TimestampCandidates},
 };
-use tidelog_journal::{env::Open, error::Fatal};
+use self::{
+    fs_ops::sync_dir,
+    log_segment::SegmentExtent,
+    roll::{ActiveSegment, SegmentRun},
+    swap::Swap,
+    unreadable_blocks::{UnreadableBlocks, is_missing_or_unreadable},
+};
+use tidelog_journal::{env::OpenMode, error::Fatal};
 
 use crate::{
     config::LogSettings,
     files::file_cache::{FileCache, WriteHandle},
-    index::{Interval, entry_position},
+    index::{IndexInterval, entry_position},
 };
 
-/// What a partition's segments are like.
+/// The settings for rolling and indexing a partition's segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentsConfig {
-    /// Bytes at which a segment is closed and the next one begun. `segment.bytes`
+    /// The size at which a new segment is rolled. `segment.bytes`
     pub segment_bytes: u64,
-    /// Milliseconds of records at which it is. `segment.ms`
+    /// The span of record timestamps, in milliseconds, at which a new segment is rolled.
+    /// `segment.ms`
     pub segment_ms: i64,
-    /// Milliseconds by which that is less, at random. `segment.jitter.ms`
+    /// The maximum random jitter subtracted from `segment_ms`. `segment.jitter.ms`
     pub segment_jitter_ms: i64,
     /// Bytes of batches between two entries of the index. `index.interval.bytes`
     pub index_interval_bytes: u32,
@@ -97,59 +100,62 @@ impl From<LogSettings> for SegmentsConfig {
     }
 }
 
-/// What [`Segments::open`] found.
+/// The damage that [`Segments::open`] detected.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SegmentsReport {
-    /// Offsets below the recovery point that are known to be unreadable. Damage inside of a closed
-    /// segment shows when it is read.
+    /// The ranges below the recovery point that are known to be unreadable. Damage inside a closed
+    /// segment is detected only when it is read.
     pub damaged: Vec<Range<Offset>>,
 }
 
-/// One partition's segments, for the one that writes them.
+/// The writer's handle to one partition's segments.
 #[derive(Debug)]
 pub struct Segments {
     files: Arc<FileCache>,
     dir: PathBuf,
     config: SegmentsConfig,
     reader: Arc<SegmentReader>,
-    /// Segments that begin below may have been compacted.
+    /// Segments that start below this offset may have been compacted.
     holes_below: Offset,
-    /// A compacted segment that is taking the place of others.
+    /// The swap in progress, if a compacted segment is replacing older ones.
     swapping: Option<Swap>,
-    /// The last segment's end cannot be written to: it is damaged, or others must follow it.
+    /// Whether the next append must roll a new segment, because the last segment's end is damaged
+    /// or cannot be appended to.
     must_roll: bool,
-    touched: Vec<(PathBuf, WriteHandle)>,
-    touched_dirs: BTreeSet<PathBuf>,
-    /// A segment that was begun and, because the disk was full, is not one yet. Its file must go
-    /// before the recovery point rises: its name would end the segment in front of it.
-    begun: Option<Arc<Segment>>,
-    /// Files were closed that only a sync of everything covers.
-    owes_sync_all: bool,
-    /// When the last write was, for [`FileCache::is_synced_since`].
+    dirty_files: Vec<(PathBuf, WriteHandle)>,
+    dirty_dirs: BTreeSet<PathBuf>,
+    /// A new segment whose first write failed on a full disk. Its file must be deleted before the
+    /// recovery point advances, because its name would mark the end of the previous segment.
+    incomplete_segment: Option<Arc<Segment>>,
+    /// Whether unsynced files were closed, so that only a file-system-wide sync can make them
+    /// durable.
+    needs_sync_all: bool,
+    /// The sync mark taken at the last write, for [`FileCache::is_synced_since`].
     write_mark: u64,
-    /// Until somebody asks.
-    lost_end: Option<LostEnd>,
-    /// The last segment's file, if it goes on behind the batches with what is no part of the log:
-    /// it was used before, or a write to it or its index failed.
-    long_last: Option<PathBuf>,
-    /// Segments whose files are to be cut to their batches.
+    /// An unreadable segment end that an append found, kept until the spill thread reports it.
+    unreadable_end: Option<UnreadableEnd>,
+    /// The last segment's file, if it may have stale bytes after its batches: it was recycled, or a
+    /// write to it or its index failed.
+    oversized_last: Option<PathBuf>,
+    /// The segments whose files still have to be trimmed to the end of their batches.
     untrimmed: Vec<Arc<Segment>>,
 }
 
-/// The end of a segment's file that the disk cannot read, so that the log went on in a new segment.
+/// The unreadable end of a segment's log or index file, which forced a new segment to be rolled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LostEnd {
+pub(crate) struct UnreadableEnd {
     pub(crate) file: PathBuf,
-    /// What lies there; `None` for an index, which is made anew.
+    /// The offsets in the unreadable block. `None` for an index, which can be rebuilt.
     pub(crate) offsets: Option<Range<Offset>>,
 }
 
 impl Segments {
-    /// Appends placed batches. Those that are here already are passed over, so that the same call
-    /// may be made again after an error that allows it: what was written until then stays.
+    /// Appends batches whose offsets are already assigned. Skips batches that are already in the
+    /// segments, so the call can be repeated after a retriable error without losing what was
+    /// written.
     ///
     /// # Errors
-    /// As [`SegmentError`] says.
+    /// See [`SegmentError`].
     pub fn append(&mut self, entries: &[Entry]) -> Result<(), SegmentError> {
         self.append_after_damage(entries, Offset::ZERO)
     }
@@ -162,61 +168,62 @@ impl Segments {
         damaged_below: Offset,
     ) -> Result<(), SegmentError> {
         let end = self.end_offset();
-        let new = entries.partition_point(|entry| entry.facts().next_offset() <= end);
+        let new = entries.partition_point(|entry| entry.batch_header().next_offset() <= end);
         let entries = &entries[new..];
         let Some(first) = entries.first() else { return Ok(()) };
-        assert!(first.facts().base_offset >= end, "a batch overlaps the segments' end");
+        assert!(first.batch_header().base_offset >= end, "a batch overlaps the segments' end");
         self.finish_swap()?;
-        self.remove_begun()?;
+        self.remove_incomplete()?;
         let limits = SegmentLimits {
             holes_below: self.holes_below,
             damaged_below,
             ..SegmentLimits::new(&self.config, &self.dir)
         };
         let active = self.active()?;
-        for run in plan::runs(active, end, entries, &limits) {
+        for run in roll::runs(active, end, entries, &limits) {
             self.write_run(&run)?;
         }
         Ok(())
     }
 
-    /// Makes everything durable that was touched since the last call: files, then names.
+    /// Syncs everything modified since the last call: first the files, then their directories.
     ///
     /// # Errors
-    /// [`SegmentError::Fatal`] for any error of a sync.
+    /// [`SegmentError::Fatal`] if any sync fails.
     pub fn sync(&mut self) -> Result<(), SegmentError> {
         self.finish_swap()?;
-        self.remove_begun()?;
-        let is_clean = self.touched_dirs.is_empty() && self.touched.is_empty();
-        if is_clean && !self.owes_sync_all {
+        self.remove_incomplete()?;
+        let is_clean = self.dirty_dirs.is_empty() && self.dirty_files.is_empty();
+        if is_clean && !self.needs_sync_all {
             return Ok(());
         }
         if !self.files.is_synced_since(self.write_mark)
-            && (self.owes_sync_all || self.files.prefers_sync_all(&self.dir))
+            && (self.needs_sync_all || self.files.prefers_sync_all(&self.dir))
         {
             self.files.sync_all(&self.dir)?;
         }
         if self.files.is_synced_since(self.write_mark) {
-            self.touched.clear();
-            self.touched_dirs.clear();
-            self.owes_sync_all = false;
+            self.dirty_files.clear();
+            self.dirty_dirs.clear();
+            self.needs_sync_all = false;
             return Ok(());
         }
         self.sync_files()?;
-        // The names of the deepest directories first: a name is only as durable as those above.
-        while let Some(dir) = self.touched_dirs.last() {
+        // Sync the deepest directories first. An entry is durable only once all its parent
+        // directories are too.
+        while let Some(dir) = self.dirty_dirs.last() {
             sync_dir(&**self.files.fs(), dir)?;
-            self.touched_dirs.pop_last();
+            self.dirty_dirs.pop_last();
         }
         Ok(())
     }
 
-    /// What the last append could not go on with, if there was such an end.
-    pub(crate) fn take_lost_end(&mut self) -> Option<LostEnd> {
-        self.lost_end.take()
+    /// Takes the unreadable segment end that the last append found, if any.
+    pub(crate) fn take_unreadable_end(&mut self) -> Option<UnreadableEnd> {
+        self.unreadable_end.take()
     }
 
-    /// Offsets that are missing below never were there.
+    /// Declares that offset gaps below `below` are compaction holes, not damage.
     pub(crate) fn expect_holes(&mut self, below: Offset) {
         if below > self.holes_below {
             self.holes_below = below;
@@ -226,39 +233,39 @@ impl Segments {
         }
     }
 
-    /// What segments are like from the next batch on.
+    /// Changes the segment settings, effective from the next batch.
     pub fn set_config(&mut self, config: SegmentsConfig) {
         self.config = config;
     }
 
-    /// The offset behind the last batch.
+    /// Returns the offset after the last batch.
     #[must_use]
     pub fn end_offset(&self) -> Offset {
         self.reader.end_offset()
     }
 
-    /// First offset that is still here.
+    /// Returns the first offset that the segments still hold.
     #[must_use]
     pub fn start_offset(&self) -> Offset {
         self.reader.start_offset()
     }
 
-    /// Bytes of all segments.
+    /// Returns the total size of all segments.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.reader.bytes()
     }
 
-    /// For those who read.
+    /// Returns the shared handle for reading these segments.
     #[must_use]
     pub fn reader(&self) -> Arc<SegmentReader> {
         Arc::clone(&self.reader)
     }
 
-    fn active(&self) -> Result<Option<Active>, SegmentError> {
-        // Nothing else is written to a file that frames of the WAL need.
-        let is_held = self.last().is_some_and(|last| last.is_held());
-        let active = match self.must_roll || is_held {
+    fn active(&self) -> Result<Option<ActiveSegment>, SegmentError> {
+        // Never append to a pinned early file, because WAL frames still need its bytes.
+        let is_pinned = self.last().is_some_and(|last| last.is_pinned());
+        let active = match self.must_roll || is_pinned {
             true => Ok(None),
             false => self.reader.active(&self.files, &self.config),
         };
@@ -269,50 +276,51 @@ impl Segments {
         self.reader.view().segments.last().cloned()
     }
 
-    fn segment(&self, base: Offset, extent: Option<Extent>) -> Segment {
+    fn segment(&self, base: Offset, extent: Option<SegmentExtent>) -> Segment {
         let interval_bytes = self.config.index_interval_bytes;
         let holes = if base < self.holes_below { Holes::Allowed } else { Holes::None };
         Segment::new(&self.files, &self.dir, base, interval_bytes, holes, extent)
     }
 
-    fn write_run(&mut self, run: &Run<'_>) -> Result<(), SegmentError> {
-        let last = self.last().filter(|_| run.begins.is_none());
-        let goes_on = match &last {
-            Some(last) => self.can_go_on(last)?,
+    fn write_run(&mut self, run: &SegmentRun<'_>) -> Result<(), SegmentError> {
+        let last = self.last().filter(|_| run.roll_at.is_none());
+        let appends_to_last = match &last {
+            Some(last) => self.can_append(last)?,
             None => false,
         };
-        let segment = match last.filter(|_| goes_on) {
+        let segment = match last.filter(|_| appends_to_last) {
             Some(last) => last,
             None => {
-                let first = run.entries[0].facts().base_offset;
+                let first = run.entries[0].batch_header().base_offset;
                 let end = self.end_offset();
                 let base = if first <= self.holes_below { end.min(first) } else { first };
-                self.begin_segment(run.begins.unwrap_or(base))?
+                self.roll_segment(run.roll_at.unwrap_or(base))?
             }
         };
         let extent = segment.known_extent();
-        let may_be_long = self.may_be_long(&segment);
-        self.handle(&segment.log)?;
-        let log = &*self.touched[self.touched.len() - 1].1.file;
+        let may_be_oversized = self.may_be_oversized(&segment);
+        self.open_for_write(&segment.log)?;
+        let log = &*self.dirty_files[self.dirty_files.len() - 1].1.file;
         let write = || {
-            // A disk that was full may have left part of a batch.
-            if !may_be_long && log.len()? != extent.bytes() {
+            // An earlier write on a full disk may have left a partial batch; remove it.
+            if !may_be_oversized && log.len()? != extent.bytes() {
                 log.set_len(extent.bytes())?;
             }
             write::write_entries(&self.files, &segment.log, log, extent.bytes(), run.entries)
         };
         if let Err(error) = write() {
-            // Part of a batch only takes room. Where it stays, the file is long.
-            if !may_be_long && log.set_len(extent.bytes()).is_err() {
-                self.long_last = Some(segment.log.clone());
+            // Remove the partial batch to free its space. If that fails, remember that the file is
+            // oversized.
+            if !may_be_oversized && log.set_len(extent.bytes()).is_err() {
+                self.oversized_last = Some(segment.log.clone());
             }
             return Err(write_error("cannot write", &segment.log, error));
         }
-        let published = self.publish_run(&segment, run.entries, !goes_on);
-        published.inspect_err(|_| self.long_last = Some(segment.log.clone()))
+        let published = self.publish_run(&segment, run.entries, !appends_to_last);
+        published.inspect_err(|_| self.oversized_last = Some(segment.log.clone()))
     }
 
-    /// Makes batches that lie in a segment's file a part of the log.
+    /// Indexes batches that are already in a segment's file, and makes them visible to readers.
     fn publish_run(
         &mut self,
         segment: &Arc<Segment>,
@@ -323,98 +331,102 @@ impl Segments {
         let mut complete = Vec::new();
         let mut open = add_entries(extent.open, entries, &self.config, &mut complete);
         if open.bytes > 0 {
-            // However few they are: what no entry covers could lose its leader epoch unnoticed.
+            // Index the remaining batches even if they are few, because a corrupt leader epoch goes
+            // undetected in batches without an index entry.
             complete.push(open);
             open = open.following();
         }
         self.publish(segment, &complete, open)?;
         if is_new {
-            segment.set_first_timestamp_ms(plan::timestamp_of(&entries[0].facts()));
+            segment.set_first_timestamp_ms(roll::timestamp_of(&entries[0].batch_header()));
             self.reader.view_mut().segments.push(Arc::clone(segment));
-            self.begun = None;
+            self.incomplete_segment = None;
             self.must_roll = false;
         }
         self.reader.set_end(open.next);
         self.write_mark = self.files.write_mark();
-        if self.files.is_short_of_writers() {
+        if self.files.has_too_many_writers() {
             self.close_files()?;
         }
         Ok(())
     }
 
-    /// Opens the last segment's files; whether more can be written to them. A log does not go on
-    /// behind a block that cannot be read.
-    fn can_go_on(&mut self, segment: &Segment) -> Result<bool, SegmentError> {
-        let log = (&segment.log, &segment.lost, segment.known_extent().bytes());
-        Ok(self.can_write(segment, log)? && self.can_index(segment)?)
+    /// Opens the last segment's files, and returns whether they can be appended to. Nothing is
+    /// appended after an unreadable block.
+    fn can_append(&mut self, segment: &Segment) -> Result<bool, SegmentError> {
+        let log = (&segment.log, &segment.unreadable, segment.known_extent().bytes());
+        Ok(self.can_write(segment, log)? && self.can_append_index(segment)?)
     }
 
-    /// The same for the index alone.
-    fn can_index(&mut self, segment: &Segment) -> Result<bool, SegmentError> {
+    /// Opens a segment's index, and returns whether it can be appended to.
+    fn can_append_index(&mut self, segment: &Segment) -> Result<bool, SegmentError> {
         let end = entry_position(segment.known_extent().entries);
-        self.can_write(segment, (&segment.index, &segment.lost_index, end))
+        self.can_write(segment, (&segment.index, &segment.unreadable_index, end))
     }
 
-    /// Whether a file of a segment can be written to from `end` on.
+    /// Opens one of a segment's files, and returns whether it can be written from position `end`
+    /// on.
     fn can_write(
         &mut self,
         segment: &Segment,
-        (path, lost, end): (&PathBuf, &LostBlocks, u64),
+        (path, unreadable, end): (&PathBuf, &UnreadableBlocks, u64),
     ) -> Result<bool, SegmentError> {
-        if self.touched.iter().any(|(touched, _)| touched == path) {
+        if self.dirty_files.iter().any(|(touched, _)| touched == path) {
             return Ok(true);
         }
-        let opened = self.files.write(path, Open::Write);
-        let looked = opened.and_then(|handle| {
-            let can_go_on = lost.can_go_on(&*handle.file, end)?;
-            self.touched.push((path.clone(), handle));
-            Ok(can_go_on)
+        let opened = self.files.write(path, OpenMode::Write);
+        let checked = opened.and_then(|handle| {
+            let can_append = unreadable.can_append(&*handle.file, end)?;
+            self.dirty_files.push((path.clone(), handle));
+            Ok(can_append)
         });
-        match looked {
-            Err(error) if !is_lost(&error) => Err(write_error("cannot open", path, error)),
+        match checked {
+            Err(error) if !is_missing_or_unreadable(&error) => {
+                Err(write_error("cannot open", path, error))
+            }
             Ok(true) => Ok(true),
             Ok(false) | Err(_) => {
                 let is_log = *path == segment.log;
                 let offsets = is_log.then(|| segment.last_block(&self.files));
-                self.lost_end = Some(LostEnd { file: path.clone(), offsets });
+                self.unreadable_end = Some(UnreadableEnd { file: path.clone(), offsets });
                 Ok(false)
             }
         }
     }
 
-    /// Closes the files of the last segment and begins one behind it.
-    fn begin_segment(&mut self, base: Offset) -> Result<Arc<Segment>, SegmentError> {
+    /// Closes the last segment and rolls a new one at `base`, with a recycled file if possible.
+    fn roll_segment(&mut self, base: Offset) -> Result<Arc<Segment>, SegmentError> {
         let segment = self.prepare_segment(base)?;
         self.reuse_file(&segment);
         Ok(segment)
     }
 
-    /// The same without a file.
+    /// Closes the last segment and prepares a new one at `base`, without creating its file.
     fn prepare_segment(&mut self, base: Offset) -> Result<Arc<Segment>, SegmentError> {
         self.close_last()?;
         self.sync_files()?;
         let fs = Arc::clone(self.files.fs());
         fs.create_dir_all(&self.dir)
             .map_err(|error| write_error("cannot create", &self.dir, error))?;
-        // Its name, its topic's, and that of the directory of all topics.
-        self.touched_dirs.extend(self.dir.ancestors().take(4).map(Path::to_owned));
-        let segment = Arc::new(self.segment(base, Some(Extent::empty(base))));
-        self.begun = Some(Arc::clone(&segment));
+        // The partition's directory and its ancestors up to the data directory all need a sync.
+        self.dirty_dirs.extend(self.dir.ancestors().take(4).map(Path::to_owned));
+        let segment = Arc::new(self.segment(base, Some(SegmentExtent::empty(base))));
+        self.incomplete_segment = Some(Arc::clone(&segment));
         Ok(segment)
     }
 
-    /// Gives a segment a file that was used before, if there is one and the segment in front of it
-    /// was as large: of a small one most would lie idle.
+    /// Gives a new segment a recycled file, if there is one of about the previous segment's size. A
+    /// small segment would leave most of a large file unused.
     fn reuse_file(&mut self, segment: &Segment) {
         let Some(last) = self.last() else { return };
         let fs = &**self.files.fs();
         let Ok(bytes) = last.bytes(&self.files) else { return };
-        let taken = self.files.spares().take(fs, &self.dir, bytes);
+        let taken = self.files.recycled_segments().take(fs, &self.dir, bytes);
         let mut unusable = taken.unusable;
-        if let Some(spare) = taken.used {
-            match fs.rename(&spare, &segment.log) {
-                Ok(()) => self.long_last = Some(segment.log.clone()),
-                Err(_) => unusable.push(spare),
+        if let Some(recycled) = taken.reusable {
+            match fs.rename(&recycled, &segment.log) {
+                Ok(()) => self.oversized_last = Some(segment.log.clone()),
+                Err(_) => unusable.push(recycled),
             }
         }
         for path in unusable {
@@ -422,14 +434,15 @@ impl Segments {
         }
     }
 
-    fn remove_begun(&mut self) -> Result<(), SegmentError> {
-        if let Some(begun) = self.begun.take() {
-            self.touched.retain(|(path, _)| *path != begun.log && *path != begun.index);
-            self.touched_dirs.insert(self.dir.clone());
+    fn remove_incomplete(&mut self) -> Result<(), SegmentError> {
+        if let Some(incomplete) = self.incomplete_segment.take() {
+            self.dirty_files
+                .retain(|(path, _)| *path != incomplete.log && *path != incomplete.index);
+            self.dirty_dirs.insert(self.dir.clone());
             self.write_mark = self.files.write_mark();
-            let removed = self.unlink(&begun);
+            let removed = self.unlink(&incomplete);
             if removed.is_err() {
-                self.begun = Some(begun);
+                self.incomplete_segment = Some(incomplete);
             }
             return removed;
         }
@@ -439,48 +452,49 @@ impl Segments {
     fn publish(
         &mut self,
         segment: &Segment,
-        complete: &[Interval],
-        open: Interval,
+        complete: &[IndexInterval],
+        open: IndexInterval,
     ) -> Result<(), SegmentError> {
         let mut index = None;
         if !complete.is_empty() {
-            self.handle(&segment.index)?;
+            self.open_for_write(&segment.index)?;
             if segment.known_extent().entries == 0 {
-                self.touched_dirs.insert(self.dir.clone());
+                self.dirty_dirs.insert(self.dir.clone());
             }
-            index = self.touched.last().map(|(_, handle)| &*handle.file);
+            index = self.dirty_files.last().map(|(_, handle)| &*handle.file);
         }
         let published = segment.publish(index, complete, open);
         published.map_err(|error| write_error("cannot write", &segment.index, error))
     }
 
-    /// Makes the file the last of those touched, opened if it was not among them.
-    fn handle(&mut self, path: &Path) -> Result<(), SegmentError> {
-        let found = match self.touched.iter().position(|(touched, _)| touched == path) {
-            Some(at) => self.touched.remove(at),
+    /// Moves the file to the end of the dirty files, opening it for writing if necessary.
+    fn open_for_write(&mut self, path: &Path) -> Result<(), SegmentError> {
+        let entry = match self.dirty_files.iter().position(|(touched, _)| touched == path) {
+            Some(index) => self.dirty_files.remove(index),
             None => {
-                let opened = self.files.write(path, Open::CreateOrOpen);
+                let opened = self.files.write(path, OpenMode::CreateOrOpen);
                 let handle = opened.map_err(|error| write_error("cannot open", path, error))?;
                 (path.to_owned(), handle)
             }
         };
-        self.touched.push(found);
+        self.dirty_files.push(entry);
         self.write_mark = self.files.write_mark();
         Ok(())
     }
 
-    /// Closes what is open for writing: a sync of everything covers it later, or it is synced now.
+    /// Closes the files open for writing. They are synced now, unless a file-system-wide sync can
+    /// cover them later.
     fn close_files(&mut self) -> Result<(), SegmentError> {
         if !self.files.fs().can_sync_all(&self.dir) {
             return self.sync_files();
         }
-        self.owes_sync_all |= !self.touched.is_empty();
-        self.touched.clear();
+        self.needs_sync_all |= !self.dirty_files.is_empty();
+        self.dirty_files.clear();
         Ok(())
     }
 
     fn sync_files(&mut self) -> Result<(), SegmentError> {
-        for (path, handle) in self.touched.drain(..) {
+        for (path, handle) in self.dirty_files.drain(..) {
             handle.file.sync().map_err(|error| Fatal::new("cannot sync", &path, error))?;
         }
         Ok(())
@@ -495,14 +509,14 @@ impl Segments {
 }
 
 fn add_entries(
-    mut open: Interval,
+    mut open: IndexInterval,
     entries: &[Entry],
     config: &SegmentsConfig,
-    complete: &mut Vec<Interval>,
-) -> Interval {
+    complete: &mut Vec<IndexInterval>,
+) -> IndexInterval {
     for entry in entries {
-        assert!(entry.facts().base_offset >= open.next, "batches follow each other");
-        open.add(&entry.header, &entry.facts());
+        assert!(entry.batch_header().base_offset >= open.next, "batches follow each other");
+        open.add(&entry.header, &entry.batch_header());
         if open.bytes >= u64::from(config.index_interval_bytes) {
             complete.push(open);
             open = open.following();

@@ -1,9 +1,10 @@
-//! Puts a compacted segment in the place of those that it was made of, so that nobody, at no time
-//! and after no crash, sees a part of it, or it beside one of them.
+//! Atomically replaces old segments with their compacted segment. No reader ever sees a partial
+//! result, or old and new together, even after a crash.
 //!
-//! Its files are written under names of no segment and synced. A rename makes them an intent that
-//! names what it replaces, and the intent is made durable; then the old segments go, durably; then
-//! it takes its own name. Whoever finds an intent goes on from there.
+//! The new files are written as `*.cleaned` and synced. Renaming them to `*.swap` records the
+//! intent to replace the offset range in their name. Then the old segments are removed, and finally
+//! the new files get their segment names. Each step is durable before the next, and recovery
+//! completes any `*.swap` file that it finds.
 
 use std::{
     io,
@@ -14,32 +15,34 @@ use std::{
 };
 
 use tidelog_journal::{
-    env::{FileSystem, Open},
+    env::{FileSystem, OpenMode},
     error::Fatal,
 };
 use tidelog_types::{Entry, Offset};
 
 use super::{
     Holes, SegmentError, Segments,
-    disk::{remove_if_there, sync_dir, write_error},
-    file::{Extent, Segment, paths_of},
+    fs_ops::{remove_if_exists, sync_dir, write_error},
+    log_segment::{Segment, SegmentExtent, paths_of},
     write::write_entries,
 };
 use crate::{
     files::file_cache::{FileCache, WriteHandle},
-    index::Interval,
+    index::IndexInterval,
 };
 
-/// Bytes that are gathered for one write.
+/// The number of bytes buffered for one write.
 const PENDING_BYTES: usize = 1 << 20;
-/// What names end in of files that are being written: rubbish after a crash.
-const PREPARED: &str = "cleaned";
-/// What names end in of files that take the place of others: to be completed after a crash.
-const INTENDED: &str = "swap";
+/// The extension of compaction output that is still being written. Such files are deleted after a
+/// crash.
+const CLEANED: &str = "cleaned";
+/// The extension of finished compaction output that is replacing old segments. Recovery completes
+/// the swap.
+const SWAP: &str = "swap";
 const LOG: &str = "log";
 const INDEX: &str = "seek";
 
-/// A compacted segment on its way to the disk.
+/// Writes a compacted segment to temporary files.
 #[derive(Debug)]
 pub(crate) struct CompactedWriter {
     files: Arc<FileCache>,
@@ -47,31 +50,31 @@ pub(crate) struct CompactedWriter {
     range: ReplacedRange,
     log: WriteHandle,
     interval_bytes: u32,
-    complete: Vec<Interval>,
-    open: Interval,
+    complete: Vec<IndexInterval>,
+    open: IndexInterval,
     pending: Vec<Entry>,
     pending_bytes: usize,
     written: u64,
 }
 
-/// A compacted segment that lies on the disk, synced, and is part of no log yet.
+/// A compacted segment that is synced to disk but not yet part of the log.
 #[derive(Debug)]
-pub(crate) struct Compacted {
+pub(crate) struct CompactedSegment {
     dir: PathBuf,
     range: ReplacedRange,
     interval_bytes: u32,
-    extent: Extent,
+    extent: SegmentExtent,
 }
 
-/// The offsets whose segments a compacted one replaces: from the first one's base to where the next
-/// one begins.
+/// The offsets that a compacted segment replaces: from the first old segment's base offset to the
+/// base offset of the segment after the last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ReplacedRange {
     base: Offset,
     end: Offset,
 }
 
-/// A swap that has begun. Each stage may be done again.
+/// A segment swap in progress. Each stage is idempotent, so it can be retried.
 #[derive(Debug)]
 pub(super) struct Swap {
     range: ReplacedRange,
@@ -83,19 +86,19 @@ pub(super) struct Swap {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SwapStage {
-    /// The intent is there, durable or not.
+    /// The `*.swap` files exist, but may not be durable yet.
     Intended,
-    /// It is durable, and the old segments are gone, durably or not.
-    Cleared,
-    /// That is durable, and the new one has its name, durably or not.
-    Named,
+    /// The `*.swap` files are durable and the old segments are removed, though perhaps not durably.
+    OldRemoved,
+    /// The removal is durable and the new segment has its final name, though perhaps not durably.
+    Renamed,
 }
 
 impl CompactedWriter {
-    /// Begins a segment that is to replace those from `base` to `end`.
+    /// Creates a writer for the segment that will replace those from `base` to `end`.
     ///
     /// # Errors
-    /// As [`SegmentError`] says.
+    /// See [`SegmentError`].
     pub(crate) fn create(
         files: &Arc<FileCache>,
         dir: &Path,
@@ -105,9 +108,9 @@ impl CompactedWriter {
     ) -> Result<CompactedWriter, SegmentError> {
         assert!(base < end, "a compacted segment replaces something");
         let range = ReplacedRange { base, end };
-        let path = range.path(dir, LOG, PREPARED);
-        remove_if_there(&**files.fs(), &path)?;
-        let opened = files.write(&path, Open::CreateNew);
+        let path = range.path(dir, LOG, CLEANED);
+        remove_if_exists(&**files.fs(), &path)?;
+        let opened = files.write(&path, OpenMode::CreateNew);
         Ok(CompactedWriter {
             files: Arc::clone(files),
             dir: dir.to_owned(),
@@ -115,19 +118,19 @@ impl CompactedWriter {
             log: opened.map_err(|error| write_error("cannot create", &path, error))?,
             interval_bytes,
             complete: Vec::new(),
-            open: Interval::first(base),
+            open: IndexInterval::first(base),
             pending: Vec::new(),
             pending_bytes: 0,
             written: 0,
         })
     }
 
-    /// Adds a batch behind those before.
+    /// Appends a batch to the compacted segment.
     ///
     /// # Errors
-    /// As [`SegmentError`] says.
+    /// See [`SegmentError`].
     pub(crate) fn add(&mut self, entry: Entry) -> Result<(), SegmentError> {
-        self.open.add(&entry.header, &entry.facts());
+        self.open.add(&entry.header, &entry.batch_header());
         assert!(self.open.next <= self.range.end, "a batch of another segment");
         if self.open.bytes >= u64::from(self.interval_bytes) {
             self.complete.push(self.open);
@@ -138,16 +141,16 @@ impl CompactedWriter {
         if self.pending_bytes >= PENDING_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Bytes of the batches so far.
+    /// Returns the size of the batches added so far.
     pub(crate) fn bytes(&self) -> u64 {
         self.written + self.pending_bytes as u64
     }
 
-    /// Writes what is left and the index, and syncs both.
+    /// Writes the remaining batches and the index, and syncs both files.
     ///
     /// # Errors
-    /// As [`SegmentError`] says.
-    pub(crate) fn finish(mut self) -> Result<Compacted, SegmentError> {
+    /// See [`SegmentError`].
+    pub(crate) fn finish(mut self) -> Result<CompactedSegment, SegmentError> {
         assert!(self.open.next == self.range.end, "a segment ends where the next one begins");
         self.write()?;
         if self.open.bytes > 0 {
@@ -155,28 +158,29 @@ impl CompactedWriter {
             self.open = self.open.following();
         }
         let CompactedWriter { files, dir, range, interval_bytes, complete, open, .. } = self;
-        let paths = range.paths(&dir, PREPARED);
+        let paths = range.paths(&dir, CLEANED);
         let [log, index] = paths.clone();
-        let segment = Segment::at(&files, range.base, paths, interval_bytes, Holes::Allowed, None);
-        remove_if_there(&**files.fs(), &index)?;
+        let segment =
+            Segment::with_paths(&files, range.base, paths, interval_bytes, Holes::Allowed, None);
+        remove_if_exists(&**files.fs(), &index)?;
         let failed = |error| write_error("cannot write", &index, error);
-        let handle = files.write(&index, Open::CreateNew).map_err(failed)?;
+        let handle = files.write(&index, OpenMode::CreateNew).map_err(failed)?;
         segment.publish(Some(&*handle.file), &complete, open).map_err(failed)?;
         handle.file.sync().map_err(|error| Fatal::new("cannot sync", &index, error))?;
         self.log.file.sync().map_err(|error| Fatal::new("cannot sync", &log, error))?;
-        Ok(Compacted { dir, range, interval_bytes, extent: segment.known_extent() })
+        Ok(CompactedSegment { dir, range, interval_bytes, extent: segment.known_extent() })
     }
 
-    /// Gives it up.
+    /// Deletes the partly written files.
     ///
     /// # Errors
-    /// As [`SegmentError`] says.
+    /// See [`SegmentError`].
     pub(crate) fn discard(self) -> Result<(), SegmentError> {
         discard(&**self.files.fs(), &self.dir, self.range)
     }
 
     fn write(&mut self) -> Result<(), SegmentError> {
-        let path = self.range.path(&self.dir, LOG, PREPARED);
+        let path = self.range.path(&self.dir, LOG, CLEANED);
         let written =
             write_entries(&self.files, &path, &*self.log.file, self.written, &self.pending);
         written.map_err(|error| write_error("cannot write", &path, error))?;
@@ -186,16 +190,16 @@ impl CompactedWriter {
     }
 }
 
-impl Compacted {
-    /// The offset behind the last segment that it replaces.
+impl CompactedSegment {
+    /// Returns the end offset of the last segment that this one replaces.
     pub(crate) fn end(&self) -> Offset {
         self.range.end
     }
 
-    /// Gives it up.
+    /// Deletes the compacted segment's files without swapping them in.
     ///
     /// # Errors
-    /// As [`SegmentError`] says.
+    /// See [`SegmentError`].
     pub(crate) fn discard(self, fs: &dyn FileSystem) -> Result<(), SegmentError> {
         discard(fs, &self.dir, self.range)
     }
@@ -210,13 +214,13 @@ impl ReplacedRange {
         [self.path(dir, LOG, state), self.path(dir, INDEX, state)]
     }
 
-    /// What an intent's name says; `None` for any other name.
-    fn of_intent(path: &Path) -> Option<ReplacedRange> {
+    /// Parses the range from a `*.log.swap` file name. Returns `None` for any other name.
+    fn from_swap_file(path: &Path) -> Option<ReplacedRange> {
         let stem = path.file_name()?.to_str()?.strip_suffix(".log.swap")?;
         let (base, end) = stem.split_once('-')?;
         let offset = |digits: &str| {
-            let lawful = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-            if lawful { digits.parse().ok().map(Offset) } else { None }
+            let is_valid = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
+            if is_valid { digits.parse().ok().map(Offset) } else { None }
         };
         let range = ReplacedRange { base: offset(base)?, end: offset(end)? };
         (range.base < range.end).then_some(range)
@@ -224,37 +228,39 @@ impl ReplacedRange {
 }
 
 impl Segments {
-    /// Puts a compacted segment in the place of those that it was made of, durably; their files go
-    /// after `delay`. False, and nothing has changed, where they are not all there any more.
-    /// Readers go on with what they have. The checkpoint must have told before of the holes.
+    /// Durably replaces old segments with their compacted segment, and deletes the old files after
+    /// `delay`. Returns false, leaving the log unchanged, if those segments are no longer all
+    /// present. Readers keep the data that they already have. The checkpoint must already record
+    /// the holes.
     ///
     /// # Errors
-    /// As [`SegmentError`] says. Where the swap had begun, any later call goes on with it.
+    /// See [`SegmentError`]. If the swap had started, any later call resumes it.
     pub(crate) fn replace(
         &mut self,
-        compacted: Compacted,
+        compacted: CompactedSegment,
         delay: Duration,
     ) -> Result<bool, SegmentError> {
         self.finish_swap()?;
-        let Compacted { range, interval_bytes, extent, .. } = compacted;
+        let CompactedSegment { range, interval_bytes, extent, .. } = compacted;
         let replaced = self.segments_of(range);
         if replaced.is_empty() {
             compacted.discard(&**self.files.fs())?;
             return Ok(false);
         }
         if extent.open.max_timestamp < 0 {
-            self.keep_age(range, &replaced);
+            self.preserve_age(range, &replaced);
         }
         for kind in [INDEX, LOG] {
-            let (from, to) = (range.path(&self.dir, kind, PREPARED), self.intent(range, kind));
+            let (from, to) = (range.path(&self.dir, kind, CLEANED), self.swap_path(range, kind));
             if let Err(error) = self.files.fs().rename(&from, &to) {
                 discard(&**self.files.fs(), &self.dir, range)?;
                 return Err(write_error("cannot rename", &from, error));
             }
         }
-        let paths = range.paths(&self.dir, INTENDED);
+        let paths = range.paths(&self.dir, SWAP);
         let (files, holes) = (&self.files, Holes::Allowed);
-        let segment = Segment::at(files, range.base, paths, interval_bytes, holes, Some(extent));
+        let segment =
+            Segment::with_paths(files, range.base, paths, interval_bytes, holes, Some(extent));
         let (segment, stage) = (Arc::new(segment), SwapStage::Intended);
         self.holes_below = self.holes_below.max(range.end);
         self.swapping = Some(Swap { range, segment, replaced, stage, delay });
@@ -262,13 +268,13 @@ impl Segments {
         Ok(true)
     }
 
-    /// A segment that holds no record any more counts as old as those that it replaces: by the time
-    /// when it was compacted, retention would keep it for longer.
-    fn keep_age(&self, range: ReplacedRange, replaced: &[Arc<Segment>]) {
+    /// Gives a compacted segment without records the age of the segments that it replaces.
+    /// Otherwise retention would count from the time of compaction and keep it longer.
+    fn preserve_age(&self, range: ReplacedRange, replaced: &[Arc<Segment>]) {
         let ends = replaced.iter().skip(1).map(|segment| segment.base).chain([range.end]);
         let ages = replaced.iter().zip(ends).map(|(old, end)| old.newest_ms(&self.files, end));
         let newest_ms = ages.collect::<io::Result<Vec<_>>>().map(|ages| ages.into_iter().max());
-        let path = range.path(&self.dir, LOG, PREPARED);
+        let path = range.path(&self.dir, LOG, CLEANED);
         let kept = newest_ms.and_then(|newest_ms| match newest_ms.flatten() {
             Some(newest_ms) => self.files.fs().set_modified_ms(&path, newest_ms),
             None => Ok(()),
@@ -281,65 +287,67 @@ impl Segments {
         }
     }
 
-    /// Goes on with a swap that has begun, if any.
+    /// Completes the swap in progress, if any.
     pub(super) fn finish_swap(&mut self) -> Result<(), SegmentError> {
         let Some(mut swap) = self.swapping.take() else { return Ok(()) };
-        let finished = self.go_on(&mut swap);
+        let finished = self.run_swap_stages(&mut swap);
         if finished.is_err() {
             self.swapping = Some(swap);
         }
         finished
     }
 
-    fn go_on(&mut self, swap: &mut Swap) -> Result<(), SegmentError> {
+    fn run_swap_stages(&mut self, swap: &mut Swap) -> Result<(), SegmentError> {
         if swap.stage == SwapStage::Intended {
             self.sync_own_dir()?;
-            // Read from where it lies now: the old ones are about to lose their names.
-            self.show(swap);
+            // Switch readers to the `*.swap` files now, because the old segments are about to be
+            // renamed.
+            self.publish_swap(swap);
             for old in &swap.replaced {
                 for path in [&old.log, &old.index] {
-                    self.files.removals().doom(&**self.files.fs(), path, swap.delay)?;
+                    self.files.removals().schedule_delete(&**self.files.fs(), path, swap.delay)?;
                 }
-                self.forget_mark(old)?;
+                self.remove_trim_marker(old)?;
             }
-            swap.stage = SwapStage::Cleared;
+            swap.stage = SwapStage::OldRemoved;
         }
-        if swap.stage == SwapStage::Cleared {
+        if swap.stage == SwapStage::OldRemoved {
             self.sync_own_dir()?;
-            self.name(swap)?;
-            swap.stage = SwapStage::Named;
+            self.rename_into_place(swap)?;
+            swap.stage = SwapStage::Renamed;
         }
         self.sync_own_dir()
     }
 
-    /// Gives the new segment its own name. The index comes second: without one a segment makes it
-    /// anew, but one of other batches would call these damaged.
-    fn name(&self, swap: &mut Swap) -> Result<(), SegmentError> {
+    /// Renames the new segment's files to their final names. The index goes second: a missing index
+    /// is rebuilt, but an index of other batches would report them as damaged.
+    fn rename_into_place(&self, swap: &mut Swap) -> Result<(), SegmentError> {
         let reader = Arc::clone(&self.reader);
         let mut view = reader.view_mut();
         let own = paths_of(&self.dir, swap.range.base);
-        for (from, to) in swap.range.paths(&self.dir, INTENDED).iter().zip(&own) {
+        for (from, to) in swap.range.paths(&self.dir, SWAP).iter().zip(&own) {
             match self.files.fs().rename(from, to) {
-                // It was renamed before the other one could not be.
+                // An earlier attempt already renamed this file and then failed on the other.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 renamed => renamed.map_err(|e| write_error("cannot rename", from, e))?,
             }
         }
         let (base, holes) = (swap.segment.base, swap.segment.holes());
         let (interval_bytes, extent) = (swap.segment.interval_bytes(), swap.segment.known_extent());
-        let named = Segment::at(&self.files, base, own, interval_bytes, holes, Some(extent));
-        let at = view.segments.partition_point(|segment| segment.base < base);
-        assert!(Arc::ptr_eq(&view.segments[at], &swap.segment), "it is in its place already");
+        let named =
+            Segment::with_paths(&self.files, base, own, interval_bytes, holes, Some(extent));
+        let index = view.segments.partition_point(|segment| segment.base < base);
+        assert!(Arc::ptr_eq(&view.segments[index], &swap.segment), "it is in its place already");
         if !swap.segment.is_reusable() {
-            named.note_sent();
+            named.mark_sent();
         }
-        swap.segment.forget(&self.files);
-        view.segments[at] = Arc::new(named);
+        swap.segment.close_descriptors(&self.files);
+        view.segments[index] = Arc::new(named);
         Ok(())
     }
 
-    /// Shows the new segment to readers instead of the old ones.
-    fn show(&self, swap: &Swap) {
+    /// Replaces the old segments with the new one in the readers' segment list.
+    fn publish_swap(&self, swap: &Swap) {
         let mut view = self.reader.view_mut();
         let start = view.segments.partition_point(|segment| segment.base < swap.range.base);
         let end = view.segments.partition_point(|segment| segment.base < swap.range.end);
@@ -348,57 +356,58 @@ impl Segments {
         }
         assert!(end - start == swap.replaced.len(), "what is replaced was counted");
         view.segments.splice(start..end, [Arc::clone(&swap.segment)]);
-        swap.replaced.iter().for_each(|old| old.forget(&self.files));
+        swap.replaced.iter().for_each(|old| old.close_descriptors(&self.files));
     }
 
-    /// The segments of exactly this range; none unless another one follows them.
+    /// Returns the segments that cover exactly `range`. Empty unless another segment follows them.
     fn segments_of(&self, range: ReplacedRange) -> Vec<Arc<Segment>> {
         let view = self.reader.view();
         let inside = |segment: &&Arc<Segment>| (range.base..range.end).contains(&segment.base);
         let found: Vec<_> = view.segments.iter().filter(inside).cloned().collect();
         let is_followed = view.segments.iter().any(|segment| segment.base == range.end);
-        let is_whole = found.first().is_some_and(|first| first.base == range.base);
-        if is_whole && is_followed { found } else { Vec::new() }
+        let starts_at_base = found.first().is_some_and(|first| first.base == range.base);
+        if starts_at_base && is_followed { found } else { Vec::new() }
     }
 
-    fn intent(&self, range: ReplacedRange, kind: &str) -> PathBuf {
-        range.path(&self.dir, kind, INTENDED)
+    fn swap_path(&self, range: ReplacedRange, kind: &str) -> PathBuf {
+        range.path(&self.dir, kind, SWAP)
     }
 }
 
-/// The offsets of the segments that a file is about to replace; `None` if it is no intent.
-pub(crate) fn intended_by(path: &Path) -> Option<Range<Offset>> {
-    ReplacedRange::of_intent(path).map(|range| range.base..range.end)
+/// Returns the offset range that a `*.log.swap` file replaces, or `None` for any other file.
+pub(crate) fn swap_range_of(path: &Path) -> Option<Range<Offset>> {
+    ReplacedRange::from_swap_file(path).map(|range| range.base..range.end)
 }
 
-/// Completes what an earlier process intended, and removes what it only prepared; whether names
-/// have changed.
-pub(super) fn settle_swaps(
+/// Completes the swaps that the previous process committed to, and deletes its unfinished
+/// `*.cleaned` files. Returns whether any file name changed.
+pub(super) fn recover_swaps(
     files: &FileCache,
     dir: &Path,
     names: &[PathBuf],
 ) -> Result<bool, SegmentError> {
     let mut has_changed = false;
-    for range in names.iter().filter_map(|name| ReplacedRange::of_intent(name)) {
-        complete(files, dir, range, names)?;
+    for range in names.iter().filter_map(|name| ReplacedRange::from_swap_file(name)) {
+        complete_swap(files, dir, range, names)?;
         has_changed = true;
     }
     let fs = &**files.fs();
-    let end_in = |ending: &'static str| {
+    let with_extension = |ending: &'static str| {
         names.iter().filter(move |name| name.extension().is_some_and(|found| found == ending))
     };
-    // What was prepared goes last: that it is there says what an index belongs to.
-    for index in end_in(INTENDED).filter(|name| ReplacedRange::of_intent(name).is_none()) {
-        has_changed |= settle_index(fs, dir, index, names)?;
+    // Delete `*.cleaned` files last: their presence tells whether a `*.seek.swap` index belongs to
+    // an uncommitted swap.
+    for index in with_extension(SWAP).filter(|name| ReplacedRange::from_swap_file(name).is_none()) {
+        has_changed |= recover_swap_index(fs, dir, index, names)?;
     }
-    for name in end_in(PREPARED) {
-        remove_if_there(fs, name)?;
+    for name in with_extension(CLEANED) {
+        remove_if_exists(fs, name)?;
         has_changed = true;
     }
     Ok(has_changed)
 }
 
-fn complete(
+fn complete_swap(
     files: &FileCache,
     dir: &Path,
     range: ReplacedRange,
@@ -407,22 +416,23 @@ fn complete(
     let fs = &**files.fs();
     sync_dir(fs, dir)?;
     for path in names {
-        let base = super::file::base_of(path).or_else(|| super::file::index_base_of(path));
+        let base =
+            super::log_segment::base_of(path).or_else(|| super::log_segment::index_base_of(path));
         if base.is_some_and(|base| (range.base..range.end).contains(&base)) {
-            files.removals().doom(fs, path, Duration::ZERO)?;
+            files.removals().schedule_delete(fs, path, Duration::ZERO)?;
         }
     }
     sync_dir(fs, dir)?;
     let [log, _] = paths_of(dir, range.base);
-    let intent = range.path(dir, LOG, INTENDED);
+    let intent = range.path(dir, LOG, SWAP);
     fs.rename(&intent, &log).map_err(|error| write_error("cannot rename", &intent, error))?;
     tracing::debug!(path = %log.display(), "a compacted segment has its place now");
     Ok(())
 }
 
-/// The index of a segment that has its name already gets its own. One whose segment has an index,
-/// or is not more than prepared yet, is left over.
-fn settle_index(
+/// Gives a `*.seek.swap` index its final name if its log file already has one. Deletes it instead
+/// if the segment has an index, or if its log is still a `*.cleaned` file.
+fn recover_swap_index(
     fs: &dyn FileSystem,
     dir: &Path,
     path: &Path,
@@ -447,15 +457,15 @@ fn settle_index(
     if exists(&log)? && !exists(&index)? && !names.iter().any(is_prepared) {
         fs.rename(path, &index).map_err(|error| write_error("cannot rename", path, error))?;
     } else {
-        remove_if_there(fs, path)?;
+        remove_if_exists(fs, path)?;
     }
     Ok(true)
 }
 
 fn discard(fs: &dyn FileSystem, dir: &Path, range: ReplacedRange) -> Result<(), SegmentError> {
-    for state in [INTENDED, PREPARED] {
+    for state in [SWAP, CLEANED] {
         for path in range.paths(dir, state) {
-            remove_if_there(fs, &path)?;
+            remove_if_exists(fs, &path)?;
         }
     }
     Ok(())

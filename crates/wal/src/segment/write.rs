@@ -1,4 +1,4 @@
-//! Puts batches behind the end of a segment file: past the page cache when they are many.
+//! Appends batches to a segment file, using direct I/O for large writes.
 
 use std::{
     io::{self, IoSlice},
@@ -6,17 +6,18 @@ use std::{
 };
 
 use tidelog_journal::{
+    buffer_pool::HUGE_PAGE_BYTES,
     direct_write::DirectWrite,
-    disk_buffers::HUGE_PAGE_BYTES,
     env::{DIRECT_ALIGN, File, read_exact_at, write_all_at},
 };
 use tidelog_types::Entry;
 
 use crate::files::file_cache::FileCache;
 
-/// From here on a pass goes past the page cache: writeback of so much would delay the log's syncs.
+/// The size at which a write uses direct I/O, because the writeback of that many dirty pages would
+/// delay the WAL's syncs.
 const DIRECT_BYTES_MIN: u64 = 256 << 10;
-/// Bytes of one direct write.
+/// The size of one direct write.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Writes the entries' bytes at `position`, which is the file's end.
@@ -32,7 +33,7 @@ pub(crate) fn write_entries(
         && let Some(direct) = files.write_direct(path)?
     {
         match write_direct(files, &*direct, file, position, entries) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => files.refuse_direct(),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => files.disable_direct_io(),
             written => return written,
         }
     }
@@ -48,9 +49,9 @@ fn write_buffered(file: &dyn File, position: u64, entries: &[Entry]) -> io::Resu
     write_all_at(file, &mut slices, position)
 }
 
-/// Starts with the sector that `position` lies in, whose beginning is written again unchanged. The
-/// last sector, of which only a part is known, is left to the page cache: to fill it up and to cut
-/// the file afterwards would read it back from the disk, and hold up the next write.
+/// Appends batches with direct I/O, starting at the sector that contains `position` and rewriting
+/// its existing bytes. The last partial sector goes through the page cache: padding it and
+/// truncating afterwards would read it back from disk and delay the next write.
 fn write_direct(
     files: &FileCache,
     direct: &dyn File,

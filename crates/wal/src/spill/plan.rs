@@ -1,8 +1,8 @@
-//! What a pass of the spill does, and in which order.
+//! Plans the effects of a spill pass and their order.
 //!
-//! Architecture invariant: pure. It is told what is known and says what follows; `spill` carries it
-//! out, one effect after the other, and each is durable before the next begins. A crash may come
-//! between any two of them: the order is what makes that safe.
+//! Architecture invariant: pure. It takes the logs' state and returns effects. `spill` executes
+//! them one at a time, and each is durable before the next begins. A crash can occur between any
+//! two, and their order makes that safe.
 
 use std::collections::BTreeMap;
 
@@ -11,187 +11,208 @@ use tidelog_types::{Offset, TopicIdPartition};
 use crate::{
     checkpoint::{Checkpoint, PartitionEntry, SnapshotName},
     config::Durability,
-    partition::{FileCut, LogState},
-    read::cache::TailEntry,
+    log_state::{LogState, SegmentTruncation},
+    read::tail_cache::TailEntry,
 };
 
-/// Snapshots kept of a partition: the newest may be above what a truncation leaves.
+/// The number of producer snapshots kept per partition. A truncation may invalidate the newest.
 const SNAPSHOTS_KEPT: usize = 2;
 
-/// One thing that a pass does.
+/// One step of a spill pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Effect {
-    /// Appends to segments what [`select`] picks of each partition.
+pub(crate) enum SpillEffect {
+    /// Appends the batches that [`select`] picks for each partition to its segments.
     WriteSegments,
-    /// Writes down who has produced to them.
+    /// Writes the producer snapshots that are due.
     WriteSnapshots,
-    /// Syncs all that.
+    /// Syncs the segments that were written.
     SyncSegments,
-    /// Looks at every partition with [`settle`], and goes on with [`from_checkpoint_on`].
-    Settle,
+    /// Builds each partition's checkpoint entry with [`checkpoint_partition`], then plans the
+    /// remaining effects with [`from_checkpoint_on`].
+    PrepareCheckpoint,
     /// Writes the checkpoint.
     WriteCheckpoint(Checkpoint),
-    /// Tells each partition what the checkpoint says of it, and those who wait for that.
+    /// Installs each partition's new checkpoint entry in its state, and completes the waits for it.
     InstallEntries(Vec<NewEntry>),
-    /// Takes from segments what truncations and resets took from their logs.
-    CutSegments(Vec<(TopicIdPartition, FileCut)>),
-    /// Drops segments that lie wholly below these offsets.
+    /// Applies checkpointed truncations and resets to the segment files.
+    TruncateSegments(Vec<(TopicIdPartition, SegmentTruncation)>),
+    /// Deletes the segments that are entirely below these log start offsets.
     DropSegments(Vec<(TopicIdPartition, Offset)>),
-    /// Deletes partitions, whose frames up to a sequence are those of the deleted log.
+    /// Deletes these partitions. Their frames up to the given sequence belong to the deleted logs.
     RemovePartitions(Vec<TopicIdPartition>, u64),
-    /// Gives WAL files back that hold nothing from this sequence on.
+    /// Recycles the WAL files that hold no frame at or above `oldest_needed`.
     RecycleFiles {
         /// The first sequence that recovery would read.
         oldest_needed: u64,
     },
-    /// Sets logs aside that nobody knows.
-    SetAside,
+    /// Renames the directories of stray logs, which the metadata does not know.
+    RenameStrayLogs,
 }
 
-/// The way to a checkpoint: it may count on nothing that is not on the disk.
-pub(super) fn up_to_checkpoint() -> Vec<Effect> {
-    vec![Effect::WriteSegments, Effect::WriteSnapshots, Effect::SyncSegments, Effect::Settle]
-}
-
-/// The checkpoint, and what it allows: until it is durable, recovery starts from the one before and
-/// needs whatever that one counts on. `head` is what it says of the whole directory.
-pub(crate) fn from_checkpoint_on(
-    head: Checkpoint,
-    tombstones: BTreeMap<TopicIdPartition, u64>,
-    settled: &[Settled],
-) -> Vec<Effect> {
-    let durable_sequence = head.durable_sequence;
-    let (oldest_needed, partitions) = entries(settled, tombstones, durable_sequence);
-    let checkpoint = Checkpoint { oldest_needed, partitions, ..head };
-    let fresh = settled.iter().filter(|settled| settled.is_fresh).map(Settled::new_entry);
-    let staying = || settled.iter().filter(|settled| !settled.is_removed);
-    let cuts = staying().filter_map(|settled| Some((settled.id, settled.cut?)));
-    let log_starts = staying().map(|settled| (settled.id, settled.entry.log_start));
-    let removed = settled.iter().filter(|settled| settled.is_removed).map(|settled| settled.id);
+/// Returns the effects that precede a checkpoint. A checkpoint may rely only on data that is
+/// already synced.
+pub(super) fn up_to_checkpoint() -> Vec<SpillEffect> {
     vec![
-        Effect::WriteCheckpoint(checkpoint),
-        // Rule 10: who deletes records hears of it when the new log start is durable.
-        Effect::InstallEntries(fresh.collect()),
-        // Rule 9: the cut's frame is durable, the checkpoint has the lower recovery point, and no
-        // pass has raised it again.
-        Effect::CutSegments(cuts.collect()),
-        // Rule 10: no checkpoint counts on these records any more.
-        Effect::DropSegments(log_starts.collect()),
-        // Rule 11: the checkpoint has their tombstones.
-        Effect::RemovePartitions(removed.collect(), durable_sequence),
-        // Rule 12: recovery starts behind them.
-        Effect::RecycleFiles { oldest_needed },
-        // Last: a full disk may refuse it, and the rest makes room.
-        Effect::SetAside,
+        SpillEffect::WriteSegments,
+        SpillEffect::WriteSnapshots,
+        SpillEffect::SyncSegments,
+        SpillEffect::PrepareCheckpoint,
     ]
 }
 
-/// What is known when a pass begins.
+/// Returns the effect that writes the checkpoint, followed by the deletions that it allows. Until
+/// it is durable, recovery uses the previous checkpoint and needs all the data that one relies on.
+/// `head` supplies the directory-wide fields.
+pub(crate) fn from_checkpoint_on(
+    head: Checkpoint,
+    tombstones: BTreeMap<TopicIdPartition, u64>,
+    outcomes: &[PartitionOutcome],
+) -> Vec<SpillEffect> {
+    let durable_sequence = head.durable_sequence;
+    let (oldest_needed, partitions) = entries(outcomes, tombstones, durable_sequence);
+    let checkpoint = Checkpoint { oldest_needed, partitions, ..head };
+    let fresh =
+        outcomes.iter().filter(|outcomes| outcomes.is_fresh).map(PartitionOutcome::new_entry);
+    let live = || outcomes.iter().filter(|outcomes| !outcomes.is_removed);
+    let truncations = live().filter_map(|outcomes| Some((outcomes.id, outcomes.truncation?)));
+    let log_starts = live().map(|outcomes| (outcomes.id, outcomes.entry.log_start));
+    let removed =
+        outcomes.iter().filter(|outcomes| outcomes.is_removed).map(|outcomes| outcomes.id);
+    vec![
+        SpillEffect::WriteCheckpoint(checkpoint),
+        // A `DeleteRecords` request completes only once the new log start offset is durable (crash
+        // rule 10).
+        SpillEffect::InstallEntries(fresh.collect()),
+        // Truncating is safe now: the truncate frame is durable, the checkpoint has the lower
+        // recovery point, and no pass has raised it again (crash rule 9).
+        SpillEffect::TruncateSegments(truncations.collect()),
+        // No checkpoint relies on the records below the log start offsets any more (crash rule 10).
+        SpillEffect::DropSegments(log_starts.collect()),
+        // The checkpoint now has tombstones for the removed partitions (crash rule 11).
+        SpillEffect::RemovePartitions(removed.collect(), durable_sequence),
+        // Recovery now starts after the WAL files being recycled (crash rule 12).
+        SpillEffect::RecycleFiles { oldest_needed },
+        // Rename stray logs last: it can fail on a full disk, and the earlier effects free space.
+        SpillEffect::RenameStrayLogs,
+    ]
+}
+
+/// The WAL's state at the start of a spill pass.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Occasion {
+pub(crate) struct PassStart {
     /// Every frame up to this sequence is durable.
     pub(crate) durable_sequence: u64,
-    /// Bytes behind its last snapshot with which a partition is due for the next.
+    /// The bytes since a partition's last snapshot at which the next one is due.
     pub(crate) snapshot_interval: u64,
     pub(crate) is_closing: bool,
 }
 
-/// What a pass moves of one partition.
+/// The batches that a pass spills for one partition.
 #[derive(Debug)]
-pub(crate) struct Selected {
+pub(crate) struct SpillSelection {
     pub(crate) entries: Vec<TailEntry>,
-    /// Where the segments end before and afterwards.
+    /// The segments' end offset before the spill. `end` is their end offset after it.
     pub(crate) spilled_end: Offset,
     pub(crate) end: Offset,
-    /// The partition's count of cuts.
-    pub(crate) cuts: u64,
+    /// The partition's truncation count when the batches were selected.
+    pub(crate) truncation_count: u64,
     pub(crate) log_start: Offset,
     pub(crate) wants_snapshot: bool,
 }
 
-/// Rule 8: moves what is durable, never what is only appended. A partition with a cut on its way to
-/// the disk or to the checkpoint stays as it is. `is_final` says that its entry must not change.
-pub(crate) fn select(state: &LogState, occasion: Occasion, is_final: bool) -> Option<Selected> {
-    let unvouched = state.unvouched_start();
-    let is_due = state.bytes_since_snapshot >= occasion.snapshot_interval;
-    let has_news = state.oldest_needed.is_some() || !is_final && (unvouched.is_some() || is_due);
-    if state.has_pending_cut() || state.file_cut.is_some() || !has_news {
+/// Selects a partition's batches to spill: only durable ones, never those that are merely appended
+/// (crash rule 8). Skips a partition whose truncation is not yet durable or not yet checkpointed.
+/// `is_final` means that its checkpoint entry must not change.
+pub(crate) fn select(
+    state: &LogState,
+    pass_start: PassStart,
+    is_final: bool,
+) -> Option<SpillSelection> {
+    let new_start = state.uncheckpointable_start();
+    let is_due = state.bytes_since_snapshot >= pass_start.snapshot_interval;
+    let has_work = state.oldest_needed.is_some() || !is_final && (new_start.is_some() || is_due);
+    if state.has_pending_truncation() || state.segment_truncation.is_some() || !has_work {
         return None;
     }
-    let (entries, end) = state.spillable(occasion.durable_sequence);
-    let newest = state.snapshots.last().map(|name| name.tag);
-    let forgets = unvouched.is_some_and(|start| newest.is_none_or(|tag| tag < start));
-    Some(Selected {
+    let (entries, end) = state.spillable(pass_start.durable_sequence);
+    let newest = state.snapshots.last().map(|name| name.end_offset);
+    let drops_producer_state = new_start.is_some_and(|start| newest.is_none_or(|tag| tag < start));
+    Some(SpillSelection {
         entries,
         spilled_end: state.spilled_end,
         end,
-        cuts: state.cuts,
+        truncation_count: state.truncation_count,
         log_start: state.log_start,
-        wants_snapshot: is_due || occasion.is_closing || forgets,
+        wants_snapshot: is_due || pass_start.is_closing || drops_producer_state,
     })
 }
 
-/// What was moved of one partition, and is synced.
+/// The result of spilling one partition, once its segments are synced.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Moved {
-    /// As [`Selected::cuts`]: if there was a cut since, it counts for nothing.
-    pub(crate) cuts: u64,
+pub(crate) struct SpilledBatches {
+    /// The truncation count at selection. The spill is discarded if the log has been truncated
+    /// since.
+    pub(crate) truncation_count: u64,
     pub(crate) end: Offset,
     pub(crate) batch_bytes: u64,
-    /// The log start that the checkpoint may tell once it names the snapshot.
+    /// The log start offset that the checkpoint may record once it lists the snapshot.
     pub(crate) log_start: Offset,
-    /// The end of the log that the snapshot includes, if one was made; its name, if it was kept.
-    pub(crate) snapshot_tag: Option<Offset>,
+    /// The end offset of the snapshot, if one was taken. `snapshot_name` is set if it was also
+    /// written.
+    pub(crate) snapshot_end_offset: Option<Offset>,
     pub(crate) snapshot_name: Option<SnapshotName>,
 }
 
-/// What is known when the segments are synced.
+/// The WAL's state when the checkpoint is prepared, after the segments are synced.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Standing {
-    /// What was durable when the pass began: all of it is in the segments that it wrote.
+pub(crate) struct CheckpointContext {
+    /// The durable sequence when the pass began. The segments that it wrote hold all their frames
+    /// up to there.
     pub(crate) pass_sequence: u64,
-    /// What is durable now.
+    /// The current durable sequence.
     pub(crate) durable_sequence: u64,
     pub(crate) durability: Durability,
-    /// The disk is full: what producers wrote below a log start may be forgotten for space.
-    pub(crate) is_relief: bool,
+    /// Whether the disk is full, so that producer state below the log start offset may be dropped
+    /// to free space.
+    pub(crate) is_reclaim: bool,
 }
 
-/// What is to become of a log.
+/// Whether a log is kept, renamed as stray, or removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
-    Stays,
-    /// It goes under a name that tells its last entry, which must not change any more.
-    SetAside,
+pub(crate) enum LogDisposition {
+    Kept,
+    /// The log's directory is renamed as stray. The new name encodes its last checkpoint entry,
+    /// which must not change any more.
+    Stray,
     Removed,
 }
 
-/// What the checkpoint says of one partition, and allows.
+/// One partition's entry for the next checkpoint, and the actions that this checkpoint allows.
 #[derive(Debug, Clone)]
-pub(crate) struct Settled {
+pub(crate) struct PartitionOutcome {
     pub(crate) id: TopicIdPartition,
     pub(crate) entry: PartitionEntry,
-    /// The first frame that the entry does not cover.
+    /// The sequence of the partition's first frame that its checkpoint entry does not cover.
     pub(crate) oldest_needed: Option<u64>,
-    /// If not, the entry before was carried over.
+    /// Whether the entry is new. If not, the previous entry was carried over.
     pub(crate) is_fresh: bool,
-    pub(crate) cut: Option<FileCut>,
+    pub(crate) truncation: Option<SegmentTruncation>,
     pub(crate) is_removed: bool,
-    /// What was moved counts.
-    pub(crate) is_moved: bool,
-    pub(crate) again: Again,
+    /// Whether the pass's spill took effect, because no truncation intervened.
+    pub(crate) is_spilled: bool,
+    pub(crate) follow_up: FollowUpPass,
 }
 
-/// Whether the partition needs another pass, whatever is appended.
+/// Whether the partition needs another spill pass even without further appends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Again {
+pub(crate) enum FollowUpPass {
     No,
     Now,
-    /// Once what its snapshot includes is durable.
+    /// Another pass is needed once the records in the partition's snapshot are durable.
     OnceDurable,
 }
 
-/// An entry that the checkpoint has and the partition does not know of yet.
+/// A checkpoint entry that is not yet installed in its partition's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NewEntry {
     pub(crate) id: TopicIdPartition,
@@ -199,93 +220,112 @@ pub(crate) struct NewEntry {
     pub(crate) oldest_needed: Option<u64>,
 }
 
-/// Makes one partition's entry: its state exactly at its `spilled_through`. Whoever calls holds the
-/// partition's lock from what was moved to the entry, so that no cut comes between.
-pub(crate) fn settle(
+/// Builds one partition's checkpoint entry: its exact state at `spilled_through`. The caller holds
+/// the partition's lock, so that no truncation comes between applying the spill and building the
+/// entry.
+pub(crate) fn checkpoint_partition(
     id: TopicIdPartition,
     state: &mut LogState,
-    moved: Option<Moved>,
-    fate: Fate,
-    standing: Standing,
-) -> Settled {
-    if standing.is_relief {
-        state.vouch(state.log_start);
+    spilled: Option<SpilledBatches>,
+    disposition: LogDisposition,
+    context: CheckpointContext,
+) -> PartitionOutcome {
+    if context.is_reclaim {
+        state.allow_log_start(state.log_start);
     }
-    let moved = moved.filter(|moved| moved.cuts == state.cuts);
-    let again = moved.map_or(Again::No, |moved| take_moved(state, moved, standing.pass_sequence));
-    let is_ready = |cut: &FileCut| cut.sequence <= standing.durable_sequence;
-    let cut = state.file_cut.filter(|cut| is_ready(cut) && !state.has_pending_cut());
-    if let Some(cut) = cut {
-        state.on_cut_ready(cut.sequence);
+    let spilled = spilled.filter(|spilled| spilled.truncation_count == state.truncation_count);
+    let follow_up = spilled
+        .map_or(FollowUpPass::No, |spilled| apply_spilled(state, spilled, context.pass_sequence));
+    let is_ready = |truncation: &SegmentTruncation| truncation.sequence <= context.durable_sequence;
+    let truncation = state
+        .segment_truncation
+        .filter(|truncation| is_ready(truncation) && !state.has_pending_truncation());
+    if let Some(truncation) = truncation {
+        state.on_truncation_ready(truncation.sequence);
     }
-    if fate != Fate::SetAside {
-        state.rest(standing.durable_sequence);
+    if disposition != LogDisposition::Stray {
+        state.advance_if_idle(context.durable_sequence);
     }
-    // Rule 8: while a cut is on its way there is no such state, and the entry before stays.
+    // While a truncation is pending there is no exact state, so the previous entry is kept (crash
+    // rule 8).
     let is_fresh = state.is_exact();
     let (mut entry, oldest_needed) = match is_fresh {
         true => state.make_entry(),
         false => (state.entry.clone(), state.oldest_needed),
     };
-    if is_fresh && standing.durability == Durability::PageCache {
-        entry.state_only_what_is_synced();
+    if is_fresh && context.durability == Durability::PageCache {
+        entry.clamp_to_recovery_point();
     }
-    let is_removed = fate == Fate::Removed && state.last_sequence <= standing.durable_sequence;
-    let is_moved = moved.is_some();
-    Settled { id, entry, oldest_needed, is_fresh, cut, is_removed, is_moved, again }
+    let is_removed =
+        disposition == LogDisposition::Removed && state.last_sequence <= context.durable_sequence;
+    let is_spilled = spilled.is_some();
+    PartitionOutcome {
+        id,
+        entry,
+        oldest_needed,
+        is_fresh,
+        truncation,
+        is_removed,
+        is_spilled,
+        follow_up,
+    }
 }
 
-fn take_moved(state: &mut LogState, moved: Moved, pass_sequence: u64) -> Again {
-    state.bytes_since_snapshot += moved.batch_bytes;
-    state.on_spilled(moved.end.max(state.spilled_end), pass_sequence);
+fn apply_spilled(
+    state: &mut LogState,
+    spilled: SpilledBatches,
+    pass_sequence: u64,
+) -> FollowUpPass {
+    state.bytes_since_snapshot += spilled.batch_bytes;
+    state.on_spilled(spilled.end.max(state.spilled_end), pass_sequence);
     assert!(state.spilled_end <= state.log_end, "segments hold no more than the log");
-    if let Some(name) = moved.snapshot_name.filter(|name| name.tag <= state.durable_end) {
+    if let Some(name) = spilled.snapshot_name.filter(|name| name.end_offset <= state.durable_end) {
         state.bytes_since_snapshot = 0;
         state.snapshots.push(name);
         let kept = state.snapshots.len().saturating_sub(SNAPSHOTS_KEPT);
         state.snapshots.drain(..kept);
     }
-    let is_named = |tag: Offset| state.snapshots.iter().any(|name| name.tag == tag);
-    if moved.snapshot_tag.is_none_or(is_named) {
-        state.vouch(moved.log_start.min(state.log_start));
+    let is_named = |tag: Offset| state.snapshots.iter().any(|name| name.end_offset == tag);
+    if spilled.snapshot_end_offset.is_none_or(is_named) {
+        state.allow_log_start(spilled.log_start.min(state.log_start));
     }
-    if moved.snapshot_tag.is_some_and(|tag| tag > state.durable_end) {
-        Again::OnceDurable
-    } else if state.unvouched_start().is_some() {
-        Again::Now
+    if spilled.snapshot_end_offset.is_some_and(|tag| tag > state.durable_end) {
+        FollowUpPass::OnceDurable
+    } else if state.uncheckpointable_start().is_some() {
+        FollowUpPass::Now
     } else {
-        Again::No
+        FollowUpPass::No
     }
 }
 
-/// The oldest sequence that any partition needs, and all entries in order of id.
+/// Returns the oldest sequence that any partition needs, and all checkpoint entries sorted by id.
 fn entries(
-    settled: &[Settled],
+    outcomes: &[PartitionOutcome],
     mut tombstones: BTreeMap<TopicIdPartition, u64>,
     durable_sequence: u64,
 ) -> (u64, Vec<(TopicIdPartition, PartitionEntry)>) {
-    let mut partitions = Vec::with_capacity(settled.len());
+    let mut partitions = Vec::with_capacity(outcomes.len());
     let mut oldest_needed = durable_sequence + 1;
-    for settled in settled {
-        tombstones.remove(&settled.id);
-        if settled.is_removed {
-            tombstones.insert(settled.id, durable_sequence);
+    for outcomes in outcomes {
+        tombstones.remove(&outcomes.id);
+        if outcomes.is_removed {
+            tombstones.insert(outcomes.id, durable_sequence);
             continue;
         }
-        oldest_needed = oldest_needed.min(settled.oldest_needed.unwrap_or(u64::MAX));
-        partitions.push((settled.id, settled.entry.clone()));
+        oldest_needed = oldest_needed.min(outcomes.oldest_needed.unwrap_or(u64::MAX));
+        partitions.push((outcomes.id, outcomes.entry.clone()));
     }
-    // Frames below `oldest_needed` are never replayed: below it nothing is left to bury.
+    // Frames below `oldest_needed` are never replayed, so older tombstones can be dropped.
     tombstones.retain(|_, through| *through >= oldest_needed);
-    let buried = tombstones.into_iter();
-    partitions.extend(buried.map(|(id, through)| (id, PartitionEntry::tombstone(through))));
+    let removed = tombstones.into_iter();
+    partitions.extend(removed.map(|(id, through)| (id, PartitionEntry::tombstone(through))));
     partitions.sort_by_key(|(id, _)| *id);
     (oldest_needed, partitions)
 }
 
-impl Settled {
+impl PartitionOutcome {
     fn new_entry(&self) -> NewEntry {
-        let Settled { id, entry, oldest_needed, .. } = self;
+        let PartitionOutcome { id, entry, oldest_needed, .. } = self;
         NewEntry { id: *id, entry: entry.clone(), oldest_needed: *oldest_needed }
     }
 }
@@ -295,20 +335,21 @@ mod tests {
     use super::*;
     use crate::tests::support::{batch, id};
 
-    const OCCASION: Occasion =
-        Occasion { durable_sequence: 3, snapshot_interval: u64::MAX, is_closing: false };
-    const STANDING: Standing = Standing {
+    const PASS_START: PassStart =
+        PassStart { durable_sequence: 3, snapshot_interval: u64::MAX, is_closing: false };
+    const CONTEXT: CheckpointContext = CheckpointContext {
         pass_sequence: 3,
         durable_sequence: 4,
         durability: Durability::Synced,
-        is_relief: false,
+        is_reclaim: false,
     };
 
-    /// Four batches of one record, with the sequences 1 to 4, of which the first three are durable.
+    /// Returns a log with four one-record batches at sequences 1 to 4, of which the first three are
+    /// durable.
     fn appended() -> LogState {
         let mut state = LogState::default();
         for sequence in 1..=4 {
-            state.note_frame(sequence);
+            state.record_frame(sequence);
             state.append(batch(Offset(sequence as i64 - 1), 1, 10, sequence), sequence);
         }
         for sequence in 1..=3 {
@@ -318,91 +359,106 @@ mod tests {
         state
     }
 
-    fn moved(selected: &Selected) -> Moved {
-        Moved {
-            cuts: selected.cuts,
+    fn spilled(selected: &SpillSelection) -> SpilledBatches {
+        SpilledBatches {
+            truncation_count: selected.truncation_count,
             end: selected.end,
             batch_bytes: 0,
             log_start: selected.log_start,
-            snapshot_tag: None,
+            snapshot_end_offset: None,
             snapshot_name: None,
         }
     }
 
     #[test]
-    fn only_what_is_durable_is_moved_and_nothing_while_a_cut_is_on_its_way() {
+    fn only_durable_batches_are_spilled_and_none_during_a_truncation() {
         let mut state = appended();
-        let selected = select(&state, OCCASION, false).expect("there is something to move");
+        let selected = select(&state, PASS_START, false).expect("there is something to move");
         assert_eq!((selected.entries.len(), selected.end), (3, Offset(3)));
         state.truncate(Offset(2), 5);
-        assert!(select(&state, OCCASION, false).is_none(), "the cut is not durable");
-        state.on_cut_durable(5);
-        let selected = select(&state, OCCASION, false).expect("the cut took nothing from segments");
+        assert!(select(&state, PASS_START, false).is_none(), "the cut is not durable");
+        state.on_truncation_durable(5);
+        let selected =
+            select(&state, PASS_START, false).expect("the cut took nothing from segments");
         assert_eq!((selected.entries.len(), selected.end), (2, Offset(2)));
     }
 
     #[test]
-    fn what_was_moved_counts_for_nothing_after_a_cut_and_the_entry_before_stays() {
-        for is_cut in [false, true] {
+    fn a_truncation_discards_the_spill_and_keeps_the_previous_entry() {
+        for is_truncated in [false, true] {
             let mut state = appended();
-            let selected = select(&state, OCCASION, false).expect("there is something to move");
-            if is_cut {
+            let selected = select(&state, PASS_START, false).expect("there is something to move");
+            if is_truncated {
                 state.truncate(Offset(1), 5);
             }
-            let settled = settle(id(0), &mut state, Some(moved(&selected)), Fate::Stays, STANDING);
-            assert_eq!((settled.is_moved, settled.is_fresh), (!is_cut, !is_cut));
-            let (recovery_point, oldest_needed) = if is_cut { (0, 1) } else { (3, 4) };
-            assert_eq!(settled.entry.recovery_point, Offset(recovery_point));
-            assert_eq!(settled.oldest_needed, Some(oldest_needed));
+            let outcome = checkpoint_partition(
+                id(0),
+                &mut state,
+                Some(spilled(&selected)),
+                LogDisposition::Kept,
+                CONTEXT,
+            );
+            assert_eq!((outcome.is_spilled, outcome.is_fresh), (!is_truncated, !is_truncated));
+            let (recovery_point, oldest_needed) = if is_truncated { (0, 1) } else { (3, 4) };
+            assert_eq!(outcome.entry.recovery_point, Offset(recovery_point));
+            assert_eq!(outcome.oldest_needed, Some(oldest_needed));
         }
     }
 
     #[test]
-    fn a_partition_with_nothing_on_its_way_needs_no_frame_so_far() {
-        let position = |state: &mut LogState, fate| {
-            settle(id(0), state, None, fate, STANDING).entry.spilled_through
+    fn an_idle_partition_advances_to_the_durable_sequence() {
+        let position = |state: &mut LogState, disposition| {
+            checkpoint_partition(id(0), state, None, disposition, CONTEXT).entry.spilled_through
         };
-        let mut resting = LogState::default();
-        assert_eq!(position(&mut resting, Fate::SetAside), 0, "its entry must not change");
-        assert_eq!(position(&mut resting, Fate::Stays), 4);
-        resting.note_frame(5);
-        resting.append(batch(Offset(0), 1, 10, 5), 5);
-        assert_eq!(position(&mut resting, Fate::Stays), 4, "that frame is not durable");
-        assert_eq!(position(&mut appended(), Fate::Stays), 0, "its frames are in the WAL only");
-        let mut cut = LogState::default();
-        cut.note_frame(5);
-        cut.reset(Offset(7), 5);
-        assert_eq!(position(&mut cut, Fate::Stays), 0, "its entry is the one before the cut");
+        let mut idle = LogState::default();
+        assert_eq!(position(&mut idle, LogDisposition::Stray), 0, "its entry must not change");
+        assert_eq!(position(&mut idle, LogDisposition::Kept), 4);
+        idle.record_frame(5);
+        idle.append(batch(Offset(0), 1, 10, 5), 5);
+        assert_eq!(position(&mut idle, LogDisposition::Kept), 4, "that frame is not durable");
+        assert_eq!(
+            position(&mut appended(), LogDisposition::Kept),
+            0,
+            "its frames are in the WAL only"
+        );
+        let mut truncated = LogState::default();
+        truncated.record_frame(5);
+        truncated.reset(Offset(7), 5);
+        assert_eq!(
+            position(&mut truncated, LogDisposition::Kept),
+            0,
+            "its entry is the one before the cut"
+        );
     }
 
     #[test]
-    fn nothing_goes_before_the_checkpoint_that_can_do_without_it() {
-        let cut = FileCut { sequence: 2, to: Offset(5), all: false };
-        let settled = |partition, is_removed| Settled {
+    fn nothing_is_deleted_before_the_checkpoint_that_allows_it() {
+        let truncation = SegmentTruncation { sequence: 2, to: Offset(5), is_reset: false };
+        let settled = |partition, is_removed| PartitionOutcome {
             id: id(partition),
             entry: PartitionEntry { log_start: Offset(4), ..PartitionEntry::default() },
             oldest_needed: Some(7 + partition as u64),
             is_fresh: true,
-            cut: Some(cut),
+            truncation: Some(truncation),
             is_removed,
-            is_moved: true,
-            again: Again::No,
+            is_spilled: true,
+            follow_up: FollowUpPass::No,
         };
         let settled = [settled(0, false), settled(1, true)];
-        let entries: Vec<NewEntry> = settled.iter().map(Settled::new_entry).collect();
+        let entries: Vec<NewEntry> = settled.iter().map(PartitionOutcome::new_entry).collect();
         let partitions =
             vec![(id(0), settled[0].entry.clone()), (id(1), PartitionEntry::tombstone(9))];
         let head = Checkpoint { number: 5, durable_sequence: 9, ..Checkpoint::default() };
         let checkpoint = Checkpoint { oldest_needed: 7, partitions, ..head.clone() };
         let effects = from_checkpoint_on(head, BTreeMap::from([(id(2), 6)]), &settled);
         let expected = [
-            Effect::WriteCheckpoint(checkpoint),
-            Effect::InstallEntries(entries),
-            Effect::CutSegments(vec![(id(0), cut)]),
-            Effect::DropSegments(vec![(id(0), Offset(4))]),
-            Effect::RemovePartitions(vec![id(1)], 9),
-            Effect::RecycleFiles { oldest_needed: 7 },
-            Effect::SetAside,
+            SpillEffect::WriteCheckpoint(checkpoint),
+            SpillEffect::InstallEntries(entries),
+            SpillEffect::TruncateSegments(vec![(id(0), truncation)]),
+            SpillEffect::DropSegments(vec![(id(0), Offset(4))]),
+            SpillEffect::RemovePartitions(vec![id(1)], 9),
+            SpillEffect::RecycleFiles { oldest_needed: 7 },
+            SpillEffect::RenameStrayLogs,
         ];
         assert_eq!(effects, expected);
     }

@@ -1,49 +1,51 @@
-//! When a partition's producers are written down, so that a start need not read them back.
+//! Decides when producer snapshots are due and writes them, so that startup does not have to reread
+//! the log.
 
 use std::sync::Arc;
 
 use tidelog_journal::error::DiskError;
 
-use super::{Pass, Spill};
-use crate::{shard::LogInner, snapshot};
+use super::{Spill, SpillPass};
+use crate::{shared::LogInner, snapshot};
 
-/// How much all partitions together may write behind their snapshots, in intervals of one: a start
-/// reads back no more than that, or the least of one for each partition if that is more.
-const INTERVALS_IN_ALL: u64 = 4;
-/// For fewer bytes a snapshot is not worth its file.
+/// The total bytes that all partitions may write past their snapshots, in multiples of the snapshot
+/// interval. Startup rereads at most that much, or the minimum interval per partition if that is
+/// more.
+const TOTAL_INTERVALS: u64 = 4;
+/// The minimum snapshot interval. Fewer bytes do not justify a file.
 const INTERVAL_BYTES_MIN: u64 = 1 << 20;
 
 impl Spill {
-    /// Bytes behind its last snapshot with which a partition is due for the next.
+    /// Returns the bytes since a partition's last snapshot at which the next one is due.
     pub(super) fn snapshot_interval(&self) -> u64 {
         let is_behind = |log: &&Arc<LogInner>| log.state().bytes_since_snapshot > 0;
-        let behind = self.shard.all_logs().iter().filter(is_behind).count() as u64;
-        interval(self.shard.config.snapshot_interval_bytes, behind)
+        let behind = self.shared.all_logs().iter().filter(is_behind).count() as u64;
+        interval(self.shared.config.snapshot_interval_bytes, behind)
     }
 
-    /// Writes the pass's snapshots; they are synced by now, or with everything afterwards.
-    pub(super) fn write_snapshots(&self, pass: &mut Pass) -> Result<(), DiskError> {
+    /// Writes and syncs the pass's snapshots, one by one or with a single file-system-wide sync.
+    pub(super) fn write_snapshots(&self, pass: &mut SpillPass) -> Result<(), DiskError> {
         let snapshots = pass.parts.values().filter(|part| part.snapshot.is_some()).count();
-        let topics = self.shard.config.dir.join("topics");
+        let topics = self.shared.config.dir.join("topics");
         let at_once = self.files.prefers_sync_all_of(snapshots, &topics);
-        let sequence = pass.occasion.durable_sequence;
+        let sequence = pass.pass_start.durable_sequence;
         for (id, part) in &mut pass.parts {
             let Some(snapshot) = part.snapshot.take() else { continue };
             let log = &pass.logs[id];
-            let name = snapshot::keep(&self.shard, log, &snapshot, sequence, !at_once)?;
-            part.moved.snapshot_name = name;
+            let name = snapshot::save(&self.shared, log, &snapshot, sequence, !at_once)?;
+            part.spilled.snapshot_name = name;
         }
         if at_once {
-            // The segments too: they were written before.
+            // This sync also covers the segments, which were written earlier in the pass.
             self.files.sync_all(&topics)?;
         }
         Ok(())
     }
 }
 
-fn interval(of_one: u64, partitions: u64) -> u64 {
-    let share = of_one.saturating_mul(INTERVALS_IN_ALL) / partitions.max(1);
-    share.max(INTERVAL_BYTES_MIN).min(of_one)
+fn interval(configured: u64, partitions: u64) -> u64 {
+    let share = configured.saturating_mul(TOTAL_INTERVALS) / partitions.max(1);
+    share.max(INTERVAL_BYTES_MIN).min(configured)
 }
 
 #[cfg(test)]
@@ -51,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_partitions_share_what_a_start_may_have_to_read_back() {
+    fn the_snapshot_interval_shrinks_as_more_partitions_are_written_to() {
         let mib = 1 << 20;
         for (of_one, partitions, expected) in [
             (64 * mib, 0, 64 * mib),

@@ -1,4 +1,5 @@
-//! One thing at a time, no crash in the middle.
+//! Basic tests of appending, spilling, reading and metrics, with no crash in the middle of an
+//! operation.
 
 use std::{
     sync::{Arc, Mutex},
@@ -6,7 +7,7 @@ use std::{
 };
 
 use tidelog_journal::{
-    env::{Caching, FileSystem, Open, mem::MemFileSystem},
+    env::{Caching, FileSystem, OpenMode, mem::MemFileSystem},
     lock,
 };
 use tidelog_types::Offset;
@@ -19,17 +20,17 @@ fn bytes(entries: &[tidelog_types::Entry]) -> Vec<u8> {
 }
 
 #[test]
-fn nobody_is_told_before_the_sync_and_everything_is_there_after_a_power_loss() {
+fn records_are_acknowledged_only_after_the_sync_and_survive_a_power_loss() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, observer) = node.log(0);
     let written = [node.append(&log, 3, 100, 1), node.append(&log, 2, 3000, 2)];
-    assert_eq!(*lock(&observer.told), Offset(0));
+    assert_eq!(*lock(&observer.durable_end), Offset(0));
     assert_eq!(log.log_end_offset(), Offset(5));
     assert_eq!(log.durable_end_offset(), Offset(0));
     node.write().unwrap();
-    assert_eq!(*lock(&observer.told), Offset(5));
+    assert_eq!(*lock(&observer.durable_end), Offset(5));
     assert_eq!(log.durable_end_offset(), Offset(5));
     assert_eq!(read_all(&mut node, &log, Offset(0)), bytes(&written));
     drop((node, log));
@@ -37,13 +38,13 @@ fn nobody_is_told_before_the_sync_and_everything_is_there_after_a_power_loss() {
     let mut node = Node::open(&fs, small_config()).unwrap();
     assert_eq!(node.recovered.partitions.len(), 1);
     assert_eq!(node.recovered.partitions[0].log_end_offset, Offset(5));
-    assert_eq!(node.recovered.cut, None);
+    assert_eq!(node.recovered.torn_tail, None);
     let (log, _) = node.log(0);
     assert_eq!(read_all(&mut node, &log, Offset(0)), bytes(&written));
 }
 
 #[test]
-fn what_is_spilled_is_read_from_segments_and_survives_the_recycling_of_its_wal_file() {
+fn spilled_batches_are_readable_after_their_wal_file_is_recycled() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
@@ -67,12 +68,12 @@ fn what_is_spilled_is_read_from_segments_and_survives_the_recycling_of_its_wal_f
 }
 
 #[test]
-fn a_group_is_counted_with_its_bytes_and_how_long_it_waited() {
+fn group_commit_metrics_record_frames_bytes_and_queue_wait() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);
-    let metrics = node.wal.shard().metrics.clone();
+    let metrics = node.wal.shared().metrics.clone();
     let limits =
         [&metrics.wal_queue_depth_limit, &metrics.wal_tail_limit, &metrics.wal_bytes_limit];
     assert_eq!(limits.map(|limit| limit.get()), [32 << 10, 64 << 10, 6 * (24 << 10)]);
@@ -84,7 +85,7 @@ fn a_group_is_counted_with_its_bytes_and_how_long_it_waited() {
         std::hint::spin_loop();
     }
     node.write().unwrap();
-    // Payloads of 161 and 261 bytes behind a header of 96, in steps of 64.
+    // Payloads of 161 and 261 bytes, each after a 96-byte header and padded to a multiple of 64.
     let (groups, bytes) = (&metrics.wal_group_frames, &metrics.wal_group_bytes);
     assert_eq!((groups.get_sample_count(), groups.get_sample_sum()), (1, 2.0));
     assert_eq!((bytes.get_sample_count(), bytes.get_sample_sum()), (1, 320.0 + 384.0));
@@ -97,7 +98,7 @@ fn a_group_is_counted_with_its_bytes_and_how_long_it_waited() {
 }
 
 #[test]
-fn who_reads_on_finds_the_next_batches_read_ahead_and_memory_is_given_back() {
+fn sequential_reads_are_read_ahead_and_idle_buffers_are_freed() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let config = WalConfig {
@@ -128,9 +129,9 @@ fn who_reads_on_finds_the_next_batches_read_ahead_and_memory_is_given_back() {
         let first = from as usize / 2;
         assert!(found == bytes(&written[first..first + 3]), "from {from}");
         assert_eq!(node.steppers.reader.step().unwrap(), then, "from {from}");
-        assert_eq!(node.wal.shard().metrics.cold_reads_ahead.get(), reads_ahead, "from {from}");
+        assert_eq!(node.wal.shared().metrics.cold_reads_ahead.get(), reads_ahead, "from {from}");
     }
-    let metrics = node.wal.shard().metrics.clone();
+    let metrics = node.wal.shared().metrics.clone();
     let three = bytes(&written[..3]).len() as u64;
     assert_eq!((metrics.tail_hits.get(), metrics.tail_misses.get()), (0, 6));
     assert_eq!((metrics.cold_reads.get(), metrics.cold_read_bytes.get()), (6, 6 * three));
@@ -141,22 +142,22 @@ fn who_reads_on_finds_the_next_batches_read_ahead_and_memory_is_given_back() {
     }
     read_cold(&mut node, &log, Offset(18), 400_000);
     assert_eq!(node.steppers.reader.step().unwrap(), idle, "streams are forgotten after a while");
-    assert_eq!(node.wal.shard().metrics.cold_reads_ahead.get(), 2);
+    assert_eq!(node.wal.shared().metrics.cold_reads_ahead.get(), 2);
 }
 
-/// What the reader thread gives from `from` on.
+/// Reads from `from` through the reader thread. Panics if the batches are in the tail cache.
 fn read_cold(node: &mut Node, log: &Log, from: Offset, max_bytes: usize) -> Vec<u8> {
     let wanted = log.read(from, log.log_end_offset(), max_bytes, true).unwrap();
     let ReadOutcome::Cold(wanted) = wanted else { panic!("{from:?} is in memory") };
-    let answer = Arc::new(Mutex::new(None));
-    let done = Arc::clone(&answer);
+    let response = Arc::new(Mutex::new(None));
+    let done = Arc::clone(&response);
     log.read_cold(wanted, Box::new(move |read| *lock(&done) = Some(read))).unwrap();
     assert_eq!(node.steppers.reader.step().unwrap(), Step::Worked);
-    lock(&answer).take().unwrap().unwrap().concat()
+    lock(&response).take().unwrap().unwrap().concat()
 }
 
 #[test]
-fn a_spare_file_that_was_cut_short_is_not_written_to() {
+fn a_shortened_preallocated_wal_file_is_not_used() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
@@ -168,19 +169,19 @@ fn a_spare_file_that_was_cut_short_is_not_written_to() {
         let mem = mem.fork();
         let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
         let path = spare.clone().expect("the filler made a spare file");
-        let file = mem.open(&path, Open::Write, Caching::Buffered).unwrap();
+        let file = mem.open(&path, OpenMode::Write, Caching::Buffered).unwrap();
         file.set_len(kept).unwrap();
         file.sync().unwrap();
         let mut node = Node::open(&fs, small_config()).unwrap();
         let (log, observer) = node.log(0);
         node.append(&log, 1, 5000, 1);
         node.write().unwrap();
-        assert_eq!(*lock(&observer.told), Offset(1), "{kept} bytes kept");
+        assert_eq!(*lock(&observer.durable_end), Offset(1), "{kept} bytes kept");
     }
 }
 
 #[test]
-fn a_pass_for_memory_visits_the_fullest_and_the_others_when_it_is_their_turn() {
+fn a_memory_pass_spills_the_fullest_log_and_eventually_the_others() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let config = WalConfig { wal_bytes_max: 64 * (24 << 10), ..small_config() };
@@ -189,7 +190,7 @@ fn a_pass_for_memory_visits_the_fullest_and_the_others_when_it_is_their_turn() {
     node.append(&small, 1, 100, 1);
     let mut visited = Vec::new();
     for _ in 0..6 {
-        // A quarter of what memory may hold.
+        // Append a quarter of the tail cache's limit.
         (0..6).for_each(|tag| drop(node.append(&full, 1, 3000, tag)));
         while full.durable_end_offset() < full.log_end_offset() {
             node.steppers.filler.step().unwrap();
@@ -197,7 +198,7 @@ fn a_pass_for_memory_visits_the_fullest_and_the_others_when_it_is_their_turn() {
         }
         while node.steppers.spill.step().unwrap() == Step::Worked {}
         let moved = [0, 1].map(|partition| {
-            let logs = node.wal.shard().logs();
+            let logs = node.wal.shared().logs();
             let state = logs[&id(partition)].state();
             state.spilled_end == state.log_end
         });

@@ -1,10 +1,10 @@
-//! What the checkpoint is good for when a part of it, or of the WAL, is gone.
+//! Tests of what the checkpoint guarantees after lost WAL frames, clean shutdowns and idle periods.
 
 use std::{path::Path, sync::Arc};
 
 use tidelog_journal::env::{
     FileSystem,
-    fault::{Call, FaultFileSystem},
+    fault_injection::{Call, FaultFileSystem},
     mem::MemFileSystem,
 };
 use tidelog_types::Offset;
@@ -12,8 +12,9 @@ use tidelog_types::Offset;
 use super::support::*;
 use crate::{checkpoint::Checkpoint, threads::Step};
 
-/// One partition's records are in segments, another's only in the WAL. A third one's frame between
-/// is lost: of the others, only the one that had something on its way may have lost anything.
+/// Loses one WAL frame while one partition is idle and fully spilled, one has records only in the
+/// WAL, and the frame's own partition has been spilled. Returns whether only the partition with
+/// unspilled records became suspect.
 pub(super) fn a_lost_frame_leaves_idle_partitions_alone() -> bool {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
@@ -23,11 +24,11 @@ pub(super) fn a_lost_frame_leaves_idle_partitions_alone() -> bool {
     node.write().unwrap();
     node.spill().unwrap();
     node.append(&busy, 1, 100, 2);
-    let lost = node.wal.shard().queue().next_sequence;
+    let lost = node.wal.shared().queue().next_sequence;
     node.append(&moved, 1, 100, 3);
     node.write().unwrap();
-    let inner = Arc::clone(&node.wal.shard().logs()[&id(2)]);
-    node.wal.shard().want_spill_of(&inner);
+    let inner = Arc::clone(&node.wal.shared().logs()[&id(2)]);
+    node.wal.shared().request_spill_of(&inner);
     while node.steppers.spill.step().unwrap() == Step::Worked {}
     drop((node, idle, busy, moved, inner));
     mem.crash(1);
@@ -37,15 +38,16 @@ pub(super) fn a_lost_frame_leaves_idle_partitions_alone() -> bool {
     suspects.map(|found| found.id).eq([id(1)])
 }
 
-/// Damages the header of a frame, and every copy of it that the WAL holds.
+/// Corrupts a frame's header, and every copy of that header in the WAL.
 pub(super) fn lose_frame(mem: &MemFileSystem, sequence: u64) {
-    let place = [&sequence.to_le_bytes()[..], &id(0).topic_id.0].concat();
+    let pattern = [&sequence.to_le_bytes()[..], &id(0).topic_id.0].concat();
     let mut lost = 0;
     for path in mem.files().into_iter().filter(|path| path.extension().is_some_and(|e| e == "wal"))
     {
         let bytes = mem.contents(&path).unwrap();
-        for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&place)) {
-            mem.flip(&path, at as u64, 3).unwrap();
+        for position in (0..bytes.len()).filter(|position| bytes[*position..].starts_with(&pattern))
+        {
+            mem.flip(&path, position as u64, 3).unwrap();
             lost += 1;
         }
     }
@@ -56,54 +58,54 @@ fn checkpoint(fs: &Arc<dyn FileSystem>) -> Checkpoint {
     Checkpoint::read(fs, Path::new("/data/wal")).unwrap().expect("there is one")
 }
 
-/// Ends a log as [`crate::Wal::flush_and_close`] does.
+/// Closes the WAL as [`crate::Wal::flush_and_close`] does.
 fn close(node: Node) {
     let Node { wal, mut steppers, .. } = node;
-    wal.shard().close();
+    wal.shared().close();
     while steppers.writer.step().unwrap() != Step::Done {}
-    wal.shard().set_writer_done();
+    wal.shared().set_writer_done();
     while steppers.spill.step().unwrap() != Step::Done {}
-    wal.end_close().unwrap();
+    wal.finish_close().unwrap();
 }
 
 #[test]
-fn a_clean_stop_says_that_nothing_follows_and_the_next_start_takes_that_back() {
+fn a_clean_shutdown_sets_the_closed_flag_and_the_next_startup_clears_it() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
-    for life in 0..3 {
+    for run in 0..3 {
         let node = Node::open(&fs, small_config()).unwrap();
-        assert!(!checkpoint(&fs).is_closed, "life {life} has begun");
+        assert!(!checkpoint(&fs).is_closed, "life {run} has begun");
         let (log, _) = node.log(0);
-        node.append(&log, 1, 100, life);
-        let shard = Arc::clone(node.wal.shard());
+        node.append(&log, 1, 100, run);
+        let shared = Arc::clone(node.wal.shared());
         drop(log);
         close(node);
-        let last = shard.queue().next_sequence - 1;
+        let last = shared.queue().next_sequence - 1;
         let Checkpoint { is_closed, durable_sequence, oldest_needed, .. } = checkpoint(&fs);
         assert_eq!((is_closed, durable_sequence, oldest_needed), (true, last, last + 1));
     }
 }
 
 #[test]
-fn an_idle_log_is_moved_to_segments_once_and_then_leaves_the_disk_alone() {
+fn an_idle_wal_is_spilled_once_and_then_does_no_io() {
     let mem = MemFileSystem::new();
     let faults = FaultFileSystem::new(Arc::new(mem.clone()));
     let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
     while node.steppers.filler.step().unwrap() == Step::Worked {}
     let (log, _) = node.log(0);
-    for life in 1..4 {
-        node.append(&log, 1, 100, life);
+    for run in 1..4 {
+        node.append(&log, 1, 100, run);
         let mut checkpoints = Vec::new();
         for _ in 0..30 {
             while node.steppers.writer.step().unwrap() != Step::Idle {}
             while node.steppers.spill.step().unwrap() == Step::Worked {}
-            checkpoints.push(node.wal.shard().metrics.checkpoints.get());
+            checkpoints.push(node.wal.shared().metrics.checkpoints.get());
         }
-        let moved = node.wal.shard().logs()[&id(0)].state().spilled_end;
-        assert_eq!(moved, Offset(life as i64));
+        let moved = node.wal.shared().logs()[&id(0)].state().spilled_end;
+        assert_eq!(moved, Offset(run as i64));
         checkpoints.dedup();
-        assert_eq!(checkpoints, [life - 1, life], "once, and not at once");
+        assert_eq!(checkpoints, [run - 1, run], "once, and not at once");
     }
     let calls = || [Call::Write, Call::Sync, Call::SyncDir, Call::Rename].map(|c| faults.calls(c));
     let before = calls();

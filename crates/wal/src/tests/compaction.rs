@@ -1,8 +1,10 @@
-//! Compaction against a model: random keys, tombstones, batches and times, with the power failing
-//! at any call. The newest value of every key survives, nothing moves, and tombstones live exactly
-//! as long as they must.
+//! Model-based tests of compaction, with random keys, tombstones, batches and times, and power
+//! losses at any call.
+//!
+//! The newest value of every key must survive, no offset may change, and tombstones must be
+//! retained exactly as long as required.
 
-mod cases;
+mod edge_cases;
 mod replicas;
 
 use std::{
@@ -22,71 +24,73 @@ use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, LeaderEpoch, Offset, P
 
 use super::{model::Random, support::*};
 use crate::{
-    BatchRewriter, CleanerConfig, Compaction, CompactionTime, Log, LogObserver, LogSettings,
-    OpenedBatch, OpenedRecord, ReadOutcome, ReplicaProgress, Snapshot, WalConfig,
-    compaction::cleaner::Cleaner, metrics::WalMetrics, segment::hold_records, threads::Step,
+    BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime, DecompressedBatch,
+    DecompressedRecord, Log, LogObserver, LogSettings, ReadOutcome, ReplicaProgress, Snapshot,
+    WalConfig, compaction::cleaner::Cleaner, metrics::WalMetrics, segment::contains_records,
+    threads::Step,
 };
 
-/// Bytes of a record in these tests: offset delta, key and 255 for none, 1 for a value, value.
+/// The size of a test record. It holds the offset delta, a one-byte key (255 for none), a flag for
+/// having a value, and the value.
 const RECORD_BYTES: usize = 32;
 const NO_KEY: u8 = 255;
-/// A batch with this key in front cannot be opened.
-const SEALED: u8 = 254;
+/// A batch whose first record has this key fails to decompress.
+const UNDECODABLE: u8 = 254;
 const DELETE_RETENTION_MS: i64 = 1000;
 
-/// A record, as it was appended.
+/// A record as it was appended, for comparison after compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Record {
     key: Option<u8>,
     value: Option<u8>,
 }
 
-/// Reads and writes the batches of these tests.
+/// A [`BatchRewriter`] for the test record format.
 struct Codec;
 
 impl BatchRewriter for Codec {
-    fn open(&self, batch: &Entry, opened: &mut OpenedBatch) -> bool {
-        opened.bytes = batch.records.clone();
-        opened.records.clear();
+    fn decompress(&self, batch: &Entry, decompressed: &mut DecompressedBatch) -> bool {
+        decompressed.bytes = batch.records.clone();
+        decompressed.records.clear();
         for start in (0..batch.records.len()).step_by(RECORD_BYTES) {
             let record = &batch.records[start..start + RECORD_BYTES];
             let key = start as u32 + 4;
-            opened.records.push(OpenedRecord {
+            decompressed.records.push(DecompressedRecord {
                 offset_delta: i32::from_be_bytes(record[..4].try_into().unwrap()),
                 bytes: (start as u32, (start + RECORD_BYTES) as u32),
                 key: (record[4] != NO_KEY).then_some((key, key + 1)),
                 has_value: record[5] == 1,
-                timestamp_ms: batch.facts().max_timestamp,
+                timestamp_ms: batch.batch_header().max_timestamp,
             });
         }
-        batch.records.get(4) != Some(&SEALED)
+        batch.records.get(4) != Some(&UNDECODABLE)
     }
 
     fn rewrite(
         &self,
         batch: &Entry,
-        opened: &OpenedBatch,
+        decompressed: &DecompressedBatch,
         keeps: &[bool],
         delete_horizon_ms: Option<i64>,
     ) -> Entry {
-        let kept = opened.records.iter().zip(keeps).filter(|(_, keeps)| **keeps);
-        let bytes = |(record, _): (&OpenedRecord, _)| {
-            opened.bytes[record.bytes.0 as usize..record.bytes.1 as usize].to_vec()
+        let kept = decompressed.records.iter().zip(keeps).filter(|(_, keeps)| **keeps);
+        let bytes = |(record, _): (&DecompressedRecord, _)| {
+            decompressed.bytes[record.bytes.0 as usize..record.bytes.1 as usize].to_vec()
         };
         let records: Vec<u8> = kept.flat_map(bytes).collect();
-        let mut header = batch.facts();
+        let mut header = batch.batch_header();
         if let Some(horizon_ms) = delete_horizon_ms {
             header.set_delete_horizon(horizon_ms);
         }
-        sealed(header, records)
+        build_entry(header, records)
     }
 
     fn empty(&self, batch: &Entry) -> Entry {
-        sealed(batch.facts(), Vec::new())
+        build_entry(batch.batch_header(), Vec::new())
     }
 }
 
-fn sealed(mut header: BatchHeader, records: Vec<u8>) -> Entry {
+fn build_entry(mut header: BatchHeader, records: Vec<u8>) -> Entry {
     header.records_count = (records.len() / RECORD_BYTES) as i32;
     header.length = (BATCH_HEADER_LEN - 12 + records.len()) as i32;
     header.crc = crc32c(&[&header.encode()[21..], &records]);
@@ -114,7 +118,7 @@ impl LogObserver for Partition {
     }
 
     fn replica_progress(&self) -> ReplicaProgress {
-        lock(&self.replicas).unwrap_or(ReplicaProgress::ALONE)
+        lock(&self.replicas).unwrap_or(ReplicaProgress::NO_OTHER_REPLICAS)
     }
 
     fn producers_last_offsets(&self) -> BTreeSet<Offset> {
@@ -122,11 +126,11 @@ impl LogObserver for Partition {
     }
 }
 
-fn settings(compaction: Compaction) -> LogSettings {
+fn settings(compaction: CompactionConfig) -> LogSettings {
     LogSettings { segment_bytes: 900, compaction: Some(compaction), ..LogSettings::default() }
 }
 
-const ALWAYS: Compaction = Compaction {
+const ALWAYS: CompactionConfig = CompactionConfig {
     min_dirty_ratio: 0.0,
     min_lag_ms: 0,
     max_lag_ms: i64::MAX,
@@ -138,39 +142,39 @@ struct World {
     random: Random,
     node: Option<(Node, Log, Arc<Partition>, Cleaner)>,
     dedupe_bytes: u64,
-    /// It copies a leader whose log has holes already.
+    /// Whether the log acts as a follower of a leader whose log already has compaction holes.
     is_follower: bool,
-    /// Its checkpoints may have version 4.
+    /// Whether checkpoints may use format version 4.
     is_finalized: bool,
     now_ms: i64,
     /// Every record that is durable, by offset.
     records: BTreeMap<i64, Record>,
-    /// The producers' newest batches: base offset and the offset behind.
+    /// Each producer's newest batch, as its base offset and end offset.
     producers: BTreeMap<ProducerId, (i64, i64)>,
-    /// When a tombstone's time is over, once it was seen in its batch.
+    /// Each tombstone's delete horizon by offset, once it has been seen in its batch.
     horizons: BTreeMap<i64, i64>,
-    /// Everything below was once clean.
+    /// The highest first dirty offset seen so far.
     clean_below: i64,
-    /// Everything below was clean when the last run began.
+    /// The first dirty offset at the start of the last compaction run.
     clean_before_run: i64,
     log_start: i64,
-    has_sealed: bool,
+    has_undecodable: bool,
     has_crashed: bool,
-    /// A batch that nobody was told is durable.
-    torn: Option<Torn>,
+    /// The batch that was appended but not yet reported as durable, if any.
+    unacknowledged: Option<UnacknowledgedBatch>,
 }
 
-struct Torn {
+struct UnacknowledgedBatch {
     records: Vec<(i64, Record)>,
     producer: ProducerId,
     base: i64,
     end: i64,
 }
 
-type Broken = Result<(), String>;
+type CheckResult = Result<(), String>;
 
 fn metrics_of(world: &World) -> WalMetrics {
-    world.node.as_ref().unwrap().0.wal.shard().metrics.clone()
+    world.node.as_ref().unwrap().0.wal.shared().metrics.clone()
 }
 
 impl World {
@@ -191,13 +195,13 @@ impl World {
             clean_below: 0,
             clean_before_run: 0,
             log_start: 0,
-            has_sealed: false,
+            has_undecodable: false,
             has_crashed: false,
-            torn: None,
+            unacknowledged: None,
         }
     }
 
-    fn open(&mut self) -> Broken {
+    fn open(&mut self) -> CheckResult {
         let fs: Arc<dyn FileSystem> = Arc::new(self.mem.clone());
         let config = WalConfig { snapshot_interval_bytes: u64::MAX, ..small_config() };
         let Ok(node) = Node::open(&fs, config) else { return Ok(()) };
@@ -221,7 +225,7 @@ impl World {
         Ok(())
     }
 
-    fn append(&mut self, sealed_batch: bool) -> Result<(), Fatal> {
+    fn append(&mut self, is_undecodable: bool) -> Result<(), Fatal> {
         let Some((node, log, partition, _)) = self.node.as_mut() else { return Ok(()) };
         let has_hole = self.is_follower && self.random.percent(30);
         let hole = if has_hole { 1 + self.random.below(20) as i64 } else { 0 };
@@ -234,41 +238,43 @@ impl World {
             let value = self.random.percent(75).then(|| self.random.below(200) as u8);
             let mut record = [7; RECORD_BYTES];
             record[..4].copy_from_slice(&(delta as i32).to_be_bytes());
-            record[4] = if sealed_batch { SEALED } else { key.unwrap_or(NO_KEY) };
+            record[4] = if is_undecodable { UNDECODABLE } else { key.unwrap_or(NO_KEY) };
             record[5] = u8::from(value.is_some());
             record[6] = value.unwrap_or(0);
             bytes.extend(record);
-            let key = if sealed_batch { Some(SEALED) } else { key };
+            let key = if is_undecodable { Some(UNDECODABLE) } else { key };
             appended.push((base + delta, Record { key, value }));
         }
         let mut entry = with_records(Offset(base), count as i32, bytes);
-        let mut header = entry.facts();
+        let mut header = entry.batch_header();
         (header.base_timestamp, header.max_timestamp) = (self.now_ms, self.now_ms);
         let producer = ProducerId(self.random.below(4) as i64 - 1);
         header.producer_id = producer;
-        entry = sealed(header, entry.records.to_vec());
+        entry = build_entry(header, entry.records.to_vec());
         let reserved = node.wal.try_reserve(entry.len() as u64).unwrap();
         let Some(mut reservation) = reserved else { return node.spill() };
-        self.torn = Some(Torn { records: appended, producer, base, end: base + count });
+        self.unacknowledged =
+            Some(UnacknowledgedBatch { records: appended, producer, base, end: base + count });
         match self.is_follower {
-            true => log.append_copies(vec![entry], &mut reservation).unwrap(),
+            true => log.append_as_follower(vec![entry], &mut reservation).unwrap(),
             false => log.append(EPOCH, vec![entry], &mut reservation).unwrap(),
         }
         drop(reservation);
         while log.durable_end_offset().0 < base + count {
             node.write()?;
-            // The WAL may be full.
+            // Spill and preallocate too, because the WAL may be full.
             node.spill()?;
             node.steppers.filler.step()?;
         }
         if producer.0 >= 0 {
             lock(&partition.producers).insert(producer, Offset(base + count - 1));
         }
-        self.keep_torn();
+        self.accept_unacknowledged();
         Ok(())
     }
 
-    /// Appends a batch as it is, and waits until it may be compacted.
+    /// Appends a batch unchanged, and waits until it is below the high watermark and so can be
+    /// compacted.
     fn append_as_is(&mut self, entry: Entry) {
         let Some((node, log, partition, _)) = self.node.as_mut() else { unreachable!() };
         let mut reservation = node.wal.try_reserve(entry.len() as u64).unwrap().unwrap();
@@ -282,21 +288,22 @@ impl World {
         *lock(&partition.high_watermark) = log.durable_end_offset();
     }
 
-    fn keep_torn(&mut self) {
-        let Some(torn) = self.torn.take() else { return };
-        self.records.extend(torn.records);
-        if torn.producer.0 >= 0 {
-            self.producers.insert(torn.producer, (torn.base, torn.end));
+    fn accept_unacknowledged(&mut self) {
+        let Some(unacknowledged) = self.unacknowledged.take() else { return };
+        self.records.extend(unacknowledged.records);
+        if unacknowledged.producer.0 >= 0 {
+            self.producers
+                .insert(unacknowledged.producer, (unacknowledged.base, unacknowledged.end));
         }
     }
 
-    /// Lets every thread work until there is nothing to do for any.
+    /// Runs one compaction, stepping the cleaner, spill and remover until the cleaner is idle.
     fn compact(&mut self) -> Result<(), Fatal> {
         let Some((node, _, _, cleaner)) = self.node.as_mut() else { return Ok(()) };
         node.spill()?;
-        self.clean_before_run = node.wal.shard().all_logs()[0].state().clean_below.0;
+        self.clean_before_run = node.wal.shared().all_logs()[0].state().clean_below.0;
         node.wal.run_compaction(CompactionTime::at(self.now_ms));
-        // It rests by the clock, however often it is asked.
+        // The throttle sleeps by the real clock, so bound this loop by time and not by steps.
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(60) {
             let step = cleaner.step()?;
@@ -322,14 +329,14 @@ impl World {
         Ok(())
     }
 
-    /// All batches from the log start on.
+    /// Reads all batches from the log start offset on.
     fn read(&mut self) -> Vec<Entry> {
         let (node, log, ..) = self.node.as_mut().unwrap();
-        // What is in memory may go at any time: the disk is what counts.
-        for other in node.wal.shard().all_logs() {
+        // Evict the spilled batches first, so that the check sees what is on disk.
+        for other in node.wal.shared().all_logs() {
             let spilled = other.state().spilled_end;
             let bytes = other.state().tail.evict(spilled.plus(-1));
-            node.wal.shard().budget.release(0, bytes);
+            node.wal.shared().budget.release(0, bytes);
         }
         let start = log.log_start_offset();
         let bytes = Bytes::from(read_all(node, log, start));
@@ -345,8 +352,9 @@ impl World {
         entries
     }
 
-    /// `is_done`: a run has just ended by itself.
-    fn check(&mut self, is_done: bool) -> Broken {
+    /// Compares the log with the model. `is_done` means that a compaction run has just completed
+    /// without a crash.
+    fn check(&mut self, is_done: bool) -> CheckResult {
         if self.node.is_none() {
             return Ok(());
         }
@@ -356,20 +364,20 @@ impl World {
             return Err("records are lost at the end".to_owned());
         }
         let clean_below =
-            self.node.as_ref().unwrap().0.wal.shard().all_logs()[0].state().clean_below;
+            self.node.as_ref().unwrap().0.wal.shared().all_logs()[0].state().clean_below;
         self.clean_below = self.clean_below.max(clean_below.0);
         let mut found: BTreeMap<i64, Option<i64>> = BTreeMap::new();
         let mut end = Offset(0);
         for entry in &entries {
-            let facts = entry.facts();
-            if facts.base_offset < end {
-                return Err(format!("a batch at {} behind {end}", facts.base_offset));
+            let batch_header = entry.batch_header();
+            if batch_header.base_offset < end {
+                return Err(format!("a batch at {} behind {end}", batch_header.base_offset));
             }
-            end = facts.next_offset();
-            let mut opened = OpenedBatch::default();
-            Codec.open(entry, &mut opened);
+            end = batch_header.next_offset();
+            let mut opened = DecompressedBatch::default();
+            Codec.decompress(entry, &mut opened);
             for record in &opened.records {
-                let offset = facts.base_offset.0 + i64::from(record.offset_delta);
+                let offset = batch_header.base_offset.0 + i64::from(record.offset_delta);
                 let bytes = &opened.bytes[record.bytes.0 as usize..];
                 let key = record.key.map(|_| bytes[4]);
                 let read = Record { key, value: record.has_value.then(|| bytes[6]) };
@@ -379,16 +387,16 @@ impl World {
                 if found.last_key_value().is_some_and(|(last, _)| *last >= offset) {
                     return Err(format!("{offset} is not behind the one before"));
                 }
-                found.insert(offset, facts.delete_horizon_ms());
+                found.insert(offset, batch_header.delete_horizon_ms());
             }
         }
         self.check_records(&found, is_done)?;
         self.check_producers(&entries)
     }
 
-    fn check_records(&mut self, found: &BTreeMap<i64, Option<i64>>, is_done: bool) -> Broken {
+    fn check_records(&mut self, found: &BTreeMap<i64, Option<i64>>, is_done: bool) -> CheckResult {
         let clean_below = match self.node.as_ref() {
-            Some((node, ..)) => node.wal.shard().all_logs()[0].state().clean_below.0,
+            Some((node, ..)) => node.wal.shared().all_logs()[0].state().clean_below.0,
             None => return Ok(()),
         };
         let mut newest: BTreeMap<u8, i64> = BTreeMap::new();
@@ -408,7 +416,7 @@ impl World {
             if is_newest && !is_tombstone && !is_there {
                 return Err(format!("the newest value of its key is gone: {offset} {record:?}"));
             }
-            if record.key == Some(SEALED) && !is_there {
+            if record.key == Some(UNDECODABLE) && !is_there {
                 return Err(format!("nobody could read it and it is gone: {offset}"));
             }
             if is_newest && is_tombstone && !is_there {
@@ -424,16 +432,18 @@ impl World {
             }
             if let Some(horizon_ms) = horizon.filter(|_| is_tombstone && *offset < clean_below) {
                 let known = *self.horizons.entry(*offset).or_insert(horizon_ms);
-                // A batch has one horizon, of its first tombstone that became clean.
+                // A batch has one delete horizon, set when its first tombstone was compacted, and
+                // it never changes.
                 if known != horizon_ms || horizon_ms > self.now_ms + DELETE_RETENTION_MS {
                     return Err(format!("{offset}: the horizon {horizon_ms} was {known}"));
                 }
             }
-            // A pass that a crash ended has cleaned what no checkpoint calls clean.
+            // A pass interrupted by a crash may have compacted offsets that no checkpoint records
+            // as clean.
             if *offset >= self.clean_below && !is_there && !self.has_crashed {
                 return Err(format!("{offset} is gone and was never clean"));
             }
-            if !is_done || self.has_sealed || *offset >= clean_below {
+            if !is_done || self.has_undecodable || *offset >= clean_below {
                 continue;
             }
             let stays = record.key.is_some_and(|key| newest_clean.get(&key) == Some(offset));
@@ -448,13 +458,13 @@ impl World {
         Ok(())
     }
 
-    fn check_producers(&self, entries: &[Entry]) -> Broken {
+    fn check_producers(&self, entries: &[Entry]) -> CheckResult {
         for (producer, (base, end)) in &self.producers {
             let is_it = |entry: &&Entry| {
-                let facts = entry.facts();
-                facts.base_offset.0 == *base
-                    && facts.next_offset().0 == *end
-                    && facts.producer_id == *producer
+                let batch_header = entry.batch_header();
+                batch_header.base_offset.0 == *base
+                    && batch_header.next_offset().0 == *end
+                    && batch_header.producer_id == *producer
             };
             if *end > self.log_start && !entries.iter().any(|entry| is_it(&entry)) {
                 return Err(format!("{producer:?} is forgotten: its batch at {base} is gone"));
@@ -463,7 +473,7 @@ impl World {
         Ok(())
     }
 
-    fn crash(&mut self) -> Broken {
+    fn crash(&mut self) -> CheckResult {
         self.node = None;
         self.has_crashed = true;
         for seed in 0..20 {
@@ -487,8 +497,9 @@ impl World {
         panic!("a start never came to its end");
     }
 
-    /// An error is what was violated; a life that the power ended is followed by another.
-    fn live(&mut self, steps: u64, crashes: bool) -> Broken {
+    /// Runs random steps, restarting after each power loss. An error describes the violated
+    /// invariant.
+    fn run(&mut self, steps: u64, crashes: bool) -> CheckResult {
         self.open()?;
         for _ in 0..steps {
             let mut is_done = false;
@@ -499,7 +510,7 @@ impl World {
             let done = match choice {
                 0..55 => (0..1 + self.random.below(12)).try_for_each(|_| self.append(false)),
                 55..57 => {
-                    self.has_sealed = true;
+                    self.has_undecodable = true;
                     self.append(true)
                 }
                 57..90 => {
@@ -530,39 +541,43 @@ impl World {
         Ok(())
     }
 
-    /// What was appended and not acknowledged may be there or not.
-    fn after_power_loss(&mut self) -> Broken {
-        let survives = |end: Offset, torn: &Torn| torn.end <= end.0;
+    /// Restarts after a power loss. An unacknowledged batch may or may not have survived.
+    fn after_power_loss(&mut self) -> CheckResult {
+        let survives =
+            |end: Offset, unacknowledged: &UnacknowledgedBatch| unacknowledged.end <= end.0;
         self.crash()?;
         let (_, log, partition, _) = self.node.as_ref().unwrap();
         let end = log.durable_end_offset();
         self.log_start = self.log_start.max(log.log_start_offset().0);
-        if let Some(torn) = self.torn.take_if(|torn| survives(end, torn)) {
-            if torn.producer.0 >= 0 {
-                lock(&partition.producers).insert(torn.producer, Offset(torn.end - 1));
+        if let Some(unacknowledged) =
+            self.unacknowledged.take_if(|unacknowledged| survives(end, unacknowledged))
+        {
+            if unacknowledged.producer.0 >= 0 {
+                lock(&partition.producers)
+                    .insert(unacknowledged.producer, Offset(unacknowledged.end - 1));
             }
-            self.torn = Some(torn);
-            self.keep_torn();
+            self.unacknowledged = Some(unacknowledged);
+            self.accept_unacknowledged();
         }
-        self.torn = None;
+        self.unacknowledged = None;
         self.check(false)
     }
 }
 
-fn histories(seeds: std::ops::Range<u64>, crashes: bool) -> Broken {
+fn histories(seeds: std::ops::Range<u64>, crashes: bool) -> CheckResult {
     for seed in seeds {
         let steps = [20, 40, 80][seed as usize % 3];
-        World::new(seed).live(steps, crashes).map_err(|what| format!("seed {seed}: {what}"))?;
+        World::new(seed).run(steps, crashes).map_err(|what| format!("seed {seed}: {what}"))?;
     }
     Ok(())
 }
 
 #[test]
-fn the_newest_of_each_key_stays_and_tombstones_live_as_long_as_they_must() {
+fn the_newest_record_of_each_key_survives_and_tombstones_expire_on_time() {
     histories(0..200, false).unwrap();
 }
 
 #[test]
-fn a_crash_at_any_call_loses_nothing_and_brings_nothing_back() {
+fn a_crash_at_any_call_neither_loses_nor_resurrects_records() {
     histories(10_000..10_200, true).unwrap();
 }

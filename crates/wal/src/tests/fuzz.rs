@@ -1,4 +1,4 @@
-//! The corpus of the fuzz target `wal_recovery`, without a fuzzer.
+//! Replays the corpus of the `wal_recovery` fuzz target without a fuzzer.
 
 #[path = "../../../../tests/fuzz/bodies/wal_recovery.rs"]
 mod body;
@@ -11,7 +11,7 @@ fn every_input_of_the_corpus_passes() {
 }
 
 #[test]
-fn an_input_meets_the_same_directories_whenever_it_is_played() {
+fn the_fuzz_targets_data_directories_are_deterministic() {
     for end in 0..body::ENDS {
         let [first, second] = [body::image(end), body::image(end)];
         assert_eq!(first.files(), second.files(), "directory {end}");

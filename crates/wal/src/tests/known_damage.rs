@@ -1,5 +1,5 @@
-//! Damage that a read has found in a segment: told from then on, by the next start too, until the
-//! bytes are back.
+//! Tests that damage found by a segment read stays reported, across restarts too, until the bytes
+//! are restored.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,7 +12,7 @@ use tidelog_types::{Offset, replication::DamagedReplica};
 use super::support::*;
 use crate::{Log, LogDamage, ReadError, ReadOutcome};
 
-/// The first record of the second batch, in the first segment.
+/// A position inside the records of the first segment's second batch.
 const DAMAGED_BYTE: u64 = 961 + 100;
 
 fn segment(partition: i32) -> String {
@@ -20,23 +20,23 @@ fn segment(partition: i32) -> String {
     format!("/data/topics/{}/{}/{:020}.log", id.topic_id, id.partition, 0)
 }
 
-/// As a client is told that reads from one offset on.
+/// Reads one batch at `from` as a client would, and returns its end offset or the error.
 pub(super) fn read(node: &mut Node, log: &Log, from: i64) -> Result<Offset, ReadError> {
     let upper = log.log_end_offset();
     let read = match log.read(Offset(from), upper, 1, true)? {
-        ReadOutcome::Entries(entries) => return Ok(entries[0].facts().next_offset()),
+        ReadOutcome::Entries(entries) => return Ok(entries[0].batch_header().next_offset()),
         ReadOutcome::Cold(read) => read,
     };
-    let answer = Arc::new(Mutex::new(None));
-    let done = Arc::clone(&answer);
+    let response = Arc::new(Mutex::new(None));
+    let done = Arc::clone(&response);
     log.read_cold(read, Box::new(move |read| *lock(&done) = Some(read)))?;
     node.steppers.reader.step().expect("the reader is never fatal");
-    let read = lock(&answer).take().expect("answered")?;
+    let read = lock(&response).take().expect("answered")?;
     Ok(last_batch_end(&read[0]))
 }
 
 #[test]
-fn damage_that_a_read_has_found_is_known_until_the_bytes_are_back() {
+fn damage_found_by_a_read_is_reported_until_the_bytes_are_restored() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
@@ -82,7 +82,7 @@ fn damage_that_a_read_has_found_is_known_until_the_bytes_are_back() {
 }
 
 #[test]
-fn damage_of_records_that_are_deleted_concerns_nobody() {
+fn damage_in_deleted_records_is_not_reported() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();

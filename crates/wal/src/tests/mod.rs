@@ -1,32 +1,32 @@
-//! Tests of the whole log, over file systems that lose, tear and fail.
+//! Tests of the whole storage engine, on file systems that lose data, tear writes and fail.
 
-mod aside;
 mod basic;
 mod checkpoint;
 mod compaction;
-mod damage;
-mod early;
-mod few_descriptors;
+mod crash_rules;
+mod data_loss;
+mod descriptor_exhaustion;
+mod disk_full;
+mod early_files;
 mod followers;
 mod fuzz;
 mod history;
 mod known_damage;
-pub(crate) mod lapses;
-mod long;
-mod loss;
 mod model;
+pub(crate) mod planted_bugs;
 mod random_damage;
 mod recovery;
 mod regressions;
 mod restarts;
 mod retention;
-mod reuse;
-mod room;
-mod rules;
+mod segment_recycling;
 mod spill;
-mod staged;
+mod staging;
+mod stray_logs;
 pub(crate) mod support;
 mod threads;
-mod truncated;
-mod unreadable;
-mod unsynced;
+mod trim;
+mod truncated_records;
+mod unreadable_files;
+mod unsynced_truncation;
+mod wal_damage;

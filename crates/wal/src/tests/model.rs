@@ -1,4 +1,5 @@
-//! What a history is compared with.
+//! The reference model of a partition that random histories are compared with, and their random
+//! number generator.
 
 use std::sync::{Arc, Mutex};
 
@@ -8,7 +9,7 @@ use tidelog_types::{Entry, Offset};
 
 pub(super) const PARTITIONS: usize = 3;
 
-/// A small generator: a history is its seed.
+/// A small xorshift generator, so that a history is fully determined by its seed.
 pub(super) struct Random(u64);
 
 impl Random {
@@ -36,21 +37,21 @@ impl Random {
     }
 }
 
-/// What a history may do besides crashing.
+/// The kind of fault that a history injects in addition to crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum FaultMode {
     None,
-    /// Bits of WAL frames that something vouches for.
+    /// Flips bits in WAL frames that are provably synced.
     FlipWal,
-    /// Bits of segments, indexes and snapshots.
+    /// Flips bits in segments, indexes and snapshots.
     FlipSegments,
-    /// One of the two copies of the checkpoint, which must not be missed.
-    SpoilCheckpoint,
+    /// Damages one of the two checkpoint copies, which must be harmless.
+    DamageCheckpoint,
     /// The disk is full now and then.
     DiskFull,
-    /// Descriptors are short now and then.
+    /// The process runs out of file descriptors now and then.
     FewDescriptors,
-    /// Nobody waits for syncs.
+    /// Runs with page-cache durability, so appends are acknowledged without a sync.
     PageCache,
 }
 
@@ -62,16 +63,16 @@ pub(super) enum Operation {
     HighWatermark(Offset),
 }
 
-/// What was asked of one partition.
+/// The operations applied to one partition.
 #[derive(Debug, Default)]
 pub(super) struct Model {
     pub(super) operations: Vec<Operation>,
     pub(super) exists: bool,
-    /// Log start offsets that somebody was told are durable.
-    pub(super) log_start_told: Arc<Mutex<Offset>>,
+    /// The highest log start offset that was reported as durable.
+    pub(super) acknowledged_log_start: Arc<Mutex<Offset>>,
 }
 
-/// What a partition must be.
+/// The state that a partition must have according to the model.
 #[derive(Debug, Default)]
 pub(super) struct Expected {
     pub(super) batches: Vec<Entry>,
@@ -85,11 +86,11 @@ impl Model {
         for operation in &self.operations {
             match operation {
                 Operation::Append { entry, .. } => {
-                    expected.end = entry.facts().next_offset();
+                    expected.end = entry.batch_header().next_offset();
                     expected.batches.push(entry.clone());
                 }
                 Operation::Truncate { to, .. } => {
-                    expected.batches.retain(|batch| batch.facts().base_offset < *to);
+                    expected.batches.retain(|batch| batch.batch_header().base_offset < *to);
                     expected.end = *to;
                     expected.high_watermark = expected.high_watermark.min(*to);
                 }
@@ -125,9 +126,10 @@ impl Model {
     }
 }
 
-/// Stands for the producers of a partition: depends on every batch below the tag.
-pub(super) fn state_of(batches: &[Entry], tag: Offset) -> Bytes {
-    let below = batches.iter().filter(|batch| batch.facts().base_offset < tag);
+/// Returns a stand-in for a partition's producer state, which depends on every batch below
+/// `end_offset`.
+pub(super) fn state_of(batches: &[Entry], end_offset: Offset) -> Bytes {
+    let below = batches.iter().filter(|batch| batch.batch_header().base_offset < end_offset);
     let parts: Vec<&[u8]> = below.map(|batch| &batch.header[..]).collect();
     Bytes::copy_from_slice(&crc32c(&[&parts.concat()]).to_le_bytes())
 }

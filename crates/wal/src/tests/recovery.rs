@@ -1,11 +1,12 @@
-//! What recovery does besides keeping the log: bytes kept aside, damage passed over.
+//! Tests of recovery's side duties, such as saving a torn tail's bytes and skipping damaged
+//! batches.
 
 use std::sync::Arc;
 
 use tidelog_journal::{
     env::{
         FileSystem,
-        fault::{Call, Fault, FaultFileSystem},
+        fault_injection::{Call, Fault, FaultFileSystem},
         mem::MemFileSystem,
     },
     error::{DiskError, Fatal},
@@ -17,12 +18,13 @@ use super::support::*;
 use crate::{Snapshot, threads::Step};
 
 const WAL_FILE: &str = "/data/wal/00000000000000000000.wal";
-/// Recovery's idle frame is the first group, and each append another one. The header of the frame
-/// before stands in front of it.
+/// The position of the second append's frame. Recovery's idle frame is the first group and each
+/// append is another, preceded by a copy of the previous frame's header.
 const SECOND_APPEND: usize = 3 * 4096 + 128;
-const CUT: &str = "/data/wal/cut-00000000000000000003.bytes";
+const SAVED_TORN_TAIL: &str = "/data/wal/cut-00000000000000000003.bytes";
 
-/// Two groups, the last of which has a flipped bit and nobody who vouches for it.
+/// Returns a WAL with two appended groups. The last has a flipped bit, and nothing proves that it
+/// was synced.
 fn torn() -> MemFileSystem {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
@@ -39,23 +41,23 @@ fn torn() -> MemFileSystem {
 }
 
 #[test]
-fn what_is_cut_is_kept_aside_byte_for_byte() {
+fn a_torn_tail_is_saved_byte_for_byte() {
     let mem = torn();
     let before = mem.contents(WAL_FILE).unwrap();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let node = Node::open(&fs, small_config()).unwrap();
-    assert_eq!(node.recovered.cut.as_ref().map(|cut| cut.sequences.clone()), Some(3..=3));
-    let kept = mem.contents(CUT).unwrap();
+    assert_eq!(node.recovered.torn_tail.as_ref().map(|cut| cut.sequences.clone()), Some(3..=3));
+    let kept = mem.contents(SAVED_TORN_TAIL).unwrap();
     let cut = &before[SECOND_APPEND..];
     assert_eq!(cut[..kept.len()], kept);
     assert!(cut[kept.len()..].iter().all(|byte| *byte == 0));
     assert!(kept.len() > 300);
     mem.crash(2);
-    assert_eq!(mem.contents(CUT).unwrap(), kept, "a power loss takes nothing of it");
+    assert_eq!(mem.contents(SAVED_TORN_TAIL).unwrap(), kept, "a power loss takes nothing of it");
 }
 
 #[test]
-fn of_many_cuts_the_newest_are_kept() {
+fn only_the_newest_saved_torn_tails_are_kept() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     for life in 0..7 {
@@ -63,7 +65,7 @@ fn of_many_cuts_the_newest_are_kept() {
         let (log, _) = node.log(0);
         node.append(&log, 1, 300, life);
         node.write().unwrap();
-        let files = node.wal.shard().pool.live_files();
+        let files = node.wal.shared().pool.live_files();
         let path = files.last().unwrap().path.clone();
         drop((node, log));
         mem.kill();
@@ -73,11 +75,14 @@ fn of_many_cuts_the_newest_are_kept() {
     let is_cut = |path: &std::path::PathBuf| path.extension().is_some_and(|e| e == "bytes");
     let kept = mem.files().into_iter().filter(is_cut).collect::<Vec<_>>();
     assert_eq!(kept.len(), 4, "{kept:?}");
-    assert!(!kept.contains(&CUT.trim_start_matches('/').into()), "the oldest went: {kept:?}");
+    assert!(
+        !kept.contains(&SAVED_TORN_TAIL.trim_start_matches('/').into()),
+        "the oldest went: {kept:?}"
+    );
 }
 
 #[test]
-fn only_a_full_disk_excuses_bytes_that_are_not_kept() {
+fn only_a_lack_of_space_or_descriptors_skips_saving_a_torn_tail() {
     let opened = |fault: Fault| {
         let faults = FaultFileSystem::new(Arc::new(torn()));
         faults.inject(fault.on_path("cut-"));
@@ -94,7 +99,7 @@ fn only_a_full_disk_excuses_bytes_that_are_not_kept() {
 }
 
 #[test]
-fn headers_behind_a_damaged_batch_are_read() {
+fn headers_after_a_damaged_batch_are_still_read() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
@@ -115,9 +120,9 @@ fn headers_behind_a_damaged_batch_are_read() {
     assert_eq!(offsets, [0, 2, 3, 4, 5]);
 }
 
-/// With many partitions a stop may not wait for the disk once for each.
+/// With many partitions, a shutdown must not need one sync per partition.
 #[test]
-fn a_stop_with_many_partitions_syncs_few_times_and_keeps_their_snapshots() {
+fn a_shutdown_with_many_partitions_syncs_few_times_and_keeps_snapshots() {
     const PARTITIONS: i32 = 40;
     let mem = MemFileSystem::new();
     let faults = FaultFileSystem::new(Arc::new(mem.clone()));
@@ -129,21 +134,22 @@ fn a_stop_with_many_partitions_syncs_few_times_and_keeps_their_snapshots() {
     node.write().unwrap();
     node.spill().unwrap();
     for (log, observer) in &opened {
-        // There is something to checkpoint, and nothing to write to segments.
+        // Append and truncate, so that there is something to checkpoint but nothing to write to
+        // segments.
         node.append(log, 1, 100, 2);
         log.truncate(EPOCH, Offset(1)).unwrap();
-        let snapshot = Snapshot { tag: Offset(1), bytes: "state".into() };
+        let snapshot = Snapshot { end_offset: Offset(1), bytes: "state".into() };
         *lock(&observer.snapshot) = Some(snapshot);
     }
     let syncs = || faults.calls(Call::Sync) + faults.calls(Call::SyncDir);
     let before = syncs();
-    let shard = Arc::clone(node.wal.shard());
-    shard.close();
+    let shared = Arc::clone(node.wal.shared());
+    shared.close();
     while node.steppers.writer.step().unwrap() != Step::Done {}
-    shard.set_writer_done();
+    shared.set_writer_done();
     while node.steppers.spill.step().unwrap() != Step::Done {}
     assert!(syncs() - before < 20, "{} syncs", syncs() - before);
-    drop((node, shard, opened));
+    drop((node, shared, opened));
     mem.crash(3);
     let node = Node::open(&fs, small_config()).unwrap();
     let found = node.recovered.partitions.iter().filter(|found| found.snapshot.is_some());

@@ -1,4 +1,4 @@
-//! What went wrong once, each with the smallest history that shows it.
+//! Regression tests, each with the smallest history that reproduces a past bug.
 
 use std::{
     path::{Path, PathBuf},
@@ -14,7 +14,7 @@ use tidelog_journal::{
     checksum::crc32c,
     env::{
         FileSystem,
-        fault::{Call, Effect, Fault, FaultFileSystem},
+        fault_injection::{Call, Fault, FaultEffect, FaultFileSystem},
         mem::MemFileSystem,
     },
     error::DiskError,
@@ -27,8 +27,8 @@ use crate::{
     segment::base_of, threads::Step,
 };
 
-/// Steps all threads until none has anything to do, or long enough.
-fn settle(node: &mut Node) {
+/// Steps the writer, spill and filler until all are idle, for at most 1000 rounds.
+fn run_until_idle(node: &mut Node) {
     for _ in 0..1000 {
         let stepped = [
             node.steppers.writer.step().unwrap(),
@@ -41,15 +41,15 @@ fn settle(node: &mut Node) {
     }
 }
 
-/// The disk that `wal/` is on is not mounted: an empty directory is in its place.
+/// Simulates an unmounted disk for `wal/`, which leaves an empty directory in its place.
 #[test]
-fn segments_without_a_checkpoint_stay_and_refuse_the_start() {
+fn segments_without_a_checkpoint_are_kept_and_startup_fails() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);
     node.append(&log, 2, 900, 1);
-    settle(&mut node);
+    run_until_idle(&mut node);
     node.spill().unwrap();
     drop((node, log));
     for path in fs.list(Path::new("/data/wal")).unwrap() {
@@ -65,16 +65,17 @@ fn segments_without_a_checkpoint_stay_and_refuse_the_start() {
     assert_eq!(segments(&mem), before);
 }
 
-/// A start with larger WAL files finds smaller ones ready, as many as are kept ready.
+/// After a restart with a larger WAL file size, the pool is already full of smaller preallocated
+/// files.
 #[test]
-fn a_batch_that_fits_no_file_that_is_ready_gets_one_made() {
+fn a_batch_too_large_for_every_preallocated_file_gets_a_new_one() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);
     for tag in 0..60 {
         node.append(&log, 2, 3000, tag);
-        settle(&mut node);
+        run_until_idle(&mut node);
     }
     node.spill().unwrap();
     drop((node, log));
@@ -87,13 +88,14 @@ fn a_batch_that_fits_no_file_that_is_ready_gets_one_made() {
     let mut node = Node::open(&fs, larger).unwrap();
     let (log, _) = node.log(0);
     node.append(&log, 2, 40 << 10, 1);
-    settle(&mut node);
+    run_until_idle(&mut node);
     assert_eq!(log.durable_end_offset(), log.log_end_offset());
 }
 
-/// All files are in use, the oldest one by a partition whose truncation waits for the next.
+/// All WAL files are in use, and the oldest is pinned by a partition whose truncation is waiting
+/// for the next file.
 #[test]
-fn a_truncation_that_waits_for_a_file_does_not_keep_it_from_being_freed() {
+fn a_truncation_waiting_for_a_wal_file_does_not_deadlock_recycling() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let config = WalConfig {
         wal_bytes_max: 4 * (24 << 10),
@@ -111,13 +113,13 @@ fn a_truncation_that_waits_for_a_file_does_not_keep_it_from_being_freed() {
     }
     assert!(second.durable_end_offset() < second.log_end_offset(), "the files are in use");
     first.truncate(EPOCH, Offset(0)).unwrap();
-    settle(&mut node);
+    run_until_idle(&mut node);
     assert_eq!(second.durable_end_offset(), second.log_end_offset());
     assert_eq!(first.log_end_offset(), Offset(0));
 }
 
 #[test]
-fn what_is_missing_at_the_front_is_no_whole_log() {
+fn verify_reports_a_missing_first_segment_or_wal_file() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
@@ -125,7 +127,7 @@ fn what_is_missing_at_the_front_is_no_whole_log() {
     for tag in 0..6 {
         node.append(&log, 2, 900, tag);
     }
-    settle(&mut node);
+    run_until_idle(&mut node);
     node.spill().unwrap();
     for tag in 0..12 {
         node.append(&log, 2, 3000, tag);
@@ -155,34 +157,35 @@ fn what_is_missing_at_the_front_is_no_whole_log() {
     overlapping.rename(&second, &earlier).unwrap();
     let found = damage(&overlapping).remove(0);
     assert_eq!(
-        (found.path, &*found.what),
+        (found.path, &*found.description),
         (earlier, "the segment before it has offsets 3 to 3 too")
     );
     mem.remove_file(&lost).unwrap();
-    let told: Vec<_> = damage(&mem).into_iter().map(|found| (found.path, found.what)).collect();
-    assert_eq!(told, [(lost, "offsets 0 to 3 are missing or unreadable".to_owned())]);
+    let reported: Vec<_> =
+        damage(&mem).into_iter().map(|found| (found.path, found.description)).collect();
+    assert_eq!(reported, [(lost, "offsets 0 to 3 are missing or unreadable".to_owned())]);
 }
 
-/// A signal may interrupt any call of a file system in user space, or across a network.
+/// A signal can interrupt any call on a user-space or network file system.
 #[test]
-fn an_interrupted_call_is_made_again() {
+fn an_interrupted_call_is_retried() {
     let faults = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
     let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);
     let entry = node.append(&log, 2, 900, 1);
-    faults.inject(Fault::every(Call::Write, Effect::Error(libc::EINTR)).times(1));
+    faults.inject(Fault::every(Call::Write, FaultEffect::Error(libc::EINTR)).times(1));
     node.write().unwrap();
-    assert_eq!((faults.faults_met(), log.durable_end_offset()), (1, Offset(2)));
+    assert_eq!((faults.faults_triggered(), log.durable_end_offset()), (1, Offset(2)));
     drop((node, log));
-    faults.inject(Fault::every(Call::Read, Effect::Error(libc::EINTR)).times(3));
+    faults.inject(Fault::every(Call::Read, FaultEffect::Error(libc::EINTR)).times(3));
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);
-    assert_eq!(faults.faults_met(), 4);
+    assert_eq!(faults.faults_triggered(), 4);
     assert_eq!(read_all(&mut node, &log, Offset(0)), [&entry.header[..], &entry.records].concat());
 }
 
-/// A setting of decimal megabytes is no whole number of blocks.
+/// A file size set in decimal megabytes is not a whole number of blocks.
 #[test]
 fn files_of_any_size_are_filled_to_the_last_block() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
@@ -191,7 +194,7 @@ fn files_of_any_size_are_filled_to_the_last_block() {
     let (log, _) = node.log(0);
     for tag in 0..60 {
         node.append(&log, 1, 100 + 64 * tag as usize, tag);
-        settle(&mut node);
+        run_until_idle(&mut node);
     }
     assert_eq!(log.durable_end_offset(), Offset(60));
     let entry = batch(log.log_end_offset(), 1, 25_000 - 4096 - 61 - 96, 1);
@@ -200,25 +203,25 @@ fn files_of_any_size_are_filled_to_the_last_block() {
     assert!(matches!(refused, Err(crate::StorageError::TooLarge { .. })), "{refused:?}");
 }
 
-/// A batch whose timestamp is its offset.
+/// Builds a batch whose timestamp equals its offset.
 fn dated(offset: Offset) -> Entry {
     let entry = batch(offset, 1, 200, 1);
-    let mut facts = entry.facts();
-    (facts.base_timestamp, facts.max_timestamp) = (offset.0, offset.0);
-    facts.crc = crc32c(&[&facts.encode()[21..], &entry.records]);
-    Entry { header: facts.encode(), ..entry }
+    let mut batch_header = entry.batch_header();
+    (batch_header.base_timestamp, batch_header.max_timestamp) = (offset.0, offset.0);
+    batch_header.crc = crc32c(&[&batch_header.encode()[21..], &entry.records]);
+    Entry { header: batch_header.encode(), ..entry }
 }
 
-/// Batches move from memory to segments while they are looked for.
+/// Batches move from the tail cache to segments while a timestamp search runs.
 #[test]
-fn a_search_finds_what_is_spilled_while_it_runs() {
+fn a_search_finds_batches_that_are_spilled_concurrently() {
     let config = WalConfig { tail_bytes_max: 4 << 10, ..small_config() };
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let (wal, _) = Wal::open(config, fs, metrics()).unwrap();
     let settings = LogSettings { segment_bytes: 1 << 20, ..LogSettings::default() };
-    let log = wal.open_log(id(0), settings, Arc::new(Observer::default())).unwrap();
+    let log = wal.open_log(id(0), settings, Arc::new(TestObserver::default())).unwrap();
     let newest = Arc::new(AtomicI64::new(-1));
-    let (theirs, told) = (log.clone(), Arc::clone(&newest));
+    let (appender_log, reported) = (log.clone(), Arc::clone(&newest));
     let appender = thread::spawn({
         let wal = wal.clone();
         move || {
@@ -227,11 +230,11 @@ fn a_search_finds_what_is_spilled_while_it_runs() {
                 let reservation = loop {
                     match wal.try_reserve(entry.memory_bytes()).unwrap() {
                         Some(reservation) => break reservation,
-                        None => wal.shard().want_checkpoint(),
+                        None => wal.shared().request_checkpoint(),
                     }
                 };
-                theirs.append(EPOCH, vec![entry], &mut { reservation }).unwrap();
-                told.store(offset, Ordering::Release);
+                appender_log.append(EPOCH, vec![entry], &mut { reservation }).unwrap();
+                reported.store(offset, Ordering::Release);
             }
         }
     });
@@ -246,12 +249,13 @@ fn a_search_finds_what_is_spilled_while_it_runs() {
     wal.flush_and_close().unwrap();
 }
 
-/// The log start rises at once, and what it passed is in memory still.
+/// The log start offset advances immediately, while the deleted batches are still in the tail
+/// cache.
 #[test]
 fn a_search_finds_nothing_below_the_log_start() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let (wal, _) = Wal::open(small_config(), fs, metrics()).unwrap();
-    let observer = Arc::new(Observer::default());
+    let observer = Arc::new(TestObserver::default());
     let log = wal.open_log(id(0), LogSettings::default(), observer).unwrap();
     let mut reservation = wal.try_reserve(1000).unwrap().unwrap();
     log.append(EPOCH, [0, 1, 2].map(|at| dated(Offset(at))), &mut reservation).unwrap();
@@ -267,10 +271,10 @@ fn a_search_finds_nothing_below_the_log_start() {
     wal.flush_and_close().unwrap();
 }
 
-/// Asked for something, and went.
-struct Gone;
+/// A callback whose caller has stopped waiting.
+struct AbandonedReply;
 
-impl<T> ColdReply<T> for Gone {
+impl<T> ColdReply<T> for AbandonedReply {
     fn is_abandoned(&self) -> bool {
         true
     }
@@ -281,16 +285,16 @@ impl<T> ColdReply<T> for Gone {
 }
 
 #[test]
-fn nothing_is_read_or_searched_for_whoever_has_gone() {
+fn abandoned_reads_and_searches_are_skipped() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);
     node.append(&log, 1, 100, 1);
     node.write().unwrap();
     let read = ColdRead { from: Offset(0), upper: Offset(1), max_bytes: 100, at_least_one: true };
-    log.read_cold(read, Box::new(Gone)).unwrap();
-    log.find_by_timestamp(0, Offset(0), Offset(1), Box::new(Gone));
-    log.find_max_timestamp(Offset(0), Offset(1), Box::new(Gone));
+    log.read_cold(read, Box::new(AbandonedReply)).unwrap();
+    log.find_by_timestamp(0, Offset(0), Offset(1), Box::new(AbandonedReply));
+    log.find_max_timestamp(Offset(0), Offset(1), Box::new(AbandonedReply));
     for _ in 0..3 {
         assert_eq!(node.steppers.reader.step().unwrap(), Step::Worked);
     }
@@ -305,11 +309,11 @@ fn search_from(log: &Log, timestamp_ms: i64, from: Offset) -> Option<Offset> {
     let (sender, receiver) = mpsc::sync_channel(1);
     let done = Box::new(move |found| sender.send(found).unwrap());
     log.find_by_timestamp(timestamp_ms, from, log.log_end_offset(), done);
-    receiver.recv().unwrap().unwrap().first().map(|found| found.facts().base_offset)
+    receiver.recv().unwrap().unwrap().first().map(|found| found.batch_header().base_offset)
 }
 
 #[test]
-fn verify_names_a_changed_header_with_its_neighbours_and_nothing_else() {
+fn verify_reports_only_the_index_interval_of_a_corrupt_header() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
@@ -318,20 +322,25 @@ fn verify_names_a_changed_header_with_its_neighbours_and_nothing_else() {
     node.wal.update_settings(id(0), settings);
     for tag in 0..6 {
         node.append(&log, 2, 3000, tag);
-        settle(&mut node);
+        run_until_idle(&mut node);
     }
     node.spill().unwrap();
     drop((node, log));
     let is_segment = |path: &&PathBuf| base_of(path).is_some();
     let first = mem.files().iter().filter(is_segment).min().unwrap().clone();
-    // The leader epoch, which only the index vouches for; the last offset, far into the next file.
+    // Corrupt the leader epoch, which only the index protects, and then the last offset, so that it
+    // points far into the next segment.
     for byte in [15, 24] {
         let mem = mem.fork();
         mem.flip(&first, byte, 0).unwrap();
         let fs: Arc<dyn FileSystem> = Arc::new(mem);
         let found = verify(&fs, Path::new("/data")).unwrap();
-        let told: Vec<_> = found.damage.iter().map(|found| &*found.what).collect();
-        assert_eq!(told, ["the headers of offsets 0 to 3 do not match the index"], "byte {byte}");
+        let reported: Vec<_> = found.damage.iter().map(|found| &*found.description).collect();
+        assert_eq!(
+            reported,
+            ["the headers of offsets 0 to 3 do not match the index"],
+            "byte {byte}"
+        );
         assert_eq!(found.batches, 4);
         let mut node = Node::open(&fs, small_config()).unwrap();
         node.log(0).0.advance_log_start(Offset(4), Box::new(|| {}));
@@ -342,14 +351,14 @@ fn verify_names_a_changed_header_with_its_neighbours_and_nothing_else() {
 }
 
 #[test]
-fn a_truncation_to_a_log_start_inside_of_a_batch_leaves_nothing_of_that_batch() {
+fn truncating_to_a_log_start_inside_a_batch_removes_the_whole_batch() {
     for is_in_memory in [true, false] {
         let mem = MemFileSystem::new();
         let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
         let mut node = Node::open(&fs, small_config()).unwrap();
         let (mut log, _) = node.log(0);
         node.append(&log, 10, 100, 0);
-        settle(&mut node);
+        run_until_idle(&mut node);
         log.advance_log_start(Offset(5), Box::new(|| {}));
         node.spill().unwrap();
         if !is_in_memory {
@@ -358,7 +367,7 @@ fn a_truncation_to_a_log_start_inside_of_a_batch_leaves_nothing_of_that_batch() 
             log = node.log(0).0;
         }
         assert_eq!(log.truncate(EPOCH, Offset(5)), Ok(Offset(5)));
-        settle(&mut node);
+        run_until_idle(&mut node);
         node.spill().unwrap();
         assert_eq!(log.damage(), None, "in memory: {is_in_memory}");
         let segments: Vec<_> = mem.files().iter().filter_map(|path| base_of(path)).collect();

@@ -1,4 +1,5 @@
-//! What a start costs: no more disk with each, and no more time for more segments.
+//! Tests of the cost of restarts: disk usage does not grow with each one, and startup time does not
+//! grow with the number of segments.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -6,7 +7,7 @@ use bytes::Bytes;
 use tidelog_journal::{
     env::{
         FileSystem,
-        fault::{Call, Fault, FaultFileSystem},
+        fault_injection::{Call, Fault, FaultFileSystem},
         mem::MemFileSystem,
     },
     lock,
@@ -16,21 +17,22 @@ use tidelog_types::Offset;
 use super::support::*;
 use crate::{Log, Snapshot, WalConfig, threads::Step};
 
-/// Far more files than a few starts need, so that no bound hides what they leave behind.
+/// Returns a config that allows many WAL files, so that the limit cannot hide files leaked by
+/// restarts.
 fn config() -> WalConfig {
     WalConfig { wal_bytes_max: 64 * (24 << 10), first_file_bytes: 16 << 10, ..small_config() }
 }
 
-/// Opens what the disk holds and lets every thread do what it wants to.
+/// Opens the node and steps its threads until they are idle.
 fn start(fs: &Arc<dyn FileSystem>) -> Node {
     let mut node = Node::open(fs, config()).unwrap();
     let _ = node.log(0);
     node.wal.all_known_opened();
-    settle(&mut node);
+    run_until_idle(&mut node);
     node
 }
 
-fn settle(node: &mut Node) {
+fn run_until_idle(node: &mut Node) {
     let mut is_idle = false;
     while !is_idle {
         let steps = [
@@ -47,7 +49,7 @@ fn wal_files(mem: &MemFileSystem) -> usize {
 }
 
 #[test]
-fn an_idle_log_stays_as_large_as_it_is_however_often_it_is_killed() {
+fn an_idle_wal_does_not_grow_however_often_it_is_killed() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = start(&fs);
@@ -60,7 +62,7 @@ fn an_idle_log_stays_as_large_as_it_is_however_often_it_is_killed() {
         drop(node);
         mem.kill();
         node = start(&fs);
-        assert_eq!(node.recovered.cut, None, "an idle log has no torn tail");
+        assert_eq!(node.recovered.torn_tail, None, "an idle log has no torn tail");
         counts.push(wal_files(&mem));
     }
     let settled: BTreeSet<usize> = counts[3..].iter().copied().collect();
@@ -71,26 +73,26 @@ fn an_idle_log_stays_as_large_as_it_is_however_often_it_is_killed() {
 }
 
 #[test]
-fn a_log_that_is_killed_after_each_batch_keeps_the_files_of_a_few_starts() {
+fn a_wal_killed_after_each_batch_keeps_a_bounded_number_of_files() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut expected = Vec::new();
-    for life in 0..30 {
+    for run in 0..30 {
         let mut node = start(&fs);
         let (log, _) = node.log(0);
-        assert_eq!(read_all(&mut node, &log, Offset::ZERO), expected, "life {life}");
-        let batch = node.append(&log, 1, 100, life);
+        assert_eq!(read_all(&mut node, &log, Offset::ZERO), expected, "life {run}");
+        let batch = node.append(&log, 1, 100, run);
         node.write().unwrap();
         expected.extend_from_slice(&batch.header);
         expected.extend_from_slice(&batch.records);
-        assert!(wal_files(&mem) <= 6, "{} WAL files in life {life}", wal_files(&mem));
+        assert!(wal_files(&mem) <= 6, "{} WAL files in life {run}", wal_files(&mem));
         drop((node, log));
         mem.kill();
     }
 }
 
 #[test]
-fn a_start_opens_no_segment_but_the_last_and_measures_the_others_afterwards() {
+fn startup_opens_only_the_last_segment_and_measures_the_others_later() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = start(&fs);
@@ -109,15 +111,15 @@ fn a_start_opens_no_segment_but_the_last_and_measures_the_others_afterwards() {
     faults.inject(Fault::eio(Call::Open).on_path("00000000000000000000.log"));
     let mut node =
         Node::open(&(Arc::new(faults.clone()) as Arc<dyn FileSystem>), config()).unwrap();
-    assert_eq!(faults.faults_met(), 0, "the first segment was opened");
+    assert_eq!(faults.faults_triggered(), 0, "the first segment was opened");
     faults.clear();
     let (log, _) = node.log(0);
-    settle(&mut node);
+    run_until_idle(&mut node);
     assert_eq!(log.size_bytes(), bytes);
 }
 
 #[test]
-fn a_start_cuts_many_partitions_with_few_syncs() {
+fn startup_truncates_many_partitions_with_few_syncs() {
     let mem = MemFileSystem::new();
     let faults = FaultFileSystem::new(Arc::new(mem.clone()));
     let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
@@ -129,7 +131,7 @@ fn a_start_cuts_many_partitions_with_few_syncs() {
             node.steppers.filler.step().unwrap();
             node.write().unwrap();
         }
-        node.wal.shard().want_checkpoint();
+        node.wal.shared().request_checkpoint();
         while node.steppers.spill.step().unwrap() == Step::Worked && is_checkpointed {}
     }
     drop((node, logs));
@@ -150,7 +152,7 @@ fn a_start_cuts_many_partitions_with_few_syncs() {
 }
 
 #[test]
-fn what_a_start_read_back_need_not_be_read_by_the_next() {
+fn batches_reread_at_one_startup_are_snapshotted_for_the_next() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let config = |snapshot_interval_bytes| WalConfig { snapshot_interval_bytes, ..config() };
@@ -159,23 +161,23 @@ fn what_a_start_read_back_need_not_be_read_by_the_next() {
     node.append(&log, 3, 900, 1);
     node.write().unwrap();
     node.spill().unwrap();
-    let producers = Snapshot { tag: Offset(3), bytes: Bytes::from_static(b"producers") };
+    let producers = Snapshot { end_offset: Offset(3), bytes: Bytes::from_static(b"producers") };
     for found in [None, Some(producers.clone())] {
         drop((node, log));
         mem.kill();
         node = Node::open(&fs, config(900)).unwrap();
         assert_eq!(node.recovered.partitions[0].snapshot, found);
-        let observer: Arc<Observer>;
+        let observer: Arc<TestObserver>;
         (log, observer) = node.log(0);
         *lock(&observer.snapshot) = Some(producers.clone());
-        let from = found.map_or(Offset(0), |found| found.tag);
+        let from = found.map_or(Offset(0), |found| found.end_offset);
         log.headers_from(from).unwrap();
         node.spill().unwrap();
     }
 }
 
 #[test]
-fn a_start_looks_for_no_directory_of_a_partition_that_was_never_spilled() {
+fn startup_lists_no_directory_for_partitions_that_were_never_spilled() {
     let mem = MemFileSystem::new();
     let faults = FaultFileSystem::new(Arc::new(mem.clone()));
     let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());

@@ -1,4 +1,4 @@
-//! Retention and removal: what goes, when, and in which order.
+//! Tests of retention and partition removal: what is deleted, when, and in which order.
 
 use std::{
     collections::BTreeSet,
@@ -10,7 +10,7 @@ use std::{
 use tidelog_journal::{
     env::{
         FileSystem,
-        fault::{Call, Fault, FaultFileSystem},
+        fault_injection::{Call, Fault, FaultFileSystem},
         mem::MemFileSystem,
     },
     lock,
@@ -26,7 +26,7 @@ struct Test {
     fs: Arc<dyn FileSystem>,
     node: Node,
     log: Log,
-    observer: Arc<Observer>,
+    observer: Arc<TestObserver>,
 }
 
 impl Test {
@@ -39,7 +39,7 @@ impl Test {
         Test { mem, faults, fs, node, log, observer }
     }
 
-    /// One batch of ten records and about a kilobyte, from so many milliseconds after 1970.
+    /// Appends and syncs one batch of ten records and about a kilobyte, with the given timestamp.
     fn append(&mut self, timestamp_ms: u8) {
         let entry = with_records(self.log.log_end_offset(), 10, vec![timestamp_ms; 900]);
         let reserved = self.node.wal.try_reserve(entry.len() as u64).unwrap();
@@ -51,7 +51,7 @@ impl Test {
         *lock(&self.observer.high_watermark) = self.log.log_end_offset();
     }
 
-    /// Three segments of two batches each, of the times 10 to 60.
+    /// Creates three segments of two batches each, with timestamps from 10 to 60.
     fn three_segments() -> Test {
         let mut test = Test::new();
         (1..=6).for_each(|n| test.append(10 * n));
@@ -60,7 +60,7 @@ impl Test {
         test
     }
 
-    fn set(&self, retention_ms: i64, retention_bytes: i64, file_delete_delay: Duration) {
+    fn set_retention(&self, retention_ms: i64, retention_bytes: i64, file_delete_delay: Duration) {
         let settings = LogSettings {
             segment_bytes: 2048,
             retention_ms,
@@ -76,7 +76,7 @@ impl Test {
         self.log.log_start_offset()
     }
 
-    /// Names of the files of all partitions, without leading zeros; indexes are left out.
+    /// Returns the names of all partitions' log files, without leading zeros.
     fn segments(&self) -> Vec<String> {
         let files = self.mem.files().into_iter();
         let below_topics = |path: &PathBuf| path.components().any(|c| c.as_os_str() == "topics");
@@ -101,9 +101,9 @@ impl Test {
 }
 
 #[test]
-fn segments_whose_records_are_all_old_go_and_stay_gone() {
+fn expired_segments_are_deleted_durably() {
     let mut test = Test::three_segments();
-    test.set(100, -1, Duration::ZERO);
+    test.set_retention(100, -1, Duration::ZERO);
     assert_eq!(test.retain(120), Offset(0), "the newest of the first segment is of 20");
     assert_eq!(test.retain(121), Offset(20));
     test.node.remove().unwrap();
@@ -117,9 +117,9 @@ fn segments_whose_records_are_all_old_go_and_stay_gone() {
 }
 
 #[test]
-fn the_last_segment_goes_too_once_all_its_records_are_old() {
+fn the_active_segment_is_deleted_once_all_its_records_expire() {
     let mut test = Test::three_segments();
-    test.set(100, -1, Duration::ZERO);
+    test.set_retention(100, -1, Duration::ZERO);
     assert_eq!(test.retain(161), Offset(60));
     test.node.remove().unwrap();
     assert_eq!(test.segments(), [""; 0]);
@@ -132,10 +132,10 @@ fn the_last_segment_goes_too_once_all_its_records_are_old() {
 }
 
 #[test]
-fn records_that_are_in_memory_and_the_wal_only_go_too_and_hold_back_what_they_belong_to() {
+fn unspilled_records_expire_too_and_keep_their_segment_alive() {
     let mut test = Test::new();
     test.append(10);
-    test.set(100, -1, Duration::ZERO);
+    test.set_retention(100, -1, Duration::ZERO);
     test.append(30);
     assert_eq!(test.retain(111), Offset(0));
     assert_eq!(test.retain(131), Offset(20));
@@ -145,13 +145,13 @@ fn records_that_are_in_memory_and_the_wal_only_go_too_and_hold_back_what_they_be
     test.append(40);
     test.node.spill().unwrap();
     test.append(90);
-    test.set(100, -1, Duration::ZERO);
+    test.set_retention(100, -1, Duration::ZERO);
     assert_eq!(test.retain(141), Offset(20), "the last segment goes on in memory");
     assert_eq!(test.retain(191), Offset(40));
 }
 
 #[test]
-fn what_no_segment_holds_yet_goes_in_the_pieces_that_segments_would_hold() {
+fn unspilled_records_expire_at_their_future_segment_boundaries() {
     for (segment_bytes, segment_ms) in [(2048, i64::MAX), (1 << 20, 15)] {
         let mut test = Test::new();
         let settings =
@@ -171,7 +171,7 @@ fn what_no_segment_holds_yet_goes_in_the_pieces_that_segments_would_hold() {
 }
 
 #[test]
-fn one_search_moves_all_logs_that_have_old_records_at_once_and_no_others() {
+fn one_retention_scan_spills_exactly_the_logs_with_expired_records() {
     let (tail_bytes_max, queue_bytes_max, file_bytes) = (1 << 20, 1 << 20, 1 << 20);
     let config = WalConfig {
         tail_bytes_max,
@@ -196,19 +196,19 @@ fn one_search_moves_all_logs_that_have_old_records_at_once_and_no_others() {
         logs.push((log, timestamp_ms));
     }
     node.write().unwrap();
-    let checkpoints = node.wal.shard().metrics.checkpoints.clone();
+    let checkpoints = node.wal.shared().metrics.checkpoints.clone();
     let before = checkpoints.get();
     node.retain(111).unwrap();
     assert_eq!(checkpoints.get() - before, 2, "75 logs, of which a pass drops segments of 64");
     for (log, timestamp_ms) in logs {
-        let unspilled = node.wal.shard().logs()[&log.id()].state().tail.unspilled_bytes();
+        let unspilled = node.wal.shared().logs()[&log.id()].state().tail.unspilled_bytes();
         let expected = if timestamp_ms == 10 { (Offset(1), 0) } else { (Offset(0), 61 + 9) };
         assert_eq!((log.log_start_offset(), unspilled), expected, "{}", log.id());
     }
 }
 
 #[test]
-fn deleting_records_or_a_partition_moves_no_other_log() {
+fn deleting_records_or_a_partition_spills_no_other_log() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let logs = [0, 1, 2].map(|partition| node.log(partition).0);
@@ -221,13 +221,13 @@ fn deleting_records_or_a_partition_moves_no_other_log() {
     while node.steppers.spill.step().unwrap() == Step::Worked {}
     node.remove().unwrap();
     while node.steppers.spill.step().unwrap() == Step::Worked {}
-    assert!(*lock(&is_done) && !node.wal.shard().logs().contains_key(&id(1)));
-    let log = Arc::clone(&node.wal.shard().logs()[&id(2)]);
+    assert!(*lock(&is_done) && !node.wal.shared().logs().contains_key(&id(1)));
+    let log = Arc::clone(&node.wal.shared().logs()[&id(2)]);
     assert!(log.state().tail.unspilled_bytes() > 0, "nobody asked for it");
 }
 
 #[test]
-fn a_client_who_deletes_records_does_not_wait_for_a_long_search() {
+fn delete_records_does_not_wait_for_a_long_retention_scan() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let logs: Vec<_> = (0..500).map(|partition| node.log(partition).0).collect();
@@ -245,52 +245,52 @@ fn a_client_who_deletes_records_does_not_wait_for_a_long_search() {
 }
 
 #[test]
-fn a_partition_goes_that_was_deleted_while_its_last_batch_was_on_its_way() {
+fn a_partition_deleted_with_a_batch_in_flight_is_still_removed() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);
     node.append(&log, 1, 100, 7);
     node.wal.remove_log(id(0)).unwrap();
     while node.steppers.spill.step().unwrap() == Step::Worked {}
-    assert!(node.wal.shard().logs().contains_key(&id(0)), "the batch is not durable yet");
+    assert!(node.wal.shared().logs().contains_key(&id(0)), "the batch is not durable yet");
     node.write().unwrap();
     for _ in 0..2 {
         while node.steppers.spill.step().unwrap() == Step::Worked {}
         node.remove().unwrap();
     }
-    assert!(!node.wal.shard().logs().contains_key(&id(0)), "nobody has to ask again");
+    assert!(!node.wal.shared().logs().contains_key(&id(0)), "nobody has to ask again");
 }
 
 #[test]
-fn the_oldest_go_while_the_others_have_the_bytes() {
+fn the_oldest_segments_are_deleted_while_the_rest_has_retention_bytes() {
     let mut test = Test::three_segments();
     test.append(70);
     let segment_bytes = 2 * (61 + 900);
-    test.set(-1, 2 * segment_bytes + 961, Duration::ZERO);
+    test.set_retention(-1, 2 * segment_bytes + 961, Duration::ZERO);
     assert_eq!(test.retain(1000), Offset(20), "what is in memory only counts");
-    test.set(-1, 961, Duration::ZERO);
+    test.set_retention(-1, 961, Duration::ZERO);
     assert_eq!(test.retain(1000), Offset(60));
 }
 
 #[test]
-fn nothing_above_the_high_watermark_goes() {
+fn nothing_above_the_high_watermark_is_deleted() {
     let mut test = Test::three_segments();
-    test.set(0, 0, Duration::ZERO);
+    test.set_retention(0, 0, Duration::ZERO);
     *lock(&test.observer.high_watermark) = Offset(39);
     assert_eq!(test.retain(1000), Offset(20));
 }
 
 #[test]
-fn a_log_that_keeps_everything_is_left_alone() {
+fn a_log_with_unlimited_retention_is_left_alone() {
     let mut test = Test::three_segments();
-    test.set(-1, -1, Duration::ZERO);
+    test.set_retention(-1, -1, Duration::ZERO);
     assert_eq!(test.retain(i64::MAX), Offset(0));
 }
 
 #[test]
-fn the_log_starts_later_on_disk_before_a_file_goes() {
+fn the_log_start_offset_is_durable_before_any_file_is_deleted() {
     let mut test = Test::three_segments();
-    test.set(100, -1, Duration::ZERO);
+    test.set_retention(100, -1, Duration::ZERO);
     test.node.wal.run_retention(141);
     let mut crashes = 0;
     while test.node.steppers.spill.step().unwrap() == crate::threads::Step::Worked {
@@ -310,9 +310,9 @@ fn the_log_starts_later_on_disk_before_a_file_goes() {
 }
 
 #[test]
-fn files_outlive_their_removal_by_the_delay_and_a_restart_finds_them() {
+fn deleted_files_stay_for_the_delay_and_are_found_after_a_restart() {
     let mut test = Test::three_segments();
-    test.set(100, -1, Duration::from_secs(3600));
+    test.set_retention(100, -1, Duration::from_secs(3600));
     assert_eq!(test.retain(121), Offset(20));
     test.node.remove().unwrap();
     assert_eq!(test.segments(), ["0.log.deleted", "20.log", "40.log"]);
@@ -323,14 +323,14 @@ fn files_outlive_their_removal_by_the_delay_and_a_restart_finds_them() {
 }
 
 #[test]
-fn a_full_disk_does_not_keep_retention_from_making_room() {
+fn retention_frees_space_even_on_a_full_disk() {
     let mut test = Test::three_segments();
-    test.set(100, -1, Duration::from_secs(3600));
+    test.set_retention(100, -1, Duration::from_secs(3600));
     test.append(200);
     let sizes = test.mem.files().into_iter().map(|path| test.mem.contents(path).unwrap().len());
     test.mem.set_capacity(sizes.sum::<usize>() as u64 + 500);
-    test.node.wal.shard().want_checkpoint();
-    while !test.node.wal.shard().is_disk_full() {
+    test.node.wal.shared().request_checkpoint();
+    while !test.node.wal.shared().is_disk_full() {
         test.node.steppers.spill.step().unwrap();
     }
     assert!(test.node.wal.try_reserve(1).is_err(), "appends are refused");
@@ -345,15 +345,16 @@ fn a_full_disk_does_not_keep_retention_from_making_room() {
 }
 
 #[test]
-fn what_a_pass_wrote_before_the_disk_was_full_keeps_nobody_from_making_room() {
+fn a_partial_spill_on_a_full_disk_does_not_block_freeing_space() {
     let mut test = Test::three_segments();
-    test.set(100, -1, Duration::from_secs(3600));
+    test.set_retention(100, -1, Duration::from_secs(3600));
     (0..3).for_each(|_| test.append(200));
-    // Room for the first of two more segments with its index, and then not even for a checkpoint.
+    // Leave space for the first of two new segments and its index, but then not even for a
+    // checkpoint.
     let sizes = test.mem.files().into_iter().map(|path| test.mem.contents(path).unwrap().len());
     test.mem.set_capacity((sizes.sum::<usize>() + 2 * (61 + 900) + 64 + 100) as u64);
-    test.node.wal.shard().want_checkpoint();
-    while !test.node.wal.shard().is_disk_full() {
+    test.node.wal.shared().request_checkpoint();
+    while !test.node.wal.shared().is_disk_full() {
         test.node.steppers.spill.step().unwrap();
     }
     assert_eq!(test.segments(), ["0.log", "20.log", "40.log"], "a full disk keeps nothing of it");
@@ -371,7 +372,7 @@ fn what_a_pass_wrote_before_the_disk_was_full_keeps_nobody_from_making_room() {
 }
 
 #[test]
-fn a_start_removes_many_directories_with_few_syncs() {
+fn startup_removes_many_directories_with_few_syncs() {
     let mut test = Test::new();
     let many = 60;
     let logs: Vec<Log> = (1..=many).map(|partition| test.node.log(partition).0).collect();
@@ -397,7 +398,7 @@ fn a_start_removes_many_directories_with_few_syncs() {
 #[test]
 fn a_file_that_cannot_be_deleted_now_is_deleted_later() {
     let mut test = Test::three_segments();
-    test.set(100, -1, Duration::ZERO);
+    test.set_retention(100, -1, Duration::ZERO);
     assert_eq!(test.retain(121), Offset(20));
     test.faults.inject(Fault::emfile(Call::RemoveFile).times(2));
     for _ in 0..3 {
@@ -407,11 +408,11 @@ fn a_file_that_cannot_be_deleted_now_is_deleted_later() {
 }
 
 #[test]
-fn a_removed_partition_comes_back_empty_once_its_files_are_gone() {
+fn a_removed_partition_can_be_recreated_empty_once_its_files_are_deleted() {
     let mut test = Test::three_segments();
     test.node.wal.remove_log(id(0)).unwrap();
     let open = |test: &Test| {
-        let observer: Arc<Observer> = Arc::default();
+        let observer: Arc<TestObserver> = Arc::default();
         test.node.wal.open_log(id(0), LogSettings::default(), observer)
     };
     for _ in 0..2 {
@@ -428,7 +429,7 @@ fn a_removed_partition_comes_back_empty_once_its_files_are_gone() {
 }
 
 #[test]
-fn a_topic_of_many_files_goes_a_few_names_at_a_time() {
+fn a_partition_with_many_files_is_deleted_a_few_files_at_a_time() {
     let mut test = Test::new();
     for n in 0..60 {
         test.append(n);
@@ -449,10 +450,10 @@ fn a_topic_of_many_files_goes_a_few_names_at_a_time() {
 }
 
 #[test]
-fn a_large_file_goes_piece_by_piece() {
+fn a_large_file_is_deleted_in_steps() {
     for whole_partition in [false, true] {
         let mut test = Test::three_segments();
-        test.set(100, -1, Duration::ZERO);
+        test.set_retention(100, -1, Duration::ZERO);
         if whole_partition {
             test.node.wal.remove_log(id(0)).unwrap();
         } else {
@@ -476,13 +477,13 @@ fn a_large_file_goes_piece_by_piece() {
 }
 
 #[test]
-fn a_removed_partition_does_not_wait_for_all_files() {
+fn deleting_a_partition_does_not_wait_for_all_other_queued_files() {
     let mut test = Test::three_segments();
     let (log, _) = test.node.log(1);
     drop(test.node.append(&log, 1, 100, 1));
     test.node.write().unwrap();
     test.node.spill().unwrap();
-    test.set(100, -1, Duration::ZERO);
+    test.set_retention(100, -1, Duration::ZERO);
     test.node.wal.run_retention(141);
     test.node.wal.remove_log(id(1)).unwrap();
     test.node.spill().unwrap();
@@ -498,7 +499,7 @@ fn a_removed_partition_does_not_wait_for_all_files() {
 }
 
 #[test]
-fn a_partition_that_nobody_knows_leaves_its_segments_with_all_that_was_durable() {
+fn a_stray_partition_keeps_all_its_durable_records_in_its_segments() {
     let mut test = Test::three_segments();
     test.append(70); // in memory and the WAL only
     let mut test = test.after_power_loss(9);
@@ -507,9 +508,10 @@ fn a_partition_that_nobody_knows_leaves_its_segments_with_all_that_was_durable()
     drop((node, log, observer));
     mem.kill();
     let mut node = Node::open(&fs, small_config()).unwrap();
-    node.wal.set_log_aside(id(0)).unwrap();
-    let open =
-        |node: &Node| node.wal.open_log(id(0), LogSettings::default(), Arc::<Observer>::default());
+    node.wal.mark_log_stray(id(0)).unwrap();
+    let open = |node: &Node| {
+        node.wal.open_log(id(0), LogSettings::default(), Arc::<TestObserver>::default())
+    };
     assert!(open(&node).is_err(), "its place is not free yet");
     for _ in 0..3 {
         node.spill().unwrap();

@@ -1,4 +1,4 @@
-//! What the spill moves when memory is short, and how appends wait for it.
+//! Tests of which partitions are spilled when memory is short, and how appends wait for the spill.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -10,7 +10,7 @@ use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 use super::support::*;
 use crate::{ReserveTicket, WalConfig, threads::Step};
 
-/// WAL files so large that nothing but memory is ever short.
+/// Opens a node whose WAL files are so large that only memory pressure triggers a spill.
 fn open() -> Node {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let (file_bytes, wal_bytes_max) = (4 << 20, 64 << 20);
@@ -19,19 +19,19 @@ fn open() -> Node {
     Node::open(&fs, config).unwrap()
 }
 
-/// Lets the spill do what it finds due, of itself.
+/// Steps the spill thread until it is idle, without requesting a pass.
 fn spill_if_due(node: &mut Node) {
-    let rests = (0..1000).any(|_| node.steppers.spill.step().unwrap() != Step::Worked);
-    assert!(rests, "one pass follows the other without end");
+    let becomes_idle = (0..1000).any(|_| node.steppers.spill.step().unwrap() != Step::Worked);
+    assert!(becomes_idle, "one pass follows the other without end");
 }
 
-/// Bytes of a partition that are in no segment.
+/// Returns a partition's bytes that are not yet in segments.
 fn unspilled(node: &Node, partition: i32) -> u64 {
-    node.wal.shard().logs()[&id(partition)].state().tail.unspilled_bytes()
+    node.wal.shared().logs()[&id(partition)].state().tail.unspilled_bytes()
 }
 
 #[test]
-fn a_pass_for_memory_moves_the_fullest_and_whoever_four_passes_left_out() {
+fn a_memory_pass_spills_the_fullest_log_and_any_skipped_four_times() {
     let mut node = open();
     let logs = [0, 1, 2].map(|partition| node.log(partition).0);
     node.append(&logs[0], 1, 100, 1);
@@ -53,10 +53,10 @@ fn a_pass_for_memory_moves_the_fullest_and_whoever_four_passes_left_out() {
 }
 
 #[test]
-fn appends_that_outrun_the_spill_wait_and_memory_stays_within_its_bound() {
+fn appends_that_outrun_the_spill_wait_and_memory_stays_within_its_limit() {
     let mut node = open();
     let (log, _) = node.log(0);
-    let bytes_max = node.wal.shard().config.tail_bytes_max;
+    let bytes_max = node.wal.shared().config.tail_bytes_max;
     let mut waits = 0;
     for tag in 0..200 {
         let entry = batch(log.log_end_offset(), 1, 3000, tag);
@@ -72,18 +72,18 @@ fn appends_that_outrun_the_spill_wait_and_memory_stays_within_its_bound() {
         let Poll::Ready(reservation) = reserved else { panic!("batch {tag} waits for ever") };
         log.append(EPOCH, vec![entry], &mut reservation.unwrap()).unwrap();
         node.write().unwrap();
-        let in_memory = node.wal.shard().logs()[&id(0)].state().tail.bytes();
+        let in_memory = node.wal.shared().logs()[&id(0)].state().tail.bytes();
         assert!(in_memory <= bytes_max, "{in_memory} bytes after batch {tag}");
-        assert_eq!(node.wal.shard().budget.used(), (0, in_memory), "all of it is accounted for");
+        assert_eq!(node.wal.shared().budget.used(), (0, in_memory), "all of it is accounted for");
     }
     assert!(waits > 5, "{waits}");
 }
 
 #[test]
-fn no_pass_begins_while_what_fills_memory_is_reserved_or_not_synced() {
+fn no_pass_starts_for_memory_that_is_only_reserved_or_unsynced() {
     let mut node = open();
     let (log, _) = node.log(0);
-    let bytes_max = node.wal.shard().config.tail_bytes_max;
+    let bytes_max = node.wal.shared().config.tail_bytes_max;
     let reserved = node.wal.try_reserve(bytes_max / 4).unwrap().expect("there is room");
     assert_eq!(node.steppers.spill.step().unwrap(), Step::Idle, "it is only reserved");
     drop(reserved);
@@ -91,32 +91,32 @@ fn no_pass_begins_while_what_fills_memory_is_reserved_or_not_synced() {
     assert_eq!(node.steppers.spill.step().unwrap(), Step::Idle, "it is not synced");
     node.write().unwrap();
     spill_if_due(&mut node);
-    let checkpoints = node.wal.shard().metrics.checkpoints.get();
+    let checkpoints = node.wal.shared().metrics.checkpoints.get();
     assert_eq!((checkpoints, unspilled(&node, 0)), (1, 0));
 }
 
 #[test]
-fn a_pass_for_memory_goes_where_most_is_synced() {
+fn a_memory_pass_picks_the_log_with_the_most_synced_bytes() {
     let mut node = open();
     let [synced, unsynced] = [0, 1].map(|partition| node.log(partition).0);
     node.append(&synced, 1, 9000, 1);
     node.write().unwrap();
     node.append(&unsynced, 1, 20_000, 1);
     spill_if_due(&mut node);
-    let checkpoints = node.wal.shard().metrics.checkpoints.get();
+    let checkpoints = node.wal.shared().metrics.checkpoints.get();
     assert_eq!((checkpoints, unspilled(&node, 0)), (1, 0));
 }
 
 #[test]
-fn no_pass_begins_for_a_deleted_log_whose_files_are_yet_to_go() {
+fn no_pass_starts_for_a_removed_log_whose_files_await_deletion() {
     let mut node = open();
     let (log, _) = node.log(0);
     node.append(&log, 1, 100, 1);
     node.wal.remove_log(id(0)).unwrap();
     node.write().unwrap();
     node.spill().unwrap();
-    assert!(node.wal.shard().logs()[&id(0)].is_leaving(), "its memory is given back");
-    let bytes_max = node.wal.shard().config.tail_bytes_max;
+    assert!(node.wal.shared().logs()[&id(0)].is_deleting(), "its memory is given back");
+    let bytes_max = node.wal.shared().config.tail_bytes_max;
     let _reserved = node.wal.try_reserve(bytes_max / 4).unwrap().expect("there is room");
     assert_eq!(node.steppers.spill.step().unwrap(), Step::Idle);
 }

@@ -1,4 +1,4 @@
-//! A log on a file system in memory, its threads stepped by the test.
+//! Test helpers: a WAL whose threads the test steps by hand, and builders for batches.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,7 +21,7 @@ use crate::{
 
 pub(crate) const EPOCH: LeaderEpoch = LeaderEpoch(1);
 
-/// Small files, so that every history rolls, spills and recycles.
+/// Returns a config with small files, so that every test rolls, spills and recycles.
 pub(crate) fn small_config() -> WalConfig {
     WalConfig {
         tail_bytes_max: 64 << 10,
@@ -35,7 +35,7 @@ pub(crate) fn small_config() -> WalConfig {
         removal_bytes: 600,
         early_bytes_min: u64::MAX,
         early_sync_factor: 2,
-        early_rest_bytes: 500,
+        early_cooldown_bytes: 500,
         ..WalConfig::new("/data")
     }
 }
@@ -48,16 +48,16 @@ pub(crate) fn id(partition: i32) -> TopicIdPartition {
     TopicIdPartition { topic_id: Uuid([7; 16]), partition }
 }
 
-/// A valid batch of `records` records whose bytes depend on `tag`.
+/// Builds a valid batch of `records` records whose bytes are derived from `tag`.
 pub(crate) fn batch(base: Offset, records: i32, bytes: usize, tag: u64) -> Entry {
     let mut payload = vec![0; bytes.max(8)];
-    for (place, byte) in payload.iter_mut().enumerate() {
-        *byte = (tag.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (8 * (place % 8))) as u8;
+    for (position, byte) in payload.iter_mut().enumerate() {
+        *byte = (tag.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (8 * (position % 8))) as u8;
     }
     with_records(base, records, payload)
 }
 
-/// A valid batch with these bytes for records.
+/// Builds a valid batch with `payload` as its record bytes.
 pub(crate) fn with_records(base: Offset, records: i32, payload: Vec<u8>) -> Entry {
     let tag = payload.first().map_or(0, |byte| i64::from(*byte));
     let mut header = BatchHeader {
@@ -79,23 +79,23 @@ pub(crate) fn with_records(base: Offset, records: i32, payload: Vec<u8>) -> Entr
     Entry { header: header.encode(), records: Bytes::from(payload) }
 }
 
-/// Remembers what it was told.
+/// A [`LogObserver`] that records its notifications and returns the state that the test sets.
 #[derive(Debug, Default)]
-pub(crate) struct Observer {
-    pub(crate) told: Mutex<Offset>,
+pub(crate) struct TestObserver {
+    pub(crate) durable_end: Mutex<Offset>,
     pub(crate) high_watermark: Mutex<Offset>,
     pub(crate) snapshot: Mutex<Option<Snapshot>>,
-    /// How often it was told that there is no room.
-    pub(crate) no_room: Mutex<u32>,
+    /// The number of disk-full notifications received.
+    pub(crate) disk_full_count: Mutex<u32>,
 }
 
-impl LogObserver for Observer {
+impl LogObserver for TestObserver {
     fn on_durable(&self, durable_end: Offset) {
-        *lock(&self.told) = durable_end;
+        *lock(&self.durable_end) = durable_end;
     }
 
-    fn on_no_room(&self) {
-        *lock(&self.no_room) += 1;
+    fn on_disk_full(&self) {
+        *lock(&self.disk_full_count) += 1;
     }
 
     fn high_watermark(&self) -> Offset {
@@ -107,7 +107,7 @@ impl LogObserver for Observer {
     }
 }
 
-/// A log and the bodies of its threads.
+/// A WAL together with its background workers, which the test steps.
 pub(crate) struct Node {
     pub(crate) wal: Wal,
     pub(crate) steppers: Steppers,
@@ -120,8 +120,8 @@ impl Node {
         Ok(Node { wal, steppers, recovered })
     }
 
-    pub(crate) fn log(&self, partition: i32) -> (Log, Arc<Observer>) {
-        let observer = Arc::new(Observer::default());
+    pub(crate) fn log(&self, partition: i32) -> (Log, Arc<TestObserver>) {
+        let observer = Arc::new(TestObserver::default());
         let settings = LogSettings { segment_bytes: 2048, ..LogSettings::default() };
         let log = self.wal.open_log(id(partition), settings, observer.clone());
         (log.expect("the log is open"), observer)
@@ -135,39 +135,39 @@ impl Node {
         entry
     }
 
-    /// Steps the writer until it rests.
+    /// Steps the writer until it has nothing to do.
     pub(crate) fn write(&mut self) -> Result<(), Fatal> {
         while self.steppers.writer.step()? == Step::Worked {}
         Ok(())
     }
 
-    /// One whole pass of the spill.
+    /// Requests a checkpoint, and steps the spill thread until it is idle.
     pub(crate) fn spill(&mut self) -> Result<(), Fatal> {
-        self.wal.shard().want_checkpoint();
+        self.wal.shared().request_checkpoint();
         while self.steppers.spill.step()? == Step::Worked {}
         Ok(())
     }
 
-    /// Searches every log for old records, and removes them.
+    /// Runs retention on all logs as of `now_ms`.
     pub(crate) fn retain(&mut self, now_ms: i64) -> Result<(), Fatal> {
         self.wal.run_retention(now_ms);
         while self.steppers.spill.step()? == Step::Worked {}
         Ok(())
     }
 
-    /// Deletes what waits to be deleted and may be.
+    /// Steps the remover until all files that are due have been deleted.
     pub(crate) fn remove(&mut self) -> Result<(), Fatal> {
         while self.steppers.remover.step()? != Step::Idle {}
         Ok(())
     }
 }
 
-/// Everything readable from `from` to the log's end, from memory and segments.
+/// Reads all batches from `from` to the log end offset, from the tail cache and the segments.
 pub(crate) fn read_all(node: &mut Node, log: &Log, from: Offset) -> Vec<u8> {
     read_up_to(node, log, from, log.log_end_offset())
 }
 
-/// The same up to `upper`, where a batch ends.
+/// Reads all batches from `from` to `upper`, which must be a batch boundary.
 pub(crate) fn read_up_to(node: &mut Node, log: &Log, from: Offset, upper: Offset) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut next = from;
@@ -177,18 +177,18 @@ pub(crate) fn read_up_to(node: &mut Node, log: &Log, from: Offset, upper: Offset
         match read {
             ReadOutcome::Entries(entries) => {
                 for entry in entries {
-                    next = entry.facts().next_offset();
+                    next = entry.batch_header().next_offset();
                     bytes.extend_from_slice(&entry.header);
                     bytes.extend_from_slice(&entry.records);
                 }
             }
             ReadOutcome::Cold(read) => {
-                let answer = Arc::new(Mutex::new(None));
-                let done = Arc::clone(&answer);
+                let response = Arc::new(Mutex::new(None));
+                let done = Arc::clone(&response);
                 let done = Box::new(move |read| *lock(&done) = Some(read));
                 log.read_cold(read, done).expect("queued");
                 node.steppers.reader.step().expect("the reader is never fatal");
-                let read = lock(&answer).take().expect("answered").expect("readable");
+                let read = lock(&response).take().expect("answered").expect("readable");
                 for chunk in read {
                     next = last_batch_end(&chunk);
                     bytes.extend_from_slice(&chunk);
@@ -200,14 +200,14 @@ pub(crate) fn read_up_to(node: &mut Node, log: &Log, from: Offset, upper: Offset
     bytes
 }
 
-/// The offset behind the last batch of a chunk of whole batches.
+/// Returns the offset after the last batch in a chunk of whole batches.
 pub(crate) fn last_batch_end(mut chunk: &[u8]) -> Offset {
     let mut end = Offset::ZERO;
     while !chunk.is_empty() {
         let header = chunk.first_chunk::<BATCH_HEADER_LEN>().expect("a whole header");
-        let facts = BatchHeader::decode(header);
-        end = facts.next_offset();
-        chunk = &chunk[facts.batch_bytes() as usize..];
+        let batch_header = BatchHeader::decode(header);
+        end = batch_header.next_offset();
+        chunk = &chunk[batch_header.batch_bytes() as usize..];
     }
     end
 }

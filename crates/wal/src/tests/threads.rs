@@ -1,4 +1,5 @@
-//! The log as it runs: its own threads, many who append, a real disk.
+//! Tests of the WAL as it runs in production: with its own threads, concurrent appenders and a real
+//! disk.
 
 use std::{
     sync::{Arc, Condvar, Mutex, PoisonError},
@@ -22,26 +23,26 @@ use crate::{
 const APPENDERS: i32 = 6;
 const BATCHES: u64 = 200;
 
-/// Waits until everything below an offset is durable.
+/// An observer that lets a thread block until the durable end offset reaches a given offset.
 #[derive(Debug, Default)]
-struct Waiting {
+struct DurableEndWaiter {
     durable_end: Mutex<Offset>,
-    risen: Condvar,
+    advanced: Condvar,
 }
 
-impl Waiting {
-    fn until(&self, offset: Offset) {
+impl DurableEndWaiter {
+    fn wait_until(&self, offset: Offset) {
         let mut end = lock(&self.durable_end);
         while *end < offset {
-            end = self.risen.wait(end).unwrap_or_else(PoisonError::into_inner);
+            end = self.advanced.wait(end).unwrap_or_else(PoisonError::into_inner);
         }
     }
 }
 
-impl LogObserver for Waiting {
+impl LogObserver for DurableEndWaiter {
     fn on_durable(&self, durable_end: Offset) {
         *lock(&self.durable_end) = durable_end;
-        self.risen.notify_all();
+        self.advanced.notify_all();
     }
 
     fn high_watermark(&self) -> Offset {
@@ -53,7 +54,7 @@ impl LogObserver for Waiting {
     }
 }
 
-/// Wakes the thread that waits for room.
+/// A waker that unparks the thread waiting for a reservation.
 struct Unpark(thread::Thread);
 
 impl Wake for Unpark {
@@ -73,7 +74,8 @@ fn reserve(wal: &Wal, bytes: u64) -> crate::Reservation {
     }
 }
 
-/// Small bounds, so that appends wait, files are recycled and most is read from segments.
+/// Returns a config with small limits, so that appends wait, WAL files are recycled, and most reads
+/// go to segments.
 fn config(dir: &std::path::Path) -> WalConfig {
     WalConfig {
         tail_bytes_max: 256 << 10,
@@ -91,9 +93,9 @@ fn open(dir: &std::path::Path) -> (Wal, crate::Recovered) {
     Wal::open(config(dir), fs, metrics()).expect("opened")
 }
 
-/// Appends one batch after the other, each durable before the next; returns all of their bytes.
+/// Appends batches one at a time, waiting for each to be durable, and returns all their bytes.
 fn append_all(wal: &Wal, partition: i32) -> Vec<u8> {
-    let waiting = Arc::new(Waiting::default());
+    let waiting = Arc::new(DurableEndWaiter::default());
     let observer = Arc::clone(&waiting) as Arc<dyn LogObserver>;
     let log = wal.open_log(id(partition), LogSettings::default(), observer).expect("opened");
     let mut written = Vec::new();
@@ -103,7 +105,7 @@ fn append_all(wal: &Wal, partition: i32) -> Vec<u8> {
         written.extend_from_slice(&entry.header);
         written.extend_from_slice(&entry.records);
         log.append(EPOCH, vec![entry], &mut reservation).expect("appended");
-        waiting.until(log.log_end_offset());
+        waiting.wait_until(log.log_end_offset());
     }
     written
 }
@@ -118,10 +120,10 @@ fn contents(log: &Log) -> Vec<u8> {
                 parts.collect::<Vec<_>>().concat()
             }
             ReadOutcome::Cold(read) => {
-                let (answer, answered) = crossbeam::channel::bounded(1);
-                let done = move |read| answer.send(read).expect("somebody waits");
+                let (sender, receiver) = crossbeam::channel::bounded(1);
+                let done = move |read| sender.send(read).expect("somebody waits");
                 log.read_cold(read, Box::new(done)).expect("queued");
-                answered.recv().expect("answered").expect("readable").concat()
+                receiver.recv().expect("answered").expect("readable").concat()
             }
         };
         next = last_batch_end(&chunk);
@@ -131,7 +133,7 @@ fn contents(log: &Log) -> Vec<u8> {
 }
 
 #[test]
-fn many_append_at_once_and_a_clean_stop_keeps_every_byte_of_each() {
+fn concurrent_appends_all_survive_a_clean_shutdown() {
     let dir = tempfile::tempdir().expect("a directory");
     let (wal, _) = open(dir.path());
     let written: Vec<Vec<u8>> = thread::scope(|scope| {
@@ -144,16 +146,17 @@ fn many_append_at_once_and_a_clean_stop_keeps_every_byte_of_each() {
         appenders.into_iter().map(|appender| appender.join().expect("no panic")).collect()
     });
     wal.flush_and_close().expect("closed");
-    let refused = wal.open_log(id(0), LogSettings::default(), Arc::new(Waiting::default()));
+    let refused =
+        wal.open_log(id(0), LogSettings::default(), Arc::new(DurableEndWaiter::default()));
     assert!(matches!(refused, Err(WalError::Closed)), "{refused:?}");
     drop(wal);
 
     let (wal, recovered) = open(dir.path());
-    assert_eq!(recovered.cut, None);
+    assert_eq!(recovered.torn_tail, None);
     let ends: Vec<i64> = recovered.partitions.iter().map(|p| p.log_end_offset.0).collect();
     assert_eq!(ends, vec![BATCHES as i64; APPENDERS as usize]);
     for (partition, written) in (0..).zip(&written) {
-        let observer = Arc::new(Waiting::default());
+        let observer = Arc::new(DurableEndWaiter::default());
         let log = wal.open_log(id(partition), LogSettings::default(), observer).expect("opened");
         assert!(contents(&log) == *written, "partition {partition} reads back otherwise");
     }
@@ -161,7 +164,7 @@ fn many_append_at_once_and_a_clean_stop_keeps_every_byte_of_each() {
 }
 
 #[test]
-fn a_directory_is_one_process_s_until_its_log_is_closed() {
+fn a_data_directory_stays_locked_until_its_wal_is_closed() {
     let dir = tempfile::tempdir().expect("a directory");
     let (wal, _) = open(dir.path());
     let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);

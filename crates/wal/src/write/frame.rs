@@ -1,10 +1,11 @@
-//! The bytes of one frame: what happened to one partition, and what was on disk by then.
+//! The on-disk format of a WAL frame: one change to one partition, plus the sequence that was
+//! durable when it was written.
 //!
-//! `docs/formats.md` holds the same table for those who read the bytes.
+//! `docs/formats.md` documents the same layout.
 //!
-//! A batch brings a checksum of almost all its bytes, which was compared or computed before it came
-//! here. The frame's own covers that checksum and what lies before it, so that no byte is summed
-//! twice, and a byte that changed in memory on its way is found too.
+//! A batch has its own CRC over almost all its bytes, which was verified or computed before it
+//! reached the WAL. The frame's payload CRC covers only that CRC and the bytes before it. So no
+//! byte is checksummed twice, and a byte corrupted in memory along the way is still detected.
 
 use tidelog_journal::{
     chain::COUNT_END,
@@ -16,17 +17,18 @@ use tidelog_types::{
     batch_header::BATCH_CRC_START,
 };
 
-/// No log gets there. What claims a sequence from here on is refused: a recovery that believed it
-/// would go on in a file that the next one calls impossible.
+/// The exclusive upper limit of valid frame sequences, which no real log reaches. Larger values are
+/// rejected: a recovery that accepted one would start a WAL file that the next recovery rejects as
+/// impossible.
 pub(crate) const SEQUENCE_END: u64 = COUNT_END / 2;
-/// Bytes of a frame header; the payload follows.
+/// The size of a frame header in bytes. The payload follows it.
 pub(crate) const FRAME_HEADER_BYTES: usize = 96;
 
 const MAGIC: [u8; 4] = *b"TLFR";
 const VERSION: u8 = 2;
 const FLAG_GROUP_END: u16 = 1;
 
-mod at {
+mod field_position {
     pub(super) const EPOCH: usize = 8;
     pub(super) const SEQUENCE: usize = 16;
     pub(super) const TOPIC_ID: usize = 24;
@@ -41,46 +43,46 @@ mod at {
     pub(super) const PAYLOAD_CRC: usize = 92;
 }
 
-/// What a frame does to its partition.
+/// The kind of change that a WAL frame makes to its partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FrameKind {
     /// Appends the batch in its payload.
     Append,
-    /// Appends a batch that lies in an early file. Its payload says where.
+    /// Appends a batch that is stored in an early file. The payload holds its location.
     Early,
-    /// Takes back everything from the base offset on.
+    /// Truncates the log to the frame's base offset.
     Truncate,
-    /// Takes everything back and goes on at the base offset.
+    /// Truncates the whole log and restarts it at the frame's base offset.
     Reset,
-    /// Nothing: it carries `durable_through`.
+    /// Changes no partition. Written only to record `durable_through`.
     Idle,
 }
 
 impl FrameKind {
-    /// Whether it adds a batch, wherever that lies.
+    /// Returns whether the frame appends a batch, either inline or in an early file.
     pub(crate) fn is_append(self) -> bool {
         matches!(self, FrameKind::Append | FrameKind::Early)
     }
 }
 
-/// Bytes of an [`EarlyRecord`].
+/// The encoded size of an [`EarlyRecord`].
 pub(crate) const EARLY_RECORD_BYTES: usize = 24 + BATCH_HEADER_LEN;
 
-/// Where an early batch lies, and what it is.
+/// The payload of an early frame: the location and header of a batch in an early file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EarlyRecord {
     /// The number of the early file.
     pub(crate) file: u64,
-    /// Where the batch begins in it, in bytes.
+    /// The batch's byte position in the early file.
     pub(crate) position: u64,
-    /// The first offset in the file: that of its segment.
+    /// The first offset in the early file, which is its segment's base offset.
     pub(crate) base: Offset,
     /// The batch's header. The checksum in it covers the records.
     pub(crate) header: [u8; BATCH_HEADER_LEN],
 }
 
 impl EarlyRecord {
-    /// Tells its file from others that had the same number before.
+    /// Returns a key that distinguishes this early file from earlier files with the same number.
     pub(crate) fn key(&self) -> (u64, Offset) {
         (self.file, self.base)
     }
@@ -96,9 +98,9 @@ impl EarlyRecord {
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<EarlyRecord> {
         let bytes: &[u8; EARLY_RECORD_BYTES] = bytes.try_into().ok()?;
-        let number = |at: usize| {
+        let number = |position: usize| {
             let mut field = [0; 8];
-            field.copy_from_slice(&bytes[at..at + 8]);
+            field.copy_from_slice(&bytes[position..position + 8]);
             u64::from_le_bytes(field)
         };
         let (_, header) = bytes.split_last_chunk()?;
@@ -107,36 +109,37 @@ impl EarlyRecord {
     }
 }
 
-/// A frame without its payload.
+/// The header of a WAL frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
     pub(crate) kind: FrameKind,
-    /// The next frame, if any, starts on the next block boundary.
+    /// Whether this is the last frame of a group commit. The next frame then starts on a block
+    /// boundary.
     pub(crate) is_group_end: bool,
-    /// Epoch of the file: a frame with another one is not a frame.
+    /// The epoch of the WAL file. A frame with a different epoch is stale data in a recycled file.
     pub(crate) epoch: u64,
     pub(crate) sequence: u64,
     pub(crate) id: TopicIdPartition,
     pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) base_offset: Offset,
     pub(crate) last_offset: Offset,
-    /// The last sequence that was known synced when this was written.
+    /// The highest sequence known to be synced when this frame was written.
     pub(crate) durable_through: u64,
-    /// Sequence of the same partition's frame before this one, 0 if there was none.
+    /// The sequence of the same partition's previous frame, or 0 if there is none.
     pub(crate) previous_sequence: u64,
     pub(crate) payload_bytes: u32,
 }
 
 impl FrameHeader {
-    /// Writes the header. The batch, if it has one, follows it on disk.
+    /// Encodes the header. On disk it is followed by `batch`, if there is one.
     pub(crate) fn encode(&self, batch: Option<&Entry>) -> [u8; FRAME_HEADER_BYTES] {
         let bytes = batch.map_or(0, Entry::len);
         assert!(bytes == self.payload_bytes as usize, "a frame states its payload's length");
-        debug_assert!(batch.is_none_or(has_its_crc), "a batch that comes here has its checksum");
+        debug_assert!(batch.is_none_or(has_valid_crc), "a batch that comes here has its checksum");
         self.encode_with(batch.map_or(&[][..], |entry| &entry.header[..BATCH_CRC_START]))
     }
 
-    /// Writes the header of an early frame, and its payload.
+    /// Encodes the header and the payload of an early frame.
     pub(crate) fn encode_early(
         &self,
         record: &EarlyRecord,
@@ -147,8 +150,9 @@ impl FrameHeader {
         (self.encode_with(&payload), payload)
     }
 
-    /// `vouched` is the part of the payload that no checksum in it covers.
-    fn encode_with(&self, vouched: &[u8]) -> [u8; FRAME_HEADER_BYTES] {
+    /// Encodes the header. `checksummed` is the part of the payload that the batch's own CRC does
+    /// not cover.
+    fn encode_with(&self, checksummed: &[u8]) -> [u8; FRAME_HEADER_BYTES] {
         let mut out = [0; FRAME_HEADER_BYTES];
         assert!(self.durable_through < self.sequence, "a frame vouches for those before it");
         assert!(self.previous_sequence < self.sequence, "a link points back");
@@ -157,20 +161,20 @@ impl FrameHeader {
         out[5] = kind_number(self.kind);
         let flags = if self.is_group_end { FLAG_GROUP_END } else { 0 };
         put(&mut out, 6, flags.to_le_bytes());
-        put(&mut out, at::EPOCH, self.epoch.to_le_bytes());
-        put(&mut out, at::SEQUENCE, self.sequence.to_le_bytes());
-        put(&mut out, at::TOPIC_ID, self.id.topic_id.0);
-        put(&mut out, at::PARTITION, self.id.partition.to_le_bytes());
-        put(&mut out, at::LEADER_EPOCH, self.leader_epoch.0.to_le_bytes());
-        put(&mut out, at::BASE_OFFSET, self.base_offset.0.to_le_bytes());
-        put(&mut out, at::LAST_OFFSET, self.last_offset.0.to_le_bytes());
-        put(&mut out, at::DURABLE_THROUGH, self.durable_through.to_le_bytes());
-        put(&mut out, at::PREVIOUS_SEQUENCE, self.previous_sequence.to_le_bytes());
-        put(&mut out, at::PAYLOAD_BYTES, self.payload_bytes.to_le_bytes());
-        let header_crc = crc32c(&[&out[..at::HEADER_CRC]]).to_le_bytes();
-        put(&mut out, at::HEADER_CRC, header_crc);
-        let payload_crc = crc32c(&[vouched, &header_crc]);
-        put(&mut out, at::PAYLOAD_CRC, payload_crc.to_le_bytes());
+        put(&mut out, field_position::EPOCH, self.epoch.to_le_bytes());
+        put(&mut out, field_position::SEQUENCE, self.sequence.to_le_bytes());
+        put(&mut out, field_position::TOPIC_ID, self.id.topic_id.0);
+        put(&mut out, field_position::PARTITION, self.id.partition.to_le_bytes());
+        put(&mut out, field_position::LEADER_EPOCH, self.leader_epoch.0.to_le_bytes());
+        put(&mut out, field_position::BASE_OFFSET, self.base_offset.0.to_le_bytes());
+        put(&mut out, field_position::LAST_OFFSET, self.last_offset.0.to_le_bytes());
+        put(&mut out, field_position::DURABLE_THROUGH, self.durable_through.to_le_bytes());
+        put(&mut out, field_position::PREVIOUS_SEQUENCE, self.previous_sequence.to_le_bytes());
+        put(&mut out, field_position::PAYLOAD_BYTES, self.payload_bytes.to_le_bytes());
+        let header_crc = crc32c(&[&out[..field_position::HEADER_CRC]]).to_le_bytes();
+        put(&mut out, field_position::HEADER_CRC, header_crc);
+        let payload_crc = crc32c(&[checksummed, &header_crc]);
+        put(&mut out, field_position::PAYLOAD_CRC, payload_crc.to_le_bytes());
         out
     }
 }
@@ -178,34 +182,40 @@ impl FrameHeader {
 impl Frame for FrameHeader {
     const HEADER_BYTES: usize = FRAME_HEADER_BYTES;
     const MAGIC: [u8; 4] = MAGIC;
-    const EPOCH_AT: usize = at::EPOCH;
-    const SEQUENCE_AT: usize = at::SEQUENCE;
+    const EPOCH_AT: usize = field_position::EPOCH;
+    const SEQUENCE_AT: usize = field_position::SEQUENCE;
 
     fn read(bytes: &[u8]) -> Option<FrameHeader> {
         let bytes: &[u8; FRAME_HEADER_BYTES] = bytes.try_into().ok()?;
         if bytes[0..4] != MAGIC || bytes[4] != VERSION {
             return None;
         }
-        if u32_at(bytes, at::HEADER_CRC) != crc32c(&[&bytes[..at::HEADER_CRC]]) {
+        if u32_at(bytes, field_position::HEADER_CRC)
+            != crc32c(&[&bytes[..field_position::HEADER_CRC]])
+        {
             return None;
         }
         let header = FrameHeader {
             kind: kind_of(bytes[5])?,
             is_group_end: u16::from_le_bytes(take(bytes, 6)) & FLAG_GROUP_END != 0,
-            epoch: u64_at(bytes, at::EPOCH),
-            sequence: u64_at(bytes, at::SEQUENCE),
+            epoch: u64_at(bytes, field_position::EPOCH),
+            sequence: u64_at(bytes, field_position::SEQUENCE),
             id: TopicIdPartition {
-                topic_id: Uuid(take(bytes, at::TOPIC_ID)),
-                partition: i32::from_le_bytes(take(bytes, at::PARTITION)),
+                topic_id: Uuid(take(bytes, field_position::TOPIC_ID)),
+                partition: i32::from_le_bytes(take(bytes, field_position::PARTITION)),
             },
-            leader_epoch: LeaderEpoch(i32::from_le_bytes(take(bytes, at::LEADER_EPOCH))),
-            base_offset: Offset(i64::from_le_bytes(take(bytes, at::BASE_OFFSET))),
-            last_offset: Offset(i64::from_le_bytes(take(bytes, at::LAST_OFFSET))),
-            durable_through: u64_at(bytes, at::DURABLE_THROUGH),
-            previous_sequence: u64_at(bytes, at::PREVIOUS_SEQUENCE),
-            payload_bytes: u32_at(bytes, at::PAYLOAD_BYTES),
+            leader_epoch: LeaderEpoch(i32::from_le_bytes(take(
+                bytes,
+                field_position::LEADER_EPOCH,
+            ))),
+            base_offset: Offset(i64::from_le_bytes(take(bytes, field_position::BASE_OFFSET))),
+            last_offset: Offset(i64::from_le_bytes(take(bytes, field_position::LAST_OFFSET))),
+            durable_through: u64_at(bytes, field_position::DURABLE_THROUGH),
+            previous_sequence: u64_at(bytes, field_position::PREVIOUS_SEQUENCE),
+            payload_bytes: u32_at(bytes, field_position::PAYLOAD_BYTES),
         };
-        // As they were written: a frame vouches for those before it, and a batch holds something.
+        // Check the writer's invariants: `durable_through` is below the frame's own sequence, and
+        // an append has a valid, non-empty offset range.
         let is_possible = header.sequence < SEQUENCE_END
             && header.durable_through < header.sequence
             && header.base_offset >= Offset::ZERO
@@ -214,21 +224,22 @@ impl Frame for FrameHeader {
         is_possible.then_some(header)
     }
 
-    /// The header's CRC is part of the payload's, so that a payload cannot be found under another
-    /// header. Frames without a batch say everything in their header.
-    fn is_whole(header: &[u8], payload: &[u8]) -> bool {
-        let header_crc = &header[at::HEADER_CRC..at::PAYLOAD_CRC];
-        let is_vouched = |vouched: &[u8]| {
-            header[at::PAYLOAD_CRC..] == crc32c(&[vouched, header_crc]).to_le_bytes()
+    /// Verifies the payload's CRC. It includes the header's CRC, so a payload is valid only with
+    /// its own header. Frames without a batch have no payload to verify.
+    fn is_intact(header: &[u8], payload: &[u8]) -> bool {
+        let header_crc = &header[field_position::HEADER_CRC..field_position::PAYLOAD_CRC];
+        let matches_crc = |checksummed: &[u8]| {
+            header[field_position::PAYLOAD_CRC..]
+                == crc32c(&[checksummed, header_crc]).to_le_bytes()
         };
         match kind_of(header[5]) {
             Some(FrameKind::Append) => {
                 let parts = payload.split_at_checked(BATCH_CRC_START);
-                parts.is_some_and(|(vouched, rest)| {
-                    is_vouched(vouched) && vouched.ends_with(&batch_crc(&[rest]))
+                parts.is_some_and(|(checksummed, rest)| {
+                    matches_crc(checksummed) && checksummed.ends_with(&batch_crc(&[rest]))
                 })
             }
-            Some(FrameKind::Early) => is_vouched(payload),
+            Some(FrameKind::Early) => matches_crc(payload),
             _ => true,
         }
     }
@@ -246,17 +257,18 @@ impl Frame for FrameHeader {
     }
 }
 
-/// The checksum of what follows it in a batch, as it stands there.
+/// Computes a batch's CRC over the bytes after the CRC field, in the byte order of the batch
+/// header.
 fn batch_crc(rest: &[&[u8]]) -> [u8; 4] {
     crc32c(rest).to_be_bytes()
 }
 
-fn has_its_crc(entry: &Entry) -> bool {
-    let (vouched, rest) = entry.header.split_at(BATCH_CRC_START);
-    vouched.ends_with(&batch_crc(&[rest, &entry.records]))
+fn has_valid_crc(entry: &Entry) -> bool {
+    let (checksummed, rest) = entry.header.split_at(BATCH_CRC_START);
+    checksummed.ends_with(&batch_crc(&[rest, &entry.records]))
 }
 
-/// Bytes of a frame with a payload of this many bytes, padding included.
+/// Returns the size of a frame with this payload size, including padding.
 pub(crate) fn frame_bytes(payload_bytes: usize) -> usize {
     recovery::frame_bytes::<FrameHeader>(payload_bytes)
 }
@@ -282,22 +294,22 @@ fn kind_of(number: u8) -> Option<FrameKind> {
     }
 }
 
-fn u64_at(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u64 {
-    u64::from_le_bytes(take(bytes, at))
+fn u64_at(bytes: &[u8; FRAME_HEADER_BYTES], position: usize) -> u64 {
+    u64::from_le_bytes(take(bytes, position))
 }
 
-fn u32_at(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u32 {
-    u32::from_le_bytes(take(bytes, at))
+fn u32_at(bytes: &[u8; FRAME_HEADER_BYTES], position: usize) -> u32 {
+    u32::from_le_bytes(take(bytes, position))
 }
 
-fn take<const N: usize>(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> [u8; N] {
+fn take<const N: usize>(bytes: &[u8; FRAME_HEADER_BYTES], position: usize) -> [u8; N] {
     let mut field = [0; N];
-    field.copy_from_slice(&bytes[at..at + N]);
+    field.copy_from_slice(&bytes[position..position + N]);
     field
 }
 
-fn put<const N: usize>(bytes: &mut [u8; FRAME_HEADER_BYTES], at: usize, field: [u8; N]) {
-    bytes[at..at + N].copy_from_slice(&field);
+fn put<const N: usize>(bytes: &mut [u8; FRAME_HEADER_BYTES], position: usize, field: [u8; N]) {
+    bytes[position..position + N].copy_from_slice(&field);
 }
 
 #[cfg(test)]
@@ -305,7 +317,7 @@ mod tests {
     use super::*;
     use crate::tests::support::batch;
 
-    /// 99 bytes.
+    /// Returns a batch of 99 bytes.
     fn entry() -> Entry {
         batch(Offset(100), 10, 38, 0x0706_0504_0302_0100)
     }
@@ -332,67 +344,68 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_reads_back() {
+    fn a_frame_round_trips() {
         let bytes = header().encode(Some(&entry()));
         assert_eq!(FrameHeader::read(&bytes), Some(header()));
-        assert!(FrameHeader::is_whole(&bytes, &payload()));
+        assert!(FrameHeader::is_intact(&bytes, &payload()));
         assert_eq!(frame_bytes(payload().len()), 256);
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_in_a_payload_is_seen() {
+    fn a_flipped_bit_anywhere_in_a_payload_is_detected() {
         let header = header().encode(Some(&entry()));
         for bit in 0..payload().len() * 8 {
             let mut flipped = payload();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(!FrameHeader::is_whole(&header, &flipped), "bit {bit}");
+            assert!(!FrameHeader::is_intact(&header, &flipped), "bit {bit}");
         }
-        assert!(!FrameHeader::is_whole(&header, &payload()[..20]));
-        assert!(!FrameHeader::is_whole(&header, &[]));
+        assert!(!FrameHeader::is_intact(&header, &payload()[..20]));
+        assert!(!FrameHeader::is_intact(&header, &[]));
     }
 
     #[test]
-    fn a_frame_of_another_version_is_not_a_frame() {
+    fn a_frame_of_another_version_is_rejected() {
         for (version, is_frame) in [(1, false), (2, true), (3, false)] {
             let mut bytes = header().encode(Some(&entry()));
             bytes[4] = version;
-            let header_crc = crc32c(&[&bytes[..at::HEADER_CRC]]).to_le_bytes();
-            put(&mut bytes, at::HEADER_CRC, header_crc);
+            let header_crc = crc32c(&[&bytes[..field_position::HEADER_CRC]]).to_le_bytes();
+            put(&mut bytes, field_position::HEADER_CRC, header_crc);
             assert_eq!(FrameHeader::read(&bytes).is_some(), is_frame, "version {version}");
         }
     }
 
     #[test]
-    fn a_header_that_cannot_be_is_no_frame_though_its_checksum_is_right() {
+    fn an_impossible_header_is_rejected_despite_a_valid_checksum() {
         let whole = header().encode(Some(&entry()));
         let (sequence, last) = (header().sequence, SEQUENCE_END - 1);
         let cases = [
-            (at::SEQUENCE, last, true),
-            (at::SEQUENCE, SEQUENCE_END, false),
-            (at::DURABLE_THROUGH, sequence - 1, true),
-            (at::DURABLE_THROUGH, sequence, false),
-            (at::BASE_OFFSET, 109, true),
-            (at::BASE_OFFSET, 110, false),
-            (at::BASE_OFFSET, u64::MAX, false),
-            (at::LAST_OFFSET, i64::MAX as u64, false),
+            (field_position::SEQUENCE, last, true),
+            (field_position::SEQUENCE, SEQUENCE_END, false),
+            (field_position::DURABLE_THROUGH, sequence - 1, true),
+            (field_position::DURABLE_THROUGH, sequence, false),
+            (field_position::BASE_OFFSET, 109, true),
+            (field_position::BASE_OFFSET, 110, false),
+            (field_position::BASE_OFFSET, u64::MAX, false),
+            (field_position::LAST_OFFSET, i64::MAX as u64, false),
         ];
-        for (place, number, is_frame) in cases {
+        for (position, number, is_frame) in cases {
             let mut bytes = whole;
-            bytes[place..place + 8].copy_from_slice(&number.to_le_bytes());
-            let crc = crc32c(&[&bytes[..at::HEADER_CRC]]);
-            bytes[at::HEADER_CRC..at::HEADER_CRC + 4].copy_from_slice(&crc.to_le_bytes());
-            assert_eq!(FrameHeader::read(&bytes).is_some(), is_frame, "{number} at {place}");
+            bytes[position..position + 8].copy_from_slice(&number.to_le_bytes());
+            let crc = crc32c(&[&bytes[..field_position::HEADER_CRC]]);
+            bytes[field_position::HEADER_CRC..field_position::HEADER_CRC + 4]
+                .copy_from_slice(&crc.to_le_bytes());
+            assert_eq!(FrameHeader::read(&bytes).is_some(), is_frame, "{number} at {position}");
         }
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_in_a_header_is_seen() {
+    fn a_flipped_bit_anywhere_in_a_header_is_detected() {
         let bytes = header().encode(Some(&entry()));
         for bit in 0..FRAME_HEADER_BYTES * 8 {
             let mut flipped = bytes;
             flipped[bit / 8] ^= 1 << (bit % 8);
             let is_seen = FrameHeader::read(&flipped).is_none()
-                || !FrameHeader::is_whole(&flipped, &payload());
+                || !FrameHeader::is_intact(&flipped, &payload());
             assert!(is_seen, "bit {bit}");
         }
     }

@@ -1,52 +1,54 @@
-//! What goes under the next sync. Pure: whatever waits when the device is free is the next group;
-//! no clock is asked.
+//! Chooses the frames for the next group commit.
+//!
+//! Pure, and uses no timer: the next group is whatever is queued when the disk becomes free.
 
 use tidelog_journal::recovery::FRAME_ALIGN;
 
 use crate::write::frame::frame_bytes;
 
-/// What the writer does next.
+/// The WAL writer's next action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Gathered {
-    /// Write this many frames, together this many bytes.
+pub(crate) enum NextGroup {
+    /// Write this many frames, with this total size.
     Group { frames: usize, bytes: u64 },
-    /// The first frame needs a file with room for this many bytes.
+    /// The first frame does not fit the current WAL file and needs one with this many free bytes.
     NeedsFile { bytes: u64 },
-    /// Nothing waits.
+    /// No frames are queued.
     Nothing,
 }
 
-/// Bytes of a frame's payload, and of a batch that is written elsewhere under the same sync.
+/// The size of a frame's payload, and the size of its batch in an early file (0 if none), which the
+/// same sync covers.
 pub(crate) type PayloadBytes = (usize, u64);
 
-/// Takes frames in order while they fit the file and the bound of one group; at least one,
-/// however large.
+/// Selects queued frames in order while they fit the WAL file and `group_bytes_max`. The first
+/// frame may exceed `group_bytes_max`.
 pub(crate) fn gather(
     payloads: impl Iterator<Item = PayloadBytes>,
-    room: u64,
+    free_bytes: u64,
     group_bytes_max: u64,
-) -> Gathered {
-    let (mut frames, mut bytes, mut elsewhere) = (0, 0, 0);
+) -> NextGroup {
+    let (mut frames, mut bytes, mut early_bytes) = (0, 0, 0);
     for (payload, early) in payloads {
-        let more = frame_bytes(payload) as u64;
-        assert!(more.is_multiple_of(FRAME_ALIGN as u64), "frames are aligned");
-        if bytes + more > room {
+        let frame_len = frame_bytes(payload) as u64;
+        assert!(frame_len.is_multiple_of(FRAME_ALIGN as u64), "frames are aligned");
+        if bytes + frame_len > free_bytes {
             return match frames {
-                0 => Gathered::NeedsFile { bytes: more },
-                _ => Gathered::Group { frames, bytes },
+                0 => NextGroup::NeedsFile { bytes: frame_len },
+                _ => NextGroup::Group { frames, bytes },
             };
         }
-        elsewhere += early;
-        if frames > 0 && bytes + more + elsewhere > group_bytes_max {
+        early_bytes += early;
+        if frames > 0 && bytes + frame_len + early_bytes > group_bytes_max {
             break;
         }
         frames += 1;
-        bytes += more;
+        bytes += frame_len;
     }
-    assert!(bytes <= room, "a group fits its file");
+    assert!(bytes <= free_bytes, "a group fits its file");
     match frames {
-        0 => Gathered::Nothing,
-        _ => Gathered::Group { frames, bytes },
+        0 => NextGroup::Nothing,
+        _ => NextGroup::Group { frames, bytes },
     }
 }
 
@@ -55,17 +57,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_what_waits_within_file_and_bound() {
+    fn a_group_takes_the_queued_frames_that_fit_the_file_and_the_limit() {
         // A payload of 100 bytes is a frame of 256.
-        let cases: [(&[PayloadBytes], u64, u64, Gathered); 8] = [
-            (&[], 4096, 4096, Gathered::Nothing),
-            (&[(100, 0), (100, 0)], 4096, 4096, Gathered::Group { frames: 2, bytes: 512 }),
-            (&[(100, 0); 3], 4096, 512, Gathered::Group { frames: 2, bytes: 512 }),
-            (&[(100, 0); 3], 512, 4096, Gathered::Group { frames: 2, bytes: 512 }),
-            (&[(100, 1000); 4], 4096, 4096, Gathered::Group { frames: 3, bytes: 768 }),
-            (&[(100, 5000); 2], 4096, 4096, Gathered::Group { frames: 1, bytes: 256 }),
-            (&[(9000, 0)], 16384, 4096, Gathered::Group { frames: 1, bytes: 9152 }),
-            (&[(9000, 0), (1, 0)], 4096, 4096, Gathered::NeedsFile { bytes: 9152 }),
+        let cases: [(&[PayloadBytes], u64, u64, NextGroup); 8] = [
+            (&[], 4096, 4096, NextGroup::Nothing),
+            (&[(100, 0), (100, 0)], 4096, 4096, NextGroup::Group { frames: 2, bytes: 512 }),
+            (&[(100, 0); 3], 4096, 512, NextGroup::Group { frames: 2, bytes: 512 }),
+            (&[(100, 0); 3], 512, 4096, NextGroup::Group { frames: 2, bytes: 512 }),
+            (&[(100, 1000); 4], 4096, 4096, NextGroup::Group { frames: 3, bytes: 768 }),
+            (&[(100, 5000); 2], 4096, 4096, NextGroup::Group { frames: 1, bytes: 256 }),
+            (&[(9000, 0)], 16384, 4096, NextGroup::Group { frames: 1, bytes: 9152 }),
+            (&[(9000, 0), (1, 0)], 4096, 4096, NextGroup::NeedsFile { bytes: 9152 }),
         ];
         for (payloads, room, bound, expected) in cases {
             let got = gather(payloads.iter().copied(), room, bound);

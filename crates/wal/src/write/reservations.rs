@@ -1,10 +1,11 @@
-//! Bounds what waits in memory: bytes are reserved before they are appended, first come first
-//! served. Whoever comes later is let past only where there is room for all in line as well, so
-//! that a connection whose turn has come appends all it has, not one request a turn.
+//! Limits the memory used by appends: callers reserve bytes before they append, in FIFO order.
+//!
+//! A newcomer may overtake only if there is also capacity for all queued waiters. So a connection
+//! whose turn has come can append all its requests, not just one per turn.
 //!
 //! Two counters share one lock: bytes not yet written (the queue) and bytes not yet in segments
-//! (the tail). A reservation is charged to both; the writer releases the first, the spill the
-//! second. No task runtime in here: whoever waits leaves a waker.
+//! (the tail). A reservation is charged to both. The writer releases the first, and the spill the
+//! second. This module needs no async runtime: waiters register a `Waker`.
 
 use std::{
     collections::VecDeque,
@@ -14,23 +15,23 @@ use std::{
 
 use crate::error::StorageError;
 
-/// Bytes that may be appended without waiting. What is not used is given back when it is dropped.
+/// A permit to append a number of bytes without waiting. Unused bytes are released on drop.
 #[derive(Debug)]
 pub struct Reservation {
-    budget: Arc<Budget>,
+    budget: Arc<MemoryBudget>,
     bytes: u64,
 }
 
 impl Reservation {
-    /// Bytes left.
+    /// Returns the bytes still available in this reservation.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Hands `bytes` over to the queue and the tail, which release them. An append that takes
-    /// more than was reserved is charged all the same: the bytes are in memory.
-    pub(crate) fn take(&mut self, bytes: u64) {
+    /// Transfers `bytes` to the write queue and the tail cache, which release them later. Bytes
+    /// beyond the reservation are charged too, because they are already in memory.
+    pub(crate) fn consume(&mut self, bytes: u64) {
         let reserved = bytes.min(self.bytes);
         self.bytes -= reserved;
         if bytes > reserved {
@@ -47,47 +48,48 @@ impl Drop for Reservation {
     }
 }
 
-/// One waiter's place in the line. Kept by the caller from poll to poll; dropping it leaves.
+/// A waiter's entry in the reservation queue. The caller keeps it between polls; dropping it
+/// cancels the wait.
 #[derive(Debug, Default)]
 pub struct ReserveTicket {
-    place: Option<(Arc<Budget>, u64)>,
+    registration: Option<(Arc<MemoryBudget>, u64)>,
 }
 
 impl Drop for ReserveTicket {
     fn drop(&mut self) {
-        if let Some((budget, id)) = self.place.take() {
-            budget.leave(id);
+        if let Some((budget, id)) = self.registration.take() {
+            budget.cancel(id);
         }
     }
 }
 
-/// Who is short of what, for the spill to act on.
+/// The memory pressure on the tail cache, which tells the spill thread whether to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Pressure {
+pub(crate) struct MemoryPressure {
     /// Bytes charged to the tail.
     pub(crate) tail_bytes: u64,
-    /// Whether somebody waits for the tail to shrink.
+    /// Whether a waiter is blocked until the tail cache shrinks.
     pub(crate) waits_for_tail: bool,
 }
 
-/// The two bounds and those who wait for them.
+/// The memory limits of the write queue and the tail cache, and the queue of waiters for them.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct MemoryBudget {
     queue_bytes_max: u64,
     tail_bytes_max: u64,
-    state: Mutex<BudgetUse>,
+    state: Mutex<BudgetState>,
 }
 
 #[derive(Debug, Default)]
-struct BudgetUse {
+struct BudgetState {
     queue_bytes: u64,
     tail_bytes: u64,
     next_id: u64,
-    /// Oldest first, so that ids ascend.
-    line: VecDeque<Waiter>,
-    /// What all in line ask for.
-    line_bytes: u64,
-    refusal: Option<StorageError>,
+    /// The waiters, oldest first, so their ids ascend.
+    waiters: VecDeque<Waiter>,
+    /// The bytes requested by all waiters.
+    waiting_bytes: u64,
+    rejection: Option<StorageError>,
 }
 
 #[derive(Debug)]
@@ -95,29 +97,29 @@ struct Waiter {
     id: u64,
     bytes: u64,
     waker: Waker,
-    /// Woken because there is room, and not back yet.
-    is_called: bool,
+    /// Whether the waiter was woken because capacity is available, and has not polled since.
+    is_woken: bool,
 }
 
-impl Budget {
-    pub(crate) fn new(queue_bytes_max: u64, tail_bytes_max: u64) -> Arc<Budget> {
-        Arc::new(Budget { queue_bytes_max, tail_bytes_max, state: Mutex::default() })
+impl MemoryBudget {
+    pub(crate) fn new(queue_bytes_max: u64, tail_bytes_max: u64) -> Arc<MemoryBudget> {
+        Arc::new(MemoryBudget { queue_bytes_max, tail_bytes_max, state: Mutex::default() })
     }
 
-    /// Takes `bytes` if both bounds allow it, those in line served first.
+    /// Reserves `bytes` if both limits allow it after all queued waiters are served.
     pub(crate) fn try_reserve(
         self: &Arc<Self>,
         bytes: u64,
     ) -> Result<Option<Reservation>, StorageError> {
         let mut state = self.lock();
-        if let Some(refusal) = &state.refusal {
-            return Err(refusal.clone());
+        if let Some(rejection) = &state.rejection {
+            return Err(rejection.clone());
         }
-        let ahead = state.line_bytes;
+        let ahead = state.waiting_bytes;
         Ok(self.fits(&state, ahead, bytes).then(|| self.grant(&mut state, ahead, bytes)))
     }
 
-    /// Takes `bytes`, or waits in line for them.
+    /// Reserves `bytes`, or queues the caller until they are available.
     pub(crate) fn poll_reserve(
         self: &Arc<Self>,
         ticket: &mut ReserveTicket,
@@ -125,38 +127,38 @@ impl Budget {
         waker: &Waker,
     ) -> Poll<Result<Reservation, StorageError>> {
         let mut state = self.lock();
-        if let Some(refusal) = &state.refusal {
-            return Poll::Ready(Err(refusal.clone()));
+        if let Some(rejection) = &state.rejection {
+            return Poll::Ready(Err(rejection.clone()));
         }
-        let place = ticket.place.as_ref().and_then(|(_, id)| state.place_of(*id));
-        let ahead = place.map_or(state.line_bytes, |place| state.bytes_ahead(place));
+        let index = ticket.registration.as_ref().and_then(|(_, id)| state.index_of(*id));
+        let ahead = index.map_or(state.waiting_bytes, |index| state.bytes_ahead(index));
         if self.fits(&state, ahead, bytes) {
-            if let Some(place) = place {
-                state.remove(place);
-                ticket.place = None;
+            if let Some(index) = index {
+                state.remove(index);
+                ticket.registration = None;
             }
             return Poll::Ready(Ok(self.grant(&mut state, ahead, bytes)));
         }
-        match place {
-            Some(place) => state.wait_on(place, bytes, waker),
-            None => ticket.place = Some((Arc::clone(self), state.join(bytes, waker))),
+        match index {
+            Some(index) => state.update_waiter(index, bytes, waker),
+            None => ticket.registration = Some((Arc::clone(self), state.enqueue(bytes, waker))),
         }
         Poll::Pending
     }
 
-    /// Gives back bytes of the queue and of the tail, and wakes those in line who fit.
+    /// Releases bytes of the write queue and the tail cache, and wakes the waiters that now fit.
     pub(crate) fn release(&self, queue_bytes: u64, tail_bytes: u64) {
         let mut state = self.lock();
         assert!(state.queue_bytes >= queue_bytes, "more was released than queued");
         assert!(state.tail_bytes >= tail_bytes, "more was released than in the tail");
         state.queue_bytes -= queue_bytes;
         state.tail_bytes -= tail_bytes;
-        let called = self.call(&mut state);
+        let wakers = self.collect_wakers(&mut state);
         drop(state);
-        called.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Charges bytes that are in memory whether the bounds allow them or not.
+    /// Charges bytes that are already in memory, even if that exceeds the limits.
     pub(crate) fn charge(&self, bytes: u64) {
         let mut state = self.lock();
         state.queue_bytes += bytes;
@@ -168,113 +170,114 @@ impl Budget {
         self.lock().tail_bytes += bytes;
     }
 
-    /// From now on everybody gets this error, those in line first; `None` ends it.
-    pub(crate) fn refuse(&self, refusal: Option<StorageError>) {
+    /// Makes all reservations fail with this error, and wakes the queued waiters. `None` accepts
+    /// reservations again.
+    pub(crate) fn set_rejection(&self, rejection: Option<StorageError>) {
         let mut state = self.lock();
-        state.refusal = refusal;
-        let wakers: Vec<Waker> = state.line.iter().map(|waiter| waiter.waker.clone()).collect();
+        state.rejection = rejection;
+        let wakers: Vec<Waker> = state.waiters.iter().map(|waiter| waiter.waker.clone()).collect();
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Why nobody may reserve now.
-    pub(crate) fn refusal(&self) -> Option<StorageError> {
-        self.lock().refusal.clone()
+    /// Returns the error with which reservations currently fail, if any.
+    pub(crate) fn rejection(&self) -> Option<StorageError> {
+        self.lock().rejection.clone()
     }
 
-    /// What the spill must know to decide whether to run.
-    pub(crate) fn pressure(&self) -> Pressure {
+    /// Returns the memory pressure, from which the spill thread decides whether to run.
+    pub(crate) fn pressure(&self) -> MemoryPressure {
         let state = self.lock();
         let waits_for_tail = state
-            .line
+            .waiters
             .front()
             .is_some_and(|first| !fits(state.tail_bytes, 0, first.bytes, self.tail_bytes_max));
-        Pressure { tail_bytes: state.tail_bytes, waits_for_tail }
+        MemoryPressure { tail_bytes: state.tail_bytes, waits_for_tail }
     }
 
-    /// Bytes not yet written, and bytes not yet in segments.
+    /// Returns the bytes not yet written and the bytes not yet in segments.
     pub(crate) fn used(&self) -> (u64, u64) {
         let state = self.lock();
         (state.queue_bytes, state.tail_bytes)
     }
 
-    fn leave(&self, id: u64) {
+    fn cancel(&self, id: u64) {
         let mut state = self.lock();
-        let Some(place) = state.place_of(id) else { return };
-        state.remove(place);
-        let called = self.call(&mut state);
+        let Some(index) = state.index_of(id) else { return };
+        state.remove(index);
+        let wakers = self.collect_wakers(&mut state);
         drop(state);
-        called.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
     }
 
-    fn grant(self: &Arc<Self>, state: &mut BudgetUse, ahead: u64, bytes: u64) -> Reservation {
+    fn grant(self: &Arc<Self>, state: &mut BudgetState, ahead: u64, bytes: u64) -> Reservation {
         assert!(self.fits(state, ahead, bytes), "a reservation is granted when there is room");
         state.queue_bytes += bytes;
         state.tail_bytes += bytes;
         Reservation { budget: Arc::clone(self), bytes }
     }
 
-    /// Those in line for whom there is room now, and who do not know it yet.
-    fn call(&self, state: &mut BudgetUse) -> Vec<Waker> {
-        let (mut called, mut ahead) = (Vec::new(), 0);
-        for place in 0..state.line.len() {
-            let bytes = state.line[place].bytes;
+    /// Returns the wakers of the waiters that now fit and have not been woken yet.
+    fn collect_wakers(&self, state: &mut BudgetState) -> Vec<Waker> {
+        let (mut wakers, mut ahead) = (Vec::new(), 0);
+        for index in 0..state.waiters.len() {
+            let bytes = state.waiters[index].bytes;
             if !self.fits(state, ahead, bytes) {
                 break;
             }
             ahead += bytes;
-            let waiter = &mut state.line[place];
-            if !std::mem::replace(&mut waiter.is_called, true) {
-                called.push(waiter.waker.clone());
+            let waiter = &mut state.waiters[index];
+            if !std::mem::replace(&mut waiter.is_woken, true) {
+                wakers.push(waiter.waker.clone());
             }
         }
-        called
+        wakers
     }
 
-    fn fits(&self, state: &BudgetUse, ahead: u64, bytes: u64) -> bool {
+    fn fits(&self, state: &BudgetState, ahead: u64, bytes: u64) -> bool {
         fits(state.queue_bytes, ahead, bytes, self.queue_bytes_max)
             && fits(state.tail_bytes, ahead, bytes, self.tail_bytes_max)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BudgetUse> {
-        // A panic under this lock is impossible short of an assertion, which ends the process.
+    fn lock(&self) -> MutexGuard<'_, BudgetState> {
+        // Only a failed assertion can poison this lock, and that ends the process.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl BudgetUse {
-    fn place_of(&self, id: u64) -> Option<usize> {
-        self.line.binary_search_by_key(&id, |waiter| waiter.id).ok()
+impl BudgetState {
+    fn index_of(&self, id: u64) -> Option<usize> {
+        self.waiters.binary_search_by_key(&id, |waiter| waiter.id).ok()
     }
 
-    fn bytes_ahead(&self, place: usize) -> u64 {
-        self.line.iter().take(place).map(|waiter| waiter.bytes).sum()
+    fn bytes_ahead(&self, index: usize) -> u64 {
+        self.waiters.iter().take(index).map(|waiter| waiter.bytes).sum()
     }
 
-    fn join(&mut self, bytes: u64, waker: &Waker) -> u64 {
+    fn enqueue(&mut self, bytes: u64, waker: &Waker) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
-        self.line.push_back(Waiter { id, bytes, waker: waker.clone(), is_called: false });
-        self.line_bytes += bytes;
+        self.waiters.push_back(Waiter { id, bytes, waker: waker.clone(), is_woken: false });
+        self.waiting_bytes += bytes;
         id
     }
 
-    fn wait_on(&mut self, place: usize, bytes: u64, waker: &Waker) {
-        let waiter = &mut self.line[place];
-        self.line_bytes = self.line_bytes - waiter.bytes + bytes;
+    fn update_waiter(&mut self, index: usize, bytes: u64, waker: &Waker) {
+        let waiter = &mut self.waiters[index];
+        self.waiting_bytes = self.waiting_bytes - waiter.bytes + bytes;
         waiter.bytes = bytes;
         waiter.waker.clone_from(waker);
-        waiter.is_called = false;
+        waiter.is_woken = false;
     }
 
-    fn remove(&mut self, place: usize) {
-        let waiter = self.line.remove(place).expect("a place is within the line");
-        self.line_bytes -= waiter.bytes;
+    fn remove(&mut self, index: usize) {
+        let waiter = self.waiters.remove(index).expect("a place is within the line");
+        self.waiting_bytes -= waiter.bytes;
     }
 }
 
-/// Whether `bytes` more are allowed, behind those in line; more than the whole bound takes it
-/// alone.
+/// Returns whether `bytes` fit within `bound` after the `ahead` bytes of earlier waiters. A request
+/// larger than the bound is granted when nothing else is reserved.
 fn fits(used: u64, ahead: u64, bytes: u64, bound: u64) -> bool {
     let taken = used + ahead;
     taken == 0 || taken + bytes <= bound
@@ -289,22 +292,22 @@ mod tests {
     };
 
     #[derive(Default)]
-    struct Calls(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for Calls {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::SeqCst);
         }
     }
 
     struct BudgetTest {
-        budget: Arc<Budget>,
-        calls: Arc<Calls>,
+        budget: Arc<MemoryBudget>,
+        calls: Arc<WakeCounter>,
     }
 
     impl BudgetTest {
         fn new(bytes_max: u64) -> BudgetTest {
-            BudgetTest { budget: Budget::new(bytes_max, bytes_max), calls: Arc::default() }
+            BudgetTest { budget: MemoryBudget::new(bytes_max, bytes_max), calls: Arc::default() }
         }
 
         fn poll(&self, ticket: &mut ReserveTicket, bytes: u64) -> Option<Reservation> {
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn one_release_calls_all_who_fit_once_each() {
+    fn one_release_wakes_each_waiter_that_fits_once() {
         let test = BudgetTest::new(1000);
         let held = test.take(1000);
         let mut tickets: [_; 4] = std::array::from_fn(|_| ReserveTicket::default());
@@ -344,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_later_is_let_past_only_where_all_in_line_fit_too() {
+    fn a_newcomer_overtakes_only_if_all_waiters_also_fit() {
         let test = BudgetTest::new(1000);
         let held = (test.take(500), test.take(500));
         let mut large = ReserveTicket::default();
@@ -359,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_bound_is_granted_alone() {
+    fn a_request_above_the_limit_is_granted_when_nothing_else_is_reserved() {
         let test = BudgetTest::new(1000);
         let held = test.take(1);
         let (mut huge, mut small) = (ReserveTicket::default(), ReserveTicket::default());
@@ -373,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_the_line_lets_the_others_go_on() {
+    fn a_cancelled_waiter_unblocks_the_waiters_behind_it() {
         let test = BudgetTest::new(1000);
         let held = test.take(600);
         let (mut large, mut small) = (ReserveTicket::default(), ReserveTicket::default());
@@ -386,17 +389,17 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_reaches_those_in_line_and_ends() {
+    fn a_rejection_reaches_queued_waiters_and_can_be_cleared() {
         let test = BudgetTest::new(1000);
         let held = test.take(1000);
         let mut ticket = ReserveTicket::default();
         assert!(test.poll(&mut ticket, 500).is_none());
-        test.budget.refuse(Some(StorageError::Closed));
+        test.budget.set_rejection(Some(StorageError::Closed));
         assert_eq!(test.calls(), 1);
         let waker = Waker::from(Arc::clone(&test.calls));
         let refused = test.budget.poll_reserve(&mut ticket, 500, &waker).map(|r| r.map(|_| ()));
         assert_eq!(refused, Poll::Ready(Err(StorageError::Closed)));
-        test.budget.refuse(None);
+        test.budget.set_rejection(None);
         drop(held);
         assert!(test.poll(&mut ticket, 500).is_some());
     }

@@ -1,12 +1,13 @@
-//! Copies the batches of busy partitions to memory that the disk can take them from, while the
-//! processor's cache still has them. The tail keeps that copy.
+//! Copies busy partitions' batches into aligned memory for direct I/O while they are still in the
+//! CPU cache. The tail cache keeps that copy.
 //!
-//! This only saves time. The writer copies an early batch that is not staged, or not aligned as its
-//! file needs it.
+//! This is only an optimization. The writer copies any early-file batch that is not staged, or not
+//! aligned as its file requires.
 //!
-//! So the tail lies in the staging area or on the heap, as the load is. When it moves from one to
-//! the other, the first gives its memory back. A busy partition's batches are staged even where
-//! they go through the WAL, so that the tail doesn't move with each early file.
+//! Depending on the load, the tail cache therefore lives in the staging area or on the heap. When
+//! it shifts from one to the other, the first releases its memory. A busy partition's batches are
+//! staged even if they go through the WAL, so that the tail cache does not shift with each early
+//! file.
 
 use std::sync::{
     Arc, OnceLock,
@@ -16,47 +17,49 @@ use std::sync::{
 use bytes::{Buf as _, Bytes};
 use smallvec::SmallVec;
 use tidelog_journal::{
-    env::heap,
+    env::heap_trim,
     staging::{Staged, Stager, StagingArea},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry};
 
-use crate::{config::WalConfig, partition::LogState};
+use crate::{config::WalConfig, log_state::LogState};
 
-/// Bytes of the area at most, however large the tail may get.
+/// The maximum size of the staging area, regardless of the tail cache's limit.
 const AREA_BYTES_MAX: u64 = 1 << 30;
-/// A partition stays busy for so many times the bytes that made it so.
+/// A partition stays busy for this multiple of the unsynced bytes that made it busy.
 const BUSY_FACTOR: u64 = 32;
-/// The area keeps one in so many of its bytes in reserve: the tail's length varies by that much.
+/// The staging area keeps its size divided by this as spare pages, because the tail cache's size
+/// varies by that much.
 const SPARE_DIVISOR: usize = 4;
-/// The heap is trimmed when the area has taken over so many bytes from it.
+/// The heap is trimmed once the staging area has grown by this many bytes.
 const TRIM_BYTES: usize = 8 << 20;
 
-/// A batch, and all its bytes in one run if it is staged.
+/// A batch, and its contiguous copy in the staging area if it was staged.
 pub(crate) type StagedEntry = (Entry, Option<Staged>);
 
 /// The staging area of a data directory.
 #[derive(Debug)]
 pub(crate) struct TailStaging {
     area_bytes: usize,
-    /// A partition with so many unsynced bytes is busy.
+    /// The unsynced bytes at which a partition counts as busy.
     busy_bytes_min: u64,
-    /// Made for the first batch. `None` where the system refuses it.
+    /// The staging area, allocated for the first staged batch. `None` if the allocation failed.
     area: OnceLock<Option<Arc<StagingArea>>>,
-    /// The least memory that the area had since the heap was trimmed.
+    /// The staging area's smallest size since the heap was last trimmed.
     least_bytes: AtomicUsize,
 }
 
-/// One partition's place in the area.
+/// One partition's write position in the staging area.
 #[derive(Debug, Default)]
 pub(crate) struct LogStager {
     stager: Stager,
-    /// Bytes until the partition is no longer busy.
+    /// The bytes left to stage before the partition stops counting as busy.
     busy_bytes: u64,
 }
 
 impl TailStaging {
-    /// The area holds what is in the tail, so it need not be larger.
+    /// Creates the staging state. The area holds only tail cache entries, so the tail cache's limit
+    /// bounds its size.
     pub(crate) fn new(config: &WalConfig) -> TailStaging {
         TailStaging {
             area_bytes: config.tail_bytes_max.min(AREA_BYTES_MAX) as usize,
@@ -106,18 +109,18 @@ impl TailStaging {
         let bytes = self.memory_bytes();
         if bytes >= self.least_bytes.load(Ordering::Relaxed) + TRIM_BYTES {
             self.least_bytes.store(bytes, Ordering::Relaxed);
-            heap::trim();
+            heap_trim::trim();
         }
     }
 
-    /// Bytes of memory that the area takes.
+    /// Returns the memory that the staging area uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.area.get().and_then(Option::as_ref).map_or(0, |area| area.memory_bytes())
     }
 
     fn area(&self) -> Option<&Arc<StagingArea>> {
         let make = || {
-            let made = StagingArea::new(self.area_bytes).inspect_err(|error| {
+            let created = StagingArea::new(self.area_bytes).inspect_err(|error| {
                 tracing::warn!(
                     %error,
                     bytes = self.area_bytes,
@@ -125,13 +128,13 @@ impl TailStaging {
                      raise the limit of virtual memory (ulimit -v), or lower wal.tail.max.bytes"
                 );
             });
-            made.ok()
+            created.ok()
         };
         self.area.get_or_init(make).as_ref()
     }
 }
 
-/// Two stagers never share a piece.
+/// A clone gets a new stager, because two stagers must never share part of the staging area.
 #[cfg(test)]
 impl Clone for LogStager {
     fn clone(&self) -> LogStager {

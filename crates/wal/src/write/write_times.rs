@@ -1,4 +1,4 @@
-//! How long the WAL's recent writes took, to recognise a disk that hangs or stays slow.
+//! Tracks how long the WAL's recent writes took, to recognise a disk that hangs or stays slow.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ const SCHEDULING_MARGIN: Duration = Duration::from_millis(50);
 pub(crate) struct WriteTimes {
     started_at: Option<Instant>,
     completed_at: Option<Instant>,
-    /// Newest first.
+    /// The durations of the last completed writes, newest first.
     durations: [Duration; WRITES_PER_TIMEOUT],
 }
 

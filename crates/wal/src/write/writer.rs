@@ -1,5 +1,5 @@
-//! The only code that writes the WAL and syncs it: takes what waits, writes it as one group, syncs
-//! once, and only then lets anybody know.
+//! The WAL writer thread, the only code that writes and syncs the WAL. It writes the queued frames
+//! as one group, syncs once, and only then reports them as durable.
 
 use std::{
     collections::VecDeque,
@@ -22,96 +22,99 @@ use tidelog_types::{BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset, TopicIdPartiti
 use crate::{
     config::Durability,
     early::EarlyWrites,
-    shard::{DiskUser, LogInner, Queued, Shard},
+    shared::{DiskUser, LogInner, QueuedFrame, WalShared},
     threads::Step,
     write::{
         frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
-        group_commit::{Gathered, PayloadBytes, gather},
+        group_commit::{NextGroup, PayloadBytes, gather},
     },
 };
 
-/// Records smaller than this are copied next to their header: cheaper than a slice of their own.
+/// Records smaller than this are copied next to their frame header, which is cheaper than a
+/// separate `IoSlice`.
 const COPY_BYTES_MAX: usize = 2048;
 
-/// The writer thread's body.
+/// The state of the WAL writer thread.
 #[derive(Debug)]
 pub(crate) struct Writer {
-    shard: Arc<Shard>,
+    shared: Arc<WalShared>,
     chain: ChainWriter,
-    /// Taken from the queue, not yet written.
-    pending: VecDeque<Queued>,
-    /// When the first of what was taken had come.
+    /// The frames taken from the queue but not yet written.
+    pending: VecDeque<QueuedFrame>,
+    /// The time at which the oldest pending frame was queued.
     waiting_since: Option<Instant>,
-    staging: Staging,
-    /// Highest sequence written.
+    buffer: GroupBuffer,
+    /// The highest sequence written.
     written: u64,
-    /// Something was written since the last idle frame.
+    /// Whether frames were written since the last idle frame.
     idle_due: bool,
-    /// The queue was found empty once since.
+    /// Whether the queue has been found empty since the last group was written.
     is_quiet: bool,
-    /// Logs whose durable end rose in the group being published.
-    touched: Vec<(Arc<LogInner>, Offset)>,
-    /// Highest sequence whose log was told that there is no room.
-    told_no_room: u64,
-    /// Of an idle frame that found no room: nothing may be written before it.
-    refused_idle: Option<u64>,
-    /// The last write found no room.
-    is_refused: bool,
+    /// The logs whose durable end offset advanced in the group being published.
+    advanced: Vec<(Arc<LogInner>, Offset)>,
+    /// The highest sequence whose log has been notified that the disk is full.
+    disk_full_notified_through: u64,
+    /// The sequence of an idle frame whose write failed on a full disk. It must be written before
+    /// any later frame.
+    failed_idle: Option<u64>,
+    /// Whether the last write failed on a full disk.
+    has_write_failed: bool,
     early: EarlyWrites,
 }
 
-/// Headers and small records of one group, and where the large ones go between them.
+/// The write buffer of one group: its frame headers and small records, and the places where large
+/// records are spliced in.
 #[derive(Debug, Default)]
-struct Staging {
+struct GroupBuffer {
     bytes: Vec<u8>,
     pieces: Vec<GroupSlice>,
-    /// The headers once more, for the next group.
+    /// A copy of the frame headers, which is written again with the next group.
     headers: Vec<u8>,
 }
 
 #[derive(Debug)]
 enum GroupSlice {
-    Staged(Range<usize>),
+    Buffered(Range<usize>),
     /// The records of the n-th frame of the group.
     Records(usize),
 }
 
 impl Writer {
-    pub(crate) fn new(shard: Arc<Shard>, chain: ChainWriter) -> Writer {
+    pub(crate) fn new(shared: Arc<WalShared>, chain: ChainWriter) -> Writer {
         Writer {
-            written: shard.durable_sequence(),
-            shard,
+            written: shared.durable_sequence(),
+            shared,
             chain,
             pending: VecDeque::new(),
             waiting_since: None,
-            staging: Staging::default(),
+            buffer: GroupBuffer::default(),
             idle_due: false,
             is_quiet: false,
-            touched: Vec::new(),
-            told_no_room: 0,
-            refused_idle: None,
-            is_refused: false,
+            advanced: Vec::new(),
+            disk_full_notified_through: 0,
+            failed_idle: None,
+            has_write_failed: false,
             early: EarlyWrites::default(),
         }
     }
 
-    /// Writes one group, or an idle frame when nothing has waited for a while.
+    /// Writes one group, or an idle frame if the queue has been empty for a while.
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
         let is_closing = self.take_queue();
-        if self.refused_idle.is_some() {
+        if self.failed_idle.is_some() {
             return self.write_idle();
         }
-        let payloads = self.pending.iter().map(Queued::payload);
-        match gather(payloads, self.chain.room(), self.shard.config.commit_bytes_max) {
-            Gathered::Group { frames, bytes } => {
+        let payloads = self.pending.iter().map(QueuedFrame::payload);
+        match gather(payloads, self.chain.remaining_bytes(), self.shared.config.commit_bytes_max) {
+            NextGroup::Group { frames, bytes } => {
                 self.is_quiet = false;
-                lock(&self.shard.write_times).start(Instant::now());
+                lock(&self.shared.write_times).start(Instant::now());
                 let step = self.write_group(frames, bytes);
-                lock(&self.shard.write_times).complete(Instant::now());
+                lock(&self.shared.write_times).complete(Instant::now());
                 step
             }
-            Gathered::NeedsFile { bytes } => self.next_file(bytes),
-            Gathered::Nothing => self.on_nothing(is_closing),
+            NextGroup::NeedsFile { bytes } => self.next_file(bytes),
+            NextGroup::Nothing => self.on_empty_queue(is_closing),
         }
     }
 
@@ -121,7 +124,7 @@ impl Writer {
         self.take_queue();
         let has_frames = !self.pending.is_empty();
         if has_frames {
-            lock(&self.shard.write_times).start(Instant::now());
+            lock(&self.shared.write_times).start(Instant::now());
         }
         has_frames
     }
@@ -130,15 +133,15 @@ impl Writer {
     #[cfg(any(test, feature = "test-fs"))]
     pub(crate) fn finish_sync(&mut self) -> Result<(), Fatal> {
         // The steps count as the one write that `begin_sync` started.
-        let mut times = *lock(&self.shard.write_times);
+        let mut times = *lock(&self.shared.write_times);
         while !self.pending.is_empty() && self.step()? == Step::Worked {}
         times.complete(Instant::now());
-        *lock(&self.shard.write_times) = times;
+        *lock(&self.shared.write_times) = times;
         Ok(())
     }
 
     fn take_queue(&mut self) -> bool {
-        let mut queue = self.shard.queue();
+        let mut queue = self.shared.queue();
         if self.pending.is_empty() {
             std::mem::swap(&mut self.pending, &mut queue.frames);
             self.waiting_since = queue.waiting_since.take();
@@ -149,92 +152,99 @@ impl Writer {
     fn next_file(&mut self, bytes: u64) -> Result<Step, Fatal> {
         let first = self.written + 1;
         let rolled = match self.chain.roll(first, bytes) {
-            Err(error) => return self.on_refused(error, bytes),
+            Err(error) => return self.on_write_error(error, bytes),
             Ok(rolled) => rolled,
         };
         if !rolled {
-            if self.shard.queue().is_closing && self.shard.is_disk_full() {
-                return self.give_up();
+            if self.shared.queue().is_closing && self.shared.is_disk_full() {
+                return self.abandon_queue();
             }
-            if self.is_spill_held_up() {
-                self.shard.pool.exceed();
+            if self.is_spill_blocked() {
+                self.shared.pool.allow_extra_file();
             }
-            if self.shard.is_disk_full() {
-                self.tell_no_room();
+            if self.shared.is_disk_full() {
+                self.notify_disk_full();
             }
-            self.shard.bells.filler.ring();
-            self.shard.spill_wanted.store(true, Ordering::Release);
-            self.shard.bells.spill.ring();
+            self.shared.bells.filler.ring();
+            self.shared.spill_wanted.store(true, Ordering::Release);
+            self.shared.bells.spill.ring();
             return Ok(Step::Idle);
         }
-        // Rolling synced the file before. Who waits for the next one is told anew.
+        // Rolling synced the previous file. Logs that later wait for another file must be notified
+        // again.
         self.on_synced(self.written);
-        self.told_no_room = 0;
-        self.shard.metrics.wal_segments.set(self.shard.pool.live_files().len() as i64);
-        self.shard.bells.filler.ring();
-        self.shard.bells.spill.ring();
+        self.disk_full_notified_through = 0;
+        self.shared.metrics.wal_segments.set(self.shared.pool.live_files().len() as i64);
+        self.shared.bells.filler.ring();
+        self.shared.bells.spill.ring();
         Ok(Step::Worked)
     }
 
-    /// A copy-on-write file system needs room to write over what is there already. What was to be
-    /// written stays in the queue: a part of it may be on the disk.
-    fn on_refused(&mut self, error: DiskError, bytes: u64) -> Result<Step, Fatal> {
+    /// Handles a failed WAL write. Even overwriting a preallocated file needs space on a
+    /// copy-on-write file system. The frames stay pending, because some of them may already be on
+    /// disk.
+    fn on_write_error(&mut self, error: DiskError, bytes: u64) -> Result<Step, Fatal> {
         if let DiskError::Fatal(fatal) = error {
             return Err(fatal);
         }
-        if self.shard.queue().is_closing {
-            return self.give_up();
+        if self.shared.queue().is_closing {
+            return self.abandon_queue();
         }
-        self.is_refused = true;
-        self.shard.set_disk_full(DiskUser::Writer, Some(bytes));
-        self.tell_no_room();
+        self.has_write_failed = true;
+        self.shared.set_disk_full(DiskUser::Writer, Some(bytes));
+        self.notify_disk_full();
         Ok(Step::Idle)
     }
 
     fn on_written(&mut self) {
-        if std::mem::take(&mut self.is_refused) {
-            self.shard.set_disk_full(DiskUser::Writer, None);
+        if std::mem::take(&mut self.has_write_failed) {
+            self.shared.set_disk_full(DiskUser::Writer, None);
         }
     }
 
-    /// Tells the logs whose batches wait for a file, each batch's once. Whatever was written before
-    /// is synced and told by now.
-    fn tell_no_room(&mut self) {
-        let queue = self.shard.queue();
+    /// Notifies the logs with queued batches that the disk is full, once per batch. All earlier
+    /// writes are synced and reported by now.
+    fn notify_disk_full(&mut self) {
+        let queue = self.shared.queue();
         let waiting = self.pending.iter().chain(&queue.frames);
-        let untold = waiting.filter(|queued| queued.header.sequence > self.told_no_room);
-        let mut logs: Vec<Arc<LogInner>> = untold.map(|queued| Arc::clone(&queued.log)).collect();
-        self.told_no_room = queue.next_sequence - 1;
+        let unnotified =
+            waiting.filter(|queued| queued.header.sequence > self.disk_full_notified_through);
+        let mut logs: Vec<Arc<LogInner>> =
+            unnotified.map(|queued| Arc::clone(&queued.log)).collect();
+        self.disk_full_notified_through = queue.next_sequence - 1;
         drop(queue);
         logs.sort_by_key(sort_key);
         logs.dedup_by(|log, other| Arc::ptr_eq(log, other));
-        logs.iter().filter_map(|log| log.observer()).for_each(|observer| observer.on_no_room());
+        logs.iter().filter_map(|log| log.observer()).for_each(|observer| observer.on_disk_full());
     }
 
-    /// The log closes, and nobody knows when there will be room: what waits was promised to nobody.
-    fn give_up(&mut self) -> Result<Step, Fatal> {
+    /// Stops the writer when the WAL closes on a full disk. The queued frames are dropped; they
+    /// were never acknowledged.
+    fn abandon_queue(&mut self) -> Result<Step, Fatal> {
         self.chain.sync()?;
         self.on_synced(self.written);
-        // Appends may have come since the queue was last looked at.
-        if !self.pending.is_empty() || !self.shard.queue().frames.is_empty() {
-            let path = self.shard.wal_dir();
-            *lock(&self.shard.close_error) = Some(DiskError::DiskFull { path });
+        // Check the shared queue too, because appends may have arrived since it was last drained.
+        if !self.pending.is_empty() || !self.shared.queue().frames.is_empty() {
+            let path = self.shared.wal_dir();
+            *lock(&self.shared.close_error) = Some(DiskError::DiskFull { path });
         }
         Ok(Step::Done)
     }
 
-    /// A partition with a cut that is not durable is not spilled, nor is one that was removed with
-    /// a frame in the queue: both keep their oldest file until that is written.
-    fn is_spill_held_up(&self) -> bool {
-        let queue = self.shard.queue();
-        let holds_up = |queued: &Queued| queued.is_cut() || queued.log.is_removed();
-        self.pending.iter().chain(&queue.frames).any(holds_up)
+    /// Returns whether a queued frame blocks the spill. A partition with a pending truncation is
+    /// not spilled, nor is a removed one with a queued frame. Both pin their oldest WAL file until
+    /// that frame is written.
+    fn is_spill_blocked(&self) -> bool {
+        let queue = self.shared.queue();
+        let blocks_spill = |queued: &QueuedFrame| queued.is_truncation() || queued.log.is_removed();
+        self.pending.iter().chain(&queue.frames).any(blocks_spill)
     }
 
-    /// One idle frame says that the last group is durable; without it, recovery could not tell
-    /// damage there from a torn tail. Not at once: the next request is often on its way.
-    fn on_nothing(&mut self, is_closing: bool) -> Result<Step, Fatal> {
-        if self.shard.sync_wanted.swap(false, Ordering::AcqRel) {
+    /// Handles an empty queue by writing one idle frame, which marks the last group as durable.
+    /// Without it, recovery could not tell damage in that group from a torn tail. The frame is
+    /// delayed briefly, because another request often follows.
+    fn on_empty_queue(&mut self, is_closing: bool) -> Result<Step, Fatal> {
+        if self.shared.sync_wanted.swap(false, Ordering::AcqRel) {
             self.sync()?;
             self.on_synced(self.written);
         }
@@ -244,19 +254,19 @@ impl Writer {
         self.is_quiet = true;
         Ok(match (is_closing, self.idle_due) {
             (true, _) => Step::Done,
-            (false, true) => Step::Pause,
+            (false, true) => Step::Backoff,
             (false, false) => Step::Idle,
         })
     }
 
     fn write_idle(&mut self) -> Result<Step, Fatal> {
-        if self.chain.room() < tidelog_journal::chain::BLOCK_BYTES {
+        if self.chain.remaining_bytes() < tidelog_journal::chain::BLOCK_BYTES {
             return self.next_file(tidelog_journal::chain::BLOCK_BYTES);
         }
-        let sequence = match self.refused_idle.take() {
+        let sequence = match self.failed_idle.take() {
             Some(sequence) => sequence,
             None => {
-                let mut queue = self.shard.queue();
+                let mut queue = self.shared.queue();
                 if !queue.frames.is_empty() {
                     return Ok(Step::Worked);
                 }
@@ -265,12 +275,12 @@ impl Writer {
             }
         };
         let frame =
-            idle_frame(self.chain.epoch(), sequence, self.shard.durable_sequence()).encode(None);
+            idle_frame(self.chain.epoch(), sequence, self.shared.durable_sequence()).encode(None);
         let bytes = frame.len() as u64;
         let copy = header_to_copy(&frame);
         if let Err(error) = self.chain.append(vec![IoSlice::new(&frame)], bytes, copy) {
-            self.refused_idle = Some(sequence);
-            return self.on_refused(error, bytes);
+            self.failed_idle = Some(sequence);
+            return self.on_write_error(error, bytes);
         }
         self.on_written();
         self.chain.sync()?;
@@ -281,22 +291,21 @@ impl Writer {
     }
 
     fn write_group(&mut self, frames: usize, bytes: u64) -> Result<Step, Fatal> {
-        self.stage(frames);
+        self.encode_group(frames);
         let last = self.pending[frames - 1].header.sequence;
         let started = Instant::now();
-        let slices = self.staging.slices(&self.pending);
+        let slices = self.buffer.slices(&self.pending);
         let staged: usize = slices.iter().map(|slice| slice.len()).sum();
         assert!(staged as u64 == bytes, "a group is as long as it was planned");
         let written = self.early.write(self.pending.iter().take(frames));
-        let written =
-            written.and_then(|()| self.chain.append(slices, bytes, &self.staging.headers));
+        let written = written.and_then(|()| self.chain.append(slices, bytes, &self.buffer.headers));
         if let Err(error) = written {
             let early = self.pending.iter().take(frames).map(|queued| queued.payload().1);
-            return self.on_refused(error, bytes + early.sum::<u64>());
+            return self.on_write_error(error, bytes + early.sum::<u64>());
         }
-        let early_bytes = self.early.go_on();
+        let early_bytes = self.early.commit_writes();
         self.on_written();
-        let metrics = &self.shard.metrics;
+        let metrics = &self.shared.metrics;
         metrics.wal_write_duration.observe(started.elapsed().as_secs_f64());
         metrics.wal_append_bytes.inc_by(tidelog_journal::chain::block_align(bytes));
         metrics.wal_early_bytes.inc_by(early_bytes);
@@ -307,10 +316,11 @@ impl Writer {
         }
         metrics.wal_group_frames.observe(frames as f64);
         self.written = last;
-        let sync_wanted = self.shard.sync_wanted.swap(false, Ordering::AcqRel);
-        // A cut that counted as durable before it is could reach a checkpoint and not the WAL.
-        let has_cut = self.pending.iter().take(frames).any(Queued::is_cut);
-        if sync_wanted || has_cut || self.shard.config.durability == Durability::Synced {
+        let sync_wanted = self.shared.sync_wanted.swap(false, Ordering::AcqRel);
+        // Always sync a truncation. If it counted as durable without a sync, a checkpoint could
+        // record it while the WAL loses it.
+        let has_truncation = self.pending.iter().take(frames).any(QueuedFrame::is_truncation);
+        if sync_wanted || has_truncation || self.shared.config.durability == Durability::Synced {
             self.sync()?;
             self.publish_durable(frames, last);
         } else {
@@ -320,10 +330,10 @@ impl Writer {
         Ok(Step::Worked)
     }
 
-    /// Encodes the first `frames` that wait.
-    fn stage(&mut self, frames: usize) {
-        self.staging.clear();
-        let (epoch, durable_through) = (self.chain.epoch(), self.shard.durable_sequence());
+    /// Encodes the first `frames` pending frames into the group buffer.
+    fn encode_group(&mut self, frames: usize) {
+        self.buffer.clear();
+        let (epoch, durable_through) = (self.chain.epoch(), self.shared.durable_sequence());
         for (index, queued) in self.pending.iter().take(frames).enumerate() {
             let header = FrameHeader {
                 epoch,
@@ -333,96 +343,100 @@ impl Writer {
             };
             let expected = self.written + 1 + index as u64;
             assert!(header.sequence == expected, "sequences have no gaps");
-            self.staging.add(index, &header, queued);
+            self.buffer.add(index, &header, queued);
         }
-        self.staging.finish();
+        self.buffer.finish();
     }
 
     fn sync(&mut self) -> Result<(), Fatal> {
         let started = Instant::now();
         self.early.sync()?;
         self.chain.sync()?;
-        self.shard.metrics.wal_fsync_duration.observe(started.elapsed().as_secs_f64());
+        self.shared.metrics.wal_fsync_duration.observe(started.elapsed().as_secs_f64());
         Ok(())
     }
 
-    /// The durable ends first, then the durable sequence, then those who wait.
+    /// Publishes a synced group: first the logs' durable end offsets, then the durable sequence,
+    /// then the notifications.
     fn publish_durable(&mut self, frames: usize, last: u64) {
-        let (bytes, touched) = self.settle(frames);
+        let (bytes, advanced) = self.advance_durable_ends(frames);
         self.on_synced(last);
-        self.tell(bytes, touched);
+        self.notify_observers(bytes, advanced);
     }
 
-    /// Tells everybody without a sync: `wal.durability=page-cache`.
+    /// Publishes a group without a sync, for `wal.durability=page-cache`.
     fn publish(&mut self, frames: usize) {
-        let (bytes, touched) = self.settle(frames);
-        self.tell(bytes, touched);
+        let (bytes, advanced) = self.advance_durable_ends(frames);
+        self.notify_observers(bytes, advanced);
     }
 
     fn on_synced(&self, sequence: u64) {
         assert!(sequence <= self.written, "only what is written can be durable");
-        self.shard.set_durable_sequence(sequence.max(self.shard.durable_sequence()));
-        // The spill thread says first that it waits, and then looks once more what is durable.
+        self.shared.set_durable_sequence(sequence.max(self.shared.durable_sequence()));
+        // Pairs with the spill thread's fence: that thread sets `removal_ahead` and then rereads
+        // the durable sequence, so at least one side sees the other.
         fence(Ordering::SeqCst);
-        if self.shard.removal_ahead.swap(false, Ordering::SeqCst) {
-            self.shard.want_log_spills();
+        if self.shared.removal_ahead.swap(false, Ordering::SeqCst) {
+            self.shared.request_log_spills();
         }
     }
 
-    /// Stores the durable end of every log that the group touched.
-    fn settle(&mut self, frames: usize) -> (u64, Vec<(Arc<LogInner>, Offset)>) {
-        let mut touched = std::mem::take(&mut self.touched);
+    /// Updates the durable end offset of every log in the group. Returns the group's memory size,
+    /// and the logs whose offset advanced.
+    fn advance_durable_ends(&mut self, frames: usize) -> (u64, Vec<(Arc<LogInner>, Offset)>) {
+        let mut advanced = std::mem::take(&mut self.advanced);
         let mut bytes = 0;
         for queued in self.pending.drain(..frames) {
             bytes += queued.entry.as_ref().map_or(0, Entry::memory_bytes);
             let mut state = queued.log.state();
             let header = &queued.header;
-            let rises = match &queued.entry {
+            let has_advanced = match &queued.entry {
                 Some(entry) => {
                     state.on_append_durable(header.sequence, header.last_offset, entry.len())
                 }
-                None => state.on_cut_durable(header.sequence),
+                None => state.on_truncation_durable(header.sequence),
             };
             let durable_end = state.durable_end;
             queued.log.publish(durable_end);
             drop(state);
-            match touched.last_mut() {
-                _ if !rises => {}
+            match advanced.last_mut() {
+                _ if !has_advanced => {}
                 Some((log, end)) if Arc::ptr_eq(log, &queued.log) => *end = durable_end,
-                _ => touched.push((queued.log, durable_end)),
+                _ => advanced.push((queued.log, durable_end)),
             }
         }
-        (bytes, touched)
+        (bytes, advanced)
     }
 
-    fn tell(&mut self, bytes: u64, mut touched: Vec<(Arc<LogInner>, Offset)>) {
-        self.shard.budget.release(bytes, 0);
-        // Many partitions interleave in one group: each is told once, of its newest end.
-        touched.sort_by_key(|(log, end)| (sort_key(log), *end));
-        for index in 0..touched.len() {
-            let (log, end) = &touched[index];
-            let is_newest = touched.get(index + 1).is_none_or(|(next, _)| !Arc::ptr_eq(next, log));
+    fn notify_observers(&mut self, bytes: u64, mut advanced: Vec<(Arc<LogInner>, Offset)>) {
+        self.shared.budget.release(bytes, 0);
+        // A group interleaves many partitions. Notify each log once, with its newest durable end
+        // offset.
+        advanced.sort_by_key(|(log, end)| (sort_key(log), *end));
+        for index in 0..advanced.len() {
+            let (log, end) = &advanced[index];
+            let is_newest = advanced.get(index + 1).is_none_or(|(next, _)| !Arc::ptr_eq(next, log));
             if is_newest && let Some(observer) = log.observer() {
                 observer.on_durable(*end);
             }
         }
-        touched.clear();
-        self.touched = touched;
-        if self.shard.snapshot_ahead.swap(false, Ordering::AcqRel) {
-            self.shard.want_log_spills();
+        advanced.clear();
+        self.advanced = advanced;
+        if self.shared.snapshot_ahead.swap(false, Ordering::AcqRel) {
+            self.shared.request_log_spills();
         }
-        let (queue, tail) = self.shard.budget.used();
-        self.shard.metrics.wal_queue_depth_bytes.set(queue as i64);
-        self.shard.metrics.wal_tail_bytes.set(tail as i64);
-        let is_tail_long = tail >= self.shard.spill_due_bytes.load(Ordering::SeqCst);
-        if is_tail_long || self.shard.budget.pressure().waits_for_tail {
-            self.shard.bells.spill.ring();
+        let (queue, tail) = self.shared.budget.used();
+        self.shared.metrics.wal_queue_depth_bytes.set(queue as i64);
+        self.shared.metrics.wal_tail_bytes.set(tail as i64);
+        let is_tail_long = tail >= self.shared.spill_due_bytes.load(Ordering::SeqCst);
+        if is_tail_long || self.shared.budget.pressure().waits_for_tail {
+            self.shared.bells.spill.ring();
         }
     }
 }
 
-impl Queued {
-    fn is_cut(&self) -> bool {
+impl QueuedFrame {
+    fn is_truncation(&self) -> bool {
         !self.header.kind.is_append()
     }
 
@@ -431,23 +445,23 @@ impl Queued {
         (self.header.payload_bytes as usize, early.map_or(0, |entry| entry.len() as u64))
     }
 
-    /// What an early frame says of its batch.
+    /// Returns the payload of an early frame, or `None` if the batch is stored inline.
     fn early_record(&self) -> Option<EarlyRecord> {
-        let (place, entry) = self.early.as_ref().zip(self.entry.as_ref())?;
-        let base = place.file.base().expect("a batch was placed in it");
-        let (file, position, header) = (place.file.number, place.position, entry.header);
+        let (location, entry) = self.early.as_ref().zip(self.entry.as_ref())?;
+        let base = location.file.base().expect("a batch was placed in it");
+        let (file, position, header) = (location.file.number, location.position, entry.header);
         Some(EarlyRecord { file, position, base, header })
     }
 }
 
-impl Staging {
+impl GroupBuffer {
     fn clear(&mut self) {
         self.bytes.clear();
         self.pieces.clear();
         self.headers.clear();
     }
 
-    fn add(&mut self, index: usize, header: &FrameHeader, queued: &Queued) {
+    fn add(&mut self, index: usize, header: &FrameHeader, queued: &QueuedFrame) {
         if let Some(record) = queued.early_record() {
             let (header, payload) = header.encode_early(&record);
             self.bytes.extend_from_slice(&header);
@@ -475,23 +489,23 @@ impl Staging {
         self.bytes.resize(self.bytes.len() + padding, 0);
     }
 
-    /// Closes the piece being staged.
+    /// Ends the current slice of buffered bytes.
     fn finish(&mut self) {
         let staged = |piece: &GroupSlice| match piece {
-            GroupSlice::Staged(range) => Some(range.end),
+            GroupSlice::Buffered(range) => Some(range.end),
             GroupSlice::Records(_) => None,
         };
         let start = self.pieces.iter().rev().find_map(staged).unwrap_or_default();
         if start < self.bytes.len() {
-            self.pieces.push(GroupSlice::Staged(start..self.bytes.len()));
+            self.pieces.push(GroupSlice::Buffered(start..self.bytes.len()));
         }
     }
 
-    fn slices<'a>(&'a self, frames: &'a VecDeque<Queued>) -> Vec<IoSlice<'a>> {
+    fn slices<'a>(&'a self, frames: &'a VecDeque<QueuedFrame>) -> Vec<IoSlice<'a>> {
         let mut slices = Vec::with_capacity(self.pieces.len() + 1);
         for piece in &self.pieces {
             slices.push(match piece {
-                GroupSlice::Staged(range) => IoSlice::new(&self.bytes[range.clone()]),
+                GroupSlice::Buffered(range) => IoSlice::new(&self.bytes[range.clone()]),
                 GroupSlice::Records(index) => match &frames[*index].entry {
                     Some(entry) => IoSlice::new(&entry.records),
                     None => unreachable!("only a batch has records"),
@@ -502,13 +516,13 @@ impl Staging {
     }
 }
 
-/// Brings the entries of one log together. Addresses are the quickest to compare, but the order of
-/// a simulation must not depend on the allocator.
+/// Returns a sort key that groups the entries of one log. Addresses are the fastest to compare, but
+/// a simulation's order must not depend on the allocator.
 fn sort_key(log: &Arc<LogInner>) -> (Option<TopicIdPartition>, *const LogInner) {
     (cfg!(feature = "test-fs").then_some(log.id), Arc::as_ptr(log))
 }
 
-/// A frame that only says what is durable.
+/// Builds an idle frame, which only records the durable sequence.
 pub(crate) fn idle_frame(epoch: u64, sequence: u64, durable_through: u64) -> FrameHeader {
     FrameHeader {
         kind: FrameKind::Idle,
@@ -531,13 +545,13 @@ mod tests {
     use crate::tests::support::{Node, small_config};
     use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 
-    /// A node on a full disk whose last WAL file has no room for an idle frame.
+    /// Returns a node on a full disk whose last WAL file has no space left for an idle frame.
     fn full_node(mem: &MemFileSystem) -> Node {
         let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
         let mut node = Node::open(&fs, small_config()).unwrap();
         mem.set_capacity(0);
         let (log, _) = node.log(0);
-        while node.steppers.writer.chain.room() > 0 {
+        while node.steppers.writer.chain.remaining_bytes() > 0 {
             node.append(&log, 1, 3000, 1); // a block
             node.write().unwrap();
         }
@@ -546,32 +560,33 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_while_the_log_closes_on_a_full_disk_is_told_to_be_lost() {
+    fn an_append_during_shutdown_on_a_full_disk_is_reported_as_unwritten() {
         let mem = MemFileSystem::new();
         let mut node = full_node(&mem);
         let (log, observer) = node.log(0);
-        let promised = log.durable_end_offset();
-        // The writer finds nothing; before it looks again, a batch comes and the log closes.
+        let acknowledged = log.durable_end_offset();
+        // The writer finds the queue empty. Before it checks again, a batch arrives and the WAL
+        // closes.
         assert!(!node.steppers.writer.take_queue());
         node.append(&log, 1, 100, 2);
         node.steppers.filler.step().unwrap();
-        let shard = Arc::clone(node.wal.shard());
-        assert!(shard.is_disk_full());
-        shard.close();
-        assert_eq!(node.steppers.writer.on_nothing(false).unwrap(), Step::Done);
-        // Room that comes now is for what was promised.
+        let shared = Arc::clone(node.wal.shared());
+        assert!(shared.is_disk_full());
+        shared.close();
+        assert_eq!(node.steppers.writer.on_empty_queue(false).unwrap(), Step::Done);
+        // Space that becomes available now is used only to spill the acknowledged records.
         mem.set_capacity(u64::MAX);
-        shard.set_writer_done();
+        shared.set_writer_done();
         let spill = &mut node.steppers.spill;
         assert!((0..100).any(|_| spill.step().unwrap() == Step::Done), "it waits for ever");
-        let closed = node.wal.end_close();
+        let closed = node.wal.finish_close();
         assert!(matches!(closed, Err(DiskError::DiskFull { .. })), "{closed:?}");
-        assert_eq!(*lock(&observer.told), Offset::ZERO, "it was promised to nobody");
-        assert_eq!(log.durable_end_offset(), promised);
-        drop((node, log, shard));
+        assert_eq!(*lock(&observer.durable_end), Offset::ZERO, "it was promised to nobody");
+        assert_eq!(log.durable_end_offset(), acknowledged);
+        drop((node, log, shared));
         mem.kill();
         let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
         let node = Node::open(&fs, small_config()).unwrap();
-        assert_eq!(node.log(0).0.log_end_offset(), promised);
+        assert_eq!(node.log(0).0.log_end_offset(), acknowledged);
     }
 }

@@ -1,14 +1,15 @@
-//! Batches that producers send: honest ones in every codec, and such as must be refused.
+//! Record batches for the model test: valid ones in every codec, and ones that the broker must
+//! reject.
 
 use std::io::{Read as _, Write as _};
 
 use bytes::Bytes;
 use tidelog_tests::{
     batch::{self, Batch},
-    seed::Random,
+    seeded_random::Random,
 };
 
-/// How records are compressed: Kafka's number for it.
+/// A compression codec, numbered as in Kafka's batch attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Codec {
     None = 0,
@@ -20,28 +21,28 @@ pub enum Codec {
 
 pub const CODECS: [Codec; 5] = [Codec::None, Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
 
-/// A batch on its way.
+/// A batch that the test produces, with the data needed to verify it later.
 #[derive(Debug, Clone)]
-pub struct Sent {
-    /// As it goes into the request.
+pub struct SentBatch {
+    /// The encoded batch, as sent in the request.
     pub bytes: Bytes,
     pub codec: Codec,
-    /// Its records without compression.
-    pub opened: Bytes,
-    /// Of each record.
+    /// The batch's records, uncompressed.
+    pub uncompressed: Bytes,
+    /// The timestamp of each record.
     pub timestamps: Vec<i64>,
     /// Producer id, epoch and base sequence.
     pub producer: Option<(i64, i16, i32)>,
 }
 
-impl Sent {
-    /// Records with random timestamps and values of random length.
+impl SentBatch {
+    /// Builds a batch with random timestamps and values of random length.
     pub fn random(
         random: &mut Random,
         codec: Codec,
         now_ms: i64,
         producer: Option<(i64, i16, i32)>,
-    ) -> Sent {
+    ) -> SentBatch {
         let count = 1 + random.index(5);
         let value_bytes = match random.below(10) {
             0 => 20_000,
@@ -51,44 +52,50 @@ impl Sent {
         let value = |random: &mut Random| {
             let bytes = random.index(value_bytes);
             let start = random.bits();
-            (0..bytes as u64).map(|at| (start.wrapping_mul(at | 1) >> 56) as u8).collect()
+            (0..bytes as u64).map(|index| (start.wrapping_mul(index | 1) >> 56) as u8).collect()
         };
         let values = (0..count).map(|_| value(random)).collect();
-        // Few different ones, so that several records share a time.
+        // Use few distinct timestamps, so that several records share one.
         let timestamps: Vec<i64> =
             (0..count).map(|_| now_ms - 1_000 * random.below(50).cast_signed()).collect();
         let (producer_id, producer_epoch, base_sequence) = producer.unwrap_or((-1, -1, -1));
         let batch = Batch { producer_id, producer_epoch, base_sequence, ..Batch::new(values) };
         let plain = batch.encode_with(&timestamps).freeze();
-        let opened = plain.slice(batch::HEADER_BYTES..);
-        Sent { bytes: compressed(&plain, codec), codec, opened, timestamps, producer }
+        let uncompressed = plain.slice(batch::HEADER_BYTES..);
+        SentBatch { bytes: compressed(&plain, codec), codec, uncompressed, timestamps, producer }
     }
 
-    /// One record, too large for any topic here.
-    pub fn too_large(now_ms: i64) -> Sent {
+    /// Builds a batch with one record that exceeds the size limit of every topic in the test.
+    pub fn too_large(now_ms: i64) -> SentBatch {
         let bytes = Batch::new(vec![vec![b'x'; 300_000]]).encode().freeze();
-        let opened = bytes.slice(batch::HEADER_BYTES..);
-        Sent { bytes, codec: Codec::None, opened, timestamps: vec![now_ms], producer: None }
+        let uncompressed = bytes.slice(batch::HEADER_BYTES..);
+        SentBatch {
+            bytes,
+            codec: Codec::None,
+            uncompressed,
+            timestamps: vec![now_ms],
+            producer: None,
+        }
     }
 
-    /// The same with a bit of its last record flipped.
-    pub fn damaged(self) -> Sent {
+    /// Returns this batch with one bit of its last record flipped.
+    pub fn damaged(self) -> SentBatch {
         let mut bytes = self.bytes.to_vec();
         *bytes.last_mut().expect("a batch") ^= 1;
-        Sent { bytes: bytes.into(), ..self }
+        SentBatch { bytes: bytes.into(), ..self }
     }
 
-    /// The same, said to belong to a transaction.
-    pub fn transactional(self) -> Sent {
+    /// Returns this batch with the transactional flag set.
+    pub fn transactional(self) -> SentBatch {
         let mut bytes = self.bytes.to_vec();
         bytes[22] |= 0x10;
-        batch::seal(&mut bytes);
-        Sent { bytes: bytes.into(), ..self }
+        batch::update_crc(&mut bytes);
+        SentBatch { bytes: bytes.into(), ..self }
     }
 }
 
 impl Codec {
-    /// As a topic's `compression.type` has it.
+    /// Returns the codec's name as a value of `compression.type`.
     pub fn name(self) -> &'static str {
         match self {
             Codec::None => "uncompressed",
@@ -99,25 +106,25 @@ impl Codec {
         }
     }
 
-    /// What the codec's bytes hold.
-    pub fn open(self, bytes: &[u8]) -> Vec<u8> {
-        let mut opened = Vec::new();
+    /// Decompresses `bytes` with this codec.
+    pub fn decompress(self, bytes: &[u8]) -> Vec<u8> {
+        let mut decompressed = Vec::new();
         match self {
-            Codec::None => opened.extend_from_slice(bytes),
+            Codec::None => decompressed.extend_from_slice(bytes),
             Codec::Gzip => {
-                let read = flate2::read::GzDecoder::new(bytes).read_to_end(&mut opened);
+                let read = flate2::read::GzDecoder::new(bytes).read_to_end(&mut decompressed);
                 read.expect("gzip");
             }
             Codec::Snappy => {
-                opened = snap::raw::Decoder::new().decompress_vec(bytes).expect("snappy");
+                decompressed = snap::raw::Decoder::new().decompress_vec(bytes).expect("snappy");
             }
             Codec::Lz4 => {
-                let read = lz4_flex::frame::FrameDecoder::new(bytes).read_to_end(&mut opened);
+                let read = lz4_flex::frame::FrameDecoder::new(bytes).read_to_end(&mut decompressed);
                 read.expect("lz4");
             }
-            Codec::Zstd => opened = zstd::stream::decode_all(bytes).expect("zstd"),
+            Codec::Zstd => decompressed = zstd::stream::decode_all(bytes).expect("zstd"),
         }
-        opened
+        decompressed
     }
 }
 
@@ -143,6 +150,6 @@ fn compressed(batch: &Bytes, codec: Codec) -> Bytes {
     let length = i32::try_from(batch.len() - 12).expect("a small batch");
     batch[8..12].copy_from_slice(&length.to_be_bytes());
     batch[22] |= codec as u8;
-    batch::seal(&mut batch);
+    batch::update_crc(&mut batch);
     batch.into()
 }

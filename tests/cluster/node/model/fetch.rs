@@ -1,4 +1,4 @@
-//! Fetches with and without a session, and what their answers may hold.
+//! Sends fetches with and without a session, and checks the responses against the model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,37 +7,43 @@ use kafka_protocol::messages::{
     fetch_request::{FetchPartition, FetchTopic},
     fetch_response::PartitionData,
 };
-use tidelog_tests::{seed::Random, wire::topic_name};
+use tidelog_tests::{seeded_random::Random, wire::topic_name};
 
 use super::{
-    codes::*,
-    log::{Log, Stored},
-    session::{Key, Known, TopicKey},
-    settings::Settings,
-    step::{Limits, Place},
+    error_codes::*,
+    fetch_session::{PartitionKey, PartitionStatus, TopicKey},
+    partition_log::{Log, StoredBatch},
+    topic_settings::Settings,
+    workload_step::{FetchLimits, TopicPartition},
     world::{TOPIC_ID_VERSION, TOPICS, World},
 };
 
 impl World {
-    pub fn fetch(&mut self, wanted: &[Place], version: i16, limits: Limits, random: &mut Random) {
+    pub fn fetch(
+        &mut self,
+        wanted: &[TopicPartition],
+        version: i16,
+        limits: FetchLimits,
+        random: &mut Random,
+    ) {
         let mut from = Vec::new();
-        for place in wanted {
-            self.settle(*place);
-            let offset = self.log(*place).map_or(0, |log| {
+        for partition in wanted {
+            self.await_unacknowledged(*partition);
+            let offset = self.log(*partition).map_or(0, |log| {
                 let readable = log.end_offset() - log.log_start_offset;
                 log.log_start_offset - 2 + random.below(readable.unsigned_abs() + 5).cast_signed()
             });
-            from.push((*place, offset));
+            from.push((*partition, offset));
         }
         self.fetch_from(&from, version, limits);
     }
 
-    /// Fetches without a session; how many batches each partition gave.
+    /// Fetches without a session, and returns the number of batches read from each partition.
     pub fn fetch_from(
         &mut self,
-        from: &[(Place, i64)],
+        from: &[(TopicPartition, i64)],
         version: i16,
-        limits: Limits,
+        limits: FetchLimits,
     ) -> Vec<usize> {
         let by_id = version >= TOPIC_ID_VERSION;
         let request = self.fetch_request(from, version, limits);
@@ -45,39 +51,38 @@ impl World {
         assert_eq!((response.error_code, response.session_id), (0, 0));
         assert_eq!(response.responses.len(), from.len());
         let mut seen = BTreeSet::new();
-        let mut budget = Budget::new(limits);
-        let mut found = Vec::new();
-        for ((place, offset), topic) in from.iter().zip(&response.responses) {
+        let mut budget = FetchBudget::new(limits);
+        let mut batch_counts = Vec::new();
+        for ((partition, offset), topic) in from.iter().zip(&response.responses) {
             let data = &topic.partitions[0];
-            assert_eq!(data.partition_index, place.1);
-            let settings = self.topics.get(&place.0).map(|topic| &topic.settings);
-            let is_refused =
-                version < 10 && settings.is_some_and(Settings::is_only_for_new_clients);
-            let known = match self.lookup_error(*place, by_id) {
-                Some(code) => Known::Error(code),
-                None if !seen.insert(*place) => Known::Error(INVALID_REQUEST),
-                None if is_refused => Known::Error(UNSUPPORTED_COMPRESSION_TYPE),
-                None => known(self.log(*place).expect("it exists"), *offset),
+            assert_eq!(data.partition_index, partition.1);
+            let settings = self.topics.get(&partition.0).map(|topic| &topic.settings);
+            let is_rejected = version < 10 && settings.is_some_and(Settings::requires_zstd_support);
+            let expected = match self.lookup_error(*partition, by_id) {
+                Some(code) => PartitionStatus::Error(code),
+                None if !seen.insert(*partition) => PartitionStatus::Error(INVALID_REQUEST),
+                None if is_rejected => PartitionStatus::Error(UNSUPPORTED_COMPRESSION_TYPE),
+                None => expected_status(self.log(*partition).expect("it exists"), *offset),
             };
-            let known = known.as_told_in(version);
-            assert_eq!(said(data), known, "{place:?} from {offset}");
-            found.push(match known {
-                Known::Error(_) => 0,
-                Known::Offsets { .. } => {
-                    budget.check(self.log(*place).expect("it exists"), *offset, data)
+            let expected = expected.in_version(version);
+            assert_eq!(reported_status(data), expected, "{partition:?} from {offset}");
+            batch_counts.push(match expected {
+                PartitionStatus::Error(_) => 0,
+                PartitionStatus::Offsets { .. } => {
+                    budget.check(self.log(*partition).expect("it exists"), *offset, data)
                 }
             });
         }
-        self.batches_read += found.iter().sum::<usize>();
-        found
+        self.batches_read += batch_counts.iter().sum::<usize>();
+        batch_counts
     }
 
-    /// A fetch without a session.
+    /// Builds a fetch request without a session.
     pub fn fetch_request(
         &self,
-        from: &[(Place, i64)],
+        from: &[(TopicPartition, i64)],
         version: i16,
-        limits: Limits,
+        limits: FetchLimits,
     ) -> FetchRequest {
         let by_id = version >= TOPIC_ID_VERSION;
         let topics = from.iter().map(|((topic, partition), offset)| {
@@ -98,7 +103,7 @@ impl World {
             .with_topics(topics.collect())
     }
 
-    pub fn subscribe(&mut self, session: usize, to: Place, random: &mut Random) {
+    pub fn subscribe(&mut self, session: usize, to: TopicPartition, random: &mut Random) {
         let id = self.topics.get(&to.0).map(|topic| topic.id);
         let end_offset = self.log(to).map_or(0, Log::end_offset);
         let start_offset = self.log(to).map_or(0, |log| log.log_start_offset);
@@ -106,7 +111,7 @@ impl World {
         let topic = match (session.uses_ids(), id) {
             (false, _) => TopicKey::Name(to.0),
             (true, Some(id)) => TopicKey::Id(id),
-            (true, None) => return, // a client finds no id
+            (true, None) => return, // a client can't resolve the topic id
         };
         let offset = if random.below(2) == 0 { start_offset } else { end_offset };
         session.wanted.insert((topic, to.1), offset);
@@ -117,42 +122,49 @@ impl World {
         if session.wanted.is_empty() {
             return;
         }
-        let at = random.index(session.wanted.len());
-        let key = session.wanted.keys().nth(at).copied();
+        let index = random.index(session.wanted.len());
+        let key = session.wanted.keys().nth(index).copied();
         session.wanted.remove(&key.expect("one of them"));
     }
 
     pub fn session_fetch(&mut self, session: usize, max_bytes: i32, random: &mut Random) {
-        self.places().into_iter().for_each(|place| self.settle(place));
+        self.partitions().into_iter().for_each(|partition| self.await_unacknowledged(partition));
         let client = &mut self.sessions[session];
         if client.wanted.is_empty() && client.epoch == 0 {
             return;
         }
-        let (asked_id, is_incremental) = (client.id, client.epoch > 0);
+        let (request_session_id, is_incremental) = (client.id, client.epoch > 0);
         let request = client.request(max_bytes);
-        let limits = Limits { max_bytes, partition_max_bytes: client.partition_max_bytes };
+        let limits = FetchLimits { max_bytes, partition_max_bytes: client.partition_max_bytes };
         let response = self.wire.call(&request, client.version).expect("an answer");
-        if is_incremental && !client.lives {
+        if is_incremental && !client.is_cached {
             assert_eq!((response.error_code, response.session_id), (FETCH_SESSION_ID_NOT_FOUND, 0));
-            return client.begin_again();
+            return client.reset();
         }
         assert_eq!(response.error_code, 0);
         let ends = is_incremental && client.wanted.is_empty();
         assert_eq!(response.session_id == 0, ends, "a session goes on while it has partitions");
-        assert!(!is_incremental || ends || response.session_id == asked_id);
-        client.go_on(response.session_id);
-        let reads_on = random.below(4) > 0;
-        self.take(session, &response, limits, reads_on);
+        assert!(!is_incremental || ends || response.session_id == request_session_id);
+        client.advance(response.session_id);
+        let advances = random.below(4) > 0;
+        self.check_session_response(session, &response, limits, advances);
     }
 
-    /// Checks an answer in a session, and that the client knows now what a full fetch would tell.
-    fn take(&mut self, at: usize, response: &FetchResponse, limits: Limits, reads_on: bool) {
-        let mut budget = Budget::new(limits);
-        let wanted = self.sessions[at].wanted.clone();
-        let mut gone = Vec::new();
+    /// Checks a session's fetch response, and that the client's view now matches what a full fetch
+    /// would return.
+    fn check_session_response(
+        &mut self,
+        session: usize,
+        response: &FetchResponse,
+        limits: FetchLimits,
+        advances: bool,
+    ) {
+        let mut budget = FetchBudget::new(limits);
+        let wanted = self.sessions[session].wanted.clone();
+        let mut deleted_topics = Vec::new();
         for topic in &response.responses {
             for data in &topic.partitions {
-                let topic = match self.sessions[at].uses_ids() {
+                let topic = match self.sessions[session].uses_ids() {
                     true => TopicKey::Id(topic.topic_id),
                     false => TopicKey::Name(
                         TOPICS.iter().position(|name| *name == &**topic.topic).expect("a topic"),
@@ -160,28 +172,28 @@ impl World {
                 };
                 let key = (topic, data.partition_index);
                 let offset = *wanted.get(&key).expect("only what was asked for");
-                let said = said(data);
+                let reported = reported_status(data);
                 let mut next = offset;
-                if let (Some(log), Known::Offsets { .. }) = (self.log_of(key), said) {
-                    let found = budget.check(log, offset, data);
-                    let read = &log.from(offset)[..found];
-                    next = read.last().map_or(offset, Stored::next_offset);
-                    self.batches_read += found;
+                if let (Some(log), PartitionStatus::Offsets { .. }) = (self.log_of(key), reported) {
+                    let batch_count = budget.check(log, offset, data);
+                    let read = &log.from(offset)[..batch_count];
+                    next = read.last().map_or(offset, StoredBatch::next_offset);
+                    self.batches_read += batch_count;
                 } else if let Some(log) = self.log_of(key) {
                     next = log.log_start_offset;
-                } else if said == Known::Error(UNKNOWN_TOPIC_ID) {
-                    gone.push(topic);
+                } else if reported == PartitionStatus::Error(UNKNOWN_TOPIC_ID) {
+                    deleted_topics.push(topic);
                 }
-                let client = &mut self.sessions[at];
-                client.view.insert(key, said);
-                if reads_on {
+                let client = &mut self.sessions[session];
+                client.view.insert(key, reported);
+                if advances {
                     client.wanted.insert(key, next);
                 }
             }
         }
-        let truth = |key: &Key, offset: i64| match self.log_of(*key) {
-            Some(log) => known(log, offset),
-            None => Known::Error(match key.0 {
+        let truth = |key: &PartitionKey, offset: i64| match self.log_of(*key) {
+            Some(log) => expected_status(log, offset),
+            None => PartitionStatus::Error(match key.0 {
                 TopicKey::Id(id) if !self.topics.values().any(|topic| topic.id == id) => {
                     UNKNOWN_TOPIC_ID
                 }
@@ -190,16 +202,16 @@ impl World {
         };
         let truth: BTreeMap<_, _> =
             wanted.iter().map(|(key, offset)| (*key, truth(key, *offset))).collect();
-        assert_eq!(self.sessions[at].view, truth, "what the client knows");
-        let is_readable = |(key, offset): (&Key, &i64)| {
+        assert_eq!(self.sessions[session].view, truth, "what the client knows");
+        let is_readable = |(key, offset): (&PartitionKey, &i64)| {
             self.log_of(*key)
                 .is_some_and(|log| (log.log_start_offset..log.end_offset()).contains(offset))
         };
         assert_eq!(budget.is_first, !wanted.iter().any(is_readable), "something of what there is");
-        gone.into_iter().for_each(|topic| self.sessions[at].drop_topic(topic));
+        deleted_topics.into_iter().for_each(|topic| self.sessions[session].drop_topic(topic));
     }
 
-    fn log_of(&self, (topic, partition): Key) -> Option<&Log> {
+    fn log_of(&self, (topic, partition): PartitionKey) -> Option<&Log> {
         let topic = match topic {
             TopicKey::Name(topic) => self.topics.get(&topic),
             TopicKey::Id(id) => self.topics.values().find(|topic| topic.id == id),
@@ -208,53 +220,60 @@ impl World {
     }
 }
 
-/// What is left of a response's limits (KIP-74).
-struct Budget {
-    limits: Limits,
+/// The remaining byte limits of a fetch response (KIP-74).
+struct FetchBudget {
+    limits: FetchLimits,
     bytes_left: i64,
-    /// Nothing has been read.
+    /// Whether no batch has been returned yet. The first batch may exceed the limits.
     is_first: bool,
 }
 
-impl Budget {
-    fn new(limits: Limits) -> Budget {
-        Budget { limits, bytes_left: i64::from(limits.max_bytes), is_first: true }
+impl FetchBudget {
+    fn new(limits: FetchLimits) -> FetchBudget {
+        FetchBudget { limits, bytes_left: i64::from(limits.max_bytes), is_first: true }
     }
 
-    /// Checks the records of a partition that can be read; returns how many batches there are.
+    /// Checks the records returned for a readable partition, and returns the number of batches.
     fn check(&mut self, log: &Log, offset: i64, data: &PartitionData) -> usize {
         let records = data.records.clone().unwrap_or_default();
         let bytes = records.len() as i64;
-        let found = log.check(offset, records);
+        let batch_count = log.check(offset, records);
         let limit = self.bytes_left.min(i64::from(self.limits.partition_max_bytes));
         if let Some(first) = log.from(offset).first() {
             let first_bytes = first.bytes.len() as i64;
             let must = self.is_first || first_bytes <= limit;
-            assert_eq!(found > 0, must, "a batch of {first_bytes} bytes where {limit} are left");
+            assert_eq!(
+                batch_count > 0,
+                must,
+                "a batch of {first_bytes} bytes where {limit} are left"
+            );
             let limit = if self.is_first { limit.max(first_bytes) } else { limit };
             assert!(bytes <= limit || !must, "{bytes} bytes where {limit} are left");
         }
-        self.is_first &= found == 0;
+        self.is_first &= batch_count == 0;
         self.bytes_left = (self.bytes_left - bytes).max(0);
-        found
+        batch_count
     }
 }
 
-fn known(log: &Log, offset: i64) -> Known {
+fn expected_status(log: &Log, offset: i64) -> PartitionStatus {
     match (log.log_start_offset..=log.end_offset()).contains(&offset) {
-        true => Known::Offsets {
+        true => PartitionStatus::Offsets {
             log_start_offset: log.log_start_offset,
             high_watermark: log.end_offset(),
         },
-        false => Known::Error(OFFSET_OUT_OF_RANGE),
+        false => PartitionStatus::Error(OFFSET_OUT_OF_RANGE),
     }
 }
 
-fn said(data: &PartitionData) -> Known {
+fn reported_status(data: &PartitionData) -> PartitionStatus {
     if data.error_code != 0 {
         assert_eq!((data.high_watermark, data.log_start_offset), (-1, -1));
-        return Known::Error(data.error_code);
+        return PartitionStatus::Error(data.error_code);
     }
     assert_eq!(data.last_stable_offset, data.high_watermark);
-    Known::Offsets { log_start_offset: data.log_start_offset, high_watermark: data.high_watermark }
+    PartitionStatus::Offsets {
+        log_start_offset: data.log_start_offset,
+        high_watermark: data.high_watermark,
+    }
 }

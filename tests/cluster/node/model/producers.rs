@@ -1,4 +1,4 @@
-//! Producers, and what the log makes of their batches.
+//! Sends produce requests and checks their outcome against the model.
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
@@ -6,31 +6,31 @@ use kafka_protocol::messages::{
     produce_request::{PartitionProduceData, TopicProduceData},
 };
 use tidelog_tests::{
-    programs::wait_until,
-    seed::Random,
-    wire::{PATIENCE, topic_name},
+    external_programs::wait_until,
+    seeded_random::Random,
+    wire::{RESPONSE_TIMEOUT, topic_name},
 };
 use uuid::Uuid;
 
 use super::{
-    batches::{CODECS, Codec, Sent},
-    codes::*,
-    log::{Log, Stored},
-    places::latest,
-    settings::Fate,
-    step::{Place, What},
+    batches::{CODECS, Codec, SentBatch},
+    error_codes::*,
+    offset_requests::latest,
+    partition_log::{Log, StoredBatch},
+    topic_settings::SizeCheck,
+    workload_step::{BatchKind, TopicPartition},
     world::{TOPIC_ID_VERSION, TOPICS, World},
 };
 
-/// Version of the produce requests that are sent without waiting for each answer.
+/// The version of produce requests that are pipelined.
 const LOAD_VERSION: i16 = 9;
 
-/// What a batch that was sent leads to.
-enum Expected {
+/// The expected outcome of producing a batch.
+enum ExpectedOutcome {
     Appended,
-    /// It is in the log already, from this offset on.
+    /// The batch is already in the log, at this base offset.
     Duplicate(i64),
-    Refused(i16),
+    Rejected(i16),
 }
 
 impl World {
@@ -45,217 +45,234 @@ impl World {
 
     pub fn produce(
         &mut self,
-        to: Place,
+        to: TopicPartition,
         version: i16,
         mut acks: i16,
-        what: What,
+        kind: BatchKind,
         random: &mut Random,
     ) {
         let by_id = version >= TOPIC_ID_VERSION;
-        // Only what depends on nothing before it may be sent behind what was not answered.
-        if !matches!((what, acks), (What::Plain(_), 0)) {
-            self.settle(to);
+        // Only a plain `acks=0` batch may follow unacknowledged ones: its outcome doesn't depend on
+        // them.
+        if !matches!((kind, acks), (BatchKind::Plain(_), 0)) {
+            self.await_unacknowledged(to);
         }
-        let (sent, mut expected) = self.batch(to, what, random);
-        let fate = self.fate(to, &sent);
-        if fate == Fate::TooLarge {
-            expected = Expected::Refused(MESSAGE_TOO_LARGE);
-        } else if fate == Fate::Unclear && acks == 0 {
+        let (sent, mut expected) = self.batch(to, kind, random);
+        let size_check = self.check_size(to, &sent);
+        if size_check == SizeCheck::TooLarge {
+            expected = ExpectedOutcome::Rejected(MESSAGE_TOO_LARGE);
+        } else if size_check == SizeCheck::Unclear && acks == 0 {
             acks = -1;
-            self.settle(to);
+            self.await_unacknowledged(to);
         }
         if let Some(code) = self.lookup_error(to, by_id) {
-            expected = Expected::Refused(code);
+            expected = ExpectedOutcome::Rejected(code);
         }
         let request = produce_request(to, self.id_of(to.0), by_id, acks, sent.bytes.clone());
         if acks == 0 {
-            return self.produce_unasked(to, version, &request, sent, &expected);
+            return self.produce_without_ack(to, version, &request, sent, &expected);
         }
         let response = self.wire.call(&request, version).expect("an answer");
-        let answer = &response.responses[0].partition_responses[0];
-        let told = (answer.error_code, answer.base_offset);
-        if fate == Fate::Unclear && told == (MESSAGE_TOO_LARGE, -1) {
+        let partition_response = &response.responses[0].partition_responses[0];
+        let actual = (partition_response.error_code, partition_response.base_offset);
+        if size_check == SizeCheck::Unclear && actual == (MESSAGE_TOO_LARGE, -1) {
             return;
         }
         match expected {
-            Expected::Refused(code) => assert_eq!(told, (code, -1)),
-            Expected::Duplicate(base_offset) => assert_eq!(told, (0, base_offset), "a duplicate"),
-            Expected::Appended => {
+            ExpectedOutcome::Rejected(code) => assert_eq!(actual, (code, -1)),
+            ExpectedOutcome::Duplicate(base_offset) => {
+                assert_eq!(actual, (0, base_offset), "a duplicate")
+            }
+            ExpectedOutcome::Appended => {
                 let log = self.log_mut(to);
-                assert_eq!(told, (0, log.end_offset()));
+                assert_eq!(actual, (0, log.end_offset()));
                 let start = if version >= 5 { log.log_start_offset } else { -1 };
-                assert_eq!(answer.log_start_offset, start);
-                self.arrived(to, sent, Some(answer.log_append_time_ms));
+                assert_eq!(partition_response.log_start_offset, start);
+                self.record_append(to, sent, Some(partition_response.log_append_time_ms));
             }
         }
     }
 
-    /// Whoever does not want an answer is told of a failure by the end of the connection.
-    fn produce_unasked(
+    /// Produces with `acks=0`. The broker reports a failure by closing the connection.
+    fn produce_without_ack(
         &mut self,
-        to: Place,
+        to: TopicPartition,
         version: i16,
         request: &ProduceRequest,
-        sent: Sent,
-        expected: &Expected,
+        sent: SentBatch,
+        expected: &ExpectedOutcome,
     ) {
-        self.wire.send_unasked(request, version).expect("sent");
+        self.wire.send_one_way(request, version).expect("sent");
         match expected {
-            Expected::Refused(_) => {
+            ExpectedOutcome::Rejected(_) => {
                 assert!(self.wire.receive_frame().is_err(), "the connection ends");
                 self.wire.reconnect().expect("the broker serves on");
             }
-            Expected::Duplicate(_) => {}
-            Expected::Appended => self.log_mut(to).unanswered.push_back(sent),
+            ExpectedOutcome::Duplicate(_) => {}
+            ExpectedOutcome::Appended => self.log_mut(to).unacknowledged.push_back(sent),
         }
     }
 
-    /// The batch to send, and what it leads to if there is such a partition.
-    fn batch(&mut self, to: Place, what: What, random: &mut Random) -> (Sent, Expected) {
+    /// Builds the batch to send, and its expected outcome if the partition exists.
+    fn batch(
+        &mut self,
+        to: TopicPartition,
+        kind: BatchKind,
+        random: &mut Random,
+    ) -> (SentBatch, ExpectedOutcome) {
         let now_ms = self.now_ms;
-        let plain = |random: &mut Random| Sent::random(random, Codec::None, now_ms, None);
-        let refused = |sent, code| (sent, Expected::Refused(code));
-        let appended = |sent| (sent, Expected::Appended);
-        let state = |at: usize| {
-            let (id, epoch) = self.producers[at];
+        let plain = |random: &mut Random| SentBatch::random(random, Codec::None, now_ms, None);
+        let rejected = |sent, code| (sent, ExpectedOutcome::Rejected(code));
+        let appended = |sent| (sent, ExpectedOutcome::Appended);
+        let state = |index: usize| {
+            let (id, epoch) = self.producers[index];
             let known = self.log(to).and_then(|log| log.producers.get(&id)).cloned();
             (id, epoch, known)
         };
-        match what {
-            What::Plain(codec) => appended(Sent::random(random, codec, now_ms, None)),
-            What::TooLarge => refused(Sent::too_large(now_ms), MESSAGE_TOO_LARGE),
-            What::Damaged => refused(plain(random).damaged(), CORRUPT_MESSAGE),
-            What::Transactional => {
-                refused(plain(random).transactional(), TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+        match kind {
+            BatchKind::Plain(codec) => appended(SentBatch::random(random, codec, now_ms, None)),
+            BatchKind::TooLarge => rejected(SentBatch::too_large(now_ms), MESSAGE_TOO_LARGE),
+            BatchKind::Damaged => rejected(plain(random).damaged(), CORRUPT_MESSAGE),
+            BatchKind::Transactional => {
+                rejected(plain(random).transactional(), TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
             }
-            What::NewEpoch(at) => {
-                self.producers[at].1 += 1;
-                let (id, epoch) = self.producers[at];
+            BatchKind::NewEpoch(index) => {
+                self.producers[index].1 += 1;
+                let (id, epoch) = self.producers[index];
                 let producer = Some((id, epoch, 0));
-                appended(Sent::random(random, Codec::None, now_ms, producer))
+                appended(SentBatch::random(random, Codec::None, now_ms, producer))
             }
-            What::OldEpoch(at) => match state(at) {
+            BatchKind::OldEpoch(index) => match state(index) {
                 (id, _, Some(known)) if known.epoch > 0 => {
                     let producer = Some((id, known.epoch - 1, known.next_sequence()));
-                    let sent = Sent::random(random, Codec::None, now_ms, producer);
-                    refused(sent, INVALID_PRODUCER_EPOCH)
+                    let sent = SentBatch::random(random, Codec::None, now_ms, producer);
+                    rejected(sent, INVALID_PRODUCER_EPOCH)
                 }
-                _ => self.batch(to, What::Next(at, Codec::None), random),
+                _ => self.batch(to, BatchKind::Next(index, Codec::None), random),
             },
-            What::Gap(at) => match state(at) {
+            BatchKind::Gap(index) => match state(index) {
                 (id, epoch, Some(known)) => {
                     let next = if known.epoch == epoch { known.next_sequence() } else { 0 };
                     let producer = Some((id, epoch, next + 1 + random.below(9) as i32));
-                    let sent = Sent::random(random, Codec::None, now_ms, producer);
-                    refused(sent, OUT_OF_ORDER_SEQUENCE_NUMBER)
+                    let sent = SentBatch::random(random, Codec::None, now_ms, producer);
+                    rejected(sent, OUT_OF_ORDER_SEQUENCE_NUMBER)
                 }
-                _ => self.batch(to, What::Next(at, Codec::None), random),
+                _ => self.batch(to, BatchKind::Next(index, Codec::None), random),
             },
-            What::Again(at, back) => {
-                let (_, _, known) = state(at);
+            BatchKind::Retry(index, back) => {
+                let (_, _, known) = state(index);
                 let remembered =
                     known.and_then(|known| known.batches.iter().rev().nth(back).copied());
                 let Some((_, base_offset, _)) = remembered else {
-                    return self.batch(to, What::Next(at, Codec::None), random);
+                    return self.batch(to, BatchKind::Next(index, Codec::None), random);
                 };
                 let log = self.log(to).expect("it has batches");
-                (log.from(base_offset)[0].sent.clone(), Expected::Duplicate(base_offset))
+                (log.from(base_offset)[0].sent.clone(), ExpectedOutcome::Duplicate(base_offset))
             }
-            What::Next(at, codec) => {
-                let (id, epoch) = self.producers[at];
+            BatchKind::Next(index, codec) => {
+                let (id, epoch) = self.producers[index];
                 let sequence = self.log(to).map_or(0, |log| next_sequence(log, id, epoch));
                 let producer = Some((id, epoch, sequence));
-                appended(Sent::random(random, codec, now_ms, producer))
+                appended(SentBatch::random(random, codec, now_ms, producer))
             }
         }
     }
 
-    fn fate(&self, to: Place, sent: &Sent) -> Fate {
-        self.settings(to.0).map_or(Fate::Fits, |settings| settings.fate(sent))
+    fn check_size(&self, to: TopicPartition, sent: &SentBatch) -> SizeCheck {
+        self.settings(to.0).map_or(SizeCheck::Fits, |settings| settings.check_size(sent))
     }
 
-    /// A batch is in the log. What the broker had to change of it is looked at once; from then on
-    /// the log must hold exactly that.
-    fn arrived(&mut self, to: Place, sent: Sent, append_time_ms: Option<i64>) {
+    /// Adds an appended batch to the model. If the broker had to rewrite the batch, reads it back
+    /// and validates it once; later fetches must return exactly those bytes.
+    fn record_append(&mut self, to: TopicPartition, sent: SentBatch, append_time_ms: Option<i64>) {
         let settings = *self.settings(to.0).expect("it exists");
         let base_offset = self.log(to).expect("it exists").end_offset();
-        let stored = match settings.keeps(&sent) {
-            true => Stored::as_sent(base_offset, sent),
+        let stored = match settings.stores_unchanged(&sent) {
+            true => StoredBatch::as_sent(base_offset, sent),
             false => {
                 let bytes = self.read_one(to, base_offset);
                 settings.check(&sent, &bytes);
-                Stored::changed(base_offset, sent, bytes)
+                StoredBatch::rewritten(base_offset, sent, bytes)
             }
         };
-        if let Some(told) = append_time_ms {
+        if let Some(actual) = append_time_ms {
             let stamped = stored.timestamps.last().copied().filter(|_| settings.log_append_time);
-            assert_eq!(told, stamped.unwrap_or(-1), "what the producer is told is what is stored");
+            assert_eq!(
+                actual,
+                stamped.unwrap_or(-1),
+                "what the producer is told is what is stored"
+            );
         }
         self.log_mut(to).append(stored);
     }
 
-    /// The log is seen to end here: so many of the unanswered batches arrived, and no other will.
-    pub fn resolve(&mut self, place: Place, end_offset: i64) {
-        while self.log(place).expect("it exists").end_offset() < end_offset {
-            let arrived = self.log_mut(place).unanswered.pop_front();
-            self.arrived(place, arrived.expect("nothing that nobody sent"), None);
+    /// Resolves the unacknowledged batches, given the observed `end_offset`: those below it were
+    /// appended, and the rest never will be.
+    pub fn resolve(&mut self, partition: TopicPartition, end_offset: i64) {
+        while self.log(partition).expect("it exists").end_offset() < end_offset {
+            let arrived = self.log_mut(partition).unacknowledged.pop_front();
+            self.record_append(partition, arrived.expect("nothing that nobody sent"), None);
         }
-        let log = self.log_mut(place);
+        let log = self.log_mut(partition);
         assert_eq!(log.end_offset(), end_offset, "the log ends where a batch does");
-        log.unanswered.clear();
+        log.unacknowledged.clear();
     }
 
-    /// Waits until everything that was sent to the partition without an answer is there.
-    pub fn settle(&mut self, place: Place) {
-        let Some(log) = self.log(place) else { return };
-        if log.unanswered.is_empty() {
+    /// Waits until all unacknowledged batches sent to the partition are in its log.
+    pub fn await_unacknowledged(&mut self, partition: TopicPartition) {
+        let Some(log) = self.log(partition) else { return };
+        if log.unacknowledged.is_empty() {
             return;
         }
         let end_offset = log.end_if_all_arrive();
         let wire = &mut self.wire;
-        wait_until("what was sent without an answer", PATIENCE, || {
-            latest(wire, place) == end_offset
+        wait_until("what was sent without an answer", RESPONSE_TIMEOUT, || {
+            latest(wire, partition) == end_offset
         });
-        self.resolve(place, end_offset);
+        self.resolve(partition, end_offset);
     }
 
     pub fn kill_under_load(&mut self, requests: usize, random: &mut Random) {
-        let places = self.places();
-        places.iter().for_each(|place| self.settle(*place));
+        let partitions = self.partitions();
+        partitions.iter().for_each(|partition| self.await_unacknowledged(*partition));
         let mut sent = Vec::new();
-        for _ in 0..requests.min(requests * places.len()) {
-            let to = places[random.index(places.len())];
+        for _ in 0..requests.min(requests * partitions.len()) {
+            let to = partitions[random.index(partitions.len())];
             let codec = CODECS[random.index(CODECS.len())];
-            let what = match random.below(2) {
-                0 => What::Plain(codec),
-                _ => What::Next(random.index(self.producers.len()), codec),
+            let kind = match random.below(2) {
+                0 => BatchKind::Plain(codec),
+                _ => BatchKind::Next(random.index(self.producers.len()), codec),
             };
-            let (batch, Expected::Appended) = self.batch(to, what, random) else {
+            let (batch, ExpectedOutcome::Appended) = self.batch(to, kind, random) else {
                 unreachable!("such batches are lawful");
             };
-            if self.fate(to, &batch) != Fate::Fits {
+            if self.check_size(to, &batch) != SizeCheck::Fits {
                 continue;
             }
             let request = produce_request(to, self.id_of(to.0), false, -1, batch.bytes.clone());
             self.wire.send(&request, LOAD_VERSION).expect("sent");
             sent.push((to, self.log(to).expect("it exists").end_if_all_arrive()));
-            self.log_mut(to).unanswered.push_back(batch);
+            self.log_mut(to).unacknowledged.push_back(batch);
         }
         let waits_for = random.index(sent.len() + 1);
-        let mut answered = 0;
+        let mut acknowledged = 0;
         for (to, base_offset) in &sent {
-            if answered == waits_for {
+            if acknowledged == waits_for {
                 self.node.kill();
             }
-            // What had been answered before the end may still come.
+            // Responses sent before the kill may still arrive.
             let Ok(response) = self.wire.receive::<ProduceRequest>(LOAD_VERSION) else { break };
-            let answer = &response.responses[0].partition_responses[0];
-            assert_eq!((answer.error_code, answer.base_offset), (0, *base_offset), "{to:?}");
-            answered += 1;
+            let partition_response = &response.responses[0].partition_responses[0];
+            assert_eq!(
+                (partition_response.error_code, partition_response.base_offset),
+                (0, *base_offset),
+                "{to:?}"
+            );
+            acknowledged += 1;
         }
         self.node.kill();
-        self.start_again();
-        for (to, base_offset) in &sent[..answered] {
+        self.restart_node();
+        for (to, base_offset) in &sent[..acknowledged] {
             assert!(
                 self.log(*to).expect("it exists").end_offset() > *base_offset,
                 "it was promised"
@@ -265,7 +282,7 @@ impl World {
 }
 
 fn next_sequence(log: &Log, id: i64, epoch: i16) -> i32 {
-    let sent = log.unanswered.iter().filter_map(|sent| {
+    let sent = log.unacknowledged.iter().filter_map(|sent| {
         let (sent_id, sent_epoch, first) = sent.producer?;
         (sent_id == id && sent_epoch == epoch).then_some(first + sent.timestamps.len() as i32)
     });
@@ -274,7 +291,7 @@ fn next_sequence(log: &Log, id: i64, epoch: i16) -> i32 {
 }
 
 fn produce_request(
-    (topic, partition): Place,
+    (topic, partition): TopicPartition,
     id: Uuid,
     by_id: bool,
     acks: i16,

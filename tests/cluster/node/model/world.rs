@@ -1,4 +1,4 @@
-//! One node, its clients, and what the model knows of both.
+//! The state of a model test: one node, its clients, and the model of their expected state.
 
 use std::{
     collections::BTreeMap,
@@ -10,25 +10,25 @@ use kafka_protocol::messages::{CreateTopicsRequest, create_topics_request::Creat
 use tidelog_tests::{
     batch,
     node::{Node, Options},
-    seed::Random,
+    seeded_random::Random,
     wire::{Wire, topic_name},
 };
 use uuid::Uuid;
 
 use super::{
-    codes::*,
-    log::Log,
-    places::latest,
-    session::Session,
-    settings::{Limit, Settings},
-    step::{Limits, Place, Retained, Step},
+    error_codes::*,
+    fetch_session::Session,
+    offset_requests::latest,
+    partition_log::Log,
+    topic_settings::{RetentionLimit, Settings},
+    workload_step::{FetchLimits, Retained, Step, TopicPartition},
 };
 
-/// Every name that a topic may have, and behind them that of [`RETENTION`].
+/// All topic names that a workload uses. The last one belongs to [`RETENTION`].
 pub const TOPICS: [&str; 4] = ["alpha", "beta", "gamma", "retention"];
-/// A topic that shows when old records were searched for: it keeps nothing.
+/// Index of a marker topic with `retention.ms=1`. It becomes empty when a retention pass has run.
 pub const RETENTION: usize = 3;
-/// What a batch may have, in bytes.
+/// The node's `message.max.bytes`.
 pub const MESSAGE_BYTES_MAX: usize = 200_000;
 /// First version of Produce and of Fetch that names topics by id.
 pub const TOPIC_ID_VERSION: i16 = 13;
@@ -42,15 +42,15 @@ pub struct Topic {
 pub struct World {
     pub node: Node,
     pub wire: Wire,
-    /// When the workload began.
+    /// The time at which the workload started.
     pub now_ms: i64,
     pub topics: BTreeMap<usize, Topic>,
-    /// Ids and epochs.
+    /// The id and epoch of each idempotent producer.
     pub producers: Vec<(i64, i16)>,
     pub sessions: [Session; 2],
-    pub played: Vec<Step>,
+    pub history: Vec<Step>,
     pub batches_read: usize,
-    /// How often retention removed something.
+    /// The number of times that retention advanced a log start offset.
     pub retained: usize,
 }
 
@@ -61,7 +61,7 @@ impl World {
                 .set("message.max.bytes", &MESSAGE_BYTES_MAX.to_string())
                 .set("auto.create.topics.enable", "false")
                 .set("log.retention.check.interval.ms", "10")
-                // So that there are many segments.
+                // Roll often, to get many segments.
                 .set("log.roll.ms", "10000"),
         );
         let mut wire = node.wire();
@@ -75,7 +75,7 @@ impl World {
             topics: BTreeMap::new(),
             producers: Vec::new(),
             sessions: [Session::new(12, 1_000_000), Session::new(17, 3_000)],
-            played: Vec::new(),
+            history: Vec::new(),
             batches_read: 0,
             retained: 0,
         };
@@ -87,18 +87,18 @@ impl World {
         random.index(RETENTION)
     }
 
-    pub fn any_place(&self, random: &mut Random) -> Place {
+    pub fn any_partition(&self, random: &mut Random) -> TopicPartition {
         (self.any_topic(random), random.below(4) as i32 % 3)
     }
 
-    pub fn play(&mut self, step: &Step, random: &mut Random) {
+    pub fn run_step(&mut self, step: &Step, random: &mut Random) {
         match step {
             Step::CreateTopic { topic, partitions, version } => {
                 self.create_topic(*topic, *partitions, *version);
             }
             Step::DeleteTopic { topic } => self.delete_topic(*topic),
-            Step::Produce { to, version, acks, what } => {
-                self.produce(*to, *version, *acks, *what, random);
+            Step::Produce { to, version, acks, kind } => {
+                self.produce(*to, *version, *acks, *kind, random);
             }
             Step::Fetch { wanted, version, limits } => {
                 self.fetch(wanted, *version, *limits, random);
@@ -113,33 +113,35 @@ impl World {
             }
             Step::DeleteRecords { of } => self.delete_records(*of, random),
             Step::Alter { topic, change } => self.alter(*topic, *change),
-            Step::Retain { topic, limit, dies } => {
+            Step::Retain { topic, limit, kills_node } => {
                 let limit = match limit {
-                    Retained::Nothing => Limit::Milliseconds(1),
-                    Retained::Since(ms) => Limit::Milliseconds(now_ms() - self.now_ms + ms),
-                    Retained::Bytes(bytes) => Limit::Bytes(*bytes),
+                    Retained::Nothing => RetentionLimit::Milliseconds(1),
+                    Retained::Since(ms) => {
+                        RetentionLimit::Milliseconds(now_ms() - self.now_ms + ms)
+                    }
+                    Retained::Bytes(bytes) => RetentionLimit::Bytes(*bytes),
                 };
-                self.retain(*topic, limit, *dies);
+                self.run_retention(*topic, limit, *kills_node);
             }
             Step::NewProducer => self.new_producer(),
             Step::Restart => {
                 assert!(self.node.terminate().success(), "a clean stop");
-                self.start_again();
+                self.restart_node();
             }
             Step::Kill => {
                 self.node.kill();
-                self.start_again();
+                self.restart_node();
             }
             Step::KillUnderLoad { requests } => self.kill_under_load(*requests, random),
         }
     }
 
     pub fn summary(&self) -> String {
-        let kills = self.played.iter();
+        let kills = self.history.iter();
         let kills = kills.filter(|step| matches!(step, Step::Kill | Step::KillUnderLoad { .. }));
         let logs = self.topics.values().flat_map(|topic| &topic.logs);
         let there: usize = logs.map(|log| log.batches.len()).sum();
-        let (steps, kills, read) = (self.played.len(), kills.count(), self.batches_read);
+        let (steps, kills, read) = (self.history.len(), kills.count(), self.batches_read);
         format!(
             "{steps} steps, {kills} kills, {there} batches at the end, {read} batches read, \
              {retained} times retention",
@@ -149,40 +151,41 @@ impl World {
 
     /// Reads each log from its start to its end.
     pub fn read_everything(&mut self) {
-        let limits = Limits { max_bytes: 1_000_000, partition_max_bytes: 1_000_000 };
-        for place in self.places() {
-            self.settle(place);
-            let mut next = self.log(place).expect("it exists").log_start_offset;
-            while next < self.log(place).expect("it exists").end_offset() {
-                let found = self.fetch_from(&[(place, next)], 12, limits);
-                next = self.log(place).expect("it exists").from(next)[found[0] - 1].next_offset();
+        let limits = FetchLimits { max_bytes: 1_000_000, partition_max_bytes: 1_000_000 };
+        for partition in self.partitions() {
+            self.await_unacknowledged(partition);
+            let mut next = self.log(partition).expect("it exists").log_start_offset;
+            while next < self.log(partition).expect("it exists").end_offset() {
+                let found = self.fetch_from(&[(partition, next)], 12, limits);
+                next =
+                    self.log(partition).expect("it exists").from(next)[found[0] - 1].next_offset();
             }
         }
     }
 
-    pub fn places(&self) -> Vec<Place> {
+    pub fn partitions(&self) -> Vec<TopicPartition> {
         let topics = self.topics.iter();
-        let places =
-            topics.flat_map(|(topic, found)| (0..).zip(&found.logs).map(|(at, _)| (*topic, at)));
-        places.collect()
+        let partitions = topics
+            .flat_map(|(topic, state)| (0..).zip(&state.logs).map(|(index, _)| (*topic, index)));
+        partitions.collect()
     }
 
-    pub fn log(&self, (topic, partition): Place) -> Option<&Log> {
+    pub fn log(&self, (topic, partition): TopicPartition) -> Option<&Log> {
         self.topics.get(&topic)?.logs.get(usize::try_from(partition).ok()?)
     }
 
-    pub fn log_mut(&mut self, (topic, partition): Place) -> &mut Log {
+    pub fn log_mut(&mut self, (topic, partition): TopicPartition) -> &mut Log {
         let topic = self.topics.get_mut(&topic).expect("it exists");
         &mut topic.logs[usize::try_from(partition).expect("not negative")]
     }
 
-    /// The topic's id; one that no topic has if there is none.
+    /// Returns the topic's id, or an unused id if the topic doesn't exist.
     pub fn id_of(&self, topic: usize) -> Uuid {
         self.topics.get(&topic).map_or(Uuid::from_u128(topic as u128 + 1), |topic| topic.id)
     }
 
-    /// What a request that names a partition is told if there is none.
-    pub fn lookup_error(&self, (topic, partition): Place, by_id: bool) -> Option<i16> {
+    /// Returns the error code that a request gets if the partition doesn't exist.
+    pub fn lookup_error(&self, (topic, partition): TopicPartition, by_id: bool) -> Option<i16> {
         match self.topics.contains_key(&topic) {
             false if by_id => Some(UNKNOWN_TOPIC_ID),
             false => Some(UNKNOWN_TOPIC_OR_PARTITION),
@@ -219,15 +222,15 @@ impl World {
         assert_eq!(code, expected);
     }
 
-    /// The node has ended, by whatever means.
-    pub fn start_again(&mut self) {
+    /// Restarts the stopped or killed node, reconnects, and resolves unacknowledged batches.
+    pub fn restart_node(&mut self) {
         self.node.restart();
         self.wire = self.node.wire();
-        self.sessions.iter_mut().for_each(|session| session.lives = false);
-        for place in self.places() {
-            if !self.log(place).expect("it exists").unanswered.is_empty() {
-                let end_offset = latest(&mut self.wire, place);
-                self.resolve(place, end_offset);
+        self.sessions.iter_mut().for_each(|session| session.is_cached = false);
+        for partition in self.partitions() {
+            if !self.log(partition).expect("it exists").unacknowledged.is_empty() {
+                let end_offset = latest(&mut self.wire, partition);
+                self.resolve(partition, end_offset);
             }
         }
     }
@@ -237,9 +240,9 @@ impl World {
         self.topics.get(&topic).map(|topic| &topic.settings)
     }
 
-    /// The batch that begins at an offset.
-    pub fn read_one(&mut self, (topic, partition): Place, offset: i64) -> Bytes {
-        let request = self.fetch_request(&[((topic, partition), offset)], 12, Limits::WIDE);
+    /// Fetches the batch that starts at `offset`.
+    pub fn read_one(&mut self, (topic, partition): TopicPartition, offset: i64) -> Bytes {
+        let request = self.fetch_request(&[((topic, partition), offset)], 12, FetchLimits::WIDE);
         let mut response = self.wire.call(&request, 12).expect("an answer");
         let data = response.responses.remove(0).partitions.remove(0);
         assert_eq!(data.error_code, 0);

@@ -1,199 +1,200 @@
-//! Judges histories: one function for each thing that a log must not do.
+//! Checks recorded histories for anomalies, with one function for each guarantee of a log.
 //!
 //! Architecture invariant: pure, and no slower than sorting. A checker gets one partition's history
-//! and its [`Log`]; [`transactions`] and [`acks`] look at all partitions.
+//! and its [`ObservedLog`]; [`transactions`] and [`ack_gaps`] look at all partitions.
 
-mod acks;
-mod groups;
-mod lag;
-mod log;
-mod offsets;
-mod order;
+mod ack_gaps;
+mod committed_offsets;
+mod lost_writes;
+mod observed_log;
+mod ordering;
 #[cfg(test)]
-mod random_tests;
-mod ranges;
+mod property_tests;
+mod range_set;
+mod record_offsets;
 #[cfg(test)]
 mod tests;
 mod transactions;
-mod writes;
+mod visibility_lag;
 
 use std::collections::BTreeMap;
 
-pub(crate) use acks::{AckGap, longest_ack_gap};
-pub(crate) use lag::longest_lag;
+pub(crate) use ack_gaps::{AckGap, longest_ack_gap};
+pub(crate) use visibility_lag::longest_lag;
 
-use crate::verify::history::{History, Reader, Value};
-use log::{Log, Values};
+use crate::verify::history::{History, Reader, RecordId};
+use observed_log::{ObservedLog, RecordSet};
 
-/// Of each kind of anomaly, so many are told in full.
-const TOLD_MAX: usize = 5;
+/// The maximum number of examples reported for each kind of anomaly.
+const EXAMPLES_MAX: usize = 5;
 
-/// What can be wrong with a log. The worst first.
+/// The kinds of anomaly that the checkers detect, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
-    /// Acknowledged, and not there although later records are.
+pub(crate) enum AnomalyKind {
+    /// An acknowledged record is missing, although later records exist.
     LostWrite,
-    /// Acknowledged, and the log ends before it.
+    /// An acknowledged record is missing, and the log ends before its offset.
     LostTail,
-    /// A consumer was given it, and it is not there any more.
+    /// A record that a consumer received is no longer in the log.
     Vanished,
     /// Two records were read at one offset.
     InconsistentOffset,
     /// One record is at two offsets.
     Duplicate,
-    /// It is not at the offset that its acknowledgement named.
+    /// A record is not at the offset that its acknowledgement returned.
     WrongOffset,
     /// A producer's records are not in the order in which it sent them.
     Reordered,
-    /// A consumer was given what the broker had refused, or what was aborted.
+    /// A consumer received a record that the broker had rejected, or whose transaction was aborted.
     FailedWriteRead,
-    /// Of a transaction, one part was committed and another was not.
+    /// Only part of a transaction was committed.
     CommittedInPart,
-    /// A transaction was given its own records before it was committed.
+    /// A transaction read its own records before it was committed.
     PrecommittedRead,
-    /// Transactions were given each other's records, in a circle: not all of them can have been
-    /// committed before they were read.
+    /// Transactions read each other's records in a cycle, so at least one was read before it was
+    /// committed.
     CircularRead,
-    /// A consumer was given what nobody wrote to this partition.
+    /// A consumer received a record that no producer wrote to this partition.
     Unwritten,
-    /// A consumer was given a later record before an earlier one.
+    /// A consumer skipped records that are in the log.
     PollSkipped,
-    /// A consumer was given what it had been given before.
+    /// A consumer received an offset that it had already passed.
     PollWentBack,
-    /// One connection was told a lower high watermark than before.
+    /// The high watermark decreased between two responses on one connection.
     HighWatermarkWentBack,
-    /// A group was told an offset, or none, after another one had replaced it for certain.
+    /// OffsetFetch returned a stale offset, or none, after a later commit had definitely taken
+    /// effect.
     CommittedOffsetWentBack,
-    /// A group was told an offset that it never committed.
+    /// OffsetFetch returned an offset that the group never committed.
     NeverCommitted,
 }
 
-impl Kind {
+impl AnomalyKind {
     #[cfg(test)]
-    const ALL: [Kind; 17] = [
-        Kind::LostWrite,
-        Kind::LostTail,
-        Kind::Vanished,
-        Kind::InconsistentOffset,
-        Kind::Duplicate,
-        Kind::WrongOffset,
-        Kind::Reordered,
-        Kind::FailedWriteRead,
-        Kind::CommittedInPart,
-        Kind::PrecommittedRead,
-        Kind::CircularRead,
-        Kind::Unwritten,
-        Kind::PollSkipped,
-        Kind::PollWentBack,
-        Kind::HighWatermarkWentBack,
-        Kind::CommittedOffsetWentBack,
-        Kind::NeverCommitted,
+    const ALL: [AnomalyKind; 17] = [
+        AnomalyKind::LostWrite,
+        AnomalyKind::LostTail,
+        AnomalyKind::Vanished,
+        AnomalyKind::InconsistentOffset,
+        AnomalyKind::Duplicate,
+        AnomalyKind::WrongOffset,
+        AnomalyKind::Reordered,
+        AnomalyKind::FailedWriteRead,
+        AnomalyKind::CommittedInPart,
+        AnomalyKind::PrecommittedRead,
+        AnomalyKind::CircularRead,
+        AnomalyKind::Unwritten,
+        AnomalyKind::PollSkipped,
+        AnomalyKind::PollWentBack,
+        AnomalyKind::HighWatermarkWentBack,
+        AnomalyKind::CommittedOffsetWentBack,
+        AnomalyKind::NeverCommitted,
     ];
 
-    /// As a verdict names it.
+    /// Returns the anomaly's description as printed in the verdict.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::LostWrite => "lost",
-            Kind::LostTail => "lost at the end of the log",
-            Kind::Vanished => "read once and gone",
-            Kind::InconsistentOffset => "two records at one offset",
-            Kind::Duplicate => "written twice",
-            Kind::WrongOffset => "acknowledged at another offset",
-            Kind::Reordered => "out of order",
-            Kind::FailedWriteRead => "refused or aborted, and yet read",
-            Kind::CommittedInPart => "committed in part",
-            Kind::PrecommittedRead => "read by its own transaction",
-            Kind::CircularRead => "transactions that read one another",
-            Kind::Unwritten => "read and never written",
-            Kind::PollSkipped => "skipped by a consumer",
-            Kind::PollWentBack => "given to a consumer again",
-            Kind::HighWatermarkWentBack => "high watermark went back",
-            Kind::CommittedOffsetWentBack => "committed offset went back",
-            Kind::NeverCommitted => "told as committed and never committed",
+            AnomalyKind::LostWrite => "lost",
+            AnomalyKind::LostTail => "lost at the end of the log",
+            AnomalyKind::Vanished => "read once and gone",
+            AnomalyKind::InconsistentOffset => "two records at one offset",
+            AnomalyKind::Duplicate => "written twice",
+            AnomalyKind::WrongOffset => "acknowledged at another offset",
+            AnomalyKind::Reordered => "out of order",
+            AnomalyKind::FailedWriteRead => "refused or aborted, and yet read",
+            AnomalyKind::CommittedInPart => "committed in part",
+            AnomalyKind::PrecommittedRead => "read by its own transaction",
+            AnomalyKind::CircularRead => "transactions that read one another",
+            AnomalyKind::Unwritten => "read and never written",
+            AnomalyKind::PollSkipped => "skipped by a consumer",
+            AnomalyKind::PollWentBack => "given to a consumer again",
+            AnomalyKind::HighWatermarkWentBack => "high watermark went back",
+            AnomalyKind::CommittedOffsetWentBack => "committed offset went back",
+            AnomalyKind::NeverCommitted => "told as committed and never committed",
         }
     }
 }
 
-/// One kind of anomaly.
+/// The occurrences of one kind of anomaly.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Found {
-    /// Records concerned; high watermarks, committed offsets and transactions that read one another
-    /// are counted each.
+pub(crate) struct Occurrences {
+    /// The number of affected records, or of affected high watermarks, committed offsets or
+    /// transactions in a read cycle.
     pub count: u64,
-    /// The first few, with partition, offset, key and number.
-    pub told: Vec<String>,
+    /// Descriptions of the first few occurrences, with partition, offset, key and number.
+    pub examples: Vec<String>,
 }
 
-/// What the checkers found.
+/// The anomalies that the checkers found, by kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
-    pub anomalies: BTreeMap<Kind, Found>,
-    /// What a producer without idempotence has to expect.
-    pub lawful: BTreeMap<Kind, Found>,
+    pub anomalies: BTreeMap<AnomalyKind, Occurrences>,
+    /// Duplicates and reorderings that are permitted because the producer is not idempotent.
+    pub permitted: BTreeMap<AnomalyKind, Occurrences>,
 }
 
 impl Findings {
-    /// Adds what was found in another history.
+    /// Merges in the findings from another history.
     pub fn merge(&mut self, other: Findings) {
-        for (ours, theirs) in
-            [(&mut self.anomalies, other.anomalies), (&mut self.lawful, other.lawful)]
+        for (total, added) in
+            [(&mut self.anomalies, other.anomalies), (&mut self.permitted, other.permitted)]
         {
-            for (kind, found) in theirs {
-                let held = ours.entry(kind).or_default();
-                held.count += found.count;
-                held.told.extend(found.told);
-                held.told.truncate(TOLD_MAX);
+            for (kind, occurrences) in added {
+                let existing = total.entry(kind).or_default();
+                existing.count += occurrences.count;
+                existing.examples.extend(occurrences.examples);
+                existing.examples.truncate(EXAMPLES_MAX);
             }
         }
     }
 }
 
-/// Where checkers put what they find in one partition.
-struct Notes<'a> {
+/// Records the anomalies that the checkers find in one partition.
+struct AnomalyRecorder<'a> {
     findings: &'a mut Findings,
-    /// Records that were sent again without idempotence: they may be there twice, and behind those
-    /// that came after them.
-    rewritten: Values,
+    /// The records that were retried without idempotence. They may be duplicated, or appear after
+    /// later records.
+    retried: RecordSet,
     partition: i32,
 }
 
-impl Notes<'_> {
-    fn add(&mut self, kind: Kind, count: i64, tell: impl FnOnce() -> String) {
-        self.add_unless(false, kind, count, tell);
+impl AnomalyRecorder<'_> {
+    fn add(&mut self, kind: AnomalyKind, count: i64, describe: impl FnOnce() -> String) {
+        self.add_unless(false, kind, count, describe);
     }
 
-    /// Adds what is no anomaly if it is lawful.
+    /// Records an anomaly, or a permitted deviation if `is_permitted` is set.
     fn add_unless(
         &mut self,
-        is_lawful: bool,
-        kind: Kind,
+        is_permitted: bool,
+        kind: AnomalyKind,
         count: i64,
-        tell: impl FnOnce() -> String,
+        describe: impl FnOnce() -> String,
     ) {
         assert!(count > 0, "an anomaly concerns something");
         let findings = &mut *self.findings;
-        let kinds = if is_lawful { &mut findings.lawful } else { &mut findings.anomalies };
-        let found = kinds.entry(kind).or_default();
-        found.count += count.unsigned_abs();
-        if found.told.len() < TOLD_MAX {
-            found.told.push(format!("partition {}, {}", self.partition, tell()));
+        let kinds = if is_permitted { &mut findings.permitted } else { &mut findings.anomalies };
+        let occurrences = kinds.entry(kind).or_default();
+        occurrences.count += count.unsigned_abs();
+        if occurrences.examples.len() < EXAMPLES_MAX {
+            occurrences.examples.push(format!("partition {}, {}", self.partition, describe()));
         }
     }
 }
 
-/// Judges all that happened to a topic.
+/// Runs all checkers on a topic's history.
 pub(crate) fn check(history: &History) -> Findings {
     let (mut findings, mut last) = (Findings::default(), BTreeMap::new());
     for (&partition, seen) in &history.partitions {
-        let log = Log::new(seen);
-        let rewritten = seen.sends.iter().filter(|send| send.is_retried && !history.idempotent);
-        let rewritten = Values::new(rewritten.map(|send| (send.producer, send.numbers())));
-        let mut notes = Notes { findings: &mut findings, rewritten, partition };
-        writes::check(seen, &log, &mut notes);
-        offsets::check(seen, &log, &mut notes);
-        order::check(seen, &log, &mut notes);
-        seen.groups.iter().for_each(|group| groups::check(group, &mut notes));
-        if seen.readings.iter().any(|reading| reading.reader == Reader::Last) {
+        let log = ObservedLog::new(seen);
+        let retried = seen.sends.iter().filter(|send| send.is_retried && !history.idempotent);
+        let retried = RecordSet::new(retried.map(|send| (send.producer, send.numbers())));
+        let mut recorder = AnomalyRecorder { findings: &mut findings, retried, partition };
+        lost_writes::check(seen, &log, &mut recorder);
+        record_offsets::check(seen, &log, &mut recorder);
+        ordering::check(seen, &log, &mut recorder);
+        seen.groups.iter().for_each(|group| committed_offsets::check(group, &mut recorder));
+        if seen.readings.iter().any(|reading| reading.reader == Reader::Final) {
             last.insert(partition, log.last);
         }
     }
@@ -201,8 +202,9 @@ pub(crate) fn check(history: &History) -> Findings {
     findings
 }
 
-/// `key 3-5 number 812`, and how many more of its producer follow.
-fn told(value: Value, count: i64) -> String {
+/// Describes a run of `count` records by its first one, such as `key 3-5 number 812`, and the
+/// number that follow.
+fn describe_records(value: RecordId, count: i64) -> String {
     match count {
         1 => value.to_string(),
         _ => format!("{value} and the {} that follow it", count - 1),

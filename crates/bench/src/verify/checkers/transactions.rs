@@ -1,29 +1,33 @@
-//! A transaction is committed as a whole, and what it reads was committed before.
+//! Checks that transactions commit atomically and read only committed records.
 
 use std::collections::BTreeMap;
 
 use petgraph::{algo::kosaraju_scc, graph::DiGraph};
 
-use super::{Findings, Kind, Notes, log::Values, told};
-use crate::verify::history::{End, Span, Transaction, Value, Write};
+use super::{AnomalyKind, AnomalyRecorder, Findings, describe_records, observed_log::RecordSet};
+use crate::verify::history::{RecordId, Span, Transaction, TransactionOutcome, Write};
 
-/// `last` is what the last reader was given, by partition.
+/// Checks all transactions. `last` holds the records that the final reader received, by partition.
 pub(super) fn check(
     transactions: &[Transaction],
-    last: &BTreeMap<i32, Values>,
+    last: &BTreeMap<i32, RecordSet>,
     findings: &mut Findings,
 ) {
-    for transaction in transactions.iter().filter(|of| of.end == End::Unknown) {
-        check_whole(transaction, last, findings);
+    for transaction in transactions.iter().filter(|of| of.end == TransactionOutcome::Unknown) {
+        check_atomicity(transaction, last, findings);
     }
     check_reads(transactions, findings);
 }
 
-/// Nobody knows whether it was committed; but one record that is there says so for all of them. Of
-/// the others this is known, and each record judged by it.
-fn check_whole(transaction: &Transaction, last: &BTreeMap<i32, Values>, findings: &mut Findings) {
+/// Checks the atomicity of a transaction whose outcome is unknown: if any of its records is
+/// visible, all must be. Transactions with a known outcome are checked record by record instead.
+fn check_atomicity(
+    transaction: &Transaction,
+    last: &BTreeMap<i32, RecordSet>,
+    findings: &mut Findings,
+) {
     let missing = |write: &Write| {
-        // Of a partition that was not read again, nobody can tell.
+        // Skip a partition that the final reader did not read, because its contents are unknown.
         let read = last.get(&write.partition)?;
         Some((*write, read.missing(write.first.producer, write.numbers())))
     };
@@ -33,16 +37,17 @@ fn check_whole(transaction: &Transaction, last: &BTreeMap<i32, Values>, findings
     for (write, missing) in &known {
         for missing in missing {
             let count = missing.end - missing.start;
-            note(findings, write.partition, Kind::CommittedInPart, count, || {
-                let lost = told(Value { number: missing.start, ..write.first }, count);
+            record_anomaly(findings, write.partition, AnomalyKind::CommittedInPart, count, || {
+                let lost =
+                    describe_records(RecordId { number: missing.start, ..write.first }, count);
                 format!("{lost} not there; but some of partition {} are", there.partition)
             });
         }
     }
 }
 
-/// Who reads a transaction's records comes after it: no transaction comes after itself, neither at
-/// once nor by way of others (Adya's G1c).
+/// Checks that no transaction reads its own records, directly or through a cycle of other
+/// transactions (Adya's G1c). A reader is ordered after the transaction whose records it read.
 fn check_reads(transactions: &[Transaction], findings: &mut Findings) {
     let writers = Writers::new(transactions);
     let mut order = DiGraph::<(), ()>::with_capacity(transactions.len(), 0);
@@ -55,23 +60,33 @@ fn check_reads(transactions: &[Transaction], findings: &mut Findings) {
                     continue;
                 }
                 let records = overlap(write, span);
-                note(findings, *partition, Kind::PrecommittedRead, records, || {
-                    format!("offset {}: {} given before the end", span.offset, write.first)
-                });
+                record_anomaly(
+                    findings,
+                    *partition,
+                    AnomalyKind::PrecommittedRead,
+                    records,
+                    || format!("offset {}: {} given before the end", span.offset, write.first),
+                );
             }
         }
     }
-    for circle in kosaraju_scc(&order).into_iter().filter(|circle| circle.len() > 1) {
-        let some = circle.iter().filter_map(|node| transactions[node.index()].writes.first());
+    for cycle in kosaraju_scc(&order).into_iter().filter(|cycle| cycle.len() > 1) {
+        let some = cycle.iter().filter_map(|node| transactions[node.index()].writes.first());
         let Some(first) = some.clone().min() else { continue };
-        note(findings, first.partition, Kind::CircularRead, circle.len() as i64, || {
-            let some: Vec<String> = some.take(3).map(|write| write.first.to_string()).collect();
-            format!("among them those that wrote {}", some.join(", "))
-        });
+        record_anomaly(
+            findings,
+            first.partition,
+            AnomalyKind::CircularRead,
+            cycle.len() as i64,
+            || {
+                let some: Vec<String> = some.take(3).map(|write| write.first.to_string()).collect();
+                format!("among them those that wrote {}", some.join(", "))
+            },
+        );
     }
 }
 
-/// Which transaction wrote what.
+/// A sorted index from each write to the transaction that made it.
 struct Writers(Vec<(Write, usize)>);
 
 impl Writers {
@@ -84,16 +99,16 @@ impl Writers {
         Writers(writers)
     }
 
-    /// Those whose records are in a span.
+    /// Returns the writes, with their transactions, that have records in the span.
     fn of(&self, partition: i32, span: &Span) -> impl Iterator<Item = &(Write, usize)> {
-        let place = |write: &Write| (write.partition, write.first.producer);
-        let (asked, numbers) = ((partition, span.producer), span.numbers());
+        let key_of = |write: &Write| (write.partition, write.first.producer);
+        let (key, numbers) = ((partition, span.producer), span.numbers());
         let first = self.0.partition_point(|(write, _)| {
-            (place(write), write.numbers().end) <= (asked, numbers.start)
+            (key_of(write), write.numbers().end) <= (key, numbers.start)
         });
         let touched = self.0[first..].iter();
         touched
-            .take_while(move |(write, _)| place(write) == asked && write.first.number < numbers.end)
+            .take_while(move |(write, _)| key_of(write) == key && write.first.number < numbers.end)
     }
 }
 
@@ -102,12 +117,13 @@ fn overlap(write: &Write, span: &Span) -> i64 {
     written.end.min(read.end) - written.start.max(read.start)
 }
 
-fn note(
+fn record_anomaly(
     findings: &mut Findings,
     partition: i32,
-    kind: Kind,
+    kind: AnomalyKind,
     count: i64,
-    tell: impl FnOnce() -> String,
+    describe: impl FnOnce() -> String,
 ) {
-    Notes { findings, rewritten: Values::default(), partition }.add(kind, count, tell);
+    AnomalyRecorder { findings, retried: RecordSet::default(), partition }
+        .add(kind, count, describe);
 }

@@ -1,4 +1,4 @@
-//! Offsets that groups commit.
+//! The mock broker's group coordinator, which stores committed offsets.
 
 use std::{
     collections::BTreeMap,
@@ -18,17 +18,17 @@ use kafka_protocol::{
 
 use super::Fault;
 
-/// Commits of one group in one partition until it is as if the broker had started again.
+/// The number of commits to one partition after which `Fault::LosesCommits` simulates a restart.
 const UNTIL_RESTART: usize = 10;
-/// How many of them are there afterwards.
+/// The number of commits that survive the simulated restart.
 const KEPT: usize = 5;
 
-/// By group and partition, the offsets in the order in which they were committed.
+/// The committed offsets by group and partition, in commit order.
 #[derive(Default)]
 pub(super) struct Groups(Mutex<BTreeMap<(String, i32), Vec<i64>>>);
 
 impl Groups {
-    /// `None` where the connection ends instead.
+    /// Handles OffsetCommit. Returns `None` to close the connection instead of responding.
     pub fn commit(
         &self,
         fault: Fault,
@@ -37,15 +37,15 @@ impl Groups {
         let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let topic = &request.topics[0];
         let mut partitions = Vec::new();
-        for asked in &topic.partitions {
-            let group = (request.group_id.to_string(), asked.partition_index);
+        for requested in &topic.partitions {
+            let group = (request.group_id.to_string(), requested.partition_index);
             let committed = groups.entry(group).or_default();
-            committed.push(asked.committed_offset);
+            committed.push(requested.committed_offset);
             if fault == Fault::LosesCommits && committed.len() == UNTIL_RESTART {
                 committed.truncate(KEPT);
                 return None;
             }
-            let index = asked.partition_index;
+            let index = requested.partition_index;
             partitions.push(OffsetCommitResponsePartition::default().with_partition_index(index));
         }
         let topic = OffsetCommitResponseTopic::default()
@@ -72,7 +72,7 @@ impl Groups {
     }
 }
 
-/// The only broker looks after every group.
+/// Builds a FindCoordinator response. The only broker coordinates every group.
 pub(super) fn coordinator(address: SocketAddr) -> FindCoordinatorResponse {
     FindCoordinatorResponse::default()
         .with_node_id(1.into())

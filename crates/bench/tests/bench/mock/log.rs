@@ -1,4 +1,4 @@
-//! Logs in memory, and the thread that acknowledges what is in them as if by a disk.
+//! The mock broker's in-memory logs, and the thread that simulates syncing them.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,11 +13,12 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_types::{
-    BATCH_HEADER_LEN, BatchHeader, LeaderEpoch, Offset, ProducerId, batch_header::patch_place,
+    BATCH_HEADER_LEN, BatchHeader, LeaderEpoch, Offset, ProducerId,
+    batch_header::patch_offset_and_epoch,
 };
 
-/// Batches of a producer that are known again.
-const KNOWN_BATCHES: usize = 5;
+/// The number of recent batches per producer that are remembered for deduplication.
+const RECENT_BATCHES_MAX: usize = 5;
 
 #[derive(Default)]
 pub(super) struct Queue {
@@ -38,45 +39,45 @@ pub(super) struct LogState {
     pub batches: Vec<Bytes>,
     /// By producer id and epoch, the sequences and offsets of the last batches.
     pub producers: BTreeMap<(i64, i16), VecDeque<(i32, i64)>>,
-    pub refused: Option<Bytes>,
-    /// Of open transactions, the offset of the first record by producer id.
+    pub rejected: Option<Bytes>,
+    /// The first offset of each open transaction, by producer id.
     pub open: BTreeMap<i64, i64>,
-    /// Transactions that were aborted: producer id, first offset and that of the marker.
+    /// Aborted transactions as (producer id, first offset, marker offset).
     pub aborted: Vec<(i64, i64, i64)>,
     pub queued: bool,
     pub wakers: Vec<Waker>,
 }
 
 impl LogState {
-    /// Deletes what comes before a batch, by its place in the whole log.
-    pub fn delete_before(&mut self, place: usize) {
+    /// Moves the log start offset to the batch at `index`.
+    pub fn delete_before(&mut self, index: usize) {
         if self.start == 0
-            && let Some(batch) = self.batches.get(place)
+            && let Some(batch) = self.batches.get(index)
         {
-            let facts = BatchHeader::decode(batch.first_chunk().expect("a header"));
-            self.start = facts.base_offset.0;
+            let header = BatchHeader::decode(batch.first_chunk().expect("a header"));
+            self.start = header.base_offset.0;
         }
     }
 
-    /// The offset of a batch that was there before.
-    pub fn known(&self, facts: &BatchHeader) -> Option<i64> {
-        let producer = (facts.producer_id.0, facts.producer_epoch.0);
+    /// Returns the original base offset if the batch is a duplicate.
+    pub fn duplicate_offset(&self, header: &BatchHeader) -> Option<i64> {
+        let producer = (header.producer_id.0, header.producer_epoch.0);
         let mut known = self.producers.get(&producer)?.iter();
-        known.find(|(sequence, _)| *sequence == facts.base_sequence).map(|(_, base)| *base)
+        known.find(|(sequence, _)| *sequence == header.base_sequence).map(|(_, base)| *base)
     }
 
-    pub fn remember(&mut self, facts: &BatchHeader, base: i64) {
-        if facts.producer_id != ProducerId::NONE {
-            let producer = (facts.producer_id.0, facts.producer_epoch.0);
+    pub fn remember(&mut self, header: &BatchHeader, base: i64) {
+        if header.producer_id != ProducerId::NONE {
+            let producer = (header.producer_id.0, header.producer_epoch.0);
             let known = self.producers.entry(producer).or_default();
-            known.push_back((facts.base_sequence, base));
-            if known.len() > KNOWN_BATCHES {
+            known.push_back((header.base_sequence, base));
+            if known.len() > RECENT_BATCHES_MAX {
                 known.pop_front();
             }
         }
     }
 
-    /// The offset that nobody who reads what is committed gets beyond.
+    /// Returns the offset up to which `read_committed` consumers may read.
     pub fn last_stable_offset(&self, high_watermark: i64) -> i64 {
         self.open.values().copied().fold(high_watermark, i64::min)
     }
@@ -92,20 +93,21 @@ impl LogState {
         let last = self.batches.pop().expect("just stored");
         let before = self.batches.pop().expect("the ninth");
         let base = BatchHeader::decode(before.first_chunk().expect("a header")).base_offset.0;
-        let last = placed(&last, base);
+        let last = with_base_offset(&last, base);
         let next = BatchHeader::decode(last.first_chunk().expect("a header")).next_offset().0;
-        self.batches.extend([last, placed(&before, next)]);
+        self.batches.extend([last, with_base_offset(&before, next)]);
     }
 }
 
-pub(super) fn placed(batch: &Bytes, base: i64) -> Bytes {
+pub(super) fn with_base_offset(batch: &Bytes, base: i64) -> Bytes {
     let mut batch = batch.to_vec();
     let header = batch.first_chunk_mut::<BATCH_HEADER_LEN>().expect("a header");
-    patch_place(header, Offset(base), LeaderEpoch(0));
+    patch_offset_and_epoch(header, Offset(base), LeaderEpoch(0));
     Bytes::from(batch)
 }
 
-/// Takes what has gathered, "syncs" it, publishes it, wakes who waits.
+/// Runs the sync thread: takes the queued logs, sleeps for `sync_time`, publishes their durable end
+/// offsets, and wakes the waiters.
 pub(super) fn run_sync(queue: &Mutex<Queue>, sync_time: Duration) {
     loop {
         let logs = std::mem::take(&mut lock(queue).logs);

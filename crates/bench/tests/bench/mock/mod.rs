@@ -1,4 +1,4 @@
-//! A broker in a few lines: logs in memory, acknowledged by a thread as if by a disk.
+//! A minimal mock broker with in-memory logs, fault injection, and a thread that simulates syncs.
 
 mod groups;
 mod log;
@@ -26,7 +26,7 @@ use kafka_protocol::{
 };
 use tidelog_net::{
     CloseReason, ConnectionInfo, Handled, Limits, Listener, NetConfig, NetMetrics, Reply, Service,
-    limits::Places,
+    limits::DescriptorLimits,
 };
 use tidelog_protocol::{
     ApiKey, RequestHeader,
@@ -41,74 +41,76 @@ use groups::Groups;
 use log::{Log, Queue, lock, run_sync};
 use transactions::Transactions;
 
-/// How the broker errs.
+/// The fault that the mock broker injects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     None,
-    /// Every tenth produce request is refused.
-    Refuses,
-    /// Every tenth produce request is acknowledged and forgotten.
-    Forgets,
-    /// Every tenth produce request is acknowledged at the offset of the one before.
+    /// Every tenth produce request is rejected.
+    Rejects,
+    /// Every tenth produce request is acknowledged but not stored.
+    DropsAcked,
+    /// Every tenth produce request is acknowledged with the previous batch's offset.
     Repeats,
     /// There is no topic until one is created.
     NoTopic,
-    /// The tenth batch of each log is not there when it is fetched.
+    /// Fetches omit the tenth batch of each log.
     Skips,
     /// Every tenth batch is stored twice.
     StoresTwice,
-    /// Every tenth batch changes places with the one before it.
+    /// Every tenth batch is swapped with the one before it.
     Swaps,
-    /// Every tenth batch is acknowledged at another offset than its own.
-    AcksElsewhere,
-    /// The fiftieth request finds the log's last three batches gone, as if after a restart.
+    /// Every tenth batch is acknowledged with a wrong offset.
+    AcksWrongOffset,
+    /// At the fiftieth produce request, the log loses its last three batches, as if after a
+    /// restart.
     LosesTail,
-    /// Every tenth batch is refused, and yet given to whoever reads at the high watermark.
-    ServesRefused,
-    /// A batch that is sent again is written again.
-    KnowsNoRetries,
-    /// No record is ever given to consumers.
+    /// Every tenth batch is rejected, but is still served to a consumer that fetches at the high
+    /// watermark.
+    ServesRejected,
+    /// A retried batch is not deduplicated.
+    NoDeduplication,
+    /// Fetches never return records.
     ServesNothing,
-    /// The tenth batch of each log is given twice.
+    /// Fetches return the tenth batch of each log twice.
     ServesTwice,
-    /// A fetch takes a while.
+    /// Every fetch is delayed.
     ServesSlowly,
-    /// Partition 1 refuses everything.
-    RefusesOne,
-    /// Every fifth produce request is thrown away with its connection.
-    HangsUp,
-    /// There is no topic; one that is created takes no record.
-    TakesNothing,
+    /// Partition 1 rejects every batch.
+    RejectsOnePartition,
+    /// Every fifth produce request is dropped and its connection closed.
+    Disconnects,
+    /// No topic exists at first, and a created topic accepts no records.
+    AcceptsNothing,
     /// There is no topic, and only one can be created.
     OneTopic,
     /// Topics cannot be deleted.
     KeepsTopics,
-    /// What comes before the tenth batch is deleted once somebody reads.
+    /// The first fetch deletes everything before the tenth batch.
     Deletes,
     /// The tenth batch of each log was compacted away.
     Compacts,
-    /// A batch is acknowledged before it may be read, as with `acks=1` before it is replicated.
+    /// A batch is acknowledged before it is readable, as with `acks=1` before replication.
     AcksEarly,
-    /// The first requests for offsets meet leaders that do not know yet that they are.
-    LearnsLate,
-    /// The tenth offset commit of a group finds the five before it gone, as if after a restart.
+    /// The first ListOffsets requests fail because the broker doesn't know yet that it is the
+    /// leader.
+    LateLeader,
+    /// At its tenth offset commit, a group loses its last five commits, as if after a restart.
     LosesCommits,
     /// There are no consumer groups.
     NoGroups,
     /// There are no transactions.
     NoTransactions,
-    /// Readers of what is committed are given everything.
+    /// `read_committed` consumers also receive uncommitted records.
     ServesUncommitted,
-    /// Transactions are committed that were to be aborted.
+    /// A request to abort a transaction commits it instead.
     CommitsAborted,
-    /// Every fifth end of a transaction is written down, and the connection ends instead of an
-    /// answer.
-    LosesEnds,
-    /// Of a committed transaction, partition 1 is aborted.
+    /// Every fifth EndTxn request is applied, but the connection closes before the response.
+    LosesEndTxnResponses,
+    /// A committed transaction is aborted in partition 1.
     CommitsInPart,
 }
 
-/// What clients may ask, and its newest version.
+/// The supported APIs, each with its newest version.
 const SERVED: [(ApiKey, i16); 12] = [
     (ApiKey::Produce, 8),
     (ApiKey::Fetch, 11),
@@ -124,25 +126,25 @@ const SERVED: [(ApiKey, i16); 12] = [
     (ApiKey::OffsetFetch, 5),
 ];
 
-const OF_GROUPS: [ApiKey; 2] = [ApiKey::OffsetCommit, ApiKey::OffsetFetch];
+const GROUP_APIS: [ApiKey; 2] = [ApiKey::OffsetCommit, ApiKey::OffsetFetch];
 
-/// What the broker is like.
+/// The configuration of the mock broker.
 #[derive(Debug, Clone, Copy)]
 pub struct MockConfig {
     pub partitions: usize,
-    /// How long the thread takes for what has gathered.
+    /// The duration of one simulated sync.
     pub sync_time: Duration,
     /// Whether batches are kept, to be fetched.
     pub keep: bool,
     pub fault: Fault,
 }
 
-/// The logs and what waits for the thread.
+/// The mock broker's state: its logs, groups, transactions and sync queue.
 pub struct Mock {
     config: MockConfig,
-    /// Where clients are told to find it.
+    /// The broker address advertised to clients.
     advertised: Mutex<SocketAddr>,
-    /// The same for transactions.
+    /// The transaction coordinator address advertised to clients.
     advertised_transactions: Mutex<SocketAddr>,
     producer_ids: AtomicI64,
     has_topic: AtomicBool,
@@ -154,7 +156,7 @@ pub struct Mock {
     spent_epochs_used: AtomicUsize,
     ends: AtomicUsize,
     time_scale: AtomicU32,
-    /// Who is to be woken, and the appended ends to be published first.
+    /// The logs that are waiting for the sync thread.
     queue: Arc<Mutex<Queue>>,
     thread: OnceLock<thread::Thread>,
 }
@@ -172,7 +174,7 @@ impl Mock {
         address: SocketAddr,
     ) -> (Arc<Mock>, SocketAddr) {
         let metrics = NetMetrics::register(&prometheus::Registry::new()).expect("a new registry");
-        let limits = Limits::new(NetConfig::default(), metrics, Places::default());
+        let limits = Limits::new(NetConfig::default(), metrics, DescriptorLimits::default());
         let listener = Listener::bind("MOCK", address, &limits).expect("a free port");
         let address = listener.local_addr();
         let mock = Arc::new(Mock {
@@ -182,7 +184,7 @@ impl Mock {
             producer_ids: AtomicI64::new(1),
             has_topic: AtomicBool::new(!matches!(
                 config.fault,
-                Fault::NoTopic | Fault::TakesNothing | Fault::OneTopic
+                Fault::NoTopic | Fault::AcceptsNothing | Fault::OneTopic
             )),
             creations: AtomicUsize::new(0),
             offset_requests: AtomicUsize::new(0),
@@ -214,17 +216,17 @@ impl Mock {
         (mock, address)
     }
 
-    /// Tells clients from now on that the broker is there.
+    /// Changes the broker address advertised to clients.
     pub fn advertise(&self, address: SocketAddr) {
         *lock(&self.advertised) = address;
     }
 
-    /// Where clients are told to find the coordinator of transactions.
+    /// Returns the advertised address of the transaction coordinator.
     pub fn coordinator(&self) -> SocketAddr {
         *lock(&self.advertised_transactions)
     }
 
-    /// Tells them from now on that it is there.
+    /// Changes the advertised address of the transaction coordinator.
     pub fn advertise_coordinator(&self, address: SocketAddr) {
         *lock(&self.advertised_transactions) = address;
     }
@@ -246,44 +248,45 @@ impl Mock {
         self.logs.iter().map(of_log).collect()
     }
 
-    /// Transactions that a late request of the one before could have ended.
+    /// Counts the transactions that a delayed EndTxn request of the previous transaction could have
+    /// ended.
     pub fn spent_epochs_used(&self) -> usize {
         self.spent_epochs_used.load(Ordering::SeqCst)
     }
 
-    /// How often somebody has asked for a topic to be made.
+    /// Returns the number of CreateTopics requests received.
     pub fn creations(&self) -> usize {
         self.creations.load(Ordering::SeqCst)
     }
 
-    /// As if somebody had deleted the topic.
-    pub fn forget_topic(&self) {
+    /// Removes the topic, as if another client had deleted it.
+    pub fn remove_topic(&self) {
         self.has_topic.store(false, Ordering::SeqCst);
     }
 
-    /// Whether the only topic is there: at first unless there is none, later as clients left it.
+    /// Returns whether the mock's only topic currently exists.
     pub fn has_topic(&self) -> bool {
         self.has_topic.load(Ordering::SeqCst)
     }
 }
 
 impl Service for Mock {
-    type Notes = ();
+    type ConnectionState = ();
 
     fn handle(&self, _: &Arc<ConnectionInfo>, _: &Arc<()>, frame: Bytes, _: Instant) -> Handled {
         let (header, body) = decode_request_header(frame).expect("a good header");
-        let answer = match header.api_key {
+        let response = match header.api_key {
             ApiKey::Produce => return self.produce(&header, body),
             ApiKey::Fetch => Ok(self.fetch(&header, body)),
-            _ => self.answer(&header, body),
+            _ => self.respond(&header, body),
         };
-        answer.map_or_else(Handled::Close, |answer| Handled::Reply(Reply::Ready(answer)))
+        response.map_or_else(Handled::Close, |response| Handled::Reply(Reply::Ready(response)))
     }
 }
 
 impl Mock {
-    /// Answers everything but what records come and go with, or says why the connection ends.
-    fn answer(&self, header: &RequestHeader, body: Bytes) -> Result<Outgoing, CloseReason> {
+    /// Handles every API except Produce and Fetch. An error closes the connection.
+    fn respond(&self, header: &RequestHeader, body: Bytes) -> Result<Outgoing, CloseReason> {
         Ok(match header.api_key {
             ApiKey::ListOffsets => encode(header, &self.list_offsets(&decode(header, body))),
             ApiKey::Metadata => encode(header, &self.metadata(&decode(header, body))),
@@ -292,11 +295,11 @@ impl Mock {
             ApiKey::DescribeConfigs => encode(header, &self.describe_configs()),
             ApiKey::ApiVersions => encode(header, &self.api_versions()),
             ApiKey::InitProducerId => {
-                let asked: InitProducerIdRequest = decode(header, body);
-                // As by Apache Kafka: an empty transactional id is one that nobody may have.
+                let request: InitProducerIdRequest = decode(header, body);
+                // Like Apache Kafka, treat an empty transactional id as invalid.
                 encode(
                     header,
-                    &match asked.transactional_id {
+                    &match request.transactional_id {
                         None => self.new_producer(),
                         Some(_) => InitProducerIdResponse::default()
                             .with_error_code(ErrorCode::InvalidRequest.code()),
@@ -304,9 +307,9 @@ impl Mock {
                 )
             }
             ApiKey::FindCoordinator => {
-                let asked: FindCoordinatorRequest = decode(header, body);
+                let request: FindCoordinatorRequest = decode(header, body);
                 let addresses = [&self.advertised, &self.advertised_transactions];
-                encode(header, &groups::coordinator(*lock(addresses[asked.key_type as usize])))
+                encode(header, &groups::coordinator(*lock(addresses[request.key_type as usize])))
             }
             ApiKey::OffsetCommit => {
                 let committed = self.groups.commit(self.config.fault, &decode(header, body));
@@ -324,7 +327,7 @@ impl Mock {
 
     fn api_versions(&self) -> ApiVersionsResponse {
         let has_groups = self.config.fault != Fault::NoGroups;
-        let served = SERVED.iter().filter(|(api, _)| has_groups || !OF_GROUPS.contains(api));
+        let served = SERVED.iter().filter(|(api, _)| has_groups || !GROUP_APIS.contains(api));
         let served = served.map(|&(api, newest)| {
             ApiVersion::default().with_api_key(api as i16).with_max_version(newest)
         });

@@ -1,4 +1,4 @@
-//! What clients produce and fetch, and how it goes wrong.
+//! The mock broker's Produce and Fetch handlers, with their injected faults.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -19,15 +19,15 @@ use tidelog_types::{BatchHeader, ErrorCode, Offset};
 
 use super::{
     Fault, Mock,
-    log::{Log, LogState, lock, placed},
+    log::{Log, LogState, lock, with_base_offset},
 };
 
-/// What a slow fetch takes.
-const SLOW: Duration = Duration::from_millis(20);
+/// The delay of a fetch under `Fault::ServesSlowly`.
+const SLOW_FETCH_DELAY: Duration = Duration::from_millis(20);
 
-/// What a batch's producer is told, once the log has reached which offset. `None` where the
-/// connection ends instead.
-type Told = Option<(Result<i64, ErrorCode>, i64)>;
+/// The result for the producer, and the offset that must be durable before it is sent. `None`
+/// closes the connection instead.
+type AppendOutcome = Option<(Result<i64, ErrorCode>, i64)>;
 
 impl Mock {
     pub(super) fn produce(&self, header: &RequestHeader, body: Bytes) -> Handled {
@@ -36,7 +36,7 @@ impl Mock {
         let [partition] = partitions else { panic!("one partition") };
         let index = partition.index;
         let (log, records) = (&self.logs[index as usize], partition.records.clone());
-        if self.config.fault == Fault::RefusesOne && index == 1 {
+        if self.config.fault == Fault::RejectsOnePartition && index == 1 {
             let partition = ProducePartitionResponse::failed(index, ErrorCode::MessageTooLarge);
             let topic = ProduceTopicResponse { topic: topic.clone(), partitions: vec![partition] };
             let response = ProduceResponse { topics: vec![topic], ..ProduceResponse::default() };
@@ -49,7 +49,7 @@ impl Mock {
         if request.acks == 0 {
             return Handled::NoReply;
         }
-        let wait = Wait {
+        let wait = PendingProduce {
             log: Arc::clone(log),
             end,
             topic: topic.clone(),
@@ -61,20 +61,20 @@ impl Mock {
         Handled::Reply(Reply::Pending(Box::new(wait)))
     }
 
-    /// Appends a batch, or does something else with it.
-    fn append(&self, log: &Arc<Log>, batch: &Bytes) -> Told {
-        let facts = BatchHeader::decode(batch.first_chunk().expect("a header"));
-        let count = i64::from(facts.records_count);
+    /// Appends a batch, or applies the configured fault to it.
+    fn append(&self, log: &Arc<Log>, batch: &Bytes) -> AppendOutcome {
+        let header = BatchHeader::decode(batch.first_chunk().expect("a header"));
+        let count = i64::from(header.records_count);
         let mut state = lock(&log.state);
-        if self.config.fault != Fault::KnowsNoRetries
-            && let Some(base) = state.known(&facts)
+        if self.config.fault != Fault::NoDeduplication
+            && let Some(base) = state.duplicate_offset(&header)
         {
             return Some((Ok(base), state.end.min(base + count)));
         }
         state.requests += 1;
         let tenth = state.requests.is_multiple_of(10);
-        if let Some(told) = self.err_instead_of_storing(log, &mut state, batch) {
-            return told;
+        if let Some(outcome) = self.inject_append_fault(log, &mut state, batch) {
+            return outcome;
         }
         let (mut base, fault) = (state.end, self.config.fault);
         self.store(&mut state, batch, base);
@@ -85,16 +85,16 @@ impl Mock {
         if tenth && fault == Fault::Swaps {
             state.swap_last();
         }
-        if tenth && fault == Fault::AcksElsewhere {
+        if tenth && fault == Fault::AcksWrongOffset {
             base += 1;
         }
-        state.remember(&facts, base);
+        state.remember(&header, base);
         self.sync(log, &mut state);
         let waits_for = if fault == Fault::AcksEarly { 0 } else { state.end };
         Some((Ok(base), waits_for))
     }
 
-    /// Has what was appended published.
+    /// Queues the log for the sync thread, which makes its appended batches readable.
     pub(super) fn sync(&self, log: &Arc<Log>, state: &mut LogState) {
         if !std::mem::replace(&mut state.queued, true) {
             let mut queue = lock(&self.queue);
@@ -105,28 +105,29 @@ impl Mock {
         }
     }
 
-    /// `None` where the batch is to be stored after all.
-    fn err_instead_of_storing(
+    /// Applies faults that replace the append. Returns `None` if the batch should be stored
+    /// normally.
+    fn inject_append_fault(
         &self,
         log: &Log,
         state: &mut LogState,
         batch: &Bytes,
-    ) -> Option<Told> {
-        let facts = BatchHeader::decode(batch.first_chunk().expect("a header"));
+    ) -> Option<AppendOutcome> {
+        let header = BatchHeader::decode(batch.first_chunk().expect("a header"));
         let (base, tenth) = (state.end, state.requests.is_multiple_of(10));
         match self.config.fault {
-            Fault::Refuses if tenth => Some(Some((Err(ErrorCode::NotEnoughReplicas), 0))),
-            Fault::ServesRefused if tenth => {
-                state.refused = Some(batch.clone());
+            Fault::Rejects if tenth => Some(Some((Err(ErrorCode::NotEnoughReplicas), 0))),
+            Fault::ServesRejected if tenth => {
+                state.rejected = Some(batch.clone());
                 Some(Some((Err(ErrorCode::MessageTooLarge), 0)))
             }
-            Fault::TakesNothing => Some(None),
-            Fault::HangsUp if state.requests.is_multiple_of(5) => Some(None),
+            Fault::AcceptsNothing => Some(None),
+            Fault::Disconnects if state.requests.is_multiple_of(5) => Some(None),
             Fault::Repeats if tenth => {
-                Some(Some((Ok(base - i64::from(facts.records_count)), base)))
+                Some(Some((Ok(base - i64::from(header.records_count)), base)))
             }
-            Fault::Forgets if tenth => {
-                state.remember(&facts, base);
+            Fault::DropsAcked if tenth => {
+                state.remember(&header, base);
                 Some(Some((Ok(base), base)))
             }
             Fault::LosesTail if state.requests == 50 => {
@@ -139,76 +140,79 @@ impl Mock {
     }
 
     pub(super) fn store(&self, state: &mut LogState, batch: &Bytes, base: i64) {
-        let facts = BatchHeader::decode(batch.first_chunk().expect("a header"));
-        state.end = base + i64::from(facts.records_count);
-        if facts.is_transactional() {
-            state.open.entry(facts.producer_id.0).or_insert(base);
+        let header = BatchHeader::decode(batch.first_chunk().expect("a header"));
+        state.end = base + i64::from(header.records_count);
+        if header.is_transactional() {
+            state.open.entry(header.producer_id.0).or_insert(base);
         }
         if self.config.keep {
-            state.batches.push(placed(batch, base));
+            state.batches.push(with_base_offset(batch, base));
         }
     }
 
     pub(super) fn fetch(&self, header: &RequestHeader, body: Bytes) -> Outgoing {
         let request = FetchRequest::decode(header.api_version, body).expect("a good request");
         if self.config.fault == Fault::ServesSlowly {
-            thread::sleep(SLOW * self.time_scale.load(Ordering::SeqCst));
+            thread::sleep(SLOW_FETCH_DELAY * self.time_scale.load(Ordering::SeqCst));
         }
-        let mut left = request.max_bytes as usize;
+        let mut bytes_left = request.max_bytes as usize;
         let mut topics = Vec::new();
         for (topic, partitions) in request.topics() {
-            let mut answers = Vec::new();
-            for asked in partitions {
-                let log = &self.logs[asked.partition as usize];
+            let mut responses = Vec::new();
+            for requested in partitions {
+                let log = &self.logs[requested.partition as usize];
                 let end = log.durable_end.load(Ordering::SeqCst);
                 if self.config.fault == Fault::Deletes {
                     lock(&log.state).delete_before(9);
                 }
                 let state = lock(&log.state);
-                let there = (state.start..=state.end).contains(&asked.fetch_offset.0);
+                let is_in_range = (state.start..=state.end).contains(&requested.fetch_offset.0);
                 let stable = state.last_stable_offset(end);
                 let is_committed_only =
                     request.read_committed && self.config.fault != Fault::ServesUncommitted;
-                let aborted = is_committed_only.then(|| state.aborted_from(asked.fetch_offset.0));
+                let aborted =
+                    is_committed_only.then(|| state.aborted_from(requested.fetch_offset.0));
                 drop(state);
-                let code = if there { ErrorCode::None } else { ErrorCode::OffsetOutOfRange };
-                let mut answer = FetchPartitionResponse::failed(asked.partition, code);
-                answer.high_watermark = Offset(end);
-                answer.last_stable_offset = Offset(stable);
-                answer.aborted_transactions = aborted;
+                let code = if is_in_range { ErrorCode::None } else { ErrorCode::OffsetOutOfRange };
+                let mut partition_response =
+                    FetchPartitionResponse::failed(requested.partition, code);
+                partition_response.high_watermark = Offset(end);
+                partition_response.last_stable_offset = Offset(stable);
+                partition_response.aborted_transactions = aborted;
                 let upper = if is_committed_only { stable } else { end };
-                answer.records = self.read(log, asked.fetch_offset.0, upper, &mut left);
-                answers.push(answer);
+                partition_response.records =
+                    self.read(log, requested.fetch_offset.0, upper, &mut bytes_left);
+                responses.push(partition_response);
             }
-            topics.push(FetchTopicResponse { topic: topic.clone(), partitions: answers });
+            topics.push(FetchTopicResponse { topic: topic.clone(), partitions: responses });
         }
         let response = FetchResponse { topics, ..FetchResponse::failed(ErrorCode::None) };
         response.encode(header.api_version, header.correlation_id)
     }
 
-    fn read(&self, log: &Log, from: i64, end: i64, left: &mut usize) -> RecordChunks {
+    fn read(&self, log: &Log, from: i64, end: i64, bytes_left: &mut usize) -> RecordChunks {
         if self.config.fault == Fault::ServesNothing {
             return RecordChunks::Bytes(Vec::new());
         }
         let mut state = lock(&log.state);
         if from == end
-            && let Some(refused) = state.refused.take()
+            && let Some(rejected) = state.rejected.take()
         {
-            return RecordChunks::Bytes(vec![placed(&refused, from)]);
+            return RecordChunks::Bytes(vec![with_base_offset(&rejected, from)]);
         }
-        let facts = |batch: &Bytes| BatchHeader::decode(batch.first_chunk().expect("a header"));
-        let first = state.batches.partition_point(|batch| facts(batch).next_offset().0 <= from);
+        let header = |batch: &Bytes| BatchHeader::decode(batch.first_chunk().expect("a header"));
+        let first = state.batches.partition_point(|batch| header(batch).next_offset().0 <= from);
         let mut batches = Vec::new();
-        for (place, batch) in state.batches.iter().enumerate().skip(first) {
-            if *left == 0 || facts(batch).next_offset().0 > end {
+        for (index, batch) in state.batches.iter().enumerate().skip(first) {
+            if *bytes_left == 0 || header(batch).next_offset().0 > end {
                 break;
             }
-            if matches!(self.config.fault, Fault::Skips | Fault::Compacts) && place == 9 {
+            if matches!(self.config.fault, Fault::Skips | Fault::Compacts) && index == 9 {
                 continue;
             }
-            *left = left.saturating_sub(batch.len());
+            *bytes_left = bytes_left.saturating_sub(batch.len());
             batches.push(batch.clone());
-            if self.config.fault == Fault::ServesTwice && place == 9 {
+            if self.config.fault == Fault::ServesTwice && index == 9 {
                 batches.push(batch.clone());
             }
         }
@@ -216,7 +220,7 @@ impl Mock {
     }
 }
 
-struct Wait {
+struct PendingProduce {
     log: Arc<Log>,
     end: i64,
     topic: TopicRef,
@@ -226,7 +230,7 @@ struct Wait {
     outcome: Result<i64, ErrorCode>,
 }
 
-impl PendingReply for Wait {
+impl PendingReply for PendingProduce {
     fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
         if self.log.durable_end.load(Ordering::SeqCst) < self.end {
             let mut state = lock(&self.log.state);

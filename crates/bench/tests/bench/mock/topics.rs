@@ -1,4 +1,4 @@
-//! The only topic: whether it is there, where it is led and how far it reaches.
+//! The mock broker's topic APIs: Metadata, ListOffsets, DescribeConfigs, create and delete.
 
 use std::sync::atomic::Ordering;
 
@@ -25,20 +25,20 @@ use super::{Fault, Mock, log::lock};
 impl Mock {
     pub(super) fn list_offsets(&self, request: &ListOffsetsRequest) -> ListOffsetsResponse {
         let topic = &request.topics[0];
-        let asked_before = self.offset_requests.fetch_add(1, Ordering::SeqCst);
-        let late = self.config.fault == Fault::LearnsLate && asked_before < 3;
+        let earlier_requests = self.offset_requests.fetch_add(1, Ordering::SeqCst);
+        let late = self.config.fault == Fault::LateLeader && earlier_requests < 3;
         let code = if late { ErrorCode::NotLeaderOrFollower } else { ErrorCode::None };
-        let answer = |asked: &ListOffsetsPartition| {
-            let log = &self.logs[asked.partition_index as usize];
+        let response = |requested: &ListOffsetsPartition| {
+            let log = &self.logs[requested.partition_index as usize];
             let end = log.durable_end.load(Ordering::SeqCst);
             ListOffsetsPartitionResponse::default()
-                .with_partition_index(asked.partition_index)
+                .with_partition_index(requested.partition_index)
                 .with_error_code(code.code())
-                .with_offset(if asked.timestamp == -2 { lock(&log.state).start } else { end })
+                .with_offset(if requested.timestamp == -2 { lock(&log.state).start } else { end })
         };
         let topic = ListOffsetsTopicResponse::default()
             .with_name(topic.name.clone())
-            .with_partitions(topic.partitions.iter().map(answer).collect());
+            .with_partitions(topic.partitions.iter().map(response).collect());
         ListOffsetsResponse::default().with_topics(vec![topic])
     }
 
@@ -54,8 +54,8 @@ impl Mock {
                 .with_leader_id(BrokerId(1))
         };
         let partitions = (0..self.logs.len() as i32).map(partition).collect();
-        let asked = request.topics.as_ref().and_then(|topics| topics[0].name.clone());
-        let topic = MetadataResponseTopic::default().with_name(asked);
+        let name = request.topics.as_ref().and_then(|topics| topics[0].name.clone());
+        let topic = MetadataResponseTopic::default().with_name(name);
         let topic = if self.has_topic() {
             topic.with_partitions(partitions)
         } else {
@@ -90,7 +90,7 @@ impl Mock {
     pub(super) fn describe_configs(&self) -> DescribeConfigsResponse {
         let compacts = self.config.fault == Fault::Compacts;
         let policy = if compacts { "compact,delete" } else { "delete" };
-        // As Apache Kafka with a topic that is synced.
+        // Imitates Apache Kafka with a topic that syncs every message.
         let configs =
             [("cleanup.policy", policy), ("flush.messages", "1"), ("process.roles", "broker")];
         let configs = configs.map(|(name, value)| {

@@ -1,4 +1,4 @@
-//! Transactions: who has one open, and what becomes of its records.
+//! The mock broker's transaction coordinator.
 
 use std::{
     collections::BTreeMap,
@@ -31,29 +31,29 @@ use super::{
 
 const VERSION: i16 = 1;
 
-/// By transactional id, the producer that has it now.
+/// The current producer of each transactional id.
 #[derive(Default)]
 pub(super) struct Transactions(Mutex<BTreeMap<String, Owner>>);
 
 struct Owner {
     producer_id: i64,
     epoch: i16,
-    /// The last transaction is still being ended: the next one has to ask again.
+    /// Whether the previous transaction is still completing, so the next one must retry.
     is_ending: bool,
-    /// An end was asked for again: the first request may still come, and would end what is open
-    /// in this epoch then.
+    /// Whether an EndTxn request was retried. The original may still arrive, and would end any
+    /// transaction then open in this epoch.
     is_spent: bool,
 }
 
-/// The requests of transactions, none of which Tidelog serves yet.
+/// Returns the mock's transaction APIs, none of which Tidelog serves yet.
 pub(super) fn served(fault: Fault) -> impl Iterator<Item = ApiVersion> {
     let keys = [AddPartitionsToTxnRequest::KEY, EndTxnRequest::KEY];
     let served = keys.into_iter().filter(move |_| fault != Fault::NoTransactions);
     served.map(|key| ApiVersion::default().with_api_key(key).with_max_version(VERSION))
 }
 
-/// Starts the coordinator on a port of its own: the broker's listener takes only what Tidelog
-/// serves.
+/// Starts the transaction coordinator on its own port, because the broker's listener accepts only
+/// the APIs that Tidelog serves.
 pub(super) fn start(mock: &Arc<Mock>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     mock.advertise_coordinator(listener.local_addr().expect("an address"));
@@ -61,7 +61,7 @@ pub(super) fn start(mock: &Arc<Mock>) {
     thread::spawn(move || {
         for socket in listener.incoming() {
             let mock = Arc::clone(&mock);
-            // It ends with the connection.
+            // The thread ends when the connection closes.
             thread::spawn(move || mock.coordinate(socket.expect("a connection")).unwrap_err());
         }
     });
@@ -76,31 +76,32 @@ impl Mock {
             socket.read_exact(&mut frame)?;
             let mut frame = Bytes::from(frame);
             let header = RequestHeader::decode(&mut frame, 1).expect("a good header");
-            let mut answer = BytesMut::from(&[0; 4][..]);
-            answer.extend(header.correlation_id.to_be_bytes());
+            let mut response = BytesMut::from(&[0; 4][..]);
+            response.extend(header.correlation_id.to_be_bytes());
             match header.request_api_key {
                 InitProducerIdRequest::KEY => {
-                    encode(&self.begin_transactions(&decode(frame)), &mut answer);
+                    encode(&self.begin_transactions(&decode(frame)), &mut response);
                 }
                 AddPartitionsToTxnRequest::KEY => {
-                    encode(&self.add_partitions(&decode(frame)), &mut answer);
+                    encode(&self.add_partitions(&decode(frame)), &mut response);
                 }
                 EndTxnRequest::KEY => {
-                    encode(&self.end_transaction(&decode(frame)), &mut answer);
+                    encode(&self.end_transaction(&decode(frame)), &mut response);
                     let fifth = self.ends.fetch_add(1, Ordering::SeqCst) % 5 == 4;
-                    if fifth && self.config.fault == Fault::LosesEnds {
+                    if fifth && self.config.fault == Fault::LosesEndTxnResponses {
                         return Err(io::ErrorKind::ConnectionReset.into());
                     }
                 }
                 key => panic!("API {key} is not a coordinator's"),
             }
-            let length = answer.len() as u32 - 4;
-            answer[..4].copy_from_slice(&length.to_be_bytes());
-            socket.write_all(&answer)?;
+            let length = response.len() as u32 - 4;
+            response[..4].copy_from_slice(&length.to_be_bytes());
+            socket.write_all(&response)?;
         }
     }
 
-    /// Gives a transactional id its next epoch, and aborts what the last one has open.
+    /// Handles InitProducerId: bumps the transactional id's epoch and aborts any transaction of the
+    /// previous epoch.
     fn begin_transactions(&self, request: &InitProducerIdRequest) -> InitProducerIdResponse {
         let id = request.transactional_id.as_ref().expect("an id").to_string();
         let mut owners = lock(&self.transactions.0);
@@ -116,7 +117,7 @@ impl Mock {
             .with_producer_epoch(owner.epoch)
     }
 
-    /// Every partition is part of every transaction.
+    /// Handles AddPartitionsToTxn. The mock treats every partition as part of every transaction.
     fn add_partitions(&self, request: &AddPartitionsToTxnRequest) -> AddPartitionsToTxnResponse {
         let mut owners = lock(&self.transactions.0);
         let owner = owners.get_mut(request.v3_and_below_transactional_id.as_str());
@@ -139,7 +140,7 @@ impl Mock {
         AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(topics.collect())
     }
 
-    /// An end that is asked for again finds nothing open, and is well.
+    /// Handles EndTxn. A retry finds no open transaction and succeeds.
     fn end_transaction(&self, request: &EndTxnRequest) -> EndTxnResponse {
         let mut owners = lock(&self.transactions.0);
         let owner = owners.get_mut(request.transactional_id.as_str()).expect("a producer");
@@ -177,11 +178,11 @@ fn decode<R: Decodable>(mut body: Bytes) -> R {
     R::decode(&mut body, VERSION).expect("a good request")
 }
 
-fn encode(response: &impl Encodable, answer: &mut BytesMut) {
-    response.encode(answer, VERSION).expect("a response that its version can say");
+fn encode(response: &impl Encodable, buffer: &mut BytesMut) {
+    response.encode(buffer, VERSION).expect("a response that its version can say");
 }
 
-/// The end of a transaction in one partition.
+/// Builds a commit or abort marker for one partition.
 fn control_batch(producer: i64, is_committed: bool) -> Bytes {
     // Version 0, then 0 for an abort or 1 for a commit (KIP-98).
     let batch = BatchBuilder::new(0)
@@ -189,19 +190,19 @@ fn control_batch(producer: i64, is_committed: bool) -> Bytes {
         .transactional()
         .record(0, Some(&[0, 0, 0, u8::from(is_committed)]), Some(&[0; 6]));
     let mut batch = batch.build().to_vec();
-    // Nobody sums up a marker.
+    // Set the control bit. The CRC is left stale, because no test checks a marker's CRC.
     batch[field::ATTRIBUTES + 1] |= 0b10_0000;
     batch.into()
 }
 
 impl LogState {
-    /// The aborted transactions that reach to an offset or beyond.
+    /// Returns the aborted transactions whose marker is at or after `offset`.
     pub(super) fn aborted_from(&self, offset: i64) -> Vec<AbortedTransaction> {
-        let reaches = self.aborted.iter().filter(|(.., marker)| *marker >= offset);
-        let told = reaches.map(|&(producer, first, _)| AbortedTransaction {
+        let overlapping = self.aborted.iter().filter(|(.., marker)| *marker >= offset);
+        let aborted = overlapping.map(|&(producer, first, _)| AbortedTransaction {
             producer_id: ProducerId(producer),
             first_offset: Offset(first),
         });
-        told.collect()
+        aborted.collect()
     }
 }

@@ -1,4 +1,4 @@
-//! DescribeAcls, CreateAcls, DeleteAcls: there is no authorizer, and so no rules for access.
+//! Handles DescribeAcls, CreateAcls and DeleteAcls, which fail because there is no authorizer.
 
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{broker::Broker, request_context::RequestContext};
 
-/// Programs such as MirrorMaker 2 know SECURITY_DISABLED and leave access rules alone.
-fn refusal(broker: &Broker, context: &RequestContext) -> (i16, Option<StrBytes>) {
+/// Returns `SECURITY_DISABLED`. Tools such as MirrorMaker 2 recognize that code and skip ACLs.
+fn security_disabled(broker: &Broker, context: &RequestContext) -> (i16, Option<StrBytes>) {
     let code = context.error(&broker.metrics, ErrorCode::SecurityDisabled);
     (code, Some(StrBytes::from_static_str("No Authorizer is configured.")))
 }
@@ -29,9 +29,9 @@ pub(crate) fn describe(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let _: DescribeAclsRequest = request::decode(context.version(), body)?;
-    let (code, text) = refusal(broker, &context);
+    let (code, text) = security_disabled(broker, &context);
     let response = DescribeAclsResponse::default().with_error_code(code).with_error_message(text);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn create(
@@ -42,11 +42,11 @@ pub(crate) fn create(
     let request: CreateAclsRequest = request::decode(context.version(), body)?;
     context.check_items(request.creations.len())?;
     let results = request.creations.iter().map(|_| {
-        let (code, text) = refusal(broker, &context);
+        let (code, text) = security_disabled(broker, &context);
         AclCreationResult::default().with_error_code(code).with_error_message(text)
     });
     let response = CreateAclsResponse::default().with_results(results.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn delete(
@@ -57,9 +57,9 @@ pub(crate) fn delete(
     let request: DeleteAclsRequest = request::decode(context.version(), body)?;
     context.check_items(request.filters.len())?;
     let results = request.filters.iter().map(|_| {
-        let (code, text) = refusal(broker, &context);
+        let (code, text) = security_disabled(broker, &context);
         DeleteAclsFilterResult::default().with_error_code(code).with_error_message(text)
     });
     let response = DeleteAclsResponse::default().with_filter_results(results.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }

@@ -1,4 +1,4 @@
-//! AlterConfigs: a resource's settings replaced all together. Clients of Kafka 2.3 and later send
+//! Handles AlterConfigs, which replaces all settings of a resource. Clients since Kafka 2.3 send
 //! IncrementalAlterConfigs instead.
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    config_resource::{self, AlterOutcome, Named, Refusal},
+    config_resource::{self, AlterOutcome, NamedResource, ResourceError},
     request_context::RequestContext,
 };
 
@@ -27,16 +27,16 @@ pub(crate) fn handle(
     let request: AlterConfigsRequest = request::decode(context.version(), body)?;
     context
         .check_items(request.resources.iter().map(|resource| 1 + resource.configs.len()).sum())?;
-    let asked = request.resources.into_iter().map(named).collect();
-    Ok(config_resource::alter(broker, context, asked, request.validate_only, respond))
+    let resources = request.resources.into_iter().map(named).collect();
+    Ok(config_resource::alter(broker, context, resources, request.validate_only, respond))
 }
 
-fn named(resource: AlterConfigsResource) -> Named<Alteration> {
-    let wanted = alteration(&resource);
-    Named { kind: resource.resource_type, name: resource.resource_name, wanted }
+fn named(resource: AlterConfigsResource) -> NamedResource<Alteration> {
+    let change = alteration(&resource);
+    NamedResource { kind: resource.resource_type, name: resource.resource_name, change }
 }
 
-fn alteration(resource: &AlterConfigsResource) -> Result<Alteration, Refusal> {
+fn alteration(resource: &AlterConfigsResource) -> Result<Alteration, ResourceError> {
     let mut values = Vec::with_capacity(resource.configs.len());
     for config in &resource.configs {
         let Some(value) = &config.value else {
@@ -48,13 +48,13 @@ fn alteration(resource: &AlterConfigsResource) -> Result<Alteration, Refusal> {
     Ok(Alteration::ReplaceAll(values))
 }
 
-fn respond(told: Vec<AlterOutcome>) -> AlterConfigsResponse {
-    let response = |told: AlterOutcome| {
+fn respond(outcome: Vec<AlterOutcome>) -> AlterConfigsResponse {
+    let response = |outcome: AlterOutcome| {
         AlterConfigsResourceResponse::default()
-            .with_error_code(told.error_code)
-            .with_error_message(told.error_message)
-            .with_resource_type(told.kind)
-            .with_resource_name(told.name)
+            .with_error_code(outcome.error_code)
+            .with_error_message(outcome.error_message)
+            .with_resource_type(outcome.kind)
+            .with_resource_name(outcome.name)
     };
-    AlterConfigsResponse::default().with_responses(told.into_iter().map(response).collect())
+    AlterConfigsResponse::default().with_responses(outcome.into_iter().map(response).collect())
 }

@@ -1,5 +1,4 @@
-//! AlterReplicaLogDirs: a partition is to move to another of a broker's directories (KIP-113), of
-//! which there is one.
+//! Handles AlterReplicaLogDirs (KIP-113). A broker has only one log directory, so nothing moves.
 
 use std::{path::Path, sync::Arc};
 
@@ -28,7 +27,7 @@ pub(crate) fn handle(
     context.check_items(wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
     let topics = broker.replicas.topics();
     let here = log_dir(broker);
-    // Where a partition is already it need not move.
+    // A request for the directory that the partition is already in succeeds.
     let outcome = |path: &str, topic: &str, index| match Path::new(path) == Path::new(&here) {
         true => {
             let found = topics.named(topic).and_then(|topic| topic.partition(index));
@@ -52,5 +51,5 @@ pub(crate) fn handle(
         }));
     }
     let response = AlterReplicaLogDirsResponse::default().with_results(results);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }

@@ -1,4 +1,4 @@
-//! ApiVersions: what is served, from the table that the dispatcher's match is made of.
+//! Handles ApiVersions, from the same API table that the dispatcher matches on.
 
 use std::sync::Arc;
 
@@ -28,12 +28,13 @@ pub(crate) fn handle(
             finalized: Some(image.features().level(feature.name)).filter(|level| *level > 0),
         })
         .collect();
-    let answer = api_versions::respond(&context.header, body, &features, image.features().epoch())?;
-    if let Some(software) = answer.software {
-        // A client may ask again; what it was first is good enough.
+    let response =
+        api_versions::respond(&context.header, body, &features, image.features().epoch())?;
+    if let Some(software) = response.software {
+        // A client may repeat the request. Keep the software name from the first one.
         let _ = context.connection().info.software.set(software.into());
     }
-    Ok(match answer.outgoing {
+    Ok(match response.outgoing {
         Ok(outgoing) => Handled::Reply(Reply::Ready(context.finish(&broker.metrics, outgoing))),
         Err(refused) => {
             error!(%refused, "an answer of ours could not be encoded");

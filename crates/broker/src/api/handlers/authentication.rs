@@ -1,5 +1,5 @@
-//! SASL, delegation tokens and SCRAM credentials: nobody logs in here, so that clients get the
-//! answers of an Apache Kafka whose listener is PLAINTEXT.
+//! Handles the SASL, delegation token and SCRAM APIs. There is no authentication, so clients get
+//! the responses of a Kafka PLAINTEXT listener.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,7 +27,7 @@ use crate::api::{
     request_context::{RequestContext, message},
 };
 
-/// A time that a token does not have.
+/// The timestamp of a token that doesn't exist.
 const NO_TIME: i64 = -1;
 
 pub(crate) fn sasl_handshake(
@@ -36,10 +36,10 @@ pub(crate) fn sasl_handshake(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: SaslHandshakeRequest = request::decode(context.version(), body)?;
-    broker.absent.login_asked_for(&context, &request.mechanism);
+    broker.unsupported.on_sasl_request(&context, &request.mechanism);
     let code = context.error(&broker.metrics, ErrorCode::IllegalSaslState);
     let response = SaslHandshakeResponse::default().with_error_code(code);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn sasl_authenticate(
@@ -52,10 +52,11 @@ pub(crate) fn sasl_authenticate(
     let response = SaslAuthenticateResponse::default()
         .with_error_code(context.error(&broker.metrics, ErrorCode::IllegalSaslState))
         .with_error_message(Some(StrBytes::from_static_str(text)));
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-/// A token stands for who asks for it, and that is nobody here.
+/// Returns the error for token requests. A token needs an authenticated principal, and there is
+/// none.
 fn no_tokens(broker: &Broker, context: &RequestContext) -> i16 {
     context.error(&broker.metrics, ErrorCode::DelegationTokenRequestNotAllowed)
 }
@@ -71,7 +72,7 @@ pub(crate) fn create_token(
         .with_issue_timestamp_ms(NO_TIME)
         .with_expiry_timestamp_ms(NO_TIME)
         .with_max_timestamp_ms(NO_TIME);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn renew_token(
@@ -83,7 +84,7 @@ pub(crate) fn renew_token(
     let response = RenewDelegationTokenResponse::default()
         .with_error_code(no_tokens(broker, &context))
         .with_expiry_timestamp_ms(NO_TIME);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn expire_token(
@@ -95,7 +96,7 @@ pub(crate) fn expire_token(
     let response = ExpireDelegationTokenResponse::default()
         .with_error_code(no_tokens(broker, &context))
         .with_expiry_timestamp_ms(NO_TIME);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn describe_tokens(
@@ -106,10 +107,11 @@ pub(crate) fn describe_tokens(
     let _: DescribeDelegationTokenRequest = request::decode(context.version(), body)?;
     let code = no_tokens(broker, &context);
     let response = DescribeDelegationTokenResponse::default().with_error_code(code);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-/// No user has credentials. Whoever asks for all of them gets an empty list.
+/// Handles DescribeUserScramCredentials. No user has credentials, so a request for all users gets
+/// an empty list.
 pub(crate) fn describe_credentials(
     broker: &Arc<Broker>,
     context: RequestContext,
@@ -118,10 +120,10 @@ pub(crate) fn describe_credentials(
     let request: DescribeUserScramCredentialsRequest = request::decode(context.version(), body)?;
     let users = request.users.unwrap_or_default();
     context.check_items(users.len())?;
-    let mut times: BTreeMap<StrBytes, usize> = BTreeMap::new();
-    users.into_iter().for_each(|user| *times.entry(user.name).or_default() += 1);
-    let results = times.into_iter().map(|(user, times)| {
-        let code = match times {
+    let mut counts: BTreeMap<StrBytes, usize> = BTreeMap::new();
+    users.into_iter().for_each(|user| *counts.entry(user.name).or_default() += 1);
+    let results = counts.into_iter().map(|(user, counts)| {
+        let code = match counts {
             1 => ErrorCode::ResourceNotFound,
             _ => ErrorCode::DuplicateResource,
         };
@@ -133,10 +135,10 @@ pub(crate) fn describe_credentials(
     let response = DescribeUserScramCredentialsResponse::default()
         .with_error_message(None)
         .with_results(results.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-/// There is nothing to delete, and no place for anything new.
+/// Handles AlterUserScramCredentials. Deletions find nothing, and new credentials are rejected.
 pub(crate) fn alter_credentials(
     broker: &Arc<Broker>,
     context: RequestContext,
@@ -160,5 +162,5 @@ pub(crate) fn alter_credentials(
             .with_error_message(Some(message(text.to_owned())))
     });
     let response = AlterUserScramCredentialsResponse::default().with_results(results.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }

@@ -1,5 +1,5 @@
-//! DescribeClientQuotas, AlterClientQuotas: no client is throttled, so that no quota can be set
-//! (KIP-546).
+//! Handles DescribeClientQuotas and AlterClientQuotas (KIP-546). Clients are never throttled, so no
+//! quota can be set.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,13 +20,13 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    config_resource::Refusal,
+    config_resource::ResourceError,
     request_context::{RequestContext, message},
 };
 
-/// Whom a quota may be for.
+/// The entity types that a quota can apply to.
 const ENTITY_TYPES: [&str; 3] = ["user", "client-id", "ip"];
-/// How a filter looks at an entity's name, as the wire says it.
+/// The wire values of a quota filter's match type.
 const MATCH_EXACT: i8 = 0;
 const MATCH_DEFAULT: i8 = 1;
 const MATCH_SPECIFIED: i8 = 2;
@@ -45,10 +45,10 @@ pub(crate) fn describe(
             .with_error_message(Some(message(text)))
             .with_entries(None),
     };
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-fn check_filter(components: &[ComponentData]) -> Result<(), Refusal> {
+fn check_filter(components: &[ComponentData]) -> Result<(), ResourceError> {
     let invalid = |text: String| Err((ErrorCode::InvalidRequest, text));
     let mut seen = BTreeSet::new();
     for component in components {
@@ -100,11 +100,11 @@ pub(crate) fn alter(
             .with_entity(entity.collect())
     });
     let response = AlterClientQuotasResponse::default().with_entries(entries.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-/// To remove a quota that does not exist is done already, as in Kafka.
-fn check_alteration(entry: &Wanted) -> Result<(), Refusal> {
+/// Validates a quota alteration. Removing a quota that doesn't exist succeeds, as in Kafka.
+fn check_alteration(entry: &Wanted) -> Result<(), ResourceError> {
     let is_known = |name: &StrBytes| ENTITY_TYPES.contains(&name.as_str());
     if let Some(unknown) = entry.entity.iter().find(|entity| !is_known(&entity.entity_type)) {
         let text = format!("Unhandled client quota entity type: {}", unknown.entity_type.as_str());

@@ -1,4 +1,5 @@
-//! CreatePartitions: planned and committed by the metadata leader, answered once they serve.
+//! Handles CreatePartitions. The controller commits the change, and the response waits until the
+//! new partitions are served.
 
 use std::sync::Arc;
 
@@ -34,11 +35,14 @@ pub(crate) fn handle(
     let receiver = broker.controller_for(&context).create_partitions(topics, request.validate_only);
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(timeout(request.timeout_ms)), move |created| {
-        let results = match created.settled() {
+        let results = match created.into_result() {
             Ok(created) => created.into_iter().map(|c| result(&broker, &context, c)).collect(),
             Err(code) => {
                 let text = || Some(code.text().to_owned());
-                names.into_iter().map(|n| answer(&broker, &context, n, code, text())).collect()
+                names
+                    .into_iter()
+                    .map(|n| topic_result(&broker, &context, n, code, text()))
+                    .collect()
             }
         };
         let response = CreatePartitionsResponse::default().with_results(results);
@@ -61,12 +65,14 @@ fn result(
 ) -> CreatePartitionsTopicResult {
     let CreatePartitionsResult { name, result } = created;
     match result {
-        Ok(()) => answer(broker, context, name, ErrorCode::None, None),
-        Err(error) => answer(broker, context, name, error.error_code(), Some(error.to_string())),
+        Ok(()) => topic_result(broker, context, name, ErrorCode::None, None),
+        Err(error) => {
+            topic_result(broker, context, name, error.error_code(), Some(error.to_string()))
+        }
     }
 }
 
-fn answer(
+fn topic_result(
     broker: &Broker,
     context: &RequestContext,
     name: String,

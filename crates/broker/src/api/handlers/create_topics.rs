@@ -1,4 +1,5 @@
-//! CreateTopics: planned and committed by the metadata leader, answered once the topics serve.
+//! Handles CreateTopics. The controller commits the change, and the response waits until the new
+//! topics are served.
 
 use std::{cell::LazyCell, ops::Deref, sync::Arc};
 
@@ -23,9 +24,9 @@ use crate::api::{
     request_context::{RequestContext, message},
 };
 
-/// First version whose answer says what was created (KIP-525).
+/// The first version whose response describes the created topic (KIP-525).
 const DETAILS_FROM: i16 = 5;
-/// First version whose answer holds the topic's id (KIP-516).
+/// The first version whose response has the topic id (KIP-516).
 const TOPIC_ID_FROM: i16 = 7;
 
 pub(crate) fn handle(
@@ -42,7 +43,7 @@ pub(crate) fn handle(
     Ok(park(receiver, Some(timeout(request.timeout_ms)), move |created| {
         let defaults = LazyCell::new(|| TopicDefaults::of(&broker, &broker.image.load()));
         let result = |created| result(&broker, &context, &defaults, created);
-        let topics = match created.settled() {
+        let topics = match created.into_result() {
             Ok(created) => created.into_iter().map(result).collect(),
             Err(code) => all_failed(&broker, &context, &names, code),
         };
@@ -104,19 +105,20 @@ fn succeeded(
     result.with_name(TopicName(StrBytes::from_string(name)))
 }
 
-/// What holds for the new topic, by the plan: in a dry run nothing of it is in the image.
+/// Returns the new topic's effective settings. They come from the plan, because a validate-only
+/// request doesn't change the image.
 fn configs(defaults: &TopicDefaults, topic: &CreatedTopic) -> Vec<CreatableTopicConfigs> {
     let overrides = topic.configs.iter().map(|(key, value)| (key.as_str(), value.as_str()));
     let replicas = topic.replication_factor.unsigned_abs().into();
     let described = defaults.topic(&overrides.collect::<Vec<_>>(), replicas);
-    let told = described.into_iter().map(|described| {
+    let entries = described.into_iter().map(|described| {
         CreatableTopicConfigs::default()
             .with_name(StrBytes::from_static_str(described.property.key))
             .with_value(Some(StrBytes::from_string(described.value)))
             .with_read_only(false)
             .with_config_source(described.source as i8)
     });
-    told.collect()
+    entries.collect()
 }
 
 fn all_failed(

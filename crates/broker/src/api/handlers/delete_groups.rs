@@ -1,4 +1,4 @@
-//! DeleteGroups: groups without members go, with their offsets (KIP-229).
+//! Handles DeleteGroups, which deletes empty groups and their offsets (KIP-229).
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{PATIENCE, Question, Said, ask},
+    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::groups::{string, unexpected},
     request_context::RequestContext,
 };
@@ -25,25 +25,25 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: DeleteGroupsRequest = request::decode(context.version(), body)?;
     context.check_items(request.groups_names.len())?;
-    let questions = request.groups_names.iter().map(|group_id| {
+    let calls = request.groups_names.iter().map(|group_id| {
         let delete = GroupRequest::Delete { group_id: string(group_id) };
-        Question::Of(string(group_id), delete)
+        GroupCall::ForGroup(string(group_id), delete)
     });
-    let questions = questions.collect();
-    let told = Arc::clone(broker);
-    Ok(ask(broker, questions, Some(PATIENCE), move |said| {
-        let results = request.groups_names.iter().zip(said).map(|(group_id, said)| {
+    let calls = calls.collect();
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |result| {
+        let results = request.groups_names.iter().zip(result).map(|(group_id, result)| {
             DeletableGroupResult::default()
                 .with_group_id(group_id.clone())
-                .with_error_code(context.error(&told.metrics, code(said)))
+                .with_error_code(context.error(&owner.metrics, code(result)))
         });
         let response = DeleteGroupsResponse::default().with_results(results.collect());
-        context.encode(&told.metrics, &response)
+        context.encode(&owner.metrics, &response)
     }))
 }
 
-fn code(said: Said) -> ErrorCode {
-    match said {
+fn code(result: ShardResult) -> ErrorCode {
+    match result {
         Ok(GroupResponse::Delete(code)) => code,
         Ok(other) => unexpected(&other),
         Err(code) => code,

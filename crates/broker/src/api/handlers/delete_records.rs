@@ -1,5 +1,5 @@
-//! DeleteRecords: moves a log's start, on the disk of every in-sync replica before it is answered
-//! (KIP-107).
+//! Handles DeleteRecords (KIP-107). The response waits until every in-sync replica has the new log
+//! start offset on disk.
 
 use std::{
     sync::Arc,
@@ -27,9 +27,9 @@ use crate::{
     },
 };
 
-/// The offset that asks for everything below the high watermark.
+/// The special offset that deletes all records below the high watermark.
 const HIGH_WATERMARK: i64 = -1;
-/// The low watermark of a partition that nothing was deleted from.
+/// The low watermark in the response for a partition whose deletion failed.
 const NO_LOW_WATERMARK: i64 = -1;
 
 pub(crate) fn handle(
@@ -41,7 +41,7 @@ pub(crate) fn handle(
     let items = request.topics.iter().map(|topic| topic.partitions.len()).sum();
     context.check_items(items)?;
     let topics = broker.replicas.topics();
-    // What Produce waits with: one counter, and an outcome for each partition.
+    // Reuse the Produce purgatory: one counter, and one outcome per partition.
     let wait = ProduceWait::new(items);
     let mut partitions = Vec::with_capacity(items);
     for topic in &request.topics {
@@ -56,7 +56,8 @@ pub(crate) fn handle(
     Ok(Handled::Reply(Reply::Pending(Box::new(reply))))
 }
 
-/// Begins to delete. `None` where that cannot be, which the waiter was told.
+/// Starts deleting one partition's records. On an error, completes the waiter with it and returns
+/// `None`.
 fn delete(
     topics: &Topics,
     topic: &str,
@@ -81,26 +82,26 @@ fn delete(
     }
 }
 
-/// The partition that an administrator names, if records of it may be deleted.
+/// Looks up a partition, and checks that its records may be deleted.
 fn find(topics: &Topics, topic: &str, index: i32) -> Result<Arc<Partition>, ErrorCode> {
     let topic = topics.named(topic).map_err(|error| error.error_code())?;
     if is_internal_topic(&topic.name) {
         return Err(ErrorCode::InvalidTopicException);
     }
     let partition = topic.partition(index).map_err(|error| error.error_code())?;
-    // What is only compacted keeps each key's last record, whatever an administrator asks for.
-    match topic.settings.is_compacted() && !topic.settings.is_deleted() {
+    // A compact-only topic must keep the last record of each key, so deletion is rejected.
+    match topic.settings.is_compacted() && !topic.settings.has_delete_policy() {
         true => Err(ErrorCode::PolicyViolation),
         false => Ok(Arc::clone(partition)),
     }
 }
 
-/// A request whose partitions are being deleted from.
+/// A DeleteRecords request that waits for its deletions to be replicated.
 struct DeleteRecords {
     broker: Arc<Broker>,
     context: RequestContext,
     request: DeleteRecordsRequest,
-    /// In the request's order; `None` for those that were refused.
+    /// The partitions in request order, with `None` for those that were rejected.
     partitions: Vec<Option<Arc<Partition>>>,
     wait: Arc<ProduceWait>,
     deadline: Option<Instant>,

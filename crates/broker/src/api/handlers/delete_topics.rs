@@ -1,4 +1,4 @@
-//! DeleteTopics: by name, or from version 6 on by id as well.
+//! Handles DeleteTopics, by name or, since version 6, also by topic id.
 
 use std::sync::Arc;
 
@@ -22,9 +22,9 @@ use crate::api::{
     request_context::{RequestContext, message},
 };
 
-/// First version that may name topics by id, and whose answer has both.
+/// The first version that may identify topics by id, and whose response has both name and id.
 const TOPIC_ID_FROM: i16 = 6;
-/// First version with a code of its own for deletion being switched off (KIP-322).
+/// The first version with a dedicated error code for disabled topic deletion (KIP-322).
 const DISABLED_CODE_FROM: i16 = 3;
 
 pub(crate) fn handle(
@@ -34,8 +34,8 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: DeleteTopicsRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.len().max(request.topic_names.len()))?;
-    let (references, unlawful) = references(&request, context.version());
-    let mut responses = refuse(broker, &context, unlawful);
+    let (references, invalid) = references(&request, context.version());
+    let mut responses = reject_invalid(broker, &context, invalid);
     if !broker.settings.broker.delete_topic_enable {
         let code = match context.version() {
             DISABLED_CODE_FROM.. => ErrorCode::TopicDeletionDisabled,
@@ -43,12 +43,12 @@ pub(crate) fn handle(
         };
         responses.extend(all_failed(broker, &context, &references, code));
         let response = DeleteTopicsResponse::default().with_responses(responses);
-        return Ok(context.answer(&broker.metrics, &response));
+        return Ok(context.respond(&broker.metrics, &response));
     }
     let receiver = broker.controller_for(&context).delete_topics(references.clone());
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(timeout(request.timeout_ms)), move |deleted| {
-        responses.extend(match deleted.settled() {
+        responses.extend(match deleted.into_result() {
             Ok(deleted) => {
                 deleted.into_iter().map(|deleted| result(&broker, &context, deleted)).collect()
             }
@@ -59,7 +59,8 @@ pub(crate) fn handle(
     }))
 }
 
-/// The topics that a request means, and what it names in a way that means none.
+/// Splits a request's topics into valid references and invalid entries, which have both a name and
+/// an id or neither.
 fn references(
     request: &DeleteTopicsRequest,
     version: i16,
@@ -68,33 +69,33 @@ fn references(
         let name = |name: &TopicName| TopicReference::Name(name.to_string());
         return (request.topic_names.iter().map(name).collect(), Vec::new());
     }
-    let (mut references, mut unlawful) = (Vec::new(), Vec::new());
+    let (mut references, mut invalid) = (Vec::new(), Vec::new());
     for topic in &request.topics {
         match (&topic.name, topic.topic_id.is_nil()) {
             (Some(name), true) => references.push(TopicReference::Name(name.to_string())),
             (None, false) => {
                 references.push(TopicReference::Id(Uuid(topic.topic_id.into_bytes())));
             }
-            (Some(_), false) | (None, true) => unlawful.push(topic.clone()),
+            (Some(_), false) | (None, true) => invalid.push(topic.clone()),
         }
     }
-    (references, unlawful)
+    (references, invalid)
 }
 
-fn refuse(
+fn reject_invalid(
     broker: &Broker,
     context: &RequestContext,
-    unlawful: Vec<DeleteTopicState>,
+    invalid: Vec<DeleteTopicState>,
 ) -> Vec<DeletableTopicResult> {
     let text = StrBytes::from_static_str("a topic is named either by its name or by its id");
-    let refused = unlawful.into_iter().map(|topic| {
+    let results = invalid.into_iter().map(|topic| {
         DeletableTopicResult::default()
             .with_name(topic.name)
             .with_topic_id(topic.topic_id)
             .with_error_code(context.error(&broker.metrics, ErrorCode::InvalidRequest))
             .with_error_message(Some(text.clone()))
     });
-    refused.collect()
+    results.collect()
 }
 
 fn result(

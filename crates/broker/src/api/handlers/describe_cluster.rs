@@ -1,4 +1,4 @@
-//! DescribeCluster: who is in the cluster (KIP-700).
+//! Handles DescribeCluster, which lists the cluster's brokers (KIP-700).
 
 use std::sync::Arc;
 
@@ -19,12 +19,13 @@ use crate::api::{
     broker::Broker, reachable_brokers::ReachableBrokers, request_context::RequestContext,
 };
 
-/// Clients ask for the brokers, or, on a listener of its own, for the controllers (KIP-919).
+/// The endpoint types: clients request the brokers, or, on a controller listener, the controllers
+/// (KIP-919).
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
-/// First version that tells of fenced brokers.
+/// The first version that reports fenced brokers.
 const FENCED_FROM: i16 = 2;
-/// Every operation on a cluster, as bits: all are allowed where nobody says otherwise.
+/// The bit mask of all cluster operations. Without an authorizer, all are allowed.
 pub(crate) const CLUSTER_OPERATIONS: i32 = 0b1_1111_1010_0000;
 
 pub(crate) fn handle(
@@ -42,7 +43,7 @@ pub(crate) fn handle(
         let response = DescribeClusterResponse::default()
             .with_error_code(context.error(&broker.metrics, code))
             .with_error_message(Some(StrBytes::from_static_str(code.text())));
-        return Ok(context.answer(&broker.metrics, &response));
+        return Ok(context.respond(&broker.metrics, &response));
     }
     let image = broker.image.load();
     let reachable = ReachableBrokers::of(&image, context.listener());
@@ -53,7 +54,7 @@ pub(crate) fn handle(
     if request.include_cluster_authorized_operations {
         response.cluster_authorized_operations = CLUSTER_OPERATIONS;
     }
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 fn brokers(

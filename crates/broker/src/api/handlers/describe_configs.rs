@@ -1,4 +1,5 @@
-//! DescribeConfigs: settings of topics and of this broker, each with where it comes from.
+//! Handles DescribeConfigs: the settings of topics and of this broker, with the source of each
+//! value.
 
 use std::{cell::LazyCell, collections::BTreeSet, ops::Deref, sync::Arc};
 
@@ -25,7 +26,7 @@ use tidelog_types::{
 use crate::{
     api::{
         broker::Broker,
-        config_resource::{self, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, Refusal},
+        config_resource::{self, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, ResourceError},
         request_context::{RequestContext, message},
     },
     config::{
@@ -34,14 +35,14 @@ use crate::{
     },
 };
 
-/// Bytes of one answer; what would come behind them is refused.
-const ANSWER_BYTES_MAX: usize = 32 << 20;
+/// The size limit of a response. Resources beyond it get an error.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// First version with types and documentation (KIP-569).
 const TYPES_FROM: i16 = 3;
 
-/// Where a value comes from, with Kafka's numbers.
+/// The source of a setting's value, numbered as in Kafka's `ConfigSource`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum ConfigSource {
     Topic = 1,
     DynamicBroker = 2,
     DynamicDefaultBroker = 3,
@@ -49,19 +50,19 @@ pub(crate) enum Source {
     Default = 5,
 }
 
-/// One setting as it is told.
+/// One setting in a DescribeConfigs response.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Described {
+pub(crate) struct DescribedConfig {
     pub property: &'static Property,
     pub value: String,
-    pub source: Source,
+    pub source: ConfigSource,
     pub read_only: bool,
-    /// From the one that holds to the default, with the key that each has at its level.
+    /// The setting's values in order of precedence, from the effective one to the default.
     pub synonyms: Vec<Synonym>,
 }
 
-/// A value at one of its places: the key that it has there, the value, and the place.
-pub(crate) type Synonym = (&'static str, String, Source);
+/// A setting's value at one level: its key at that level, the value, and the source.
+pub(crate) type Synonym = (&'static str, String, ConfigSource);
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -77,8 +78,8 @@ pub(crate) fn handle(
     for resource in &request.resources {
         let is_new = seen.insert((resource.resource_type, &resource.resource_name));
         let described = match is_new {
-            _ if bytes >= ANSWER_BYTES_MAX => {
-                let text = format!("an answer has at most {ANSWER_BYTES_MAX} bytes");
+            _ if bytes >= RESPONSE_BYTES_MAX => {
+                let text = format!("an answer has at most {RESPONSE_BYTES_MAX} bytes");
                 Err((ErrorCode::PolicyViolation, text))
             }
             false => Err((ErrorCode::InvalidRequest, "named twice".to_owned())),
@@ -89,7 +90,7 @@ pub(crate) fn handle(
         results.push(result);
     }
     let response = DescribeConfigsResponse::default().with_results(results);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 fn result(
@@ -97,20 +98,20 @@ fn result(
     context: &RequestContext,
     request: &DescribeConfigsRequest,
     resource: &DescribeConfigsResource,
-    described: Result<Vec<Described>, Refusal>,
+    described: Result<Vec<DescribedConfig>, ResourceError>,
 ) -> DescribeConfigsResult {
     let result = DescribeConfigsResult::default()
         .with_resource_type(resource.resource_type)
         .with_resource_name(resource.resource_name.clone());
     match described {
         Ok(described) => {
-            // To name none is to ask for all, as with Kafka.
+            // An empty key list requests all settings, as in Kafka.
             let keys = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty());
             let keys: Option<BTreeSet<&str>> =
                 keys.map(|keys| keys.iter().map(StrBytes::as_str).collect());
             let is_wanted = |key| keys.as_ref().is_none_or(|keys| keys.contains(key));
             let wanted = described.into_iter().filter(|d| is_wanted(d.property.key));
-            let configs = wanted.map(|d| told(request, context.version(), d)).collect();
+            let configs = wanted.map(|d| to_wire(request, context.version(), d)).collect();
             result.with_configs(configs).with_error_message(None)
         }
         Err((code, text)) => result
@@ -124,16 +125,16 @@ fn describe(
     image: &MetadataImage,
     defaults: &impl Deref<Target = TopicDefaults>,
     wanted: &DescribeConfigsResource,
-) -> Result<Vec<Described>, Refusal> {
+) -> Result<Vec<DescribedConfig>, ResourceError> {
     let me = broker.identity.node_id;
     let kind = match wanted.resource_type {
-        // Nothing of its own is set for them, and nothing can be.
+        // These resources have no settings, and none can be set.
         CLIENT_METRICS | GROUP => return Ok(Vec::new()),
         // Every broker describes its own loggers.
         BROKER_LOGGER => BROKER,
         other => other,
     };
-    match config_resource::known_here(me, kind, &wanted.resource_name)? {
+    match config_resource::local_resource(me, kind, &wanted.resource_name)? {
         _ if wanted.resource_type == BROKER_LOGGER => Ok(Vec::new()),
         ConfigResource::Topic(name) => {
             let code = ErrorCode::UnknownTopicOrPartition;
@@ -148,19 +149,21 @@ fn describe(
     }
 }
 
-/// What topics have that were given no settings: worked out once for all that a request names.
+/// The settings that topics inherit. Computed once for all topics in a request.
 pub(crate) struct TopicDefaults {
-    /// In the order of their keys: the value, and the places that give one.
+    /// Each setting's inherited value and synonyms, in key order.
     inherited: Vec<(&'static Property, String, Vec<Synonym>)>,
-    /// The cluster's default minimum, if it applies. It depends on a topic's replicas.
+    /// The cluster's default `min.insync.replicas`, if it applies. It depends on a topic's replica
+    /// count.
     min_insync: Option<MinInsync>,
 }
 
 impl TopicDefaults {
     pub(crate) fn of(broker: &Broker, image: &MetadataImage) -> TopicDefaults {
-        let defaults = topic_defaults(&broker.settings_now(image));
+        let defaults = topic_defaults(&broker.effective_settings(image));
         let inherited = TopicSettings::PROPERTIES.iter().map(|property| {
-            // A broker's setting may have another unit: hours, where the topic's has milliseconds.
+            // The broker setting may have a different unit, such as hours where the topic setting
+            // has milliseconds.
             let value = defaults.get(property.key).expect("a known key");
             (property, value, inherited(broker, image, property))
         });
@@ -168,66 +171,71 @@ impl TopicDefaults {
         TopicDefaults { inherited: inherited.collect(), min_insync }
     }
 
-    /// The settings of a topic that was given these, in the order of their keys. `replicas` counts
-    /// those of the partition that has the fewest.
-    pub(crate) fn topic(&self, overrides: &[(&str, &str)], replicas: usize) -> Vec<Described> {
+    /// Describes the settings of a topic with these overrides, in key order. `replicas` is the
+    /// smallest replica count among its partitions.
+    pub(crate) fn topic(
+        &self,
+        overrides: &[(&str, &str)],
+        replicas: usize,
+    ) -> Vec<DescribedConfig> {
         let described = self.inherited.iter().map(|(property, value, inherited)| {
             let (mut value, mut inherited) = (value.clone(), inherited.clone());
             if let Some(min_insync) = self.min_insync.filter(|_| property.key == MIN_INSYNC) {
                 value = min_insync.for_replicas(replicas).to_string();
                 if value == property.default {
-                    inherited = vec![(property.key, value.clone(), Source::Default)];
+                    inherited = vec![(property.key, value.clone(), ConfigSource::Default)];
                 }
             }
             let set = overrides.iter().find(|(key, _)| *key == property.key);
-            let own = set.map(|(_, value)| (property.key, (*value).to_owned(), Source::Topic));
+            let own =
+                set.map(|(_, value)| (property.key, (*value).to_owned(), ConfigSource::Topic));
             let synonyms = own.into_iter().chain(inherited).collect();
-            let described = Described::of(property, false, synonyms);
+            let described = DescribedConfig::of(property, false, synonyms);
             match set {
                 Some(_) => described,
-                None => Described { value, ..described },
+                None => DescribedConfig { value, ..described },
             }
         });
         described.collect()
     }
 }
 
-/// The places that give a topic's setting a value where the topic does not.
+/// Returns the broker-level synonyms that a topic setting falls back to.
 fn inherited(broker: &Broker, image: &MetadataImage, property: &'static Property) -> Vec<Synonym> {
     let of_broker = topic_config::broker_synonyms(property.key).iter();
     let of_broker = of_broker.filter_map(|synonym| NodeSettings::property(synonym.key));
-    let places = of_broker.map(|of_broker| broker_synonyms(broker, image, of_broker));
-    // Of several keys only the last one's default is told, as in Kafka.
-    let mut default = (property.key, property.default.to_owned(), Source::Default);
+    let levels = of_broker.map(|of_broker| broker_synonyms(broker, image, of_broker));
+    // With several broker keys, only the last key's default is reported, as in Kafka.
+    let mut default = (property.key, property.default.to_owned(), ConfigSource::Default);
     let mut synonyms = Vec::new();
-    for mut places in places {
-        default = places.pop().expect("a setting has a default");
-        synonyms.append(&mut places);
+    for mut levels in levels {
+        default = levels.pop().expect("a setting has a default");
+        synonyms.append(&mut levels);
     }
     synonyms.push(default);
     synonyms
 }
 
-/// This node's settings, in the order of its tables.
-fn node(broker: &Broker, image: &MetadataImage) -> Vec<Described> {
+/// Describes this node's settings, in table order.
+fn node(broker: &Broker, image: &MetadataImage) -> Vec<DescribedConfig> {
     let described = NodeSettings::properties().map(|property| {
         let synonyms = broker_synonyms(broker, image, property);
-        Described::of(property, !property.dynamic, synonyms)
+        DescribedConfig::of(property, !property.dynamic, synonyms)
     });
     described.collect()
 }
 
-/// What was changed for every broker while they run, and nothing else.
-fn all_nodes(broker: &Broker, image: &MetadataImage) -> Vec<Described> {
+/// Describes only the cluster-wide dynamic broker defaults.
+fn all_nodes(broker: &Broker, image: &MetadataImage) -> Vec<DescribedConfig> {
     let described = node(broker, image).into_iter().filter_map(|mut described| {
-        described.synonyms.retain(|(.., source)| *source == Source::DynamicDefaultBroker);
-        let Described { property, read_only, synonyms, .. } = described;
-        (!synonyms.is_empty()).then(|| Described::of(property, read_only, synonyms))
+        described.synonyms.retain(|(.., source)| *source == ConfigSource::DynamicDefaultBroker);
+        let DescribedConfig { property, read_only, synonyms, .. } = described;
+        (!synonyms.is_empty()).then(|| DescribedConfig::of(property, read_only, synonyms))
     });
     described.collect()
 }
 
-/// The places that give a broker's setting a value, the one that holds first.
+/// Returns the synonyms of a broker setting, highest precedence first.
 fn broker_synonyms(
     broker: &Broker,
     image: &MetadataImage,
@@ -235,40 +243,46 @@ fn broker_synonyms(
 ) -> Vec<Synonym> {
     let key = property.key;
     let resources = dynamic_config::resources(broker.identity.node_id);
-    let changed = resources.iter().zip([Source::DynamicBroker, Source::DynamicDefaultBroker]);
+    let changed =
+        resources.iter().zip([ConfigSource::DynamicBroker, ConfigSource::DynamicDefaultBroker]);
     let changed = changed.filter_map(|(resource, source)| {
-        let value = dynamic_config::changed(image, resource, key)?;
+        let value = dynamic_config::dynamic_value(image, resource, key)?;
         Some((key, value.to_owned(), source))
     });
     let mut synonyms: Vec<Synonym> = changed.collect();
-    // The stored minimum overrides this node's setting, but the stored factor does not.
+    // The cluster's stored `min.insync.replicas` overrides this node's setting. The stored
+    // replication factor does not.
     if let Some(defaults) = image.configs().min_insync_defaults().filter(|_| key == MIN_INSYNC) {
         let value = defaults.min_insync_replicas.to_string();
-        synonyms.push((key, value, Source::DynamicDefaultBroker));
+        synonyms.push((key, value, ConfigSource::DynamicDefaultBroker));
     }
     if broker.settings.is_explicit(key) {
         let value = broker.settings.get(key).expect("a key of the tables");
-        synonyms.push((key, value, Source::StaticBroker));
+        synonyms.push((key, value, ConfigSource::StaticBroker));
     }
     let stored = image.configs().cluster_defaults().filter(|_| key == "default.replication.factor");
     let stored = stored.map(|defaults| defaults.replication_factor.to_string());
-    synonyms.push((key, stored.unwrap_or_else(|| property.default.to_owned()), Source::Default));
+    synonyms.push((
+        key,
+        stored.unwrap_or_else(|| property.default.to_owned()),
+        ConfigSource::Default,
+    ));
     synonyms
 }
 
-impl Described {
-    fn of(property: &'static Property, read_only: bool, synonyms: Vec<Synonym>) -> Described {
+impl DescribedConfig {
+    fn of(property: &'static Property, read_only: bool, synonyms: Vec<Synonym>) -> DescribedConfig {
         let (_, value, source) = synonyms.first().cloned().expect("a setting has a value");
-        Described { property, value, source, read_only, synonyms }
+        DescribedConfig { property, value, source, read_only, synonyms }
     }
 }
 
-fn told(
+fn to_wire(
     request: &DescribeConfigsRequest,
     version: i16,
-    described: Described,
+    described: DescribedConfig,
 ) -> DescribeConfigsResourceResult {
-    let Described { property, value, source, read_only, synonyms } = described;
+    let DescribedConfig { property, value, source, read_only, synonyms } = described;
     let synonym = |(key, value, source): Synonym| {
         DescribeConfigsSynonym::default()
             .with_name(StrBytes::from_static_str(key))
@@ -293,7 +307,7 @@ fn told(
     result
 }
 
-/// Kafka's number of a setting's type.
+/// Returns Kafka's `ConfigType` number for a setting's type.
 fn kind_number(kind: Kind) -> i8 {
     match kind {
         Kind::Boolean => 1,

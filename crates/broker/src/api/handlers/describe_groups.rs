@@ -1,4 +1,4 @@
-//! DescribeGroups: groups, looked at closely.
+//! Handles DescribeGroups, which returns the state and members of groups.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,16 +22,16 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{PATIENCE, Question, Said, ask},
+    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::groups::{string, text, unexpected},
     request_context::RequestContext,
 };
 
-/// First version that tells of static members (KIP-345).
+/// The first version that reports static members (KIP-345).
 const INSTANCE_ID_FROM: i16 = 4;
-/// First version in which an unknown group is an error, with words (KIP-1043).
+/// The first version in which an unknown group is an error with a message (KIP-1043).
 const NOT_FOUND_FROM: i16 = 6;
-/// Every operation on a group, as bits: all are allowed where nobody says otherwise.
+/// The bit mask of all group operations. Without an authorizer, all are allowed.
 const GROUP_OPERATIONS: i32 = 0b1101_0100_1000;
 
 pub(crate) fn handle(
@@ -42,70 +42,76 @@ pub(crate) fn handle(
     let request: DescribeGroupsRequest = request::decode(context.version(), body)?;
     context.check_items(request.groups.len())?;
     let mut seen = BTreeSet::new();
-    let questions = request.groups.iter().map(|group_id| {
+    let calls = request.groups.iter().map(|group_id| {
         let describe = GroupRequest::Describe { group_id: string(group_id) };
-        // Each answer may be as large as a group.
+        // Reject duplicates, because each result may be as large as the whole group.
         match seen.insert(group_id.as_str()) {
-            true => Question::Of(string(group_id), describe),
-            false => Question::Known(ErrorCode::InvalidRequest),
+            true => GroupCall::ForGroup(string(group_id), describe),
+            false => GroupCall::Failed(ErrorCode::InvalidRequest),
         }
     });
-    let questions = questions.collect();
-    let told = Arc::clone(broker);
-    Ok(ask(broker, questions, Some(PATIENCE), move |said| {
-        let groups = request.groups.iter().zip(said).map(|(group_id, said)| {
-            let answer = answer(&told, &context, group_id.clone(), said);
-            match request.include_authorized_operations && answer.error_code == 0 {
-                true => answer.with_authorized_operations(GROUP_OPERATIONS),
-                false => answer,
+    let calls = calls.collect();
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |result| {
+        let groups = request.groups.iter().zip(result).map(|(group_id, result)| {
+            let group = group_result(&owner, &context, group_id.clone(), result);
+            match request.include_authorized_operations && group.error_code == 0 {
+                true => group.with_authorized_operations(GROUP_OPERATIONS),
+                false => group,
             }
         });
         let response = DescribeGroupsResponse::default().with_groups(groups.collect());
-        context.encode(&told.metrics, &response)
+        context.encode(&owner.metrics, &response)
     }))
 }
 
-fn answer(broker: &Broker, context: &RequestContext, group_id: GroupId, said: Said) -> WireGroup {
-    let described = match said {
+fn group_result(
+    broker: &Broker,
+    context: &RequestContext,
+    group_id: GroupId,
+    result: ShardResult,
+) -> WireGroup {
+    let described = match result {
         Ok(GroupResponse::Describe(described)) => described,
         Ok(other) => Err(unexpected(&other)),
         Err(code) => Err(code),
     };
-    let answer = WireGroup::default().with_group_id(group_id);
+    let group = WireGroup::default().with_group_id(group_id);
     match described {
-        Ok(described) => found(context.version(), answer, described),
-        Err(code) => missed(broker, context, answer, code),
+        Ok(described) => with_description(context.version(), group, described),
+        Err(code) => with_error(broker, context, group, code),
     }
 }
 
-fn found(version: i16, answer: WireGroup, described: DescribedGroup) -> WireGroup {
+fn with_description(version: i16, group: WireGroup, described: DescribedGroup) -> WireGroup {
     let members = described.members.into_iter().map(|described| member(version, described));
-    answer
+    group
         .with_group_state(StrBytes::from_static_str(described.state))
         .with_protocol_type(text(described.protocol_type))
         .with_protocol_data(text(described.protocol_name))
         .with_members(members.collect())
 }
 
-/// Old versions tell of an unknown group as of one that is dead.
-fn missed(
+/// Builds the result for a group that can't be described. Old versions report an unknown group as
+/// `Dead`.
+fn with_error(
     broker: &Broker,
     context: &RequestContext,
-    answer: WireGroup,
+    group: WireGroup,
     code: ErrorCode,
 ) -> WireGroup {
     let dead = || StrBytes::from_static_str("Dead");
     if code != ErrorCode::GroupIdNotFound {
-        return answer.with_error_code(context.error(&broker.metrics, code));
+        return group.with_error_code(context.error(&broker.metrics, code));
     }
     if context.version() < NOT_FOUND_FROM {
-        return answer.with_group_state(dead());
+        return group.with_group_state(dead());
     }
-    let words = format!("Group {} not found.", answer.group_id.as_str());
-    answer
+    let not_found = format!("Group {} not found.", group.group_id.as_str());
+    group
         .with_group_state(dead())
         .with_error_code(context.error(&broker.metrics, code))
-        .with_error_message(Some(crate::api::request_context::message(words)))
+        .with_error_message(Some(crate::api::request_context::message(not_found)))
 }
 
 fn member(version: i16, described: DescribedMember) -> WireMember {

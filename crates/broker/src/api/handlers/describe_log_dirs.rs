@@ -1,4 +1,5 @@
-//! DescribeLogDirs: how much of this broker's one directory each partition takes (KIP-113).
+//! Handles DescribeLogDirs: the size of each partition in this broker's only log directory
+//! (KIP-113).
 
 use std::{collections::BTreeMap, path, sync::Arc};
 
@@ -28,7 +29,7 @@ use crate::{
 const DISK_BYTES_FROM: i16 = 4;
 /// First version with tagged fields.
 const TAGGED_FIELDS_FROM: i16 = 2;
-/// A size that nobody knows.
+/// The wire value for an unknown size.
 const UNKNOWN_BYTES: i64 = -1;
 
 pub(crate) fn handle(
@@ -41,7 +42,7 @@ pub(crate) fn handle(
     context.check_items(wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
     let topics = broker.replicas.topics();
     let described = match &request.topics {
-        None => topics.iter().map(|topic| described(topic, topic.logs_here())).collect(),
+        None => topics.iter().map(|topic| described(topic, topic.local_partitions())).collect(),
         Some(wanted) => named(&topics, wanted),
     };
     let mut result = DescribeLogDirsResult::default()
@@ -63,10 +64,11 @@ pub(crate) fn handle(
         true => response.with_unknown_tagged_fields(loss.to_tagged_fields()),
         false => response,
     };
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-/// What a request names, each topic and partition once; what is not here is left out, as in Kafka.
+/// Describes the requested partitions, each once. Partitions that this broker doesn't host are
+/// omitted, as in Kafka.
 fn named(topics: &Topics, wanted: &[DescribableLogDirTopic]) -> Vec<DescribeLogDirsTopic> {
     let mut partitions: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
     for topic in wanted {
@@ -97,7 +99,7 @@ fn described<'a>(
     DescribeLogDirsTopic::default().with_name(name).with_partitions(partitions)
 }
 
-/// `log.dirs` as an absolute path: tools show it, and compare it between brokers.
+/// Returns `log.dirs` as an absolute path, because tools display it and compare it between brokers.
 pub(crate) fn log_dir(broker: &Broker) -> String {
     let dir = &broker.settings.broker.log_dirs;
     path::absolute(dir).map_or_else(|_| dir.clone(), |dir| dir.display().to_string())

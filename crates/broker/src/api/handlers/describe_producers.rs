@@ -1,8 +1,8 @@
-//! DescribeProducers: which idempotent producers a partition remembers (KIP-664), answered once
-//! all that they wrote is safe.
+//! Handles DescribeProducers (KIP-664), which lists a partition's idempotent producers once their
+//! writes are committed.
 //!
-//! A connection may ask hundreds of times without reading. So nothing is looked up before the
-//! answer is the connection's next, and what waits for a sync counts towards the bound on replies.
+//! A connection may pipeline hundreds of requests without reading. So nothing is looked up until
+//! the response is next on its connection, and a waiting response counts against the reply budget.
 
 use std::{
     sync::Arc,
@@ -20,7 +20,7 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_net::{
-    ReplyRoom,
+    ReplyReservation,
     service::{CloseReason, Handled, PendingReply, Reply},
 };
 use tidelog_protocol::{Outgoing, RequestError, request};
@@ -29,7 +29,8 @@ use tidelog_types::{ErrorCode, LeaderEpoch};
 
 use crate::{
     api::{
-        broker::Broker, pending_reply::PATIENCE, replica_selector, request_context::RequestContext,
+        broker::Broker, pending_reply::DEFAULT_TIMEOUT, replica_selector,
+        request_context::RequestContext,
     },
     partition::{
         Partition,
@@ -38,9 +39,10 @@ use crate::{
     },
 };
 
-/// Producers of one answer; partitions behind them are refused. Each takes 37 bytes.
+/// The maximum number of producers in a response, at 37 bytes each. Partitions beyond it get an
+/// error.
 const PRODUCERS_MAX: usize = 500_000;
-/// There are no transactions: no coordinator wrote, and nothing is open.
+/// Transactions are unsupported, so no producer has a coordinator epoch or an open transaction.
 const NO_COORDINATOR_EPOCH: i32 = -1;
 const NO_TRANSACTION: i64 = -1;
 
@@ -55,77 +57,79 @@ pub(crate) fn handle(
     let connection = &context.connection().info;
     Ok(Handled::Reply(Reply::Pending(Box::new(DescribeProducers {
         broker: Arc::clone(broker),
-        deadline: context.started().checked_add(PATIENCE),
-        room: ReplyRoom::new(&connection.replies, connection.id),
+        deadline: context.started().checked_add(DEFAULT_TIMEOUT),
+        memory: ReplyReservation::new(&connection.replies, connection.id),
         context,
         topics: request.topics,
-        found: None,
+        snapshot: None,
     }))))
 }
 
-/// An answer that waits until it is the next, then for room, then until all it tells of is safe.
+/// A pending response. It waits to be next on its connection, then for reply memory, then for the
+/// reported writes to be committed.
 struct DescribeProducers {
     broker: Arc<Broker>,
     context: RequestContext,
     topics: Vec<TopicRequest>,
-    room: ReplyRoom,
-    found: Option<Found>,
+    memory: ReplyReservation,
+    snapshot: Option<ProducerSnapshot>,
     deadline: Option<Instant>,
 }
 
-/// What the partitions remembered when they were asked, in the order of the request.
-struct Found {
+/// The producers of each partition at the time of the lookup, in request order.
+struct ProducerSnapshot {
     producers: Vec<Vec<ActiveProducer>>,
-    /// Tells of each partition whether all that its producers wrote is safe, or why there is
-    /// nothing to tell. What Produce waits with.
+    /// Completes each partition once its producers' writes are committed, or with an error. Produce
+    /// uses the same kind of wait.
     wait: Arc<ProduceWait>,
 }
 
-impl Found {
+impl ProducerSnapshot {
     fn bytes(&self) -> u64 {
         let count: usize = self.producers.iter().map(Vec::len).sum();
         (count * size_of::<ActiveProducer>()) as u64
     }
 
-    /// For each partition its producers, or why there is nothing to tell.
+    /// Returns each partition's error code and producers.
     fn outcomes(self) -> impl Iterator<Item = (ErrorCode, Vec<ActiveProducer>)> {
-        let Found { producers, wait } = self;
+        let ProducerSnapshot { producers, wait } = self;
         producers.into_iter().enumerate().map(move |(slot, found)| (wait.outcome(slot), found))
     }
 }
 
 impl DescribeProducers {
-    fn find(&self) -> Found {
+    fn find(&self) -> ProducerSnapshot {
         let topics = self.broker.replicas.topics();
         let partitions = self.topics.iter().map(|topic| topic.partition_indexes.len()).sum();
         let wait = ProduceWait::new(partitions);
-        let mut room = PRODUCERS_MAX;
+        let mut producers_left = PRODUCERS_MAX;
         let wanted = self.topics.iter().flat_map(|topic| {
             let indexes = topic.partition_indexes.iter();
             indexes.map(move |index| (&topic.name, *index))
         });
         let found = wanted.enumerate().map(|(slot, (topic, index))| {
             let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot };
-            producers(&topics, topic, index, &mut room, waiter)
+            producers(&topics, topic, index, &mut producers_left, waiter)
         });
-        Found { producers: found.collect(), wait }
+        ProducerSnapshot { producers: found.collect(), wait }
     }
 
     fn finish(&mut self) -> Result<Outgoing, CloseReason> {
-        let mut outcomes = self.found.take().into_iter().flat_map(Found::outcomes);
-        let mut answer = |index| {
+        let mut outcomes = self.snapshot.take().into_iter().flat_map(ProducerSnapshot::outcomes);
+        let mut respond_for = |index| {
             let (code, producers) = outcomes.next().unwrap_or((ErrorCode::RequestTimedOut, vec![]));
-            self.answer(index, code, producers)
+            self.partition_response(index, code, producers)
         };
         let topics = self.topics.iter().map(|topic| {
-            let partitions = topic.partition_indexes.iter().map(|index| answer(*index)).collect();
+            let partitions =
+                topic.partition_indexes.iter().map(|index| respond_for(*index)).collect();
             TopicResponse::default().with_name(topic.name.clone()).with_partitions(partitions)
         });
         let response = DescribeProducersResponse::default().with_topics(topics.collect());
         self.context.encode(&self.broker.metrics, &response)
     }
 
-    fn answer(
+    fn partition_response(
         &self,
         index: i32,
         code: ErrorCode,
@@ -133,8 +137,8 @@ impl DescribeProducers {
     ) -> PartitionResponse {
         let answer = PartitionResponse::default().with_partition_index(index);
         if code == ErrorCode::None {
-            let told = producers.into_iter().map(told).collect();
-            return answer.with_error_message(None).with_active_producers(told);
+            let states = producers.into_iter().map(to_wire).collect();
+            return answer.with_error_message(None).with_active_producers(states);
         }
         answer
             .with_error_code(self.context.error(&self.broker.metrics, code))
@@ -146,14 +150,14 @@ impl PendingReply for DescribeProducers {
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
         const BYTES_MAX: u64 = (PRODUCERS_MAX * size_of::<ActiveProducer>()) as u64;
         let found = loop {
-            if let Some(found) = &self.found {
+            if let Some(found) = &self.snapshot {
                 break found;
             }
-            if self.room.take(BYTES_MAX).is_some() {
+            if self.memory.reserve(BYTES_MAX).is_some() {
                 let found = self.find();
-                self.room.settle(found.bytes());
-                self.found = Some(found);
-            } else if self.room.wait(context.waker()) {
+                self.memory.resize(found.bytes());
+                self.snapshot = Some(found);
+            } else if self.memory.wait(context.waker()) {
                 return Poll::Pending;
             }
         };
@@ -170,23 +174,23 @@ impl PendingReply for DescribeProducers {
     }
 }
 
-/// The producers that a partition remembers. The waiter is told once all that they wrote is safe,
-/// or why there is nothing to tell.
+/// Returns a partition's producers. Completes the waiter once their writes are committed, or with
+/// an error.
 fn producers(
     topics: &Topics,
     topic: &str,
     index: i32,
-    room: &mut usize,
+    producers_left: &mut usize,
     waiter: ProduceWaiter,
 ) -> Vec<ActiveProducer> {
-    match find(topics, topic, index, room) {
-        // As in Kafka, any replica responds. A follower doesn't wait for the others.
-        Ok((partition, producers)) if !partition.is_led() => {
+    match find(topics, topic, index, producers_left) {
+        // As in Kafka, any replica responds. A follower doesn't wait for other replicas.
+        Ok((partition, producers)) if !partition.is_leader() => {
             waiter.complete(ErrorCode::None);
             producers
         }
         Ok((partition, producers)) => {
-            partition.await_safe(LeaderEpoch::NONE, waiter);
+            partition.await_committed(LeaderEpoch::NONE, waiter);
             producers
         }
         Err(code) => {
@@ -200,16 +204,17 @@ fn find<'a>(
     topics: &'a Topics,
     topic: &str,
     index: i32,
-    room: &mut usize,
+    producers_left: &mut usize,
 ) -> Result<(&'a Partition, Vec<ActiveProducer>), ErrorCode> {
     let partition = topics.named(topic).and_then(|topic| replica_selector::readable(topic, index));
     let partition = partition.map_err(|error| error.error_code())?;
     let producers = partition.producers();
-    *room = room.checked_sub(producers.len()).ok_or(ErrorCode::PolicyViolation)?;
+    *producers_left =
+        producers_left.checked_sub(producers.len()).ok_or(ErrorCode::PolicyViolation)?;
     Ok((partition, producers))
 }
 
-fn told(producer: ActiveProducer) -> ProducerState {
+fn to_wire(producer: ActiveProducer) -> ProducerState {
     ProducerState::default()
         .with_producer_id(producer.producer_id.0.into())
         .with_producer_epoch(i32::from(producer.producer_epoch.0))

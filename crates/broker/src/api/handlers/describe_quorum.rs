@@ -1,7 +1,8 @@
-//! DescribeQuorum: who keeps the metadata, and how far each has come (KIP-595, KIP-836).
+//! Handles DescribeQuorum: the metadata voters and observers, and their progress (KIP-595,
+//! KIP-836).
 //!
-//! Kafka counts the metadata log in offsets, Raft in indexes that start at 1: an entry's index is
-//! told as its offset, and what comes after it as the end.
+//! Kafka counts the metadata log in offsets, Raft in indexes that start at 1. An entry's index is
+//! reported as its offset, and the next index as the log end offset.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,7 +33,7 @@ use crate::{
 const METADATA_TOPIC: &str = "__cluster_metadata";
 /// First version with messages, directories and addresses (KIP-853).
 const DIRECTORIES_FROM: i16 = 2;
-/// What clients are told of a broker, an offset or a time that nobody knows.
+/// The wire value for an unknown broker id, offset or timestamp.
 const UNKNOWN: i32 = -1;
 
 pub(crate) fn handle(
@@ -42,7 +43,7 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: DescribeQuorumRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.iter().map(|topic| 1 + topic.partitions.len()).sum())?;
-    // In this order nobody is ahead of the leader.
+    // Reading in this order ensures that no follower appears to be ahead of the leader.
     let (group, status) = (broker.raft.group(), broker.raft.status());
     let mut response = DescribeQuorumResponse::default().with_error_message(None);
     if status.role != Role::Leader {
@@ -50,11 +51,16 @@ pub(crate) fn handle(
         response = response.with_error_code(context.error(&broker.metrics, code));
         if context.version() >= DIRECTORIES_FROM {
             let found = without_leader(&broker.image.load(), &group, &status, |node| {
-                broker.cluster.as_ref()?.peers.heard_at(node).map(|heard_at| heard_at.elapsed())
+                broker
+                    .cluster
+                    .as_ref()?
+                    .peers
+                    .last_received_at(node)
+                    .map(|heard_at| heard_at.elapsed())
             });
             response = response.with_error_message(Some(StrBytes::from_string(found)));
         }
-        return Ok(context.answer(&broker.metrics, &response));
+        return Ok(context.respond(&broker.metrics, &response));
     }
     let quorum = Quorum {
         me: &broker.identity,
@@ -64,7 +70,8 @@ pub(crate) fn handle(
         now_ms: broker.clock.wall_ms(),
         version: context.version(),
     };
-    // Once, however often it is asked for: a few bytes ask for an answer about all nodes.
+    // Describe the quorum only once per request: each repeat costs a few bytes but would list all
+    // nodes.
     let mut described = Some(quorum.partition());
     for topic in request.topics {
         let is_metadata = topic.topic_name.as_str() == METADATA_TOPIC;
@@ -85,12 +92,13 @@ pub(crate) fn handle(
     if context.version() >= DIRECTORIES_FROM {
         let settings = &broker.settings.broker;
         let listeners = Listeners::read(settings).expect("the settings were checked before");
-        response.nodes = quorum.nodes(&listeners.for_nodes(settings).name);
+        response.nodes = quorum.nodes(&listeners.controller_listener(settings).name);
     }
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-/// What a node knows that hears no metadata leader: who votes, and whom it has heard lately.
+/// Builds the error message of a node without a reachable Raft leader: the voters, and when each
+/// last sent a message.
 fn without_leader(
     image: &MetadataImage,
     group: &GroupStatus,
@@ -119,9 +127,9 @@ fn without_leader(
     format!("this node {found} term {}. Voters: {}", status.term, voters.join(", "))
 }
 
-/// The metadata's Raft group at one moment, as its leader sees it.
+/// A snapshot of the metadata Raft group, as its leader sees it.
 struct Quorum<'a> {
-    /// The leader.
+    /// The leader's identity.
     me: &'a BrokerIdentity,
     group: &'a GroupStatus,
     status: &'a RaftStatus,
@@ -131,14 +139,14 @@ struct Quorum<'a> {
 }
 
 impl Quorum<'_> {
-    /// The metadata log.
+    /// Describes the metadata log's only partition.
     fn partition(&self) -> PartitionData {
         let leader = self.status.raft_id;
         let others = |ids: &[u64]| -> Vec<u64> {
             ids.iter().copied().filter(|raft_id| *raft_id != leader).collect()
         };
-        // Kafka's tool fails if the leader isn't among the voters. One that may not vote any more
-        // leads only until it has handed over.
+        // Kafka's tool fails if the leader isn't among the voters. A leader that was demoted leads
+        // only until it has handed over.
         let voters = [&[leader][..], &others(&self.group.voters)].concat();
         PartitionData::default()
             .with_error_message(None)
@@ -149,8 +157,8 @@ impl Quorum<'_> {
             .with_observers(self.replicas(&others(&self.group.learners)))
     }
 
-    /// By node. Where two directories have one `node.id`, the leader's stays in front: clients take
-    /// the first.
+    /// Describes replicas, sorted by node id. If two directories share a `node.id`, the leader's
+    /// comes first, because clients use the first.
     fn replicas(&self, raft_ids: &[u64]) -> Vec<ReplicaState> {
         let mut replicas: Vec<_> = raft_ids.iter().map(|raft_id| self.replica(*raft_id)).collect();
         replicas.sort_by_key(|replica| replica.replica_id.0);
@@ -164,13 +172,13 @@ impl Quorum<'_> {
             replica.replica_directory_id = uuid(directory_id);
         }
         if raft_id == self.status.raft_id {
-            // The leader has always just fetched from itself.
+            // The leader counts as having just fetched from itself.
             return replica
                 .with_log_end_offset(end_offset(self.status.last_index))
                 .with_last_fetch_timestamp(self.now_ms)
                 .with_last_caught_up_timestamp(self.now_ms);
         }
-        // Index 0: it has acknowledged nothing to this leader yet.
+        // A last index of 0 means that the peer has acknowledged nothing to this leader yet.
         let peer = self.group.peers.iter().find(|peer| peer.raft_id == raft_id);
         let Some(peer) = peer.filter(|peer| peer.last_index > 0) else {
             return replica.with_log_end_offset(UNKNOWN.into());
@@ -182,7 +190,7 @@ impl Quorum<'_> {
             .with_last_caught_up_timestamp(peer.caught_up_ms_ago.map_or(UNKNOWN.into(), ago))
     }
 
-    /// Whose Raft id it is, as far as the metadata says.
+    /// Returns the node id and directory id for a Raft id, if the metadata has them.
     fn node_and_directory(&self, raft_id: u64) -> (i32, Uuid) {
         if raft_id == self.status.raft_id {
             return (self.me.node_id.0, self.me.directory_id);
@@ -191,12 +199,12 @@ impl Quorum<'_> {
         if let Some(known) = brokers().find(|broker| broker.raft_id == Some(raft_id)) {
             return (known.broker_id.0, known.directories.first().copied().unwrap_or(Uuid::ZERO));
         }
-        // A lost directory counts until its node's new one has caught up.
+        // The Raft id of a lost directory remains until the node's new directory has caught up.
         let replaced = brokers().find(|broker| broker.replaced_raft_id == Some(raft_id));
         (replaced.map_or(UNKNOWN, |broker| broker.broker_id.0), Uuid::ZERO)
     }
 
-    /// Where each node of the group is reached: by other nodes, or by clients if it is alone.
+    /// Returns each member's controller endpoint, or the client endpoints of a standalone node.
     fn nodes(&self, controller_listener: &str) -> Vec<Node> {
         let is_member = |broker: &BrokerRegistration| {
             let GroupStatus { voters, learners, .. } = self.group;
@@ -222,7 +230,7 @@ fn listener(endpoint: &Endpoint) -> Listener {
         .with_port(endpoint.port)
 }
 
-/// The offset after the entry of this index.
+/// Returns the log end offset that follows the entry at `index`.
 fn end_offset(index: u64) -> i64 {
     i64::try_from(index + 1).unwrap_or(i64::MAX)
 }
@@ -240,7 +248,7 @@ mod tests {
     use super::*;
 
     const NOW_MS: i64 = 1_800_000_000_000;
-    const NOBODY: (i32, u8) = (-1, 0);
+    const UNKNOWN_NODE: (i32, u8) = (-1, 0);
 
     fn endpoint(listener: &str, port: u16) -> Endpoint {
         Endpoint {
@@ -251,7 +259,7 @@ mod tests {
         }
     }
 
-    /// The first byte of a broker's directory id is the broker's, the others are zero.
+    /// Returns a directory id whose first byte is the broker id and whose other bytes are zero.
     fn directory(broker_id: i32) -> Uuid {
         let mut id = [0; 16];
         id[0] = broker_id as u8;
@@ -301,14 +309,16 @@ mod tests {
         image(CLUSTER_LEVEL, brokers)
     }
 
-    /// Node and directory, the log's end, and how long ago it last fetched and was caught up.
-    type Told = ((i32, u8), i64, Option<i64>, Option<i64>);
-    /// A name, voters, learners, how far they are, and what is told of voters and observers.
-    type Case<'a> = (&'a str, &'a [u64], &'a [u64], Vec<PeerStatus>, Vec<Told>, Vec<Told>);
+    /// A replica's node and directory, its log end offset, and how long ago it last fetched and was
+    /// caught up.
+    type ReplicaSummary = ((i32, u8), i64, Option<i64>, Option<i64>);
+    /// A test case: name, voters, learners, their progress, and the expected voters and observers.
+    type Case<'a> =
+        (&'a str, &'a [u64], &'a [u64], Vec<PeerStatus>, Vec<ReplicaSummary>, Vec<ReplicaSummary>);
     /// Nodes and the ports of their listeners.
     type Ports<'a> = &'a [(i32, &'a [u16])];
 
-    fn told(replicas: &[ReplicaState]) -> Vec<Told> {
+    fn summarize(replicas: &[ReplicaState]) -> Vec<ReplicaSummary> {
         let ago = |at: i64| (at != -1).then_some(NOW_MS - at);
         let told = replicas.iter().map(|replica| {
             let who = (replica.replica_id.0, replica.replica_directory_id.as_bytes()[0]);
@@ -319,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn each_member_is_told_by_its_node_and_how_far_it_is() {
+    fn each_member_is_reported_with_its_node_and_progress() {
         let peer = |raft_id, last_index, silent_ms, caught_up_ms_ago| PeerStatus {
             raft_id,
             last_index,
@@ -359,7 +369,7 @@ mod tests {
                 &[5, 30],
                 &[],
                 vec![peer(5, 50, 1, Some(2))],
-                vec![(NOBODY, 51, Some(1), Some(2)), me],
+                vec![(UNKNOWN_NODE, 51, Some(1), Some(2)), me],
                 vec![],
             ),
             (
@@ -400,19 +410,19 @@ mod tests {
             let partition = quorum.partition();
             let leader = (partition.leader_id.0, partition.leader_epoch, partition.high_watermark);
             assert_eq!(leader, (2, 6, 49), "{name}");
-            assert_eq!(told(&partition.current_voters), expected_voters, "{name}");
-            assert_eq!(told(&partition.observers), expected_observers, "{name}");
+            assert_eq!(summarize(&partition.current_voters), expected_voters, "{name}");
+            assert_eq!(summarize(&partition.observers), expected_observers, "{name}");
         }
     }
 
     #[test]
-    fn a_node_is_told_once_with_the_address_for_other_nodes_where_it_has_one() {
-        let alone = |endpoints| image(1, vec![broker(1, None, endpoints)]);
+    fn each_node_is_listed_once_with_its_controller_endpoint_if_it_has_one() {
+        let standalone = |endpoints| image(1, vec![broker(1, None, endpoints)]);
         let clients = || vec![endpoint("IN", 1), endpoint("OUT", 2)];
         let cases: [(MetadataImage, &[u64], &[u64], Ports<'_>); 3] = [
-            (alone(clients()), &[40], &[], &[(1, &[1, 2])]),
+            (standalone(clients()), &[40], &[], &[(1, &[1, 2])]),
             (cluster(), &[40, 30, 20], &[], &[(1, &[101]), (2, &[102]), (3, &[103])]),
-            // Broker 4 is there with two directories, and nobody knows Raft id 5.
+            // Broker 4 appears with two directories, and Raft id 5 is unknown.
             (cluster(), &[40, 9, 5], &[10], &[(1, &[101]), (4, &[104])]),
         ];
         for (image, voters, learners, expected) in cases {
@@ -428,15 +438,15 @@ mod tests {
             };
             let nodes = quorum.nodes("CONTROLLER");
             let ports = |node: &Node| node.listeners.iter().map(|at| at.port).collect::<Vec<_>>();
-            let told: Vec<_> = nodes.iter().map(|node| (node.node_id.0, ports(node))).collect();
+            let actual: Vec<_> = nodes.iter().map(|node| (node.node_id.0, ports(node))).collect();
             let expected: Vec<_> =
                 expected.iter().map(|(id, ports)| (*id, ports.to_vec())).collect();
-            assert_eq!(told, expected);
+            assert_eq!(actual, expected);
         }
     }
 
     #[test]
-    fn a_node_without_a_leader_says_who_votes_and_whom_it_hears() {
+    fn a_node_without_a_leader_reports_the_voters_and_their_last_contact() {
         let group = GroupStatus { voters: vec![5, 20, 30, 40], ..GroupStatus::default() };
         let status = RaftStatus { raft_id: 40, term: 7, ..RaftStatus::default() };
         let heard_ago = |node| (node == BrokerId(2)).then_some(Duration::from_millis(12_340));

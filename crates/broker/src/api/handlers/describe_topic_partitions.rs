@@ -1,4 +1,4 @@
-//! DescribeTopicPartitions: topics page by page, each page ended by a cursor (KIP-966).
+//! Handles DescribeTopicPartitions, which describes topics in pages with a cursor (KIP-966).
 
 use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
@@ -22,22 +22,22 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    handlers::metadata::{TOPIC_OPERATIONS, is_lawful_name, uuid},
+    handlers::metadata::{TOPIC_OPERATIONS, is_valid_name, uuid},
     partition_state::{PartitionState, wire_ids},
     reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
 };
 
-/// Partitions of one answer at most. Kafka's `max.request.partition.size.limit`
+/// The maximum number of partitions in a response. Kafka's `max.request.partition.size.limit`
 const PARTITIONS_MAX: i32 = 2000;
 
-/// One answer while it is filled.
+/// One page of the response, while it is being filled.
 struct Page<'a> {
     image: &'a MetadataImage,
     reachable: ReachableBrokers<'a>,
     topics: Vec<TopicResponse>,
-    /// Partitions that still fit.
-    room: i32,
+    /// The number of partitions that still fit.
+    remaining: i32,
     next_cursor: Option<Cursor>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn handle(
         Some(cursor) => (cursor.topic_name.as_str(), cursor.partition_index),
     };
     if first_partition < 0 {
-        // The answer has no place for an error of the request as a whole.
+        // The response has no top-level error code, so close the connection.
         return Ok(Handled::Close(CloseReason::Malformed));
     }
     let image = broker.image.load();
@@ -61,7 +61,7 @@ pub(crate) fn handle(
         image: &image,
         reachable: ReachableBrokers::of(&image, context.listener()),
         topics: Vec::new(),
-        room: request.response_partition_limit.clamp(1, PARTITIONS_MAX),
+        remaining: request.response_partition_limit.clamp(1, PARTITIONS_MAX),
         next_cursor: None,
     };
     let first = |name: &str| if name == from { first_partition } else { 0 };
@@ -82,7 +82,7 @@ pub(crate) fn handle(
     let response = DescribeTopicPartitionsResponse::default()
         .with_topics(page.topics)
         .with_next_cursor(page.next_cursor);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 /// The page is full.
@@ -93,10 +93,10 @@ impl Page<'_> {
         if let Some(topic) = self.image.topics().get(name) {
             return self.add(topic, first);
         }
-        if self.room == 0 {
+        if self.remaining == 0 {
             return self.end_at(name, 0);
         }
-        let code = match is_lawful_name(name) {
+        let code = match is_valid_name(name) {
             true => ErrorCode::UnknownTopicOrPartition,
             false => ErrorCode::InvalidTopicException,
         };
@@ -106,28 +106,28 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// Adds a topic's partitions from `first` on, as far as there is room.
+    /// Adds a topic's partitions from `first` on, until the page is full.
     fn add(&mut self, topic: &TopicImage, first: i32) -> Result<(), Full> {
-        if self.room == 0 {
+        if self.remaining == 0 {
             return self.end_at(topic.name(), 0);
         }
         let skipped = usize::try_from(first).expect("it was checked before");
-        let room = usize::try_from(self.room).expect("room is never negative");
+        let remaining = usize::try_from(self.remaining).expect("room is never negative");
         let partitions: Vec<_> = topic
             .partitions()
             .skip(skipped)
-            .take(room)
+            .take(remaining)
             .map(|(index, registration)| self.partition(index, registration))
             .collect();
         let added = i32::try_from(partitions.len()).expect("no more than there was room for");
-        self.room -= added;
-        let told = TopicResponse::default()
+        self.remaining -= added;
+        let described = TopicResponse::default()
             .with_name(Some(topic_name(topic.name())))
             .with_topic_id(uuid(topic.topic_id()))
             .with_is_internal(is_internal_topic(topic.name()))
             .with_topic_authorized_operations(TOPIC_OPERATIONS)
             .with_partitions(partitions);
-        self.topics.push(told);
+        self.topics.push(described);
         match first.saturating_add(added) {
             next if next < topic.partition_count() => self.end_at(topic.name(), next),
             _ => Ok(()),
@@ -136,7 +136,7 @@ impl Page<'_> {
 
     fn partition(&self, index: i32, registration: &PartitionRegistration) -> PartitionResponse {
         let state = PartitionState::of(self.image, &self.reachable, registration);
-        // Kafka lists them only while the partition has no leader.
+        // Kafka lists the last known ELR only while the partition has no leader.
         let last_known_elr = registration.leader.map_or(&registration.last_known_elr[..], |_| &[]);
         PartitionResponse::default()
             .with_error_code(state.code.code())
@@ -150,7 +150,7 @@ impl Page<'_> {
             .with_offline_replicas(state.offline)
     }
 
-    /// The next page begins with this partition.
+    /// Ends the page with a cursor that points to this partition.
     fn end_at(&mut self, topic: &str, partition: i32) -> Result<(), Full> {
         let cursor = Cursor::default().with_topic_name(topic_name(topic));
         self.next_cursor = Some(cursor.with_partition_index(partition));

@@ -1,4 +1,4 @@
-//! ElectLeaders: a partition is to be led by its preferred replica (KIP-183), or by any (KIP-460).
+//! Handles ElectLeaders, for preferred (KIP-183) and unclean (KIP-460) elections.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::{
         pending_reply::{park, timeout},
         request_context::{RequestContext, message},
     },
-    metadata::controller_handle::Elected,
+    metadata::controller_handle::ElectionResult,
 };
 
 pub(crate) fn handle(
@@ -37,49 +37,50 @@ pub(crate) fn handle(
         0 => Election::Preferred,
         1 => Election::Unclean,
         _ => {
-            let asked = request.topic_partitions.as_deref().unwrap_or_default();
-            let response = refused(broker, &context, asked, ErrorCode::InvalidRequest);
-            return Ok(context.answer(&broker.metrics, &response));
+            let requested = request.topic_partitions.as_deref().unwrap_or_default();
+            let response = error_response(broker, &context, requested, ErrorCode::InvalidRequest);
+            return Ok(context.respond(&broker.metrics, &response));
         }
     };
-    let asked = request.topic_partitions.clone().unwrap_or_default();
+    let requested = request.topic_partitions.clone().unwrap_or_default();
     let partitions = request.topic_partitions.map(|topics| {
         let named = topics.iter().flat_map(|topic| {
             topic.partitions.iter().map(|partition| (topic.topic.to_string(), *partition))
         });
         named.collect::<Vec<_>>()
     });
-    // Of all partitions, only those are told that need an election.
+    // A request for all partitions reports only those that needed an election.
     let is_for_all = partitions.is_none();
     let receiver = broker.controller_for(&context).elect_leaders(partitions, election);
-    let (broker, patience) = (Arc::clone(broker), timeout(request.timeout_ms));
-    Ok(park(receiver, Some(patience), move |elected| {
+    let (broker, wait) = (Arc::clone(broker), timeout(request.timeout_ms));
+    Ok(park(receiver, Some(wait), move |elected| {
         let mut response = ElectLeadersResponse::default();
-        match elected.settled() {
+        match elected.into_result() {
             Ok(mut elected) => {
-                let is_needed = |one: &Elected| {
+                let is_needed = |one: &ElectionResult| {
                     !is_for_all || one.result != Err(ControllerError::ElectionNotNeeded)
                 };
                 elected.retain(is_needed);
                 let topics = elected.chunk_by(|one, next| one.topic == next.topic);
                 response.replica_election_results =
-                    topics.map(|elected| told(&broker, &context, elected)).collect();
+                    topics.map(|elected| topic_result(&broker, &context, elected)).collect();
             }
-            Err(code) => response = refused(&broker, &context, &asked, code),
+            Err(code) => response = error_response(&broker, &context, &requested, code),
         }
         context.encode(&broker.metrics, &response)
     }))
 }
 
-/// Version 0 has no place for an error but at each partition.
-fn refused(
+/// Builds an error response. Version 0 has no top-level error code, so each partition gets the
+/// code.
+fn error_response(
     broker: &Broker,
     context: &RequestContext,
-    asked: &[TopicPartitions],
+    requested: &[TopicPartitions],
     code: ErrorCode,
 ) -> ElectLeadersResponse {
     let code = context.error(&broker.metrics, code);
-    let results = asked.iter().map(|topic| {
+    let results = requested.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
             PartitionResult::default().with_partition_id(*partition).with_error_code(code)
         });
@@ -91,8 +92,12 @@ fn refused(
     response.with_error_code(if context.version() == 0 { 0 } else { code })
 }
 
-/// What became of one topic's partitions.
-fn told(broker: &Broker, context: &RequestContext, elected: &[Elected]) -> ReplicaElectionResult {
+/// Converts the election results of one topic.
+fn topic_result(
+    broker: &Broker,
+    context: &RequestContext,
+    elected: &[ElectionResult],
+) -> ReplicaElectionResult {
     let partitions = elected.iter().map(|elected| {
         let (code, text) = match &elected.result {
             Ok(()) => (ErrorCode::None, None),

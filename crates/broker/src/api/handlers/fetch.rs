@@ -1,12 +1,11 @@
-//! Fetch: read what is readable, wait where that is too little, answer.
+//! Handles Fetch: reads the partitions, waits if there is too little data, and responds.
 //!
-//! One machine for all of it: a round reads partitions in order, and may stop at one whose batches
-//! lie on disk; between rounds the request waits to be told of its partitions. A request in a
-//! session reads only those where anything happened, so that a long poll over thousands costs what
-//! changed.
+//! One state machine does all of this. A round reads the partitions in order, and may pause at one
+//! whose batches are on disk. Between rounds the request waits for its partitions to change. An
+//! incremental fetch reads only changed partitions, so idle ones cost a long poll nothing.
 //!
-//! Records take room of the bound on reply bytes before they are read. A request that is not its
-//! connection's next holds none of it and never asks the disk.
+//! Records reserve memory from the reply budget before they are read. A request that is not next on
+//! its connection holds no reservation and never reads from disk.
 
 mod round;
 mod subject;
@@ -27,27 +26,27 @@ use tidelog_protocol::{
 use tidelog_types::ErrorCode;
 
 use self::{
-    round::Round,
-    subject::{Subject, Wait},
+    round::ReadRound,
+    subject::{FetchScope, WaitRegistration},
 };
 use crate::{
     api::{
-        broker::Broker, leader_hints, pending_reply::timeout, replica_selector::Nearby,
+        broker::Broker, leader_hints, pending_reply::timeout, replica_selector::ReplicaSelector,
         request_context::RequestContext,
     },
     partition::{Partition, replica_manager::LookupError},
 };
 
-/// Longest wait for records. An empty answer tells a client that asks for more to ask again.
+/// The cap on `max_wait_ms`. A client that requested more gets an empty response and fetches again.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// How long a fetch waits for room for its reply, though its client would not: an answer without
-/// records that are there would make it ask again at once.
-const ROOM_WAIT: Duration = Duration::from_millis(100);
-/// Partitions that a request may cost without naming them, before it is the connection's next: its
-/// answer may be thousands of times as large as itself.
-const UNASKED_MAX: usize = 1000;
-/// First version whose clients know KAFKA_STORAGE_ERROR (KIP-112). Others would give up, and are
-/// sent to look for the leader again, as by Kafka.
+/// The minimum time that a fetch waits for reply memory, even with a shorter `max_wait_ms`. An
+/// empty response while records are available would make the client retry immediately.
+const MEMORY_WAIT: Duration = Duration::from_millis(100);
+/// The maximum number of session partitions that a request reads before it is next on its
+/// connection. The request doesn't list them, so its response may be thousands of times its size.
+const IMPLICIT_PARTITIONS_MAX: usize = 1000;
+/// The first version whose clients know `KAFKA_STORAGE_ERROR` (KIP-112). Older clients would fail
+/// on it, so they get `NOT_LEADER_OR_FOLLOWER`, as in Kafka.
 const STORAGE_ERROR_FROM: i16 = 6;
 
 pub(crate) fn handle(
@@ -56,78 +55,79 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request = FetchRequest::decode(context.version(), body)?;
-    let (subject, wanted) = match Subject::of(broker, &request, context.version()) {
+    let (scope, wanted) = match FetchScope::of(broker, &request, context.version()) {
         Ok(found) => found,
         Err(error) => {
-            let refusal = FetchResponse::failed(error.error_code());
-            let outgoing = encode(broker, &context, refusal);
+            let failed = FetchResponse::failed(error.error_code());
+            let outgoing = encode(broker, &context, failed);
             return Ok(Handled::Reply(Reply::Ready(outgoing)));
         }
     };
-    let mut fetch = Fetch::new(broker, context, &request, subject, wanted);
-    if fetch.subject.unasked_len() > UNASKED_MAX {
-        fetch.is_next = true; // when it is polled
+    let mut fetch = Fetch::new(broker, context, &request, scope, wanted);
+    if fetch.scope.implicit_len() > IMPLICIT_PARTITIONS_MAX {
+        fetch.is_next = true; // true by the time that the reply is polled
         return Ok(Handled::Reply(Reply::Pending(Box::new(fetch))));
     }
-    // Whoever answers later polls again with a waker of its own.
+    // If the reply is pending, the connection polls it again with a real waker.
     let polled = fetch.poll(&mut Context::from_waker(Waker::noop()));
-    fetch.is_next = true; // or will be, when it is polled again
+    fetch.is_next = true; // true by the time that the reply is polled again
     Ok(match polled {
         Poll::Ready(outgoing) => Handled::Reply(Reply::Ready(outgoing)),
         Poll::Pending => Handled::Reply(Reply::Pending(Box::new(fetch))),
     })
 }
 
-/// A fetch on its way to an answer.
+/// A Fetch request in progress.
 struct Fetch {
     broker: Arc<Broker>,
     context: RequestContext,
-    limits: Limits,
+    limits: FetchLimits,
     replies: Arc<ReplyBudget>,
-    /// Where the consumer would rather read.
-    nearby: Nearby,
+    /// The consumer's replica preference, for follower fetching.
+    nearby: ReplicaSelector,
     connection_id: u64,
-    /// Whether it is its connection's next reply, so that it may hold what others wait for.
+    /// Whether this is the next reply on its connection. Only then may it hold shared reply memory.
     is_next: bool,
-    subject: Subject,
-    wanted: Vec<Wanted>,
+    scope: FetchScope,
+    targets: Vec<FetchTarget>,
     state: FetchPhase,
-    /// `None` once it has passed: whatever is there is the answer.
+    /// When the wait for records ends. `None` once it has passed: the response then has whatever is
+    /// available.
     deadline: Option<Instant>,
-    /// Until when room is waited for beyond that; `None` once it has passed.
-    patience: Option<Instant>,
+    /// When the wait for reply memory ends, if that is after `deadline`. `None` once it has passed.
+    memory_deadline: Option<Instant>,
     waker: Waker,
 }
 
-/// What a client asks for, within what this broker allows.
+/// The client's fetch limits, capped by this broker's settings.
 #[derive(Debug, Clone, Copy)]
-struct Limits {
+struct FetchLimits {
     min_bytes: usize,
     max_bytes: usize,
     read_committed: bool,
 }
 
-struct Wanted {
+struct FetchTarget {
     partition: Result<Arc<Partition>, LookupError>,
     request: FetchPartition,
-    /// It was there when the request came.
+    /// Whether the partition existed when the request arrived but doesn't any more.
     is_gone: bool,
 }
 
-impl Wanted {
-    /// Whether there is no such partition, and was none when the request came.
+impl FetchTarget {
+    /// Returns whether the partition doesn't exist and didn't when the request arrived.
     fn is_unknown(&self) -> bool {
-        use LookupError::{Twice, Unknown, UnknownId};
-        !self.is_gone && matches!(self.partition, Err(Unknown | UnknownId | Twice))
+        use LookupError::{Duplicate, Unknown, UnknownId};
+        !self.is_gone && matches!(self.partition, Err(Unknown | UnknownId | Duplicate))
     }
 }
 
 enum FetchPhase {
-    /// A round is to begin.
+    /// The next round is about to start.
     Idle,
-    Reading(Round),
-    Waiting(Wait),
-    Answered,
+    Reading(ReadRound),
+    Waiting(WaitRegistration),
+    Done,
 }
 
 impl Fetch {
@@ -135,26 +135,27 @@ impl Fetch {
         broker: &Arc<Broker>,
         context: RequestContext,
         request: &FetchRequest,
-        subject: Subject,
-        wanted: Vec<Wanted>,
+        scope: FetchScope,
+        targets: Vec<FetchTarget>,
     ) -> Fetch {
         let wait = timeout(request.max_wait_ms).min(WAIT_MAX);
         let deadline = context.started().checked_add(wait).filter(|_| !wait.is_zero());
-        let patience = context.started().checked_add(ROOM_WAIT).filter(|_| wait < ROOM_WAIT);
+        let memory_deadline =
+            context.started().checked_add(MEMORY_WAIT).filter(|_| wait < MEMORY_WAIT);
         let connection = &context.connection().info;
         Fetch {
-            limits: Limits::of(request, broker.settings.broker.fetch_max_bytes),
+            limits: FetchLimits::of(request, broker.settings.broker.fetch_max_bytes),
             replies: Arc::clone(&connection.replies),
-            nearby: Nearby::of(broker, &context, request),
+            nearby: ReplicaSelector::of(broker, &context, request),
             connection_id: connection.id,
             broker: Arc::clone(broker),
             context,
             is_next: false,
-            subject,
-            wanted,
+            scope,
+            targets,
             state: FetchPhase::Idle,
             deadline,
-            patience,
+            memory_deadline,
             waker: Waker::noop().clone(),
         }
     }
@@ -162,18 +163,19 @@ impl Fetch {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Outgoing> {
         self.waker.clone_from(context.waker());
         loop {
-            match mem::replace(&mut self.state, FetchPhase::Answered) {
-                FetchPhase::Idle => match self.subject.begin_round(&self.broker) {
+            match mem::replace(&mut self.state, FetchPhase::Done) {
+                FetchPhase::Idle => match self.scope.begin_round(&self.broker) {
                     Ok(wanted) => {
-                        self.wanted = wanted.unwrap_or_else(|| mem::take(&mut self.wanted));
-                        let round = Round::new(&self.replies, self.connection_id);
+                        self.targets = wanted.unwrap_or_else(|| mem::take(&mut self.targets));
+                        let round = ReadRound::new(&self.replies, self.connection_id);
                         self.state = FetchPhase::Reading(round);
                     }
-                    Err(_) => return Poll::Ready(self.encode(self.subject.refusal())),
+                    Err(_) => return Poll::Ready(self.encode(self.scope.superseded_response())),
                 },
                 FetchPhase::Reading(mut round) => {
                     if self.read(&mut round, context).is_pending() {
-                        // What others wait for is for the next reply only.
+                        // Only the next reply may keep its round, because a round holds shared
+                        // reply memory.
                         self.state = if self.is_next {
                             FetchPhase::Reading(round)
                         } else {
@@ -181,36 +183,36 @@ impl Fetch {
                         };
                         return Poll::Pending;
                     }
-                    self.broker.metrics.fetch.looks.inc_by(round.answers.len() as u64);
-                    if self.is_answer(&round) {
+                    self.broker.metrics.fetch.partition_reads.inc_by(round.responses.len() as u64);
+                    if self.can_respond(&round) {
                         return Poll::Ready(self.finish(round));
                     }
                     let missing = self.limits.min_bytes.saturating_sub(round.bytes) as u64;
-                    let wait = self.subject.wait(&mut self.wanted, &round, missing);
+                    let wait = self.scope.wait(&mut self.targets, &round, missing);
                     self.state = wait.map_or(FetchPhase::Idle, FetchPhase::Waiting);
                 }
                 FetchPhase::Waiting(wait) => {
-                    if self.subject.poll(&wait, context).is_pending() {
+                    if self.scope.poll(&wait, context).is_pending() {
                         self.state = FetchPhase::Waiting(wait);
                         return Poll::Pending;
                     }
                     self.state = FetchPhase::Idle;
                 }
-                FetchPhase::Answered => unreachable!("a reply is polled until it is ready, once"),
+                FetchPhase::Done => unreachable!("a reply is polled until it is ready, once"),
             }
         }
     }
 
-    fn is_answer(&self, round: &Round) -> bool {
+    fn can_respond(&self, round: &ReadRound) -> bool {
         self.deadline.is_none()
             || round.is_urgent
             || round.bytes >= self.limits.min_bytes
-            || self.subject.is_nothing(&self.wanted)
+            || self.scope.are_all_unknown(&self.targets)
     }
 
-    fn finish(&self, round: Round) -> Outgoing {
-        let answer = self.subject.answer(&self.broker, &self.wanted, round);
-        self.encode(answer.unwrap_or_else(|_| self.subject.refusal()))
+    fn finish(&self, round: ReadRound) -> Outgoing {
+        let response = self.scope.response(&self.broker, &self.targets, round);
+        self.encode(response.unwrap_or_else(|_| self.scope.superseded_response()))
     }
 
     fn encode(&self, response: FetchResponse) -> Outgoing {
@@ -224,12 +226,12 @@ impl PendingReply for Fetch {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        self.deadline.or(self.patience)
+        self.deadline.or(self.memory_deadline)
     }
 
     fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>> {
         if self.deadline.take().is_none() {
-            self.patience = None;
+            self.memory_deadline = None;
         }
         if matches!(self.state, FetchPhase::Waiting(..)) {
             self.state = FetchPhase::Idle;
@@ -238,18 +240,18 @@ impl PendingReply for Fetch {
         self.poll(&mut Context::from_waker(&waker)).map(Ok)
     }
 
-    fn hurry(&mut self) {
+    fn on_shutdown(&mut self) {
         self.deadline = self.deadline.map(|_| self.context.started());
-        self.patience = None;
+        self.memory_deadline = None;
     }
 }
 
-impl Limits {
-    fn of(request: &FetchRequest, fetch_max_bytes: i32) -> Limits {
+impl FetchLimits {
+    fn of(request: &FetchRequest, fetch_max_bytes: i32) -> FetchLimits {
         let bytes = |count: i32| usize::try_from(count).unwrap_or(0);
         let max_bytes = bytes(request.max_bytes).min(bytes(fetch_max_bytes));
         let min_bytes = bytes(request.min_bytes).min(max_bytes);
-        Limits { min_bytes, max_bytes, read_committed: request.read_committed }
+        FetchLimits { min_bytes, max_bytes, read_committed: request.read_committed }
     }
 }
 
@@ -257,7 +259,7 @@ fn encode(broker: &Broker, context: &RequestContext, mut response: FetchResponse
     context.error(&broker.metrics, response.error_code);
     let mut bytes = 0;
     for partition in response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-        partition.error_code = known_to(context.version(), partition.error_code);
+        partition.error_code = code_for_version(context.version(), partition.error_code);
         context.error(&broker.metrics, partition.error_code);
         bytes += partition.records.len() as u64;
     }
@@ -267,8 +269,8 @@ fn encode(broker: &Broker, context: &RequestContext, mut response: FetchResponse
     context.finish(&broker.metrics, outgoing)
 }
 
-/// The code that a client of this version knows.
-fn known_to(version: i16, code: ErrorCode) -> ErrorCode {
+/// Maps an error code to one that a client of this version understands.
+fn code_for_version(version: i16, code: ErrorCode) -> ErrorCode {
     match code {
         ErrorCode::KafkaStorageError if version < STORAGE_ERROR_FROM => {
             ErrorCode::NotLeaderOrFollower
@@ -282,14 +284,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_clients_look_for_the_leader_again_where_storage_fails() {
+    fn old_clients_get_not_leader_instead_of_a_storage_error() {
         use ErrorCode::{KafkaStorageError, NotLeaderOrFollower, OffsetOutOfRange};
-        for (version, code, told) in [
+        for (version, code, expected) in [
             (5, KafkaStorageError, NotLeaderOrFollower),
             (6, KafkaStorageError, KafkaStorageError),
             (5, OffsetOutOfRange, OffsetOutOfRange),
         ] {
-            assert_eq!(known_to(version, code), told, "v{version}");
+            assert_eq!(code_for_version(version, code), expected, "v{version}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! FindCoordinator: where a group is looked after. There are no transactions yet, which any broker
-//! can say.
+//! Handles FindCoordinator, which locates a group's coordinator. For a transactional id it names an
+//! arbitrary broker, because all of them reject transactions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,19 +26,19 @@ use crate::api::{
     request_context::RequestContext,
 };
 
-/// What a key names, as the wire says it.
+/// The wire values of the coordinator key type.
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
 const SHARE: i8 = 2;
-/// First version whose answer is a list (KIP-699).
+/// The first version whose response is a list (KIP-699).
 const BATCHED_FROM: i16 = 4;
-/// First version that may ask for a share group.
+/// The first version that supports share group keys.
 const SHARE_FROM: i16 = 6;
-/// How long the offsets topic may take to be created before the client is told to ask again.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The timeout for creating the offsets topic. After it, the client gets a retriable error.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A broker, as a client on one listener reaches it.
-struct Place {
+/// A broker's id and its address on the client's listener.
+struct CoordinatorAddress {
     node_id: i32,
     host: String,
     port: u16,
@@ -55,33 +55,34 @@ pub(crate) fn handle(
         request.coordinator_keys = vec![request.key.clone()];
     }
     if request.key_type == TRANSACTION {
-        broker.absent.transactions_asked_for(context.client_address());
+        broker.unsupported.on_transactional_request(context.client_address());
     }
-    if request.key_type == GROUP && broker.may_mislead([OFFSETS_TOPIC]) {
+    if request.key_type == GROUP && broker.may_have_stale_leaders([OFFSETS_TOPIC]) {
         return Ok(match context.note_cut_off() {
-            Ok(()) => context.answer(&broker.metrics, &respond(broker, &context, &request)),
+            Ok(()) => context.respond(&broker.metrics, &respond(broker, &context, &request)),
             Err(reason) => Handled::Close(reason),
         });
     }
     let topic = offsets_topic::find(&broker.image.load());
     if request.key_type != GROUP || topic.is_some() {
-        // librdkafka asks again after a minute if it can't reach the coordinator that it is told.
+        // Wait for a failover: if librdkafka can't reach the coordinator that it is given, it
+        // retries only after a minute.
         let topic = topic.filter(|_| request.key_type == GROUP);
-        let Some(settled) = broker.await_successors(|| topic.into_iter().collect()) else {
-            return Ok(context.answer(&broker.metrics, &respond(broker, &context, &request)));
+        let Some(elected) = broker.await_new_leaders(|| topic.into_iter().collect()) else {
+            return Ok(context.respond(&broker.metrics, &respond(broker, &context, &request)));
         };
         let broker = Arc::clone(broker);
-        return Ok(park(settled, None, move |_| {
+        return Ok(park(elected, None, move |_| {
             context.encode(&broker.metrics, &respond(&broker, &context, &request))
         }));
     }
-    if let Some(original) = context.original.take() {
+    if let Some(original) = context.raw_request.take() {
         return Ok(forward(broker, context, original));
     }
     let created = offsets_topic::create(broker, &broker.controller_for(&context));
     let broker = Arc::clone(broker);
-    Ok(park(created, Some(PATIENCE), move |_| {
-        // Whatever became of that, the image says where the group is, or that it is nowhere yet.
+    Ok(park(created, Some(CREATE_TIMEOUT), move |_| {
+        // Whether or not the creation succeeded, respond from the current image.
         context.encode(&broker.metrics, &respond(&broker, &context, &request))
     }))
 }
@@ -92,12 +93,12 @@ fn respond(
     request: &FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     let image = broker.image.load();
-    let is_cut_off = broker.may_mislead([OFFSETS_TOPIC]);
+    let is_stale = broker.may_have_stale_leaders([OFFSETS_TOPIC]);
     let found = request.coordinator_keys.iter().map(|key| match request.key_type {
-        GROUP if is_cut_off => Err(ErrorCode::CoordinatorNotAvailable),
+        GROUP if is_stale => Err(ErrorCode::CoordinatorNotAvailable),
         GROUP => find(&image, context.listener(), key),
         TRANSACTION => any_broker(&image, context.listener()),
-        other => Err(refusal(other, context.version())),
+        other => Err(unsupported_key_error(other, context.version())),
     });
     let coordinators = found.zip(&request.coordinator_keys).map(|(found, key)| {
         let code = found.as_ref().err().copied().unwrap_or(ErrorCode::None);
@@ -108,51 +109,56 @@ fn respond(
     if context.version() >= BATCHED_FROM {
         return FindCoordinatorResponse::default().with_coordinators(coordinators);
     }
-    let alone = coordinators.pop().expect("one key was asked for");
+    let single = coordinators.pop().expect("one key was asked for");
     FindCoordinatorResponse::default()
-        .with_error_code(alone.error_code)
-        .with_error_message(alone.error_message.filter(|_| context.version() >= 1))
-        .with_node_id(alone.node_id)
-        .with_host(alone.host)
-        .with_port(alone.port)
+        .with_error_code(single.error_code)
+        .with_error_message(single.error_message.filter(|_| context.version() >= 1))
+        .with_node_id(single.node_id)
+        .with_host(single.host)
+        .with_port(single.port)
 }
 
-/// The broker that leads the group's partition of the offsets topic.
-fn find(image: &MetadataImage, listener: &str, group_id: &str) -> Result<Place, ErrorCode> {
+/// Returns the broker that leads the group's partition of the offsets topic.
+fn find(
+    image: &MetadataImage,
+    listener: &str,
+    group_id: &str,
+) -> Result<CoordinatorAddress, ErrorCode> {
     let topic = image.topics().get(OFFSETS_TOPIC).ok_or(ErrorCode::CoordinatorNotAvailable)?;
     let partition = topic.partition(partition_for(group_id, topic.partition_count()));
     let registration = partition.expect("partitions are numbered without gaps");
     let leader = registration.leader.ok_or(ErrorCode::CoordinatorNotAvailable)?;
     let endpoint = image.cluster().endpoint(leader, listener);
     let endpoint = endpoint.ok_or(ErrorCode::CoordinatorNotAvailable)?;
-    Ok(Place { node_id: leader.0, host: endpoint.host.clone(), port: endpoint.port })
+    Ok(CoordinatorAddress { node_id: leader.0, host: endpoint.host.clone(), port: endpoint.port })
 }
 
-/// Who is to be asked about a transactional id: no broker knows any.
-fn any_broker(image: &MetadataImage, listener: &str) -> Result<Place, ErrorCode> {
+/// Returns an arbitrary broker as the coordinator of a transactional id, which no broker knows.
+fn any_broker(image: &MetadataImage, listener: &str) -> Result<CoordinatorAddress, ErrorCode> {
     let reachable = ReachableBrokers::of(image, listener);
     let (broker, endpoint) = reachable.iter().next().ok_or(ErrorCode::CoordinatorNotAvailable)?;
     let (host, port) = (endpoint.host.clone(), endpoint.port);
-    Ok(Place { node_id: broker.broker_id.0, host, port })
+    Ok(CoordinatorAddress { node_id: broker.broker_id.0, host, port })
 }
 
-fn coordinator(found: Result<Place, ErrorCode>) -> Coordinator {
-    let answer = Coordinator::default();
+fn coordinator(found: Result<CoordinatorAddress, ErrorCode>) -> Coordinator {
+    let base = Coordinator::default();
     match found {
-        Ok(Place { node_id, host, port }) => answer
+        Ok(CoordinatorAddress { node_id, host, port }) => base
             .with_node_id(WireBrokerId(node_id))
             .with_host(StrBytes::from_string(host))
             .with_port(i32::from(port))
             .with_error_message(None),
-        Err(code) => answer
+        Err(code) => base
             .with_node_id(WireBrokerId(-1))
             .with_port(-1)
             .with_error_message(Some(StrBytes::from_static_str(code.text()))),
     }
 }
 
-/// Share groups will come, so a client may ask again.
-fn refusal(key_type: i8, version: i16) -> ErrorCode {
+/// Returns the error for an unsupported key type. Share groups are planned, so their error is
+/// retriable.
+fn unsupported_key_error(key_type: i8, version: i16) -> ErrorCode {
     match key_type {
         SHARE if version >= SHARE_FROM => ErrorCode::CoordinatorNotAvailable,
         _ => ErrorCode::InvalidRequest,
@@ -164,10 +170,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn share_groups_may_be_asked_for_again_by_those_who_know_them() {
+    fn share_group_keys_get_a_retriable_error_in_versions_that_have_them() {
         let (again, never) = (ErrorCode::CoordinatorNotAvailable, ErrorCode::InvalidRequest);
         for (key_type, version, expected) in [(2, 5, never), (2, 6, again), (9, 6, never)] {
-            assert_eq!(refusal(key_type, version), expected, "type {key_type} v{version}");
+            assert_eq!(
+                unsupported_key_error(key_type, version),
+                expected,
+                "type {key_type} v{version}"
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What the handlers of groups share: texts, and answers of the wrong kind.
+//! Conversions and error handling that the group API handlers share.
 
 use std::time::Duration;
 
@@ -19,18 +19,18 @@ pub(crate) fn text(text: String) -> StrBytes {
     StrBytes::from_string(text)
 }
 
-/// A number of milliseconds; a negative one is none at all.
+/// Converts milliseconds to a duration. A negative value becomes zero.
 pub(crate) fn duration(milliseconds: i32) -> Duration {
     Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))
 }
 
-/// A topic's id, as the wire has it.
+/// Converts a topic id from its wire type.
 pub(crate) fn topic_id(id: uuid::Uuid) -> TopicId {
     Uuid(id.into_bytes())
 }
 
-/// A shard answered another question than it was asked: a mistake of ours, which must not take a
-/// client's connection with it.
+/// Logs that a shard returned the wrong kind of response. That is a bug, but it must not close the
+/// client's connection.
 pub(crate) fn unexpected(said: &GroupResponse) -> ErrorCode {
     error!(?said, "a group answered another question");
     ErrorCode::UnknownServerError

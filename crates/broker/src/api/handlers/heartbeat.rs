@@ -1,4 +1,4 @@
-//! Heartbeat: a member says that it lives, and hears whether its group rebalances.
+//! Handles Heartbeat, which keeps a group member alive and tells it about rebalances.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{PATIENCE, Question, Said, ask},
+    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::groups::{optional, string, unexpected},
     request_context::RequestContext,
 };
@@ -22,16 +22,16 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: HeartbeatRequest = request::decode(context.version(), body)?;
-    let question = match request.group_id.is_empty() {
-        true => Question::Known(ErrorCode::InvalidGroupId),
-        false => Question::Of(string(&request.group_id), heartbeat(&request)),
+    let call = match request.group_id.is_empty() {
+        true => GroupCall::Failed(ErrorCode::InvalidGroupId),
+        false => GroupCall::ForGroup(string(&request.group_id), heartbeat(&request)),
     };
-    let told = Arc::clone(broker);
-    Ok(ask(broker, vec![question], Some(PATIENCE), move |mut said| {
-        let code = code(said.pop().expect("one answer to one question"));
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
+        let code = code(results.pop().expect("one answer to one question"));
         let response = HeartbeatResponse::default();
-        let error_code = context.error(&told.metrics, code);
-        context.encode(&told.metrics, &response.with_error_code(error_code))
+        let error_code = context.error(&owner.metrics, code);
+        context.encode(&owner.metrics, &response.with_error_code(error_code))
     }))
 }
 
@@ -44,9 +44,10 @@ fn heartbeat(request: &HeartbeatRequest) -> GroupRequest {
     })
 }
 
-/// A heartbeat that finds a loading coordinator is fine: the member is no less alive.
-fn code(said: Said) -> ErrorCode {
-    match said {
+/// Returns the heartbeat's error code. A loading coordinator is not an error, because the member is
+/// still alive.
+fn code(result: ShardResult) -> ErrorCode {
+    match result {
         Ok(GroupResponse::Heartbeat(code)) => code,
         Ok(other) => unexpected(&other),
         Err(ErrorCode::CoordinatorLoadInProgress) => ErrorCode::None,

@@ -1,4 +1,4 @@
-//! IncrementalAlterConfigs: settings changed one by one (KIP-339).
+//! Handles IncrementalAlterConfigs, which changes individual settings (KIP-339).
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    config_resource::{self, AlterOutcome, Named, Refusal},
+    config_resource::{self, AlterOutcome, NamedResource, ResourceError},
     request_context::RequestContext,
 };
 
-/// Operations, as the wire says them.
+/// The wire values of the config operations.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
@@ -33,21 +33,21 @@ pub(crate) fn handle(
     let request: IncrementalAlterConfigsRequest = request::decode(context.version(), body)?;
     context
         .check_items(request.resources.iter().map(|resource| 1 + resource.configs.len()).sum())?;
-    let asked = request.resources.into_iter().map(named).collect();
-    Ok(config_resource::alter(broker, context, asked, request.validate_only, respond))
+    let resources = request.resources.into_iter().map(named).collect();
+    Ok(config_resource::alter(broker, context, resources, request.validate_only, respond))
 }
 
-fn named(resource: AlterConfigsResource) -> Named<Alteration> {
+fn named(resource: AlterConfigsResource) -> NamedResource<Alteration> {
     let changes = resource.configs.iter().map(|config| {
         let operation = operation(config)?;
         Ok((config.name.to_string(), operation))
     });
-    let wanted = changes.collect::<Result<Vec<_>, Refusal>>().map(Alteration::Each);
-    Named { kind: resource.resource_type, name: resource.resource_name, wanted }
+    let change = changes.collect::<Result<Vec<_>, ResourceError>>().map(Alteration::Incremental);
+    NamedResource { kind: resource.resource_type, name: resource.resource_name, change }
 }
 
-fn operation(config: &AlterableConfig) -> Result<ConfigOperation, Refusal> {
-    let refuse = |text: String| Err((ErrorCode::InvalidRequest, text));
+fn operation(config: &AlterableConfig) -> Result<ConfigOperation, ResourceError> {
+    let reject = |text: String| Err((ErrorCode::InvalidRequest, text));
     let value = config.value.as_ref().map(ToString::to_string);
     match (config.config_operation, value) {
         (DELETE, _) => Ok(ConfigOperation::Delete),
@@ -55,20 +55,20 @@ fn operation(config: &AlterableConfig) -> Result<ConfigOperation, Refusal> {
         (APPEND, Some(words)) => Ok(ConfigOperation::Append(words)),
         (SUBTRACT, Some(words)) => Ok(ConfigOperation::Subtract(words)),
         (SET | APPEND | SUBTRACT, None) => {
-            refuse(format!("Null value not supported for : {}", config.name))
+            reject(format!("Null value not supported for : {}", config.name))
         }
-        (other, _) => refuse(format!("Unknown operation type {other} for {}", config.name)),
+        (other, _) => reject(format!("Unknown operation type {other} for {}", config.name)),
     }
 }
 
-fn respond(told: Vec<AlterOutcome>) -> IncrementalAlterConfigsResponse {
-    let response = |told: AlterOutcome| {
+fn respond(outcome: Vec<AlterOutcome>) -> IncrementalAlterConfigsResponse {
+    let response = |outcome: AlterOutcome| {
         AlterConfigsResourceResponse::default()
-            .with_error_code(told.error_code)
-            .with_error_message(told.error_message)
-            .with_resource_type(told.kind)
-            .with_resource_name(told.name)
+            .with_error_code(outcome.error_code)
+            .with_error_message(outcome.error_message)
+            .with_resource_type(outcome.kind)
+            .with_resource_name(outcome.name)
     };
-    let responses = told.into_iter().map(response).collect();
+    let responses = outcome.into_iter().map(response).collect();
     IncrementalAlterConfigsResponse::default().with_responses(responses)
 }

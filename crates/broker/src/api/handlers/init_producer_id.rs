@@ -1,4 +1,4 @@
-//! InitProducerId: an identity for an idempotent producer (KIP-98). Transactions are not served.
+//! Handles InitProducerId for idempotent producers (KIP-98). Transactions are not supported.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,12 +12,12 @@ use tidelog_types::{ErrorCode, ProducerId};
 
 use crate::api::{
     broker::Broker,
-    pending_reply::{Answer, park},
+    pending_reply::{WaitOutcome, park},
     request_context::RequestContext,
 };
 
-/// How long a new block of ids may take: clients ask again.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout for allocating a new block of producer ids. After it, the client retries.
+const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -26,49 +26,50 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: InitProducerIdRequest = request::decode(context.version(), body)?;
     if request.transactional_id.is_some() {
-        broker.absent.transactions_asked_for(context.client_address());
+        broker.unsupported.on_transactional_request(context.client_address());
     }
-    if !is_lawful(&request) {
-        let response = answer(broker, &context, Err(ErrorCode::InvalidRequest));
-        return Ok(context.answer(&broker.metrics, &response));
+    if !is_valid(&request) {
+        let response = to_response(broker, &context, Err(ErrorCode::InvalidRequest));
+        return Ok(context.respond(&broker.metrics, &response));
     }
     let receiver = broker.controller.next_producer_id();
     let broker = Arc::clone(broker);
-    Ok(park(receiver, Some(PATIENCE), move |given| {
-        let given = outcome(given);
-        // librdkafka asks any broker that it is connected to, which may be this one alone.
-        if given.is_err() && broker.out_of_touch().is_some() {
+    Ok(park(receiver, Some(ALLOCATE_TIMEOUT), move |allocated| {
+        let allocated = outcome(allocated);
+        // librdkafka retries on any broker that it is connected to, which may be only this one.
+        if allocated.is_err() && broker.expired_session_message().is_some() {
             context.note_cut_off()?;
         }
-        context.encode(&broker.metrics, &answer(&broker, &context, given))
+        context.encode(&broker.metrics, &to_response(&broker, &context, allocated))
     }))
 }
 
-/// Whatever keeps an id from being given ends by itself. Of the codes that say so, only
-/// COORDINATOR_LOAD_IN_PROGRESS has every client ask again: others end a Java producer, or have it
-/// look for the coordinator of a transaction that it has none of.
-fn outcome(given: Answer<Result<ProducerId, ErrorCode>>) -> Result<ProducerId, ErrorCode> {
-    match given {
-        Answer::Got(Ok(id)) => Ok(id),
-        Answer::Got(Err(_)) | Answer::TimedOut | Answer::Lost => {
+/// Maps every allocation failure, all of which are transient, to `COORDINATOR_LOAD_IN_PROGRESS`.
+/// That is the only code that all clients retry. Other codes make the Java producer fail, or look
+/// for a transaction coordinator although it has no transaction.
+fn outcome(allocated: WaitOutcome<Result<ProducerId, ErrorCode>>) -> Result<ProducerId, ErrorCode> {
+    match allocated {
+        WaitOutcome::Received(Ok(id)) => Ok(id),
+        WaitOutcome::Received(Err(_)) | WaitOutcome::TimedOut | WaitOutcome::Dropped => {
             Err(ErrorCode::CoordinatorLoadInProgress)
         }
     }
 }
 
-/// A producer gives both of its old id and epoch or neither, and has no transactional id.
-fn is_lawful(request: &InitProducerIdRequest) -> bool {
+/// Returns whether the request has no transactional id, and has either both a producer id and an
+/// epoch or neither.
+fn is_valid(request: &InitProducerIdRequest) -> bool {
     let (id, epoch) = (request.producer_id.0, request.producer_epoch);
     request.transactional_id.is_none() && ((id == -1 && epoch == -1) || (id >= 0 && epoch >= 0))
 }
 
-fn answer(
+fn to_response(
     broker: &Broker,
     context: &RequestContext,
-    given: Result<ProducerId, ErrorCode>,
+    allocated: Result<ProducerId, ErrorCode>,
 ) -> InitProducerIdResponse {
     let response = InitProducerIdResponse::default();
-    match given {
+    match allocated {
         Ok(id) => response.with_producer_id(WireProducerId(id.0)).with_producer_epoch(0),
         Err(code) => response
             .with_error_code(context.error(&broker.metrics, code))
@@ -82,11 +83,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_producer_that_gets_no_id_now_is_told_to_ask_again() {
-        let not_controller = Answer::Got(Err(ErrorCode::NotController));
-        for given in [not_controller, Answer::TimedOut, Answer::Lost] {
-            assert_eq!(outcome(given), Err(ErrorCode::CoordinatorLoadInProgress));
+    fn a_failed_allocation_returns_a_retriable_error() {
+        let not_controller = WaitOutcome::Received(Err(ErrorCode::NotController));
+        for allocated in [not_controller, WaitOutcome::TimedOut, WaitOutcome::Dropped] {
+            assert_eq!(outcome(allocated), Err(ErrorCode::CoordinatorLoadInProgress));
         }
-        assert_eq!(outcome(Answer::Got(Ok(ProducerId(7)))), Ok(ProducerId(7)));
+        assert_eq!(outcome(WaitOutcome::Received(Ok(ProducerId(7)))), Ok(ProducerId(7)));
     }
 }

@@ -1,4 +1,4 @@
-//! JoinGroup: a client becomes, or stays, a member; answered when the rebalance lets it in.
+//! Handles JoinGroup. The response waits until the rebalance admits the member.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use kafka_protocol::{
 };
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
-    request::{JoinGroup, Joined, JoinedMember},
+    request::{JoinGroup, JoinGroupResult, JoinedMember},
 };
 use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
@@ -18,20 +18,20 @@ use tidelog_types::ErrorCode;
 use crate::{
     api::{
         broker::Broker,
-        group_requests::{Question, Said, ask},
+        group_requests::{GroupCall, ShardResult, call_shards},
         handlers::groups::{duration, optional, string, text, unexpected},
         request_context::RequestContext,
     },
     common::random_uuid,
 };
 
-/// First version with a rebalance timeout of its own; before, the session's holds.
+/// The first version with a rebalance timeout. Earlier versions use the session timeout.
 const REBALANCE_TIMEOUT_FROM: i16 = 1;
-/// First version whose clients join with the member id they are given (KIP-394).
+/// The first version whose clients rejoin with the member id that they are given (KIP-394).
 const KNOWN_MEMBER_ID_FROM: i16 = 4;
-/// First version that tells the protocol's type, and may tell no protocol (KIP-559).
+/// The first version whose response has the protocol type and a nullable protocol name (KIP-559).
 const PROTOCOL_TYPE_FROM: i16 = 7;
-/// First version whose leader understands that there is nothing to assign (KIP-814).
+/// The first version in which the group leader can be told to skip the assignment (KIP-814).
 const SKIP_ASSIGNMENT_FROM: i16 = 9;
 
 pub(crate) fn handle(
@@ -42,17 +42,17 @@ pub(crate) fn handle(
     let request: JoinGroupRequest = request::decode(context.version(), body)?;
     context.check_items(request.protocols.len())?;
     let member_id = request.member_id.clone();
-    let question = match request.group_id.is_empty() {
-        true => Question::Known(ErrorCode::InvalidGroupId),
+    let call = match request.group_id.is_empty() {
+        true => GroupCall::Failed(ErrorCode::InvalidGroupId),
         false => {
             let join = join(&context, request);
-            Question::Of(join.group_id.clone(), GroupRequest::Join(join))
+            GroupCall::ForGroup(join.group_id.clone(), GroupRequest::Join(join))
         }
     };
-    let told = Arc::clone(broker);
-    Ok(ask(broker, vec![question], None, move |mut said| {
-        let joined = joined(said.pop().expect("one answer to one question"), &member_id);
-        context.encode(&told.metrics, &respond(&told, &context, joined))
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, vec![call], None, move |mut results| {
+        let joined = joined(results.pop().expect("one answer to one question"), &member_id);
+        context.encode(&owner.metrics, &respond(&owner, &context, joined))
     }))
 }
 
@@ -80,13 +80,13 @@ fn join(context: &RequestContext, request: JoinGroupRequest) -> JoinGroup {
     }
 }
 
-fn joined(said: Said, member_id: &str) -> Joined {
-    let code = match said {
+fn joined(result: ShardResult, member_id: &str) -> JoinGroupResult {
+    let code = match result {
         Ok(GroupResponse::Join(joined)) => return joined,
         Ok(other) => unexpected(&other),
         Err(code) => code,
     };
-    Joined {
+    JoinGroupResult {
         error_code: code,
         generation_id: -1,
         protocol_type: None,
@@ -98,15 +98,20 @@ fn joined(said: Said, member_id: &str) -> Joined {
     }
 }
 
-fn respond(broker: &Broker, context: &RequestContext, joined: Joined) -> JoinGroupResponse {
+fn respond(
+    broker: &Broker,
+    context: &RequestContext,
+    joined: JoinGroupResult,
+) -> JoinGroupResponse {
     let version = context.version();
-    let told = |since: i16, said: Option<String>| said.filter(|_| version >= since).map(text);
-    // Before version 7 there was no way to say "none" but in nothing.
+    let if_supported =
+        |since: i16, value: Option<String>| value.filter(|_| version >= since).map(text);
+    // Before version 7 the protocol name isn't nullable, so an empty string stands for none.
     let none = (version < PROTOCOL_TYPE_FROM).then(StrBytes::default);
     JoinGroupResponse::default()
         .with_error_code(context.error(&broker.metrics, joined.error_code))
         .with_generation_id(joined.generation_id)
-        .with_protocol_type(told(PROTOCOL_TYPE_FROM, joined.protocol_type))
+        .with_protocol_type(if_supported(PROTOCOL_TYPE_FROM, joined.protocol_type))
         .with_protocol_name(joined.protocol_name.map(text).or(none))
         .with_leader(text(joined.leader))
         .with_skip_assignment(joined.skip_assignment && version >= SKIP_ASSIGNMENT_FROM)
@@ -114,7 +119,7 @@ fn respond(broker: &Broker, context: &RequestContext, joined: Joined) -> JoinGro
         .with_members(joined.members.into_iter().map(|m| member(version, m)).collect())
 }
 
-/// First version that tells of static members (KIP-345).
+/// The first version that reports static members (KIP-345).
 const INSTANCE_ID_FROM: i16 = 5;
 
 fn member(version: i16, joined: JoinedMember) -> JoinGroupResponseMember {

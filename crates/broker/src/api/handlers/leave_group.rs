@@ -1,4 +1,4 @@
-//! LeaveGroup: members go, or an administrator removes them (KIP-345).
+//! Handles LeaveGroup, by which members leave or an administrator removes them (KIP-345).
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use kafka_protocol::messages::{
 };
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
-    request::{LeaveGroup, LeavingMember, Left},
+    request::{LeaveGroup, LeaveGroupResult, LeavingMember},
 };
 use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
@@ -17,7 +17,7 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{PATIENCE, Question, Said, ask},
+    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::groups::{optional, string, unexpected},
     request_context::RequestContext,
 };
@@ -33,17 +33,17 @@ pub(crate) fn handle(
     let mut request: LeaveGroupRequest = request::decode(context.version(), body)?;
     context.check_items(request.members.len())?;
     if context.version() < BATCHED_FROM {
-        let alone = MemberIdentity::default().with_member_id(request.member_id.clone());
-        request.members = vec![alone];
+        let single = MemberIdentity::default().with_member_id(request.member_id.clone());
+        request.members = vec![single];
     }
-    let question = match request.group_id.is_empty() {
-        true => Question::Known(ErrorCode::InvalidGroupId),
-        false => Question::Of(string(&request.group_id), leave(&request)),
+    let call = match request.group_id.is_empty() {
+        true => GroupCall::Failed(ErrorCode::InvalidGroupId),
+        false => GroupCall::ForGroup(string(&request.group_id), leave(&request)),
     };
-    let told = Arc::clone(broker);
-    Ok(ask(broker, vec![question], Some(PATIENCE), move |mut said| {
-        let left = left(said.pop().expect("one answer to one question"));
-        context.encode(&told.metrics, &respond(&told, &context, &request, &left))
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
+        let left = left(results.pop().expect("one answer to one question"));
+        context.encode(&owner.metrics, &respond(&owner, &context, &request, &left))
     }))
 }
 
@@ -57,26 +57,26 @@ fn leave(request: &LeaveGroupRequest) -> GroupRequest {
     GroupRequest::Leave(LeaveGroup { group_id: string(&request.group_id), members })
 }
 
-fn left(said: Said) -> Left {
-    let error_code = match said {
+fn left(result: ShardResult) -> LeaveGroupResult {
+    let error_code = match result {
         Ok(GroupResponse::Leave(left)) => return left,
         Ok(other) => unexpected(&other),
         Err(code) => code,
     };
-    Left { error_code, members: Vec::new() }
+    LeaveGroupResult { error_code, members: Vec::new() }
 }
 
 fn respond(
     broker: &Broker,
     context: &RequestContext,
     request: &LeaveGroupRequest,
-    left: &Left,
+    left: &LeaveGroupResult,
 ) -> LeaveGroupResponse {
     let metrics = &broker.metrics;
     let response = LeaveGroupResponse::default();
     if context.version() < BATCHED_FROM {
-        let alone = left.members.first().copied().unwrap_or(ErrorCode::None);
-        let code = if left.error_code == ErrorCode::None { alone } else { left.error_code };
+        let single = left.members.first().copied().unwrap_or(ErrorCode::None);
+        let code = if left.error_code == ErrorCode::None { single } else { left.error_code };
         return response.with_error_code(context.error(metrics, code));
     }
     let members = request.members.iter().zip(&left.members).map(|(member, code)| {

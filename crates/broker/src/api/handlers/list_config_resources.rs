@@ -1,5 +1,5 @@
-//! ListConfigResources: what there is that has settings (KIP-1142). Version 0 is called
-//! ListClientMetricsResources and asks for client metrics alone (KIP-714).
+//! Handles ListConfigResources (KIP-1142). Version 0 is called ListClientMetricsResources and lists
+//! only client metrics (KIP-714).
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,9 +22,9 @@ use crate::api::{
     request_context::RequestContext,
 };
 
-/// Every type, in the order of the answer.
+/// All resource types, in response order.
 const TYPES: [i8; 5] = [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP];
-/// First version that names types, and whose answer does.
+/// The first version with resource types in the request and the response.
 const TYPES_FROM: i16 = 1;
 
 pub(crate) fn handle(
@@ -41,7 +41,7 @@ pub(crate) fn handle(
     if !wanted.iter().all(|kind| TYPES.contains(kind)) {
         let code = context.error(&broker.metrics, ErrorCode::UnsupportedVersion);
         let response = ListConfigResourcesResponse::default().with_error_code(code);
-        return Ok(context.answer(&broker.metrics, &response));
+        return Ok(context.respond(&broker.metrics, &response));
     }
     let image = broker.image.load();
     let mut resources = Vec::new();
@@ -55,11 +55,11 @@ pub(crate) fn handle(
         }));
     }
     let response = ListConfigResourcesResponse::default().with_config_resources(resources);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-/// Everything of one type that has settings: those of loggers, client metrics and groups cannot be
-/// set yet.
+/// Returns the names of all resources of one type. Loggers, client metrics and groups have no
+/// settings yet.
 fn names(image: &MetadataImage, kind: i8) -> Vec<StrBytes> {
     let brokers = image.cluster().brokers().map(|broker| broker.broker_id.to_string());
     let topics = image.topics().iter().map(|topic| topic.name().to_owned());

@@ -1,4 +1,4 @@
-//! ListGroups: the groups that this broker looks after.
+//! Handles ListGroups, which lists the groups that this broker coordinates.
 
 use std::sync::Arc;
 
@@ -20,15 +20,15 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{PATIENCE, Question, Said, ask},
+    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::groups::{string, text, unexpected},
     offsets_topic,
     request_context::RequestContext,
 };
 
-/// First version that tells a group's state (KIP-518).
+/// The first version that reports a group's state (KIP-518).
 const STATE_FROM: i16 = 4;
-/// First version that tells a group's type (KIP-848).
+/// The first version that reports a group's type (KIP-848).
 const TYPE_FROM: i16 = 5;
 
 pub(crate) fn handle(
@@ -43,29 +43,36 @@ pub(crate) fn handle(
         types: request.types_filter.iter().map(string).collect(),
     };
     let shards = 0..offsets_topic::partition_count(&broker.image.load()).unwrap_or(0);
-    let questions = shards.map(|shard| Question::At(shard, GroupRequest::List(list.clone())));
-    let questions = questions.collect();
-    let told = Arc::clone(broker);
-    Ok(ask(broker, questions, Some(PATIENCE), move |said| {
-        context.encode(&told.metrics, &respond(&told, &context, said))
+    let calls =
+        shards.map(|shard| GroupCall::ForPartition(shard, GroupRequest::List(list.clone())));
+    let calls = calls.collect();
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |results| {
+        context.encode(&owner.metrics, &respond(&owner, &context, results))
     }))
 }
 
-fn respond(broker: &Broker, context: &RequestContext, said: Vec<Said>) -> ListGroupsResponse {
+fn respond(
+    broker: &Broker,
+    context: &RequestContext,
+    results: Vec<ShardResult>,
+) -> ListGroupsResponse {
     let response = ListGroupsResponse::default();
-    let groups: Result<Vec<Vec<ListedGroup>>, ErrorCode> = said.into_iter().map(listed).collect();
+    let groups: Result<Vec<Vec<ListedGroup>>, ErrorCode> =
+        results.into_iter().map(listed).collect();
     match groups {
         Ok(groups) => {
-            let groups = groups.into_iter().flatten().map(|group| told(context.version(), group));
+            let groups =
+                groups.into_iter().flatten().map(|group| to_wire(context.version(), group));
             response.with_groups(groups.collect())
         }
         Err(code) => response.with_error_code(context.error(&broker.metrics, code)),
     }
 }
 
-/// A shard that is another broker's has its groups listed there.
-fn listed(said: Said) -> Result<Vec<ListedGroup>, ErrorCode> {
-    match said {
+/// Returns one shard's groups. A shard that another broker owns contributes none.
+fn listed(result: ShardResult) -> Result<Vec<ListedGroup>, ErrorCode> {
+    match result {
         Ok(GroupResponse::List(groups)) => Ok(groups),
         Ok(other) => Err(unexpected(&other)),
         Err(ErrorCode::NotCoordinator) => Ok(Vec::new()),
@@ -73,7 +80,7 @@ fn listed(said: Said) -> Result<Vec<ListedGroup>, ErrorCode> {
     }
 }
 
-fn told(version: i16, group: ListedGroup) -> WireGroup {
+fn to_wire(version: i16, group: ListedGroup) -> WireGroup {
     let since = |since: i16, word: &'static str| match version >= since {
         true => StrBytes::from_static_str(word),
         false => StrBytes::default(),

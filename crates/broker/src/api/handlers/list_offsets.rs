@@ -1,8 +1,8 @@
-//! ListOffsets: the offset of a time, or of one of the places that have a negative number.
+//! Handles ListOffsets, which finds the offset for a timestamp or for a special value such as
+//! earliest or latest.
 //!
-//! Nothing is searched for before the reply's turn has come, and then one partition after another:
-//! a connection occupies the threads that search and open batches with one search at a time,
-//! however much it asks.
+//! Searches start only when the response is next on its connection, and run one partition at a
+//! time. So a connection keeps the reader and record walker threads busy with one search at most.
 
 mod search;
 
@@ -22,10 +22,10 @@ use kafka_protocol::messages::{
     list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
 };
 use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
-use tidelog_protocol::{Outgoing, RequestError, records::RecordFacts, request};
+use tidelog_protocol::{Outgoing, RequestError, records::RecordInfo, request};
 use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset};
 
-use self::search::{Search, Sought, Unsettled};
+use self::search::{NewLeaderBound, Search, SearchTarget};
 use crate::{
     api::{
         broker::Broker,
@@ -35,43 +35,43 @@ use crate::{
     partition::replica_manager::Topics,
 };
 
-/// How long the searches of one request may take. The timeout that a client sends from version 10
-/// on (KIP-1075) is for remote storage, and kafka-python says 0.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for all searches of one request. The request's own timeout (version 10, KIP-1075) is
+/// meant for remote storage, and kafka-python sends 0.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A place in a partition and when it was written.
+/// An offset with its record's timestamp and leader epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
+struct TimestampAndOffset {
     timestamp_ms: i64,
     offset: i64,
     leader_epoch: LeaderEpoch,
 }
 
-/// What a timestamp in a request asks for.
+/// The meaning of a request's timestamp field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Target {
+enum OffsetSpec {
     Latest,
     Earliest,
-    /// Nothing is tiered, so there is none.
+    /// An offset in tiered storage. There is no tiered storage, so there is no such offset.
     Tiered,
-    Record(Sought),
+    Record(SearchTarget),
 }
 
-/// How far a request may see.
+/// The isolation level, which limits the offsets that a request can see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Isolation {
     ReadCommitted,
     ReadUncommitted,
-    /// All that this replica has on disk, also if it follows.
+    /// Everything that this replica has on disk, even if it is a follower.
     Debugging,
 }
 
-/// An answer, or how to come by it.
-enum Answer {
-    Known(Result<Place, ErrorCode>),
-    /// A search that has not begun.
-    Wanted(Search),
-    Searching(Pin<Box<dyn Future<Output = Result<Place, ErrorCode>> + Send>>),
+/// The result for one partition, or the search that will produce it.
+enum Lookup {
+    Done(Result<TimestampAndOffset, ErrorCode>),
+    /// A search that has not started.
+    Queued(Search),
+    Searching(Pin<Box<dyn Future<Output = Result<TimestampAndOffset, ErrorCode>> + Send>>),
 }
 
 impl Isolation {
@@ -84,12 +84,17 @@ impl Isolation {
     }
 }
 
-impl Place {
-    const NONE: Place = Place { timestamp_ms: -1, offset: -1, leader_epoch: LeaderEpoch::NONE };
+impl TimestampAndOffset {
+    const NONE: TimestampAndOffset =
+        TimestampAndOffset { timestamp_ms: -1, offset: -1, leader_epoch: LeaderEpoch::NONE };
 
-    fn of(batch: &Entry, record: &RecordFacts) -> Place {
-        let leader_epoch = batch.facts().leader_epoch;
-        Place { timestamp_ms: record.timestamp_ms, offset: record.offset.0, leader_epoch }
+    fn of(batch: &Entry, record: &RecordInfo) -> TimestampAndOffset {
+        let leader_epoch = batch.batch_header().leader_epoch;
+        TimestampAndOffset {
+            timestamp_ms: record.timestamp_ms,
+            offset: record.offset.0,
+            leader_epoch,
+        }
     }
 }
 
@@ -102,24 +107,24 @@ pub(crate) fn handle(
     context.check_items(partitions(&request).count())?;
     let topics = broker.replicas.topics();
     let isolation = Isolation::of(&request);
-    let mut times: BTreeMap<(&str, i32), usize> = BTreeMap::new();
+    let mut counts: BTreeMap<(&str, i32), usize> = BTreeMap::new();
     for (topic, wanted) in partitions(&request) {
-        *times.entry((topic, wanted.partition_index)).or_default() += 1;
+        *counts.entry((topic, wanted.partition_index)).or_default() += 1;
     }
-    let answers = partitions(&request).map(|(topic, wanted)| {
-        match times.get(&(topic, wanted.partition_index)) {
-            Some(1) => look(broker, &topics, topic, wanted, isolation, context.version())
-                .unwrap_or_else(|code| Answer::Known(Err(code))),
-            Some(_) | None => Answer::Known(Err(ErrorCode::InvalidRequest)),
+    let lookups = partitions(&request).map(|(topic, wanted)| {
+        match counts.get(&(topic, wanted.partition_index)) {
+            Some(1) => start_lookup(broker, &topics, topic, wanted, isolation, context.version())
+                .unwrap_or_else(|code| Lookup::Done(Err(code))),
+            Some(_) | None => Lookup::Done(Err(ErrorCode::InvalidRequest)),
         }
     });
-    let answers = answers.collect();
+    let lookups = lookups.collect();
     drop(topics);
-    let deadline = context.started().checked_add(PATIENCE);
+    let deadline = context.started().checked_add(SEARCH_TIMEOUT);
     let broker = Arc::clone(broker);
-    let mut reply = ListOffsets { broker, context, request, answers, known: 0, deadline };
-    reply.pass_known();
-    if reply.known < reply.answers.len() {
+    let mut reply = ListOffsets { broker, context, request, lookups, done_count: 0, deadline };
+    reply.skip_done();
+    if reply.done_count < reply.lookups.len() {
         return Ok(Handled::Reply(Reply::Pending(Box::new(reply))));
     }
     Ok(match reply.finish() {
@@ -133,22 +138,22 @@ fn partitions(request: &ListOffsetsRequest) -> impl Iterator<Item = (&str, &List
     topics.flat_map(|topic| topic.partitions.iter().map(|wanted| (topic.name.as_str(), wanted)))
 }
 
-fn look(
+fn start_lookup(
     broker: &Broker,
     topics: &Topics,
     topic: &str,
     wanted: &ListOffsetsPartition,
     isolation: Isolation,
     version: i16,
-) -> Result<Answer, ErrorCode> {
+) -> Result<Lookup, ErrorCode> {
     let topic = topics.named(topic).map_err(|error| error.error_code())?;
     let partition = replica_selector::readable(topic, wanted.partition_index);
     let partition = partition.map_err(|error| error.error_code())?;
     let target = target(wanted.timestamp, version).ok_or(ErrorCode::UnsupportedVersion)?;
     let client_epoch = LeaderEpoch(wanted.current_leader_epoch);
     let view = match isolation {
-        Isolation::Debugging => partition.view_here(client_epoch),
-        _ => replica_selector::leader_view(broker, partition, client_epoch),
+        Isolation::Debugging => partition.local_offsets(client_epoch),
+        _ => replica_selector::leader_offsets(broker, partition, client_epoch),
     };
     let view = view.map_err(|error| error.error_code())?;
     let upper = match isolation {
@@ -156,87 +161,89 @@ fn look(
         Isolation::ReadUncommitted => view.high_watermark,
         Isolation::Debugging => partition.log().durable_end_offset(),
     };
-    let unsettled = (!view.is_settled && isolation != Isolation::Debugging).then(|| {
-        let refusal = match version {
+    let bound = (!view.is_high_watermark_current && isolation != Isolation::Debugging).then(|| {
+        let error_code = match version {
             ..=4 => ErrorCode::LeaderNotAvailable,
             _ => ErrorCode::OffsetNotAvailable,
         };
-        Unsettled { readable_end: upper, refusal }
+        NewLeaderBound { readable_end: upper, error_code }
     });
-    let at = |offset: Offset, leader_epoch| {
-        Answer::Known(Ok(Place { timestamp_ms: -1, offset: offset.0, leader_epoch }))
+    let at_offset = |offset: Offset, leader_epoch| {
+        Lookup::Done(Ok(TimestampAndOffset { timestamp_ms: -1, offset: offset.0, leader_epoch }))
     };
     Ok(match target {
-        Target::Latest => match unsettled {
-            Some(Unsettled { refusal, .. }) => return Err(refusal),
-            None => at(upper, view.leader_epoch),
+        OffsetSpec::Latest => match bound {
+            Some(NewLeaderBound { error_code, .. }) => return Err(error_code),
+            None => at_offset(upper, view.leader_epoch),
         },
-        Target::Earliest => at(view.log_start_offset, partition.epoch_of(view.log_start_offset)),
-        Target::Tiered => Answer::Known(Ok(Place::NONE)),
-        Target::Record(sought) => Answer::Wanted(Search {
+        OffsetSpec::Earliest => {
+            at_offset(view.log_start_offset, partition.epoch_of(view.log_start_offset))
+        }
+        OffsetSpec::Tiered => Lookup::Done(Ok(TimestampAndOffset::NONE)),
+        OffsetSpec::Record(sought) => Lookup::Queued(Search {
             partition: Arc::clone(partition),
-            sought,
+            target: sought,
             from: view.log_start_offset,
-            // The record may lie beyond a high watermark that is about to rise.
-            upper: if unsettled.is_some() { view.log_end_offset } else { upper },
-            unsettled,
+            // The record may lie above a high watermark that is about to rise.
+            upper: if bound.is_some() { view.log_end_offset } else { upper },
+            new_leader_bound: bound,
             batch_bytes_max: topic.settings.max_message_bytes as usize,
             before: None,
         }),
     })
 }
 
-/// `None` for a place that the version does not have.
-fn target(timestamp: i64, version: i16) -> Option<Target> {
+/// Parses a request's timestamp. Returns `None` for a special value that this version doesn't have.
+fn target(timestamp: i64, version: i16) -> Option<OffsetSpec> {
     match timestamp {
-        0.. => Some(Target::Record(Sought::AtOrAfter(timestamp))),
-        -1 => Some(Target::Latest),
-        -2 => Some(Target::Earliest),
-        -3 if version >= 7 => Some(Target::Record(Sought::Latest)), // KIP-734
-        -4 if version >= 8 => Some(Target::Earliest),               // KIP-405
-        -5 if version >= 9 => Some(Target::Tiered),                 // KIP-1005
-        -6 if version >= 11 => Some(Target::Tiered),                // KIP-1023
+        0.. => Some(OffsetSpec::Record(SearchTarget::AtOrAfter(timestamp))),
+        -1 => Some(OffsetSpec::Latest),
+        -2 => Some(OffsetSpec::Earliest),
+        -3 if version >= 7 => Some(OffsetSpec::Record(SearchTarget::MaxTimestamp)), // KIP-734
+        -4 if version >= 8 => Some(OffsetSpec::Earliest),                           // KIP-405
+        -5 if version >= 9 => Some(OffsetSpec::Tiered),                             // KIP-1005
+        -6 if version >= 11 => Some(OffsetSpec::Tiered),                            // KIP-1023
         _ => None,
     }
 }
 
-/// A request some of whose partitions are being searched.
+/// A ListOffsets request with searches in progress.
 struct ListOffsets {
     broker: Arc<Broker>,
     context: RequestContext,
     request: ListOffsetsRequest,
-    answers: Vec<Answer>,
-    /// Answers at the front that are known.
-    known: usize,
+    lookups: Vec<Lookup>,
+    /// The number of leading lookups that are done.
+    done_count: usize,
     deadline: Option<Instant>,
 }
 
 impl ListOffsets {
-    fn pass_known(&mut self) {
-        let is_known = |answer: &&Answer| matches!(answer, Answer::Known(_));
-        self.known += self.answers[self.known..].iter().take_while(is_known).count();
+    fn skip_done(&mut self) {
+        let is_done = |lookup: &&Lookup| matches!(lookup, Lookup::Done(_));
+        self.done_count += self.lookups[self.done_count..].iter().take_while(is_done).count();
     }
 
     fn finish(&self) -> Result<Outgoing, CloseReason> {
         let metrics = &self.broker.metrics;
-        let mut answers = self.answers.iter();
+        let mut lookups = self.lookups.iter();
         let mut topics = Vec::with_capacity(self.request.topics.len());
         for topic in &self.request.topics {
             let mut partitions = Vec::with_capacity(topic.partitions.len());
-            for (wanted, answer) in topic.partitions.iter().zip(answers.by_ref()) {
-                let place = match answer {
-                    Answer::Known(place) => *place,
-                    Answer::Wanted(_) | Answer::Searching(_) => Err(ErrorCode::RequestTimedOut),
+            for (wanted, lookup) in topic.partitions.iter().zip(lookups.by_ref()) {
+                let result = match lookup {
+                    Lookup::Done(result) => *result,
+                    Lookup::Queued(_) | Lookup::Searching(_) => Err(ErrorCode::RequestTimedOut),
                 };
                 let response = ListOffsetsPartitionResponse::default()
                     .with_partition_index(wanted.partition_index);
-                partitions.push(match place {
-                    Ok(place) => response
-                        .with_timestamp(place.timestamp_ms)
-                        .with_offset(place.offset)
+                partitions.push(match result {
+                    Ok(result) => response
+                        .with_timestamp(result.timestamp_ms)
+                        .with_offset(result.offset)
                         .with_leader_epoch(match self.context.version() {
                             ..=3 => LeaderEpoch::NONE.0,
-                            _ => place.leader_epoch.0,
+                            _ => result.leader_epoch.0,
                         }),
                     Err(code) => response.with_error_code(self.context.error(metrics, code)),
                 });
@@ -251,20 +258,20 @@ impl ListOffsets {
 
 impl PendingReply for ListOffsets {
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
-        while let Some(answer) = self.answers.get_mut(self.known) {
-            match mem::replace(answer, Answer::Known(Err(ErrorCode::RequestTimedOut))) {
-                Answer::Known(place) => {
-                    *answer = Answer::Known(place);
-                    self.known += 1;
+        while let Some(lookup) = self.lookups.get_mut(self.done_count) {
+            match mem::replace(lookup, Lookup::Done(Err(ErrorCode::RequestTimedOut))) {
+                Lookup::Done(result) => {
+                    *lookup = Lookup::Done(result);
+                    self.done_count += 1;
                 }
-                Answer::Wanted(search) => {
+                Lookup::Queued(search) => {
                     let walker = self.broker.walker.clone();
-                    *answer = Answer::Searching(Box::pin(search.run(walker)));
+                    *lookup = Lookup::Searching(Box::pin(search.run(walker)));
                 }
-                Answer::Searching(mut search) => match search.as_mut().poll(context) {
-                    Poll::Ready(place) => *answer = Answer::Known(place),
+                Lookup::Searching(mut search) => match search.as_mut().poll(context) {
+                    Poll::Ready(result) => *lookup = Lookup::Done(result),
                     Poll::Pending => {
-                        *answer = Answer::Searching(search);
+                        *lookup = Lookup::Searching(search);
                         return Poll::Pending;
                     }
                 },
@@ -287,18 +294,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_newer_than_the_version_is_refused() {
+    fn a_special_timestamp_newer_than_the_version_is_rejected() {
         let cases = [
-            (0, 1, Some(Target::Record(Sought::AtOrAfter(0)))),
-            (-1, 1, Some(Target::Latest)),
-            (-2, 1, Some(Target::Earliest)),
+            (0, 1, Some(OffsetSpec::Record(SearchTarget::AtOrAfter(0)))),
+            (-1, 1, Some(OffsetSpec::Latest)),
+            (-2, 1, Some(OffsetSpec::Earliest)),
             (-3, 6, None),
-            (-3, 7, Some(Target::Record(Sought::Latest))),
+            (-3, 7, Some(OffsetSpec::Record(SearchTarget::MaxTimestamp))),
             (-4, 7, None),
-            (-4, 8, Some(Target::Earliest)),
-            (-5, 9, Some(Target::Tiered)),
+            (-4, 8, Some(OffsetSpec::Earliest)),
+            (-5, 9, Some(OffsetSpec::Tiered)),
             (-6, 10, None),
-            (-6, 11, Some(Target::Tiered)),
+            (-6, 11, Some(OffsetSpec::Tiered)),
             (-7, 11, None),
         ];
         for (timestamp, version, expected) in cases {

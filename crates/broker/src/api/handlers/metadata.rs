@@ -1,4 +1,4 @@
-//! Metadata: which topics there are, who leads them, and where to find who leads.
+//! Handles Metadata: topics, partition leaders and broker addresses, with automatic topic creation.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,36 +31,36 @@ use crate::api::{
     forwarding::forward,
     handlers::describe_cluster::CLUSTER_OPERATIONS,
     partition_state::PartitionState,
-    pending_reply::{Answer, park},
+    pending_reply::{WaitOutcome, park},
     reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
 };
 
-/// Up to this version replicas that the client cannot reach are left out, with an error.
+/// The last version that omits unreachable replicas and reports an error for them.
 const REACHABLE_REPLICAS_UNTIL: i16 = 0;
-/// First version with a code of its own for a leader without the client's listener.
+/// The first version with `LISTENER_NOT_FOUND`, for a leader that lacks the client's listener.
 const LISTENER_NOT_FOUND_FROM: i16 = 6;
-/// How long creating a topic may take before the client is told to ask again.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Topics that one request may create by asking. The others are unknown: a client that asks again
-/// gets the next ones.
+/// The timeout for creating topics automatically. After it, the client gets a retriable error.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of topics that one request creates automatically. The rest are reported as
+/// unknown, and are created when the client retries.
 const CREATED_MAX: usize = 100;
-/// Every operation on a topic, as bits: all are allowed where nobody says otherwise.
+/// The bit mask of all topic operations. Without an authorizer, all are allowed.
 pub(crate) const TOPIC_OPERATIONS: i32 = 0b1101_1111_1000;
 
-/// Why topics that asking should have created were not, by name.
-type Refusals = BTreeMap<String, ErrorCode>;
+/// The error code for each topic whose automatic creation failed.
+type CreateErrors = BTreeMap<String, ErrorCode>;
 
-/// What an answer is made from.
-struct View<'a> {
+/// The inputs from which a Metadata response is built.
+struct ResponseInputs<'a> {
     image: &'a MetadataImage,
     reachable: ReachableBrokers<'a>,
     version: i16,
 }
 
-/// One topic that a client asks for.
+/// A topic in a request, by name or by id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Wanted {
+enum RequestedTopic {
     Name(StrBytes),
     Id(TopicId),
 }
@@ -72,27 +72,31 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: MetadataRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.as_ref().map_or(0, Vec::len))?;
-    let wanted = wanted(&request, context.version());
+    let wanted = requested_topics(&request, context.version());
     let creatable = creatable(broker, &request, wanted.as_ref());
     if creatable.is_empty() {
         let broker = Arc::clone(broker);
-        let settled = broker.await_successors(|| known_topics(&broker, wanted.as_ref()));
-        let answer = move || {
-            let response = respond(&broker, &context, &request, wanted.as_ref(), &Refusals::new());
+        let elected = broker.await_new_leaders(|| known_topics(&broker, wanted.as_ref()));
+        let build_response = move || {
+            let response =
+                respond(&broker, &context, &request, wanted.as_ref(), &CreateErrors::new());
             finish(&broker, &context, response)
         };
-        return Ok(match settled {
-            Some(settled) => park(settled, None, move |_| answer()),
-            None => answer().map_or_else(Handled::Close, |it| Handled::Reply(Reply::Ready(it))),
+        return Ok(match elected {
+            Some(elected) => park(elected, None, move |_| build_response()),
+            None => {
+                build_response().map_or_else(Handled::Close, |it| Handled::Reply(Reply::Ready(it)))
+            }
         });
     }
-    if let Some(original) = context.original.take() {
+    if let Some(original) = context.raw_request.take() {
         return Ok(forward(broker, context, original));
     }
     let receiver = broker.controller_for(&context).create_topics(creatable, false);
     let broker = Arc::clone(broker);
-    Ok(park(receiver, Some(PATIENCE), move |created| {
-        let response = respond(&broker, &context, &request, wanted.as_ref(), &not_created(created));
+    Ok(park(receiver, Some(CREATE_TIMEOUT), move |created| {
+        let response =
+            respond(&broker, &context, &request, wanted.as_ref(), &create_errors(created));
         finish(&broker, &context, response)
     }))
 }
@@ -103,12 +107,13 @@ fn finish(
     context: &RequestContext,
     mut response: MetadataResponse,
 ) -> Result<Outgoing, CloseReason> {
-    // Only librdkafka needs them, beside new leaders. An admin client would connect to them.
+    // Only librdkafka needs recently fenced brokers listed, and only along with partition leaders.
+    // An admin client would connect to them.
     if context.client_software().is_some_and(is_librdkafka) && !response.topics.is_empty() {
         let image = broker.image.load();
-        let mut departed = broker.departed(&image, context.listener());
-        departed.retain(|(it, _)| response.brokers.iter().all(|b| b.node_id.0 != it.broker_id.0));
-        response.brokers.extend(departed.into_iter().map(told));
+        let mut fenced = broker.recently_fenced(&image, context.listener());
+        fenced.retain(|(it, _)| response.brokers.iter().all(|b| b.node_id.0 != it.broker_id.0));
+        response.brokers.extend(fenced.into_iter().map(to_wire_broker));
     }
     if hide_deposed_leader(broker, &mut response) || has_only_stale_leaders(broker, &response) {
         context.note_cut_off()?;
@@ -116,12 +121,12 @@ fn finish(
     context.encode(&broker.metrics, &response)
 }
 
-/// Names no leader for this broker's partitions of topics that others may lead by now. Returns
-/// whether there are any.
+/// Reports no leader for this broker's partitions in topics that another broker may have taken
+/// over. Returns whether there are any such topics.
 fn hide_deposed_leader(broker: &Broker, response: &mut MetadataResponse) -> bool {
     let (me, mut found) = (broker.identity.node_id.0, false);
     for topic in &mut response.topics {
-        if !broker.may_mislead(topic.name.as_deref().map(StrBytes::as_str)) {
+        if !broker.may_have_stale_leaders(topic.name.as_deref().map(StrBytes::as_str)) {
             continue;
         }
         found = true;
@@ -133,82 +138,91 @@ fn hide_deposed_leader(broker: &Broker, response: &mut MetadataResponse) -> bool
     found
 }
 
-/// Whether this broker has had no controller for a whole session, and leads none of the partitions.
-/// The client then needs it for nothing, and would never learn from it of another leader.
+/// Returns whether this broker has had no controller for a whole session and leads none of the
+/// partitions. The client then has no use for this broker, and would never learn of new leaders
+/// from it.
 fn has_only_stale_leaders(broker: &Broker, response: &MetadataResponse) -> bool {
-    let is_cut_off = broker.cluster.as_ref().is_some_and(|it| it.touch.lost_for().is_some());
+    let is_isolated =
+        broker.cluster.as_ref().is_some_and(|it| it.lease.session_expired_for().is_some());
     let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions).peekable();
-    is_cut_off
+    is_isolated
         && partitions.peek().is_some()
         && partitions.all(|partition| partition.leader_id.0 != broker.identity.node_id.0)
 }
 
-/// Whether a client's software name and version (KIP-511) are those of librdkafka or a binding.
+/// Returns whether a client's software name and version (KIP-511) are those of librdkafka or a
+/// binding.
 fn is_librdkafka(software: &str) -> bool {
     software.contains("rdkafka") || software.starts_with("confluent-kafka")
 }
 
-/// Those of the topics asked for that there are.
-fn known_topics(broker: &Broker, wanted: Option<&BTreeSet<Wanted>>) -> Vec<TopicId> {
+/// Returns the ids of the requested topics, omitting unknown names.
+fn known_topics(broker: &Broker, wanted: Option<&BTreeSet<RequestedTopic>>) -> Vec<TopicId> {
     let image = broker.image.load();
     let topics = image.topics();
     let Some(wanted) = wanted else { return topics.iter().map(|it| it.topic_id()).collect() };
     let known = wanted.iter().filter_map(|wanted| match wanted {
-        Wanted::Name(name) => topics.get(name).map(|topic| topic.topic_id()),
-        Wanted::Id(id) => Some(*id),
+        RequestedTopic::Name(name) => topics.get(name).map(|topic| topic.topic_id()),
+        RequestedTopic::Id(id) => Some(*id),
     });
     known.collect()
 }
 
-/// `None` asks for all topics: no list, or in version 0 an empty one.
-fn wanted(request: &MetadataRequest, version: i16) -> Option<BTreeSet<Wanted>> {
+/// Returns the requested topics, or `None` for all topics: a null list, or an empty list in version
+/// 0.
+fn requested_topics(request: &MetadataRequest, version: i16) -> Option<BTreeSet<RequestedTopic>> {
     let topics = request.topics.as_ref()?;
     if version == 0 && topics.is_empty() {
         return None;
     }
     let name = |topic: &kafka_protocol::messages::metadata_request::MetadataRequestTopic| {
         match &topic.name {
-            Some(name) => Wanted::Name(name.0.clone()),
-            None => Wanted::Id(Uuid(topic.topic_id.into_bytes())),
+            Some(name) => RequestedTopic::Name(name.0.clone()),
+            None => RequestedTopic::Id(Uuid(topic.topic_id.into_bytes())),
         }
     };
     Some(topics.iter().map(name).collect())
 }
 
-/// Topics that asking for creates: only by name, only where both sides allow it, and never those
-/// that asking for all topics would have shown.
+/// Returns the topics to create automatically: only those requested by name, and only if both
+/// client and broker allow it. A request for all topics creates none.
 fn creatable(
     broker: &Broker,
     request: &MetadataRequest,
-    wanted: Option<&BTreeSet<Wanted>>,
+    wanted: Option<&BTreeSet<RequestedTopic>>,
 ) -> Vec<CreateTopic> {
     let image = broker.image.load();
     let allowed = request.allow_auto_topic_creation
-        && broker.settings_now(&image).broker.auto_create_topics_enable;
+        && broker.effective_settings(&image).broker.auto_create_topics_enable;
     let Some(wanted) = wanted.filter(|_| allowed) else { return Vec::new() };
     let missing = wanted.iter().filter_map(|wanted| match wanted {
-        Wanted::Name(name) => Some(name.as_str()),
-        Wanted::Id(_) => None,
+        RequestedTopic::Name(name) => Some(name.as_str()),
+        RequestedTopic::Id(_) => None,
     });
     missing
         .filter(|name| image.topics().get(name).is_none())
-        .filter(|name| is_lawful_name(name) && !is_internal_topic(name))
+        .filter(|name| is_valid_name(name) && !is_internal_topic(name))
         .take(CREATED_MAX)
         .map(CreateTopic::with_defaults)
         .collect()
 }
 
-/// Kafka answers first and creates behind the client's back, so that it must ask again; the
-/// finished topic is as good an answer to every client, and a better one.
-fn not_created(created: Answer<Result<Vec<CreateTopicResult>, ErrorCode>>) -> Refusals {
+/// Returns the errors of automatic topic creation. Kafka responds first and creates topics in the
+/// background, so clients must retry. Responding after the creation works for every client and
+/// saves that retry.
+fn create_errors(created: WaitOutcome<Result<Vec<CreateTopicResult>, ErrorCode>>) -> CreateErrors {
     match created {
-        Answer::Got(Ok(created)) => created.into_iter().filter_map(refusal).collect(),
-        // What could not be created now is unknown: the client asks again.
-        Answer::Got(Err(_)) | Answer::TimedOut | Answer::Lost => Refusals::new(),
+        WaitOutcome::Received(Ok(created)) => {
+            created.into_iter().filter_map(create_error).collect()
+        }
+        // A topic that couldn't be created now is reported as unknown, so the client retries.
+        WaitOutcome::Received(Err(_)) | WaitOutcome::TimedOut | WaitOutcome::Dropped => {
+            CreateErrors::new()
+        }
     }
 }
 
-fn refusal(created: CreateTopicResult) -> Option<(String, ErrorCode)> {
+fn create_error(created: CreateTopicResult) -> Option<(String, ErrorCode)> {
     let CreateTopicResult { name, result } = created;
     result.err().map(|error| (name, error.error_code()))
 }
@@ -217,15 +231,17 @@ fn respond(
     broker: &Broker,
     context: &RequestContext,
     request: &MetadataRequest,
-    wanted: Option<&BTreeSet<Wanted>>,
-    refusals: &Refusals,
+    wanted: Option<&BTreeSet<RequestedTopic>>,
+    errors: &CreateErrors,
 ) -> MetadataResponse {
     let image = broker.image.load();
     let reachable = ReachableBrokers::of(&image, context.listener());
-    let view = View { image: &image, reachable, version: context.version() };
+    let view = ResponseInputs { image: &image, reachable, version: context.version() };
     let mut topics: Vec<MetadataResponseTopic> = match wanted {
-        None => image.topics().iter().map(|topic| known(&view, topic)).collect(),
-        Some(wanted) => wanted.iter().map(|wanted| one(&view, wanted, refusals)).collect(),
+        None => image.topics().iter().map(|topic| describe_topic(&view, topic)).collect(),
+        Some(wanted) => {
+            wanted.iter().map(|wanted| describe_requested(&view, wanted, errors)).collect()
+        }
     };
     for topic in &mut topics {
         broker.metrics.api(context.header.api_key).error(code_of(topic));
@@ -234,7 +250,7 @@ fn respond(
         }
     }
     let mut response = MetadataResponse::default()
-        .with_brokers(view.reachable.iter().map(told).collect())
+        .with_brokers(view.reachable.iter().map(to_wire_broker).collect())
         .with_cluster_id(Some(broker.cluster_id()))
         .with_controller_id(view.reachable.some_controller(broker.identity.node_id))
         .with_topics(topics);
@@ -244,7 +260,7 @@ fn respond(
     response
 }
 
-fn told((broker, endpoint): (&BrokerRegistration, &Endpoint)) -> MetadataResponseBroker {
+fn to_wire_broker((broker, endpoint): (&BrokerRegistration, &Endpoint)) -> MetadataResponseBroker {
     MetadataResponseBroker::default()
         .with_node_id(WireBrokerId(broker.broker_id.0))
         .with_host(StrBytes::from_string(endpoint.host.clone()))
@@ -252,21 +268,25 @@ fn told((broker, endpoint): (&BrokerRegistration, &Endpoint)) -> MetadataRespons
         .with_rack(broker.rack.clone().map(StrBytes::from_string))
 }
 
-fn one(view: &View<'_>, wanted: &Wanted, refusals: &Refusals) -> MetadataResponseTopic {
+fn describe_requested(
+    view: &ResponseInputs<'_>,
+    wanted: &RequestedTopic,
+    errors: &CreateErrors,
+) -> MetadataResponseTopic {
     let topics = view.image.topics();
     let (found, name, topic_id) = match wanted {
-        Wanted::Name(name) => (topics.get(name), Some(name), TopicId::ZERO),
-        Wanted::Id(id) => (topics.get_by_id(*id), None, *id),
+        RequestedTopic::Name(name) => (topics.get(name), Some(name), TopicId::ZERO),
+        RequestedTopic::Id(id) => (topics.get_by_id(*id), None, *id),
     };
     if let Some(topic) = found {
-        return known(view, topic);
+        return describe_topic(view, topic);
     }
     let code = match name {
         None => ErrorCode::UnknownTopicId,
-        Some(name) if !is_lawful_name(name) => ErrorCode::InvalidTopicException,
+        Some(name) if !is_valid_name(name) => ErrorCode::InvalidTopicException,
         Some(name) => {
-            let refused = refusals.get(name.as_str()).copied();
-            refused.unwrap_or(ErrorCode::UnknownTopicOrPartition)
+            let error = errors.get(name.as_str()).copied();
+            error.unwrap_or(ErrorCode::UnknownTopicOrPartition)
         }
     };
     MetadataResponseTopic::default()
@@ -275,7 +295,7 @@ fn one(view: &View<'_>, wanted: &Wanted, refusals: &Refusals) -> MetadataRespons
         .with_topic_id(uuid(topic_id))
 }
 
-fn known(view: &View<'_>, topic: &TopicImage) -> MetadataResponseTopic {
+fn describe_topic(view: &ResponseInputs<'_>, topic: &TopicImage) -> MetadataResponseTopic {
     let partitions = topic
         .partitions()
         .map(|(index, registration)| partition(view, index, registration))
@@ -288,7 +308,7 @@ fn known(view: &View<'_>, topic: &TopicImage) -> MetadataResponseTopic {
 }
 
 fn partition(
-    view: &View<'_>,
+    view: &ResponseInputs<'_>,
     index: i32,
     registration: &PartitionRegistration,
 ) -> MetadataResponsePartition {
@@ -317,10 +337,14 @@ fn partition(
         .with_offline_replicas(state.offline)
 }
 
-/// 1 to 249 letters, digits, dots, underscores and dashes, but not `.` or `..`.
-pub(crate) fn is_lawful_name(name: &str) -> bool {
-    let lawful = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    (1..=249).contains(&name.len()) && name.chars().all(lawful) && name != "." && name != ".."
+/// Returns whether a topic name has 1 to 249 letters, digits, dots, underscores and dashes, and is
+/// not `.` or `..`.
+pub(crate) fn is_valid_name(name: &str) -> bool {
+    let is_valid_char = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    (1..=249).contains(&name.len())
+        && name.chars().all(is_valid_char)
+        && name != "."
+        && name != ".."
 }
 
 fn code_of(topic: &MetadataResponseTopic) -> ErrorCode {

@@ -1,5 +1,5 @@
-//! One file an API, or a few that are about one thing: validate, plan, act, answer. No core below
-//! knows an API version.
+//! The request handlers: one file per API or group of related APIs. Each handler validates, plans,
+//! acts and responds. No core below them knows an API version.
 
 pub(crate) mod acls;
 pub(crate) mod alter_configs;

@@ -1,5 +1,5 @@
-//! Groups of the newer protocols: of consumers (KIP-848), share groups (KIP-932) and those of
-//! Streams (KIP-1071). There are none; clients then look for a classic group.
+//! Handles the describe and offset APIs of consumer (KIP-848), share (KIP-932) and Streams
+//! (KIP-1071) groups. No such groups exist, so clients fall back to classic groups.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use kafka_protocol::{
 use tidelog_net::service::{Handled, Reply};
 use tidelog_protocol::{
     RequestError, request,
-    streams_groups::{self, Missing},
+    streams_groups::{self, GroupError},
 };
 use tidelog_types::ErrorCode;
 
@@ -32,10 +32,10 @@ use crate::api::{
     request_context::{RequestContext, message},
 };
 
-/// An offset that nobody has reached.
+/// The wire value for an unknown start offset.
 const NO_OFFSET: i64 = -1;
 
-/// Why a group of this kind is not described.
+/// Returns the error code and message for a group of this kind, which can't exist.
 fn missing(kind: &str, id: &GroupId) -> (ErrorCode, String) {
     match id.is_empty() {
         true => (ErrorCode::InvalidGroupId, ErrorCode::InvalidGroupId.text().to_owned()),
@@ -43,8 +43,13 @@ fn missing(kind: &str, id: &GroupId) -> (ErrorCode, String) {
     }
 }
 
-/// The same as the codec's answers have it.
-fn refusal(broker: &Broker, context: &RequestContext, kind: &str, id: &GroupId) -> (i16, StrBytes) {
+/// Returns the result of `missing` in wire types, and counts the error.
+fn wire_error(
+    broker: &Broker,
+    context: &RequestContext,
+    kind: &str,
+    id: &GroupId,
+) -> (i16, StrBytes) {
     let (code, text) = missing(kind, id);
     (context.error(&broker.metrics, code), message(text))
 }
@@ -57,12 +62,12 @@ pub(crate) fn describe_consumer_groups(
     let request: ConsumerGroupDescribeRequest = request::decode(context.version(), body)?;
     context.check_items(request.group_ids.len())?;
     let groups = request.group_ids.into_iter().map(|group_id| {
-        let (code, text) = refusal(broker, &context, "Consumer", &group_id);
+        let (code, text) = wire_error(broker, &context, "Consumer", &group_id);
         let group = consumer::DescribedGroup::default().with_group_id(group_id);
         group.with_error_code(code).with_error_message(Some(text))
     });
     let response = ConsumerGroupDescribeResponse::default().with_groups(groups.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn describe_share_groups(
@@ -73,12 +78,12 @@ pub(crate) fn describe_share_groups(
     let request: ShareGroupDescribeRequest = request::decode(context.version(), body)?;
     context.check_items(request.group_ids.len())?;
     let groups = request.group_ids.into_iter().map(|group_id| {
-        let (code, text) = refusal(broker, &context, "Share", &group_id);
+        let (code, text) = wire_error(broker, &context, "Share", &group_id);
         let group = share::DescribedGroup::default().with_group_id(group_id);
         group.with_error_code(code).with_error_message(Some(text))
     });
     let response = ShareGroupDescribeResponse::default().with_groups(groups.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn describe_streams_groups(
@@ -91,13 +96,14 @@ pub(crate) fn describe_streams_groups(
     let groups = group_ids.into_iter().map(|group_id| {
         let (error_code, text) = missing("Streams", &group_id);
         context.error(&broker.metrics, error_code);
-        Missing { group_id, error_code, error_message: message(text).to_string() }
+        GroupError { group_id, error_code, error_message: message(text).to_string() }
     });
     let outgoing = streams_groups::encode(&context.header, &groups.collect::<Vec<_>>());
     Ok(Handled::Reply(Reply::Ready(context.finish(&broker.metrics, outgoing))))
 }
 
-/// Of a group that does not exist Kafka too says that it has no offsets.
+/// Handles DescribeShareGroupOffsets. As in Kafka, a group that doesn't exist is reported as having
+/// no offsets.
 pub(crate) fn describe_share_offsets(
     broker: &Arc<Broker>,
     context: RequestContext,
@@ -128,7 +134,7 @@ pub(crate) fn describe_share_offsets(
             .with_error_message(None)
     });
     let response = DescribeShareGroupOffsetsResponse::default().with_groups(groups.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn delete_share_offsets(
@@ -137,9 +143,9 @@ pub(crate) fn delete_share_offsets(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DeleteShareGroupOffsetsRequest = request::decode(context.version(), body)?;
-    let (code, text) = refusal(broker, &context, "Share", &request.group_id);
+    let (code, text) = wire_error(broker, &context, "Share", &request.group_id);
     let response = DeleteShareGroupOffsetsResponse::default()
         .with_error_code(code)
         .with_error_message(Some(text));
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }

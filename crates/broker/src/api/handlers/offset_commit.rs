@@ -1,4 +1,4 @@
-//! OffsetCommit: how far a group has come, synced before it is answered.
+//! Handles OffsetCommit. The response waits until the offsets are synced.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use tidelog_types::{ErrorCode, LeaderEpoch, Offset};
 
 use crate::api::{
     broker::Broker,
-    group_requests::{PATIENCE, Question, Said, ask},
+    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::groups::{optional, string, topic_id, unexpected},
     request_context::RequestContext,
 };
@@ -36,31 +36,32 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: OffsetCommitRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
-    let (refused, offsets) = check(&broker.image.load(), context.version(), &request.topics);
+    let (errors, offsets) = check(&broker.image.load(), context.version(), &request.topics);
     if offsets.is_empty() {
-        let response = respond(broker, &context, &request, refused, &[]);
-        return Ok(context.answer(&broker.metrics, &response));
+        let response = respond(broker, &context, &request, errors, &[]);
+        return Ok(context.respond(&broker.metrics, &response));
     }
     let count = offsets.len();
     let commit = commit(&context, &request, offsets);
-    let question = Question::Of(commit.group_id.clone(), GroupRequest::CommitOffsets(commit));
-    let told = Arc::clone(broker);
-    Ok(ask(broker, vec![question], Some(PATIENCE), move |mut said| {
-        let codes = codes(said.pop().expect("one answer to one question"), count);
+    let call = GroupCall::ForGroup(commit.group_id.clone(), GroupRequest::CommitOffsets(commit));
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
+        let codes = codes(results.pop().expect("one answer to one question"), count);
         let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();
-        told.metrics.coordinator.offset_commits.inc_by(committed as u64);
-        let response = respond(&told, &context, &request, refused, &codes);
-        context.encode(&told.metrics, &response)
+        owner.metrics.coordinator.offset_commits.inc_by(committed as u64);
+        let response = respond(&owner, &context, &request, errors, &codes);
+        context.encode(&owner.metrics, &response)
     }))
 }
 
-/// What every partition of a request is refused with, in its order, and what may be committed.
+/// Validates a commit. Returns each partition's error, if any, in request order, and the valid
+/// offsets.
 fn check(
     image: &MetadataImage,
     version: i16,
     topics: &[OffsetCommitRequestTopic],
 ) -> (Vec<Option<ErrorCode>>, Vec<OffsetToCommit>) {
-    let (mut refused, mut offsets) = (Vec::new(), Vec::new());
+    let (mut errors, mut offsets) = (Vec::new(), Vec::new());
     for wanted in topics {
         let (topic, unknown) = match version {
             TOPIC_IDS_FROM.. => {
@@ -74,11 +75,11 @@ fn check(
                 None => Err(unknown),
                 Some(topic) => offset(topic, partition),
             };
-            refused.push(checked.as_ref().err().copied());
+            errors.push(checked.as_ref().err().copied());
             offsets.extend(checked);
         }
     }
-    (refused, offsets)
+    (errors, offsets)
 }
 
 fn offset(
@@ -118,38 +119,39 @@ fn commit(
     }
 }
 
-fn codes(said: Said, count: usize) -> Vec<ErrorCode> {
-    match said {
+fn codes(result: ShardResult, count: usize) -> Vec<ErrorCode> {
+    match result {
         Ok(GroupResponse::CommitOffsets(codes)) => codes,
         Ok(other) => vec![unexpected(&other); count],
         Err(code) => vec![code; count],
     }
 }
 
-/// Every partition gets what it was refused with, or else the next of the group's codes.
+/// Builds the response. Each partition gets its validation error, or else the coordinator's next
+/// code.
 fn respond(
     broker: &Broker,
     context: &RequestContext,
     request: &OffsetCommitRequest,
-    refused: Vec<Option<ErrorCode>>,
+    errors: Vec<Option<ErrorCode>>,
     codes: &[ErrorCode],
 ) -> OffsetCommitResponse {
-    let (mut refused, mut codes) = (refused.into_iter(), codes.iter());
+    let (mut errors, mut codes) = (errors.into_iter(), codes.iter());
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
         let partitions = topic.partitions.iter().map(|partition| {
-            let refusal = refused.next().expect("every partition was checked");
-            let code = refusal
+            let error = errors.next().expect("every partition was checked");
+            let code = error
                 .unwrap_or_else(|| codes.next().copied().unwrap_or(ErrorCode::UnknownServerError));
             OffsetCommitResponsePartition::default()
                 .with_partition_index(partition.partition_index)
                 .with_error_code(context.error(&broker.metrics, code))
         });
         let partitions = partitions.collect();
-        let answer = OffsetCommitResponseTopic::default().with_partitions(partitions);
+        let result = OffsetCommitResponseTopic::default().with_partitions(partitions);
         topics.push(match context.version() {
-            TOPIC_IDS_FROM.. => answer.with_topic_id(topic.topic_id),
-            _ => answer.with_name(TopicName(topic.name.0.clone())),
+            TOPIC_IDS_FROM.. => result.with_topic_id(topic.topic_id),
+            _ => result.with_name(TopicName(topic.name.0.clone())),
         });
     }
     OffsetCommitResponse::default().with_topics(topics)

@@ -1,4 +1,4 @@
-//! OffsetDelete: offsets of a group are forgotten (KIP-496).
+//! Handles OffsetDelete, which deletes a group's committed offsets (KIP-496).
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{PATIENCE, Question, Said, ask},
+    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::groups::{string, unexpected},
     request_context::RequestContext,
 };
@@ -27,18 +27,19 @@ pub(crate) fn handle(
     let request: OffsetDeleteRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
     let known = known(broker, &request);
-    let question = match request.group_id.is_empty() {
-        true => Question::Known(ErrorCode::InvalidGroupId),
-        false => Question::Of(string(&request.group_id), delete(&request, &known)),
+    let call = match request.group_id.is_empty() {
+        true => GroupCall::Failed(ErrorCode::InvalidGroupId),
+        false => GroupCall::ForGroup(string(&request.group_id), delete(&request, &known)),
     };
-    let told = Arc::clone(broker);
-    Ok(ask(broker, vec![question], Some(PATIENCE), move |mut said| {
-        let deleted = codes(said.pop().expect("one answer to one question"));
-        context.encode(&told.metrics, &respond(&told, &context, &request, &known, deleted))
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
+        let deleted = codes(results.pop().expect("one answer to one question"));
+        context.encode(&owner.metrics, &respond(&owner, &context, &request, &known, deleted))
     }))
 }
 
-/// Whether each partition exists, in the order of the request. Others are refused, as in Kafka.
+/// Returns whether each partition exists, in request order. Unknown partitions get an error, as in
+/// Kafka.
 fn known(broker: &Broker, request: &OffsetDeleteRequest) -> Vec<bool> {
     let image = broker.image.load();
     let topics = request.topics.iter().flat_map(|topic| {
@@ -59,8 +60,8 @@ fn delete(request: &OffsetDeleteRequest, known: &[bool]) -> GroupRequest {
     GroupRequest::DeleteOffsets(DeleteOffsets { group_id, partitions })
 }
 
-fn codes(said: Said) -> Result<Vec<ErrorCode>, ErrorCode> {
-    match said? {
+fn codes(result: ShardResult) -> Result<Vec<ErrorCode>, ErrorCode> {
+    match result? {
         GroupResponse::DeleteOffsets(codes) => codes,
         other => Err(unexpected(&other)),
     }
@@ -90,8 +91,8 @@ fn respond(
                 .with_error_code(context.error(&broker.metrics, code))
         });
         let partitions = partitions.collect();
-        let answer = OffsetDeleteResponseTopic::default().with_name(topic.name.clone());
-        answer.with_partitions(partitions)
+        let result = OffsetDeleteResponseTopic::default().with_name(topic.name.clone());
+        result.with_partitions(partitions)
     });
     response.with_topics(topics.collect())
 }

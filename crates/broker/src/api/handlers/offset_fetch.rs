@@ -1,4 +1,4 @@
-//! OffsetFetch: how far groups have come.
+//! Handles OffsetFetch, which returns the committed offsets of groups.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -23,7 +23,7 @@ use tidelog_types::{ErrorCode, LeaderEpoch, TopicId};
 use crate::{
     api::{
         broker::Broker,
-        group_requests::{PATIENCE, Question, Said, ask},
+        group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
         handlers::{
             groups::{optional, string, text, topic_id, unexpected},
             metadata::uuid,
@@ -33,20 +33,20 @@ use crate::{
     partition::replica_manager::Topics,
 };
 
-/// First version with an error of the whole request.
+/// The first version with a top-level error code.
 const ERROR_FROM: i16 = 2;
 /// First version with leader epochs (KIP-320).
 const LEADER_EPOCH_FROM: i16 = 5;
-/// First version that asks for several groups (KIP-709).
+/// The first version that can request several groups (KIP-709).
 const BATCHED_FROM: i16 = 8;
 /// First version that names topics by id (KIP-848).
 const TOPIC_IDS_FROM: i16 = 10;
 
-/// What one group is asked for.
-struct Wanted {
+/// One group in a request, with its topic names resolved.
+struct RequestedGroup {
     group: OffsetFetchRequestGroup,
-    /// The names of its topics, in the group's order; `None` where an id is unknown. Empty where
-    /// the group is asked for everything.
+    /// The name of each requested topic, in order, or `None` for an unknown id. Empty if all of the
+    /// group's offsets are requested.
     names: Vec<Option<String>>,
 }
 
@@ -57,34 +57,37 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let mut request: OffsetFetchRequest = request::decode(context.version(), body)?;
     if context.version() < BATCHED_FROM {
-        request.groups = vec![alone(&mut request)];
+        request.groups = vec![single_group(&mut request)];
     }
     context.check_items(request.groups.iter().map(items).sum())?;
     let image = broker.image.load();
     let by_id = context.version() >= TOPIC_IDS_FROM;
-    let wanted = request.groups.into_iter().map(|group| wanted(&image, by_id, group));
-    let wanted: Vec<Wanted> = wanted.collect();
+    let wanted = request.groups.into_iter().map(|group| resolve_topics(&image, by_id, group));
+    let wanted: Vec<RequestedGroup> = wanted.collect();
     let mut seen = BTreeSet::new();
-    let questions = wanted.iter().map(|wanted| {
-        // Each answer may be as large as all that a group has.
+    let calls = wanted.iter().map(|wanted| {
+        // Reject duplicates, because each result may contain all of a group's offsets.
         match seen.insert(wanted.group.group_id.as_str()) {
-            true => question(wanted, request.require_stable),
-            false => Question::Known(ErrorCode::InvalidRequest),
+            true => shard_call(wanted, request.require_stable),
+            false => GroupCall::Failed(ErrorCode::InvalidRequest),
         }
     });
-    let questions = questions.collect();
-    let told = Arc::clone(broker);
-    Ok(ask(broker, questions, Some(PATIENCE), move |said| {
-        // At least as new as the metadata that the coordinator checked any offset with.
-        let topics = told.replicas.topics();
-        let groups = wanted.into_iter().zip(said);
-        let groups = groups.map(|(wanted, said)| answer(&topics, &context, wanted, said)).collect();
-        context.encode(&told.metrics, &respond(&told, &context, groups))
+    let calls = calls.collect();
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |result| {
+        // These topics are at least as new as the metadata that the coordinator validated any
+        // offset with.
+        let topics = owner.replicas.topics();
+        let groups = wanted.into_iter().zip(result);
+        let groups = groups
+            .map(|(wanted, result)| group_result(&topics, &context, wanted, result))
+            .collect();
+        context.encode(&owner.metrics, &respond(&owner, &context, groups))
     }))
 }
 
-/// The one group of an old version's request.
-fn alone(request: &mut OffsetFetchRequest) -> OffsetFetchRequestGroup {
+/// Converts a request from before version 8 into its single group.
+fn single_group(request: &mut OffsetFetchRequest) -> OffsetFetchRequestGroup {
     let topics = request.topics.take().map(|topics| {
         let topic =
             |topic: kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic| {
@@ -103,7 +106,11 @@ fn items(group: &OffsetFetchRequestGroup) -> usize {
     1 + topics.map(|topic| topic.partition_indexes.len()).sum::<usize>()
 }
 
-fn wanted(image: &MetadataImage, by_id: bool, group: OffsetFetchRequestGroup) -> Wanted {
+fn resolve_topics(
+    image: &MetadataImage,
+    by_id: bool,
+    group: OffsetFetchRequestGroup,
+) -> RequestedGroup {
     let name = |topic: &OffsetFetchRequestTopics| match by_id {
         true => {
             let known = image.topics().get_by_id(topic_id(topic.topic_id));
@@ -112,10 +119,10 @@ fn wanted(image: &MetadataImage, by_id: bool, group: OffsetFetchRequestGroup) ->
         false => Some(string(&topic.name)),
     };
     let names = group.topics.iter().flatten().map(name).collect();
-    Wanted { group, names }
+    RequestedGroup { group, names }
 }
 
-fn question(Wanted { group, names }: &Wanted, require_stable: bool) -> Question {
+fn shard_call(RequestedGroup { group, names }: &RequestedGroup, require_stable: bool) -> GroupCall {
     let partitions = group.topics.as_ref().map(|topics| {
         let known = topics.iter().zip(names).filter_map(|(topic, name)| {
             let name = name.clone()?;
@@ -130,64 +137,69 @@ fn question(Wanted { group, names }: &Wanted, require_stable: bool) -> Question 
         partitions,
         require_stable,
     };
-    Question::Of(fetch.group_id.clone(), GroupRequest::FetchOffsets(fetch))
+    GroupCall::ForGroup(fetch.group_id.clone(), GroupRequest::FetchOffsets(fetch))
 }
 
-/// One group's answer, free of versions.
-struct Answered {
+/// One group's result, independent of the API version.
+struct GroupResult {
     group_id: GroupId,
-    topics: Vec<AnsweredTopic>,
+    topics: Vec<TopicResult>,
     code: ErrorCode,
 }
 
-struct AnsweredTopic {
+struct TopicResult {
     name: TopicName,
     topic_id: TopicId,
     partitions: Vec<(i32, Result<FetchedOffset, ErrorCode>)>,
 }
 
-fn answer(known: &Topics, context: &RequestContext, wanted: Wanted, said: Said) -> Answered {
-    let Wanted { group, names } = wanted;
+fn group_result(
+    known: &Topics,
+    context: &RequestContext,
+    wanted: RequestedGroup,
+    result: ShardResult,
+) -> GroupResult {
+    let RequestedGroup { group, names } = wanted;
     let group_id = group.group_id;
-    let (fetched, code) = match said {
+    let (fetched, code) = match result {
         Ok(GroupResponse::FetchOffsets(Ok(fetched))) => (fetched, ErrorCode::None),
         Ok(GroupResponse::FetchOffsets(Err(code))) => (Vec::new(), code),
-        Err(code) => (Vec::new(), known_to_clients(code)),
+        Err(code) => (Vec::new(), retriable_code(code)),
         Ok(other) => (Vec::new(), unexpected(&other)),
     };
     let topics = match group.topics {
-        // Version 1 has nowhere to say it but at the partitions.
+        // Version 1 has no top-level error code, so the error is reported for each partition.
         Some(topics) if code == ErrorCode::None || context.version() < ERROR_FROM => {
-            asked_for(known, topics, names, fetched, code)
+            requested_offsets(known, topics, names, fetched, code)
         }
-        None if code == ErrorCode::None => everything(known, fetched),
+        None if code == ErrorCode::None => all_offsets(known, fetched),
         Some(_) | None => Vec::new(),
     };
-    Answered { group_id, topics, code }
+    GroupResult { group_id, topics, code }
 }
 
-/// Here, unlike elsewhere, the Java client gives up when told that the coordinator is not
-/// available; after this it asks again.
-fn known_to_clients(code: ErrorCode) -> ErrorCode {
+/// Maps `COORDINATOR_NOT_AVAILABLE`, which the Java client treats as fatal for OffsetFetch only, to
+/// a code that it retries.
+fn retriable_code(code: ErrorCode) -> ErrorCode {
     match code {
         ErrorCode::CoordinatorNotAvailable => ErrorCode::CoordinatorLoadInProgress,
         code => code,
     }
 }
 
-/// The topics that a request names, in its order.
-fn asked_for(
+/// Returns the results for the requested topics, in request order.
+fn requested_offsets(
     known: &Topics,
     topics: Vec<OffsetFetchRequestTopics>,
     names: Vec<Option<String>>,
     fetched: Vec<FetchedOffset>,
     code: ErrorCode,
-) -> Vec<AnsweredTopic> {
+) -> Vec<TopicResult> {
     let mut fetched = fetched.into_iter();
-    let answered = topics.into_iter().zip(names).map(|(topic, name)| {
+    let results = topics.into_iter().zip(names).map(|(topic, name)| {
         let wanted_id = topic_id(topic.topic_id);
         let partitions = topic.partition_indexes.into_iter().map(|index| {
-            let answer = match (&name, code) {
+            let result = match (&name, code) {
                 (None, _) => Err(ErrorCode::UnknownTopicId),
                 (Some(_), ErrorCode::None) => {
                     let offset = fetched.next().ok_or(ErrorCode::UnknownServerError);
@@ -195,22 +207,22 @@ fn asked_for(
                 }
                 (Some(_), code) => Err(code),
             };
-            (index, answer)
+            (index, result)
         });
         let partitions = partitions.collect();
-        AnsweredTopic { name: topic.name, topic_id: wanted_id, partitions }
+        TopicResult { name: topic.name, topic_id: wanted_id, partitions }
     });
-    answered.collect()
+    results.collect()
 }
 
-/// The id of the topic that an offset belongs to; `None` if that topic was deleted. The coordinator
-/// deletes such offsets, but not while its disk is full.
+/// Returns the id of the topic that an offset belongs to, or `None` if that topic was deleted. The
+/// coordinator deletes such offsets, but not while its disk is full.
 fn live_topic_id(known: &Topics, fetched: &FetchedOffset) -> Option<TopicId> {
     let topic_id = known.named(&fetched.topic).ok()?.id;
     (fetched.topic_id.is_zero() || fetched.topic_id == topic_id).then_some(topic_id)
 }
 
-/// A topic that was created again under its name does not inherit what was committed before.
+/// Clears an offset that was committed for an earlier topic of the same name.
 fn of_this_topic(known: &Topics, fetched: FetchedOffset, wanted_id: TopicId) -> FetchedOffset {
     match live_topic_id(known, &fetched) {
         Some(topic_id) if wanted_id.is_zero() || wanted_id == topic_id => fetched,
@@ -223,14 +235,14 @@ fn of_this_topic(known: &Topics, fetched: FetchedOffset, wanted_id: TopicId) -> 
     }
 }
 
-/// A group's offsets in all topics that exist.
-fn everything(known: &Topics, fetched: Vec<FetchedOffset>) -> Vec<AnsweredTopic> {
-    let mut topics: Vec<AnsweredTopic> = Vec::new();
+/// Returns a group's offsets in all topics that exist.
+fn all_offsets(known: &Topics, fetched: Vec<FetchedOffset>) -> Vec<TopicResult> {
+    let mut topics: Vec<TopicResult> = Vec::new();
     for offset in fetched {
         let Some(topic_id) = live_topic_id(known, &offset) else { continue };
         if topics.last().is_none_or(|last| *last.name.0 != *offset.topic) {
             let name = TopicName(text(offset.topic.clone()));
-            topics.push(AnsweredTopic { name, topic_id, partitions: Vec::new() });
+            topics.push(TopicResult { name, topic_id, partitions: Vec::new() });
         }
         let topic = topics.last_mut().expect("one was pushed");
         topic.partitions.push((offset.partition, Ok(offset)));
@@ -241,17 +253,17 @@ fn everything(known: &Topics, fetched: Vec<FetchedOffset>) -> Vec<AnsweredTopic>
 fn respond(
     broker: &Broker,
     context: &RequestContext,
-    groups: Vec<Answered>,
+    groups: Vec<GroupResult>,
 ) -> OffsetFetchResponse {
     let response = OffsetFetchResponse::default();
     if context.version() >= BATCHED_FROM {
-        let groups = groups.into_iter().map(|answered| group(broker, context, answered));
+        let groups = groups.into_iter().map(|result| group(broker, context, result));
         return response.with_groups(groups.collect());
     }
-    let answered = groups.into_iter().next().expect("one group was asked for");
-    let topics = answered.topics.into_iter().map(|topic| old_topic(broker, context, topic));
+    let result = groups.into_iter().next().expect("one group was asked for");
+    let topics = result.topics.into_iter().map(|topic| old_topic(broker, context, topic));
     let response = response.with_topics(topics.collect());
-    let error_code = context.error(&broker.metrics, answered.code);
+    let error_code = context.error(&broker.metrics, result.code);
     match context.version() {
         ERROR_FROM.. => response.with_error_code(error_code),
         _ => response,
@@ -261,69 +273,69 @@ fn respond(
 fn group(
     broker: &Broker,
     context: &RequestContext,
-    answered: Answered,
+    result: GroupResult,
 ) -> OffsetFetchResponseGroup {
-    let topics = answered.topics.into_iter().map(|answered| {
-        let partitions = answered.partitions.into_iter().map(|(index, answer)| {
-            let said = OffsetAnswer::of(broker, context, answer);
+    let topics = result.topics.into_iter().map(|result| {
+        let partitions = result.partitions.into_iter().map(|(index, fetched)| {
+            let fields = OffsetFields::of(broker, context, fetched);
             OffsetFetchResponsePartitions::default()
                 .with_partition_index(index)
-                .with_committed_offset(said.offset)
-                .with_committed_leader_epoch(said.leader_epoch)
-                .with_metadata(Some(text(said.metadata)))
-                .with_error_code(said.error_code)
+                .with_committed_offset(fields.offset)
+                .with_committed_leader_epoch(fields.leader_epoch)
+                .with_metadata(Some(text(fields.metadata)))
+                .with_error_code(fields.error_code)
         });
         let partitions = partitions.collect();
         let topic = OffsetFetchResponseTopics::default().with_partitions(partitions);
         match context.version() {
-            TOPIC_IDS_FROM.. => topic.with_topic_id(uuid(answered.topic_id)),
-            _ => topic.with_name(answered.name),
+            TOPIC_IDS_FROM.. => topic.with_topic_id(uuid(result.topic_id)),
+            _ => topic.with_name(result.name),
         }
     });
     OffsetFetchResponseGroup::default()
-        .with_group_id(answered.group_id)
+        .with_group_id(result.group_id)
         .with_topics(topics.collect())
-        .with_error_code(context.error(&broker.metrics, answered.code))
+        .with_error_code(context.error(&broker.metrics, result.code))
 }
 
 fn old_topic(
     broker: &Broker,
     context: &RequestContext,
-    answered: AnsweredTopic,
+    result: TopicResult,
 ) -> OffsetFetchResponseTopic {
-    let partitions = answered.partitions.into_iter().map(|(index, answer)| {
-        let said = OffsetAnswer::of(broker, context, answer);
+    let partitions = result.partitions.into_iter().map(|(index, fetched)| {
+        let fields = OffsetFields::of(broker, context, fetched);
         let leader_epoch = match context.version() {
-            LEADER_EPOCH_FROM.. => said.leader_epoch,
+            LEADER_EPOCH_FROM.. => fields.leader_epoch,
             _ => LeaderEpoch::NONE.0,
         };
         OffsetFetchResponsePartition::default()
             .with_partition_index(index)
-            .with_committed_offset(said.offset)
+            .with_committed_offset(fields.offset)
             .with_committed_leader_epoch(leader_epoch)
-            .with_metadata(Some(text(said.metadata)))
-            .with_error_code(said.error_code)
+            .with_metadata(Some(text(fields.metadata)))
+            .with_error_code(fields.error_code)
     });
     let partitions = partitions.collect();
-    OffsetFetchResponseTopic::default().with_name(answered.name).with_partitions(partitions)
+    OffsetFetchResponseTopic::default().with_name(result.name).with_partitions(partitions)
 }
 
-/// What is told of one partition.
-struct OffsetAnswer {
+/// The response fields for one partition.
+struct OffsetFields {
     offset: i64,
     leader_epoch: i32,
     metadata: String,
     error_code: i16,
 }
 
-impl OffsetAnswer {
+impl OffsetFields {
     fn of(
         broker: &Broker,
         context: &RequestContext,
-        answer: Result<FetchedOffset, ErrorCode>,
-    ) -> OffsetAnswer {
+        fetched: Result<FetchedOffset, ErrorCode>,
+    ) -> OffsetFields {
         let none = (-1, LeaderEpoch::NONE.0, String::new());
-        let ((offset, leader_epoch, metadata), code) = match answer {
+        let ((offset, leader_epoch, metadata), code) = match fetched {
             Err(code) => (none, code),
             Ok(FetchedOffset { offset: None, error_code, .. }) => (none, error_code),
             Ok(FetchedOffset {
@@ -331,7 +343,7 @@ impl OffsetAnswer {
             }) => ((offset.0, leader_epoch.0, metadata), error_code),
         };
         let error_code = context.error(&broker.metrics, code);
-        OffsetAnswer { offset, leader_epoch, metadata, error_code }
+        OffsetFields { offset, leader_epoch, metadata, error_code }
     }
 }
 
@@ -340,13 +352,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_is_to_ask_again_is_told_so_in_a_code_that_he_knows() {
-        for (code, told) in [
+    fn an_unavailable_coordinator_is_reported_with_a_retriable_code() {
+        for (code, expected) in [
             (ErrorCode::CoordinatorNotAvailable, ErrorCode::CoordinatorLoadInProgress),
             (ErrorCode::CoordinatorLoadInProgress, ErrorCode::CoordinatorLoadInProgress),
             (ErrorCode::NotCoordinator, ErrorCode::NotCoordinator),
         ] {
-            assert_eq!(known_to_clients(code), told);
+            assert_eq!(retriable_code(code), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! OffsetForLeaderEpoch: how far an earlier leader epoch reaches (KIP-101, KIP-320).
+//! Handles OffsetForLeaderEpoch, which returns the end offset of a leader epoch (KIP-101, KIP-320).
 
 use std::sync::Arc;
 
@@ -31,19 +31,19 @@ pub(crate) fn handle(
     for topic in request.topics {
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for wanted in &topic.partitions {
-            let answer = EpochEndOffset::default().with_partition(wanted.partition);
+            let entry = EpochEndOffset::default().with_partition(wanted.partition);
             partitions.push(match epoch_end(broker, &topics, &topic.topic, wanted) {
                 Ok(end) => {
-                    answer.with_leader_epoch(end.leader_epoch.0).with_end_offset(end.end_offset.0)
+                    entry.with_leader_epoch(end.leader_epoch.0).with_end_offset(end.end_offset.0)
                 }
-                Err(code) => answer.with_error_code(context.error(&broker.metrics, code)),
+                Err(code) => entry.with_error_code(context.error(&broker.metrics, code)),
             });
         }
         let result = OffsetForLeaderTopicResult::default();
         results.push(result.with_topic(topic.topic).with_partitions(partitions));
     }
     let response = OffsetForLeaderEpochResponse::default().with_topics(results);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 fn epoch_end(
@@ -56,14 +56,14 @@ fn epoch_end(
     let partition =
         replica_selector::readable(topic, wanted.partition).map_err(|error| error.error_code())?;
     let client_epoch = LeaderEpoch(wanted.current_leader_epoch);
-    let view = replica_selector::leader_view(broker, partition, client_epoch);
+    let view = replica_selector::leader_offsets(broker, partition, client_epoch);
     let view = view.map_err(|error| error.error_code())?;
     if partition.is_end_unknown() {
         return Err(error_codes::read(&ReadError::Suspect));
     }
     let mut end = partition.epoch_end(LeaderEpoch(wanted.leader_epoch));
     if end.leader_epoch == view.leader_epoch {
-        // The log may end above what consumers can have read.
+        // Cap the current epoch at the high watermark: consumers can't have read beyond it.
         end.end_offset = end.end_offset.min(view.high_watermark);
     }
     Ok(end)

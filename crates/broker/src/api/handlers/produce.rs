@@ -1,7 +1,7 @@
-//! Produce: validate, open and recompress if the topic asks, reserve, append, wait for safety,
-//! answer.
+//! Handles Produce: validates, recompresses if needed, reserves memory, appends, and waits for
+//! acks.
 //!
-//! No task, channel or timer a request: one counter that the partitions count down.
+//! A request needs no task, channel or timer, only one counter that its partitions count down.
 
 use std::{
     borrow::Cow,
@@ -20,35 +20,40 @@ use tidelog_protocol::{
         PartitionRecords, ProducePartitionResponse, ProduceRequest, ProduceResponse,
         ProduceTopicResponse, RecordError,
     },
-    recompression::{StoredCodec, check_opened, recompress},
-    record_batch::{self, BatchError, BatchRules, TimestampType, check_told_times, hides_times},
+    recompression::{StoredCodec, recompress, validate_compressed},
+    record_batch::{
+        self, BatchError, BatchRules, TimestampType, check_header_timestamps, needs_timestamp_scan,
+    },
 };
 use tidelog_types::{Acks, BatchHeader, Compression, Entry, ErrorCode};
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 
 use crate::{
     api::{broker::Broker, leader_hints, pending_reply::timeout, request_context::RequestContext},
-    common::decompression_limits::{OPENED_BYTES_MAX, OPENED_FACTOR, opened_bytes_max},
+    common::decompression_limits::{
+        DECOMPRESSED_BYTES_MAX, DECOMPRESSION_FACTOR, decompressed_size_limit,
+    },
     partition::{
-        Partition, Placed, error_codes,
+        AppendInfo, Partition, error_codes,
         purgatory::{OrderedBatches, ProduceWait, ProduceWaiter},
-        rejected_batches::{Refusals, Sent},
+        rejected_batches::{BatchSequence, Rejections},
         replica_manager::{Topic, Topics},
     },
 };
 
-/// Bytes of a frame that need not be reserved: one for so many that are.
+/// Batches may keep their request frame in memory if it exceeds their reservation by at most one
+/// part in this many.
 const PINNED_DIVISOR: u64 = 8;
 
-/// A request whose batches are checked and may be appended.
-struct Plan {
+/// A Produce request whose batches are validated and ready to append.
+struct ProducePlan {
     acks: Acks,
     timeout_ms: i32,
     topics: Vec<(TopicRef, Vec<PlannedPartition>)>,
     bytes: u64,
 }
 
-impl Plan {
+impl ProducePlan {
     fn partitions(&self) -> impl Iterator<Item = &PlannedPartition> {
         self.topics.iter().flat_map(|(_, partitions)| partitions)
     }
@@ -61,23 +66,24 @@ impl Plan {
 
 struct PlannedPartition {
     index: i32,
-    /// Where it belongs among its producer's batches.
-    sent: Option<Sent>,
-    batch: Result<(Arc<Partition>, Entry), Failure>,
-    /// What the batch must be opened for before it is appended.
-    opening: Option<Opening>,
+    /// The batch's position in its producer's sequence.
+    sent: Option<BatchSequence>,
+    batch: Result<(Arc<Partition>, Entry), BatchFailure>,
+    /// Set if the batch must be decompressed before it is appended.
+    decompression: Option<Decompression>,
 }
 
-/// How a batch's records are checked, and how it becomes one of its topic's codec, if it is not.
+/// The rules for validating a batch's decompressed records, and the codec to recompress them with,
+/// if any.
 #[derive(Clone, Copy)]
-struct Opening {
+struct Decompression {
     stored: Option<StoredCodec>,
     rules: BatchRules,
-    opened_bytes_max: usize,
+    decompressed_bytes_max: usize,
 }
 
-/// Why a batch is not appended, and in which words the producer is told.
-struct Failure {
+/// The error code and messages for a rejected batch.
+struct BatchFailure {
     code: ErrorCode,
     message: Option<Cow<'static, str>>,
     record_errors: Vec<RecordError>,
@@ -88,47 +94,52 @@ pub(crate) fn handle(
     mut context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
-    // The reply keeps nothing of the frame. Where the log copies the batches, the next request gets
-    // the same memory, which the processor's cache still has.
+    // Drop the reply's reference to the frame. If the log copies the batches, the next request then
+    // reuses the same memory while it is still in the CPU cache.
     context.header.client_id = None;
     let frame = body.clone();
     let request = ProduceRequest::decode(context.version(), body)?;
     let Some(acks) = Acks::from_wire(request.acks) else {
-        return Ok(refuse_all(broker, context, &request, ErrorCode::InvalidRequiredAcks));
+        return Ok(reject_all(broker, context, &request, ErrorCode::InvalidRequiredAcks));
     };
     let mut plan = plan(broker, &context, &request, acks);
-    if let Some(code) = refusal(&request, &plan) {
-        return Ok(refuse_all(broker, context, &request, code));
+    if let Some(code) = transactional_error(&request, &plan) {
+        return Ok(reject_all(broker, context, &request, code));
     }
     let broker = Arc::clone(broker);
-    if plan.partitions().any(|planned| planned.opening.is_some()) {
-        return Ok(Handled::Wait(Box::pin(open_and_act(broker, context, plan, frame))));
+    if plan.partitions().any(|planned| planned.decompression.is_some()) {
+        return Ok(Handled::Wait(Box::pin(decompress_and_append(broker, context, plan, frame))));
     }
     copy_out_of(&mut plan, &frame);
     if plan.bytes == 0 {
-        return Ok(act(broker, context, plan, None));
+        return Ok(append_all(broker, context, plan, None));
     }
     Ok(match broker.wal.try_reserve(plan.bytes) {
-        Ok(Some(reservation)) => act(broker, context, plan, Some(reservation)),
-        Ok(None) => Handled::Wait(Box::pin(reserve_and_act(broker, context, plan))),
-        Err(error) => refuse_storage(broker, context, plan, &error),
+        Ok(Some(reservation)) => append_all(broker, context, plan, Some(reservation)),
+        Ok(None) => Handled::Wait(Box::pin(reserve_and_append(broker, context, plan))),
+        Err(error) => reject_with_storage_error(broker, context, plan, &error),
     })
 }
 
-/// Checks every batch. No partition is changed.
-fn plan(broker: &Broker, context: &RequestContext, request: &ProduceRequest, acks: Acks) -> Plan {
+/// Validates every batch without changing any partition.
+fn plan(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &ProduceRequest,
+    acks: Acks,
+) -> ProducePlan {
     let topics = broker.replicas.topics();
     let now_ms = broker.clock.wall_ms();
     let timeout_ms = request.timeout_ms;
-    let refusals = &context.connection().refusals;
+    let rejections = &context.connection().refusals;
     let topics_planned = Vec::with_capacity(request.topics().len());
-    let mut plan = Plan { acks, timeout_ms, topics: topics_planned, bytes: 0 };
+    let mut plan = ProducePlan { acks, timeout_ms, topics: topics_planned, bytes: 0 };
     for (topic, partitions) in request.topics() {
         let mut planned = Vec::with_capacity(partitions.len());
         for records in partitions {
-            let (sent, refusal) = refusal_before(&topics, refusals, topic, records);
-            let one = match refusal {
-                Some(code) => PlannedPartition::failed(records.index, Failure::new(code)),
+            let (sent, error) = check_earlier_rejection(&topics, rejections, topic, records);
+            let one = match error {
+                Some(code) => PlannedPartition::failed(records.index, BatchFailure::new(code)),
                 None => plan_partition(&topics, topic, records, context.version(), now_ms),
             };
             let one = PlannedPartition { sent, ..one };
@@ -140,21 +151,23 @@ fn plan(broker: &Broker, context: &RequestContext, request: &ProduceRequest, ack
     plan
 }
 
-/// Where a batch belongs among its producer's, and what it is answered because one before it was
-/// refused.
-fn refusal_before(
+/// Returns a batch's position in its producer's sequence, and its error code if an earlier batch of
+/// that producer was rejected.
+fn check_earlier_rejection(
     topics: &Topics,
-    refusals: &Refusals,
+    rejections: &Rejections,
     topic: &TopicRef,
     records: &PartitionRecords,
-) -> (Option<Sent>, Option<ErrorCode>) {
+) -> (Option<BatchSequence>, Option<ErrorCode>) {
     let header = records.records.as_ref().and_then(|records| records.first_chunk());
     let Some(batch) = header.map(BatchHeader::decode) else { return (None, None) };
-    let sent = refusals.place(topic, records.index, &batch);
+    let sent = rejections.sequence_of(topic, records.index, &batch);
     let partition = || find(topics, topic, records.index);
-    // What can't be written here is refused in any case, and noted anew.
-    let may_judge = || partition().map_or(true, |(_, partition)| partition.may_judge(&batch));
-    (sent, sent.and_then(|sent| refusals.refusal(&sent, may_judge)))
+    // A batch for a partition that isn't writable here is rejected anyway, and is then recorded
+    // again.
+    let may_judge =
+        || partition().map_or(true, |(_, partition)| partition.ignores_earlier_rejection(&batch));
+    (sent, sent.and_then(|sent| rejections.check(&sent, may_judge)))
 }
 
 fn plan_partition(
@@ -167,36 +180,38 @@ fn plan_partition(
     let index = records.index;
     let (topic, partition) = match find(topics, topic, index) {
         Ok(found) => found,
-        Err(code) => return PlannedPartition::failed(index, Failure::new(code)),
+        Err(code) => return PlannedPartition::failed(index, BatchFailure::new(code)),
     };
     let rules = rules(topic, version, now_ms);
     match record_batch::validate(records.records.clone().unwrap_or_default(), &rules) {
         Ok(entry) => {
-            let opening = opening(topic, rules, &entry);
+            let decompression = decompression_for(topic, rules, &entry);
             let batch = Ok((Arc::clone(partition), entry));
-            PlannedPartition { index, sent: None, batch, opening }
+            PlannedPartition { index, sent: None, batch, decompression }
         }
-        Err(error) => PlannedPartition::failed(index, Failure::of(&error)),
+        Err(error) => PlannedPartition::failed(index, BatchFailure::of(&error)),
     }
 }
 
-/// What a batch must be opened for; `None` where it is stored as its producer sent it, unseen.
-fn opening(topic: &Topic, rules: BatchRules, entry: &Entry) -> Option<Opening> {
-    let facts = entry.facts();
-    let sent = facts.compression();
+/// Returns how a batch must be decompressed, or `None` if it is stored exactly as the producer sent
+/// it.
+fn decompression_for(topic: &Topic, rules: BatchRules, entry: &Entry) -> Option<Decompression> {
+    let header = entry.batch_header();
+    let sent = header.compression();
     let codec = topic.settings.codec().filter(|codec| sent != Some(*codec));
-    let is_closed = sent != Some(Compression::None);
-    let is_looked_at = is_closed && (rules.needs_keys || hides_times(&facts, &rules));
-    if codec.is_none() && !is_looked_at {
+    let is_compressed = sent != Some(Compression::None);
+    let needs_validation =
+        is_compressed && (rules.needs_keys || needs_timestamp_scan(&header, &rules));
+    if codec.is_none() && !needs_validation {
         return None;
     }
     let level = topic.settings.compression_level();
     let stored = codec.map(|codec| StoredCodec { codec, level });
-    let opened_bytes_max = opened_bytes_max(topic.settings.max_message_bytes);
-    Some(Opening { stored, rules, opened_bytes_max })
+    let decompressed_bytes_max = decompressed_size_limit(topic.settings.max_message_bytes);
+    Some(Decompression { stored, rules, decompressed_bytes_max })
 }
 
-/// The partition that a producer names, if it may write there.
+/// Looks up a partition, and checks that a producer may write to it.
 fn find<'a>(
     topics: &'a Topics,
     topic: &TopicRef,
@@ -227,26 +242,27 @@ fn rules(topic: &Topic, produce_version: i16, now_ms: i64) -> BatchRules {
     }
 }
 
-fn copy_out_of(plan: &mut Plan, frame: &Bytes) {
+fn copy_out_of(plan: &mut ProducePlan, frame: &Bytes) {
     if frame.len() as u64 > plan.bytes + plan.bytes / PINNED_DIVISOR {
         copy_out(plan.entries_mut(), frame);
     }
 }
 
-/// Lets go of a frame much of which is not appended: what its batches keep in memory would be more
-/// than what is reserved for them.
+/// Copies batches out of a frame, much of which is not appended. Otherwise they would keep more
+/// memory alive than is reserved for them.
 fn copy_out<'a>(entries: impl Iterator<Item = &'a mut Entry>, frame: &Bytes) {
-    let place = frame.as_ptr_range();
-    for entry in entries.filter(|entry| place.contains(&entry.records.as_ptr())) {
+    let range = frame.as_ptr_range();
+    for entry in entries.filter(|entry| range.contains(&entry.records.as_ptr())) {
         entry.records = Bytes::copy_from_slice(&entry.records);
     }
 }
 
-/// Transactions are not served: their batches have no coordinator that could have begun one.
-fn refusal(request: &ProduceRequest, plan: &Plan) -> Option<ErrorCode> {
+/// Returns the error for a request with transactional batches. Transactions are not supported, so
+/// no coordinator can have started one.
+fn transactional_error(request: &ProduceRequest, plan: &ProducePlan) -> Option<ErrorCode> {
     let batches = plan.topics.iter().flat_map(|(_, partitions)| partitions);
     let mut appended = batches.filter_map(|planned| planned.batch.as_ref().ok());
-    let transactional = appended.any(|(_, entry)| entry.facts().is_transactional());
+    let transactional = appended.any(|(_, entry)| entry.batch_header().is_transactional());
     match (transactional, &request.transactional_id) {
         (false, _) => None,
         (true, None) => Some(ErrorCode::TransactionalIdAuthorizationFailed),
@@ -254,72 +270,79 @@ fn refusal(request: &ProduceRequest, plan: &Plan) -> Option<ErrorCode> {
     }
 }
 
-/// Has the batches opened, then goes on as with any others. What they became stays in turn until it
-/// is counted in the log's queue.
-async fn open_and_act(
+/// Decompresses the batches on the recompressor, then appends as usual. Keeps the recompressor's
+/// permit until WAL memory is reserved.
+async fn decompress_and_append(
     broker: Arc<Broker>,
     context: RequestContext,
-    mut plan: Plan,
+    mut plan: ProducePlan,
     frame: Bytes,
 ) -> Handled {
-    let opened_bytes_max = opened_by_request_max(frame.len());
-    let opened = broker.recompressor.run(move || {
-        open_all(&mut plan, opened_bytes_max);
+    let bytes_max = decompressed_request_bytes_max(frame.len());
+    let decompressed = broker.recompressor.run(move || {
+        decompress_all(&mut plan, bytes_max);
         copy_out_of(&mut plan, &frame);
         plan
     });
-    let Some((plan, _turn)) = opened.await else {
-        return Handled::Close(CloseReason::ProduceFailed); // a thread is gone
+    let Some((plan, _permit)) = decompressed.await else {
+        return Handled::Close(CloseReason::ProduceFailed); // the recompressor thread has exited
     };
     let is_recompressed = |p: &&PlannedPartition| {
-        p.batch.is_ok() && p.opening.is_some_and(|opening| opening.stored.is_some())
+        p.batch.is_ok()
+            && p.decompression.is_some_and(|decompression| decompression.stored.is_some())
     };
     let count = plan.partitions().filter(is_recompressed).count();
     broker.metrics.produce.recompressed.inc_by(count as u64);
     if plan.bytes == 0 {
-        return act(broker, context, plan, None);
+        return append_all(broker, context, plan, None);
     }
-    reserve_and_act(broker, context, plan).await
+    reserve_and_append(broker, context, plan).await
 }
 
-/// Bytes that the batches of one request may take in all once they are open: what honest ones do.
-fn opened_by_request_max(frame_bytes: usize) -> usize {
-    let honest = frame_bytes.saturating_mul(OPENED_FACTOR).min(2 * OPENED_BYTES_MAX);
-    honest.max(OPENED_BYTES_MAX).max(frame_bytes)
+/// Returns the limit on a request's total decompressed size. It is large enough for realistic
+/// compression ratios.
+fn decompressed_request_bytes_max(frame_bytes: usize) -> usize {
+    let plausible =
+        frame_bytes.saturating_mul(DECOMPRESSION_FACTOR).min(2 * DECOMPRESSED_BYTES_MAX);
+    plausible.max(DECOMPRESSED_BYTES_MAX).max(frame_bytes)
 }
 
-/// One batch after the other, so that no more than one is open.
-fn open_all(plan: &mut Plan, opened_bytes_max: usize) {
-    let mut left = opened_bytes_max;
+/// Decompresses the batches one at a time, so that only one is in memory in decompressed form.
+fn decompress_all(plan: &mut ProducePlan, bytes_max: usize) {
+    let mut left = bytes_max;
     let partitions = plan.topics.iter_mut().flat_map(|(_, partitions)| partitions);
     for planned in partitions {
-        if let (Some(how), Ok((_, entry))) = (planned.opening, &mut planned.batch) {
-            match how.open(entry, left) {
-                Ok(opened) => left -= opened,
-                Err(error) => planned.batch = Err(Failure::of(&error)),
+        if let (Some(decompression), Ok((_, entry))) = (planned.decompression, &mut planned.batch) {
+            match decompression.apply(entry, left) {
+                Ok(used) => left -= used,
+                Err(error) => planned.batch = Err(BatchFailure::of(&error)),
             }
         }
     }
     plan.bytes = plan.partitions().map(PlannedPartition::memory_bytes).sum();
 }
 
-/// Waits in line for room in the log's queue; meanwhile the connection reads nothing.
-async fn reserve_and_act(broker: Arc<Broker>, context: RequestContext, plan: Plan) -> Handled {
+/// Waits for WAL queue memory, then appends. The connection reads nothing meanwhile.
+async fn reserve_and_append(
+    broker: Arc<Broker>,
+    context: RequestContext,
+    plan: ProducePlan,
+) -> Handled {
     let mut ticket = ReserveTicket::default();
     let reserved =
         poll_fn(|context| broker.wal.poll_reserve(&mut ticket, plan.bytes, context.waker()));
     match reserved.await {
-        Ok(reservation) => act(broker, context, plan, Some(reservation)),
-        Err(error) => refuse_storage(broker, context, plan, &error),
+        Ok(reservation) => append_all(broker, context, plan, Some(reservation)),
+        Err(error) => reject_with_storage_error(broker, context, plan, &error),
     }
 }
 
-/// Appends every batch that was planned, and answers or parks the answer. There is a reservation
-/// wherever there is a batch.
-fn act(
+/// Appends every valid batch, and responds or parks the response. `reservation` must be set if
+/// there is any valid batch.
+fn append_all(
     broker: Arc<Broker>,
     context: RequestContext,
-    plan: Plan,
+    plan: ProducePlan,
     mut reservation: Option<Reservation>,
 ) -> Handled {
     let wait = wait_for(&plan, &context.connection().refusals);
@@ -347,15 +370,15 @@ fn act(
         Acks::All => context.started().checked_add(timeout(plan.timeout_ms)),
         Acks::None | Acks::Leader => None,
     };
-    answer(ProduceReply { broker, context, response, wait, deadline }, plan.acks)
+    respond(ProduceReply { broker, context, response, wait, deadline }, plan.acks)
 }
 
-fn wait_for(plan: &Plan, refusals: &Arc<Refusals>) -> Arc<ProduceWait> {
+fn wait_for(plan: &ProducePlan, refusals: &Arc<Rejections>) -> Arc<ProduceWait> {
     if !plan.partitions().any(|planned| planned.sent.is_some()) {
         return ProduceWait::new(plan.partitions().count());
     }
     let sent = plan.partitions().map(|planned| planned.sent).collect();
-    ProduceWait::ordered(OrderedBatches { refusals: Arc::clone(refusals), sent })
+    ProduceWait::ordered(OrderedBatches { rejections: Arc::clone(refusals), sent })
 }
 
 fn append(
@@ -365,11 +388,11 @@ fn append(
     acks: Acks,
     waiter: ProduceWaiter,
     reservation: &mut Reservation,
-) -> Result<Placed, Failure> {
-    let (bytes, records) = (entry.len() as u64, entry.facts().records_count);
+) -> Result<AppendInfo, BatchFailure> {
+    let (bytes, records) = (entry.len() as u64, entry.batch_header().records_count);
     let placed = partition.append(entry, acks, Some(waiter), reservation);
-    let placed =
-        placed.map_err(|error| Failure::new(error.error_code()).because(error.to_string()))?;
+    let placed = placed
+        .map_err(|error| BatchFailure::new(error.error_code()).with_message(error.to_string()))?;
     if placed.duplicate {
         broker.metrics.produce.duplicates.inc();
     } else {
@@ -379,7 +402,7 @@ fn append(
     Ok(placed)
 }
 
-fn appended(index: i32, placed: Placed) -> ProducePartitionResponse {
+fn appended(index: i32, placed: AppendInfo) -> ProducePartitionResponse {
     ProducePartitionResponse {
         base_offset: placed.base_offset,
         log_append_time_ms: placed.log_append_time_ms,
@@ -390,17 +413,17 @@ fn appended(index: i32, placed: Placed) -> ProducePartitionResponse {
 
 fn failed(
     index: i32,
-    failure: Failure,
+    failure: BatchFailure,
     wait: &Arc<ProduceWait>,
     slot: usize,
 ) -> ProducePartitionResponse {
     ProduceWaiter { wait: Arc::clone(wait), slot }.complete(failure.code);
-    let answer = ProducePartitionResponse::failed(index, failure.code);
-    let Failure { message, record_errors, .. } = failure;
-    ProducePartitionResponse { error_message: message, record_errors, ..answer }
+    let response = ProducePartitionResponse::failed(index, failure.code);
+    let BatchFailure { message, record_errors, .. } = failure;
+    ProducePartitionResponse { error_message: message, record_errors, ..response }
 }
 
-fn answer(mut reply: ProduceReply, acks: Acks) -> Handled {
+fn respond(mut reply: ProduceReply, acks: Acks) -> Handled {
     if acks == Acks::None {
         return reply.close_on_error();
     }
@@ -410,7 +433,7 @@ fn answer(mut reply: ProduceReply, acks: Acks) -> Handled {
     Handled::Reply(Reply::Pending(Box::new(reply)))
 }
 
-/// A response that is complete but for its partitions' word that the batches are safe.
+/// A Produce response that waits only for its partitions to acknowledge the batches.
 struct ProduceReply {
     broker: Arc<Broker>,
     context: RequestContext,
@@ -420,7 +443,7 @@ struct ProduceReply {
 }
 
 impl ProduceReply {
-    /// Fills in each partition's outcome and encodes the answer.
+    /// Fills in each partition's outcome and encodes the response.
     fn finish(&mut self) -> Outgoing {
         let metrics = &self.broker.metrics;
         let partitions = self.response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
@@ -428,7 +451,7 @@ impl ProduceReply {
             let code = self.wait.outcome(slot);
             self.context.error(metrics, code);
             if code != ErrorCode::None && partition.error_code == ErrorCode::None {
-                // What was appended may still become safe: the client asks again.
+                // The appended batch may still be committed later. The client retries.
                 *partition = ProducePartitionResponse::failed(partition.index, code);
             }
         }
@@ -438,7 +461,8 @@ impl ProduceReply {
         self.context.finish(metrics, outgoing)
     }
 
-    /// With acks=0 nobody reads an answer: closing the connection is the only way to tell.
+    /// With acks=0 there is no response, so closing the connection is the only way to signal an
+    /// error.
     fn close_on_error(&mut self) -> Handled {
         self.finish();
         let mut partitions = self.response.topics.iter().flat_map(|topic| &topic.partitions);
@@ -467,8 +491,8 @@ impl PendingReply for ProduceReply {
 }
 
 impl PlannedPartition {
-    fn failed(index: i32, failure: Failure) -> PlannedPartition {
-        PlannedPartition { index, sent: None, batch: Err(failure), opening: None }
+    fn failed(index: i32, failure: BatchFailure) -> PlannedPartition {
+        PlannedPartition { index, sent: None, batch: Err(failure), decompression: None }
     }
 
     fn memory_bytes(&self) -> u64 {
@@ -476,79 +500,83 @@ impl PlannedPartition {
     }
 }
 
-impl Failure {
-    fn new(code: ErrorCode) -> Failure {
-        Failure { code, message: None, record_errors: Vec::new() }
+impl BatchFailure {
+    fn new(code: ErrorCode) -> BatchFailure {
+        BatchFailure { code, message: None, record_errors: Vec::new() }
     }
 
-    fn because(self, message: String) -> Failure {
-        Failure { message: Some(message.into()), ..self }
+    fn with_message(self, message: String) -> BatchFailure {
+        BatchFailure { message: Some(message.into()), ..self }
     }
 
-    fn of(error: &BatchError) -> Failure {
-        let places = match error {
-            BatchError::NoKeys { places, .. } => &places[..],
+    fn of(error: &BatchError) -> BatchFailure {
+        let indexes = match error {
+            BatchError::NoKeys { indexes, .. } => &indexes[..],
             _ => &[],
         };
         let message = Some(Cow::Borrowed("a record of a compacted topic needs a key"));
-        let named = |place: &i32| RecordError { batch_index: *place, message: message.clone() };
-        let record_errors = places.iter().map(named).collect();
-        Failure { record_errors, ..Failure::new(error.code()).because(error.to_string()) }
+        let named = |index: &i32| RecordError { batch_index: *index, message: message.clone() };
+        let record_errors = indexes.iter().map(named).collect();
+        BatchFailure {
+            record_errors,
+            ..BatchFailure::new(error.code()).with_message(error.to_string())
+        }
     }
 }
 
-impl Opening {
-    /// Checks a batch's records and has it become what is stored; returns the bytes that they took.
-    fn open(&self, entry: &mut Entry, opened_bytes_max: usize) -> Result<usize, BatchError> {
-        let opened_bytes_max = self.opened_bytes_max.min(opened_bytes_max);
+impl Decompression {
+    /// Validates a batch's records and recompresses it if needed. Returns its decompressed size.
+    fn apply(&self, entry: &mut Entry, bytes_max: usize) -> Result<usize, BatchError> {
+        let bytes_max = self.decompressed_bytes_max.min(bytes_max);
         let Some(stored) = self.stored else {
-            return match check_opened(entry, &self.rules, opened_bytes_max) {
-                // Nobody needs more of it than its times, and lookups look at what is around it.
-                Err(BatchError::OpenedTooLarge { .. }) if !self.rules.needs_keys => {
-                    check_told_times(&entry.facts(), &self.rules).map(|()| 0)
+            return match validate_compressed(entry, &self.rules, bytes_max) {
+                // Only the timestamps need validation, so check the header's. Timestamp lookups
+                // tolerate such a batch.
+                Err(BatchError::DecompressedTooLarge { .. }) if !self.rules.needs_keys => {
+                    check_header_timestamps(&entry.batch_header(), &self.rules).map(|()| 0)
                 }
                 checked => checked,
             };
         };
-        let (recompressed, opened) = recompress(entry, stored, &self.rules, opened_bytes_max)?;
+        let (recompressed, used) = recompress(entry, stored, &self.rules, bytes_max)?;
         *entry = recompressed;
-        Ok(opened)
+        Ok(used)
     }
 }
 
-/// Answers every partition of a request with one error.
-fn refuse_all(
+/// Fails every partition of a request with one error code.
+fn reject_all(
     broker: &Arc<Broker>,
     context: RequestContext,
     request: &ProduceRequest,
     code: ErrorCode,
 ) -> Handled {
     let topics = request.topics().map(|(topic, partitions)| {
-        let refused = |records: &PartitionRecords| {
-            PlannedPartition::failed(records.index, Failure::new(code))
+        let rejected = |records: &PartitionRecords| {
+            PlannedPartition::failed(records.index, BatchFailure::new(code))
         };
-        (topic.clone(), partitions.iter().map(refused).collect())
+        (topic.clone(), partitions.iter().map(rejected).collect())
     });
     let acks = Acks::from_wire(request.acks).unwrap_or(Acks::Leader);
     let topics = topics.collect();
-    let plan = Plan { acks, timeout_ms: 0, topics, bytes: 0 };
-    act(Arc::clone(broker), context, plan, None)
+    let plan = ProducePlan { acks, timeout_ms: 0, topics, bytes: 0 };
+    append_all(Arc::clone(broker), context, plan, None)
 }
 
-/// Answers with the errors that were found, and with the log's for every other partition.
-fn refuse_storage(
+/// Fails every valid batch with the storage error. Invalid batches keep their own errors.
+fn reject_with_storage_error(
     broker: Arc<Broker>,
     context: RequestContext,
-    mut plan: Plan,
+    mut plan: ProducePlan,
     error: &StorageError,
 ) -> Handled {
     for planned in plan.topics.iter_mut().flat_map(|(_, partitions)| partitions) {
         if planned.batch.is_ok() {
             planned.batch =
-                Err(Failure::new(error_codes::storage(error)).because(error.to_string()));
+                Err(BatchFailure::new(error_codes::storage(error)).with_message(error.to_string()));
         }
     }
-    act(broker, context, plan, None)
+    append_all(broker, context, plan, None)
 }
 
 #[cfg(test)]
@@ -557,7 +585,7 @@ mod tests {
     use tidelog_types::BATCH_HEADER_LEN;
 
     #[test]
-    fn a_batch_that_is_copied_out_lets_go_of_its_frame() {
+    fn a_batch_that_is_copied_out_releases_its_frame() {
         let frame = Bytes::from(vec![7; 1000]);
         let entry = |records| Entry { header: [0; BATCH_HEADER_LEN], records };
         let mut entries = [entry(frame.slice(100..300)), entry(Bytes::from(vec![8; 10]))];

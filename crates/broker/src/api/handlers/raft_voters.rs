@@ -1,7 +1,8 @@
-//! AddRaftVoter, RemoveRaftVoter: whose node may vote on the metadata (KIP-853).
+//! Handles AddRaftVoter and RemoveRaftVoter, which set whether a node may be a metadata voter
+//! (KIP-853).
 //!
-//! The answer holds once the rule is committed. Raft follows it by itself: it promotes a node that
-//! has caught up, if there is a place among the voters.
+//! The response is sent once that rule is committed. Raft then applies it by itself: it promotes a
+//! node that has caught up, if the voter set has a vacancy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,12 +20,13 @@ use tidelog_types::{BrokerId, ErrorCode, Uuid};
 
 use crate::api::{
     broker::Broker,
-    config_resource::Refusal,
-    pending_reply::{PATIENCE, park, timeout},
+    config_resource::ResourceError,
+    pending_reply::{DEFAULT_TIMEOUT, park, timeout},
     request_context::{RequestContext, message},
 };
 
-/// The addresses in the request are not needed: the broker gave its own when it registered.
+/// Handles AddRaftVoter. The request's addresses are ignored, because the broker registered its
+/// own.
 pub(crate) fn add(
     broker: &Arc<Broker>,
     context: RequestContext,
@@ -57,12 +59,12 @@ pub(crate) fn remove(
     let respond = |code, text| {
         RemoveRaftVoterResponse::default().with_error_code(code).with_error_message(text)
     };
-    Ok(set(broker, context, wanted, PATIENCE, respond))
+    Ok(set(broker, context, wanted, DEFAULT_TIMEOUT, respond))
 }
 
-/// What a request asks for.
+/// A requested change to whether a node may vote.
 struct VoterRule {
-    /// The cluster that the client means, if it says so.
+    /// The cluster id that the client expects, if it sent one.
     cluster_id: Option<StrBytes>,
     broker_id: BrokerId,
     directory_id: Uuid,
@@ -72,34 +74,34 @@ struct VoterRule {
 fn set<R: Encodable + 'static>(
     broker: &Arc<Broker>,
     context: RequestContext,
-    wanted: VoterRule,
-    patience: Duration,
+    rule: VoterRule,
+    wait: Duration,
     respond: fn(i16, Option<StrBytes>) -> R,
 ) -> Handled {
-    let VoterRule { cluster_id, broker_id, directory_id, may_vote } = wanted;
+    let VoterRule { cluster_id, broker_id, directory_id, may_vote } = rule;
     let own = broker.cluster_id();
     if let Some(other) = cluster_id.filter(|id| *id != own) {
         let code = context.error(&broker.metrics, ErrorCode::InconsistentClusterId);
         let text = format!("This is cluster {}, not {}.", own.as_str(), other.as_str());
-        return context.answer(&broker.metrics, &respond(code, Some(message(text))));
+        return context.respond(&broker.metrics, &respond(code, Some(message(text))));
     }
-    let standing = Standing::of(broker, broker_id);
+    let before = VoterStatus::of(broker, broker_id);
     let receiver = broker.controller_for(&context).set_voter(broker_id, directory_id, may_vote);
     let broker = Arc::clone(broker);
-    park(receiver, Some(patience), move |planned| {
-        let refused = match planned.settled() {
-            Ok(Ok(())) => standing.refusal(broker_id, may_vote),
-            Ok(Err(error)) => Some(refusal(&error)),
+    park(receiver, Some(wait), move |planned| {
+        let failure = match planned.into_result() {
+            Ok(Ok(())) => before.redundant_error(broker_id, may_vote),
+            Ok(Err(error)) => Some(voter_error(&error)),
             Err(code) => Some((code, code.text().to_owned())),
         };
-        let code = refused.as_ref().map_or(ErrorCode::None, |(code, _)| *code);
+        let code = failure.as_ref().map_or(ErrorCode::None, |(code, _)| *code);
         let code = context.error(&broker.metrics, code);
-        context.encode(&broker.metrics, &respond(code, refused.map(|(_, text)| message(text))))
+        context.encode(&broker.metrics, &respond(code, failure.map(|(_, text)| message(text))))
     })
 }
 
-/// To Kafka's clients, a node that is not there is a voter that is not there.
-fn refusal(error: &ControllerError) -> Refusal {
+/// Maps a controller error. Kafka's clients expect `VOTER_NOT_FOUND` for an unknown broker.
+fn voter_error(error: &ControllerError) -> ResourceError {
     let code = match error {
         ControllerError::UnknownBroker { .. } => ErrorCode::VoterNotFound,
         error => error.error_code(),
@@ -107,37 +109,37 @@ fn refusal(error: &ControllerError) -> Refusal {
     (code, error.to_string())
 }
 
-/// How a broker's node stood before a request.
+/// A node's voter status before a request.
 #[derive(Debug, Clone, Copy)]
-struct Standing {
+struct VoterStatus {
     may_vote: bool,
     votes: bool,
 }
 
-impl Standing {
-    fn of(broker: &Broker, broker_id: BrokerId) -> Standing {
+impl VoterStatus {
+    fn of(broker: &Broker, broker_id: BrokerId) -> VoterStatus {
         let image = broker.image.load();
-        // A node that is alone has no Raft id in the metadata.
+        // A standalone node has no Raft id in the metadata.
         let raft_id = match broker_id == broker.identity.node_id {
             true => Some(broker.raft.status().raft_id),
             false => image.cluster().broker(broker_id).and_then(|known| known.raft_id),
         };
         let group = broker.raft.group();
-        Standing {
+        VoterStatus {
             may_vote: image.cluster().may_vote(broker_id),
             votes: raft_id.is_some_and(|raft_id| group.voters.contains(&raft_id)),
         }
     }
 
-    /// Why a request that changed nothing is refused all the same. What Raft is still about to do
-    /// may be asked for again.
-    fn refusal(self, broker_id: BrokerId, may_vote: bool) -> Option<Refusal> {
+    /// Returns the error for a request that changed nothing. A request whose change Raft has yet to
+    /// carry out may be repeated without an error.
+    fn redundant_error(self, broker_id: BrokerId, may_vote: bool) -> Option<ResourceError> {
         match (may_vote, self) {
-            (true, Standing { may_vote: true, votes: true }) => {
+            (true, VoterStatus { may_vote: true, votes: true }) => {
                 let text = format!("Broker {broker_id} votes on the metadata already.");
                 Some((ErrorCode::DuplicateVoter, text))
             }
-            (false, Standing { may_vote: false, votes: false }) => {
+            (false, VoterStatus { may_vote: false, votes: false }) => {
                 let text = format!("Broker {broker_id} does not vote on the metadata.");
                 Some((ErrorCode::VoterNotFound, text))
             }

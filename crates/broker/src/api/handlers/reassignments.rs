@@ -1,5 +1,4 @@
-//! AlterPartitionReassignments, ListPartitionReassignments: partitions move to other brokers
-//! (KIP-455).
+//! Handles AlterPartitionReassignments and ListPartitionReassignments (KIP-455).
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -32,7 +31,8 @@ use crate::api::{
     request_context::{RequestContext, message},
 };
 
-/// First version that may keep a partition's number of replicas (KIP-860), and says so again.
+/// The first version with `allow_replication_factor_change` in the request and the response
+/// (KIP-860).
 const FACTOR_CHANGE_FROM: i16 = 1;
 
 pub(crate) fn alter(
@@ -45,21 +45,24 @@ pub(crate) fn alter(
     let wanted: Vec<Reassignment> = request
         .topics
         .iter()
-        .flat_map(|topic| topic.partitions.iter().map(|partition| wish(&topic.name, partition)))
+        .flat_map(|topic| {
+            topic.partitions.iter().map(|partition| to_reassignment(&topic.name, partition))
+        })
         .collect();
     let may_change_factor = request.allow_replication_factor_change;
     let controller = broker.controller_for(&context);
     let receiver = controller.alter_reassignments(wanted, may_change_factor);
-    let (broker, patience) = (Arc::clone(broker), timeout(request.timeout_ms));
-    Ok(park(receiver, Some(patience), move |planned| {
+    let (broker, wait) = (Arc::clone(broker), timeout(request.timeout_ms));
+    Ok(park(receiver, Some(wait), move |planned| {
         let mut response = AlterPartitionReassignmentsResponse::default().with_error_message(None);
-        match planned.settled() {
+        match planned.into_result() {
             Ok(outcomes) => {
                 let mut outcomes = outcomes.into_iter();
                 let topics = request.topics.into_iter().map(|topic| {
                     let planned = topic.partitions.iter().zip(&mut outcomes);
-                    let partitions = planned
-                        .map(|(p, outcome)| told(&broker, &context, p.partition_index, outcome));
+                    let partitions = planned.map(|(p, outcome)| {
+                        partition_response(&broker, &context, p.partition_index, outcome)
+                    });
                     let partitions = partitions.collect();
                     ReassignableTopicResponse::default()
                         .with_name(topic.name)
@@ -79,7 +82,7 @@ pub(crate) fn alter(
     }))
 }
 
-fn wish(topic: &TopicName, partition: &ReassignablePartition) -> Reassignment {
+fn to_reassignment(topic: &TopicName, partition: &ReassignablePartition) -> Reassignment {
     let replicas = partition.replicas.as_ref();
     Reassignment {
         topic: topic.to_string(),
@@ -88,7 +91,7 @@ fn wish(topic: &TopicName, partition: &ReassignablePartition) -> Reassignment {
     }
 }
 
-fn told(
+fn partition_response(
     broker: &Broker,
     context: &RequestContext,
     partition: i32,
@@ -126,10 +129,10 @@ pub(crate) fn list(
     };
     let response =
         ListPartitionReassignmentsResponse::default().with_error_message(None).with_topics(topics);
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-/// A topic's partitions that are on their way to other brokers, if there are any.
+/// Returns a topic's ongoing reassignments, if it has any.
 fn ongoing(
     topic: &TopicImage,
     is_wanted: impl Fn(i32) -> bool,

@@ -1,4 +1,4 @@
-//! SyncGroup: a member asks for its assignment, the leader brings everybody's.
+//! Handles SyncGroup: the group leader sends all assignments, and each member receives its own.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::{SyncGroupRequest, SyncGroupResponse};
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
-    request::{SyncGroup, Synced},
+    request::{SyncGroup, SyncGroupResult},
 };
 use tidelog_net::service::Handled;
 use tidelog_protocol::{RequestError, request};
@@ -14,12 +14,12 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{Question, Said, ask},
+    group_requests::{GroupCall, ShardResult, call_shards},
     handlers::groups::{optional, string, text, unexpected},
     request_context::RequestContext,
 };
 
-/// First version in which a member says, and is told, what the group has chosen (KIP-559).
+/// The first version with the protocol type and name in the request and the response (KIP-559).
 const PROTOCOL_FROM: i16 = 5;
 
 pub(crate) fn handle(
@@ -29,18 +29,18 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: SyncGroupRequest = request::decode(context.version(), body)?;
     context.check_items(request.assignments.len())?;
-    let question = match refusal(context.version(), &request) {
-        Some(code) => Question::Known(code),
-        None => Question::Of(string(&request.group_id), GroupRequest::Sync(sync(request))),
+    let call = match validation_error(context.version(), &request) {
+        Some(code) => GroupCall::Failed(code),
+        None => GroupCall::ForGroup(string(&request.group_id), GroupRequest::Sync(sync(request))),
     };
-    let told = Arc::clone(broker);
-    Ok(ask(broker, vec![question], None, move |mut said| {
-        let synced = synced(said.pop().expect("one answer to one question"));
-        context.encode(&told.metrics, &respond(&told, &context, synced))
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, vec![call], None, move |mut results| {
+        let synced = synced(results.pop().expect("one answer to one question"));
+        context.encode(&owner.metrics, &respond(&owner, &context, synced))
     }))
 }
 
-fn refusal(version: i16, request: &SyncGroupRequest) -> Option<ErrorCode> {
+fn validation_error(version: i16, request: &SyncGroupRequest) -> Option<ErrorCode> {
     let knows_protocol = request.protocol_type.is_some() && request.protocol_name.is_some();
     if version >= PROTOCOL_FROM && !knows_protocol {
         return Some(ErrorCode::InconsistentGroupProtocol);
@@ -61,23 +61,34 @@ fn sync(request: SyncGroupRequest) -> SyncGroup {
     }
 }
 
-fn synced(said: Said) -> Synced {
-    let error_code = match said {
+fn synced(result: ShardResult) -> SyncGroupResult {
+    let error_code = match result {
         Ok(GroupResponse::Sync(synced)) => return synced,
         Ok(other) => unexpected(&other),
-        // What the members had agreed on is lost with the coordinator before: they join again.
+        // The pending generation was lost with the previous coordinator, so the members must
+        // rejoin.
         Err(ErrorCode::CoordinatorLoadInProgress) => ErrorCode::RebalanceInProgress,
         Err(code) => code,
     };
-    Synced { error_code, protocol_type: None, protocol_name: None, assignment: Bytes::new() }
+    SyncGroupResult {
+        error_code,
+        protocol_type: None,
+        protocol_name: None,
+        assignment: Bytes::new(),
+    }
 }
 
-fn respond(broker: &Broker, context: &RequestContext, synced: Synced) -> SyncGroupResponse {
-    let told = |said: Option<String>| said.filter(|_| context.version() >= PROTOCOL_FROM).map(text);
+fn respond(
+    broker: &Broker,
+    context: &RequestContext,
+    synced: SyncGroupResult,
+) -> SyncGroupResponse {
+    let if_supported =
+        |value: Option<String>| value.filter(|_| context.version() >= PROTOCOL_FROM).map(text);
     SyncGroupResponse::default()
         .with_error_code(context.error(&broker.metrics, synced.error_code))
-        .with_protocol_type(told(synced.protocol_type))
-        .with_protocol_name(told(synced.protocol_name))
+        .with_protocol_type(if_supported(synced.protocol_type))
+        .with_protocol_name(if_supported(synced.protocol_name))
         .with_assignment(synced.assignment)
 }
 
@@ -85,15 +96,15 @@ fn respond(broker: &Broker, context: &RequestContext, synced: Synced) -> SyncGro
 mod tests {
     use super::*;
 
-    /// The Java client gives up at any code that it does not expect here.
+    /// The Java client treats any unexpected SyncGroup error code as fatal.
     #[test]
-    fn a_member_of_a_group_that_is_loaded_joins_again() {
-        for (code, told) in [
+    fn a_member_rejoins_if_its_coordinator_is_loading() {
+        for (code, expected) in [
             (ErrorCode::CoordinatorLoadInProgress, ErrorCode::RebalanceInProgress),
             (ErrorCode::NotCoordinator, ErrorCode::NotCoordinator),
             (ErrorCode::CoordinatorNotAvailable, ErrorCode::CoordinatorNotAvailable),
         ] {
-            assert_eq!(synced(Err(code)).error_code, told);
+            assert_eq!(synced(Err(code)).error_code, expected);
         }
     }
 }

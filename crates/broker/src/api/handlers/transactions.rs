@@ -1,7 +1,8 @@
-//! Transactions: no producer gets a transactional id, so that every one a request names is unknown.
+//! Handles the transaction APIs. Transactions are unsupported, so every transactional id is
+//! unknown.
 //!
-//! InitProducerId refuses what begins a transaction. What would come after it is answered as by a
-//! Kafka that has never heard of the producer.
+//! InitProducerId rejects transactional producers. Later requests get the responses that Kafka
+//! gives for an unknown producer.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{broker::Broker, request_context::RequestContext};
 
-/// The states that a transaction may be in, as clients filter by them.
+/// The transaction states that clients can filter by.
 const STATES: [&str; 8] = [
     "Empty",
     "Ongoing",
@@ -35,7 +36,7 @@ const STATES: [&str; 8] = [
     "PrepareEpochFence",
     "Dead",
 ];
-/// First version of AddPartitionsToTxn about several transactions (KIP-890).
+/// The first version of AddPartitionsToTxn that batches several transactions (KIP-890).
 const BATCHED_FROM: i16 = 4;
 
 pub(crate) fn list(
@@ -47,7 +48,7 @@ pub(crate) fn list(
     let unknown = request.state_filters.into_iter().filter(|state| !STATES.contains(&&**state));
     let response =
         ListTransactionsResponse::default().with_unknown_state_filters(unknown.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn describe(
@@ -67,10 +68,10 @@ pub(crate) fn describe(
     });
     let response =
         DescribeTransactionsResponse::default().with_transaction_states(states.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-/// What a producer is told that no transactional id belongs to.
+/// Returns the error code for a producer without a known transactional id.
 fn unknown_producer(broker: &Broker, context: &RequestContext) -> i16 {
     context.error(&broker.metrics, ErrorCode::InvalidProducerIdMapping)
 }
@@ -84,22 +85,22 @@ pub(crate) fn add_partitions(
     let batched = request.transactions.iter().flat_map(|transaction| &transaction.topics);
     let topics = batched.chain(&request.v3_and_below_topics);
     context.check_items(topics.map(|topic| 1 + topic.partitions.len()).sum())?;
-    let refused = |topics: Vec<AddPartitionsToTxnTopic>| refuse_topics(broker, &context, topics);
+    let rejected = |topics: Vec<AddPartitionsToTxnTopic>| reject_topics(broker, &context, topics);
     let response = AddPartitionsToTxnResponse::default();
     let response = if context.version() < BATCHED_FROM {
-        response.with_results_by_topic_v3_and_below(refused(request.v3_and_below_topics))
+        response.with_results_by_topic_v3_and_below(rejected(request.v3_and_below_topics))
     } else {
         let results = request.transactions.into_iter().map(|transaction| {
             AddPartitionsToTxnResult::default()
                 .with_transactional_id(transaction.transactional_id)
-                .with_topic_results(refused(transaction.topics))
+                .with_topic_results(rejected(transaction.topics))
         });
         response.with_results_by_transaction(results.collect())
     };
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
-fn refuse_topics(
+fn reject_topics(
     broker: &Broker,
     context: &RequestContext,
     topics: Vec<AddPartitionsToTxnTopic>,
@@ -124,7 +125,7 @@ pub(crate) fn add_offsets(
 ) -> Result<Handled, RequestError> {
     let _: AddOffsetsToTxnRequest = request::decode(context.version(), body)?;
     let code = unknown_producer(broker, &context);
-    Ok(context.answer(&broker.metrics, &AddOffsetsToTxnResponse::default().with_error_code(code)))
+    Ok(context.respond(&broker.metrics, &AddOffsetsToTxnResponse::default().with_error_code(code)))
 }
 
 pub(crate) fn commit_offsets(
@@ -144,7 +145,7 @@ pub(crate) fn commit_offsets(
         TxnOffsetCommitResponseTopic::default().with_name(topic.name).with_partitions(partitions)
     });
     let response = TxnOffsetCommitResponse::default().with_topics(topics.collect());
-    Ok(context.answer(&broker.metrics, &response))
+    Ok(context.respond(&broker.metrics, &response))
 }
 
 pub(crate) fn end(
@@ -154,5 +155,5 @@ pub(crate) fn end(
 ) -> Result<Handled, RequestError> {
     let _: EndTxnRequest = request::decode(context.version(), body)?;
     let code = unknown_producer(broker, &context);
-    Ok(context.answer(&broker.metrics, &EndTxnResponse::default().with_error_code(code)))
+    Ok(context.respond(&broker.metrics, &EndTxnResponse::default().with_error_code(code)))
 }

@@ -1,4 +1,4 @@
-//! UnregisterBroker: forgets a broker that will not come back (KIP-631).
+//! Handles UnregisterBroker, which removes a broker that is permanently gone (KIP-631).
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tidelog_types::{BrokerId, ErrorCode};
 
 use crate::api::{
     broker::Broker,
-    pending_reply::{PATIENCE, park},
+    pending_reply::{DEFAULT_TIMEOUT, park},
     request_context::{RequestContext, message},
 };
 
@@ -23,16 +23,16 @@ pub(crate) fn handle(
     let id = BrokerId(request.broker_id.0);
     let receiver = broker.controller_for(&context).unregister_broker(id);
     let broker = Arc::clone(broker);
-    Ok(park(receiver, Some(PATIENCE), move |planned| {
-        let refused = match planned.settled() {
+    Ok(park(receiver, Some(DEFAULT_TIMEOUT), move |planned| {
+        let failure = match planned.into_result() {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some((error.error_code(), error.to_string())),
             Err(code) => Some((code, code.text().to_owned())),
         };
-        let code = refused.as_ref().map_or(ErrorCode::None, |(code, _)| *code);
+        let code = failure.as_ref().map_or(ErrorCode::None, |(code, _)| *code);
         let response = UnregisterBrokerResponse::default()
             .with_error_code(context.error(&broker.metrics, code))
-            .with_error_message(refused.map(|(_, text)| message(text)));
+            .with_error_message(failure.map(|(_, text)| message(text)));
         context.encode(&broker.metrics, &response)
     }))
 }

@@ -1,4 +1,4 @@
-//! UpdateFeatures: which levels the cluster's features have (KIP-584, KIP-778).
+//! Handles UpdateFeatures, which changes the cluster's feature levels (KIP-584, KIP-778).
 
 use std::sync::Arc;
 
@@ -21,10 +21,10 @@ use crate::api::{
     request_context::{RequestContext, message},
 };
 
-/// First version that says which way a level may go; before, only whether it may go down.
+/// The first version with an upgrade type. Earlier versions only have `allow_downgrade`.
 const UPGRADE_TYPE_FROM: i16 = 1;
-/// First version whose answer is about all features together.
-const ALL_TOGETHER_FROM: i16 = 2;
+/// The first version whose response has no per-feature results.
+const SINGLE_RESULT_FROM: i16 = 2;
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -35,27 +35,28 @@ pub(crate) fn handle(
     context.check_items(request.feature_updates.len())?;
     let names: Vec<StrBytes> =
         request.feature_updates.iter().map(|update| update.feature.clone()).collect();
-    let updates = request.feature_updates.iter().map(|update| wanted(context.version(), update));
+    let updates =
+        request.feature_updates.iter().map(|update| parse_update(context.version(), update));
     let updates = match updates.collect::<Result<Vec<_>, _>>() {
         Ok(updates) => updates,
         Err(error) => {
-            let response = respond(broker, &context, names, Some(refusal(&error)));
-            return Ok(context.answer(&broker.metrics, &response));
+            let response = respond(broker, &context, names, Some(update_error(&error)));
+            return Ok(context.respond(&broker.metrics, &response));
         }
     };
     let receiver = broker.controller_for(&context).update_features(updates, request.validate_only);
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(timeout(request.timeout_ms)), move |updated| {
-        let refused = match updated.settled() {
-            Ok(updated) => updated.err().map(|error| refusal(&error)),
+        let failure = match updated.into_result() {
+            Ok(updated) => updated.err().map(|error| update_error(&error)),
             Err(code) => Some((code, code.text().to_owned())),
         };
-        let response = respond(&broker, &context, names, refused);
+        let response = respond(&broker, &context, names, failure);
         context.encode(&broker.metrics, &response)
     }))
 }
 
-fn wanted(version: i16, update: &FeatureUpdateKey) -> Result<FeatureUpdate, ControllerError> {
+fn parse_update(version: i16, update: &FeatureUpdateKey) -> Result<FeatureUpdate, ControllerError> {
     let (name, level) = (update.feature.to_string(), update.max_version_level);
     let upgrade_type = match (version, update.allow_downgrade) {
         (UPGRADE_TYPE_FROM.., _) => UpgradeType::from_number(update.upgrade_type),
@@ -71,8 +72,8 @@ fn wanted(version: i16, update: &FeatureUpdateKey) -> Result<FeatureUpdate, Cont
     }
 }
 
-/// One feature that cannot be updated keeps all from being updated.
-fn refusal(error: &ControllerError) -> (ErrorCode, String) {
+/// Builds the error for the whole request: one invalid feature fails all updates.
+fn update_error(error: &ControllerError) -> (ErrorCode, String) {
     let text = "The update failed for all features since the following feature had an error";
     (error.error_code(), format!("{text}: {error}"))
 }
@@ -81,15 +82,15 @@ fn respond(
     broker: &Broker,
     context: &RequestContext,
     names: Vec<StrBytes>,
-    refused: Option<(ErrorCode, String)>,
+    failure: Option<(ErrorCode, String)>,
 ) -> UpdateFeaturesResponse {
     let response = UpdateFeaturesResponse::default();
-    if let Some((code, text)) = refused {
+    if let Some((code, text)) = failure {
         let error_code = context.error(&broker.metrics, code);
         return response.with_error_code(error_code).with_error_message(Some(message(text)));
     }
     let response = response.with_error_message(None);
-    if context.version() >= ALL_TOGETHER_FROM {
+    if context.version() >= SINGLE_RESULT_FROM {
         return response;
     }
     let updated =

@@ -1,7 +1,7 @@
-//! How far groups are behind, in records and in seconds: measured now and then on a thread of its
-//! own, never when an offset is committed.
+//! Measures consumer group lag, in records and in seconds.
 //!
-//! There are no more series than a setting allows: those with the most records to come are shown.
+//! A separate thread measures periodically, never on an offset commit. A setting limits the number
+//! of series; those with the largest lag are exported.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,59 +21,62 @@ use crate::{
     lifecycle::Cluster, metrics::groups::GroupMetrics, partition::replica_manager::ReplicaManager,
 };
 
-/// Offsets of all groups that one measurement looks at.
+/// The maximum number of committed offsets in one measurement, over all groups.
 pub(crate) const OFFSETS_MAX: usize = 100_000;
 
-/// How far one group has come in one partition.
+/// A group's committed offset in one partition.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Progress {
-    /// The group.
+pub(crate) struct GroupOffset {
+    /// The group id.
     pub group_id: Arc<str>,
-    /// The topic.
+    /// The topic name.
     pub topic: String,
-    /// The partition.
+    /// The partition index.
     pub partition: i32,
-    /// The next record to consume.
+    /// The offset of the next record to consume.
     pub offset: Offset,
 }
 
-/// The way to the thread, which ends with it. What finds the thread at work is dropped.
-pub(crate) type Measurements = Sender<Vec<Progress>>;
+/// The sender to the lag thread, which exits when this is dropped. Offsets that are sent while the
+/// thread is busy are dropped.
+pub(crate) type LagSender = Sender<Vec<GroupOffset>>;
 
-/// The thread's own.
+/// The state of the lag thread.
 pub(crate) struct LagMeter {
     pub replicas: Arc<ReplicaManager>,
     /// `None` on a single node.
     pub cluster: Option<Arc<Cluster>>,
     pub clock: Arc<dyn Clock>,
     pub metrics: Arc<GroupMetrics>,
-    /// Series of each metric. `group.lag.metrics.max`
+    /// The maximum number of series per metric. `group.lag.metrics.max`
     pub series_max: usize,
 }
 
-/// A group's place, as metrics name it.
+/// The labels of a lag series: group id, topic and partition.
 type Series = (Arc<str>, String, i32);
 
-/// The first record to come and when it was written, as long as it is the first.
-pub(crate) type Known = BTreeMap<Series, (Offset, i64)>;
+/// The offset and timestamp of each series' first unread record, cached while that offset is
+/// unchanged.
+pub(crate) type TimestampCache = BTreeMap<Series, (Offset, i64)>;
 
-/// One series, measured.
+/// The measured lag of one series.
 pub(crate) struct Lag {
     series: Series,
-    /// The first record to come. Those before the log's start were deleted: nobody consumes them.
+    /// The offset of the first unread record. Never below the log start offset: deleted records
+    /// can't be consumed.
     next: Offset,
-    /// From the committed offset on, as Kafka's tools count them.
+    /// The lag from the committed offset, as Kafka's tools count it.
     records: i64,
     id: TopicIdPartition,
     high_watermark: Offset,
 }
 
 impl LagMeter {
-    /// Starts the thread.
+    /// Starts the lag thread.
     ///
     /// # Errors
-    /// When the system gives none.
-    pub fn start(self) -> io::Result<Measurements> {
+    /// Fails if the thread can't be spawned.
+    pub fn start(self) -> io::Result<LagSender> {
         let (measurements, queue) = bounded(1);
         let runtime = Builder::new_current_thread().enable_time().build()?;
         let run = move || self.run(&runtime, &queue);
@@ -81,21 +84,21 @@ impl LagMeter {
         Ok(measurements)
     }
 
-    fn run(&self, runtime: &Runtime, queue: &Receiver<Vec<Progress>>) {
-        let (mut shown, mut known) = (BTreeSet::new(), Known::new());
+    fn run(&self, runtime: &Runtime, queue: &Receiver<Vec<GroupOffset>>) {
+        let (mut exported, mut cache) = (BTreeSet::new(), TimestampCache::new());
         for progress in queue {
             let lags = runtime.block_on(self.lags(progress));
-            known = runtime.block_on(self.show(&lags, &known));
-            let now: BTreeSet<Series> = lags.into_iter().map(|lag| lag.series).collect();
-            for gone in shown.difference(&now) {
-                self.hide(gone);
+            cache = runtime.block_on(self.export(&lags, &cache));
+            let current: BTreeSet<Series> = lags.into_iter().map(|lag| lag.series).collect();
+            for gone in exported.difference(&current) {
+                self.remove_series(gone);
             }
-            shown = now;
+            exported = current;
         }
     }
 
-    /// The greatest lags.
-    pub(crate) async fn lags(&self, progress: Vec<Progress>) -> Vec<Lag> {
+    /// Returns the largest lags, at most `series_max` of them.
+    pub(crate) async fn lags(&self, progress: Vec<GroupOffset>) -> Vec<Lag> {
         let topics = Arc::clone(&self.replicas.topics());
         let progress = progress.into_iter().filter_map(|progress| {
             let topic_id = topics.named(&progress.topic).ok()?.id;
@@ -106,7 +109,7 @@ impl LagMeter {
         let results = self.query(ids.iter().map(|id| (*id, None))).await;
         let offsets: BTreeMap<_, _> = ids.into_iter().zip(results).collect();
         let lags = progress.into_iter().filter_map(|(id, progress)| {
-            let Progress { group_id, topic, partition, offset } = progress;
+            let GroupOffset { group_id, topic, partition, offset } = progress;
             let LogOffsets { log_start_offset, high_watermark, .. } = offsets[&id]?;
             let records = high_watermark.0.saturating_sub(offset.0).max(0);
             let series = (group_id, topic, partition);
@@ -118,11 +121,11 @@ impl LagMeter {
         lags
     }
 
-    /// When the first unread record of each lag was written, as far as that can be found out now.
-    async fn timestamps(&self, lags: &[Lag], known: &Known) -> Known {
-        let (mut timestamps, mut missing) = (Known::new(), Vec::new());
-        for lag in lags.iter().filter(|lag| !lag.is_over()) {
-            match known.get(&lag.series).filter(|(next, _)| *next == lag.next) {
+    /// Returns the timestamp of each lag's first unread record, where it can be looked up now.
+    async fn timestamps(&self, lags: &[Lag], cache: &TimestampCache) -> TimestampCache {
+        let (mut timestamps, mut missing) = (TimestampCache::new(), Vec::new());
+        for lag in lags.iter().filter(|lag| !lag.is_caught_up()) {
+            match cache.get(&lag.series).filter(|(next, _)| *next == lag.next) {
                 Some(timestamp) => _ = timestamps.insert(lag.series.clone(), *timestamp),
                 None => missing.push(lag),
             }
@@ -143,33 +146,34 @@ impl LagMeter {
         log_offsets::query(&self.replicas, self.cluster.as_ref(), &queries).await
     }
 
-    /// Shows them. Returns what need not be found out again.
-    pub(crate) async fn show(&self, lags: &[Lag], known: &Known) -> Known {
-        let known = self.timestamps(lags, known).await;
+    /// Sets the lag gauges. Returns the timestamps to cache for the next measurement.
+    pub(crate) async fn export(&self, lags: &[Lag], cache: &TimestampCache) -> TimestampCache {
+        let cache = self.timestamps(lags, cache).await;
         let now_ms = self.clock.wall_ms();
         for lag in lags {
-            let written_ms = known.get(&lag.series).map(|(_, written_ms)| *written_ms);
+            let written_ms = cache.get(&lag.series).map(|(_, written_ms)| *written_ms);
             let (records, lag_seconds) = self.gauges();
             let partition = lag.series.2.to_string();
             let labels = [&*lag.series.0, lag.series.1.as_str(), partition.as_str()];
             records.with_label_values(&labels).set(lag.records);
             let seconds = |ms: i64| now_ms.saturating_sub(ms).max(0) as f64 / 1000.0;
             match written_ms {
-                // A record without a time has no age. What was shown is of an earlier one, if any.
+                // A record without a timestamp has no age. Any exported value belongs to an earlier
+                // record.
                 Some(..0) => _ = lag_seconds.remove_label_values(&labels),
                 Some(ms) => lag_seconds.with_label_values(&labels).set(seconds(ms)),
-                None if lag.is_over() => lag_seconds.with_label_values(&labels).set(0.0),
+                None if lag.is_caught_up() => lag_seconds.with_label_values(&labels).set(0.0),
                 None => {}
             }
         }
-        known
+        cache
     }
 
-    fn hide(&self, (group_id, topic, partition): &Series) {
+    fn remove_series(&self, (group_id, topic, partition): &Series) {
         let (records, seconds) = self.gauges();
         let partition = partition.to_string();
         let labels = [&**group_id, topic.as_str(), partition.as_str()];
-        // One that was never set is not there.
+        // Removal fails for a series that was never set, which is harmless.
         let _ = records.remove_label_values(&labels);
         let _ = seconds.remove_label_values(&labels);
     }
@@ -180,8 +184,8 @@ impl LagMeter {
 }
 
 impl Lag {
-    /// Whether nothing is left to consume.
-    fn is_over(&self) -> bool {
+    /// Returns whether nothing is left to consume.
+    fn is_caught_up(&self) -> bool {
         self.next >= self.high_watermark
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the offsets and timestamps that group lag is computed from, wherever a partition is led.
+//! Looks up the offsets and timestamps for group lag, from each partition's leader.
 
 use std::{
     collections::BTreeMap,
@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_peers::{Answer, LogOffsets, OffsetsQuery, Request};
+use tidelog_peers::{LogOffsets, OffsetsQuery, Request, Response};
 use tidelog_protocol::record_batch;
 use tidelog_types::{BatchHeader, BrokerId, LeaderEpoch, Offset};
 use tidelog_wal::ReadOutcome;
@@ -17,17 +17,18 @@ use crate::{
     partition::{Partition, replica_manager::ReplicaManager},
 };
 
-/// Timestamps that one lookup reads from the disk. A later measurement reads the others.
+/// The maximum number of timestamps that one lookup reads from disk. A later measurement reads the
+/// rest.
 const COLD_READS_MAX: usize = 64;
-/// How long these reads may take together.
+/// The total timeout for one lookup's disk reads.
 const COLD_READS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a leader may take to respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Queries in one request. Heartbeats share the connection.
+/// The maximum number of queries per request. Limited because heartbeats share the connection.
 const QUERIES_MAX: usize = 5_000;
 
-/// One result for each query, from the partition's leader. If the leader doesn't respond, or runs a
-/// release without this request, a replica on this broker stands in.
+/// Returns one result per query, from the partition's leader. If the leader doesn't respond, or
+/// runs a release without this request, a local replica is used instead.
 pub(super) async fn query(
     replicas: &ReplicaManager,
     cluster: Option<&Arc<Cluster>>,
@@ -37,14 +38,14 @@ pub(super) async fn query(
         Some(cluster) => query_leaders(replicas, cluster, queries).await,
         None => vec![None; queries.len()],
     };
-    let open = queries.iter().zip(&mut results).filter(|(_, result)| result.is_none());
-    let (open, slots): (Vec<OffsetsQuery>, Vec<_>) = open.unzip();
-    let local = look_up(replicas, &open).await;
+    let unresolved = queries.iter().zip(&mut results).filter(|(_, result)| result.is_none());
+    let (unresolved, slots): (Vec<OffsetsQuery>, Vec<_>) = unresolved.unzip();
+    let local = look_up(replicas, &unresolved).await;
     slots.into_iter().zip(local).for_each(|(slot, result)| *slot = result);
     results
 }
 
-/// The results for partitions that other brokers lead. All leaders get their requests at once.
+/// Queries the partitions that other brokers lead. All leaders get their requests concurrently.
 async fn query_leaders(
     replicas: &ReplicaManager,
     cluster: &Arc<Cluster>,
@@ -53,28 +54,29 @@ async fn query_leaders(
     let (deadline, mut requests) = (Instant::now() + REQUEST_TIMEOUT, JoinSet::new());
     for (leader, indexes) in by_other_leader(replicas, cluster, queries) {
         for indexes in indexes.chunks(QUERIES_MAX) {
-            let request = Request::LogOffsets(indexes.iter().map(|at| queries[*at]).collect());
+            let request =
+                Request::LogOffsets(indexes.iter().map(|index| queries[*index]).collect());
             let (peers, indexes) = (cluster.peers.clone(), indexes.to_vec());
-            let response = async move { (indexes, peers.ask(leader, request, deadline).await) };
+            let response = async move { (indexes, peers.send(leader, request, deadline).await) };
             requests.spawn_on(response, &cluster.peers.runtime());
         }
     }
     let mut results = vec![None; queries.len()];
     while let Some(response) = requests.join_next().await {
-        if let Ok((indexes, Ok(Answer::LogOffsets(offsets)))) = response {
-            indexes.into_iter().zip(offsets).for_each(|(at, offsets)| results[at] = offsets);
+        if let Ok((indexes, Ok(Response::LogOffsets(offsets)))) = response {
+            indexes.into_iter().zip(offsets).for_each(|(index, offsets)| results[index] = offsets);
         }
     }
     results
 }
 
-/// The indexes of the queries that each other broker leads the partition of.
+/// Groups the indexes of the queries by leader, omitting partitions that this broker leads.
 fn by_other_leader(
     replicas: &ReplicaManager,
     cluster: &Cluster,
     queries: &[OffsetsQuery],
 ) -> BTreeMap<BrokerId, Vec<usize>> {
-    let (image, topics) = (cluster.coming.load(), replicas.topics());
+    let (image, topics) = (cluster.next_image.load(), replicas.topics());
     let mut indexes: BTreeMap<BrokerId, Vec<usize>> = BTreeMap::new();
     for (index, OffsetsQuery { id, .. }) in queries.iter().enumerate() {
         let is_led =
@@ -87,7 +89,7 @@ fn by_other_leader(
     indexes
 }
 
-/// One result for each query, from the replicas on this broker.
+/// Returns one result per query, from the replicas on this broker.
 pub(crate) async fn look_up(
     replicas: &ReplicaManager,
     queries: &[OffsetsQuery],
@@ -98,7 +100,7 @@ pub(crate) async fn look_up(
     let mut results = Vec::with_capacity(queries.len());
     for OffsetsQuery { id, timestamp_at } in queries {
         let partition = topics.with_id(id.topic_id).and_then(|topic| topic.log(id.partition));
-        let served = partition.and_then(|it| Some((it, it.view_here(LeaderEpoch::NONE).ok()?)));
+        let served = partition.and_then(|it| Some((it, it.local_offsets(LeaderEpoch::NONE).ok()?)));
         let Some((partition, view)) = served else {
             results.push(None);
             continue;
@@ -121,7 +123,8 @@ struct TimestampReader {
 }
 
 impl TimestampReader {
-    /// When a record was written; its batch's time is near enough. `None` if it can't be read now.
+    /// Returns a record's timestamp, approximated by that of its batch. Returns `None` if it can't
+    /// be read now.
     async fn timestamp_ms(
         &mut self,
         partition: &Partition,
@@ -129,7 +132,7 @@ impl TimestampReader {
         high_watermark: Offset,
     ) -> Option<i64> {
         let header = match partition.read(offset, high_watermark, 1, true).ok()? {
-            ReadOutcome::Entries(entries) => entries.first()?.facts(),
+            ReadOutcome::Entries(entries) => entries.first()?.batch_header(),
             ReadOutcome::Cold(_) if Instant::now() >= self.deadline => return None,
             ReadOutcome::Cold(cold) => {
                 self.cold_reads_left = self.cold_reads_left.checked_sub(1)?;
@@ -139,14 +142,15 @@ impl TimestampReader {
                 };
                 partition.log().read_cold(cold, Box::new(done)).ok()?;
                 let pieces = timeout_at(self.deadline.into(), receiver).await.ok()?.ok()?.ok()?;
-                record_batch::split(pieces.into_iter().next()?).next()?.facts()
+                record_batch::split(pieces.into_iter().next()?).next()?.batch_header()
             }
         };
         Some(time_of(&header))
     }
 }
 
-/// A compacted batch with tombstones has the time when these go where its first record's would be.
+/// Returns a batch's timestamp. In a compacted batch with tombstones, the base timestamp holds the
+/// delete horizon, so the maximum timestamp is used.
 fn time_of(header: &BatchHeader) -> i64 {
     let has_only_newest = header.is_log_append_time() || header.delete_horizon_ms().is_some();
     if has_only_newest { header.max_timestamp } else { header.base_timestamp }
@@ -159,10 +163,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_as_old_as_its_first_record_or_where_that_is_gone_as_its_newest() {
+    fn a_batch_uses_its_base_timestamp_unless_it_has_a_delete_horizon() {
         let mut batch = BatchBuilder::new(0);
         batch.push(0, None, None);
-        let mut header = batch.entry().facts();
+        let mut header = batch.entry().batch_header();
         (header.base_timestamp, header.max_timestamp) = (1000, 5000);
         assert_eq!(time_of(&header), 1000);
         header.set_delete_horizon(86_400_000);

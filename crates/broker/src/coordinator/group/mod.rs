@@ -1,4 +1,4 @@
-//! The group coordinator of this broker: its thread, and how handlers reach it.
+//! The group coordinator: starts its thread and gives handlers access to it.
 
 pub(crate) mod lag;
 pub(crate) mod log_offsets;
@@ -18,10 +18,10 @@ use tokio::runtime::Builder;
 use tracing::{info, warn};
 
 use super::{
-    group::lag::{LagMeter, Measurements, OFFSETS_MAX, Progress},
+    group::lag::{GroupOffset, LagMeter, LagSender, OFFSETS_MAX},
     runtime::{
         commands::{CoordinatorHandle, commands},
-        event_loop::{Coordinator, Survey, run_coordinator},
+        event_loop::{Coordinator, StatsReporter, run_coordinator},
     },
 };
 use crate::{
@@ -36,10 +36,10 @@ use crate::{
     partition::replica_manager::ReplicaManager,
 };
 
-/// Bytes of a group's id that a log line takes.
-const TOLD_BYTES_MAX: usize = 255;
+/// The maximum length of a group id in a log line.
+const LOGGED_ID_BYTES_MAX: usize = 255;
 
-/// The way to all groups that this broker looks after.
+/// The coordinator of all groups that this broker manages.
 pub(crate) struct GroupCoordinator {
     pub handle: CoordinatorHandle<GroupRequest, GroupResponse>,
     shared: Arc<CoordinatorMailbox>,
@@ -47,10 +47,10 @@ pub(crate) struct GroupCoordinator {
 }
 
 impl GroupCoordinator {
-    /// Starts the thread, which follows what `shared` is told of.
+    /// Starts the coordinator thread, which receives metadata changes through `shared`.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// Fails if a thread can't be spawned.
     pub fn start(
         settings: &BrokerSettings,
         shared: Arc<CoordinatorMailbox>,
@@ -67,35 +67,35 @@ impl GroupCoordinator {
             metrics: Arc::clone(&metrics.coordinator),
             series_max: usize::try_from(settings.group_lag_metrics_max).unwrap_or(0),
         };
-        let survey = survey(Arc::clone(&metrics.coordinator), meter.start()?);
+        let report = stats_reporter(Arc::clone(&metrics.coordinator), meter.start()?);
         let runtime = Builder::new_current_thread().enable_time().build()?;
         let hosted = (replicas, wal, clock);
-        let (handle, given) = coordinator(settings, &shared, hosted, metrics, survey);
-        let run = move || runtime.block_on(run_coordinator(given));
+        let (handle, runtime_parts) = coordinator(settings, &shared, hosted, metrics, report);
+        let run = move || runtime.block_on(run_coordinator(runtime_parts));
         let thread = thread::Builder::new().name("groups".to_owned()).spawn(run)?;
         Ok(GroupCoordinator { handle, shared, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Stops: whoever waits is told to look for another coordinator.
+    /// Stops the coordinator thread. Pending requests fail with `NOT_COORDINATOR`.
     pub fn stop(&self) {
         self.shared.stop();
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
-            process::abort(); // it panicked: what it knew is lost
+            process::abort(); // the thread panicked, so its state is lost
         }
     }
 }
 
-/// The loop over all groups, for whoever runs it, and the way to it.
+/// Builds the group coordinator loop and its handle, without running the loop.
 pub(crate) fn coordinator(
     settings: &BrokerSettings,
     shared: &Arc<CoordinatorMailbox>,
     (replicas, wal, clock): (Arc<ReplicaManager>, Wal, Arc<dyn Clock>),
     metrics: &BrokerMetrics,
-    survey: Survey<GroupShard>,
+    report: StatsReporter<GroupShard>,
 ) -> (CoordinatorHandle<GroupRequest, GroupResponse>, Coordinator<GroupShard>) {
     let (handle, commands) = commands();
-    let given = Coordinator {
+    let parts = Coordinator {
         settings: group_settings(settings),
         memory_bytes_max: usize::try_from(settings.group_memory_max_bytes).unwrap_or(0),
         replicas,
@@ -104,10 +104,10 @@ pub(crate) fn coordinator(
         metrics: Arc::clone(&metrics.coordinator.runtime),
         shared: Arc::clone(shared),
         commands,
-        survey,
+        report_stats: report,
         reporter: rebalance_reporter(Arc::clone(&metrics.coordinator)),
     };
-    (handle, given)
+    (handle, parts)
 }
 
 /// Counts and logs each rebalance that begins.
@@ -115,62 +115,66 @@ fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
     Arc::new(move |begun: &Rebalance| {
         let Rebalance { group_id, generation_id, cause, reason } = begun;
         metrics.count_rebalance(*cause);
-        let group = &group_id[..group_id.floor_char_boundary(TOLD_BYTES_MAX)];
+        let group = &group_id[..group_id.floor_char_boundary(LOGGED_ID_BYTES_MAX)];
         let (cause, reason) = (cause.name(), reason.as_deref());
         info!(group, generation = generation_id, cause, reason, "a group rebalances");
     })
 }
 
-/// Counts groups, members and what they take, and has lags measured.
-fn survey(metrics: Arc<GroupMetrics>, measurements: Measurements) -> Survey<GroupShard> {
-    let mut refused = Refused::default();
+/// Returns the callback that updates the group, member and memory gauges, and triggers a lag
+/// measurement.
+fn stats_reporter(
+    metrics: Arc<GroupMetrics>,
+    measurements: LagSender,
+) -> StatsReporter<GroupShard> {
+    let mut rejections = RejectionLog::default();
     Box::new(move |shards| {
-        let (mut groups, mut members, mut progress) = ([0; STATES.len()], 0, Vec::new());
+        let (mut groups, mut members, mut offsets) = ([0; STATES.len()], 0, Vec::new());
         let mut memory_bytes = 0;
-        let weighed = shards.inspect(|shard| memory_bytes += shard.memory_bytes());
-        for group in weighed.flat_map(GroupShard::groups) {
-            let place = STATES.iter().position(|state| *state == group.state);
-            groups[place.expect("a group is in one of the states")] += 1;
+        let counted = shards.inspect(|shard| memory_bytes += shard.memory_bytes());
+        for group in counted.flat_map(GroupShard::groups) {
+            let index = STATES.iter().position(|state| *state == group.state);
+            groups[index.expect("a group is in one of the states")] += 1;
             members += group.members;
-            let left = OFFSETS_MAX - progress.len();
+            let left = OFFSETS_MAX - offsets.len();
             let group_id: Arc<str> = group.group_id.into();
-            progress.extend(group.offsets().take(left).map(|(topic, partition, offset)| {
+            offsets.extend(group.offsets().take(left).map(|(topic, partition, offset)| {
                 let group_id = Arc::clone(&group_id);
-                Progress { group_id, topic: topic.to_owned(), partition, offset }
+                GroupOffset { group_id, topic: topic.to_owned(), partition, offset }
             }));
         }
         metrics.set_groups(&groups);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
-        refused.tell(metrics.runtime.memory_refusals.get(), memory_bytes);
-        // Where the last measurement is not over yet, the next one will do.
-        let _ = measurements.try_send(progress);
+        rejections.update(metrics.runtime.memory_refusals.get(), memory_bytes);
+        // If the previous measurement is still running, skip this one.
+        let _ = measurements.try_send(offsets);
     })
 }
 
-/// Requests that there was no room for, the last time that somebody looked.
+/// The number of requests rejected for lack of memory, as of the last check.
 #[derive(Debug, Default)]
-struct Refused {
+struct RejectionLog {
     count: u64,
-    is_told: bool,
+    is_logged: bool,
 }
 
-impl Refused {
-    /// Says so when it begins, not for every client that asks again.
-    fn tell(&mut self, count: u64, memory_bytes: usize) {
-        let is_refusing = count > self.count;
-        if is_refusing && !self.is_told {
+impl RejectionLog {
+    /// Logs a warning when rejections begin, not for every client retry.
+    fn update(&mut self, count: u64, memory_bytes: usize) {
+        let is_rejecting = count > self.count;
+        if is_rejecting && !self.is_logged {
             warn!(
                 memory_bytes,
                 "groups use up their memory: new members and offsets are refused; \
                  delete groups that nobody needs, or raise group.memory.max.bytes"
             );
         }
-        *self = Refused { count, is_told: is_refusing };
+        *self = RejectionLog { count, is_logged: is_rejecting };
     }
 }
 
-/// What an operator set, as shards take it.
+/// Converts the broker settings into the shards' settings.
 fn group_settings(settings: &BrokerSettings) -> GroupSettings {
     let milliseconds = |ms: i64| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
     let minutes = |count: i32| Duration::from_secs(60 * u64::try_from(count).unwrap_or(0));
@@ -185,7 +189,7 @@ fn group_settings(settings: &BrokerSettings) -> GroupSettings {
         offsets_retention_check_interval: milliseconds(
             settings.offsets_retention_check_interval_ms,
         ),
-        // The offsets topic says how large a record may be.
+        // The record size limit comes from the offsets topic's settings.
         ..GroupSettings::default()
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     partition::replica_manager::Topics,
 };
 
-/// Bytes of a batch of one record besides the record's value, at most: a group's id and then some.
+/// The maximum size of a one-record batch without the record's value: a group id plus headers.
 const FRAME_BYTES_MAX: usize = 34 << 10;
 
 impl Shard for GroupShard {

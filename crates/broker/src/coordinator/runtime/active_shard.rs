@@ -1,5 +1,8 @@
-//! One loaded shard: plans at once, appends what has gathered when the log is free, and answers
-//! once everything that a plan could have seen is on all in-sync replicas.
+//! A loaded coordinator shard that plans requests, appends their records and sends responses.
+//!
+//! Requests are planned immediately. Their records accumulate until the previous append is
+//! committed. A response waits until every record that its plan could have seen is on all in-sync
+//! replicas.
 
 use std::{
     collections::BTreeMap,
@@ -14,9 +17,9 @@ use tidelog_types::{Acks, Entry, ErrorCode, LeaderEpoch, Offset};
 use tidelog_wal::{Reservation, ReserveTicket, Wal};
 
 use super::{
-    batch_accumulator::{Gathered, fits},
+    batch_accumulator::{BatchAccumulator, fits},
     commands::ReplyTo,
-    memory_limit::Memory,
+    memory_limit::MemoryBudget,
     shard::{Plan, Reporter, Shard},
 };
 use crate::{
@@ -28,63 +31,64 @@ use crate::{
     },
 };
 
-/// Bytes of records that may be planned and not yet appended.
-const GATHERED_BYTES_MAX: usize = 4 << 20;
-/// Replies that may wait for the log.
+/// The maximum size of the records that are planned but not yet appended.
+const PENDING_BYTES_MAX: usize = 4 << 20;
+/// The maximum number of responses that wait for their records to be committed.
 const PARKED_MAX: usize = 16_384;
 
-/// Why a shard cannot go on: what it planned is not what the log says. It is loaded again.
+/// A failed write, after which the shard's state no longer matches its log. The shard is reloaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Lost {
-    /// The log did not take what was planned.
+pub(crate) enum WriteFailure {
+    /// The log rejected the append.
     #[error("its records could not be appended: {0}")]
     Append(#[from] AppendError),
-    /// What was appended did not become safe.
+    /// The appended records were not committed on all in-sync replicas.
     #[error("its records did not become safe: {0:?}")]
-    NotSafe(ErrorCode),
-    /// Somebody else appended: this shard has not seen it all.
+    NotCommitted(ErrorCode),
+    /// Another writer appended to the log, so the shard has not seen all records.
     #[error("its log ends at {found}, not at {expected}")]
-    Overtaken {
-        /// Where its records should have gone.
+    UnexpectedOffset {
+        /// The offset at which the shard expected its records to be appended.
         expected: Offset,
-        /// Where they went.
+        /// The offset at which the records were appended.
         found: Offset,
     },
 }
 
-/// A shard and whoever waits for it.
-pub(crate) struct Serving<S: Shard> {
+/// A loaded shard, with its pending records and waiting clients.
+pub(crate) struct ActiveShard<S: Shard> {
     shard: S,
     partition: Arc<Partition>,
-    /// The epoch that the shard was loaded in. In any other, the log may hold records that the
-    /// shard has not seen.
+    /// The leader epoch in which the shard was loaded. In any other epoch, the log may hold records
+    /// that the shard has not seen.
     leader_epoch: LeaderEpoch,
-    /// Bytes of the largest batch. `max.message.bytes`
+    /// The maximum batch size. `max.message.bytes`
     batch_bytes_max: usize,
-    /// Where the next record goes, if nobody else appends.
+    /// The offset of the next record, provided that only this shard appends.
     end_offset: Offset,
     next_request: u64,
     /// Clients that have no answer yet, some of them until a later plan responds.
     waiting: BTreeMap<RequestId, ReplyTo<S::Response>>,
-    /// Planned and replayed, not yet appended; and who is answered once that is safe.
-    gathered: Gathered,
-    gathered_replies: Vec<(RequestId, S::Response)>,
-    /// Appended, not yet safe.
-    in_flight: Option<InFlight<S::Response>>,
-    /// The place in line for room in the log.
+    /// Records that are planned and replayed but not yet appended, and the responses that wait for
+    /// them.
+    pending: BatchAccumulator,
+    pending_replies: Vec<(RequestId, S::Response)>,
+    /// The append that is not yet committed.
+    in_flight: Option<InFlightAppend<S::Response>>,
+    /// The shard's position in the queue for WAL memory.
     ticket: ReserveTicket,
     metrics: Arc<CoordinatorMetrics>,
     reporter: Reporter<S>,
 }
 
-struct InFlight<R> {
+struct InFlightAppend<R> {
     wait: Arc<ProduceWait>,
     batches: usize,
     replies: Vec<(RequestId, R)>,
 }
 
-impl<S: Shard> Serving<S> {
-    /// Takes over a shard that knows everything below `end_offset`.
+impl<S: Shard> ActiveShard<S> {
+    /// Wraps a shard that has replayed its log up to `end_offset`.
     pub fn new(
         mut shard: S,
         partition: Arc<Partition>,
@@ -93,9 +97,9 @@ impl<S: Shard> Serving<S> {
         end_offset: Offset,
         metrics: Arc<CoordinatorMetrics>,
         reporter: Reporter<S>,
-    ) -> Serving<S> {
+    ) -> ActiveShard<S> {
         shard.set_batch_bytes_max(batch_bytes_max);
-        Serving {
+        ActiveShard {
             shard,
             partition,
             leader_epoch,
@@ -103,8 +107,8 @@ impl<S: Shard> Serving<S> {
             end_offset,
             next_request: 0,
             waiting: BTreeMap::new(),
-            gathered: Gathered::default(),
-            gathered_replies: Vec::new(),
+            pending: BatchAccumulator::default(),
+            pending_replies: Vec::new(),
             in_flight: None,
             ticket: ReserveTicket::default(),
             metrics,
@@ -112,89 +116,89 @@ impl<S: Shard> Serving<S> {
         }
     }
 
-    /// The largest batch is another. `max.message.bytes`
-    pub fn limit(&mut self, batch_bytes_max: usize) {
+    /// Applies a change of `max.message.bytes`.
+    pub fn set_batch_bytes_max(&mut self, batch_bytes_max: usize) {
         self.batch_bytes_max = batch_bytes_max;
         self.shard.set_batch_bytes_max(batch_bytes_max);
     }
 
-    /// The shard, to be looked at.
+    /// Returns the shard's state machine.
     pub fn shard(&self) -> &S {
         &self.shard
     }
 
-    /// When there is something to do though nobody asks.
+    /// Returns the time at which the shard's next timer is due.
     pub fn next_deadline(&self) -> Option<Duration> {
         self.shard.next_deadline()
     }
 
-    /// Whether it takes more requests before the log has caught up.
-    pub fn has_room(&self) -> bool {
+    /// Returns whether the shard accepts more requests before its pending records are committed.
+    pub fn has_capacity(&self) -> bool {
         let parked = self.in_flight.as_ref().map_or(0, |in_flight| in_flight.replies.len());
-        self.gathered.bytes() < GATHERED_BYTES_MAX
-            && parked + self.gathered_replies.len() < PARKED_MAX
+        self.pending.bytes() < PENDING_BYTES_MAX && parked + self.pending_replies.len() < PARKED_MAX
     }
 
-    /// Whether anything waits for the log.
+    /// Returns whether any records are pending or in flight.
     pub fn is_busy(&self) -> bool {
-        self.in_flight.is_some() || !self.gathered.is_empty()
+        self.in_flight.is_some() || !self.pending.is_empty()
     }
 
-    /// Takes a request. `refusal` says why the log takes nothing now: what would have to be
-    /// written is refused, as is what `memory` has no room for, and everything else goes on.
-    pub fn ask(
+    /// Handles a request. `write_error` is set while the WAL rejects writes; requests that need to
+    /// write then fail with it. Requests that exceed the `memory` budget fail too. All others
+    /// proceed.
+    pub fn handle(
         &mut self,
         request: &S::Request,
         reply: ReplyTo<S::Response>,
         now: Now,
-        refusal: Option<ErrorCode>,
-        memory: &Memory,
+        write_error: Option<ErrorCode>,
+        memory: &MemoryBudget,
     ) {
         let id = self.next_id();
         let plan = self.shard.plan(id, request, now);
-        if let Some(code) = self.refusal(request, &plan, refusal) {
-            return reply.answer(Err(code));
+        if let Some(code) = self.check_writable(request, &plan, write_error) {
+            return reply.respond(Err(code));
         }
-        if !memory.has_room(plan.growth) {
+        if !memory.admits(plan.growth) {
             self.metrics.memory_refusals.inc();
-            // The one code that clients take for an answer to a join, a sync and a commit alike,
-            // and after which all of them ask again.
-            return reply.answer(Err(ErrorCode::CoordinatorNotAvailable));
+            // This is the only error code that all clients retry for JoinGroup, SyncGroup and
+            // OffsetCommit alike.
+            return reply.respond(Err(ErrorCode::CoordinatorNotAvailable));
         }
         self.waiting.insert(id, reply);
-        self.take(plan, now.wall_ms);
+        self.apply_plan(plan, now.wall_ms);
     }
 
-    /// Does what it leads to that the log was read. What was read may not be safe yet, if this very
-    /// process appended it: until it is, nobody is answered.
-    pub fn begin(&mut self, now: Now) {
+    /// Runs the shard's post-load plan. Records that this same process appended may not be
+    /// committed yet, so all responses wait until the loaded log is.
+    pub fn on_loaded(&mut self, now: Now) {
         assert!(self.in_flight.is_none(), "a shard begins once");
-        let wait = ProduceWait::patient(1);
+        let wait = ProduceWait::surviving_full_disk(1);
         let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
-        self.partition.await_safe(self.leader_epoch, waiter);
-        self.in_flight = Some(InFlight { wait, batches: 1, replies: Vec::new() });
-        self.take(self.shard.plan_loaded(now), now.wall_ms);
+        self.partition.await_committed(self.leader_epoch, waiter);
+        self.in_flight = Some(InFlightAppend { wait, batches: 1, replies: Vec::new() });
+        self.apply_plan(self.shard.plan_loaded(now), now.wall_ms);
     }
 
-    /// Does what time leads to.
+    /// Runs the shard's due timers.
     pub fn advance(&mut self, now: Now) {
-        self.take(self.shard.plan_due(now), now.wall_ms);
+        self.apply_plan(self.shard.plan_due(now), now.wall_ms);
     }
 
-    /// Drops what the shard holds about topics that are not among `topics`.
+    /// Drops the shard's state for topics that are not among `topics`.
     pub fn reconcile(&mut self, topics: &Topics, now: Now) {
-        self.take(self.shard.plan_reconcile(topics), now.wall_ms);
+        self.apply_plan(self.shard.plan_reconcile(topics), now.wall_ms);
     }
 
-    /// Moves on by a step, as soon as the log allows: what is in flight lands, or what has gathered
-    /// is appended.
-    pub fn poll(&mut self, wal: &Wal, context: &mut Context<'_>) -> Poll<Result<(), Lost>> {
+    /// Makes one step of progress when the log allows: completes the in-flight append, or appends
+    /// the pending records.
+    pub fn poll(&mut self, wal: &Wal, context: &mut Context<'_>) -> Poll<Result<(), WriteFailure>> {
         assert!(self.is_busy(), "a shard is polled while it waits for the log");
         if let Some(in_flight) = &self.in_flight {
             ready!(in_flight.wait.poll(context));
-            return Poll::Ready(self.land());
+            return Poll::Ready(self.complete_append());
         }
-        let bytes = self.gathered.memory_bytes();
+        let bytes = self.pending.memory_bytes();
         let reserved = ready!(wal.poll_reserve(&mut self.ticket, bytes, context.waker()));
         Poll::Ready(match reserved {
             Ok(reservation) => self.append(reservation),
@@ -202,9 +206,9 @@ impl<S: Shard> Serving<S> {
         })
     }
 
-    /// Ends: whoever waits is told `code`.
-    pub fn end(self, code: ErrorCode) {
-        self.waiting.into_values().for_each(|reply| reply.answer(Err(code)));
+    /// Closes the shard, and fails all pending requests with `code`.
+    pub fn close(self, code: ErrorCode) {
+        self.waiting.into_values().for_each(|reply| reply.respond(Err(code)));
     }
 
     fn next_id(&mut self) -> RequestId {
@@ -213,8 +217,9 @@ impl<S: Shard> Serving<S> {
         id
     }
 
-    /// Why a plan is not carried out: the log takes nothing now, or not a record of this size.
-    fn refusal(
+    /// Returns the error for a plan that can't be written: the WAL rejects writes, or a record is
+    /// too large.
+    fn check_writable(
         &self,
         request: &S::Request,
         plan: &Plan<S>,
@@ -230,37 +235,38 @@ impl<S: Shard> Serving<S> {
         }
     }
 
-    /// Replays a plan and parks its replies behind everything that it could have seen.
-    fn take(&mut self, plan: Plan<S>, now_ms: i64) {
+    /// Replays a plan, and parks its responses until all records that it could have seen are
+    /// committed.
+    fn apply_plan(&mut self, plan: Plan<S>, now_ms: i64) {
         for event in &plan.events {
             if let Some(record) = S::logged(event) {
-                self.gathered.push(&record, now_ms, self.batch_bytes_max);
+                self.pending.push(&record, now_ms, self.batch_bytes_max);
             }
             self.shard.replay(event);
         }
         plan.notices.iter().for_each(&*self.reporter);
-        if !self.gathered.is_empty() {
-            self.gathered_replies.extend(plan.replies);
+        if !self.pending.is_empty() {
+            self.pending_replies.extend(plan.replies);
         } else if let Some(in_flight) = &mut self.in_flight {
             in_flight.replies.extend(plan.replies);
         } else {
-            self.answer(plan.replies);
+            self.send_replies(plan.replies);
         }
     }
 
-    fn append(&mut self, mut reservation: Reservation) -> Result<(), Lost> {
+    fn append(&mut self, mut reservation: Reservation) -> Result<(), WriteFailure> {
         assert!(self.in_flight.is_none(), "one append after the other");
-        self.metrics.records.inc_by(self.gathered.records());
-        let entries = mem::take(&mut self.gathered).into_entries();
+        self.metrics.records.inc_by(self.pending.records());
+        let entries = mem::take(&mut self.pending).into_entries();
         self.metrics.batches.inc_by(entries.len() as u64);
-        let replies = mem::take(&mut self.gathered_replies);
-        let wait = ProduceWait::patient(entries.len());
+        let replies = mem::take(&mut self.pending_replies);
+        let wait = ProduceWait::surviving_full_disk(entries.len());
         let batches = entries.len();
         for (slot, entry) in entries.into_iter().enumerate() {
             let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot };
             self.append_one(entry, waiter, &mut reservation)?;
         }
-        self.in_flight = Some(InFlight { wait, batches, replies });
+        self.in_flight = Some(InFlightAppend { wait, batches, replies });
         Ok(())
     }
 
@@ -269,49 +275,53 @@ impl<S: Shard> Serving<S> {
         entry: Entry,
         waiter: ProduceWaiter,
         reservation: &mut Reservation,
-    ) -> Result<(), Lost> {
-        let next = i64::from(entry.facts().last_offset_delta) + 1;
-        let placed = self.partition.append_in_epoch(
+    ) -> Result<(), WriteFailure> {
+        let next = i64::from(entry.batch_header().last_offset_delta) + 1;
+        let appended = self.partition.append_in_epoch(
             self.leader_epoch,
             entry,
             Acks::All,
             Some(waiter),
             reservation,
         )?;
-        let (expected, found) = (self.end_offset, placed.base_offset);
+        let (expected, found) = (self.end_offset, appended.base_offset);
         if expected != found {
-            return Err(Lost::Overtaken { expected, found });
+            return Err(WriteFailure::UnexpectedOffset { expected, found });
         }
         self.end_offset = found.plus(next);
         Ok(())
     }
 
-    /// What was in flight has landed, safely or not.
-    fn land(&mut self) -> Result<(), Lost> {
-        let InFlight { wait, batches, replies } = self.in_flight.take().expect("it was polled");
+    /// Completes the in-flight append: sends its responses if it was committed, else returns the
+    /// error.
+    fn complete_append(&mut self) -> Result<(), WriteFailure> {
+        let InFlightAppend { wait, batches, replies } =
+            self.in_flight.take().expect("it was polled");
         let mut outcomes = (0..batches).map(|slot| wait.outcome(slot));
         if let Some(code) = outcomes.find(|code| *code != ErrorCode::None) {
-            return Err(Lost::NotSafe(code));
+            return Err(WriteFailure::NotCommitted(code));
         }
-        self.answer(replies);
+        self.send_replies(replies);
         Ok(())
     }
 
-    fn answer(&mut self, replies: Vec<(RequestId, S::Response)>) {
+    fn send_replies(&mut self, replies: Vec<(RequestId, S::Response)>) {
         for (id, response) in replies {
             if let Some(reply) = self.waiting.remove(&id) {
-                reply.answer(Ok(response));
+                reply.respond(Ok(response));
             }
         }
     }
 }
 
-impl Lost {
-    /// What clients are told whose requests were not done: all of them ask again.
+impl WriteFailure {
+    /// Returns the error code for the pending requests. Clients retry on it.
     pub fn error_code(&self) -> ErrorCode {
         match self {
-            Lost::Append(error) => error_codes::coordinator(error),
-            Lost::NotSafe(_) | Lost::Overtaken { .. } => ErrorCode::NotCoordinator,
+            WriteFailure::Append(error) => error_codes::coordinator(error),
+            WriteFailure::NotCommitted(_) | WriteFailure::UnexpectedOffset { .. } => {
+                ErrorCode::NotCoordinator
+            }
         }
     }
 }

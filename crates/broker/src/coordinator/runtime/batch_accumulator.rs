@@ -1,47 +1,47 @@
-//! Records that were planned and are to be appended together, as few batches as they fit into.
+//! Accumulates planned records into as few batches as possible, to be appended together.
 
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::Entry;
 
 use super::shard::LoggedRecord;
 
-/// Bytes at which a batch is full. A record that is larger gets one of its own.
+/// The size at which a batch is full. A larger record gets its own batch.
 const BATCH_BYTES: usize = 512 << 10;
 
-/// Batches under construction.
+/// The batches that are being built for the next append.
 #[derive(Debug, Default)]
-pub(crate) struct Gathered {
+pub(crate) struct BatchAccumulator {
     batches: Vec<BatchBuilder>,
     bytes: usize,
     records: u64,
 }
 
-impl Gathered {
+impl BatchAccumulator {
     pub fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
 
-    /// Bytes of all batches.
+    /// Returns the total size of all batches.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// What the log charges for them.
+    /// Returns the WAL memory to reserve for the batches.
     pub fn memory_bytes(&self) -> u64 {
         let entry = |batch: &BatchBuilder| Entry::memory_bytes_of(batch.bytes());
         self.batches.iter().map(entry).sum()
     }
 
-    /// How many records there are.
+    /// Returns the number of records.
     pub fn records(&self) -> u64 {
         self.records
     }
 
-    /// Adds a record, to the last batch if that stays below `batch_bytes`.
+    /// Adds a record to the last batch if that stays within `batch_bytes`, else to a new batch.
     pub fn push(&mut self, record: &LoggedRecord, now_ms: i64, batch_bytes: usize) {
         let (record_bytes, full) = (record_bytes_max(record), batch_bytes.min(BATCH_BYTES));
-        let has_room = |last: &&mut BatchBuilder| last.bytes() + record_bytes <= full;
-        if self.batches.last_mut().filter(has_room).is_none() {
+        let fits_record = |last: &&mut BatchBuilder| last.bytes() + record_bytes <= full;
+        if self.batches.last_mut().filter(fits_record).is_none() {
             self.batches.push(BatchBuilder::new(now_ms));
         }
         let batch = self.batches.last_mut().expect("one was pushed");
@@ -51,13 +51,13 @@ impl Gathered {
         self.records += 1;
     }
 
-    /// The batches, ready for the log.
+    /// Returns the finished batches.
     pub fn into_entries(self) -> Vec<Entry> {
         self.batches.into_iter().map(BatchBuilder::entry).collect()
     }
 }
 
-/// Whether a record fits into a batch of its own.
+/// Returns whether a batch with only this record stays within `batch_bytes_max`.
 pub(crate) fn fits(record: &LoggedRecord, batch_bytes_max: usize) -> bool {
     let empty = BatchBuilder::new(0).bytes();
     empty + record_bytes_max(record) <= batch_bytes_max
@@ -82,11 +82,11 @@ mod tests {
     #[test]
     fn records_keep_their_order_in_batches_within_their_bound() {
         for (batch_bytes_max, batches) in [(100_000, 1), (1000, 10), (200, 100)] {
-            let mut gathered = Gathered::default();
+            let mut accumulator = BatchAccumulator::default();
             let records: Vec<_> = (0..100).map(|number| record(number, 80)).collect();
-            records.iter().for_each(|record| gathered.push(record, 5, batch_bytes_max));
-            assert_eq!(gathered.records(), 100);
-            let entries = gathered.into_entries();
+            records.iter().for_each(|record| accumulator.push(record, 5, batch_bytes_max));
+            assert_eq!(accumulator.records(), 100);
+            let entries = accumulator.into_entries();
             assert_eq!(entries.len(), batches, "{batch_bytes_max}");
             assert!(entries.iter().all(|entry| entry.len() <= batch_bytes_max));
             let walked = entries.iter().flat_map(|entry| {
@@ -104,9 +104,9 @@ mod tests {
     fn a_record_fits_as_long_as_a_batch_of_it_does() {
         let bytes_max = 1000;
         let largest = (0..bytes_max).filter(|bytes| fits(&record(1, *bytes), bytes_max)).max();
-        let mut gathered = Gathered::default();
-        gathered.push(&record(1, largest.expect("a small one fits")), i64::MAX, bytes_max);
-        assert!(gathered.into_entries()[0].len() <= bytes_max);
+        let mut accumulator = BatchAccumulator::default();
+        accumulator.push(&record(1, largest.expect("a small one fits")), i64::MAX, bytes_max);
+        assert!(accumulator.into_entries()[0].len() <= bytes_max);
         assert!(!fits(&record(1, bytes_max), bytes_max));
     }
 }

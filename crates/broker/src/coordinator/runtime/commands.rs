@@ -1,4 +1,5 @@
-//! The way to a coordinator's loop: one bounded queue, one answer for each request.
+//! The bounded command queue and the mailbox through which other threads reach a coordinator's
+//! loop.
 
 use tidelog_types::ErrorCode;
 use tokio::sync::{
@@ -6,39 +7,39 @@ use tokio::sync::{
     oneshot,
 };
 
-/// Requests that may wait for the loop, each for as many shards as it likes. At the bound the
-/// connections that bring more read nothing.
+/// Capacity of the command queue, in client requests. Each may address any number of shards. While
+/// the queue is full, connections with further requests stop reading.
 pub(crate) const COMMANDS_MAX: usize = 4096;
 
-/// What one request asks of one shard.
-pub(crate) struct Ask<Request, Response> {
-    /// The shard.
+/// One request to one shard.
+pub(crate) struct ShardRequest<Request, Response> {
+    /// The shard's partition of the internal topic.
     pub partition: i32,
-    /// What it is asked.
+    /// The request for the shard's state machine.
     pub request: Request,
-    /// Where its answer goes.
+    /// The channel for the response.
     pub reply: ReplyTo<Response>,
 }
 
-/// Where an answer goes, or why there is none.
+/// The sender for a shard's response or error code.
 pub(crate) struct ReplyTo<Response>(pub oneshot::Sender<Result<Response, ErrorCode>>);
 
-/// The answer, once it is known.
-pub(crate) type Asked<Response> = oneshot::Receiver<Result<Response, ErrorCode>>;
+/// The receiver for a shard's response.
+pub(crate) type ResponseReceiver<Response> = oneshot::Receiver<Result<Response, ErrorCode>>;
 
 impl<Response> ReplyTo<Response> {
-    /// Answers, if the client has not gone.
-    pub fn answer(self, answer: Result<Response, ErrorCode>) {
+    /// Sends the response, unless the client has disconnected.
+    pub fn respond(self, answer: Result<Response, ErrorCode>) {
         let _ = self.0.send(answer);
     }
 }
 
-/// Asks that go together.
-pub(crate) type Asks<Request, Response> = Vec<Ask<Request, Response>>;
+/// The shard requests that one client request consists of.
+pub(crate) type ShardRequests<Request, Response> = Vec<ShardRequest<Request, Response>>;
 
-/// A way to the loop that can be cloned. The loop ends with the last of them.
+/// A cloneable handle to the coordinator loop. The loop ends when the last handle is dropped.
 pub(crate) struct CoordinatorHandle<Request, Response> {
-    commands: mpsc::Sender<Asks<Request, Response>>,
+    commands: mpsc::Sender<ShardRequests<Request, Response>>,
 }
 
 impl<Request, Response> Clone for CoordinatorHandle<Request, Response> {
@@ -47,35 +48,38 @@ impl<Request, Response> Clone for CoordinatorHandle<Request, Response> {
     }
 }
 
-/// The queue from handlers to the loop.
+/// Creates the command queue from the handlers to the loop.
 pub(crate) fn commands<Request, Response>()
--> (CoordinatorHandle<Request, Response>, mpsc::Receiver<Asks<Request, Response>>) {
+-> (CoordinatorHandle<Request, Response>, mpsc::Receiver<ShardRequests<Request, Response>>) {
     let (commands, queue) = mpsc::channel(COMMANDS_MAX);
     (CoordinatorHandle { commands }, queue)
 }
 
 impl<Request, Response> CoordinatorHandle<Request, Response> {
-    /// Asks, and gives everything back where the queue is full.
-    pub fn try_ask(&self, asks: Asks<Request, Response>) -> Result<(), Asks<Request, Response>> {
-        match self.commands.try_send(asks) {
+    /// Queues the requests, or returns them if the queue is full.
+    pub fn try_send(
+        &self,
+        requests: ShardRequests<Request, Response>,
+    ) -> Result<(), ShardRequests<Request, Response>> {
+        match self.commands.try_send(requests) {
             Ok(()) => Ok(()),
-            Err(TrySendError::Full(asks)) => Err(asks),
-            Err(TrySendError::Closed(asks)) => {
-                refuse(asks);
+            Err(TrySendError::Full(requests)) => Err(requests),
+            Err(TrySendError::Closed(requests)) => {
+                reject_all(requests);
                 Ok(())
             }
         }
     }
 
-    /// Asks once there is room.
-    pub async fn ask(&self, asks: Asks<Request, Response>) {
-        if let Err(mpsc::error::SendError(asks)) = self.commands.send(asks).await {
-            refuse(asks);
+    /// Queues the requests, waiting for capacity.
+    pub async fn send(&self, requests: ShardRequests<Request, Response>) {
+        if let Err(mpsc::error::SendError(requests)) = self.commands.send(requests).await {
+            reject_all(requests);
         }
     }
 }
 
-/// The loop has ended with the broker.
-fn refuse<Request, Response>(asks: Asks<Request, Response>) {
-    asks.into_iter().for_each(|ask| ask.reply.answer(Err(ErrorCode::NotCoordinator)));
+/// Fails the requests, because the loop has stopped with the broker.
+fn reject_all<Request, Response>(requests: ShardRequests<Request, Response>) {
+    requests.into_iter().for_each(|request| request.reply.respond(Err(ErrorCode::NotCoordinator)));
 }

@@ -1,7 +1,7 @@
-//! The loop that owns all shards of one internal topic: the only place where they change.
+//! The event loop that owns and changes all coordinator shards of one internal topic.
 //!
-//! One thread for all of them: fifty idle shards cost a look at fifty deadlines, and what a burst
-//! of requests asks is planned without a lock and appended together.
+//! One thread runs all shards. Fifty idle shards cost only fifty deadline checks. A burst of
+//! requests is planned without a lock and appended together.
 
 use std::{
     collections::BTreeMap,
@@ -18,11 +18,11 @@ use tokio::{sync::mpsc, time::sleep};
 use tracing::{debug, error, info};
 
 use super::{
-    active_shard::{Lost, Serving},
-    commands::{Ask, Asks},
-    memory_limit::Memory,
+    active_shard::{ActiveShard, WriteFailure},
+    commands::{ShardRequest, ShardRequests},
+    memory_limit::MemoryBudget,
     shard::{Reporter, Shard},
-    shard_loader::{LoadError, Loading},
+    shard_loader::{LoadError, ShardLoader},
 };
 use crate::{
     metadata::coordinator_mailbox::CoordinatorMailbox,
@@ -33,112 +33,115 @@ use crate::{
     },
 };
 
-/// Requests that are planned before the log and the time are looked at again.
-const ASKS_A_TURN: usize = 512;
-/// How long time may be kept waiting by requests: they may be what it would act on.
+/// The maximum number of requests planned before the loop polls the log and the timers again.
+const REQUESTS_PER_TURN: usize = 512;
+/// How long queued requests may postpone a due timer. They go first because one may be the
+/// heartbeat that cancels the timer.
 const OVERDUE_MAX: Duration = Duration::from_secs(2);
-/// How long after a failure a log is read again.
-const LOAD_AGAIN_AFTER: Duration = Duration::from_secs(10);
+/// Backoff before reloading a shard after a failure.
+const RELOAD_BACKOFF: Duration = Duration::from_secs(10);
 
-/// What the loop is given.
+/// The inputs of the coordinator loop.
 pub(crate) struct Coordinator<S: Shard> {
     pub settings: S::Settings,
-    /// What all shards may take in memory.
+    /// The memory limit for all shards together.
     pub memory_bytes_max: usize,
     pub replicas: Arc<ReplicaManager>,
     pub wal: Wal,
     pub clock: Arc<dyn Clock>,
     pub metrics: Arc<CoordinatorMetrics>,
     pub shared: Arc<CoordinatorMailbox>,
-    pub commands: mpsc::Receiver<Asks<S::Request, S::Response>>,
-    /// Looks at all shards, now and then.
-    pub survey: Survey<S>,
+    pub commands: mpsc::Receiver<ShardRequests<S::Request, S::Response>>,
+    /// The callback that reports statistics over all shards periodically.
+    pub report_stats: StatsReporter<S>,
     pub reporter: Reporter<S>,
 }
 
-/// Counts what the shards are like.
-pub(crate) type Survey<S> = Box<dyn FnMut(&mut dyn Iterator<Item = &S>) + Send>;
+/// A callback that computes metrics from the serving shards.
+pub(crate) type StatsReporter<S> = Box<dyn FnMut(&mut dyn Iterator<Item = &S>) + Send>;
 
-/// How often shards are counted.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between two reports of shard statistics.
+const STATS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs until the broker stops.
-pub(crate) async fn run_coordinator<S: Shard>(given: Coordinator<S>) {
-    let Coordinator { replicas, shared, mut commands, mut survey, .. } = given;
+/// Runs the coordinator loop until the broker stops.
+pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
+    let Coordinator { replicas, shared, mut commands, mut report_stats, .. } = parts;
     let mut shards = Shards {
         owned: BTreeMap::new(),
-        settings: given.settings,
-        memory: Memory { bytes_max: given.memory_bytes_max, held_bytes: 0 },
+        settings: parts.settings,
+        memory: MemoryBudget { bytes_max: parts.memory_bytes_max, used_bytes: 0 },
         replicas,
-        wal: given.wal,
-        clock: given.clock,
-        metrics: given.metrics,
-        reporter: given.reporter,
+        wal: parts.wal,
+        clock: parts.clock,
+        metrics: parts.metrics,
+        reporter: parts.reporter,
         is_behind: false,
         not_before: Duration::ZERO,
     };
     let mut batch = Vec::new();
-    let mut surveyed = Duration::ZERO;
+    let mut reported_at = Duration::ZERO;
     loop {
         let now = shards.now();
-        let next_survey = surveyed + SURVEY_INTERVAL;
-        let wake = shards.next_deadline().map_or(next_survey, |at| at.min(next_survey));
+        let next_report = reported_at + STATS_INTERVAL;
+        let wake = shards.next_deadline().map_or(next_report, |deadline| deadline.min(next_report));
         tokio::select! {
             biased;
             () = shared.bell.notified() => {
                 if shared.is_stopping() {
                     return shards.stop();
                 }
-                shards.follow(&shared);
+                shards.apply_metadata(&shared);
             }
             () = poll_fn(|context| shards.poll(context)) => {}
-            received = commands.recv_many(&mut batch, ASKS_A_TURN), if shards.have_room() => {
+            received = commands.recv_many(&mut batch, REQUESTS_PER_TURN),
+                if shards.have_capacity() =>
+            {
                 if received == 0 {
                     return shards.stop();
                 }
-                shards.is_behind = received == ASKS_A_TURN;
-                shards.ask_all(&shared, batch.drain(..).flatten());
+                shards.is_behind = received == REQUESTS_PER_TURN;
+                shards.handle_all(&shared, batch.drain(..).flatten());
             }
             () = sleep(wake.saturating_sub(now.elapsed)) => shards.is_behind = false,
         }
         shards.advance();
-        shards.weigh();
-        if shards.now().elapsed >= next_survey {
-            surveyed = shards.now().elapsed;
-            survey(&mut shards.serving().map(Serving::shard));
+        shards.update_memory_use();
+        if shards.now().elapsed >= next_report {
+            reported_at = shards.now().elapsed;
+            report_stats(&mut shards.serving().map(ActiveShard::shard));
         }
     }
 }
 
 /// All shards whose partitions this broker leads.
 struct Shards<S: Shard> {
-    owned: BTreeMap<i32, Owned<S>>,
+    owned: BTreeMap<i32, OwnedShard<S>>,
     settings: S::Settings,
-    memory: Memory,
+    memory: MemoryBudget,
     replicas: Arc<ReplicaManager>,
     wal: Wal,
     clock: Arc<dyn Clock>,
     metrics: Arc<CoordinatorMetrics>,
     reporter: Reporter<S>,
-    /// More requests wait than were taken.
+    /// Whether more requests are queued than the last turn took.
     is_behind: bool,
-    /// Until then time does nothing: requests that came before may not have been read.
+    /// No timer fires before this time, because requests that arrived earlier may still be unread.
     not_before: Duration,
 }
 
-struct Owned<S: Shard> {
+struct OwnedShard<S: Shard> {
     partition: Arc<Partition>,
     leader_epoch: LeaderEpoch,
     batch_bytes_max: usize,
-    /// Whether the shard was compared with the topics since its load and since the last deletion.
+    /// Whether the shard was checked for deleted topics since its load and since the last deletion.
     is_reconciled: bool,
     phase: Phase<S>,
 }
 
 enum Phase<S: Shard> {
-    Loading(Loading<S>),
-    Serving(Serving<S>),
-    /// Its log could not be read. When to try again.
+    Loading(ShardLoader<S>),
+    Serving(ActiveShard<S>),
+    /// The shard's log could not be read. Holds the time of the next attempt.
     Failed(Duration),
 }
 
@@ -148,41 +151,42 @@ impl<S: Shard> Shards<S> {
         Now { elapsed: clock.elapsed(), wall_ms: clock.wall_ms(), expiry_ms: clock.expiry_ms() }
     }
 
-    fn serving(&self) -> impl Iterator<Item = &Serving<S>> {
+    fn serving(&self) -> impl Iterator<Item = &ActiveShard<S>> {
         self.owned.values().filter_map(|owned| match &owned.phase {
             Phase::Serving(serving) => Some(serving),
             Phase::Loading(_) | Phase::Failed(_) => None,
         })
     }
 
-    fn have_room(&self) -> bool {
-        self.serving().all(Serving::has_room)
+    fn have_capacity(&self) -> bool {
+        self.serving().all(ActiveShard::has_capacity)
     }
 
-    /// When there is something to do though nobody asks. Where the log takes nothing, a shard's
-    /// time stands still.
+    /// Returns the time of the next timer or reload. Shard timers are suspended while the WAL
+    /// rejects writes.
     fn next_deadline(&self) -> Option<Duration> {
-        let is_refused = self.wal.refusal().is_some();
+        let is_rejecting = self.wal.append_error().is_some();
         let deadlines = self.owned.values().filter_map(|owned| match &owned.phase {
-            Phase::Serving(serving) if !is_refused => {
+            Phase::Serving(serving) if !is_rejecting => {
                 serving.next_deadline().map(|deadline| deadline.max(self.not_before))
             }
             Phase::Loading(_) | Phase::Serving(_) => None,
-            Phase::Failed(again) => Some(*again),
+            Phase::Failed(retry_at) => Some(*retry_at),
         });
         deadlines.min()
     }
 
-    /// Takes over what this broker has come to lead, and gives up what it does not lead any more.
-    fn follow(&mut self, shared: &CoordinatorMailbox) {
+    /// Loads the shards whose partitions this broker now leads, and unloads those it no longer
+    /// leads.
+    fn apply_metadata(&mut self, shared: &CoordinatorMailbox) {
         let Some(has_deletions) = shared.take_change() else { return };
         if has_deletions {
             self.owned.values_mut().for_each(|owned| owned.is_reconciled = false);
         }
         let topics = self.replicas.topics();
         let topic = topics.named(S::TOPIC).ok();
-        let led = topic.map(|topic| led(topic)).unwrap_or_default();
-        let is_led = |index: &i32, owned: &Owned<S>| {
+        let led = topic.map(|topic| led_partitions(topic)).unwrap_or_default();
+        let is_led = |index: &i32, owned: &OwnedShard<S>| {
             led.get(index).is_some_and(|led| {
                 led.leader_epoch == owned.leader_epoch && led.partition.id() == owned.partition.id()
             })
@@ -196,104 +200,109 @@ impl<S: Shard> Shards<S> {
                 "no longer the coordinator of this partition"
             );
             let owned = self.owned.remove(&index).expect("it was just found");
-            owned.end(ErrorCode::NotCoordinator);
+            owned.close(ErrorCode::NotCoordinator);
         }
         for (index, led) in led {
             self.own(index, led);
         }
-        self.count();
+        self.update_gauges();
     }
 
-    fn own(&mut self, index: i32, led: Led) {
-        let Led { partition, leader_epoch, batch_bytes_max } = led;
+    fn own(&mut self, index: i32, led: LedPartition) {
+        let LedPartition { partition, leader_epoch, batch_bytes_max } = led;
         if let Some(owned) = self.owned.get_mut(&index) {
-            return owned.limit(batch_bytes_max);
+            return owned.set_batch_bytes_max(batch_bytes_max);
         }
         let phase = load(&self.settings, &partition);
         let mut owned =
-            Owned { partition, leader_epoch, batch_bytes_max, is_reconciled: false, phase };
-        // An empty log needs no loading: a cluster's first group is answered at once.
+            OwnedShard { partition, leader_epoch, batch_bytes_max, is_reconciled: false, phase };
+        // An empty log needs no loading, so a cluster's first group gets a response immediately.
         if matches!(&owned.phase, Phase::Loading(loading) if loading.is_complete()) {
             owned.serve(index, self.now(), &self.metrics, &self.reporter);
         }
         self.owned.insert(index, owned);
     }
 
-    /// Takes what clients ask, after the metadata that they may have seen: it may have sent them
-    /// here, or a deleted topic may be there again, with offsets that are to last. What was asked
-    /// of a topic that has gone since is not done: nobody would forget it again. The client asks
-    /// anew, and is told what there is.
-    fn ask_all(
+    /// Handles client requests, after applying any metadata that the clients may have seen. That
+    /// metadata may have made this broker the coordinator, or recreated a topic whose new offsets
+    /// must be kept. A request for a topic that was deleted meanwhile is rejected, because its
+    /// offsets would never be cleaned up. The client then retries against the current topics.
+    fn handle_all(
         &mut self,
         shared: &CoordinatorMailbox,
-        asks: impl IntoIterator<Item = Ask<S::Request, S::Response>>,
+        requests: impl IntoIterator<Item = ShardRequest<S::Request, S::Response>>,
     ) {
-        self.follow(shared);
-        // Looked at after that: what goes from now on is still to be heard of.
+        self.apply_metadata(shared);
+        // Read the topics after applying metadata, so that any later deletion is still reported to
+        // this loop.
         let topics = self.replicas.topics();
-        for ask in asks {
-            let is_there = |(name, id)| topics.named(name).is_ok_and(|topic| topic.id == id);
-            let is_current = S::topics(&ask.request).all(is_there);
+        for request in requests {
+            let exists = |(name, id)| topics.named(name).is_ok_and(|topic| topic.id == id);
+            let is_current = S::topics(&request.request).all(exists);
             match is_current {
-                true => self.ask(ask),
-                false => ask.reply.answer(Err(ErrorCode::CoordinatorNotAvailable)),
+                true => self.handle(request),
+                false => request.reply.respond(Err(ErrorCode::CoordinatorNotAvailable)),
             }
         }
     }
 
-    fn ask(&mut self, Ask { partition, request, reply }: Ask<S::Request, S::Response>) {
+    fn handle(
+        &mut self,
+        ShardRequest { partition, request, reply }: ShardRequest<S::Request, S::Response>,
+    ) {
         let now = self.now();
-        let refusal = self.wal.refusal();
-        let refusal = refusal.map(|error| error_codes::coordinator(&AppendError::Storage(error)));
+        let write_error = self.wal.append_error();
+        let write_error =
+            write_error.map(|error| error_codes::coordinator(&AppendError::Storage(error)));
         let owned = self.owned.get_mut(&partition);
         let phase = owned.map(|owned| {
-            if refusal.is_none() {
+            if write_error.is_none() {
                 owned.reconcile(&self.replicas, now);
             }
             &mut owned.phase
         });
         match phase {
-            None => reply.answer(Err(ErrorCode::NotCoordinator)),
+            None => reply.respond(Err(ErrorCode::NotCoordinator)),
             Some(Phase::Loading(_) | Phase::Failed(_)) => {
-                reply.answer(Err(ErrorCode::CoordinatorLoadInProgress));
+                reply.respond(Err(ErrorCode::CoordinatorLoadInProgress));
             }
             Some(Phase::Serving(serving)) => {
                 let before = serving.shard().memory_bytes();
-                serving.ask(&request, reply, now, refusal, &self.memory);
-                self.memory.held_bytes -= before;
-                self.memory.held_bytes += serving.shard().memory_bytes();
+                serving.handle(&request, reply, now, write_error, &self.memory);
+                self.memory.used_bytes -= before;
+                self.memory.used_bytes += serving.shard().memory_bytes();
             }
         }
     }
 
-    /// Looks how much all shards hold; between two looks, requests alone change it.
-    fn weigh(&mut self) {
-        self.memory.held_bytes = self.serving().map(|serving| serving.shard().memory_bytes()).sum();
+    /// Recomputes the memory use of all shards. Between calls, only requests update it.
+    fn update_memory_use(&mut self) {
+        self.memory.used_bytes = self.serving().map(|serving| serving.shard().memory_bytes()).sum();
     }
 
-    /// Does what is due, unless the log would not take it. What clients asked comes first, as long
-    /// as that does not take too long: a member whose heartbeat waits here is not silent.
+    /// Runs due timers and reloads, unless the WAL rejects writes. Queued requests go first for a
+    /// limited time, so that a member whose heartbeat is queued here doesn't expire.
     fn advance(&mut self) {
         let now = self.now();
-        if !self.have_room() {
+        if !self.have_capacity() {
             self.not_before = now.elapsed + OVERDUE_MAX;
         }
-        let is_refused = self.wal.refusal().is_some();
-        let patience = if self.is_behind { OVERDUE_MAX } else { Duration::ZERO };
+        let is_rejecting = self.wal.append_error().is_some();
+        let grace = if self.is_behind { OVERDUE_MAX } else { Duration::ZERO };
         let not_before = self.not_before;
-        let is_due = |deadline: Duration| deadline.max(not_before) + patience <= now.elapsed;
+        let is_due = |deadline: Duration| deadline.max(not_before) + grace <= now.elapsed;
         for owned in self.owned.values_mut() {
-            if !is_refused {
+            if !is_rejecting {
                 owned.reconcile(&self.replicas, now);
             }
             match &mut owned.phase {
-                Phase::Serving(_) if is_refused => {}
+                Phase::Serving(_) if is_rejecting => {}
                 Phase::Serving(serving) => {
                     if serving.next_deadline().is_some_and(is_due) {
                         serving.advance(now);
                     }
                 }
-                Phase::Failed(again) if *again <= now.elapsed => {
+                Phase::Failed(retry_at) if *retry_at <= now.elapsed => {
                     owned.phase = load(&self.settings, &owned.partition);
                 }
                 Phase::Loading(_) | Phase::Failed(_) => {}
@@ -301,12 +310,12 @@ impl<S: Shard> Shards<S> {
         }
     }
 
-    /// Moves every shard on that has something to do. Ready whenever one has moved.
+    /// Polls every shard that is loading or appending. Returns `Ready` if any made progress.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let now = self.now();
-        let (mut has_changed, mut has_moved) = (false, false);
+        let (mut has_changed, mut has_progressed) = (false, false);
         for (index, owned) in &mut self.owned {
-            let lost = match &mut owned.phase {
+            let failure = match &mut owned.phase {
                 Phase::Loading(loading) => match loading.poll(&self.metrics, context) {
                     Poll::Pending => continue,
                     Poll::Ready(Ok(())) => {
@@ -316,62 +325,62 @@ impl<S: Shard> Shards<S> {
                         }
                         continue;
                     }
-                    Poll::Ready(Err(error)) => Failure::Load(error),
+                    Poll::Ready(Err(error)) => ShardFailure::Load(error),
                 },
                 Phase::Serving(serving) if serving.is_busy() => {
                     match serving.poll(&self.wal, context) {
                         Poll::Pending => continue,
                         Poll::Ready(Ok(())) => {
-                            has_moved = true;
+                            has_progressed = true;
                             continue;
                         }
-                        Poll::Ready(Err(lost)) => {
+                        Poll::Ready(Err(failure)) => {
                             self.metrics.lost.inc();
-                            Failure::Lost(lost)
+                            ShardFailure::Write(failure)
                         }
                     }
                 }
                 Phase::Serving(_) | Phase::Failed(_) => continue,
             };
             has_changed = true;
-            owned.fail(*index, &lost, now, &self.settings);
+            owned.fail(*index, &failure, now, &self.settings);
         }
         if has_changed {
-            self.count();
+            self.update_gauges();
         }
-        if has_changed || has_moved { Poll::Ready(()) } else { Poll::Pending }
+        if has_changed || has_progressed { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    fn count(&self) {
+    fn update_gauges(&self) {
         let loading = self.owned.len() - self.serving().count();
         self.metrics.shards.set(i64::try_from(self.owned.len()).unwrap_or(i64::MAX));
         self.metrics.shards_loading.set(i64::try_from(loading).unwrap_or(i64::MAX));
     }
 
     fn stop(self) {
-        self.owned.into_values().for_each(|owned| owned.end(ErrorCode::NotCoordinator));
+        self.owned.into_values().for_each(|owned| owned.close(ErrorCode::NotCoordinator));
     }
 }
 
-/// Why a shard does not serve.
-enum Failure {
+/// The reason why a shard stopped serving or failed to load.
+enum ShardFailure {
     Load(LoadError),
-    Lost(Lost),
+    Write(WriteFailure),
 }
 
-impl<S: Shard> Owned<S> {
-    fn limit(&mut self, batch_bytes_max: usize) {
+impl<S: Shard> OwnedShard<S> {
+    fn set_batch_bytes_max(&mut self, batch_bytes_max: usize) {
         self.batch_bytes_max = batch_bytes_max;
         if let Phase::Serving(serving) = &mut self.phase {
-            serving.limit(batch_bytes_max);
+            serving.set_batch_bytes_max(batch_bytes_max);
         }
     }
 
-    /// Deletes the offsets of deleted topics. Call this only while the log takes records.
+    /// Deletes the offsets of deleted topics. Call this only while the WAL accepts writes.
     ///
-    /// A topic that this broker doesn't know is deleted, never too new: the metadata that made it
-    /// the leader is newer than any that earlier leaders committed offsets with. If there was a
-    /// later leader, the append fails on its leader epoch.
+    /// A topic that this broker doesn't know has been deleted; it can't be too new. The metadata
+    /// that made this broker the leader is newer than any with which earlier leaders committed
+    /// offsets. If there was a later leader, the append fails on its leader epoch.
     fn reconcile(&mut self, replicas: &ReplicaManager, now: Now) {
         if let Phase::Serving(serving) = &mut self.phase
             && !self.is_reconciled
@@ -381,7 +390,7 @@ impl<S: Shard> Owned<S> {
         }
     }
 
-    /// Everything was read: from now on it answers.
+    /// Switches a fully loaded shard to serving requests.
     fn serve(
         &mut self,
         index: i32,
@@ -395,7 +404,7 @@ impl<S: Shard> Owned<S> {
         metrics.loads.inc();
         metrics.load_seconds.observe(loaded.took.as_secs_f64());
         debug!(topic = S::TOPIC, partition = index, records = loaded.records, "loaded");
-        let mut serving = Serving::new(
+        let mut serving = ActiveShard::new(
             loaded.shard,
             Arc::clone(&self.partition),
             self.leader_epoch,
@@ -404,27 +413,29 @@ impl<S: Shard> Owned<S> {
             Arc::clone(metrics),
             Arc::clone(reporter),
         );
-        serving.begin(now);
+        serving.on_loaded(now);
         self.is_reconciled = false;
         self.phase = Phase::Serving(serving);
     }
 
-    /// What the shard knows is not what its log says, or cannot be found out.
-    fn fail(&mut self, index: i32, failure: &Failure, now: Now, settings: &S::Settings) {
-        let again = Phase::Failed(now.elapsed + LOAD_AGAIN_AFTER);
+    /// Handles a shard that can't be loaded or whose state no longer matches its log: fails its
+    /// pending requests and schedules a reload.
+    fn fail(&mut self, index: i32, failure: &ShardFailure, now: Now, settings: &S::Settings) {
+        let retry_later = Phase::Failed(now.elapsed + RELOAD_BACKOFF);
         let phase = match failure {
-            // Its log may be cut or removed by now. The metadata that says so is on its way here.
-            _ if self.partition.view(self.leader_epoch).is_err() => again,
-            Failure::Load(error) => {
+            // Leadership is lost, so the log may be truncated or deleted. The metadata change will
+            // arrive soon.
+            _ if self.partition.offsets(self.leader_epoch).is_err() => retry_later,
+            ShardFailure::Load(error) => {
                 error!(
                     topic = S::TOPIC,
                     partition = index,
                     %error,
                     "the coordinator cannot read this partition; trying again"
                 );
-                again
+                retry_later
             }
-            Failure::Lost(lost) => {
+            ShardFailure::Write(lost) => {
                 info!(
                     topic = S::TOPIC,
                     partition = index,
@@ -435,37 +446,37 @@ impl<S: Shard> Owned<S> {
             }
         };
         let code = match failure {
-            Failure::Load(_) => ErrorCode::CoordinatorLoadInProgress,
-            Failure::Lost(lost) => lost.error_code(),
+            ShardFailure::Load(_) => ErrorCode::CoordinatorLoadInProgress,
+            ShardFailure::Write(lost) => lost.error_code(),
         };
         if let Phase::Serving(serving) = std::mem::replace(&mut self.phase, phase) {
-            serving.end(code);
+            serving.close(code);
         }
     }
 
-    fn end(self, code: ErrorCode) {
+    fn close(self, code: ErrorCode) {
         if let Phase::Serving(serving) = self.phase {
-            serving.end(code);
+            serving.close(code);
         }
     }
 }
 
 fn load<S: Shard>(settings: &S::Settings, partition: &Arc<Partition>) -> Phase<S> {
-    Phase::Loading(Loading::new(S::new(settings), Arc::clone(partition)))
+    Phase::Loading(ShardLoader::new(S::new(settings), Arc::clone(partition)))
 }
 
-/// A partition of the topic that this broker leads.
-struct Led {
+/// A partition of the internal topic that this broker leads.
+struct LedPartition {
     partition: Arc<Partition>,
     leader_epoch: LeaderEpoch,
     batch_bytes_max: usize,
 }
 
-fn led(topic: &Topic) -> BTreeMap<i32, Led> {
+fn led_partitions(topic: &Topic) -> BTreeMap<i32, LedPartition> {
     let batch_bytes_max = topic.settings.max_message_bytes as usize;
     let led = topic.leaderships().map(|(partition, leader_epoch)| {
         let partition = Arc::clone(partition);
-        (partition.id().partition, Led { partition, leader_epoch, batch_bytes_max })
+        (partition.id().partition, LedPartition { partition, leader_epoch, batch_bytes_max })
     });
     led.collect()
 }

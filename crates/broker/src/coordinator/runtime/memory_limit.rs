@@ -2,23 +2,24 @@
 //!
 //! Architecture invariant: pure.
 
-use tidelog_coordinator::Growth;
+use tidelog_coordinator::MemoryGrowth;
 
-/// What is held, against what may be.
+/// The memory that groups use, and its limit.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryBudget {
     /// The coordinator's limit, such as `group.memory.max.bytes`.
     pub bytes_max: usize,
-    /// All shards together, near enough.
-    pub held_bytes: usize,
+    /// The estimated memory use of all shards.
+    pub used_bytes: usize,
 }
 
-impl Memory {
-    /// Whether there is room for what a request adds. The last tenth is kept for groups and members
-    /// that are there: they have to commit, and to agree anew, whoever else would like to come.
-    pub fn has_room(&self, growth: Growth) -> bool {
-        let kept = if growth.is_for_newcomer { self.bytes_max / 10 } else { 0 };
-        growth.bytes == 0 || self.held_bytes.saturating_add(growth.bytes) <= self.bytes_max - kept
+impl MemoryBudget {
+    /// Returns whether the memory that a request adds fits. The last tenth is reserved for existing
+    /// groups and members, which must still be able to commit offsets and rebalance.
+    pub fn admits(&self, growth: MemoryGrowth) -> bool {
+        let reserved = if growth.adds_group_or_member { self.bytes_max / 10 } else { 0 };
+        growth.bytes == 0
+            || self.used_bytes.saturating_add(growth.bytes) <= self.bytes_max - reserved
     }
 }
 
@@ -27,19 +28,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newcomers_are_refused_before_those_who_are_there() {
-        for (held_bytes, bytes, is_for_newcomer, has_room) in [
+    fn new_groups_and_members_are_rejected_before_existing_ones() {
+        for (used_bytes, bytes, adds_group_or_member, admits) in [
             (0, 900, true, true),
             (0, 901, true, false),
             (0, 901, false, true),
             (900, 100, false, true),
             (900, 101, false, false),
-            (5000, 0, true, true), // loaded from the log, and nothing to add
+            (5000, 0, true, true), // over the limit after a load, but the request adds nothing
             (5000, 1, false, false),
         ] {
-            let memory = Memory { bytes_max: 1000, held_bytes };
-            let growth = Growth { bytes, is_for_newcomer };
-            assert_eq!(memory.has_room(growth), has_room, "{memory:?} {growth:?}");
+            let memory = MemoryBudget { bytes_max: 1000, used_bytes };
+            let growth = MemoryGrowth { bytes, adds_group_or_member };
+            assert_eq!(memory.admits(growth), admits, "{memory:?} {growth:?}");
         }
     }
 }

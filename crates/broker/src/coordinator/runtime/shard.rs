@@ -1,92 +1,94 @@
-//! What the coordinator's loop asks of a state machine over one partition of an internal topic.
+//! The `Shard` trait: a coordinator's state machine over one partition of an internal topic.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tidelog_coordinator::{Growth, Now, RequestId};
+use tidelog_coordinator::{MemoryGrowth, Now, RequestId};
 use tidelog_types::{ErrorCode, TopicId};
 
 use crate::partition::replica_manager::Topics;
 
-/// One partition's state machine. Pure: it neither waits nor writes, and plans change nothing.
+/// The state machine of one partition. It is pure: it neither waits nor writes, and planning
+/// changes nothing.
 pub(crate) trait Shard: Send + 'static {
-    /// What an operator decides about it.
+    /// The shard's configuration.
     type Settings: Clone + Send + 'static;
-    /// What it is asked.
+    /// The shard's request type.
     type Request: Send + 'static;
-    /// What it answers.
+    /// The shard's response type.
     type Response: Send + 'static;
-    /// What a plan says has happened.
+    /// A state change that a plan produces and `replay` applies.
     type Event;
     /// What a plan reports for metrics and the operator's log. It changes no state.
     type Notice;
 
-    /// The internal topic whose partitions are its logs.
+    /// The internal topic whose partitions store the shards' records.
     const TOPIC: &'static str;
 
-    /// One that knows nothing, to be loaded.
+    /// Creates an empty shard, ready to be loaded.
     fn new(settings: &Self::Settings) -> Self;
 
-    /// Takes in one record of its log.
+    /// Replays one record from the log during a load.
     ///
     /// # Errors
-    /// When it is no record of this shard's, in words. Nothing has changed then.
+    /// Returns a description if the record can't be decoded. The shard is then unchanged.
     fn load(&mut self, record: LoggedRecord) -> Result<(), String>;
 
-    /// What it leads to that the log was read to its end.
+    /// Plans the work that follows a completed load.
     fn plan_loaded(&self, now: Now) -> Plan<Self>;
 
-    /// What a request leads to.
+    /// Plans a request.
     fn plan(&self, id: RequestId, request: &Self::Request, now: Now) -> Plan<Self>;
 
-    /// What time leads to.
+    /// Plans the work of the timers that are due.
     fn plan_due(&self, now: Now) -> Plan<Self>;
 
-    /// Changes the shard.
+    /// Applies an event to the shard's state.
     fn replay(&mut self, event: &Self::Event);
 
-    /// What of an event goes to the log.
+    /// Returns the log record for an event, or `None` if the event isn't persisted.
     fn logged(event: &Self::Event) -> Option<LoggedRecord>;
 
-    /// When [`Shard::plan_due`] has something to do next, as [`Now::elapsed`].
+    /// Returns when [`Shard::plan_due`] next has work, on the clock of [`Now::elapsed`].
     fn next_deadline(&self) -> Option<Duration>;
 
-    /// What it takes in memory, near enough.
+    /// Returns the shard's estimated memory use.
     fn memory_bytes(&self) -> usize;
 
-    /// Drops what it holds about topics that don't exist any more.
+    /// Plans the removal of state for topics that no longer exist.
     fn plan_reconcile(&self, topics: &Topics) -> Plan<Self>;
 
-    /// Its log takes batches of at most so many bytes from now on. `max.message.bytes`
+    /// Sets the maximum batch size of the shard's log. `max.message.bytes`
     fn set_batch_bytes_max(&mut self, bytes: usize);
 
-    /// Topics that a request writes about, as they were when it was checked.
+    /// Returns the topics that a request writes state for, with the ids they had when it was
+    /// validated.
     fn topics(request: &Self::Request) -> impl Iterator<Item = (&str, TopicId)>;
 
-    /// What a request is told whose record is larger than the log takes.
+    /// Returns the error code for a request whose record exceeds the maximum batch size.
     fn too_large(request: &Self::Request) -> ErrorCode;
 }
 
 /// Counts and logs the notices of applied plans.
 pub(crate) type Reporter<S> = Arc<dyn Fn(&<S as Shard>::Notice) + Send + Sync>;
 
-/// One record, as the log keeps it.
+/// A serialized coordinator record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LoggedRecord {
-    /// What it is about.
+    /// The record key.
     pub key: Bytes,
-    /// `None`: there is no such thing any more.
+    /// The record value, or `None` for a tombstone.
     pub value: Option<Bytes>,
 }
 
-/// Events to replay in order, and who is answered then.
+/// The events to replay in order, and the responses to send afterwards.
 pub(crate) struct Plan<S: Shard + ?Sized> {
-    /// What has happened.
+    /// The state changes to replay.
     pub events: Vec<S::Event>,
-    /// To requests of this plan or of earlier ones.
+    /// Responses to this request or to earlier ones.
     pub replies: Vec<(RequestId, S::Response)>,
     /// Passed to the [`Reporter`] if the plan is applied.
     pub notices: Vec<S::Notice>,
-    /// What a request adds to [`Shard::memory_bytes`].
-    pub growth: Growth,
+    /// The memory that the request adds to [`Shard::memory_bytes`].
+    pub growth: MemoryGrowth,
 }

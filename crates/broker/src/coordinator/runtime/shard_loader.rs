@@ -1,4 +1,4 @@
-//! Reads a shard's log from its start to its end, a piece at a time, and gives each record to it.
+//! Loads a coordinator shard by replaying its partition's log in chunks.
 
 use std::{
     pin::Pin,
@@ -20,62 +20,63 @@ use tracing::warn;
 use super::shard::{LoggedRecord, Shard};
 use crate::{metrics::coordinator::CoordinatorMetrics, partition::Partition};
 
-/// Bytes that are read at once: other shards are not kept waiting for more.
-const PIECE_BYTES: usize = 1 << 20;
-/// Bytes that one batch may take once it is open. None of ours is compressed.
-const OPENED_BYTES_MAX: usize = 64 << 20;
+/// The size of one read. It limits how long a load delays the other shards.
+const CHUNK_BYTES: usize = 1 << 20;
+/// The maximum decompressed size of a batch. The coordinator's own batches are not compressed.
+const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
 
-/// Why a log cannot be read to its end.
+/// The reason why a shard's log can't be read to its end.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoadError {
-    /// As the log says.
+    /// The log returned a read error.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// There should be more records.
+    /// A read returned no records before the log end offset.
     #[error("there is nothing to read at {from}, though the log ends at {end}")]
-    Nothing {
-        /// Where it was read.
+    MissingRecords {
+        /// The offset of the read.
         from: Offset,
-        /// Where it ends.
+        /// The log end offset.
         end: Offset,
     },
 }
 
-/// A shard that does not know everything yet.
-pub(crate) struct Loading<S> {
+/// A shard that is still replaying its log.
+pub(crate) struct ShardLoader<S> {
     shard: S,
     partition: Arc<Partition>,
     next: Offset,
-    /// Where the log ended when the loading began: this broker leads, so nobody appends but us.
+    /// The log end offset when loading began. This broker is the leader, so only the coordinator
+    /// appends.
     end: Offset,
     reading: Option<oneshot::Receiver<Result<Vec<Bytes>, ReadError>>>,
     started: Instant,
     records: u64,
 }
 
-/// A shard that knows everything below an offset.
-pub(crate) struct Loaded<S> {
-    /// The shard.
+/// A shard that has replayed its whole log.
+pub(crate) struct LoadedShard<S> {
+    /// The shard's state machine.
     pub shard: S,
-    /// Where its log ends.
+    /// The log end offset.
     pub end: Offset,
-    /// Records that were read.
+    /// The number of records replayed.
     pub records: u64,
-    /// How long that took.
+    /// The duration of the load.
     pub took: Duration,
 }
 
-impl<S: Shard> Loading<S> {
-    /// Begins at the log's start.
-    pub fn new(shard: S, partition: Arc<Partition>) -> Loading<S> {
+impl<S: Shard> ShardLoader<S> {
+    /// Starts loading at the log start offset.
+    pub fn new(shard: S, partition: Arc<Partition>) -> ShardLoader<S> {
         let (next, end) = (partition.log().log_start_offset(), partition.log().log_end_offset());
         assert!(next <= end, "a log starts before it ends");
         let started = Instant::now();
-        Loading { shard, partition, next, end, reading: None, started, records: 0 }
+        ShardLoader { shard, partition, next, end, reading: None, started, records: 0 }
     }
 
-    /// Reads one more piece. Ready with nothing while there is more to read, so that others get
-    /// their turn.
+    /// Reads and replays one chunk. Returns `Ready` after each chunk, so that other shards get a
+    /// turn.
     pub fn poll(
         &mut self,
         metrics: &CoordinatorMetrics,
@@ -84,10 +85,10 @@ impl<S: Shard> Loading<S> {
         if self.is_complete() {
             return Poll::Ready(Ok(())); // an empty log
         }
-        let entries = ready!(self.poll_piece(context))?;
+        let entries = ready!(self.poll_chunk(context))?;
         if entries.is_empty() {
-            // To go on without what may be missing would be to forget it.
-            return Poll::Ready(Err(LoadError::Nothing { from: self.next, end: self.end }));
+            // Continuing would silently lose the missing records.
+            return Poll::Ready(Err(LoadError::MissingRecords { from: self.next, end: self.end }));
         }
         for entry in &entries {
             self.load_batch(entry, metrics);
@@ -95,26 +96,26 @@ impl<S: Shard> Loading<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Whether everything was read.
+    /// Returns whether the whole log was read.
     pub fn is_complete(&self) -> bool {
         self.next >= self.end
     }
 
-    /// The shard, once everything was read.
-    pub fn finish(self) -> Loaded<S> {
+    /// Returns the loaded shard. The whole log must have been read.
+    pub fn finish(self) -> LoadedShard<S> {
         assert!(self.is_complete(), "a shard that does not know everything must not serve");
         let took = self.started.elapsed();
-        Loaded { shard: self.shard, end: self.end, records: self.records, took }
+        LoadedShard { shard: self.shard, end: self.end, records: self.records, took }
     }
 
-    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Entry>, ReadError>> {
+    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Entry>, ReadError>> {
         if self.reading.is_none() {
-            match self.partition.read(self.next, self.end, PIECE_BYTES, true)? {
+            match self.partition.read(self.next, self.end, CHUNK_BYTES, true)? {
                 ReadOutcome::Entries(entries) => return Poll::Ready(Ok(entries)),
                 ReadOutcome::Cold(cold) => {
                     let (sender, receiver) = oneshot::channel();
                     let done = move |outcome| {
-                        let _ = sender.send(outcome); // the shard may have gone meanwhile
+                        let _ = sender.send(outcome); // the shard may have been unloaded meanwhile
                     };
                     self.partition.log().read_cold(cold, Box::new(done))?;
                     self.reading = Some(receiver);
@@ -124,20 +125,20 @@ impl<S: Shard> Loading<S> {
         let reading = self.reading.as_mut().expect("a read was begun");
         let outcome = ready!(Pin::new(reading).poll(context));
         self.reading = None;
-        let pieces = outcome.unwrap_or(Err(ReadError::Closed))?;
-        Poll::Ready(Ok(pieces.into_iter().flat_map(record_batch::split).collect()))
+        let chunks = outcome.unwrap_or(Err(ReadError::Closed))?;
+        Poll::Ready(Ok(chunks.into_iter().flat_map(record_batch::split).collect()))
     }
 
     fn load_batch(&mut self, entry: &Entry, metrics: &CoordinatorMetrics) {
-        let facts = entry.facts();
-        self.next = facts.next_offset();
-        if facts.is_control() {
-            return; // says what became of a transaction, which is not a record of the shard's
+        let header = entry.batch_header();
+        self.next = header.next_offset();
+        if header.is_control() {
+            return; // a transaction marker, not one of the shard's records
         }
-        let loaded = Records::open(entry, OPENED_BYTES_MAX).map(|records| {
+        let loaded = Records::open(entry, DECOMPRESSED_BYTES_MAX).map(|records| {
             records.keyed().for_each(|record| match record {
                 Ok(record) => {
-                    let offset = record.facts.offset;
+                    let offset = record.info.offset;
                     let Some(key) = record.key else {
                         return self.skip(offset, "it has no key", metrics);
                     };
@@ -147,15 +148,15 @@ impl<S: Shard> Loading<S> {
                         Err(why) => self.skip(offset, &why, metrics),
                     }
                 }
-                Err(error) => self.skip(facts.base_offset, &error.to_string(), metrics),
+                Err(error) => self.skip(header.base_offset, &error.to_string(), metrics),
             });
         });
         loaded.unwrap_or_else(|error: RecordsError| {
-            self.skip(facts.base_offset, &error.to_string(), metrics);
+            self.skip(header.base_offset, &error.to_string(), metrics);
         });
     }
 
-    /// Passes over what cannot be read, as Kafka does: the rest of the log is worth having.
+    /// Skips an unreadable record, as Kafka does, so that the rest of the log can still be loaded.
     fn skip(&self, offset: Offset, why: &str, metrics: &CoordinatorMetrics) {
         metrics.unreadable_records.inc();
         let (topic, partition) = (S::TOPIC, self.partition.id().partition);

@@ -1,5 +1,5 @@
-//! The brokers of other nodes, as the metadata thread deals with them: it registers them, fences
-//! those that are silent, and tells Raft who should be in its group.
+//! The metadata thread's view of the cluster's brokers: their sessions and liveness, and the
+//! desired Raft membership.
 
 use std::{
     collections::BTreeMap,
@@ -11,68 +11,68 @@ use crossbeam::channel::{Receiver, tick};
 use tidelog_metadata::{
     BrokerSessions, DamagedReplicas, MetadataDelta, MetadataImage, ProducerIdBlock, QuorumMember,
 };
-use tidelog_peers::{Answer, KnownPeer, Request};
-use tidelog_raft::{RaftHandle, Wanted, WantedMember};
+use tidelog_peers::{KnownPeer, Request, Response};
+use tidelog_raft::{DesiredMember, DesiredMembership, RaftHandle};
 use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode};
 
 use super::{
     controller_handover::BetterController,
-    failure_detector::{Arriving, Signs},
-    periodic_tasks::Balanced,
-    raft_tick::{ELECTION_TICKS, ElectionPace},
+    failure_detector::{Liveness, PendingRegistrations},
+    periodic_tasks::LastRebalance,
+    raft_tick::{ELECTION_TICKS, TickTuner},
 };
 use crate::lifecycle::{BrokerRequest, Cluster};
 
-/// Checks for dead brokers in the length of a session.
-const CHECKS_A_SESSION: u32 = 20;
-/// The longest time between two of them.
+/// The number of checks for dead brokers per session timeout.
+const CHECKS_PER_SESSION: u32 = 20;
+/// The maximum interval between two checks for dead brokers.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(50);
-/// How long the metadata leader may take to hand out a block of producer ids: clients ask again.
-const PRODUCER_IDS_PATIENCE: Duration = Duration::from_secs(10);
+/// The timeout for requesting a block of producer ids from the controller. After it, clients retry.
+const PRODUCER_IDS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a broker has to do with the others of its cluster.
+/// The metadata thread's state about the cluster's brokers. A standalone node has none.
 pub(crate) struct Members {
-    /// What brokers ask, this one included.
+    /// The requests from all brokers, including this one.
     pub requests: Receiver<BrokerRequest>,
-    /// When to look for silent ones.
+    /// The timer for the periodic checks.
     pub ticks: Receiver<Instant>,
     pub(super) cluster: Arc<Cluster>,
     raft: RaftHandle,
     pub(super) me: BrokerId,
-    /// The listener of other nodes.
+    /// The name of the controller listener.
     listener: String,
     pub(super) session: Duration,
     pub(super) silence: Duration,
     started: Instant,
-    /// Index at which each broker last registered or changed.
+    /// The metadata index at which each broker last registered or changed.
     changed_at: BTreeMap<BrokerId, u64>,
     pub(super) sessions: Option<BrokerSessions>,
-    pub(super) signs: Signs,
-    /// Brokers that wait to be registered.
-    pub(super) arriving: Arriving,
+    pub(super) liveness: Liveness,
+    /// The registrations that are delayed until other brokers' liveness is known.
+    pub(super) pending_registrations: PendingRegistrations,
     pub(super) damaged: DamagedReplicas,
     /// When each broker was last replaced as a leader because no follower fetched from it.
     pub(super) isolated_at: BTreeMap<BrokerId, Duration>,
-    pub(super) pace: ElectionPace,
-    pub(super) balanced: Balanced,
+    pub(super) tick_tuner: TickTuner,
+    pub(super) last_rebalance: LastRebalance,
     pub(super) better_controller: Option<BetterController>,
-    /// Whether a block of producer ids is on its way.
-    asks_for_ids: bool,
+    /// Whether a request for a block of producer ids is in flight.
+    is_requesting_ids: bool,
 }
 
-/// What [`Members`] are made of.
+/// The inputs of [`Members`].
 pub(crate) struct MembersConfig {
     pub cluster: Arc<Cluster>,
     pub requests: Receiver<BrokerRequest>,
     pub raft: RaftHandle,
     pub me: BrokerId,
-    /// The listener of other nodes.
+    /// The name of the controller listener.
     pub listener: String,
     /// `broker.session.timeout.ms`
     pub session: Duration,
     /// `broker.silence.timeout.ms`
     pub silence: Duration,
-    /// The shortest length of a tick: the configured one.
+    /// The configured Raft tick length, which is also the minimum.
     pub tick: Duration,
 }
 
@@ -100,87 +100,88 @@ impl Members {
             started: Instant::now(),
             changed_at: BTreeMap::new(),
             sessions: None,
-            signs: Signs::default(),
-            arriving: Arriving::new(),
+            liveness: Liveness::default(),
+            pending_registrations: PendingRegistrations::new(),
             damaged: DamagedReplicas::default(),
             isolated_at: BTreeMap::new(),
-            pace: ElectionPace::new(tick_min),
-            balanced: Balanced::default(),
+            tick_tuner: TickTuner::new(tick_min),
+            last_rebalance: LastRebalance::default(),
             better_controller: None,
-            asks_for_ids: false,
+            is_requesting_ids: false,
         }
     }
 
-    /// Time since some fixed moment of this process.
+    /// Returns the monotonic time since this value was created.
     pub fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// This broker plans from now on.
-    pub fn begin_to_lead(&mut self, term: u64, image: &MetadataImage) {
+    /// Starts tracking broker sessions, because this node has become the active controller.
+    pub fn on_activated(&mut self, term: u64, image: &MetadataImage) {
         let interval = check_interval(self.session);
         let mut sessions = BrokerSessions::new(self.me, self.session, interval, self.now());
         sessions.set_silence_max(self.silence_max(image));
         let election_timeout = self.tick(image) * ELECTION_TICKS;
-        self.signs.begin(&self.cluster.peers, image, &mut sessions, election_timeout);
+        self.liveness.on_activated(&self.cluster.peers, image, &mut sessions, election_timeout);
         self.better_controller = None;
         self.sessions = Some(sessions);
         self.damaged = DamagedReplicas::default();
-        self.cluster.set_leading(term);
-        self.cluster.is_missed.notify_one();
-        self.tell_raft(image);
+        self.cluster.set_active_term(term);
+        self.cluster.heartbeat_now.notify_one();
+        self.update_raft_membership(image);
     }
 
-    /// Another node leads, or nobody is known to.
-    pub fn end_to_lead(&mut self, leader: Option<u64>) {
+    /// Stops tracking broker sessions, because another node is the Raft leader or none is known.
+    pub fn on_resigned(&mut self, leader: Option<u64>) {
         self.sessions = None;
-        self.arriving.clear(); // they ask whoever leads by now
-        self.signs.follow(leader);
-        self.cluster.set_leading(0);
+        self.pending_registrations.clear(); // those brokers retry on the new controller
+        self.liveness.on_leader_change(leader);
+        self.cluster.set_active_term(0);
         if leader.is_some() {
-            self.cluster.is_missed.notify_one();
+            self.cluster.heartbeat_now.notify_one();
         }
     }
 
-    /// Takes the next image.
-    pub fn follow(&mut self, image: &MetadataImage, delta: &MetadataDelta) {
+    /// Applies a committed metadata change.
+    pub fn apply_delta(&mut self, image: &MetadataImage, delta: &MetadataDelta) {
         if !delta.brokers.is_empty() {
             self.changed_at.extend(delta.brokers.iter().map(|id| (*id, image.index())));
             self.changed_at.retain(|id, _| image.cluster().broker(*id).is_some());
             if image.cluster().broker(self.me).is_some_and(|me| me.fenced) {
-                self.cluster.is_missed.notify_one();
+                self.cluster.heartbeat_now.notify_one();
             }
-            self.cluster.departed.follow(image, delta);
-            self.cluster.peers.know(self.known_peers(image));
+            self.cluster.recently_fenced.apply_delta(image, delta);
+            self.cluster.peers.set_members(self.known_peers(image));
             let brokers = image.cluster().brokers();
             let starts = brokers.filter_map(|known| Some((known.raft_id?, known.incarnation_id)));
-            self.cluster.peers.remember(starts);
+            self.cluster.peers.set_incarnations(starts);
             if self.sessions.is_some() {
-                self.tell_raft(image);
+                self.update_raft_membership(image);
             }
         }
         if let Some(tick_ms) = image.cluster().tick_ms().filter(|_| delta.tick_length) {
             self.raft.set_tick(Duration::from_millis(tick_ms.into()));
         }
-        self.cluster.followed.send_replace(image.index());
+        self.cluster.applied.send_replace(image.index());
     }
 
-    /// Whether a broker whose image has come this far knows of its own registration.
-    pub fn knows_itself(&self, broker_id: BrokerId, metadata_index: u64) -> bool {
+    /// Returns whether a broker at this metadata index has applied the latest change to its own
+    /// registration.
+    pub fn is_caught_up(&self, broker_id: BrokerId, metadata_index: u64) -> bool {
         self.changed_at.get(&broker_id).is_none_or(|changed_at| metadata_index >= *changed_at)
     }
 
-    fn tell_raft(&self, image: &MetadataImage) {
+    fn update_raft_membership(&self, image: &MetadataImage) {
         let cluster = image.cluster();
         let wanted = |member: QuorumMember| {
             let QuorumMember { broker_id, raft_id, may_vote, replaces } = member;
             let name = cluster.broker(broker_id).and_then(|broker| broker.rack.as_ref());
             // A rack's number is the position of its first broker.
             let rack = name.and_then(|_| cluster.brokers().position(|of| of.rack.as_ref() == name));
-            WantedMember { raft_id, may_vote, replaces, rack }
+            DesiredMember { raft_id, may_vote, replaces, rack }
         };
-        let members = image.wanted_members().into_iter().map(wanted).collect();
-        self.raft.want(Wanted { members });
+        let members = image.desired_quorum_members().into_iter().map(wanted).collect();
+        self.raft.set_desired_members(DesiredMembership { members });
     }
 
     fn known_peers(&self, image: &MetadataImage) -> Vec<KnownPeer> {
@@ -196,38 +197,40 @@ impl Members {
         known.collect()
     }
 
-    /// Asks the metadata leader for a block of producer ids; the answer comes as a request.
-    pub fn ask_for_producer_ids(&mut self, broker_epoch: BrokerEpoch) {
-        if std::mem::replace(&mut self.asks_for_ids, true) {
+    /// Requests a block of producer ids from the controller. The response arrives as a
+    /// `BrokerRequest`.
+    pub fn request_producer_ids(&mut self, broker_epoch: BrokerEpoch) {
+        if std::mem::replace(&mut self.is_requesting_ids, true) {
             return;
         }
         let (cluster, broker_id) = (Arc::clone(&self.cluster), self.me);
         self.cluster.peers.runtime().spawn(async move {
             let request = Request::ProducerIds { broker_id, broker_epoch };
-            let deadline = Instant::now() + PRODUCER_IDS_PATIENCE;
-            let block = match cluster.peers.ask_leader(request, deadline).await {
-                Ok(Answer::ProducerIds { first, count }) => {
+            let deadline = Instant::now() + PRODUCER_IDS_TIMEOUT;
+            let block = match cluster.peers.send_to_controller(request, deadline).await {
+                Ok(Response::ProducerIds { first, count }) => {
                     Ok(ProducerIdBlock { first, count: count.into() })
                 }
                 _ => Err(ErrorCode::CoordinatorLoadInProgress),
             };
-            cluster.tell(BrokerRequest::OwnProducerIds(block)).await;
+            cluster.send(BrokerRequest::OwnProducerIds(block)).await;
         });
     }
 
-    /// The length of a Raft tick.
+    /// Returns the current Raft tick length.
     pub fn tick(&self, image: &MetadataImage) -> Duration {
         let replicated = image.cluster().tick_ms();
-        replicated.map_or(self.pace.tick_min(), |tick_ms| Duration::from_millis(tick_ms.into()))
+        replicated
+            .map_or(self.tick_tuner.tick_min(), |tick_ms| Duration::from_millis(tick_ms.into()))
     }
 
-    /// How long the slowest of the other voters takes to acknowledge a message.
+    /// Returns the round-trip time of the slowest other voter.
     pub fn slowest_voter(&self) -> Option<Duration> {
         let group = self.raft.group();
         group.voters.iter().filter_map(|raft_id| self.cluster.peers.round_trip(*raft_id)).max()
     }
 
-    /// How long ago a majority of voters last responded to this controller.
+    /// Returns how long ago a majority of voters last responded to this controller.
     pub fn quorum_age(&self) -> Duration {
         let group = self.raft.group();
         let voters = group.peers.iter().filter(|peer| group.voters.contains(&peer.raft_id));
@@ -236,12 +239,12 @@ impl Members {
         Duration::from_millis(silent_ms[silent_ms.len() / 2])
     }
 
-    /// The block has come, or there is none.
-    pub fn got_producer_ids(&mut self) {
-        self.asks_for_ids = false;
+    /// Records that the request for producer ids has succeeded or failed.
+    pub fn on_producer_ids_response(&mut self) {
+        self.is_requesting_ids = false;
     }
 }
 
 fn check_interval(session: Duration) -> Duration {
-    (session / CHECKS_A_SESSION).min(CHECK_INTERVAL_MAX)
+    (session / CHECKS_PER_SESSION).min(CHECK_INTERVAL_MAX)
 }

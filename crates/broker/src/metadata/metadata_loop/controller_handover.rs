@@ -1,4 +1,4 @@
-//! The controller hands over to a voter that reaches more brokers than it does.
+//! Transfers the controller role to a voter that can reach more brokers.
 
 use std::time::Duration;
 
@@ -15,19 +15,19 @@ pub(super) struct BetterController {
 }
 
 impl RunningLoop {
-    /// Transfers the metadata leadership once the same voter has been better for a whole silence
-    /// timeout. When a broker fails, nodes notice it at different times within that period.
+    /// Transfers Raft leadership once the same voter has been better for a whole silence timeout.
+    /// Nodes detect a broker's failure at different times within that period.
     pub(super) fn hand_over_to_better_controller(&mut self) {
-        let controller = &self.leading.as_ref().expect("only a controller hands over").controller;
-        let members = self.given.members.as_mut().expect("only a cluster has other voters");
-        let (cluster, group) = (controller.image().cluster(), self.given.raft.group());
+        let controller = &self.active.as_ref().expect("only a controller hands over").controller;
+        let members = self.inputs.members.as_mut().expect("only a cluster has other voters");
+        let (cluster, group) = (controller.image().cluster(), self.inputs.raft.group());
         let brokers = cluster.brokers().filter_map(|it| Some((it.broker_id, it.raft_id?)));
         let (voters, raft_ids): (Vec<_>, Vec<_>) =
             brokers.filter(|(_, raft_id)| group.voters.contains(raft_id)).unzip();
         let better = controller.reachability().better_controller(members.me, &voters, cluster);
         let earlier = members.better_controller.take();
         // A voter that can't write couldn't take over, and each attempt drops proposals.
-        let Some(broker_id) = better.filter(|id| !members.signs.is_leaving(*id)) else { return };
+        let Some(broker_id) = better.filter(|id| !members.liveness.is_leaving(*id)) else { return };
         let now = members.now();
         let since = earlier.filter(|it| it.broker_id == broker_id).map_or(now, |it| it.since);
         if now - since < members.silence_max(&self.image) {
@@ -35,7 +35,7 @@ impl RunningLoop {
             return;
         }
         info!(to = %broker_id, "handing the metadata over to a voter that reaches more brokers");
-        let place = voters.iter().position(|id| *id == broker_id).expect("it is a voter");
-        self.given.raft.transfer_leadership(raft_ids[place]);
+        let index = voters.iter().position(|id| *id == broker_id).expect("it is a voter");
+        self.inputs.raft.transfer_leadership(raft_ids[index]);
     }
 }

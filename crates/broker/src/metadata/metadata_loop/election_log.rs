@@ -6,7 +6,7 @@ use tidelog_metadata::LeaderChange;
 use tidelog_types::BrokerId;
 use tracing::{debug, info};
 
-/// Leader changes of one plan that get a line of their own at INFO.
+/// The maximum number of leader changes per plan that get their own INFO line.
 const LINES_MAX: usize = 50;
 
 /// Logs the leader changes of one plan. Those beyond [`LINES_MAX`] are counted by old leader and

@@ -1,7 +1,7 @@
-//! Which brokers the metadata leader takes for dead. Others then lead what they led.
+//! The controller's failure detector, which fences dead brokers so that other replicas take over.
 //!
-//! Epochs decide who may write, so a broker that is fenced by mistake costs a moment and no record.
-//! It is let in again with its next heartbeat.
+//! Epochs decide who may write, so fencing a live broker by mistake causes a short outage but loses
+//! no record. Its next heartbeat unfences it.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,7 @@ use std::{
 use tidelog_metadata::{
     BrokerSessions, Death, MetadataImage, MetadataRecord, RegisterBrokerRequest,
 };
-use tidelog_peers::{Answer, Peers};
+use tidelog_peers::{Peers, Response};
 use tidelog_types::{BrokerEpoch, BrokerId};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
@@ -21,36 +21,37 @@ use super::{RunningLoop, broker_membership::Members};
 /// The shortest silence timeout, in Raft ticks: a lease must outlast the election of a controller.
 const SILENT_TICKS: u32 = 40;
 
-/// A living node gives a sign at least so often: the metadata leader sends it a heartbeat of Raft
-/// every 50 ms, or with each tick where those are longer.
-const LATELY: Duration = Duration::from_millis(200);
-const LATELY_TICKS: u32 = 4;
+/// A live node sends a message at least this often: the Raft leader sends it a heartbeat every 50
+/// ms, or every tick if ticks are longer.
+const CONTACT_WINDOW: Duration = Duration::from_millis(200);
+const CONTACT_WINDOW_TICKS: u32 = 4;
 
-/// Brokers that wait to be registered, and whoever is to be told.
-pub(super) type Arriving =
-    BTreeMap<BrokerId, (Box<RegisterBrokerRequest>, oneshot::Sender<Answer>)>;
+/// The delayed registrations, with their reply channels.
+pub(super) type PendingRegistrations =
+    BTreeMap<BrokerId, (Box<RegisterBrokerRequest>, oneshot::Sender<Response>)>;
 
-/// What was last seen of other nodes.
+/// The controller's liveness observations of other nodes.
 #[derive(Debug, Default)]
-pub(super) struct Signs {
-    /// When the links to and from each broker that was ever heard last both worked.
+pub(super) struct Liveness {
+    /// For each broker that has sent a message: when its links last worked in both directions.
     seen: BTreeMap<BrokerId, Option<Instant>>,
-    /// Brokers that count as dead and are not fenced yet, and since when.
+    /// The brokers that count as dead but are not fenced yet, and since when.
     dead: BTreeMap<BrokerId, Instant>,
-    /// Brokers that want to leave every ISR, and since when.
+    /// The brokers that have requested to leave every ISR, and since when.
     leaving: BTreeMap<BrokerId, Instant>,
-    /// The Raft id of whoever led the metadata last.
+    /// The Raft id of the most recent controller.
     last_leader: Option<u64>,
 }
 
-impl Signs {
-    /// Another node leads. Where nobody does, whoever led before may be dead.
-    pub fn follow(&mut self, leader: Option<u64>) {
+impl Liveness {
+    /// Records the new Raft leader. If there is none, keeps the previous one, which may be dead.
+    pub fn on_leader_change(&mut self, leader: Option<u64>) {
         self.last_leader = leader.or(self.last_leader);
     }
 
-    /// This node leads from now on. Whoever led before it may have been silent for a while.
-    pub fn begin(
+    /// Initializes liveness when this node becomes the active controller. The previous controller
+    /// may already have been silent for some time.
+    pub fn on_activated(
         &mut self,
         peers: &Peers,
         image: &MetadataImage,
@@ -61,31 +62,33 @@ impl Signs {
         self.dead.clear();
         for broker in image.cluster().alive() {
             let id = broker.broker_id;
-            let Some(heard_at) = peers.heard_at(id) else { continue };
+            let Some(heard_at) = peers.last_received_at(id) else { continue };
             let exchanged_at = peers.exchanged_at(id);
             self.seen.insert(id, exchanged_at);
-            // Other voters may have heard it, and so renewed its lease, until the election began.
+            // Other voters may have had messages from the old controller, renewing its lease, until
+            // the election began.
             let silent_for = exchanged_at.unwrap_or(heard_at).elapsed().min(election_timeout);
             match broker.raft_id.is_some() && broker.raft_id == self.last_leader {
                 true => sessions.on_replaced(id, silent_for),
-                false => sessions.expect_sign(id),
+                false => sessions.expect_link_activity(id),
             }
         }
         peers.dead().into_iter().for_each(|id| sessions.on_death(id));
     }
 
-    /// A broker is in sync where it was, and means to stay.
-    pub fn stays(&mut self, broker_id: BrokerId) {
+    /// Records that a broker no longer wants to leave its ISRs.
+    pub fn cancel_leaving(&mut self, broker_id: BrokerId) {
         self.leaving.remove(&broker_id);
     }
 
-    /// Whether a broker has asked others to take over, as when its disk is full.
+    /// Returns whether a broker has requested to hand over its leaderships, as when its disk is
+    /// full.
     pub fn is_leaving(&self, broker_id: BrokerId) -> bool {
         self.leaving.contains_key(&broker_id)
     }
 
-    /// Counts whoever gave a sign since the last look.
-    fn look(
+    /// Reports to `sessions` each broker that has exchanged a message since the last call.
+    fn poll_contacts(
         &mut self,
         peers: &Peers,
         image: &MetadataImage,
@@ -96,13 +99,13 @@ impl Signs {
         self.leaving.retain(|id, _| !is_fenced(*id));
         for broker in image.cluster().alive() {
             let id = broker.broker_id;
-            if peers.heard_at(id).is_none() {
+            if peers.last_received_at(id).is_none() {
                 continue;
             }
             let exchanged_at = peers.exchanged_at(id);
             match self.seen.insert(id, exchanged_at) {
-                before if exchanged_at > before.flatten() => sessions.on_sign(id, now),
-                None => sessions.expect_sign(id),
+                before if exchanged_at > before.flatten() => sessions.on_link_activity(id, now),
+                None => sessions.expect_link_activity(id),
                 Some(_) => {}
             }
         }
@@ -110,24 +113,24 @@ impl Signs {
 }
 
 impl Members {
-    /// How long a node may give no sign of life: as configured, or longer with long ticks.
+    /// Returns the silence timeout: as configured, or longer if Raft ticks are long.
     pub(super) fn silence_max(&self, image: &MetadataImage) -> Duration {
         self.silence.max(self.tick(image) * SILENT_TICKS).min(self.session)
     }
 
-    fn dead(&mut self, image: &MetadataImage) -> Vec<(BrokerId, BrokerEpoch, Death)> {
+    fn find_dead(&mut self, image: &MetadataImage) -> Vec<(BrokerId, BrokerEpoch, Death)> {
         let (now, silence_max, quorum_age) =
             (self.now(), self.silence_max(image), self.quorum_age());
         let sessions = self.sessions.as_mut().expect("a leader has sessions");
         sessions.set_silence_max(silence_max);
         self.cluster.peers.dead().into_iter().for_each(|id| sessions.on_death(id));
-        self.signs.look(&self.cluster.peers, image, sessions, now);
+        self.liveness.poll_contacts(&self.cluster.peers, image, sessions, now);
         let was_mass_silence = sessions.is_mass_silence();
         let expired = sessions.expired(now, image.cluster(), quorum_age);
         if sessions.is_mass_silence() && !was_mass_silence {
             info!(delay = ?silence_max, "most brokers are silent: waiting before fencing them");
         }
-        let dead = &mut self.signs.dead;
+        let dead = &mut self.liveness.dead;
         dead.retain(|id, _| expired.iter().any(|(expired, ..)| expired == id));
         for (id, ..) in &expired {
             dead.entry(*id).or_insert_with(Instant::now);
@@ -135,47 +138,50 @@ impl Members {
         expired
     }
 
-    /// Whether each other broker that isn't fenced has given a sign since then, but for the dead
-    /// and one more.
-    fn have_lived_since(&self, since: Instant, but: BrokerId, image: &MetadataImage) -> bool {
+    /// Returns whether every other unfenced broker has sent a message since `since`, ignoring dead
+    /// brokers and `except`.
+    fn all_alive_since(&self, since: Instant, except: BrokerId, image: &MetadataImage) -> bool {
         let mut others = image.cluster().alive().map(|broker| broker.broker_id);
-        let has_lived = |id| self.cluster.peers.heard_at(id).is_some_and(|at| at >= since);
+        let is_alive = |id| self.cluster.peers.last_received_at(id).is_some_and(|at| at >= since);
         others.all(|id| {
-            id == but || id == self.me || self.signs.dead.contains_key(&id) || has_lived(id)
+            id == except || id == self.me || self.liveness.dead.contains_key(&id) || is_alive(id)
         })
     }
 
-    /// Whether nobody may have died just after the last one that did.
-    fn knows_all_dead(&self, image: &MetadataImage) -> bool {
-        let last = self.signs.dead.values().max().copied();
-        last.is_none_or(|last| self.have_lived_since(last, self.me, image))
+    /// Returns whether all other brokers have sent a message since the latest death, so none died
+    /// along with it.
+    fn are_all_deaths_known(&self, image: &MetadataImage) -> bool {
+        let last = self.liveness.dead.values().max().copied();
+        last.is_none_or(|last| self.all_alive_since(last, self.me, image))
     }
 }
 
 impl RunningLoop {
-    /// A broker's process has ended: nobody waits for its session's end.
+    /// Fences a broker whose process has exited, without waiting for its session to expire.
     pub(super) fn on_death(&mut self, broker_id: BrokerId) {
-        let members = self.given.members.as_mut().expect("it is one of them");
+        let members = self.inputs.members.as_mut().expect("it is one of them");
         members.sessions.as_mut().expect("a leader has sessions").on_death(broker_id);
         self.fence_dead();
     }
 
-    /// Fences whoever counts as dead. In the same change others lead what it led, and it leaves
-    /// every ISR, so that nobody waits for it.
+    /// Fences the brokers that count as dead. The same change moves their leaderships and removes
+    /// them from every ISR, so that no write waits for them.
     pub(super) fn fence_dead(&mut self) {
-        let members = self.given.members.as_mut().expect("only they are watched");
-        let dead = members.dead(&self.image);
+        let members = self.inputs.members.as_mut().expect("only they are watched");
+        let dead = members.find_dead(&self.image);
         if dead.is_empty() {
             return;
         }
-        let controller = &mut self.leading.as_mut().expect("only a leader fences").controller;
+        let controller = &mut self.active.as_mut().expect("only a leader fences").controller;
         let brokers: Vec<_> = dead.iter().map(|(id, epoch, _)| (*id, *epoch)).collect();
         let planned = controller.fence_all(&brokers);
-        if planned.records.iter().any(leaves_one) && !members.knows_all_dead(&self.image) {
-            return; // the next look knows more
+        if planned.records.iter().any(shrinks_isr_to_one)
+            && !members.are_all_deaths_known(&self.image)
+        {
+            return; // retry on the next tick
         }
         for (broker, _, death) in dead.iter().filter(|(id, ..)| planned.response.contains(id)) {
-            controller.reachability_mut().forget(*broker);
+            controller.reachability_mut().remove_report(*broker);
             let why = match death {
                 Death::Ended => "its process has ended",
                 Death::Silent => "it and the controller don't reach each other in both directions",
@@ -189,25 +195,26 @@ impl RunningLoop {
         }
     }
 
-    /// Whether each broker that could take over from this one is known to live. Otherwise the only
-    /// complete replica might be a dead one, and this one's would not count any more.
+    /// Returns whether every broker that could take over from `except` is known to be alive.
+    /// Otherwise the only complete replica left might be on a dead broker.
     ///
-    /// Each has to give a sign after this one has asked for the first time: those that it died
-    /// with were heard a moment before too.
-    pub(super) fn knows_who_lives(&mut self, but: BrokerId) -> bool {
-        let members = self.given.members.as_mut().expect("it was asked by one of them");
-        let lately = LATELY.max(members.tick(&self.image) * LATELY_TICKS);
+    /// Each must have sent a message after the first request of `except`. Brokers that died
+    /// together with it were also seen shortly before.
+    pub(super) fn are_successors_alive(&mut self, except: BrokerId) -> bool {
+        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        let window = CONTACT_WINDOW.max(members.tick(&self.image) * CONTACT_WINDOW_TICKS);
         let now = Instant::now();
-        let asked_at = *members.signs.leaving.entry(but).or_insert(now);
-        let since = now.checked_sub(lately).map_or(asked_at, |lately| lately.max(asked_at));
+        let requested_at = *members.liveness.leaving.entry(except).or_insert(now);
+        let since = now.checked_sub(window).map_or(requested_at, |window| window.max(requested_at));
         let sessions = members.sessions.as_ref().expect("a leader has sessions");
-        members.signs.dead.is_empty()
-            && sessions.has_heard_all(but, self.image.cluster())
-            && members.have_lived_since(since, but, &self.image)
+        members.liveness.dead.is_empty()
+            && sessions.has_contact_with_all(except, self.image.cluster())
+            && members.all_alive_since(since, except, &self.image)
     }
 
-    /// Whether a new process has to wait before its broker leaves every ISR: only until the others
-    /// have given a sign of life, or count as dead.
+    /// Returns whether a restarted broker's registration, which removes it from every ISR, must be
+    /// delayed. It waits only until the other brokers have shown that they are alive, or count as
+    /// dead.
     pub(super) fn must_wait(&mut self, registration: &RegisterBrokerRequest) -> bool {
         let broker_id = registration.broker_id;
         let known = self.image.cluster().broker(broker_id).filter(|known| !known.fenced);
@@ -218,23 +225,29 @@ impl RunningLoop {
         if !is_restart {
             return false;
         }
-        let members = self.given.members.as_mut().expect("it was asked by one of them");
-        members.sessions.as_mut().expect("a leader has sessions").on_arrival(broker_id);
-        !self.knows_who_lives(broker_id)
+        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        members
+            .sessions
+            .as_mut()
+            .expect("a leader has sessions")
+            .on_registration_request(broker_id);
+        !self.are_successors_alive(broker_id)
     }
 
-    /// Registers whoever has waited for long enough.
-    pub(super) fn admit_arriving(&mut self) {
-        let members = self.given.members.as_mut().expect("only they arrive");
-        for (registration, reply) in std::mem::take(&mut members.arriving).into_values() {
-            self.admit(registration, reply);
+    /// Retries the delayed registrations.
+    pub(super) fn retry_registrations(&mut self) {
+        let members = self.inputs.members.as_mut().expect("only they arrive");
+        for (registration, reply) in
+            std::mem::take(&mut members.pending_registrations).into_values()
+        {
+            self.on_register(registration, reply);
         }
     }
 }
 
-/// Whether a single replica would be left in sync. If that one is dead too, nobody else counts as
-/// complete any more, though everybody was.
-fn leaves_one(record: &MetadataRecord) -> bool {
+/// Returns whether a record shrinks an ISR to one replica. If that replica is dead too, no other
+/// replica counts as complete, although all were.
+fn shrinks_isr_to_one(record: &MetadataRecord) -> bool {
     let MetadataRecord::PartitionChange(change) = record else { return false };
     change.isr.as_ref().is_some_and(|isr| isr.len() == 1)
 }

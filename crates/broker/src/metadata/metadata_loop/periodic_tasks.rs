@@ -1,4 +1,4 @@
-//! What the metadata leader does for its cluster unasked, now and then.
+//! The active controller's periodic tasks: adding missing replicas and rebalancing leaders.
 
 use std::time::Duration;
 
@@ -7,20 +7,19 @@ use tracing::info;
 
 use super::RunningLoop;
 
-/// Most leaders that change in one step: clients have to find each of them.
+/// The maximum number of leader changes in one step, because clients must discover each new leader.
 const MOVES_MAX: usize = 1000;
 
-/// When leaders were balanced last.
+/// The time of the last leader rebalance.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Balanced {
+pub(super) struct LastRebalance {
     at: Duration,
 }
 
 impl RunningLoop {
-    /// Looks whether brokers' own topics lack replicas, and whether leaders are where they should
-    /// be.
-    pub(super) fn do_chores(&mut self) {
-        let controller = &self.leading.as_ref().expect("only a leader has chores").controller;
+    /// Adds replicas to under-replicated internal and early topics, and restores preferred leaders.
+    pub(super) fn run_periodic_tasks(&mut self) {
+        let controller = &self.active.as_ref().expect("only a leader has chores").controller;
         let grown = controller.grow_internal_topics().records;
         if !grown.is_empty() {
             let partitions = grown.len();
@@ -32,7 +31,7 @@ impl RunningLoop {
     }
 
     fn grow_early_topics(&mut self) {
-        let controller = &self.leading.as_ref().expect("only a leader has chores").controller;
+        let controller = &self.active.as_ref().expect("only a leader has chores").controller;
         let records = controller.grow_early_topics().records;
         let is_change = |record: &&_| matches!(record, MetadataRecord::PartitionChange(_));
         if let partitions @ 1.. = records.iter().filter(is_change).count() {
@@ -44,23 +43,23 @@ impl RunningLoop {
     }
 
     fn balance_leaders(&mut self) {
-        let settings = &self.given.settings.broker;
+        let settings = &self.inputs.settings.broker;
         let interval = u64::try_from(settings.leader_imbalance_check_interval_seconds);
         let interval = Duration::from_secs(interval.expect("the setting's bounds begin above 0"));
-        let members = self.given.members.as_mut().expect("only they are balanced");
+        let members = self.inputs.members.as_mut().expect("only they are balanced");
         let now = members.now();
-        let is_due = now.saturating_sub(members.balanced.at) >= interval;
+        let is_due = now.saturating_sub(members.last_rebalance.at) >= interval;
         if !settings.auto_leader_rebalance_enable || !is_due {
             return;
         }
-        let controller = &self.leading.as_ref().expect("only a leader balances").controller;
+        let controller = &self.active.as_ref().expect("only a leader balances").controller;
         if !controller.reachability().is_complete(members.me, self.image.cluster()) {
             return; // a new controller doesn't know yet which preferred leaders are unreachable
         }
         let percent = settings.leader_imbalance_per_broker_percentage.unsigned_abs();
         let planned = controller.balance_leaders(percent, MOVES_MAX, &members.damaged);
         if planned.response < MOVES_MAX {
-            members.balanced.at = now; // else the rest comes with the next look
+            members.last_rebalance.at = now; // otherwise the next tick moves the rest
         }
         if !planned.records.is_empty() {
             info!(partitions = planned.response, "leaders go back to where they should be");

@@ -1,13 +1,14 @@
-//! Producer ids that this broker has to give, and who waits for more of them.
+//! Hands out producer ids from this broker's block, and queues requests until the next block
+//! arrives.
 
 use std::{collections::VecDeque, mem};
 
 use tidelog_metadata::ProducerIdBlock;
 use tidelog_types::{ErrorCode, ProducerId};
 
-use crate::metadata::controller_handle::{ReplyTo, tell};
+use crate::metadata::controller_handle::{ReplyTo, send_reply};
 
-/// Ids of a block that is this broker's, and who waits for the next block.
+/// The unused ids of this broker's block, and the requests that wait for the next block.
 #[derive(Default)]
 pub(super) struct ProducerIds {
     next: i64,
@@ -16,43 +17,44 @@ pub(super) struct ProducerIds {
 }
 
 impl ProducerIds {
-    /// Gives an id, now or out of the next block. True where somebody has to ask for that block.
-    pub fn ask(&mut self, reply: ReplyTo<ProducerId>) -> bool {
+    /// Responds with an id, now or from the next block. Returns true if the caller must request
+    /// that block.
+    pub fn allocate(&mut self, reply: ReplyTo<ProducerId>) -> bool {
         if self.next < self.end {
-            self.give(reply);
+            self.send_next(reply);
             return false;
         }
         self.waiting.push_back(reply);
-        self.waiting.len() == 1 // else it is on its way
+        self.waiting.len() == 1 // otherwise a request is already in flight
     }
 
-    fn give(&mut self, reply: ReplyTo<ProducerId>) {
+    fn send_next(&mut self, reply: ReplyTo<ProducerId>) {
         assert!(self.next < self.end, "an id is given out of a block");
-        // An id that is not taken, because the client has gone, is not given out again.
-        tell(reply, Ok(ProducerId(self.next)));
+        // An id is never reused, even if the client has disconnected.
+        send_reply(reply, Ok(ProducerId(self.next)));
         self.next += 1;
     }
 
-    /// Takes the next block. One that came later than the next one is left: whoever waits asks
-    /// again.
+    /// Installs the next block. A block that arrives out of order is discarded, and the waiting
+    /// clients retry.
     pub fn refill(&mut self, block: ProducerIdBlock) {
         if block.first.0 < self.end {
-            return self.refuse_all(ErrorCode::CoordinatorLoadInProgress);
+            return self.fail_all(ErrorCode::CoordinatorLoadInProgress);
         }
         self.next = block.first.0;
         self.end = block.first.0 + block.count;
         while self.next < self.end {
             let Some(reply) = self.waiting.pop_front() else { return };
-            self.give(reply);
+            self.send_next(reply);
         }
-        // More waited than a block holds: they ask again.
-        self.refuse_all(ErrorCode::CoordinatorLoadInProgress);
+        // Clients that the block couldn't serve retry.
+        self.fail_all(ErrorCode::CoordinatorLoadInProgress);
     }
 
-    /// Whoever waits is told that there is none.
-    pub fn refuse_all(&mut self, code: ErrorCode) {
+    /// Fails all waiting requests with `code`.
+    pub fn fail_all(&mut self, code: ErrorCode) {
         for reply in mem::take(&mut self.waiting) {
-            tell(reply, Err(code));
+            send_reply(reply, Err(code));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! What this broker makes of committed metadata: it opens and leads its partitions, then every
-//! handler sees the image.
+//! Applies committed metadata to this broker's partitions, and then publishes the image to the
+//! handlers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,89 +22,91 @@ use tracing::{debug, error, info};
 use crate::{
     config::{
         NodeSettings,
-        dynamic_config::{self, Changes},
+        dynamic_config::{self, DynamicOverrides},
         topic_config::topic_defaults,
     },
-    lifecycle::{Cluster, startup_signal::Starter},
+    lifecycle::{Cluster, startup_signal::StartupSignal},
     metadata::coordinator_mailbox::CoordinatorMailbox,
     partition::{
         Leadership,
-        replica_manager::{Following, ReplicaManager, Role, TopicSpec},
+        replica_manager::{LeaderAndEpoch, ReplicaManager, Role, TopicSpec},
     },
 };
 
-/// Told what holds of the sockets' settings, and what `logging.level` was changed to, whenever
-/// brokers' settings were changed while they run. `None` for the level where it holds what the
-/// process was started with. Called by whoever publishes the metadata.
-pub type OnSettings = Box<dyn Fn(&NetConfig, Option<&str>) + Send>;
+/// A callback that the metadata publisher calls after each dynamic broker configuration change.
+///
+/// It receives the effective network settings and the new `logging.level`. The level is `None` if
+/// the level from startup applies.
+pub type ReconfigureCallback = Box<dyn Fn(&NetConfig, Option<&str>) + Send>;
 
-/// What a publisher is given.
-pub(crate) struct Hosted {
+/// The broker components that the publisher updates.
+pub(crate) struct PublisherParts {
     pub wal: Wal,
     pub replicas: Arc<ReplicaManager>,
     pub published: Arc<ArcSwap<MetadataImage>>,
-    /// What this broker was started with.
+    /// The broker's static settings.
     pub settings: Arc<NodeSettings>,
-    /// What is on disk and not opened yet.
+    /// The recovered partitions whose logs are not open yet.
     pub recovered: BTreeMap<TopicIdPartition, RecoveredPartition>,
-    /// Told whenever metadata has changed.
+    /// Notified of every metadata change.
     pub coordinators: Vec<Arc<CoordinatorMailbox>>,
-    /// Heeds what `logging.level` was changed to.
-    pub on_settings: OnSettings,
-    /// Told once this broker is registered and leads its partitions.
-    pub starter: Arc<Starter>,
-    /// Told of each image; `None` where this node is alone.
+    /// The callback for dynamic changes of the network settings and `logging.level`.
+    pub on_reconfigure: ReconfigureCallback,
+    /// Notified once this broker is registered and leads its partitions.
+    pub startup: Arc<StartupSignal>,
+    /// Notified of each image. `None` on a standalone node.
     pub cluster: Option<Arc<Cluster>>,
 }
 
-/// Takes each image in order.
+/// Applies and publishes each metadata image, in order.
 pub(crate) struct Publisher {
-    pub(super) given: Hosted,
+    pub(super) parts: PublisherParts,
     me: BrokerId,
     incarnation_id: Uuid,
     pub(super) image: Arc<MetadataImage>,
-    /// What holds for a topic that was given no settings, by that image.
+    /// The topic defaults according to `image`.
     topic_defaults: TopicSettings,
-    /// Which of this broker's settings were changed by request, by that image.
-    changes: Changes,
+    /// This broker's dynamic settings according to `image`.
+    overrides: DynamicOverrides,
     is_registered: bool,
-    /// Whether `node.id` is this process's own. Another one may have taken it over while this one
-    /// was paused; what metadata says of the broker is not about this one then.
+    /// Whether this process still owns its `node.id`. Another process may have registered the id
+    /// while this one was paused; the broker's metadata then describes that process.
     is_own_id: bool,
 }
 
 impl Publisher {
-    /// Nothing is published yet.
-    pub fn new(given: Hosted, registration: &RegisterBrokerRequest) -> Publisher {
-        given.replicas.throttles().follow(&given.settings.broker);
+    /// Creates a publisher that has published nothing yet.
+    pub fn new(parts: PublisherParts, registration: &RegisterBrokerRequest) -> Publisher {
+        parts.replicas.throttles().configure(&parts.settings.broker);
         Publisher {
-            topic_defaults: topic_defaults(&given.settings),
-            given,
+            topic_defaults: topic_defaults(&parts.settings),
+            parts,
             me: registration.broker_id,
             incarnation_id: registration.incarnation_id,
             image: Arc::default(),
-            changes: Changes::default(),
+            overrides: DynamicOverrides::default(),
             is_registered: false,
             is_own_id: false,
         }
     }
 
-    /// Takes the next image. The order is: open and lead partitions, then swap the image.
+    /// Publishes an image. It first opens partitions and updates their roles, and then swaps the
+    /// image that handlers see.
     pub fn publish(&mut self, image: Arc<MetadataImage>, delta: &MetadataDelta) {
         let before = mem::replace(&mut self.image, image);
         if self.is_registered && delta.features {
             self.log_raised_level(&before);
         }
         if self.image.features().has_level(3) {
-            self.given.wal.allow_checkpoint_version_4();
+            self.parts.wal.allow_checkpoint_version_4();
         }
         let is_own_id = self.image.cluster().broker(self.me).is_some_and(|known| self.is_me(known));
-        let all_changed = self.follow_defaults(delta) | (is_own_id != self.is_own_id);
+        let all_changed = self.apply_broker_settings(delta) | (is_own_id != self.is_own_id);
         self.is_own_id = is_own_id;
         let was_registered = self.is_registered;
-        self.is_registered = was_registered || self.sees_itself();
+        self.is_registered = was_registered || self.is_unfenced();
         if !self.is_registered {
-            return; // nothing is served, so nothing is opened
+            return; // an unregistered broker serves nothing, so it opens no logs
         }
         let (mut specs, removed) = match was_registered {
             true => self.changed(delta),
@@ -113,23 +115,23 @@ impl Publisher {
         if all_changed || !was_registered {
             specs = self.image.topics().iter().map(|topic| self.spec(topic)).collect();
         }
-        if let Some(cluster) = &self.given.cluster {
-            cluster.coming.store(Arc::clone(&self.image));
+        if let Some(cluster) = &self.parts.cluster {
+            cluster.next_image.store(Arc::clone(&self.image));
         }
         if !was_registered {
-            self.given.replicas.begin_startup_checks(specs.iter().map(|spec| spec.id).collect());
+            self.parts.replicas.begin_startup_checks(specs.iter().map(|spec| spec.id).collect());
         }
-        let recovered = &mut self.given.recovered;
-        self.given.replicas.apply(specs, &removed, &mut |id| recovered.remove(&id));
+        let recovered = &mut self.parts.recovered;
+        self.parts.replicas.apply(specs, &removed, &mut |id| recovered.remove(&id));
         self.remove_unopened(&removed);
         if !was_registered || !removed.is_empty() {
             let is_deleted = |id| self.image.topics().deleted().any(|(deleted, _)| deleted == id);
-            self.given.wal.delete_truncated(|records| is_deleted(records.id.topic_id));
+            self.parts.wal.delete_truncated(|records| is_deleted(records.id.topic_id));
         }
-        // Before anybody sees that a topic is gone, or there again.
+        // Notify the coordinator before any client can see that a topic was deleted or recreated.
         self.notify_coordinators(!removed.is_empty());
-        self.given.published.store(Arc::clone(&self.image));
-        if let Some(cluster) = &self.given.cluster {
+        self.parts.published.store(Arc::clone(&self.image));
+        if let Some(cluster) = &self.parts.cluster {
             cluster.published.send_replace(self.image.index());
         }
         if !was_registered {
@@ -138,7 +140,7 @@ impl Publisher {
     }
 
     fn notify_coordinators(&self, has_deletions: bool) {
-        self.given.coordinators.iter().for_each(|mailbox| mailbox.published(has_deletions));
+        self.parts.coordinators.iter().for_each(|mailbox| mailbox.published(has_deletions));
     }
 
     fn log_raised_level(&self, before: &MetadataImage) {
@@ -152,39 +154,39 @@ impl Publisher {
         }
     }
 
-    /// Opens replicas again that came back before their old logs were gone.
-    pub fn open_returning(&mut self) {
-        let returning = self.given.replicas.take_returning();
-        let topics = returning.iter().filter_map(|id| self.image.topics().get_by_id(*id));
+    /// Retries opening the replicas that were reassigned here before their old logs were deleted.
+    pub fn reopen_pending(&mut self) {
+        let pending = self.parts.replicas.take_pending_reopen();
+        let topics = pending.iter().filter_map(|id| self.image.topics().get_by_id(*id));
         let specs: Vec<_> = topics.map(|topic| self.spec(topic)).collect();
         if !specs.is_empty() {
-            self.given.replicas.apply(specs, &[], &mut |_| None);
+            self.parts.replicas.apply(specs, &[], &mut |_| None);
             self.notify_coordinators(false);
         }
     }
 
-    /// Takes over what became of brokers' settings. True where it changes something for topics.
-    fn follow_defaults(&mut self, delta: &MetadataDelta) -> bool {
+    /// Applies changes of the dynamic broker settings. Returns whether they affect topics.
+    fn apply_broker_settings(&mut self, delta: &MetadataDelta) -> bool {
         if !delta.configs.iter().any(|changed| matches!(changed, ConfigResource::Broker(_))) {
             return false;
         }
-        let before = mem::replace(&mut self.changes, Changes::of(&self.image, self.me));
-        // Until then these are changes of earlier lives.
+        let before = mem::replace(&mut self.overrides, DynamicOverrides::of(&self.image, self.me));
+        // Changes before registration are replayed from earlier runs, so they aren't logged.
         if self.is_registered {
-            self.changes.log_since(&before, &self.given.settings);
+            self.overrides.log_since(&before, &self.parts.settings);
         }
-        let settings = dynamic_config::effective(&self.given.settings, &self.image, self.me);
-        let changed_level = dynamic_config::changed_here(&self.image, self.me, "logging.level");
-        (self.given.on_settings)(&settings.net, changed_level);
-        self.given.replicas.throttles().follow(&settings.broker);
-        let is_other_minimum = before.min_insync() != self.changes.min_insync();
+        let settings = dynamic_config::effective(&self.parts.settings, &self.image, self.me);
+        let changed_level = dynamic_config::dynamic_override(&self.image, self.me, "logging.level");
+        (self.parts.on_reconfigure)(&settings.net, changed_level);
+        self.parts.replicas.throttles().configure(&settings.broker);
+        let is_other_minimum = before.min_insync() != self.overrides.min_insync();
         let before = mem::replace(&mut self.topic_defaults, topic_defaults(&settings));
         before != self.topic_defaults || is_other_minimum
     }
 
-    /// Whether this very process is registered and may lead: from then on its leader epochs are its
-    /// own.
-    fn sees_itself(&self) -> bool {
+    /// Returns whether this process is registered and unfenced. From then on, its leader epochs
+    /// belong to this process.
+    fn is_unfenced(&self) -> bool {
         let known = self.image.cluster().broker(self.me);
         known.is_some_and(|known| self.is_me(known) && !known.fenced)
     }
@@ -193,21 +195,22 @@ impl Publisher {
         known.incarnation_id == self.incarnation_id
     }
 
-    /// Metadata has caught up past this broker's registration: what it does not know is stray. What
-    /// it does not remember to have deleted may be newer than a backup that it comes from.
+    /// Finishes startup once the metadata includes this broker's registration. Logs that the
+    /// metadata doesn't know are stray. Unless their topic is known to be deleted, they are only
+    /// set aside: the metadata may come from an older backup.
     fn on_registered(&mut self) {
-        self.given.wal.all_known_opened();
-        self.changes.log_overridden(&self.given.settings, self.given.cluster.is_some());
+        self.parts.wal.all_known_opened();
+        self.overrides.log_overridden(&self.parts.settings, self.parts.cluster.is_some());
         let unknown = |id: &TopicIdPartition| self.image.topics().partition(*id).is_none();
-        let stray: Vec<_> = self.given.recovered.keys().copied().filter(unknown).collect();
+        let stray: Vec<_> = self.parts.recovered.keys().copied().filter(unknown).collect();
         let deleted: BTreeSet<_> = self.image.topics().deleted().map(|(id, _)| id).collect();
         for id in stray {
-            self.given.recovered.remove(&id);
+            self.parts.recovered.remove(&id);
             if deleted.contains(&id.topic_id) {
                 info!(%id, "removing the log of a topic that was deleted");
-                self.given.replicas.remove_stray(id);
+                self.parts.replicas.remove_stray(id);
             } else {
-                self.given.replicas.set_stray_aside(id);
+                self.parts.replicas.set_stray_aside(id);
             }
         }
         debug!(
@@ -215,19 +218,19 @@ impl Publisher {
             partitions = self.image.topics().partition_count(),
             "registered"
         );
-        let _ = self.given.starter.tell(Ok(())); // good news never come back
+        let _ = self.parts.startup.send(Ok(())); // only an error is ever returned
     }
 
-    /// Logs of deleted topics that this broker never came to lead since it was started.
+    /// Removes the logs of deleted topics that this broker has not opened since it started.
     fn remove_unopened(&mut self, removed: &[TopicId]) {
-        if self.given.recovered.is_empty() {
+        if self.parts.recovered.is_empty() {
             return;
         }
         let is_removed = |id: &TopicIdPartition| removed.contains(&id.topic_id);
-        let unopened: Vec<_> = self.given.recovered.keys().copied().filter(is_removed).collect();
+        let unopened: Vec<_> = self.parts.recovered.keys().copied().filter(is_removed).collect();
         for id in unopened {
-            self.given.recovered.remove(&id);
-            self.given.replicas.remove_stray(id);
+            self.parts.recovered.remove(&id);
+            self.parts.replicas.remove_stray(id);
         }
     }
 
@@ -270,18 +273,18 @@ impl Publisher {
             self.image.configs().min_insync(topic.name(), settings.min_insync_replicas);
         let role = |state: &PartitionRegistration| match self.is_own_id {
             true => role(state, self.me, min_insync),
-            false => Role::Rests,
+            false => Role::Leaderless,
         };
         let partitions = topic.partitions().map(|(_, state)| role(state)).collect();
         TopicSpec { id: topic.topic_id(), name: topic.shared_name(), settings, partitions }
     }
 }
 
-/// What a broker is to a partition.
+/// Returns this broker's role for a partition.
 fn role(state: &PartitionRegistration, me: BrokerId, min_insync: MinInsync) -> Role {
     let leader_epoch = state.leader_epoch;
     match state.leader {
-        Some(leader) if leader == me => Role::Leads(Leadership {
+        Some(leader) if leader == me => Role::Leader(Leadership {
             leader_epoch,
             isr: state.isr.clone(),
             partition_epoch: state.partition_epoch,
@@ -289,7 +292,7 @@ fn role(state: &PartitionRegistration, me: BrokerId, min_insync: MinInsync) -> R
             min_insync_replicas: state.min_insync_replicas(min_insync),
         }),
         _ if !state.replicas.contains(&me) => Role::Absent,
-        Some(leader) => Role::Follows(Following { leader, leader_epoch }),
-        None => Role::Rests,
+        Some(leader) => Role::Follower(LeaderAndEpoch { leader, leader_epoch }),
+        None => Role::Leaderless,
     }
 }

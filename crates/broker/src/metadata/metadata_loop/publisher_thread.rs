@@ -1,7 +1,7 @@
-//! Where images are published: on the metadata thread, or on one beside it.
+//! Publishes metadata images, either on the metadata thread or on a separate publisher thread.
 //!
-//! Publishing opens logs. A node that is alone does it where it follows the metadata. In a cluster
-//! others wait for the metadata thread, so it only hands each image on.
+//! Publishing opens logs. A standalone node does that on the metadata thread. In a cluster other
+//! nodes depend on that thread, so it only queues each image for the publisher thread.
 
 use std::{
     io, process,
@@ -14,103 +14,104 @@ use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tidelog_metadata::{MetadataDelta, MetadataImage};
 
 use super::publisher::Publisher;
-use crate::metadata::controller_handle::Settle;
+use crate::metadata::controller_handle::Completion;
 
-/// Images that may wait to be published. The metadata thread waits where there are more.
+/// Capacity of the queue of unpublished images. The metadata thread blocks while it is full.
 pub(super) const PUBLICATIONS_MAX: usize = 4096;
 
-/// Time between two looks at replicas that come back while their old logs are still going.
-const RETURN_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between attempts to open replicas that were reassigned here while their old logs are
+/// still being deleted.
+const REOPEN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Who publishes.
-pub(crate) enum Publishing {
-    /// The metadata thread itself.
-    Here(Box<Publisher>),
-    /// A thread beside it.
-    Beside {
-        /// The images, in order.
+/// The thread on which images are published.
+pub(crate) enum PublishMode {
+    /// The metadata thread publishes.
+    Inline(Box<Publisher>),
+    /// A separate publisher thread publishes.
+    Threaded {
+        /// The queue of images to publish, in order.
         queue: Sender<Publication>,
-        /// `None` once it has ended.
+        /// The publisher thread. `None` when the simulator steps the publisher.
         thread: Option<JoinHandle<()>>,
     },
 }
 
-/// One image on its way, and who is to be answered once it is seen.
+/// An image to publish, and the requests to complete afterwards.
 pub(crate) struct Publication {
     image: Arc<MetadataImage>,
-    /// `None` where the image is that of before.
+    /// The changes from the previous image, or `None` if the image is unchanged.
     delta: Option<MetadataDelta>,
-    planned: Vec<Settle>,
+    completions: Vec<Completion>,
 }
 
-impl Publishing {
-    /// For a node that is alone.
-    pub fn here(publisher: Publisher) -> Publishing {
-        Publishing::Here(Box::new(publisher))
+impl PublishMode {
+    /// Publishes on the metadata thread, for a standalone node.
+    pub fn inline(publisher: Publisher) -> PublishMode {
+        PublishMode::Inline(Box::new(publisher))
     }
 
-    /// For a node in a cluster.
+    /// Starts the publisher thread, for a node in a cluster.
     ///
     /// # Errors
-    /// When the system gives no thread.
-    pub fn beside(publisher: Publisher) -> io::Result<Publishing> {
+    /// Fails if the thread can't be spawned.
+    pub fn threaded(publisher: Publisher) -> io::Result<PublishMode> {
         let (queue, publications) = bounded(PUBLICATIONS_MAX);
         let builder = thread::Builder::new().name("publisher".to_owned());
         let thread = builder.spawn(move || run(publisher, &publications))?;
-        Ok(Publishing::Beside { queue, thread: Some(thread) })
+        Ok(PublishMode::Threaded { queue, thread: Some(thread) })
     }
 
-    /// Has an image published, then answers who waited for it.
+    /// Publishes an image, and then completes the requests that waited for it.
     pub fn publish(
         &mut self,
         image: Arc<MetadataImage>,
         delta: MetadataDelta,
-        planned: Vec<Settle>,
+        completions: Vec<Completion>,
     ) {
-        self.take(Publication { image, delta: Some(delta), planned });
+        self.submit(Publication { image, delta: Some(delta), completions });
     }
 
-    /// Answers once `image`, which was handed on before, is published.
-    pub fn answer(&mut self, image: &Arc<MetadataImage>, planned: Vec<Settle>) {
-        if !planned.is_empty() {
-            self.take(Publication { image: Arc::clone(image), delta: None, planned });
+    /// Completes requests once `image`, which was submitted earlier, is published.
+    pub fn complete_after(&mut self, image: &Arc<MetadataImage>, completions: Vec<Completion>) {
+        if !completions.is_empty() {
+            self.submit(Publication { image: Arc::clone(image), delta: None, completions });
         }
     }
 
-    fn take(&mut self, publication: Publication) {
+    fn submit(&mut self, publication: Publication) {
         match self {
-            Publishing::Here(publisher) => publication.publish(publisher),
-            Publishing::Beside { queue, .. } => {
+            PublishMode::Inline(publisher) => publication.publish(publisher),
+            PublishMode::Threaded { queue, .. } => {
                 queue.send(publication).expect("it publishes until this thread ends");
             }
         }
     }
 
-    /// Publishes what waits, and ends.
+    /// Publishes all queued images and stops the publisher thread.
     pub fn finish(self) {
-        let Publishing::Beside { queue, thread } = self else { return };
+        let PublishMode::Threaded { queue, thread } = self else { return };
         drop(queue);
         if thread.is_some_and(|thread| thread.join().is_err()) {
-            process::abort(); // it panicked: what it knew is lost
+            process::abort(); // the thread panicked, so its state is lost
         }
     }
 }
 
 impl Publication {
     pub(super) fn publish(self, publisher: &mut Publisher) {
-        let Publication { image, delta, planned } = self;
+        let Publication { image, delta, completions } = self;
         if let Some(delta) = delta {
             publisher.publish(image, &delta);
         }
-        planned.into_iter().for_each(|settle| settle(Ok(())));
+        completions.into_iter().for_each(|complete| complete(Ok(())));
     }
 }
 
 fn run(mut publisher: Publisher, publications: &Receiver<Publication>) {
     loop {
-        match publications.recv_timeout(RETURN_INTERVAL) {
+        match publications.recv_timeout(REOPEN_INTERVAL) {
             Ok(publication) => publication.publish(&mut publisher),
-            Err(RecvTimeoutError::Timeout) => publisher.open_returning(),
+            Err(RecvTimeoutError::Timeout) => publisher.reopen_pending(),
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }

@@ -1,49 +1,49 @@
-//! How long Raft's ticks should be: ten times as long as messages take, so that no leader is taken
-//! for dead because the network is slow.
+//! Adapts the Raft tick length so that the election timeout spans ten round trips. A slow network
+//! then causes no spurious elections.
 
 use std::time::Duration;
 
-/// Time between two looks at the round trips.
+/// Interval between checks of the round-trip times.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// An election begins after so many ticks without a leader.
+/// The election timeout, in ticks.
 pub(super) const ELECTION_TICKS: u32 = 15;
-/// So many round trips fit into that time.
+/// The number of round trips that must fit into the election timeout.
 const ROUND_TRIPS: u32 = 10;
-/// The longest tick: a leader's death should be noticed.
+/// The maximum tick length, so that a dead leader is still detected.
 const TICK_MAX: Duration = Duration::from_secs(1);
 
-/// Decides about the length of ticks. Pure: time is an argument.
+/// Chooses the Raft tick length. Pure: time is an argument.
 #[derive(Debug, Clone)]
-pub(crate) struct ElectionPace {
+pub(crate) struct TickTuner {
     tick_min: Duration,
-    looked_at: Duration,
+    checked_at: Duration,
 }
 
-impl ElectionPace {
-    pub fn new(tick_min: Duration) -> ElectionPace {
-        ElectionPace { tick_min, looked_at: Duration::ZERO }
+impl TickTuner {
+    pub fn new(tick_min: Duration) -> TickTuner {
+        TickTuner { tick_min, checked_at: Duration::ZERO }
     }
 
-    /// The shortest tick.
+    /// Returns the minimum tick length.
     pub fn tick_min(&self) -> Duration {
         self.tick_min
     }
 
-    /// Whether it is time to look at the round trips.
+    /// Returns whether the round-trip times are due for a check, and if so restarts the interval.
     pub fn is_due(&mut self, now: Duration) -> bool {
-        let is_due = now.saturating_sub(self.looked_at) >= INTERVAL;
+        let is_due = now.saturating_sub(self.checked_at) >= INTERVAL;
         if is_due {
-            self.looked_at = now;
+            self.checked_at = now;
         }
         is_due
     }
 
-    /// The tick that the slowest peer needs, or `None` where the present one does. It grows at once
-    /// and shrinks only where half of it would do, so that it does not change all the time.
-    pub fn better_tick(&self, present: Duration, slowest: Duration) -> Option<u32> {
+    /// Returns the tick length that the slowest peer needs, or `None` to keep the current one. To
+    /// avoid flapping, it grows immediately but shrinks only if half would suffice.
+    pub fn better_tick(&self, current: Duration, slowest: Duration) -> Option<u32> {
         let needed = (slowest * ROUND_TRIPS / ELECTION_TICKS).clamp(self.tick_min, TICK_MAX);
         let needed = Duration::from_millis(needed.as_micros().div_ceil(1000) as u64);
-        let is_better = needed > present || needed * 2 <= present;
+        let is_better = needed > current || needed * 2 <= current;
         is_better.then_some(needed.as_millis() as u32)
     }
 }
@@ -53,9 +53,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_follow_the_slowest_peer_without_swinging() {
+    fn ticks_follow_the_slowest_peer_without_flapping() {
         let ms = Duration::from_millis;
-        let pace = ElectionPace::new(ms(10));
+        let pace = TickTuner::new(ms(10));
         for (present, slowest, expected) in [
             (10, 1, None),
             (10, 15, None),
@@ -72,8 +72,8 @@ mod tests {
     }
 
     #[test]
-    fn round_trips_are_looked_at_every_half_minute() {
-        let mut pace = ElectionPace::new(Duration::from_millis(10));
+    fn round_trips_are_checked_every_half_minute() {
+        let mut pace = TickTuner::new(Duration::from_millis(10));
         let due = [1, 29, 30, 31, 59, 60].map(|s| pace.is_due(Duration::from_secs(s)));
         assert_eq!(due, [false, false, true, false, false, true]);
     }

@@ -1,17 +1,16 @@
-//! The metadata thread and the publisher without their threads, for a simulation that gives each
-//! its turns.
+//! The metadata loop and the publisher without threads, stepped by the simulator.
 
 use std::sync::Arc;
 
 use crossbeam::channel::{Receiver, bounded};
 
 use super::{
-    MetadataLoop, Publisher, Publishing, RunningLoop,
+    MetadataLoop, PublishMode, Publisher, RunningLoop,
     publisher_thread::{PUBLICATIONS_MAX, Publication},
 };
 use crate::lifecycle::startup_signal::MetadataLoopError;
 
-/// Both, and what is on its way from one to the other.
+/// The metadata loop, the publisher, and the queue of images between them.
 pub(crate) struct SteppedLoop {
     state: RunningLoop,
     publisher: Publisher,
@@ -19,25 +18,25 @@ pub(crate) struct SteppedLoop {
 }
 
 impl SteppedLoop {
-    /// Nothing has happened yet.
-    pub fn new(given: MetadataLoop, publisher: Publisher) -> SteppedLoop {
+    /// Creates the loop, which has handled no event yet.
+    pub fn new(inputs: MetadataLoop, publisher: Publisher) -> SteppedLoop {
         let (queue, publications) = bounded(PUBLICATIONS_MAX);
-        let publishing = Publishing::Beside { queue, thread: None };
-        SteppedLoop { state: RunningLoop::new(given, publishing), publisher, publications }
+        let publishing = PublishMode::Threaded { queue, thread: None };
+        SteppedLoop { state: RunningLoop::new(inputs, publishing), publisher, publications }
     }
 
-    /// The metadata thread takes one event, command or request; false where there is none.
+    /// Lets the metadata loop handle one event, command or request. Returns false if there is none.
     ///
     /// # Errors
-    /// The process would have ended.
-    pub fn follow(&mut self) -> Result<bool, MetadataLoopError> {
-        let given = &self.state.given;
-        if let Ok(event) = given.events.try_recv() {
+    /// Returns the error with which a real process would have exited.
+    pub fn step(&mut self) -> Result<bool, MetadataLoopError> {
+        let inputs = &self.state.inputs;
+        if let Ok(event) = inputs.events.try_recv() {
             self.state.on_event(event)?;
-        } else if let Ok(command) = given.commands.try_recv() {
+        } else if let Ok(command) = inputs.commands.try_recv() {
             self.state.on_command(command);
         } else if let Some(request) =
-            given.members.as_ref().and_then(|members| members.requests.try_recv().ok())
+            inputs.members.as_ref().and_then(|members| members.requests.try_recv().ok())
         {
             self.state.on_broker_request(request);
         } else {
@@ -46,24 +45,24 @@ impl SteppedLoop {
         Ok(true)
     }
 
-    /// What the metadata thread does from time to time.
-    pub fn watch_members(&mut self) {
-        self.state.watch_members();
+    /// Runs the metadata loop's periodic checks.
+    pub fn tick(&mut self) {
+        self.state.on_tick();
     }
 
-    /// The publisher shows the next image; false where there is none.
+    /// Lets the publisher publish the next image. Returns false if there is none.
     pub fn publish(&mut self) -> bool {
         match self.publications.try_recv() {
             Ok(publication) => publication.publish(&mut self.publisher),
             Err(_) => {
-                self.publisher.open_returning();
+                self.publisher.reopen_pending();
                 return false;
             }
         }
         true
     }
 
-    /// The newest image that the metadata thread has.
+    /// Returns the metadata loop's newest image.
     pub fn image(&self) -> &Arc<tidelog_metadata::MetadataImage> {
         &self.state.image
     }

@@ -1,4 +1,4 @@
-//! The metadata thread's state, stepped by hand: its events are withheld, dropped and overtaken.
+//! Tests of the metadata loop, stepped by hand while its Raft events are delayed or dropped.
 
 mod failure_detector;
 
@@ -23,13 +23,14 @@ use crate::{
     partition::{Partition, replica_manager::ReplicaManager},
 };
 
-/// The state, and the real node whose events it gets only when the test hands them on.
+/// A test fixture: the loop's state, and a real Raft node whose events the test delivers
+/// explicitly.
 struct LoopTest {
     state: RunningLoop,
     wal: Wal,
     replicas: Arc<ReplicaManager>,
     groups: Arc<CoordinatorMailbox>,
-    withheld: Receiver<Event>,
+    withheld: Receiver<RaftEvent>,
     ready: Receiver<Result<(), MetadataLoopError>>,
     term: u64,
 }
@@ -37,11 +38,11 @@ struct LoopTest {
 type Created = oneshot::Receiver<Result<Vec<CreateTopicResult>, ErrorCode>>;
 
 impl LoopTest {
-    /// A node that leads and has registered.
+    /// Creates a node that is the active controller and has registered.
     fn new() -> LoopTest {
         let mut test = LoopTest::with_recovered(Vec::new());
-        test.state.on_event(Event::Leader { term: test.term }).expect("leads");
-        test.hand_on(2);
+        test.state.on_event(RaftEvent::Leader { term: test.term }).expect("leads");
+        test.deliver(2);
         assert!(test.ready.try_recv().is_ok_and(|ready| ready.is_ok()), "registered");
         test
     }
@@ -53,22 +54,22 @@ impl LoopTest {
         let mut config = WalConfig::new("/data");
         (config.file_bytes, config.first_file_bytes) = (1 << 20, 1 << 20);
         let (wal, _) = Wal::open(config, Arc::clone(&fs), metrics).expect("a log");
-        let (events, withheld): (Sender<Event>, Receiver<Event>) = bounded(1024);
+        let (events, withheld): (Sender<RaftEvent>, Receiver<RaftEvent>) = bounded(1024);
         let config = RaftConfig::sole_voter(7, "/data/raft/group-0".into());
         let metrics = RaftMetrics::register(&registry).expect("new names");
         let (nowhere, _) = ChannelTransport::new(0, 1);
         let raft = RaftNode::start(config, fs, Box::new(nowhere), events, metrics);
         let term = loop {
-            if let Event::Leader { term } = take(&withheld) {
+            if let RaftEvent::Leader { term } = next_event(&withheld) {
                 break term;
             }
         };
         let metrics = Arc::new(BrokerMetrics::register(&registry).expect("new names"));
         let (clock, me) = (Arc::new(SystemClock::default()), BrokerId(1));
         let replicas = ReplicaManager::new(me, wal.clone(), clock, Arc::clone(&metrics));
-        let (starter, told) = Starter::new();
-        let starter = Arc::new(starter);
-        let given = MetadataLoop {
+        let (startup, ready) = StartupSignal::new();
+        let startup = Arc::new(startup);
+        let inputs = MetadataLoop {
             raft: raft.expect("a node"),
             events: crossbeam::channel::never(),
             commands: crossbeam::channel::never(),
@@ -77,31 +78,31 @@ impl LoopTest {
             controller: ControllerConfig::default(),
             settings: Arc::default(),
             logs_found: recovered.len(),
-            starter: Arc::clone(&starter),
+            startup: Arc::clone(&startup),
             members: None,
         };
         let (replicas, groups) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
-        let hosted = Hosted {
+        let hosted = PublisherParts {
             wal: wal.clone(),
             replicas: Arc::clone(&replicas),
             published: Arc::default(),
             settings: Arc::default(),
             recovered: recovered.into_iter().map(|found| (found.id, found)).collect(),
             coordinators: vec![Arc::clone(&groups)],
-            on_settings: Box::new(|_, _| {}),
-            starter,
+            on_reconfigure: Box::new(|_, _| {}),
+            startup,
             cluster: None,
         };
-        let publisher = Publisher::new(hosted, &given.registration);
-        let state = RunningLoop::new(given, Publishing::here(publisher));
-        LoopTest { state, wal, replicas, groups, withheld, ready: told, term }
+        let publisher = Publisher::new(hosted, &inputs.registration);
+        let state = RunningLoop::new(inputs, PublishMode::inline(publisher));
+        LoopTest { state, wal, replicas, groups, withheld, ready, term }
     }
 
-    /// Gives the state the next committed entries.
-    fn hand_on(&mut self, entries: usize) {
+    /// Delivers the next committed entries to the loop.
+    fn deliver(&mut self, entries: usize) {
         for _ in 0..entries {
-            let event = take(&self.withheld);
-            assert!(matches!(event, Event::Committed { .. }), "{event:?}");
+            let event = next_event(&self.withheld);
+            assert!(matches!(event, RaftEvent::Committed { .. }), "{event:?}");
             self.state.on_event(event).expect("a lawful entry");
         }
     }
@@ -123,7 +124,7 @@ impl LoopTest {
     }
 }
 
-fn take(events: &Receiver<Event>) -> Event {
+fn next_event(events: &Receiver<RaftEvent>) -> RaftEvent {
     events.recv_deadline(Instant::now() + Duration::from_secs(20)).expect("an event")
 }
 
@@ -142,7 +143,7 @@ fn registration(broker_id: BrokerId) -> RegisterBrokerRequest {
     }
 }
 
-/// A log of five records that was found on disk.
+/// Returns a recovered partition with five records.
 fn recovered(topic_id: u8) -> RecoveredPartition {
     RecoveredPartition {
         id: TopicIdPartition { topic_id: Uuid([topic_id; 16]), partition: 0 },
@@ -155,8 +156,8 @@ fn recovered(topic_id: u8) -> RecoveredPartition {
     }
 }
 
-/// `None` while nobody has answered; else the answer of the only topic.
-fn answer(created: &mut Created) -> Option<Result<(), ErrorCode>> {
+/// Returns the result for the request's only topic, or `None` if there is no response yet.
+fn result_of(created: &mut Created) -> Option<Result<(), ErrorCode>> {
     let answer = created.try_recv().ok()?;
     Some(answer.and_then(|topics| match &topics[0].result {
         Ok(_) => Ok(()),
@@ -165,40 +166,40 @@ fn answer(created: &mut Created) -> Option<Result<(), ErrorCode>> {
 }
 
 #[test]
-fn a_topic_is_answered_once_it_is_committed_and_serves() {
+fn create_topics_responds_once_the_topic_is_committed_and_served() {
     let mut test = LoopTest::new();
     let mut created = test.create("topic");
-    assert_eq!((answer(&mut created), test.has_topic("topic")), (None, false));
-    test.hand_on(1);
-    assert_eq!((answer(&mut created), test.has_topic("topic")), (Some(Ok(())), true));
+    assert_eq!((result_of(&mut created), test.has_topic("topic")), (None, false));
+    test.deliver(1);
+    assert_eq!((result_of(&mut created), test.has_topic("topic")), (Some(Ok(())), true));
 }
 
 #[test]
-fn an_answer_that_saw_what_is_not_committed_waits_for_it() {
+fn a_response_that_depends_on_an_uncommitted_proposal_waits_for_it() {
     let mut test = LoopTest::new();
     let mut first = test.create("topic");
     let mut second = test.create("topic");
-    assert_eq!(answer(&mut second), None, "the refusal may turn out wrong");
-    test.hand_on(1);
-    assert_eq!(answer(&mut first), Some(Ok(())));
-    assert_eq!(answer(&mut second), Some(Err(ErrorCode::TopicAlreadyExists)));
+    assert_eq!(result_of(&mut second), None, "the refusal may turn out wrong");
+    test.deliver(1);
+    assert_eq!(result_of(&mut first), Some(Ok(())));
+    assert_eq!(result_of(&mut second), Some(Err(ErrorCode::TopicAlreadyExists)));
 }
 
 #[test]
-fn a_leader_that_is_none_any_more_fails_whoever_waits() {
+fn a_deposed_controller_fails_its_pending_requests() {
     let mut test = LoopTest::new();
     let mut waiting = test.create("topic");
     let term = test.term + 1;
-    test.state.on_event(Event::Follower { term, leader: None }).expect("follows");
-    assert_eq!(answer(&mut waiting), Some(Err(ErrorCode::NotController)));
+    test.state.on_event(RaftEvent::Follower { term, leader: None }).expect("follows");
+    assert_eq!(result_of(&mut waiting), Some(Err(ErrorCode::NotController)));
     let mut refused = test.create("other");
-    assert_eq!(answer(&mut refused), Some(Err(ErrorCode::NotController)));
-    test.hand_on(1); // committed all the same: metadata says so, whoever asked
+    assert_eq!(result_of(&mut refused), Some(Err(ErrorCode::NotController)));
+    test.deliver(1); // the entry is committed although its request failed
     assert!(test.has_topic("topic"));
 }
 
 #[test]
-fn a_request_that_was_not_proposed_is_told_apart_from_one_that_may_still_be_committed() {
+fn an_unproposed_request_is_distinguished_from_one_that_may_still_commit() {
     let mut test = LoopTest::new();
     let (commands, queue) = bounded(1);
     let controller = ControllerHandle::new(commands);
@@ -210,8 +211,10 @@ fn a_request_that_was_not_proposed_is_told_apart_from_one_that_may_still_be_comm
     };
     let (proposed, dropped) = (create(&mut test, "proposed"), create(&mut test, "dropped"));
     let tickets = vec![test.state.next_ticket - 1];
-    test.state.on_event(Event::ProposalDropped { tickets }).expect("goes on");
-    test.state.on_event(Event::Follower { term: test.term + 1, leader: None }).expect("follows");
+    test.state.on_event(RaftEvent::ProposalDropped { tickets }).expect("goes on");
+    test.state
+        .on_event(RaftEvent::Follower { term: test.term + 1, leader: None })
+        .expect("follows");
     let late = create(&mut test, "late");
     let not_proposed = Some(PlanFailure::NotProposed(ErrorCode::NotController));
     assert_eq!(
@@ -221,25 +224,25 @@ fn a_request_that_was_not_proposed_is_told_apart_from_one_that_may_still_be_comm
 }
 
 #[test]
-fn what_was_planned_on_a_dropped_proposal_is_void_and_what_came_before_is_not() {
+fn a_dropped_proposal_fails_later_proposals_but_not_earlier_ones() {
     let mut test = LoopTest::new();
     let mut kept = test.create("kept");
     let mut dropped = test.create("dropped");
     let mut behind = test.create("behind");
     let first = test.state.next_ticket - 2;
-    test.state.on_event(Event::ProposalDropped { tickets: vec![first] }).expect("goes on");
-    assert_eq!(answer(&mut dropped), Some(Err(ErrorCode::NotController)));
-    assert_eq!(answer(&mut behind), Some(Err(ErrorCode::NotController)));
-    assert_eq!(answer(&mut kept), None);
-    let leading = test.state.leading.as_ref().expect("it still leads");
+    test.state.on_event(RaftEvent::ProposalDropped { tickets: vec![first] }).expect("goes on");
+    assert_eq!(result_of(&mut dropped), Some(Err(ErrorCode::NotController)));
+    assert_eq!(result_of(&mut behind), Some(Err(ErrorCode::NotController)));
+    assert_eq!(result_of(&mut kept), None);
+    let leading = test.state.active.as_ref().expect("it still leads");
     let planned = leading.controller.image().topics();
     assert!(planned.get("kept").is_some() && planned.get("dropped").is_none());
 
     let mut anew = test.create("dropped");
-    test.state.on_event(Event::ProposalDropped { tickets: vec![first + 1] }).expect("goes on");
-    assert_eq!(answer(&mut anew), None, "it was proposed after the drop");
-    test.hand_on(1);
-    assert_eq!(answer(&mut kept), Some(Ok(())));
+    test.state.on_event(RaftEvent::ProposalDropped { tickets: vec![first + 1] }).expect("goes on");
+    assert_eq!(result_of(&mut anew), None, "it was proposed after the drop");
+    test.deliver(1);
+    assert_eq!(result_of(&mut kept), Some(Ok(())));
 }
 
 #[test]
@@ -252,33 +255,33 @@ fn producer_ids_come_from_one_block_until_it_is_spent() {
     };
     let (mut first, mut second) = (ask(&mut test), ask(&mut test));
     assert_eq!((first(), second()), (None, None));
-    test.hand_on(1); // one block for both
+    test.deliver(1); // one block for both
     assert_eq!((first(), second()), (Some(0), Some(1)));
     for expected in 2..1000 {
         assert_eq!(ask(&mut test)(), Some(expected));
     }
     let mut next = ask(&mut test);
     assert_eq!(next(), None);
-    test.hand_on(1);
+    test.deliver(1);
     assert_eq!(next(), Some(1000));
 }
 
 #[test]
-fn logs_without_the_metadata_that_names_them_are_not_started_over() {
+fn startup_fails_if_partition_logs_exist_without_metadata() {
     let mut test = LoopTest::with_recovered(vec![recovered(3)]);
-    let refused = test.state.on_event(Event::Leader { term: test.term });
+    let refused = test.state.on_event(RaftEvent::Leader { term: test.term });
     assert!(matches!(refused, Err(MetadataLoopError::LogsWithoutMetadata { count: 1 })));
 }
 
 #[test]
-fn an_error_after_the_registration_is_not_left_with_whoever_started_the_broker() {
-    let test = LoopTest::new(); // its starter took the good news and still holds the receiver
-    let unheard = test.state.given.starter.tell(Err(MetadataLoopError::Stopped));
-    assert!(matches!(unheard, Err(MetadataLoopError::Stopped)));
+fn an_error_after_registration_is_returned_instead_of_sent_as_the_startup_result() {
+    let test = LoopTest::new(); // startup succeeded, and the receiver is still alive
+    let result = test.state.inputs.startup.send(Err(MetadataLoopError::Stopped));
+    assert!(matches!(result, Err(MetadataLoopError::Stopped)));
     assert!(test.ready.try_recv().is_err());
 
     let starting = LoopTest::with_recovered(Vec::new());
-    assert!(starting.state.given.starter.tell(Err(MetadataLoopError::Stopped)).is_ok());
+    assert!(starting.state.inputs.startup.send(Err(MetadataLoopError::Stopped)).is_ok());
     assert!(matches!(starting.ready.try_recv(), Ok(Err(MetadataLoopError::Stopped))));
 }
 
@@ -286,18 +289,18 @@ fn an_error_after_the_registration_is_not_left_with_whoever_started_the_broker()
 fn a_partition_is_led_only_in_the_epoch_that_metadata_says() {
     let mut test = LoopTest::new();
     let _created = test.create("topic");
-    test.hand_on(1);
+    test.deliver(1);
     let topics = test.replicas.topics();
     let partition = topics.named("topic").expect("there").partition(0).expect("led");
-    let view = partition.view(LeaderEpoch::NONE).expect("led");
+    let view = partition.offsets(LeaderEpoch::NONE).expect("led");
     assert_eq!((view.leader_epoch, view.high_watermark), (LeaderEpoch(0), Offset::ZERO));
-    assert!(partition.view(LeaderEpoch(1)).is_err());
+    assert!(partition.offsets(LeaderEpoch(1)).is_err());
 }
 
 #[test]
-fn what_was_deleted_before_a_snapshot_is_removed_and_forgotten_at_the_registration() {
+fn logs_of_topics_deleted_before_a_snapshot_are_removed_at_registration() {
     let mut test = LoopTest::with_recovered(vec![recovered(1)]);
-    let given = &test.state.given;
+    let inputs = &test.state.inputs;
     let clock = Arc::new(SystemClock::default());
     let _log = Partition::open(&test.wal, recovered(1).id, None, LogSettings::default(), clock);
     let topic = |name: &str, id| {
@@ -307,13 +310,13 @@ fn what_was_deleted_before_a_snapshot_is_removed_and_forgotten_at_the_registrati
     let remove = |id| MetadataRecord::RemoveTopic { topic_id: Uuid([id; 16]) };
     let past = [topic("gone", 1), topic("again", 2), remove(1), remove(2), topic("again", 3)];
     let cluster = Controller::with_config(Arc::default(), ControllerConfig::default());
-    let begun = cluster.bootstrap(given.registration.cluster_id).records;
+    let begun = cluster.bootstrap(inputs.registration.cluster_id).records;
     let (image, _) = MetadataImage::default().apply(&[&begun[..], &past].concat(), 1);
     let data = snapshot::encode(&image);
-    test.state.on_event(Event::Restore { index: 1, term: 0, data }).expect("a lawful snapshot");
+    test.state.on_event(RaftEvent::Restore { index: 1, term: 0, data }).expect("a lawful snapshot");
     assert_eq!(test.groups.take_change(), None, "it knows nothing yet");
-    test.state.on_event(Event::Leader { term: test.term }).expect("leads");
-    test.hand_on(1);
+    test.state.on_event(RaftEvent::Leader { term: test.term }).expect("leads");
+    test.deliver(1);
     assert!(test.groups.take_change().is_some(), "the coordinator loads and reconciles");
-    assert_eq!(test.state.given.metrics.logs.strays_removed.get(), 1);
+    assert_eq!(test.state.inputs.metrics.logs.strays_removed.get(), 1);
 }

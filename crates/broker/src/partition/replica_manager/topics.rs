@@ -1,4 +1,5 @@
-//! The topics of the cluster, and what this broker has of them: immutable, structurally shared.
+//! An immutable, structurally shared map of the cluster's topics and this broker's replicas of
+//! them.
 
 use std::sync::{
     Arc,
@@ -10,52 +11,53 @@ use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, TopicId, topic_settings::T
 
 use crate::partition::{Partition, damaged_partitions::DamagedPartitions};
 
-/// All topics at one moment.
+/// A snapshot of all topics.
 #[derive(Clone, Default)]
 pub struct Topics {
     by_id: imbl::HashMap<TopicId, Arc<Topic>>,
     by_name: imbl::HashMap<Arc<str>, Arc<Topic>>,
 }
 
-/// One topic, as those who append and read need it.
+/// One topic, with the state that appends and reads need.
 pub struct Topic {
-    /// Its identity.
+    /// The topic id.
     pub id: TopicId,
-    /// Its name.
+    /// The topic name.
     pub name: Arc<str>,
-    /// What holds for it.
+    /// The topic's effective settings.
     pub settings: TopicSettings,
-    /// Its partitions by number.
-    pub(super) partitions: Vec<Hosted>,
-    /// Whether others may lead by now what this broker takes for its own.
+    /// The local state of each partition, by partition index.
+    pub(super) partitions: Vec<HostedPartition>,
+    /// Whether another broker may have taken over a partition that this broker's metadata assigns
+    /// to it.
     pub(super) has_rivals: AtomicBool,
 }
 
-/// Where a partition's log is.
+/// The state of a partition on this broker.
 #[derive(Clone)]
-pub(super) enum Hosted {
-    /// On this broker, which leads it in this epoch.
-    Led(Arc<Partition>, LeaderEpoch),
-    /// On this broker, which copies it from its leader.
-    Followed(Arc<Partition>, Following),
-    /// On this broker, and nobody leads it: its log stays open as it is.
-    Resting(Arc<Partition>),
-    /// On this broker, but its log could not be opened.
+pub(super) enum HostedPartition {
+    /// This broker is the leader in this epoch.
+    Leader(Arc<Partition>, LeaderEpoch),
+    /// This broker is a follower.
+    Follower(Arc<Partition>, LeaderAndEpoch),
+    /// The partition has no leader. Its local log stays open.
+    Leaderless(Arc<Partition>),
+    /// This broker has a replica, but its log could not be opened.
     Failed,
-    /// On other brokers.
+    /// This broker has no replica.
     Elsewhere,
 }
 
-/// Whom a follower follows.
+/// The leader and epoch that a follower fetches from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Following {
-    /// Who leads.
+pub struct LeaderAndEpoch {
+    /// The leader's broker id.
     pub leader: BrokerId,
-    /// In which epoch.
+    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
 }
 
-/// Why a partition cannot be used here.
+/// The reason why a request can't use a partition on this broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
     /// There is no topic of this name, or it has no such partition.
@@ -64,36 +66,36 @@ pub enum LookupError {
     /// There is no topic of this id.
     #[error("no such topic id")]
     UnknownId,
-    /// Another broker leads it.
+    /// This broker is not the partition's leader.
     #[error("this broker does not lead the partition")]
-    NotHere,
-    /// Its log could not be opened.
+    NotLeader,
+    /// The partition's log could not be opened.
     #[error("the partition's log could not be opened")]
     Failed,
-    /// A request names it twice where once is all that makes sense.
+    /// The request lists the partition more than once.
     #[error("the partition is named twice")]
-    Twice,
+    Duplicate,
 }
 
 impl LookupError {
-    /// What a client is told.
+    /// Returns the error code for the client.
     #[must_use]
     pub fn error_code(self) -> ErrorCode {
         match self {
             LookupError::Unknown => ErrorCode::UnknownTopicOrPartition,
             LookupError::UnknownId => ErrorCode::UnknownTopicId,
-            LookupError::NotHere => ErrorCode::NotLeaderOrFollower,
+            LookupError::NotLeader => ErrorCode::NotLeaderOrFollower,
             LookupError::Failed => ErrorCode::KafkaStorageError,
-            LookupError::Twice => ErrorCode::InvalidRequest,
+            LookupError::Duplicate => ErrorCode::InvalidRequest,
         }
     }
 }
 
 impl Topics {
-    /// The topic that a request names.
+    /// Looks up a topic by the name or id in a request.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the topic doesn't exist.
     pub fn find(&self, topic: &TopicRef) -> Result<&Arc<Topic>, LookupError> {
         match topic {
             TopicRef::Name(name) => self.named(name),
@@ -101,20 +103,20 @@ impl Topics {
         }
     }
 
-    /// The topic of this name.
+    /// Looks up a topic by name.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the topic doesn't exist.
     pub fn named(&self, name: &str) -> Result<&Arc<Topic>, LookupError> {
         self.by_name.get(name).ok_or(LookupError::Unknown)
     }
 
-    /// All topics, in no order.
+    /// Returns all topics, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.by_id.values()
     }
 
-    /// The topic of this id, if any.
+    /// Looks up a topic by id.
     #[must_use]
     pub fn with_id(&self, id: TopicId) -> Option<&Arc<Topic>> {
         self.by_id.get(&id)
@@ -140,46 +142,47 @@ impl Topics {
 }
 
 impl Topic {
-    /// A partition that this broker leads.
+    /// Returns a partition that this broker leads.
     ///
     /// # Errors
-    /// When it does not exist, is led elsewhere or could not be opened.
+    /// Fails if the partition doesn't exist, isn't led by this broker, or could not be opened.
     pub fn partition(&self, index: i32) -> Result<&Arc<Partition>, LookupError> {
         match self.hosted(index).ok_or(LookupError::Unknown)? {
-            Hosted::Led(partition, _) => Ok(partition),
-            Hosted::Failed => Err(LookupError::Failed),
-            Hosted::Followed(..) | Hosted::Resting(_) | Hosted::Elsewhere => {
-                Err(LookupError::NotHere)
-            }
+            HostedPartition::Leader(partition, _) => Ok(partition),
+            HostedPartition::Failed => Err(LookupError::Failed),
+            HostedPartition::Follower(..)
+            | HostedPartition::Leaderless(_)
+            | HostedPartition::Elsewhere => Err(LookupError::NotLeader),
         }
     }
 
-    /// A partition that this broker leads, unless others may do so by now.
+    /// Returns a partition that this broker leads, unless its lease has expired and another broker
+    /// may have taken over.
     ///
     /// # Errors
     /// As [`Topic::partition`].
     pub fn partition_for_client(&self, index: i32) -> Result<&Arc<Partition>, LookupError> {
         match self.has_rivals.load(Ordering::Relaxed) {
-            true => Err(LookupError::NotHere),
+            true => Err(LookupError::NotLeader),
             false => self.partition(index),
         }
     }
 
-    /// Says whether others may lead by now what this broker takes for its own.
+    /// Sets whether another broker may have taken over one of this topic's partitions.
     pub fn set_has_rivals(&self, has_rivals: bool) {
         self.has_rivals.store(has_rivals, Ordering::Relaxed);
     }
 
-    /// How many partitions it has, here and elsewhere.
+    /// Returns the topic's total partition count.
     #[must_use]
     pub fn partition_count(&self) -> i32 {
         i32::try_from(self.partitions.len()).expect("partitions are numbered by i32")
     }
 
-    /// The partitions that this broker leads, by number.
-    pub fn hosted_here(&self) -> impl Iterator<Item = &Arc<Partition>> {
+    /// Returns the partitions that this broker leads, in index order.
+    pub fn led_partitions(&self) -> impl Iterator<Item = &Arc<Partition>> {
         self.partitions.iter().filter_map(|hosted| match hosted {
-            Hosted::Led(partition, _) => Some(partition),
+            HostedPartition::Leader(partition, _) => Some(partition),
             _ => None,
         })
     }
@@ -188,54 +191,56 @@ impl Topic {
     /// partition itself may be in a later epoch already.
     pub fn leaderships(&self) -> impl Iterator<Item = (&Arc<Partition>, LeaderEpoch)> {
         self.partitions.iter().filter_map(|hosted| match hosted {
-            Hosted::Led(partition, leader_epoch) => Some((partition, *leader_epoch)),
+            HostedPartition::Leader(partition, leader_epoch) => Some((partition, *leader_epoch)),
             _ => None,
         })
     }
 
-    /// A partition that has a log on this broker, whoever leads it.
+    /// Returns a partition that has a log on this broker, in any role.
     #[must_use]
     pub fn log(&self, index: i32) -> Option<&Arc<Partition>> {
-        self.hosted(index).and_then(Hosted::log)
+        self.hosted(index).and_then(HostedPartition::log)
     }
 
-    /// The partitions that have a log on this broker, by number, whoever leads them.
-    pub fn logs_here(&self) -> impl Iterator<Item = &Arc<Partition>> {
-        self.partitions.iter().filter_map(Hosted::log)
+    /// Returns the partitions that have a log on this broker, in any role, in index order.
+    pub fn local_partitions(&self) -> impl Iterator<Item = &Arc<Partition>> {
+        self.partitions.iter().filter_map(HostedPartition::log)
     }
 
-    /// Adds its partitions here to those of the node.
-    pub(super) fn count_damage(&self, found: &mut DamagedPartitions) {
+    /// Adds this topic's local partitions to the node's damage report.
+    pub(super) fn count_damage(&self, report: &mut DamagedPartitions) {
         for (hosted, partition) in self.partitions.iter().zip(0..) {
             let damage = match hosted {
-                Hosted::Elsewhere => continue,
-                Hosted::Failed => Some(true),
-                Hosted::Led(here, _) | Hosted::Followed(here, _) | Hosted::Resting(here) => {
+                HostedPartition::Elsewhere => continue,
+                HostedPartition::Failed => Some(true),
+                HostedPartition::Leader(here, _)
+                | HostedPartition::Follower(here, _)
+                | HostedPartition::Leaderless(here) => {
                     here.log().damage().map(|damage| damage.is_suspect)
                 }
             };
-            found.hosted += 1;
+            report.hosted += 1;
             match damage {
                 None => {}
-                Some(true) => found.unavailable.add(&self.name, partition),
-                Some(false) => found.damaged.add(&self.name, partition),
+                Some(true) => report.unavailable.add(&self.name, partition),
+                Some(false) => report.damaged.add(&self.name, partition),
             }
         }
     }
 
-    pub(super) fn hosted(&self, index: i32) -> Option<&Hosted> {
+    pub(super) fn hosted(&self, index: i32) -> Option<&HostedPartition> {
         usize::try_from(index).ok().and_then(|index| self.partitions.get(index))
     }
 }
 
-impl Hosted {
-    /// The partition, if its log is open here.
+impl HostedPartition {
+    /// Returns the partition if its log is open on this broker.
     pub fn log(&self) -> Option<&Arc<Partition>> {
         match self {
-            Hosted::Led(partition, _)
-            | Hosted::Followed(partition, _)
-            | Hosted::Resting(partition) => Some(partition),
-            Hosted::Failed | Hosted::Elsewhere => None,
+            HostedPartition::Leader(partition, _)
+            | HostedPartition::Follower(partition, _)
+            | HostedPartition::Leaderless(partition) => Some(partition),
+            HostedPartition::Failed | HostedPartition::Elsewhere => None,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tells a leader what is on disk here: at once, and of many partitions together.
+//! Reports a follower's durable offsets to its leader, immediately and batched over partitions.
 
 use std::{
     mem,
@@ -6,84 +6,98 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_peers::{Answer, Request};
-use tidelog_types::{ErrorCode, Offset, replication::Held};
+use tidelog_peers::{Request, Response};
+use tidelog_types::{ErrorCode, Offset, replication::DurableOffsets};
 use tokio::time::sleep_until;
 use tracing::debug;
 
-use super::fetcher::WAIT;
+use super::fetcher::MAX_WAIT;
 use crate::{
-    partition::fetcher_assignments::AtLeader,
-    replication::{Surroundings, backoff::Pause},
+    partition::fetcher_assignments::LeaderAssignment,
+    replication::{ReplicationContext, backoff::Backoff},
 };
 
-/// Most partitions in one message.
-const HELD_MAX: usize = 10_000;
-/// How long the leader may take to count it.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The maximum number of partitions in one report.
+const PARTITIONS_MAX: usize = 10_000;
+/// The timeout for the leader's response to a report.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs until the node stops. What has gathered while one message is under way goes with the next.
+/// Sends reports until the node stops. Offsets that change while one report is in flight go into
+/// the next.
 ///
-/// After [`WAIT`] without a message it sends an empty one. A follower with a slow disk has no room
-/// to fetch more, and the leader must not take that for a lost connection.
-pub(crate) async fn keep_telling(around: Arc<Surroundings>, at: Arc<AtLeader>) {
-    let (mut failures, mut refusals) = (Pause::default(), Pause::default());
-    // The leader has to hear newer metadata first. Others need not wait for that.
-    let (mut refused, mut again) = (Vec::new(), Instant::now());
-    let mut keepalive_at = Instant::now() + WAIT;
+/// After [`MAX_WAIT`] without a report, it sends an empty one as a keepalive. A follower with a
+/// slow disk can't fetch more, and the leader must not mistake that for a lost connection.
+pub(crate) async fn run_offset_reporter(
+    context: Arc<ReplicationContext>,
+    assignment: Arc<LeaderAssignment>,
+) {
+    let (mut failure_backoff, mut retry_backoff) = (Backoff::default(), Backoff::default());
+    // Partitions that are rejected until the leader has newer metadata. They don't delay the
+    // others.
+    let (mut rejected, mut retry_at) = (Vec::new(), Instant::now());
+    let mut keepalive_at = Instant::now() + MAX_WAIT;
     loop {
-        let held = at.take_held(HELD_MAX);
-        let is_following = at.is_following();
-        if held.is_empty() && !(is_following && Instant::now() >= keepalive_at) {
+        let offsets = assignment.take_durable_offsets(PARTITIONS_MAX);
+        let is_following = assignment.is_following();
+        if offsets.is_empty() && !(is_following && Instant::now() >= keepalive_at) {
             tokio::select! {
                 biased;
-                () = at.held_bell.notified() => {}
-                () = sleep_until(again.into()), if !refused.is_empty() => {
-                    at.hold(mem::take(&mut refused));
+                () = assignment.report_due.notified() => {}
+                () = sleep_until(retry_at.into()), if !rejected.is_empty() => {
+                    assignment.mark_unreported(mem::take(&mut rejected));
                 }
                 () = sleep_until(keepalive_at.into()), if is_following => {}
             }
             continue;
         }
-        keepalive_at = Instant::now() + WAIT;
-        let ids: Vec<_> = held.iter().map(|held| held.id).collect();
-        let Some(results) = around.tell_leader(&at, held).await else {
-            at.hold(ids);
-            sleep_until(failures.next().into()).await;
+        keepalive_at = Instant::now() + MAX_WAIT;
+        let ids: Vec<_> = offsets.iter().map(|offsets| offsets.id).collect();
+        let Some(results) = context.send_durable_offsets(&assignment, offsets).await else {
+            assignment.mark_unreported(ids);
+            sleep_until(failure_backoff.next().into()).await;
             continue;
         };
-        failures.end();
-        let early = ids.into_iter().zip(results).filter(|(_, result)| result.is_err_and(is_early));
-        let early: Vec<_> = early.map(|(id, _)| id).collect();
-        match (refused.is_empty(), early.is_empty()) {
-            (true, true) => refusals.end(),
-            (true, false) => again = refusals.next(),
+        failure_backoff.reset();
+        let retriable =
+            ids.into_iter().zip(results).filter(|(_, result)| result.is_err_and(is_retriable));
+        let retriable: Vec<_> = retriable.map(|(id, _)| id).collect();
+        match (rejected.is_empty(), retriable.is_empty()) {
+            (true, true) => retry_backoff.reset(),
+            (true, false) => retry_at = retry_backoff.next(),
             (false, _) => {}
         }
-        refused.extend(early);
+        rejected.extend(retriable);
     }
 }
 
-impl Surroundings {
-    /// What the leader makes of each; `None` where it didn't hear.
-    async fn tell_leader(
+impl ReplicationContext {
+    /// Sends one report. Returns the leader's result for each partition, or `None` if the request
+    /// failed.
+    async fn send_durable_offsets(
         &self,
-        at: &AtLeader,
-        held: Vec<Held>,
+        assignment: &LeaderAssignment,
+        offsets: Vec<DurableOffsets>,
     ) -> Option<Vec<Result<Offset, ErrorCode>>> {
-        let request = Request::Held { broker_epoch: self.broker_epoch()?, held };
-        match self.cluster.peers.ask(at.leader, request, Instant::now() + PATIENCE).await {
-            Ok(Answer::Held(results)) => Some(results),
+        let request =
+            Request::DurableOffsets { broker_epoch: self.broker_epoch()?, partitions: offsets };
+        match self
+            .cluster
+            .peers
+            .send(assignment.leader, request, Instant::now() + REQUEST_TIMEOUT)
+            .await
+        {
+            Ok(Response::DurableOffsets(results)) => Some(results),
             other => {
-                debug!(leader = %at.leader, ?other, "the leader doesn't hear what is on disk here");
+                let leader = assignment.leader;
+                debug!(%leader, ?other, "the leader did not accept the durable offsets");
                 None
             }
         }
     }
 }
 
-/// Whether the leader may think otherwise once it knows newer metadata. Whoever follows in an old
-/// epoch will hear of a new one.
-fn is_early(code: ErrorCode) -> bool {
+/// Returns whether a report may succeed once the leader has newer metadata. A follower in an old
+/// epoch doesn't retry, because it will learn of the new epoch.
+fn is_retriable(code: ErrorCode) -> bool {
     !matches!(code, ErrorCode::FencedLeaderEpoch | ErrorCode::InvalidRequest)
 }

@@ -1,9 +1,9 @@
-//! Fetches from one broker everything that this one follows there.
+//! The replica fetcher, which fetches all partitions that this broker follows from one leader.
 //!
-//! One long request at a time; a second one follows only to tell the leader of other partitions,
-//! and ends the wait of the first. The next request is sent once the last answer's records are in
-//! the log's queue and there is room for more: the disk sets the pace. Cuts take the disk, so that
-//! other partitions don't wait for them.
+//! One long-poll request is in flight at a time. A second is sent only to report changed
+//! partitions, and ends the wait of the first. The next request is sent once the previous records
+//! are queued in the WAL and it has capacity for more, so the disk sets the pace. Truncations read
+//! the disk, so they run in the background and don't delay other partitions.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
@@ -12,10 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_peers::{Answer, AskError, Request};
+use tidelog_peers::{Request, Response, RpcError};
 use tidelog_types::{
     BrokerEpoch, ErrorCode, LeaderEpoch, TopicIdPartition,
-    replication::{FetchRecords, Fetched, News, Position},
+    replication::{FetchOutcome, FetchPosition, FetchRecords, FetchedPartition},
 };
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 use tokio::{
@@ -27,228 +27,245 @@ use tracing::{debug, warn};
 use crate::{
     common::blocking::spawn_blocking,
     partition::{
-        Partition, TakeError, Taken, fetcher_assignments::AtLeader, replication_throttle::names,
+        ApplyError, ApplyOutcome, Partition, fetcher_assignments::LeaderAssignment,
+        replication_throttle::lists_replica,
     },
-    replication::{FETCHES_IN_FLIGHT_MAX, Surroundings, backoff::Pause, response_bytes_max},
+    replication::{
+        FETCHES_IN_FLIGHT_MAX, ReplicationContext, backoff::Backoff, response_bytes_max,
+    },
 };
 
-/// How long a leader waits for records.
-pub(crate) const WAIT: Duration = Duration::from_millis(500);
-/// How much longer its answer may take.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// What an answer may hold after a quiet time, in bytes. It doubles while there is more.
+/// How long the leader waits for records before it responds.
+pub(crate) const MAX_WAIT: Duration = Duration::from_millis(500);
+/// The timeout for a fetch response, in addition to the leader's wait.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The response size limit after an idle period, in bytes. It doubles while responses are full.
 const WINDOW_MIN: usize = 64 << 10;
-/// Time until metadata is looked at again that a partition is ahead of.
-const METADATA_PAUSE: Duration = Duration::from_millis(10);
-/// The number of a request that is yet to be sent.
+/// Backoff for a partition whose leader epoch is ahead of the published metadata.
+const METADATA_BACKOFF: Duration = Duration::from_millis(10);
+/// A placeholder request number for a position that has not been sent yet.
 const UNSENT: u64 = u64::MAX;
 
-/// What one broker fetches from another.
+/// The state of this broker's fetch session with one leader.
 pub(crate) struct Fetcher {
-    around: Arc<Surroundings>,
-    at: Arc<AtLeader>,
-    partitions: HashMap<TopicIdPartition, Reading>,
-    /// What the leader has to hear of: partitions that join or read on elsewhere.
-    moved: BTreeSet<TopicIdPartition>,
-    left: Vec<TopicIdPartition>,
-    /// Partitions that are left alone for now: the leader refused them, they could not take what it
-    /// sent, or their records come faster than an administrator allows.
-    later: HashMap<TopicIdPartition, Instant>,
-    /// News that takes the disk: most of it are cuts. Other partitions don't wait for them.
-    aside: JoinSet<(TopicIdPartition, Result<Taken, TakeError>)>,
-    /// Whose news that is.
+    context: Arc<ReplicationContext>,
+    assignment: Arc<LeaderAssignment>,
+    partitions: HashMap<TopicIdPartition, PartitionFetchState>,
+    /// The partitions whose fetch position the next request must send: new ones and repositioned
+    /// ones.
+    to_send: BTreeSet<TopicIdPartition>,
+    to_remove: Vec<TopicIdPartition>,
+    /// The partitions that are backing off, and until when. The leader returned an error, applying
+    /// the response failed, or they are throttled.
+    delayed: HashMap<TopicIdPartition, Instant>,
+    /// The responses that are applied in the background because they need the disk, mostly
+    /// truncations.
+    background: JoinSet<(TopicIdPartition, Result<ApplyOutcome, ApplyError>)>,
+    /// The partitions that have a response in `background`.
     busy: HashSet<TopicIdPartition>,
-    pause: Pause,
-    /// Between sessions that ended without an answer.
-    lost: Pause,
-    /// The registration that the leader knows.
+    partition_backoff: Backoff,
+    /// The backoff between failed sessions.
+    session_backoff: Backoff,
+    /// The broker epoch under which this session fetches.
     broker_epoch: Option<BrokerEpoch>,
     session: u64,
     number: u64,
-    asked: VecDeque<Asked>,
-    /// Bytes that the next answer may hold.
+    in_flight: VecDeque<InFlightFetch>,
+    /// The size limit of the next response, in bytes.
     window: usize,
 }
 
-/// A partition that is read on.
-struct Reading {
+/// The fetch state of one partition.
+struct PartitionFetchState {
     partition: Arc<Partition>,
-    /// The request that told its position. Answers to earlier ones are about another one.
+    /// The number of the request that sent the current position. Responses to earlier requests are
+    /// stale.
     since: u64,
-    /// The leader has answered to it, and so counts what is on disk here.
-    is_answered: bool,
-    /// The epoch in which the leader has heard of some position. From then on it may have the
-    /// replica let into the ISR at any moment, so that the log must not be taken back.
-    known_in: Option<LeaderEpoch>,
+    /// Whether the leader has accepted the position, so that it counts this follower's durable
+    /// offsets.
+    is_accepted: bool,
+    /// The leader epoch in which a position was last sent. From then on the leader may add this
+    /// replica to the ISR at any time, so its log must not be discarded.
+    sent_in: Option<LeaderEpoch>,
 }
 
-impl Reading {
-    /// Its position is to be told, and answered, again.
-    fn tell_anew(&mut self) {
-        (self.since, self.is_answered) = (UNSENT, false);
+impl PartitionFetchState {
+    /// Marks the position as neither sent nor accepted.
+    fn reset(&mut self) {
+        (self.since, self.is_accepted) = (UNSENT, false);
     }
 }
 
-/// A request under way, for as long as somebody waits for its answer.
-struct Asked(JoinHandle<Result<Answer, AskError>>);
+/// A fetch request in flight. Dropping it aborts the request.
+struct InFlightFetch(JoinHandle<Result<Response, RpcError>>);
 
-impl Drop for Asked {
+impl Drop for InFlightFetch {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-/// Why a session is over.
+/// The reason why a fetch session ended.
 #[derive(Debug, thiserror::Error)]
-enum Lost {
+enum SessionFailure {
     #[error(transparent)]
-    Ask(#[from] AskError),
+    Request(#[from] RpcError),
     #[error("the leader refused: {message} ({code:?})")]
-    Refused { code: ErrorCode, message: String },
+    Rejected { code: ErrorCode, message: String },
     #[error("the leader answered something else: {0}")]
     Other(String),
     #[error("there is no room for records: {0}")]
-    NoRoom(#[from] StorageError),
+    Storage(#[from] StorageError),
     #[error("this broker isn't registered")]
     Unregistered,
 }
 
-/// Runs until the node stops.
-pub(crate) async fn keep_fetching(around: Arc<Surroundings>, at: Arc<AtLeader>) {
-    let mut fetcher = Fetcher::new(around, Arc::clone(&at));
+/// Runs the fetcher for one leader until the node stops.
+pub(crate) async fn run_fetcher(
+    context: Arc<ReplicationContext>,
+    assignment: Arc<LeaderAssignment>,
+) {
+    let mut fetcher = Fetcher::new(context, Arc::clone(&assignment));
     loop {
-        if let Err(lost) = fetcher.go_on().await {
-            fetcher.begin_anew();
-            debug!(leader = %at.leader, %lost, "fetches from its beginning again");
-            let again = fetcher.lost.next();
+        if let Err(lost) = fetcher.step().await {
+            fetcher.reset_session();
+            debug!(leader = %assignment.leader, %lost, "fetches from its beginning again");
+            let retry_at = fetcher.session_backoff.next();
             tokio::select! {
                 biased;
-                () = sleep_until(again.into()) => {}
-                () = at.bell.notified() => {} // metadata says something new of this leader
+                () = sleep_until(retry_at.into()) => {}
+                () = assignment.changed.notified() => {} // this leader's partitions have changed
             }
         }
     }
 }
 
 impl Fetcher {
-    fn new(around: Arc<Surroundings>, at: Arc<AtLeader>) -> Fetcher {
+    fn new(context: Arc<ReplicationContext>, assignment: Arc<LeaderAssignment>) -> Fetcher {
         Fetcher {
-            around,
-            at,
+            context,
+            assignment,
             partitions: HashMap::new(),
-            moved: BTreeSet::new(),
-            left: Vec::new(),
-            later: HashMap::new(),
-            aside: JoinSet::new(),
+            to_send: BTreeSet::new(),
+            to_remove: Vec::new(),
+            delayed: HashMap::new(),
+            background: JoinSet::new(),
             busy: HashSet::new(),
-            pause: Pause::default(),
-            lost: Pause::default(),
+            partition_backoff: Backoff::default(),
+            session_backoff: Backoff::default(),
             broker_epoch: None,
-            session: random(),
+            session: random_session_id(),
             number: 0,
-            asked: VecDeque::new(),
+            in_flight: VecDeque::new(),
             window: WINDOW_MIN,
         }
     }
 
-    /// Forgets what was asked: the first request of a session names every partition.
-    fn begin_anew(&mut self) {
-        self.asked.clear();
-        self.left.clear();
-        self.later.clear();
-        self.moved = self.partitions.keys().copied().collect();
-        self.partitions.values_mut().for_each(Reading::tell_anew);
-        (self.session, self.number, self.window) = (random(), 0, WINDOW_MIN);
+    /// Starts a new session, whose first request lists every partition.
+    fn reset_session(&mut self) {
+        self.in_flight.clear();
+        self.to_remove.clear();
+        self.delayed.clear();
+        self.to_send = self.partitions.keys().copied().collect();
+        self.partitions.values_mut().for_each(PartitionFetchState::reset);
+        (self.session, self.number, self.window) = (random_session_id(), 0, WINDOW_MIN);
     }
 
-    /// Asks, or takes an answer, or waits until there is something to ask for.
-    async fn go_on(&mut self) -> Result<(), Lost> {
-        self.heed();
-        let registered = self.around.broker_epoch();
+    /// Does one step: sends a request, applies a response, or waits for a reason to send one.
+    async fn step(&mut self) -> Result<(), SessionFailure> {
+        self.apply_assignments();
+        let registered = self.context.broker_epoch();
         if self.broker_epoch.is_some() && self.broker_epoch != registered {
-            self.begin_anew(); // the leader counts whoever speaks under this registration
-            self.partitions.values_mut().for_each(|reading| reading.known_in = None);
+            self.reset_session(); // the leader tracks a follower by its broker epoch
+            self.partitions.values_mut().for_each(|state| state.sent_in = None);
         }
         self.broker_epoch = registered;
-        let has_news = !self.moved.is_empty() || !self.left.is_empty();
-        let is_idle = self.partitions.is_empty() && !has_news;
+        let has_changes = !self.to_send.is_empty() || !self.to_remove.is_empty();
+        let is_idle = self.partitions.is_empty() && !has_changes;
         if !is_idle
-            && (self.asked.is_empty() || (has_news && self.asked.len() < FETCHES_IN_FLIGHT_MAX))
+            && (self.in_flight.is_empty()
+                || (has_changes && self.in_flight.len() < FETCHES_IN_FLIGHT_MAX))
         {
-            return self.ask().await;
+            return self.send_fetch().await;
         }
-        let at = Arc::clone(&self.at);
-        let again = self.later.values().min().copied();
-        let answer = tokio::select! {
+        let assignment = Arc::clone(&self.assignment);
+        let retry_at = self.delayed.values().min().copied();
+        let response = tokio::select! {
             biased;
-            answer = first_answer(&mut self.asked) => answer,
-            Some(Ok((id, taken))) = self.aside.join_next() => {
-                self.on_taken_aside(id, taken);
+            response = oldest_response(&mut self.in_flight) => response,
+            Some(Ok((id, outcome))) = self.background.join_next() => {
+                self.on_applied_in_background(id, outcome);
                 return Ok(());
             }
-            () = at.bell.notified() => return Ok(()),
-            () = sleep_until(again.unwrap_or_else(Instant::now).into()), if again.is_some() => {
-                self.try_again();
+            () = assignment.changed.notified() => return Ok(()),
+            () = sleep_until(retry_at.unwrap_or_else(Instant::now).into()),
+                if retry_at.is_some() =>
+            {
+                self.resume_delayed();
                 return Ok(());
             }
         };
-        let number = self.number - self.asked.len() as u64;
-        self.asked.pop_front();
-        match answer {
-            Ok(Ok(Answer::Fetched(fetched))) => {
-                at.on_response();
-                self.take(number, fetched).await
+        let number = self.number - self.in_flight.len() as u64;
+        self.in_flight.pop_front();
+        match response {
+            Ok(Ok(Response::Fetched(fetched))) => {
+                assignment.on_response();
+                self.apply_response(number, fetched).await
             }
-            Ok(Ok(Answer::Refused { code, message })) => Err(Lost::Refused { code, message }),
-            Ok(Ok(other)) => Err(Lost::Other(format!("{other:?}"))),
+            Ok(Ok(Response::Rejected { code, message })) => {
+                Err(SessionFailure::Rejected { code, message })
+            }
+            Ok(Ok(other)) => Err(SessionFailure::Other(format!("{other:?}"))),
             Ok(Err(error)) => Err(error.into()),
-            Err(error) => Err(Lost::Other(error.to_string())),
+            Err(error) => Err(SessionFailure::Other(error.to_string())),
         }
     }
 
-    /// Takes over what metadata says of this leader.
-    fn heed(&mut self) {
-        for (id, partition) in self.at.take_changes() {
-            self.later.remove(&id);
+    /// Applies the changes to the set of partitions that are followed at this leader.
+    fn apply_assignments(&mut self) {
+        for (id, partition) in self.assignment.take_changes() {
+            self.delayed.remove(&id);
             match partition {
                 Some(partition) => {
-                    self.pause.end();
-                    let known_in = self.partitions.get(&id).and_then(|reading| reading.known_in);
-                    let (since, is_answered) = (UNSENT, false);
-                    let reading = Reading { partition, since, is_answered, known_in };
-                    self.partitions.insert(id, reading);
-                    self.moved.insert(id);
+                    self.partition_backoff.reset();
+                    let sent_in = self.partitions.get(&id).and_then(|state| state.sent_in);
+                    let (since, is_accepted) = (UNSENT, false);
+                    let state = PartitionFetchState { partition, since, is_accepted, sent_in };
+                    self.partitions.insert(id, state);
+                    self.to_send.insert(id);
                 }
                 None => {
                     self.partitions.remove(&id);
-                    self.moved.remove(&id);
-                    self.left.push(id);
+                    self.to_send.remove(&id);
+                    self.to_remove.push(id);
                 }
             }
         }
     }
 
-    async fn ask(&mut self) -> Result<(), Lost> {
-        let broker_epoch = self.broker_epoch.ok_or(Lost::Unregistered)?;
-        // Not kept: a quiet leader would take it from the producers here.
-        drop(self.around.reserve(self.window as u64).await?);
-        let mut positions = Vec::with_capacity(self.moved.len());
-        for id in std::mem::take(&mut self.moved) {
-            let reading = self.partitions.get_mut(&id).filter(|_| !self.busy.contains(&id));
-            let Some(reading) = reading else { continue };
-            let partition = &reading.partition;
-            // Whoever does not follow any more hears so soon.
-            let position =
-                partition.position().map(|at| match reading.known_in == Some(at.leader_epoch) {
-                    true => Some(at),
-                    false => self.around.first_position(partition, at),
-                });
-            match position {
-                Some(Some(at)) => {
-                    (reading.since, reading.known_in) = (self.number, Some(at.leader_epoch));
-                    positions.push(at);
+    async fn send_fetch(&mut self) -> Result<(), SessionFailure> {
+        let broker_epoch = self.broker_epoch.ok_or(SessionFailure::Unregistered)?;
+        // Only wait for WAL memory. Holding it during a long poll would take it from local
+        // producers.
+        drop(self.context.reserve(self.window as u64).await?);
+        let mut positions = Vec::with_capacity(self.to_send.len());
+        for id in std::mem::take(&mut self.to_send) {
+            let state = self.partitions.get_mut(&id).filter(|_| !self.busy.contains(&id));
+            let Some(state) = state else { continue };
+            let partition = &state.partition;
+            // If the partition is no longer a follower, an assignment change arrives soon.
+            let position = partition.position().map(|current| {
+                match state.sent_in == Some(current.leader_epoch) {
+                    true => Some(current),
+                    false => self.context.first_position(partition, current),
                 }
-                Some(None) => self.leave_alone(id, Instant::now() + METADATA_PAUSE),
+            });
+            match position {
+                Some(Some(current)) => {
+                    (state.since, state.sent_in) = (self.number, Some(current.leader_epoch));
+                    positions.push(current);
+                }
+                Some(None) => self.delay(id, Instant::now() + METADATA_BACKOFF),
                 None => {}
             }
         }
@@ -257,191 +274,202 @@ impl Fetcher {
             session: self.session,
             number: self.number,
             positions,
-            left: std::mem::take(&mut self.left),
+            removed: std::mem::take(&mut self.to_remove),
             bytes_max: self.window as u32,
-            wait_ms: WAIT.as_millis() as u32,
+            wait_ms: MAX_WAIT.as_millis() as u32,
         };
         self.number += 1;
-        let (cluster, leader) = (Arc::clone(&self.around.cluster), self.at.leader);
-        let answer = tokio::spawn(async move {
-            let deadline = Instant::now() + WAIT + PATIENCE;
-            cluster.peers.ask(leader, Request::Fetch(request), deadline).await
+        let (cluster, leader) = (Arc::clone(&self.context.cluster), self.assignment.leader);
+        let response = tokio::spawn(async move {
+            let deadline = Instant::now() + MAX_WAIT + REQUEST_TIMEOUT;
+            cluster.peers.send(leader, Request::Fetch(request), deadline).await
         });
-        self.asked.push_back(Asked(answer));
+        self.in_flight.push_back(InFlightFetch(response));
         Ok(())
     }
 
-    /// Hands each partition its news.
-    async fn take(&mut self, number: u64, fetched: Vec<Fetched>) -> Result<(), Lost> {
-        let bytes = fetched.iter().map(Fetched::bytes).sum::<usize>();
-        self.around.metrics.replication.bytes_in.inc_by(bytes as u64);
-        let mut reservation = self.around.reserve(bytes as u64).await?;
-        self.lost.end();
-        // One pause for all that this answer refuses.
-        let mut again = None;
+    /// Applies a fetch response to each partition.
+    async fn apply_response(
+        &mut self,
+        number: u64,
+        fetched: Vec<FetchedPartition>,
+    ) -> Result<(), SessionFailure> {
+        let bytes = fetched.iter().map(FetchedPartition::bytes).sum::<usize>();
+        self.context.metrics.replication.bytes_in.inc_by(bytes as u64);
+        let mut reservation = self.context.reserve(bytes as u64).await?;
+        self.session_backoff.reset();
+        // All partitions that fail in this response share one backoff step.
+        let mut retry_at = None;
         for fetched in fetched {
             let id = fetched.id;
-            let Some(reading) = self.partitions.get_mut(&id) else { continue };
-            if number < reading.since {
+            let Some(state) = self.partitions.get_mut(&id) else { continue };
+            if number < state.since {
                 continue;
             }
-            let partition = Arc::clone(&reading.partition);
-            let throttled = self.around.throttled_until(id, fetched.bytes());
-            if let News::Refused(code) = fetched.news {
+            let partition = Arc::clone(&state.partition);
+            let throttled = self.context.throttled_until(id, fetched.bytes());
+            if let FetchOutcome::Rejected(code) = fetched.outcome {
                 debug!(partition = %id, ?code, "the leader does not serve it yet");
                 // Restored metadata can be older than the log.
-                if let Some(at) = partition.position()
-                    && at.last_fetched_epoch > at.leader_epoch
+                if let Some(position) = partition.position()
+                    && position.last_fetched_epoch > position.leader_epoch
                 {
-                    self.around.replicas.conflicts().report(id, at.leader_epoch);
+                    self.context.replicas.conflicts().report(id, position.leader_epoch);
                 }
-                let again = *again.get_or_insert_with(|| self.pause.next());
-                self.leave_alone(id, again);
+                let retry_at = *retry_at.get_or_insert_with(|| self.partition_backoff.next());
+                self.delay(id, retry_at);
                 continue;
             }
-            if partition.needs_disk(&fetched.news) {
-                self.take_aside(partition, fetched);
+            if partition.needs_disk(&fetched.outcome) {
+                self.apply_in_background(partition, fetched);
                 continue;
             }
-            match partition.take(fetched, &mut reservation) {
-                Ok(Taken::On) => self.on_answered(id),
-                Ok(Taken::Ignored) => {}
-                Ok(Taken::From(_)) => self.tell_position(id),
+            match partition.apply_fetch(fetched, &mut reservation) {
+                Ok(ApplyOutcome::Appended) => self.on_accepted(id),
+                Ok(ApplyOutcome::Ignored) => {}
+                Ok(ApplyOutcome::FetchFrom(_)) => self.resend_position(id),
                 Err(error) => {
                     warn!(partition = %id, %error, "a leader's records could not be taken");
-                    self.left.push(id);
-                    let again = *again.get_or_insert_with(|| self.pause.next());
-                    self.leave_alone(id, again);
+                    self.to_remove.push(id);
+                    let retry_at = *retry_at.get_or_insert_with(|| self.partition_backoff.next());
+                    self.delay(id, retry_at);
                     continue;
                 }
             }
             if let Some(until) = throttled {
-                self.left.push(id);
-                self.leave_alone(id, until);
+                self.to_remove.push(id);
+                self.delay(id, until);
             }
         }
-        self.adapt(bytes);
+        self.adapt_window(bytes);
         Ok(())
     }
 
-    /// Has a leader's news carried out on a thread of its own. The leader hears of the position
-    /// after that.
-    fn take_aside(&mut self, partition: Arc<Partition>, fetched: Fetched) {
-        let (id, around) = (fetched.id, Arc::clone(&self.around));
-        if let Some(reading) = self.partitions.get_mut(&id) {
-            reading.tell_anew();
+    /// Applies a partition's response on a blocking thread. Its new position is sent to the leader
+    /// afterwards.
+    fn apply_in_background(&mut self, partition: Arc<Partition>, fetched: FetchedPartition) {
+        let (id, context) = (fetched.id, Arc::clone(&self.context));
+        if let Some(state) = self.partitions.get_mut(&id) {
+            state.reset();
         }
         self.busy.insert(id);
-        self.aside.spawn(async move {
-            if !around.prepare_truncation(&partition, fetched.leader_epoch) {
-                return (id, Ok(Taken::Ignored));
+        self.background.spawn(async move {
+            if !context.prepare_truncation(&partition, fetched.leader_epoch) {
+                return (id, Ok(ApplyOutcome::Ignored));
             }
-            let taken = match around.reserve(fetched.bytes() as u64).await {
-                Ok(mut room) => {
-                    let taking = spawn_blocking(move || partition.take(fetched, &mut room));
-                    // It panicked, or the node stops.
-                    taking.await.unwrap_or(Err(TakeError::Storage(StorageError::Closed)))
+            let outcome = match context.reserve(fetched.bytes() as u64).await {
+                Ok(mut reservation) => {
+                    let applying =
+                        spawn_blocking(move || partition.apply_fetch(fetched, &mut reservation));
+                    // The blocking task panicked, or the node is stopping.
+                    applying.await.unwrap_or(Err(ApplyError::Storage(StorageError::Closed)))
                 }
                 Err(closed) => Err(closed.into()),
             };
-            (id, taken)
+            (id, outcome)
         });
     }
 
-    fn on_taken_aside(&mut self, id: TopicIdPartition, taken: Result<Taken, TakeError>) {
+    fn on_applied_in_background(
+        &mut self,
+        id: TopicIdPartition,
+        outcome: Result<ApplyOutcome, ApplyError>,
+    ) {
         self.busy.remove(&id);
-        match taken {
-            // It may follow in another epoch by now.
-            Ok(_) => self.tell_position(id),
+        match outcome {
+            // Resend the position in any case: the leader epoch may have changed meanwhile.
+            Ok(_) => self.resend_position(id),
             Err(error) => {
-                if let TakeError::LeaderLacksRecords { leader_epoch, .. } = error {
-                    self.around.replicas.conflicts().report(id, leader_epoch);
+                if let ApplyError::LeaderLacksRecords { leader_epoch, .. } = error {
+                    self.context.replicas.conflicts().report(id, leader_epoch);
                 }
-                // The node stops, or the replica was removed.
-                if !matches!(error, TakeError::Storage(StorageError::Closed)) {
+                // `Closed` is expected: the node is stopping, or the replica was removed.
+                if !matches!(error, ApplyError::Storage(StorageError::Closed)) {
                     warn!(partition = %id, %error, "a leader's news could not be carried out");
                 }
-                self.left.push(id);
-                let again = self.pause.next();
-                self.leave_alone(id, again);
+                self.to_remove.push(id);
+                let retry_at = self.partition_backoff.next();
+                self.delay(id, retry_at);
             }
         }
     }
 
-    /// A leader that has just heard of a position knows nothing of the disk behind it.
-    fn on_answered(&mut self, id: TopicIdPartition) {
-        let Some(reading) = self.partitions.get_mut(&id) else { return };
-        if !std::mem::replace(&mut reading.is_answered, true) {
-            self.pause.end();
-            self.at.hold([id]);
+    /// Marks a position as accepted, and reports the durable offsets, which the leader doesn't know
+    /// yet.
+    fn on_accepted(&mut self, id: TopicIdPartition) {
+        let Some(state) = self.partitions.get_mut(&id) else { return };
+        if !std::mem::replace(&mut state.is_accepted, true) {
+            self.partition_backoff.reset();
+            self.assignment.mark_unreported([id]);
         }
     }
 
-    /// The leader is to hear where a partition is read on.
-    fn tell_position(&mut self, id: TopicIdPartition) {
-        if let Some(reading) = self.partitions.get_mut(&id) {
-            reading.tell_anew();
-            self.moved.insert(id);
+    /// Includes a partition's fetch position in the next request.
+    fn resend_position(&mut self, id: TopicIdPartition) {
+        if let Some(state) = self.partitions.get_mut(&id) {
+            state.reset();
+            self.to_send.insert(id);
         }
     }
 
-    /// Reads a partition on at this time and not before.
-    fn leave_alone(&mut self, id: TopicIdPartition, until: Instant) {
-        if let Some(reading) = self.partitions.get_mut(&id) {
-            reading.tell_anew();
-            self.later.insert(id, until);
+    /// Delays fetching a partition until `until`.
+    fn delay(&mut self, id: TopicIdPartition, until: Instant) {
+        if let Some(state) = self.partitions.get_mut(&id) {
+            state.reset();
+            self.delayed.insert(id, until);
         }
     }
 
-    /// Reads on whatever was left alone until now.
-    fn try_again(&mut self) {
+    /// Resumes fetching the partitions whose delay has passed.
+    fn resume_delayed(&mut self) {
         let now = Instant::now();
-        let due = self.later.extract_if(|_, until| *until <= now);
+        let due = self.delayed.extract_if(|_, until| *until <= now);
         let due: Vec<_> = due.map(|(id, _)| id).collect();
-        due.into_iter().for_each(|id| self.tell_position(id));
+        due.into_iter().for_each(|id| self.resend_position(id));
     }
 
-    /// A full answer means that there is more.
-    fn adapt(&mut self, bytes: usize) {
+    /// Adapts the response size limit. A full response means that the leader has more.
+    fn adapt_window(&mut self, bytes: usize) {
         self.window = match bytes {
-            _ if bytes >= self.window => (self.window * 2).min(self.around.window_max()),
+            _ if bytes >= self.window => (self.window * 2).min(self.context.window_max()),
             _ if bytes < self.window / 4 => (self.window / 2).max(WINDOW_MIN),
             _ => self.window,
         };
     }
 }
 
-/// The answer to the oldest request.
-async fn first_answer(asked: &mut VecDeque<Asked>) -> Result<Result<Answer, AskError>, JoinError> {
-    match asked.front_mut() {
+/// Waits for the response to the oldest request in flight.
+async fn oldest_response(
+    in_flight: &mut VecDeque<InFlightFetch>,
+) -> Result<Result<Response, RpcError>, JoinError> {
+    match in_flight.front_mut() {
         Some(first) => (&mut first.0).await,
         None => pending().await,
     }
 }
 
-impl Surroundings {
-    /// A few answers fit into the log's queue beside what producers send, and those of all leaders
-    /// into the memory for fetch responses.
+impl ReplicationContext {
+    /// Returns the largest response size limit. A few responses must fit into the WAL queue
+    /// alongside producers' records, and those of all leaders into the fetch memory.
     pub(crate) fn window_max(&self) -> usize {
         let leaders = self.image.load().cluster().alive().count().saturating_sub(1);
         (self.queue_bytes_max / 4).max(WINDOW_MIN).min(response_bytes_max(leaders))
     }
 
-    /// Waits in line with producers for room in the log's queue.
+    /// Reserves WAL queue memory, waiting in the same queue as producers.
     async fn reserve(&self, bytes: u64) -> Result<Reservation, StorageError> {
         let mut ticket = ReserveTicket::default();
         poll_fn(|context| self.wal.poll_reserve(&mut ticket, bytes, context.waker())).await
     }
 
-    /// Where a leader is to hear for the first time in its epoch that a partition is read on. That
-    /// is its beginning where the log is damaged, unless somebody counts on what it has: whoever is
-    /// in sync, or eligible to lead. `None` where metadata doesn't say yet who that is, or the log
-    /// is still being cut.
+    /// Returns the first fetch position to send in a leader epoch. A damaged log is discarded and
+    /// fetched from the start, unless this replica is in the ISR or ELR. Returns `None` if the
+    /// metadata for the epoch hasn't arrived, or the log is still being truncated.
     pub(crate) fn first_position(
         &self,
         partition: &Partition,
-        position: Position,
-    ) -> Option<Position> {
+        position: FetchPosition,
+    ) -> Option<FetchPosition> {
         if partition.log().damage().is_none() {
             return Some(position);
         }
@@ -449,15 +477,16 @@ impl Surroundings {
         let image = self.image.load();
         let state = image.topics().partition(partition.id());
         let state = state.filter(|state| state.leader_epoch == leader_epoch)?;
-        if state.complete().any(|id| id == self.me) {
+        if state.isr_and_elr().any(|id| id == self.me) {
             return Some(position);
         }
         if partition.is_busy() {
             return None;
         }
-        match partition.copy_anew(leader_epoch) {
-            Ok(Taken::From(beginning)) => Some(beginning),
-            Ok(Taken::On | Taken::Ignored) => None, // it follows another leader by now
+        match partition.discard_log(leader_epoch) {
+            Ok(ApplyOutcome::FetchFrom(beginning)) => Some(beginning),
+            // the leader has changed meanwhile
+            Ok(ApplyOutcome::Appended | ApplyOutcome::Ignored) => None,
             Err(error) => {
                 let id = partition.id();
                 warn!(partition = %id, %error, "a damaged log could not be copied anew");
@@ -466,7 +495,8 @@ impl Surroundings {
         }
     }
 
-    /// Counts what came of a partition, and says when more of it may come, if not now.
+    /// Charges fetched bytes to the follower throttle. Returns when the partition may fetch again,
+    /// if not now.
     fn throttled_until(&self, id: TopicIdPartition, bytes: usize) -> Option<Instant> {
         let throttle = &self.replicas.throttles().follower;
         if !throttle.is_limited() || bytes == 0 {
@@ -474,16 +504,16 @@ impl Surroundings {
         }
         let topics = self.replicas.topics();
         let named = &topics.with_id(id.topic_id)?.settings.follower_replication_throttled_replicas;
-        if !names(named, id.partition, self.me.0) {
+        if !lists_replica(named, id.partition, self.me.0) {
             return None;
         }
         let now = self.clock.elapsed();
         throttle.spend(bytes, now);
-        throttle.closed_until(now).map(|until| Instant::now() + (until - now))
+        throttle.blocked_until(now).map(|until| Instant::now() + (until - now))
     }
 }
 
-/// A number that no other session has.
-fn random() -> u64 {
+/// Returns a random fetch session id.
+fn random_session_id() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().0
 }

@@ -1,4 +1,4 @@
-//! Asks the metadata leader for other in-sync replicas, in batches, one request at a time.
+//! Proposes ISR changes to the controller (AlterPartition), in batches and one request at a time.
 
 use std::{
     collections::BTreeSet,
@@ -8,10 +8,10 @@ use std::{
 };
 
 use tidelog_metadata::MetadataImage;
-use tidelog_peers::{Answer, Request};
+use tidelog_peers::{Request, Response};
 use tidelog_types::{
     BrokerEpoch, BrokerId, TopicIdPartition,
-    replication::{IsrAnswer, IsrRequest},
+    replication::{IsrRequest, IsrResponse},
 };
 use tokio::{
     sync::Notify,
@@ -23,19 +23,21 @@ use tracing::{debug, info};
 use super::fetch_activity::FetchActivity;
 use crate::{
     partition::Partition,
-    replication::{Surroundings, follower::fetcher::WAIT},
+    replication::{ReplicationContext, follower::fetcher::MAX_WAIT},
 };
 
-/// Most partitions in one request.
-const WISHES_MAX: usize = 10_000;
-/// Partitions of one broker get in sync together: so long the first one waits for others.
-const GATHERING: Duration = Duration::from_millis(5);
-/// Partitions that are looked at before others get their turn.
-const LOOKS_A_TURN: usize = 1000;
-/// How long the metadata leader may take. Until somebody knows, the larger set counts.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// The same for a request that reports silent followers. A late report could move leadership away
-/// from a leader whose followers are back.
+/// The maximum number of partitions in one request.
+const PROPOSALS_MAX: usize = 10_000;
+/// How long the first ISR expansion waits for more. One broker's partitions tend to catch up
+/// together.
+const LINGER: Duration = Duration::from_millis(5);
+/// The number of partitions checked before the task yields.
+const CHECKS_PER_YIELD: usize = 1000;
+/// The timeout for the controller's response. While the outcome is unknown, the maximal ISR
+/// applies.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a request that reports silent followers. A late report could move leadership
+/// away from a leader whose followers are back.
 const SILENCE_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often all partitions are checked within `replica.lag.time.max.ms`.
 const SCANS_PER_LIMIT: u32 = 2;
@@ -45,18 +47,18 @@ const RECHECKS_PER_LIMIT: u32 = 15;
 /// the followers' queued requests are handled first.
 const STALL_GRACE: Duration = Duration::from_millis(50);
 
-/// Partitions where somebody can get in sync.
+/// The partitions in which a follower has caught up and can join the ISR.
 #[derive(Default)]
-pub(crate) struct Candidates {
+pub(crate) struct ExpansionCandidates {
     ids: Mutex<BTreeSet<TopicIdPartition>>,
-    bell: Notify,
+    added: Notify,
 }
 
-impl Candidates {
-    /// Has the controller asked at once.
+impl ExpansionCandidates {
+    /// Queues a partition for an immediate ISR expansion.
     pub fn add(&self, id: TopicIdPartition) {
         self.ids.lock().unwrap_or_else(PoisonError::into_inner).insert(id);
-        self.bell.notify_one();
+        self.added.notify_one();
     }
 
     fn take(&self) -> BTreeSet<TopicIdPartition> {
@@ -64,35 +66,38 @@ impl Candidates {
     }
 }
 
-/// Runs until the node stops.
-pub(crate) async fn keep_in_sync(around: Arc<Surroundings>, candidates: Arc<Candidates>) {
+/// Expands and shrinks the ISRs of this broker's partitions until the node stops.
+pub(crate) async fn run_isr_manager(
+    context: Arc<ReplicationContext>,
+    candidates: Arc<ExpansionCandidates>,
+) {
     let mut checks = LagChecks::default();
-    let mut scan_at = Instant::now() + around.lag_max / SCANS_PER_LIMIT;
+    let mut scan_at = Instant::now() + context.lag_max / SCANS_PER_LIMIT;
     let mut check_at = scan_at;
     loop {
-        // Else a bell that never rests would keep it from looking at the others.
-        let is_rung = Instant::now() < check_at
-            && timeout_at(check_at.into(), candidates.bell.notified()).await.is_ok();
-        let (wishes, silent) = if is_rung {
-            sleep(GATHERING).await;
-            (around.wishes_of(candidates.take()), Vec::new())
+        // Check the deadline first, or a steady stream of candidates would starve the lag checks.
+        let has_candidates = Instant::now() < check_at
+            && timeout_at(check_at.into(), candidates.added.notified()).await.is_ok();
+        let (proposals, silent) = if has_candidates {
+            sleep(LINGER).await;
+            (context.proposals_for(candidates.take()), Vec::new())
         } else {
             if check_at.elapsed() > STALL_GRACE {
                 sleep(STALL_GRACE).await;
             }
             let (now, is_scan) = (Instant::now(), Instant::now() >= scan_at);
             if is_scan {
-                scan_at = now + around.lag_max / SCANS_PER_LIMIT;
+                scan_at = now + context.lag_max / SCANS_PER_LIMIT;
             }
-            let wishes = checks.run(&around, is_scan).await;
+            let proposals = checks.run(&context, is_scan).await;
             check_at = match checks.lagging.is_empty() {
                 true => scan_at,
-                false => scan_at.min(now + around.lag_max / RECHECKS_PER_LIMIT),
+                false => scan_at.min(now + context.lag_max / RECHECKS_PER_LIMIT),
             };
-            (wishes, checks.activity.silent())
+            (proposals, checks.activity.silent())
         };
-        for wishes in wishes.chunks(WISHES_MAX) {
-            around.ask_for(wishes.to_vec(), silent.clone()).await;
+        for proposals in proposals.chunks(PROPOSALS_MAX) {
+            context.send_proposals(proposals.to_vec(), silent.clone()).await;
         }
     }
 }
@@ -108,19 +113,19 @@ struct LagChecks {
 impl LagChecks {
     /// Checks all partitions if `is_scan`, else the lagging ones. Yields now and then, because
     /// other tasks run on this thread too.
-    async fn run(&mut self, around: &Surroundings, is_scan: bool) -> Vec<IsrRequest> {
-        let (image, now) = (around.image.load_full(), around.clock.elapsed());
+    async fn run(&mut self, context: &ReplicationContext, is_scan: bool) -> Vec<IsrRequest> {
+        let (image, now) = (context.image.load_full(), context.clock.elapsed());
         let mut partitions = mem::take(&mut self.lagging);
         if is_scan {
-            let topics = around.replicas.topics();
-            partitions = topics.iter().flat_map(|topic| topic.hosted_here()).cloned().collect();
-            self.activity.on_metadata(&image, around.me, now);
+            let topics = context.replicas.topics();
+            partitions = topics.iter().flat_map(|topic| topic.led_partitions()).cloned().collect();
+            self.activity.on_metadata(&image, context.me, now);
         }
-        self.activity.update(now, |id, within| around.cluster.touch.has_asked(id, within));
+        self.activity.update(now, |id, within| context.cluster.lease.has_fetched(id, within));
         let mut requests = Vec::new();
         for (checked, partition) in (1..).zip(partitions) {
-            requests.extend(self.check(around, &image, &partition, now));
-            if checked % LOOKS_A_TURN == 0 {
+            requests.extend(self.check(context, &image, &partition, now));
+            if checked % CHECKS_PER_YIELD == 0 {
                 yield_now().await;
             }
         }
@@ -129,20 +134,22 @@ impl LagChecks {
 
     fn check(
         &mut self,
-        around: &Surroundings,
+        context: &ReplicationContext,
         image: &MetadataImage,
         partition: &Arc<Partition>,
         now: Duration,
     ) -> Option<IsrRequest> {
         let (id, status) = (partition.id(), partition.isr_status(now)?);
-        let state = || image.topics().partition(id).filter(|state| state.leader == Some(around.me));
-        if status.lag + around.lag_max / SCANS_PER_LIMIT >= around.lag_max {
+        let state =
+            || image.topics().partition(id).filter(|state| state.leader == Some(context.me));
+        if status.lag + context.lag_max / SCANS_PER_LIMIT >= context.lag_max {
             self.lagging.push(Arc::clone(partition));
             if state().is_some_and(|state| self.activity.may_become_isolated(state)) {
                 return None;
             }
         }
-        let request = partition.isr_wish(now, around.lag_max, &|id| around.eligible(image, id));
+        let request =
+            partition.propose_isr_change(now, context.lag_max, &|id| context.eligible(image, id));
         if request.is_some() || !status.is_under_min_isr {
             return request;
         }
@@ -158,74 +165,77 @@ impl LagChecks {
     }
 }
 
-impl Surroundings {
-    pub(crate) fn wishes_of(&self, ids: BTreeSet<TopicIdPartition>) -> Vec<IsrRequest> {
+impl ReplicationContext {
+    pub(crate) fn proposals_for(&self, ids: BTreeSet<TopicIdPartition>) -> Vec<IsrRequest> {
         let (image, now) = (self.image.load(), self.clock.elapsed());
         let eligible = |id| self.eligible(&image, id);
-        let wish = |id: TopicIdPartition| self.led(id)?.isr_wish(now, self.lag_max, &eligible);
-        ids.into_iter().filter_map(wish).collect()
+        let propose = |id: TopicIdPartition| {
+            self.led_partition(id)?.propose_isr_change(now, self.lag_max, &eligible)
+        };
+        ids.into_iter().filter_map(propose).collect()
     }
 
-    /// Asks, and tells each partition what became of it.
-    pub(crate) async fn ask_for(&self, wishes: Vec<IsrRequest>, silent: Vec<BrokerId>) {
-        let epochs: Vec<_> = wishes.iter().map(|wish| wish.partition_epoch).collect();
-        let ids: Vec<_> = wishes.iter().map(|wish| wish.id).collect();
-        for wish in &wishes {
-            let isr: Vec<_> = wish.isr.iter().map(|(id, _)| id.0).collect();
-            debug!(partition = %wish.id, ?isr, "asks for other in-sync replicas");
+    /// Sends ISR changes to the controller, and passes each result to its partition.
+    pub(crate) async fn send_proposals(&self, proposals: Vec<IsrRequest>, silent: Vec<BrokerId>) {
+        let epochs: Vec<_> = proposals.iter().map(|proposal| proposal.partition_epoch).collect();
+        let ids: Vec<_> = proposals.iter().map(|proposal| proposal.id).collect();
+        for proposal in &proposals {
+            let isr: Vec<_> = proposal.isr.iter().map(|(id, _)| id.0).collect();
+            debug!(partition = %proposal.id, ?isr, "asks for other in-sync replicas");
         }
         let Some(broker_epoch) = self.broker_epoch() else {
-            return self.are_unanswered(&ids);
+            return self.on_isr_request_failed(&ids);
         };
-        let deadline =
-            Instant::now() + if silent.is_empty() { PATIENCE } else { SILENCE_REPORT_TIMEOUT };
-        let request = Request::AlterIsr { broker_id: self.me, broker_epoch, wishes, silent };
-        let asked = self.cluster.peers.ask_leader(request, deadline).await;
-        match asked {
-            Ok(Answer::IsrAltered { answers, index }) => {
-                // What else changed with the ISR counts no later than the ISR itself.
+        let deadline = Instant::now()
+            + if silent.is_empty() { REQUEST_TIMEOUT } else { SILENCE_REPORT_TIMEOUT };
+        let request = Request::AlterIsr { broker_id: self.me, broker_epoch, proposals, silent };
+        let response = self.cluster.peers.send_to_controller(request, deadline).await;
+        match response {
+            Ok(Response::IsrAltered { results, index }) => {
+                // Wait for the image, so that changes committed with the ISR take effect no later
+                // than the ISR.
                 let mut published = self.cluster.published.subscribe();
-                let follows = published.wait_for(|published| *published >= index);
-                if timeout(PATIENCE, follows).await.is_err() {
-                    return self.are_unanswered(&ids);
+                let caught_up = published.wait_for(|published| *published >= index);
+                if timeout(REQUEST_TIMEOUT, caught_up).await.is_err() {
+                    return self.on_isr_request_failed(&ids);
                 }
-                answers.iter().for_each(|answer| self.tell(answer));
-                let is_changed = |(answer, before): &(&IsrAnswer, _)| {
-                    answer.result.as_ref().is_ok_and(|state| state.partition_epoch > *before)
+                results.iter().for_each(|entry| self.on_isr_response(entry));
+                let is_changed = |(entry, before): &(&IsrResponse, _)| {
+                    entry.result.as_ref().is_ok_and(|state| state.partition_epoch > *before)
                 };
-                let partitions = answers.iter().zip(epochs).filter(is_changed).count();
+                let partitions = results.iter().zip(epochs).filter(is_changed).count();
                 if partitions > 0 {
                     info!(partitions, "in-sync replicas changed");
                 }
             }
             other => {
                 debug!(?other, "no other in-sync replicas");
-                self.are_unanswered(&ids);
+                self.on_isr_request_failed(&ids);
             }
         }
     }
 
-    fn tell(&self, answer: &IsrAnswer) {
-        let Some(partition) = self.led(answer.id) else { return };
-        debug!(partition = partition.log().name(), result = ?answer.result, "in-sync replicas");
-        partition.on_isr_answer(answer);
+    fn on_isr_response(&self, response: &IsrResponse) {
+        let Some(partition) = self.led_partition(response.id) else { return };
+        debug!(partition = partition.log().name(), result = ?response.result, "in-sync replicas");
+        partition.on_isr_response(response);
     }
 
-    fn are_unanswered(&self, ids: &[TopicIdPartition]) {
-        let led = ids.iter().filter_map(|id| self.led(*id));
-        led.for_each(|partition| partition.on_isr_unanswered());
+    fn on_isr_request_failed(&self, ids: &[TopicIdPartition]) {
+        let led = ids.iter().filter_map(|id| self.led_partition(*id));
+        led.for_each(|partition| partition.on_isr_request_failed());
     }
 
-    /// The registration of a broker that may be in sync: one that is alive, stays, and follows.
-    /// Whoever has everything and asks for nothing would join, fall behind and join again.
+    /// Returns the epoch of a broker that may be in an ISR: it is unfenced, not shutting down, and
+    /// fetching. A caught-up broker that doesn't fetch would keep joining and leaving the ISR.
     fn eligible(&self, image: &MetadataImage, id: BrokerId) -> Option<BrokerEpoch> {
         let broker = image.cluster().broker(id)?;
-        let stays = !broker.fenced && !broker.in_controlled_shutdown;
-        let follows = self.cluster.touch.has_replicated(id, self.lag_max.max(2 * WAIT));
-        (stays && follows).then_some(broker.broker_epoch)
+        let is_active = !broker.fenced && !broker.in_controlled_shutdown;
+        let is_fetching = self.cluster.lease.has_replicated(id, self.lag_max.max(2 * MAX_WAIT));
+        (is_active && is_fetching).then_some(broker.broker_epoch)
     }
 
-    fn led(&self, id: TopicIdPartition) -> Option<Arc<Partition>> {
+    fn led_partition(&self, id: TopicIdPartition) -> Option<Arc<Partition>> {
         let topics = self.replicas.topics();
         topics.with_id(id.topic_id)?.partition(id.partition).ok().cloned()
     }

@@ -8,21 +8,21 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tidelog_types::{Offset, TopicIdPartition};
 
-/// The smallest window, and the first one.
+/// The minimum and initial window size.
 const WINDOW_BYTES_MIN: usize = 128 << 10;
-/// The largest window.
+/// The maximum window size.
 const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// The delay that catching up may add. A slow disk's delay varies by one sync without any queue, so
 /// twice the base delay is tolerated on top of this.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
-/// After this time without progress the leader forgets what is in flight, and starts over.
+/// After this time without progress, the leader resets the window and its in-flight records.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The catch-up records of one fetch session that the follower has not reported as synced.
 #[derive(Debug)]
 pub(crate) struct CatchUpWindow {
     window_bytes: usize,
-    /// By partition and the offset after the records.
+    /// The in-flight records, keyed by partition and end offset.
     in_flight: BTreeMap<(TopicIdPartition, Offset), SentRecords>,
     in_flight_bytes: usize,
     /// The delay when catching up causes no queue.
@@ -34,9 +34,11 @@ pub(crate) struct CatchUpWindow {
 struct SentRecords {
     bytes: usize,
     sent_at: Duration,
-    /// The window was at its minimum, so their delay is a new base delay.
+    /// Whether the window was at its minimum, so that the delay of these records is a new base
+    /// delay.
     is_probe: bool,
-    /// At least half of the window was in use, so a short delay shows that it can grow.
+    /// Whether at least half of the window was in use, so that a short delay shows that it can
+    /// grow.
     fills_window: bool,
 }
 
@@ -53,7 +55,7 @@ impl Default for CatchUpWindow {
 }
 
 impl CatchUpWindow {
-    /// How many bytes the leader may send now.
+    /// Returns how many bytes the leader may send now.
     pub fn available_bytes(&mut self, now: Duration) -> usize {
         if now.saturating_sub(self.progress_at) > PROGRESS_TIMEOUT {
             *self = CatchUpWindow { progress_at: now, ..CatchUpWindow::default() };
@@ -61,7 +63,7 @@ impl CatchUpWindow {
         self.window_bytes.saturating_sub(self.in_flight_bytes)
     }
 
-    /// The leader sends a partition's records up to `end_offset`.
+    /// Records that the leader has sent a partition's records up to `end_offset`.
     pub fn on_sent(
         &mut self,
         id: TopicIdPartition,
@@ -80,7 +82,8 @@ impl CatchUpWindow {
         self.in_flight_bytes -= replaced.map_or(0, |replaced| replaced.bytes);
     }
 
-    /// The follower has synced a partition up to `end_offset`. Returns whether that made room.
+    /// Records that the follower has synced a partition up to `end_offset`. Returns whether that
+    /// freed window space.
     pub fn on_synced(&mut self, id: TopicIdPartition, end_offset: Offset, now: Duration) -> bool {
         let before = self.in_flight_bytes;
         while let Some(sent) = self.take_oldest(id, end_offset) {
@@ -100,8 +103,9 @@ impl CatchUpWindow {
         self.in_flight_bytes < before
     }
 
-    /// The follower stops fetching a partition, or fetches it from another offset.
-    pub fn forget(&mut self, id: TopicIdPartition) {
+    /// Drops a partition's in-flight records, because the follower stopped fetching it or changed
+    /// its position.
+    pub fn remove(&mut self, id: TopicIdPartition) {
         while self.take_oldest(id, Offset(i64::MAX)).is_some() {}
     }
 
@@ -159,7 +163,7 @@ mod tests {
         let mut window = CatchUpWindow::default();
         window.on_sent(id, Offset(1), WINDOW_BYTES_MIN, second);
         assert_eq!(window.available_bytes(second), 0);
-        window.forget(id);
+        window.remove(id);
         assert_eq!(window.available_bytes(second), WINDOW_BYTES_MIN);
         window.on_sent(id, Offset(1), WINDOW_BYTES_MIN, second);
         assert_eq!(window.available_bytes(PROGRESS_TIMEOUT + second), WINDOW_BYTES_MIN);

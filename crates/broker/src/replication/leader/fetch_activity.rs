@@ -1,6 +1,6 @@
-//! Which followers still fetch from this leader, and which have stopped.
+//! Tracks which followers still fetch from this leader and which have gone silent.
 //!
-//! A follower sends a request at least every [`WAIT`], however slow its disk is. So a lagging
+//! A follower sends a request at least every [`MAX_WAIT`], however slow its disk is. So a lagging
 //! follower is slow, and a silent one is dead or can't reach the leader.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, time::Duration};
 use tidelog_metadata::{MetadataImage, record::PartitionRegistration};
 use tidelog_types::{BrokerEpoch, BrokerId};
 
-use crate::replication::follower::fetcher::WAIT;
+use crate::replication::follower::fetcher::MAX_WAIT;
 
 /// A follower is overdue after this time without a request.
-const OVERDUE_AFTER: Duration = WAIT.saturating_add(Duration::from_millis(250));
+const OVERDUE_AFTER: Duration = MAX_WAIT.saturating_add(Duration::from_millis(250));
 /// A follower has stopped fetching after this time. A pause of under a second doesn't reach it.
 const SILENT_AFTER: Duration = OVERDUE_AFTER.saturating_add(Duration::from_secs(1));
 
@@ -39,7 +39,7 @@ enum FetchStatus {
 }
 
 impl FetchActivity {
-    /// Finds the brokers that should fetch from `leader`.
+    /// Recomputes the brokers that should fetch from `leader`.
     pub fn on_metadata(&mut self, image: &MetadataImage, leader: BrokerId, now: Duration) {
         if self.image_index.replace(image.index()) == Some(image.index()) {
             return;
@@ -72,14 +72,15 @@ impl FetchActivity {
         }
     }
 
-    /// The followers that have stopped fetching.
+    /// Returns the followers that have stopped fetching.
     pub fn silent(&self) -> Vec<BrokerId> {
         let silent = self.followers.iter().filter(|(_, it)| it.status == FetchStatus::Silent);
         silent.map(|(id, _)| *id).collect()
     }
 
-    /// Whether all followers of a partition may be about to count as silent. The leader then delays
-    /// shrinking the ISR, because a follower that has left it may not be eligible to take over.
+    /// Returns whether all followers of a partition may be about to count as silent. The leader
+    /// then delays shrinking the ISR, because a follower that has left it may not be eligible to
+    /// take over.
     pub fn may_become_isolated(&self, state: &PartitionRegistration) -> bool {
         let statuses = || self.statuses(&state.replicas);
         statuses().count() >= 2
@@ -87,7 +88,7 @@ impl FetchActivity {
             && statuses().any(|status| status == FetchStatus::Overdue)
     }
 
-    /// Whether the controller may be able to elect a silent member of the partition's ELR.
+    /// Returns whether the controller may be able to elect a silent member of the partition's ELR.
     pub fn has_silent_candidate(&self, state: &PartitionRegistration) -> bool {
         self.statuses(&state.replicas).count() >= 2
             && self.statuses(&state.elr).any(|status| status == FetchStatus::Silent)

@@ -1,4 +1,4 @@
-//! Answers the followers of what this broker leads.
+//! The leader's side of replication: serves followers' fetch requests and durable-offset reports.
 
 use std::{
     collections::BTreeMap,
@@ -9,80 +9,85 @@ use std::{
 
 use arc_swap::ArcSwap;
 use tidelog_metadata::MetadataImage;
-use tidelog_peers::Answer;
+use tidelog_peers::Response;
 use tidelog_types::{
     BrokerEpoch, BrokerId, Clock, ErrorCode, Offset, TopicIdPartition,
-    replication::{FetchRecords, Fetched, Held, News, Position},
+    replication::{DurableOffsets, FetchOutcome, FetchPosition, FetchRecords, FetchedPartition},
 };
 use tokio::time::timeout_at;
 
 use super::{
-    alter_isr::Candidates,
-    fetch_session::{PRIORITY_CHECK_INTERVAL, Session, Turn},
+    alter_isr::ExpansionCandidates,
+    fetch_session::{PRIORITY_CHECK_INTERVAL, Session, SessionGuard},
 };
 use crate::{
     metrics::BrokerMetrics,
     partition::{
         Partition,
         replica_manager::ReplicaManager,
-        replication_throttle::{Throttle, names},
+        replication_throttle::{Throttle, lists_replica},
     },
     replication::response_bytes_max,
 };
 
-/// Longest wait for records that a follower may ask for.
+/// The cap on the time that a follower's fetch waits for records.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// What others fetch from this broker.
-pub(crate) struct Followers {
+/// Serves the requests of this broker's followers.
+pub(crate) struct FollowerService {
     replicas: Arc<ReplicaManager>,
-    candidates: Arc<Candidates>,
+    candidates: Arc<ExpansionCandidates>,
     metrics: Arc<BrokerMetrics>,
     image: Arc<ArcSwap<MetadataImage>>,
     clock: Arc<dyn Clock>,
-    /// One for each follower: who begins another has given up the one before.
+    /// One fetch session per follower. A new session replaces the previous one.
     sessions: Mutex<BTreeMap<BrokerId, Arc<Session>>>,
 }
 
-impl Followers {
+impl FollowerService {
     pub fn new(
         replicas: Arc<ReplicaManager>,
-        candidates: Arc<Candidates>,
+        candidates: Arc<ExpansionCandidates>,
         metrics: Arc<BrokerMetrics>,
         image: Arc<ArcSwap<MetadataImage>>,
         clock: Arc<dyn Clock>,
-    ) -> Followers {
-        Followers { replicas, candidates, metrics, image, clock, sessions: Mutex::default() }
+    ) -> FollowerService {
+        FollowerService { replicas, candidates, metrics, image, clock, sessions: Mutex::default() }
     }
 
-    /// Records for a follower, as soon as there are any.
-    pub async fn fetch(&self, follower: BrokerId, request: FetchRecords) -> Answer {
+    /// Handles a follower's fetch. Responds as soon as there are records.
+    pub async fn fetch(&self, follower: BrokerId, request: FetchRecords) -> Response {
         let session = self.session(follower, &request);
-        let turn = match &session {
-            Some(session) => session.turn(request.number).await,
+        let guard = match &session {
+            Some(session) => session.acquire(request.number).await,
             None => None,
         };
-        match turn {
-            Some(mut turn) => {
-                let fetched = self.answer(follower, &mut turn, request).await;
-                turn.finish();
-                let bytes = fetched.iter().map(Fetched::bytes).sum::<usize>();
+        match guard {
+            Some(mut guard) => {
+                let fetched = self.read_or_wait(follower, &mut guard, request).await;
+                guard.finish();
+                let bytes = fetched.iter().map(FetchedPartition::bytes).sum::<usize>();
                 self.metrics.replication.bytes_out.inc_by(bytes as u64);
-                Answer::Fetched(fetched)
+                Response::Fetched(fetched)
             }
             None => {
                 let message = "the leader does not know this fetch session".to_owned();
-                Answer::Refused { code: ErrorCode::FetchSessionIdNotFound, message }
+                Response::Rejected { code: ErrorCode::FetchSessionIdNotFound, message }
             }
         }
     }
 
-    /// A follower has more on its disk.
-    pub fn held(&self, follower: BrokerId, broker_epoch: BrokerEpoch, held: &[Held]) -> Answer {
-        let count = |held: &Held| -> Result<Offset, ErrorCode> {
-            let partition = self.led(held.id)?;
-            let high_watermark = partition.on_held(follower, broker_epoch, held)?;
-            if partition.has_joiner() {
+    /// Handles a follower's report of its durable offsets.
+    pub fn on_durable_offsets(
+        &self,
+        follower: BrokerId,
+        broker_epoch: BrokerEpoch,
+        held: &[DurableOffsets],
+    ) -> Response {
+        let count = |held: &DurableOffsets| -> Result<Offset, ErrorCode> {
+            let partition = self.led_partition(held.id)?;
+            let high_watermark = partition.on_durable_offsets(follower, broker_epoch, held)?;
+            if partition.can_expand_isr() {
                 self.candidates.add(held.id);
             }
             Ok(high_watermark)
@@ -90,9 +95,9 @@ impl Followers {
         let results = held.iter().map(count).collect();
         let session = self.sessions().get(&follower).cloned();
         if let Some(session) = session {
-            session.on_held(held, self.clock.elapsed());
+            session.on_durable_offsets(held, self.clock.elapsed());
         }
-        Answer::Held(results)
+        Response::DurableOffsets(results)
     }
 
     fn sessions(&self) -> MutexGuard<'_, BTreeMap<BrokerId, Arc<Session>>> {
@@ -111,60 +116,62 @@ impl Followers {
         sessions.get(&follower).filter(|session| session.id == request.session).cloned()
     }
 
-    async fn answer(
+    async fn read_or_wait(
         &self,
         follower: BrokerId,
-        turn: &mut Turn,
+        guard: &mut SessionGuard,
         request: FetchRecords,
-    ) -> Vec<Fetched> {
+    ) -> Vec<FetchedPartition> {
         let bytes_max = (request.bytes_max as usize).min(response_bytes_max(self.sessions().len()));
         let wait = Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
         let deadline = Instant::now() + wait;
-        request.left.into_iter().for_each(|id| turn.leave(id));
+        request.removed.into_iter().for_each(|id| guard.remove(id));
         let mut fetched = Vec::new();
         for position in request.positions {
-            turn.leave(position.id);
+            guard.remove(position.id);
             match self.check(follower, request.broker_epoch, &position) {
-                Ok(partition) => turn.places.join(partition, position),
-                Err(news) => {
+                Ok(partition) => guard.partitions.add(partition, position),
+                Err(outcome) => {
                     let (id, leader_epoch) = (position.id, position.leader_epoch);
-                    fetched.push(Fetched { id, leader_epoch, news });
+                    fetched.push(FetchedPartition { id, leader_epoch, outcome });
                 }
             }
         }
         loop {
-            let wait = Arc::clone(turn.wait());
-            turn.places.have_news(wait.begin_look());
-            let is_over = !fetched.is_empty() || turn.is_urged() || Instant::now() >= deadline;
+            let wait = Arc::clone(guard.wait());
+            guard.partitions.enqueue_all(wait.begin_read());
+            let is_over = !fetched.is_empty() || guard.must_respond() || Instant::now() >= deadline;
             if is_over {
-                turn.places.hear_untold();
+                guard.partitions.enqueue_stale_offsets();
             }
-            let rate = LimitedRate { followers: self, follower };
-            fetched.extend(turn.read(bytes_max, &rate).await);
+            let throttle = FollowerThrottle { service: self, follower };
+            fetched.extend(guard.read(bytes_max, &throttle).await);
             if is_over || !fetched.is_empty() {
                 return fetched;
             }
             wait.wait_for(1);
-            // Whoever came before that was set has not ended the wait.
-            if !turn.is_urged() {
-                let news = poll_fn(|context| wait.poll(context));
-                let mut until = rate.open_at().map_or(deadline, |at| at.min(deadline));
-                if turn.places.is_catching_up() {
+            // A request that arrived before `wait_for` hasn't interrupted this wait, so check for
+            // one.
+            if !guard.must_respond() {
+                let outcome = poll_fn(|context| wait.poll(context));
+                let mut until = throttle.resumes_at().map_or(deadline, |at| at.min(deadline));
+                if guard.partitions.is_catching_up() {
                     until = until.min(Instant::now() + PRIORITY_CHECK_INTERVAL);
                 }
-                let _ = timeout_at(until.into(), news).await; // then it looks again
+                let _ = timeout_at(until.into(), outcome).await; // the loop reads again either way
             }
         }
     }
 
-    /// The partition, if it can be read on from this position; else what the follower must hear.
+    /// Returns the partition if the follower can fetch from this position, else the outcome to send
+    /// instead.
     fn check(
         &self,
         follower: BrokerId,
         broker_epoch: BrokerEpoch,
-        position: &Position,
-    ) -> Result<Arc<Partition>, News> {
-        let partition = self.led(position.id).map_err(News::Refused)?;
+        position: &FetchPosition,
+    ) -> Result<Arc<Partition>, FetchOutcome> {
+        let partition = self.led_partition(position.id).map_err(FetchOutcome::Rejected)?;
         let checked = partition.check_position(follower, broker_epoch, position);
         if checked.is_err()
             && let Some(leader_epoch) = partition.epoch_with_follower_ahead()
@@ -174,56 +181,57 @@ impl Followers {
         checked.map(|()| partition)
     }
 
-    fn led(&self, id: TopicIdPartition) -> Result<Arc<Partition>, ErrorCode> {
+    fn led_partition(&self, id: TopicIdPartition) -> Result<Arc<Partition>, ErrorCode> {
         let topics = self.replicas.topics();
-        // Who creates a topic tells its followers at the same time: the leader may hear of it last.
+        // Followers may learn of a new topic before its leader does.
         let topic = topics.with_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         topic.partition(id.partition).cloned().map_err(|error| error.error_code())
     }
 }
 
-/// What an administrator lets a follower have that is not in sync, for it takes from the others.
-pub(crate) struct LimitedRate<'a> {
-    followers: &'a Followers,
+/// The leader's replication throttle for one follower. It applies only where that follower is out
+/// of sync.
+pub(crate) struct FollowerThrottle<'a> {
+    service: &'a FollowerService,
     pub follower: BrokerId,
 }
 
-impl LimitedRate<'_> {
-    /// The time on the broker's monotonic clock.
+impl FollowerThrottle<'_> {
+    /// Returns the time on the broker's monotonic clock.
     pub fn now(&self) -> Duration {
-        self.followers.clock.elapsed()
+        self.service.clock.elapsed()
     }
 
-    /// Whether nothing of this partition may go now.
-    pub fn is_used_up(&self, id: TopicIdPartition) -> bool {
+    /// Returns whether this partition is throttled right now.
+    pub fn is_throttled(&self, id: TopicIdPartition) -> bool {
         let now = self.now();
-        self.throttle().closed_until(now).is_some() && self.holds_for(id)
+        self.throttle().blocked_until(now).is_some() && self.applies_to(id)
     }
 
-    /// So much of a partition goes.
+    /// Charges the bytes sent for a partition to the throttle.
     pub fn spend(&self, id: TopicIdPartition, bytes: usize) {
-        if bytes > 0 && self.throttle().is_limited() && self.holds_for(id) {
+        if bytes > 0 && self.throttle().is_limited() && self.applies_to(id) {
             self.throttle().spend(bytes, self.now());
         }
     }
 
-    /// When more may go, if not now.
-    fn open_at(&self) -> Option<Instant> {
+    /// Returns when the throttle allows sending again, if not now.
+    fn resumes_at(&self) -> Option<Instant> {
         let now = self.now();
-        self.throttle().closed_until(now).map(|until| Instant::now() + (until - now))
+        self.throttle().blocked_until(now).map(|until| Instant::now() + (until - now))
     }
 
     fn throttle(&self) -> &Throttle {
-        &self.followers.replicas.throttles().leader
+        &self.service.replicas.throttles().leader
     }
 
-    fn holds_for(&self, id: TopicIdPartition) -> bool {
-        let topics = self.followers.replicas.topics();
+    fn applies_to(&self, id: TopicIdPartition) -> bool {
+        let topics = self.service.replicas.topics();
         let Some(topic) = topics.with_id(id.topic_id) else { return false };
         let named = &topic.settings.leader_replication_throttled_replicas;
-        let image = self.followers.image.load();
+        let image = self.service.image.load();
         let state = image.topics().partition(id);
-        names(named, id.partition, self.follower.0)
+        lists_replica(named, id.partition, self.follower.0)
             && state.is_some_and(|state| !state.isr.contains(&self.follower))
     }
 }

@@ -1,79 +1,85 @@
-//! Reads one partition on for one follower: from memory, else from the disk.
+//! Reads one partition's next records for a follower, from memory or else from disk.
 
 use bytes::{Bytes, BytesMut};
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, BrokerId, Entry, ErrorCode, Offset,
-    replication::{News, Position},
+    replication::{FetchOutcome, FetchPosition},
 };
 use tidelog_wal::{ColdRead, ReadError, ReadOutcome};
 use tokio::sync::oneshot;
 
-use super::fetch_session::Place;
+use super::fetch_session::SessionPartition;
 use crate::partition::{Partition, error_codes};
 
-/// What there is to say of a partition.
-pub(crate) struct ReadOn {
-    /// `None` where the follower knows it all.
-    pub news: Option<News>,
+/// The result of reading one partition for a follower.
+pub(crate) struct FollowerRead {
+    /// The outcome to send, or `None` if the follower is up to date.
+    pub outcome: Option<FetchOutcome>,
     pub bytes: usize,
-    /// Whether there is more to read at once.
+    /// Whether more records are available immediately.
     pub is_behind: bool,
-    /// Whether the offsets are about to change: what the follower was sent is not safe yet.
-    pub is_unsettled: bool,
-    /// Whether the partition leaves the session: it is not led here, or can't be read.
+    /// Whether the high watermark is about to rise, because some records are not committed yet.
+    pub has_uncommitted: bool,
+    /// Whether the partition leaves the session, because this broker doesn't lead it or can't read
+    /// it.
     pub leaves: bool,
 }
 
-impl ReadOn {
-    fn refused(code: ErrorCode) -> ReadOn {
-        ReadOn::last(News::Refused(code))
+impl FollowerRead {
+    fn failed(code: ErrorCode) -> FollowerRead {
+        FollowerRead::last(FetchOutcome::Rejected(code))
     }
 
-    /// The partition leaves the session with this.
-    fn last(news: News) -> ReadOn {
-        let news = Some(news);
-        ReadOn { news, bytes: 0, is_behind: false, is_unsettled: false, leaves: true }
+    /// Returns a result that removes the partition from the session.
+    fn last(outcome: FetchOutcome) -> FollowerRead {
+        let outcome = Some(outcome);
+        FollowerRead { outcome, bytes: 0, is_behind: false, has_uncommitted: false, leaves: true }
     }
 }
 
-/// Reads whole batches from where the follower is, one however large, and moves it on.
-pub(crate) async fn read_on(place: &mut Place, follower: BrokerId, bytes_max: usize) -> ReadOn {
-    let Position { leader_epoch, fetch_offset, .. } = place.position;
+/// Reads whole batches from the follower's position, at least one however large, and advances that
+/// position.
+pub(crate) async fn read_next(
+    state: &mut SessionPartition,
+    follower: BrokerId,
+    bytes_max: usize,
+) -> FollowerRead {
+    let FetchPosition { leader_epoch, fetch_offset, .. } = state.position;
     let (high_watermark, log_start_offset, log_end_offset) =
-        match place.partition.follower_view(leader_epoch) {
+        match state.partition.offsets_for_follower(leader_epoch) {
             Ok(view) => view,
-            Err(code) => return ReadOn::refused(code),
+            Err(code) => return FollowerRead::failed(code),
         };
     if fetch_offset < log_start_offset {
-        return ReadOn::last(News::OutOfRange { log_start_offset, log_end_offset });
+        return FollowerRead::last(FetchOutcome::OutOfRange { log_start_offset, log_end_offset });
     }
     let batches = match fetch_offset < log_end_offset {
         false => Vec::new(),
-        true => match read(&place.partition, fetch_offset, bytes_max).await {
+        true => match read(&state.partition, fetch_offset, bytes_max).await {
             Ok(batches) => batches,
-            Err(error) => return ReadOn::refused(error_codes::read(&error)),
+            Err(error) => return FollowerRead::failed(error_codes::read(&error)),
         },
     };
-    let min_replica_offset = match place.partition.check_tombstones(follower, fetch_offset) {
+    let min_replica_offset = match state.partition.check_tombstones(follower, fetch_offset) {
         Ok(offset) => offset,
-        Err(news) => return ReadOn::last(news),
+        Err(outcome) => return FollowerRead::last(outcome),
     };
     let bytes = batches.iter().map(Bytes::len).sum();
     if let Some(next) = batches.iter().rev().find_map(end_of) {
-        place.position.fetch_offset = next;
+        state.position.fetch_offset = next;
     }
     let offsets = (high_watermark, log_start_offset);
-    let is_news = bytes > 0 || place.told != Some(offsets);
-    place.told = Some(offsets);
-    let news = is_news.then_some(News::Records {
+    let has_changed = bytes > 0 || state.sent_offsets != Some(offsets);
+    state.sent_offsets = Some(offsets);
+    let outcome = has_changed.then_some(FetchOutcome::Records {
         high_watermark,
         log_start_offset,
         min_replica_offset,
         batches,
     });
-    let is_behind = bytes > 0 && place.position.fetch_offset < log_end_offset;
-    let is_unsettled = high_watermark < log_end_offset;
-    ReadOn { news, bytes, is_behind, is_unsettled, leaves: false }
+    let is_behind = bytes > 0 && state.position.fetch_offset < log_end_offset;
+    let has_uncommitted = high_watermark < log_end_offset;
+    FollowerRead { outcome, bytes, is_behind, has_uncommitted, leaves: false }
 }
 
 async fn read(
@@ -90,13 +96,13 @@ async fn read(
 async fn read_cold(partition: &Partition, read: ColdRead) -> Result<Vec<Bytes>, ReadError> {
     let (sender, receiver) = oneshot::channel();
     let done = move |outcome| {
-        let _ = sender.send(outcome); // the follower may have gone meanwhile
+        let _ = sender.send(outcome); // the follower may have disconnected meanwhile
     };
     partition.log().read_cold(read, Box::new(done))?;
     receiver.await.unwrap_or(Err(ReadError::Closed))
 }
 
-/// The batches as one piece.
+/// Concatenates the batches into one buffer.
 fn joined(entries: &[Entry]) -> Option<Bytes> {
     let bytes = entries.iter().map(Entry::len).sum();
     let mut piece = BytesMut::with_capacity(bytes);
@@ -107,7 +113,7 @@ fn joined(entries: &[Entry]) -> Option<Bytes> {
     (bytes > 0).then(|| piece.freeze())
 }
 
-/// The offset behind the last batch of a piece.
+/// Returns the offset after the last batch in a buffer.
 fn end_of(piece: &Bytes) -> Option<Offset> {
     let (mut rest, mut end) = (&piece[..], None);
     while let Some(header) = rest.first_chunk::<BATCH_HEADER_LEN>() {

@@ -1,21 +1,22 @@
-//! Heartbeat: a member says that it lives, and hears whether it has to join again.
+//! Heartbeat handling: renews a member's session and reports whether the member must rejoin.
 
 use tidelog_types::ErrorCode;
 
 use super::check_group_id;
-use crate::group::change::Change;
+use crate::group::volatile_change::GroupChange;
 use crate::group::{Group, GroupState};
 use crate::request::{Heartbeat, Now};
 
-/// What a member is told, and what it changes. The most frequent request of all: nothing is copied.
+/// Returns a heartbeat's error code and session renewal. This is the most frequent request, so it
+/// does not copy the group.
 pub(crate) fn heartbeat(
     group: Option<&Group>,
     request: &Heartbeat,
     now: Now,
-) -> (ErrorCode, Option<Change>) {
+) -> (ErrorCode, Option<GroupChange>) {
     match check(group, request) {
         Err(error) => (error, None),
-        Ok(group) => (told(group.state), group.renewal(&request.member_id, now)),
+        Ok(group) => (error_code_for(group.state), group.renewal(&request.member_id, now)),
     }
 }
 
@@ -29,7 +30,7 @@ fn check<'a>(group: Option<&'a Group>, request: &Heartbeat) -> Result<&'a Group,
     Ok(group)
 }
 
-fn told(state: GroupState) -> ErrorCode {
+fn error_code_for(state: GroupState) -> ErrorCode {
     match state {
         GroupState::Empty => ErrorCode::UnknownMemberId,
         GroupState::PreparingRebalance { .. } => ErrorCode::RebalanceInProgress,

@@ -7,26 +7,26 @@ use tidelog_types::{ErrorCode, Uuid};
 
 use super::check_group_id;
 use crate::group::GroupState;
-use crate::group::change::{Change, Rejoined};
-use crate::group::draft::Draft;
 use crate::group::member::{Member, protocols_of};
+use crate::group::plan_builder::PlanBuilder;
+use crate::group::volatile_change::{GroupChange, Rejoined};
 use crate::record::STRING_BYTES_MAX;
-use crate::request::{GroupResponse, JoinGroup, Joined, RequestId};
+use crate::request::{GroupResponse, JoinGroup, JoinGroupResult, RequestId};
 use crate::settings::GroupSettings;
 use crate::shard::RebalanceCause;
 
-/// How long a member may wait for its first generation before we take its client for gone.
+/// The time for which a new member may wait for its first generation before it is removed.
 const NEW_MEMBER_JOIN_TIMEOUT: Duration = Duration::from_secs(300);
-/// Clients that were told their id and have not joined yet, in one group.
-pub(crate) const RESERVED_IDS_MAX: usize = 10_000;
-/// Protocols that one member can do.
+/// The maximum number of pending member ids per group.
+pub(crate) const PENDING_MEMBERS_MAX: usize = 10_000;
+/// The maximum number of protocols per member.
 pub(crate) const PROTOCOLS_MAX: usize = 100;
-/// Bytes of a member id that tell whose it is; the rest is random.
+/// The maximum size of a member id's client id or instance id prefix. The rest is random.
 const MEMBER_ID_NAME_BYTES_MAX: usize = 255;
 
-/// What a client is told that does not get in.
-pub(crate) fn refused_join(error_code: ErrorCode, member_id: &str) -> Joined {
-    Joined {
+/// Builds a JoinGroup error response.
+pub(crate) fn join_error(error_code: ErrorCode, member_id: &str) -> JoinGroupResult {
+    JoinGroupResult {
         error_code,
         generation_id: -1,
         protocol_type: None,
@@ -38,7 +38,7 @@ pub(crate) fn refused_join(error_code: ErrorCode, member_id: &str) -> Joined {
     }
 }
 
-/// What can be said against a request without looking at its group.
+/// Runs the JoinGroup checks that do not depend on the group's state.
 pub(crate) fn check_join(settings: &GroupSettings, request: &JoinGroup) -> Result<(), ErrorCode> {
     check_group_id(&request.group_id)?;
     let allowed = settings.session_timeout_min..=settings.session_timeout_max;
@@ -59,29 +59,30 @@ pub(crate) fn check_join(settings: &GroupSettings, request: &JoinGroup) -> Resul
     Ok(())
 }
 
-impl Draft<'_> {
-    /// Plans a JoinGroup that [`check_join`] has nothing against.
+impl PlanBuilder<'_> {
+    /// Plans a JoinGroup that has passed [`check_join`].
     pub(crate) fn join(&mut self, id: RequestId, request: &JoinGroup) {
-        if !self.has_room_for(&request.member_id) {
-            self.refuse_join(id, ErrorCode::GroupMaxSizeReached, "");
-            self.drop_for_room(&request.member_id);
-        } else if !self.can_do(request) {
-            self.refuse_join(id, ErrorCode::InconsistentGroupProtocol, &request.member_id);
+        if !self.has_capacity_for(&request.member_id) {
+            self.reject_join(id, ErrorCode::GroupMaxSizeReached, "");
+            self.remove_excess_member(&request.member_id);
+        } else if !self.supports_protocols(request) {
+            self.reject_join(id, ErrorCode::InconsistentGroupProtocol, &request.member_id);
         } else if request.member_id.is_empty() {
             self.join_unknown(id, request);
-        } else if self.group.reserved.contains_key(request.member_id.as_str()) {
-            self.join_reserved(id, request);
+        } else if self.group.pending_members.contains_key(request.member_id.as_str()) {
+            self.join_pending_member(id, request);
         } else {
             self.join_again(id, request);
         }
     }
 
-    fn refuse_join(&mut self, id: RequestId, error: ErrorCode, member_id: &str) {
-        self.reply(id, GroupResponse::Join(refused_join(error, member_id)));
+    fn reject_join(&mut self, id: RequestId, error: ErrorCode, member_id: &str) {
+        self.reply(id, GroupResponse::Join(join_error(error, member_id)));
     }
 
-    /// While members join, it counts who has: the last to come of too many is left out.
-    fn has_room_for(&self, member_id: &str) -> bool {
+    /// Returns whether the size limit admits this member. During a rebalance only members that have
+    /// rejoined count, so the last to arrive are rejected.
+    fn has_capacity_for(&self, member_id: &str) -> bool {
         let member = self.group.members.get(member_id);
         let size_max = self.settings.group_size_max;
         match self.group.state {
@@ -96,18 +97,18 @@ impl Draft<'_> {
         }
     }
 
-    fn drop_for_room(&mut self, member_id: &str) {
-        if let Some((member_id, _)) = self.group.reserved.get_key_value(member_id) {
-            self.change(Change::IdTakenBack { member_id: member_id.clone() });
+    fn remove_excess_member(&mut self, member_id: &str) {
+        if let Some((member_id, _)) = self.group.pending_members.get_key_value(member_id) {
+            self.change(GroupChange::PendingMemberRemoved { member_id: member_id.clone() });
         } else if let Some((member_id, _)) = self.group.members.get_key_value(member_id) {
-            self.change(Change::Removed { member_id: member_id.clone() });
+            self.change(GroupChange::Removed { member_id: member_id.clone() });
         }
-        self.complete_join_if_all_are_there();
+        self.maybe_complete_join();
     }
 
-    fn can_do(&self, request: &JoinGroup) -> bool {
+    fn supports_protocols(&self, request: &JoinGroup) -> bool {
         let names = request.protocols.iter().map(|(name, _)| name.as_str());
-        self.group.can_do(&request.protocol_type, names)
+        self.group.supports_protocols(&request.protocol_type, names)
     }
 
     fn join_unknown(&mut self, id: RequestId, request: &JoinGroup) {
@@ -116,26 +117,26 @@ impl Draft<'_> {
         if let Some(member_id) = known {
             self.replace_static_member(id, request, &member_id);
         } else if request.requires_known_member_id && instance_id.is_none() {
-            self.reserve_id(id, request);
+            self.issue_member_id(id, request);
         } else {
             self.add_member(id, request, new_member_id(request));
         }
     }
 
-    fn reserve_id(&mut self, id: RequestId, request: &JoinGroup) {
-        if self.group.reserved.len() >= RESERVED_IDS_MAX {
-            return self.refuse_join(id, ErrorCode::GroupMaxSizeReached, "");
+    fn issue_member_id(&mut self, id: RequestId, request: &JoinGroup) {
+        if self.group.pending_members.len() >= PENDING_MEMBERS_MAX {
+            return self.reject_join(id, ErrorCode::GroupMaxSizeReached, "");
         }
         let member_id = new_member_id(request);
         let until = self.after(request.session_timeout);
-        self.refuse_join(id, ErrorCode::MemberIdRequired, &member_id);
-        self.change(Change::IdGiven { member_id, until });
+        self.reject_join(id, ErrorCode::MemberIdRequired, &member_id);
+        self.change(GroupChange::PendingMemberAdded { member_id, until });
     }
 
-    /// An id is reserved for a client without an instance id, so one that has it is another.
-    fn join_reserved(&mut self, id: RequestId, request: &JoinGroup) {
+    /// Adds a pending member. Only dynamic members are pending, so an instance id is rejected.
+    fn join_pending_member(&mut self, id: RequestId, request: &JoinGroup) {
         if request.group_instance_id.is_some() {
-            return self.refuse_join(id, ErrorCode::UnknownMemberId, &request.member_id);
+            return self.reject_join(id, ErrorCode::UnknownMemberId, &request.member_id);
         }
         self.add_member(id, request, request.member_id.as_str().into());
     }
@@ -144,43 +145,44 @@ impl Draft<'_> {
         let deadline = self.after(NEW_MEMBER_JOIN_TIMEOUT);
         let member = Arc::new(Member::joining(member_id, request, id, deadline));
         let protocol_type = request.protocol_type.as_str().into();
-        self.change(Change::Joined { member, protocol_type });
+        self.change(GroupChange::Joined { member, protocol_type });
         self.rebalance_or_complete(RebalanceCause::MemberJoined);
     }
 
     fn join_again(&mut self, id: RequestId, request: &JoinGroup) {
         let instance_id = request.group_instance_id.as_deref();
         if let Err(error) = self.group.check_member(&request.member_id, instance_id) {
-            return self.refuse_join(id, error, &request.member_id);
+            return self.reject_join(id, error, &request.member_id);
         }
         let member = self.group.members.get(request.member_id.as_str()).expect("checked above");
-        let must_agree = match self.group.state {
+        let needs_rebalance = match self.group.state {
             GroupState::Empty | GroupState::PreparingRebalance { .. } => true,
-            GroupState::CompletingRebalance => !member.says_the_same(request),
-            // A leader joins when what it assigns has changed, not what it said.
+            GroupState::CompletingRebalance => !member.matches_protocols(request),
+            // The leader rejoins to reassign (say, after a topic change) even with unchanged
+            // metadata.
             GroupState::Stable => {
-                self.group.is_led_by(&request.member_id) || !member.says_the_same(request)
+                self.group.is_led_by(&request.member_id) || !member.matches_protocols(request)
             }
         };
-        if !must_agree {
-            let joined = self.group.joined(&request.member_id);
+        if !needs_rebalance {
+            let joined = self.group.join_result(&request.member_id);
             return self.reply(id, GroupResponse::Join(joined));
         }
-        self.answer_superseded_join(&request.member_id);
+        self.fail_superseded_join(&request.member_id);
         self.update_member(request.member_id.as_str().into(), request, Some(id));
         self.rebalance_or_complete(RebalanceCause::MemberRejoined);
     }
 
-    /// A client that asks again does not listen to its first request any more.
-    fn answer_superseded_join(&mut self, member_id: &str) {
+    /// Fails a member's earlier pending JoinGroup, which the client abandoned when it retried.
+    fn fail_superseded_join(&mut self, member_id: &str) {
         let waiting = self.group.members.get(member_id).and_then(|member| member.join);
         if let Some(id) = waiting {
-            self.refuse_join(id, ErrorCode::RebalanceInProgress, member_id);
+            self.reject_join(id, ErrorCode::RebalanceInProgress, member_id);
         }
     }
 
     fn update_member(&mut self, member_id: Arc<str>, request: &JoinGroup, join: Option<RequestId>) {
-        self.change(Change::Rejoined(Rejoined {
+        self.change(GroupChange::Rejoined(Rejoined {
             member_id,
             protocols: protocols_of(request),
             session_timeout: request.session_timeout,
@@ -189,18 +191,18 @@ impl Draft<'_> {
         }));
     }
 
-    /// A static member was started again. Its old self is fenced; it takes over the place, and in
-    /// a stable group the assignment, without a rebalance (KIP-345).
+    /// Handles the restart of a static member. The old member id is fenced and the new one replaces
+    /// it. In a stable group, it keeps the assignment without a rebalance (KIP-345).
     fn replace_static_member(&mut self, id: RequestId, request: &JoinGroup, old: &Arc<str>) {
         self.fence_waiting(old);
         let new = new_member_id(request);
         let old_leader = self.group.leader.clone();
         let until = self.after(request.session_timeout);
         let (member_id, by) = (old.clone(), new.clone());
-        self.change(Change::Replaced { member_id, by, until });
+        self.change(GroupChange::Replaced { member_id, by, until });
         if self.group.state != GroupState::Stable {
             self.update_member(new, request, Some(id));
-            return self.agree_on_replaced();
+            return self.rebalance_after_replacement();
         }
         self.update_member(new.clone(), request, None);
         let state_ms = self.group.state_ms;
@@ -208,7 +210,7 @@ impl Draft<'_> {
         if self.group.protocol_name == Some(self.group.most_voted_protocol())
             && value.encoded_len() <= self.settings.group_record_bytes_max
         {
-            let joined = self.took_over(request, &new, old_leader.as_deref());
+            let joined = self.replacement_join_result(request, &new, old_leader.as_deref());
             self.reply(id, GroupResponse::Join(joined));
             self.record(Some(value));
         } else {
@@ -221,27 +223,34 @@ impl Draft<'_> {
         let member = self.group.members.get(member_id).expect("an instance id has a member");
         let (join, sync) = (member.join, member.sync);
         if let Some(id) = join {
-            self.refuse_join(id, ErrorCode::FencedInstanceId, member_id);
+            self.reject_join(id, ErrorCode::FencedInstanceId, member_id);
         }
         if let Some(id) = sync {
-            let refused = super::refused_sync(ErrorCode::FencedInstanceId);
-            self.reply(id, GroupResponse::Sync(refused));
+            let response = super::sync_error(ErrorCode::FencedInstanceId);
+            self.reply(id, GroupResponse::Sync(response));
         }
     }
 
-    /// The leader may be assigning to the old id right now: then all has to begin again.
-    fn agree_on_replaced(&mut self) {
+    /// Continues after a static member was replaced in mid-rebalance. If the leader may already be
+    /// assigning to the old member id, the rebalance restarts.
+    fn rebalance_after_replacement(&mut self) {
         if self.group.state == GroupState::CompletingRebalance {
             self.begin_rebalance(RebalanceCause::StaticMemberReplaced);
         } else {
-            self.complete_join_if_all_are_there();
+            self.maybe_complete_join();
         }
     }
 
-    /// The group goes on as it is, under a new member id. A leader that does not understand that
-    /// there is nothing to assign is not told that it leads.
-    fn took_over(&self, request: &JoinGroup, member_id: &str, old_leader: Option<&str>) -> Joined {
-        let mut joined = self.group.joined(member_id);
+    /// Builds the JoinGroup response for a static member replaced without a rebalance. A leader
+    /// that does not support `skip_assignment` is given the old leader id, so that it does not
+    /// assign.
+    fn replacement_join_result(
+        &self,
+        request: &JoinGroup,
+        member_id: &str,
+        old_leader: Option<&str>,
+    ) -> JoinGroupResult {
+        let mut joined = self.group.join_result(member_id);
         if request.supports_skipping_assignment {
             joined.skip_assignment = self.group.is_led_by(member_id);
         } else {
@@ -252,15 +261,15 @@ impl Draft<'_> {
     }
 }
 
-/// Who it is, as far as its client tells, and something that no other member has.
+/// Generates a member id from the instance id or client id, followed by a random UUID.
 fn new_member_id(request: &JoinGroup) -> Arc<str> {
     let name = request.group_instance_id.as_deref().unwrap_or(&request.client_id);
     let name = &name[..name.floor_char_boundary(MEMBER_ID_NAME_BYTES_MAX)];
-    format!("{name}-{}", in_groups(request.new_member)).into()
+    format!("{name}-{}", format_uuid(request.new_member)).into()
 }
 
-/// As Java writes a UUID.
-fn in_groups(uuid: Uuid) -> String {
+/// Formats a UUID like Java's `UUID.toString`.
+fn format_uuid(uuid: Uuid) -> String {
     let number = u128::from_be_bytes(uuid.0);
     let group = |shift: u32, digits: u32| (number >> shift) & ((1 << (4 * digits)) - 1);
     format!(

@@ -1,27 +1,27 @@
-//! How members of a classic group come, agree on who does what, and go.
+//! The classic group membership protocol: JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
 
-mod due;
 mod heartbeat;
 mod join;
 mod leave;
 mod rebalance;
 mod sync;
+mod timeouts;
 
 use tidelog_types::ErrorCode;
 
 use super::Group;
-use super::change::Change;
+use super::volatile_change::GroupChange;
 use crate::record::STRING_BYTES_MAX;
 use crate::request::Now;
 
 pub(crate) use heartbeat::heartbeat;
 #[cfg(test)]
-pub(crate) use join::{PROTOCOLS_MAX, RESERVED_IDS_MAX};
-pub(crate) use join::{check_join, refused_join};
-pub(crate) use leave::left_nothing;
-pub(crate) use sync::refused_sync;
+pub(crate) use join::{PENDING_MEMBERS_MAX, PROTOCOLS_MAX};
+pub(crate) use join::{check_join, join_error};
+pub(crate) use leave::leave_unknown_group;
+pub(crate) use sync::sync_error;
 
-/// Whether a group can have this id.
+/// Rejects a group id that is empty or too long for a record.
 pub(crate) fn check_group_id(group_id: &str) -> Result<(), ErrorCode> {
     if group_id.is_empty() || group_id.len() > STRING_BYTES_MAX {
         return Err(ErrorCode::InvalidGroupId);
@@ -30,7 +30,8 @@ pub(crate) fn check_group_id(group_id: &str) -> Result<(), ErrorCode> {
 }
 
 impl Group {
-    /// Whether a client is who it says. An instance id has one owner at a time (KIP-345).
+    /// Checks that a member exists and is not fenced. An instance id has one member at a time
+    /// (KIP-345).
     pub(crate) fn check_member(
         &self,
         member_id: &str,
@@ -49,14 +50,14 @@ impl Group {
         Ok(())
     }
 
-    /// What it means to have heard of a member; nothing while one of its requests waits, which is
-    /// a sign of life that lasts.
-    pub(crate) fn renewal(&self, member_id: &str, now: Now) -> Option<Change> {
+    /// Returns the change that extends a member's session. Returns `None` while the member has a
+    /// pending JoinGroup or SyncGroup, which keeps it alive anyway.
+    pub(crate) fn renewal(&self, member_id: &str, now: Now) -> Option<GroupChange> {
         let member = self.members.get(member_id)?;
         if member.join.is_some() || member.sync.is_some() {
             return None;
         }
         let until = now.elapsed + member.session_timeout;
-        Some(Change::SessionRenewed { member_id: member.member_id.clone(), until })
+        Some(GroupChange::SessionRenewed { member_id: member.member_id.clone(), until })
     }
 }

@@ -1,4 +1,4 @@
-//! From one generation to the next: when it begins, who is in it, who leads it.
+//! Rebalances: starting one, completing the join phase, and choosing the next generation's leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,76 +6,78 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidelog_types::ErrorCode;
 
-use super::refused_sync;
-use crate::group::change::{Change, Generation};
-use crate::group::draft::Draft;
+use super::sync_error;
 use crate::group::member::Member;
-use crate::group::{Group, GroupState, Initial};
+use crate::group::plan_builder::PlanBuilder;
+use crate::group::volatile_change::{Generation, GroupChange};
+use crate::group::{Group, GroupState, InitialDelay};
 use crate::record::GroupMetadataValue;
-use crate::request::{GroupResponse, Joined, JoinedMember, RequestId};
+use crate::request::{GroupResponse, JoinGroupResult, JoinedMember, RequestId};
 use crate::shard::RebalanceCause;
 
-/// How soon a rebalance that nobody joined is looked at again, at the earliest: members may be
-/// willing to wait for no time at all.
-const NOBODY_JOINED_DELAY: Duration = Duration::from_secs(1);
+/// The minimum extension of a rebalance that no member has joined. It prevents a busy loop when the
+/// members' rebalance timeout is zero.
+const REBALANCE_EXTENSION_MIN: Duration = Duration::from_secs(1);
 
-impl Draft<'_> {
-    /// Something of the group has changed that all members have to agree on.
+impl PlanBuilder<'_> {
+    /// Starts a rebalance after a membership change, or tries to complete the one in progress.
     pub(crate) fn rebalance_or_complete(&mut self, cause: RebalanceCause) {
         if self.group.is_preparing() {
-            self.complete_join_if_all_are_there();
+            self.maybe_complete_join();
         } else {
             self.begin_rebalance(cause);
         }
     }
 
-    /// Sends everybody back to join. A group that was empty first waits for whoever else comes.
+    /// Starts a rebalance, so all members must rejoin. An empty group first waits the initial delay
+    /// for more members.
     pub(crate) fn begin_rebalance(&mut self, cause: RebalanceCause) {
         self.note_rebalance(cause);
         if self.group.state == GroupState::CompletingRebalance {
-            self.refuse_syncs(ErrorCode::RebalanceInProgress);
+            self.fail_pending_syncs(ErrorCode::RebalanceInProgress);
         }
         let timeout = self.group.rebalance_timeout();
         let initial = (self.group.state == GroupState::Empty).then(|| self.initial_delay(timeout));
         let deadline = self.after(initial.map_or(timeout, |initial| initial.delay));
-        self.change(Change::RebalanceBegan { at_ms: self.now.wall_ms, deadline, initial });
-        self.complete_join_if_all_are_there();
+        self.change(GroupChange::RebalanceBegan { at_ms: self.now.wall_ms, deadline, initial });
+        self.maybe_complete_join();
     }
 
-    /// Ends the wait for members, unless it is the first one, which lasts its time.
-    pub(crate) fn complete_join_if_all_are_there(&mut self) {
+    /// Completes the join phase if all members have joined. An initial delay always runs to its
+    /// end.
+    pub(crate) fn maybe_complete_join(&mut self) {
         let is_waiting = self.group.state == GroupState::PreparingRebalance { initial: None };
-        if is_waiting && self.group.has_everyone_joined() {
+        if is_waiting && self.group.has_all_members_joined() {
             self.complete_join();
         }
     }
 
-    /// Begins the next generation with those who have joined. Members that have not are removed,
-    /// but for static ones, which may come back.
+    /// Starts the next generation with the members that have joined. Dynamic members that have not
+    /// are removed. Static members stay, because they may return.
     pub(crate) fn complete_join(&mut self) {
         assert!(self.group.is_preparing(), "joins are completed while members join");
         self.remove_absent_members();
         if self.group.members.is_empty() {
             self.record_empty();
         } else if self.group.joins_waiting() == 0 {
-            let deadline = self.after(self.group.rebalance_timeout().max(NOBODY_JOINED_DELAY));
-            self.change(Change::RebalanceExtended { deadline, initial: None });
+            let deadline = self.after(self.group.rebalance_timeout().max(REBALANCE_EXTENSION_MIN));
+            self.change(GroupChange::RebalanceExtended { deadline, initial: None });
         } else {
             self.begin_generation();
         }
     }
 
-    /// Answers all members that wait for their assignment with an error.
-    pub(crate) fn refuse_syncs(&mut self, error: ErrorCode) {
+    /// Fails all pending SyncGroup requests with `error`.
+    pub(crate) fn fail_pending_syncs(&mut self, error: ErrorCode) {
         for (_, id) in self.group.waiting_to_sync() {
-            self.reply(id, GroupResponse::Sync(refused_sync(error)));
+            self.reply(id, GroupResponse::Sync(sync_error(error)));
         }
-        self.change(Change::SyncsAnswered { at: self.now.elapsed });
+        self.change(GroupChange::SyncsCompleted { at: self.now.elapsed });
     }
 
-    fn initial_delay(&self, timeout: Duration) -> Initial {
+    fn initial_delay(&self, timeout: Duration) -> InitialDelay {
         let delay = self.settings.initial_rebalance_delay;
-        Initial { delay, remaining: timeout.saturating_sub(delay), someone_joined: false }
+        InitialDelay { delay, remaining: timeout.saturating_sub(delay), new_member_added: false }
     }
 
     fn remove_absent_members(&mut self) {
@@ -83,7 +85,7 @@ impl Draft<'_> {
             |member: &&Arc<Member>| member.join.is_none() && member.group_instance_id.is_none();
         let absent = self.group.members.values().filter(is_absent);
         for member_id in absent.map(|member| member.member_id.clone()).collect::<Vec<_>>() {
-            self.change(Change::Removed { member_id });
+            self.change(GroupChange::Removed { member_id });
         }
     }
 
@@ -102,7 +104,7 @@ impl Draft<'_> {
     fn begin_generation(&mut self) {
         let waiting = self.group.waiting_to_join();
         let timeout = self.group.rebalance_timeout();
-        self.change(Change::GenerationBegan(Generation {
+        self.change(GroupChange::GenerationBegan(Generation {
             generation_id: self.group.next_generation_id(),
             protocol_name: self.group.most_voted_protocol(),
             leader: self.group.next_leader(),
@@ -111,17 +113,18 @@ impl Draft<'_> {
             deadline: self.after(timeout),
         }));
         for (member_id, id) in waiting {
-            let joined = self.group.joined(&member_id);
+            let joined = self.group.join_result(&member_id);
             self.reply(id, GroupResponse::Join(joined));
         }
     }
 }
 
 impl Group {
-    /// What a member of this generation is told; the leader also who else there is.
-    pub(crate) fn joined(&self, member_id: &str) -> Joined {
+    /// Builds a member's JoinGroup response for this generation. Only the leader gets the member
+    /// list.
+    pub(crate) fn join_result(&self, member_id: &str) -> JoinGroupResult {
         let leads = self.is_led_by(member_id);
-        Joined {
+        JoinGroupResult {
             error_code: ErrorCode::None,
             generation_id: self.generation_id,
             protocol_type: self.protocol_type.as_deref().map(str::to_owned),
@@ -133,7 +136,7 @@ impl Group {
         }
     }
 
-    /// The group as a record, with the assignments of its generation.
+    /// Builds the group's metadata record with the given assignments.
     pub(crate) fn to_record(
         &self,
         assignment_of: impl Fn(&Member) -> Bytes,
@@ -166,13 +169,13 @@ impl Group {
         members.filter_map(|member| Some((member.member_id.clone(), member.join?))).collect()
     }
 
-    /// Members that asked for their assignment before there was one, and their requests.
+    /// Returns the members with a pending SyncGroup, and their request ids.
     pub(crate) fn waiting_to_sync(&self) -> Vec<(Arc<str>, RequestId)> {
         let members = self.members.values();
         members.filter_map(|member| Some((member.member_id.clone(), member.sync?))).collect()
     }
 
-    /// The leader stays as long as it joins.
+    /// Chooses the next leader: the current one if it has rejoined, otherwise any member that has.
     fn next_leader(&self) -> Arc<str> {
         let joins = |member: &&Arc<Member>| member.join.is_some();
         let present = self.leader.as_ref().and_then(|leader| self.members.get(leader));
@@ -180,7 +183,7 @@ impl Group {
         leader.expect("a generation begins with somebody who has joined").member_id.clone()
     }
 
-    /// A group outlives its numbers only in theory; then they begin anew.
+    /// Returns the next generation id. It wraps to 0 on overflow, which is only theoretical.
     fn next_generation_id(&self) -> i32 {
         self.generation_id.checked_add(1).unwrap_or(0)
     }

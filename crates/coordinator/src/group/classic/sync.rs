@@ -1,4 +1,4 @@
-//! SyncGroup: the leader says who does what, and everybody asks.
+//! SyncGroup: the leader submits the assignment, and each member receives its part.
 
 use std::collections::BTreeMap;
 
@@ -6,26 +6,31 @@ use bytes::Bytes;
 use tidelog_types::ErrorCode;
 
 use super::check_group_id;
-use crate::group::change::Change;
-use crate::group::draft::Draft;
 use crate::group::member::Member;
+use crate::group::plan_builder::PlanBuilder;
+use crate::group::volatile_change::GroupChange;
 use crate::group::{Group, GroupState};
-use crate::request::{GroupResponse, RequestId, SyncGroup, Synced};
+use crate::request::{GroupResponse, RequestId, SyncGroup, SyncGroupResult};
 use crate::shard::RebalanceCause;
 
-/// What a member is told that gets no assignment.
-pub(crate) fn refused_sync(error_code: ErrorCode) -> Synced {
-    Synced { error_code, protocol_type: None, protocol_name: None, assignment: Bytes::new() }
+/// Builds a SyncGroup error response.
+pub(crate) fn sync_error(error_code: ErrorCode) -> SyncGroupResult {
+    SyncGroupResult {
+        error_code,
+        protocol_type: None,
+        protocol_name: None,
+        assignment: Bytes::new(),
+    }
 }
 
-impl Draft<'_> {
+impl PlanBuilder<'_> {
     /// Plans a SyncGroup.
     pub(crate) fn sync(&mut self, id: RequestId, request: &SyncGroup) {
         if let Err(error) = self.group.check_sync(request) {
-            return self.reply(id, GroupResponse::Sync(refused_sync(error)));
+            return self.reply(id, GroupResponse::Sync(sync_error(error)));
         }
         if self.group.state == GroupState::Stable {
-            return self.tell_assignment(id, request);
+            return self.send_assignment(id, request);
         }
         self.await_assignment(id, request);
         if self.group.is_led_by(&request.member_id) {
@@ -33,13 +38,13 @@ impl Draft<'_> {
         }
     }
 
-    fn tell_assignment(&mut self, id: RequestId, request: &SyncGroup) {
+    fn send_assignment(&mut self, id: RequestId, request: &SyncGroup) {
         let member = self.group.members.get(request.member_id.as_str()).expect("checked before");
         let (member_id, has_synced) = (member.member_id.clone(), member.has_synced);
-        let synced = self.group.synced(member);
+        let synced = self.group.sync_result(member);
         self.reply(id, GroupResponse::Sync(synced));
         if !has_synced {
-            self.change(Change::Synced { member_id });
+            self.change(GroupChange::Synced { member_id });
         }
     }
 
@@ -47,33 +52,37 @@ impl Draft<'_> {
         let member = self.group.members.get(request.member_id.as_str()).expect("checked before");
         let (member_id, superseded) = (member.member_id.clone(), member.sync);
         if let Some(superseded) = superseded {
-            let refused = refused_sync(ErrorCode::RebalanceInProgress);
-            self.reply(superseded, GroupResponse::Sync(refused));
+            let response = sync_error(ErrorCode::RebalanceInProgress);
+            self.reply(superseded, GroupResponse::Sync(response));
         }
-        self.change(Change::SyncAwaited { member_id, sync: id });
+        self.change(GroupChange::SyncAwaited { member_id, sync: id });
     }
 
-    /// The leader has spoken: what it said is recorded, and told to all that wait.
+    /// Records the leader's assignment and responds to all pending SyncGroup requests.
     fn assign(&mut self, request: &SyncGroup) {
-        let said = request.assignments.iter().map(|(member_id, said)| (member_id.as_str(), said));
-        let said: BTreeMap<&str, &Bytes> = said.collect();
-        // A copy: the request's frame can go.
+        let assignments = request
+            .assignments
+            .iter()
+            .map(|(member_id, assignments)| (member_id.as_str(), assignments));
+        let assignments: BTreeMap<&str, &Bytes> = assignments.collect();
+        // Copy the bytes so that the request frame can be freed.
         let assignment_of = |member: &Member| {
-            said.get(&*member.member_id)
-                .map(|said| Bytes::copy_from_slice(said))
+            assignments
+                .get(&*member.member_id)
+                .map(|assignments| Bytes::copy_from_slice(assignments))
                 .unwrap_or_default()
         };
         let value = self.group.to_record(assignment_of, Some(self.now.wall_ms));
         if value.encoded_len() > self.settings.group_record_bytes_max {
-            self.refuse_syncs(ErrorCode::UnknownServerError);
+            self.fail_pending_syncs(ErrorCode::UnknownServerError);
             return self.begin_rebalance(RebalanceCause::AssignmentTooLarge);
         }
         self.record(Some(value));
         for (member_id, id) in self.group.waiting_to_sync() {
-            let synced = self.group.synced(&self.group.members[&member_id]);
+            let synced = self.group.sync_result(&self.group.members[&member_id]);
             self.reply(id, GroupResponse::Sync(synced));
         }
-        self.change(Change::SyncsAnswered { at: self.now.elapsed });
+        self.change(GroupChange::SyncsCompleted { at: self.now.elapsed });
     }
 }
 
@@ -84,8 +93,10 @@ impl Group {
         if request.generation_id != self.generation_id {
             return Err(ErrorCode::IllegalGeneration);
         }
-        let differs = |believed: &Option<String>, ours: Option<&str>| {
-            believed.as_deref().is_some_and(|believed| ours.is_some_and(|ours| ours != believed))
+        let differs = |requested: &Option<String>, actual: Option<&str>| {
+            requested
+                .as_deref()
+                .is_some_and(|requested| actual.is_some_and(|actual| actual != requested))
         };
         if differs(&request.protocol_type, self.protocol_type.as_deref())
             || differs(&request.protocol_name, self.protocol_name.as_deref())
@@ -99,8 +110,8 @@ impl Group {
         }
     }
 
-    fn synced(&self, member: &Member) -> Synced {
-        Synced {
+    fn sync_result(&self, member: &Member) -> SyncGroupResult {
+        SyncGroupResult {
             error_code: ErrorCode::None,
             protocol_type: self.protocol_type.as_deref().map(str::to_owned),
             protocol_name: self.protocol_name.as_deref().map(str::to_owned),

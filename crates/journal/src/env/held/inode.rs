@@ -1,4 +1,5 @@
-//! One file: what is on the disk, and what this process wrote over it and did not sync.
+//! One file of the held file system: its synced contents, overlaid with this process's unsynced
+//! writes.
 
 use std::{
     collections::BTreeMap,
@@ -8,26 +9,26 @@ use std::{
 };
 
 use crate::env::{
-    Caching, File, FileSystem as _, Open,
+    Caching, File, FileSystem as _, OpenMode,
     mem::pages::{PAGE, Pages, parts},
     read_exact_at,
     std::StdFileSystem,
     write_all_at,
 };
 
-/// Where synced bytes lie.
+/// The location of a file's synced bytes.
 #[derive(Debug)]
 enum Base {
-    /// In a file of the operating system.
+    /// In a real file on disk.
     Disk(Arc<dyn File>),
-    /// Nowhere that outlives the process: no directory that names the file was synced yet.
+    /// Only in memory, because no directory entry of the file has been synced yet.
     Nameless(Pages),
 }
 
 #[derive(Debug)]
 pub(super) struct Inode {
     base: Base,
-    /// Bytes of the base that still count.
+    /// The length of the base that is still valid after unsynced truncations.
     base_len: u64,
     len: u64,
     held: BTreeMap<u64, Box<[u8; PAGE]>>,
@@ -40,7 +41,7 @@ impl Inode {
     }
 
     pub(super) fn open(path: &Path) -> io::Result<Inode> {
-        let file = StdFileSystem.open(path, Open::Write, Caching::Buffered)?;
+        let file = StdFileSystem.open(path, OpenMode::Write, Caching::Buffered)?;
         let len = file.len()?;
         Ok(Inode { base: Base::Disk(file), base_len: len, len, held: BTreeMap::new() })
     }
@@ -49,19 +50,19 @@ impl Inode {
         self.len
     }
 
-    /// Whether the disk has it under several names.
-    pub(super) fn has_other_names(&self) -> bool {
-        matches!(&self.base, Base::Disk(file) if file.has_other_names())
+    /// Returns whether the real file has several hard links.
+    pub(super) fn has_other_links(&self) -> bool {
+        matches!(&self.base, Base::Disk(file) if file.has_other_links())
     }
 
-    /// Whether the disk has all of it.
+    /// Returns whether the file is entirely on disk.
     pub(super) fn is_clean(&self) -> bool {
         self.held.is_empty() && self.base_len == self.len && matches!(self.base, Base::Disk(_))
     }
 
     pub(super) fn read(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let there = self.len.saturating_sub(position).min(buffer.len() as u64) as usize;
-        for (page, within, part) in parts(position, there) {
+        let available = self.len.saturating_sub(position).min(buffer.len() as u64) as usize;
+        for (page, within, part) in parts(position, available) {
             match self.held.get(&page) {
                 Some(bytes) => buffer[part].copy_from_slice(&bytes[within]),
                 None => {
@@ -69,7 +70,7 @@ impl Inode {
                 }
             }
         }
-        Ok(there)
+        Ok(available)
     }
 
     pub(super) fn write(&mut self, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
@@ -102,7 +103,7 @@ impl Inode {
         self.len = len;
     }
 
-    /// Puts everything held on the disk, as far as the file has a place there.
+    /// Writes the held pages to the base: the real file if there is one, otherwise memory.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         let held = std::mem::take(&mut self.held);
         match &mut self.base {
@@ -126,10 +127,10 @@ impl Inode {
         Ok(())
     }
 
-    /// Gives a file without a place on the disk one: what was synced goes there.
-    pub(super) fn settle(&mut self, path: &Path) -> io::Result<()> {
+    /// Creates the real file at `path` for an in-memory file, with its synced contents.
+    pub(super) fn materialize(&mut self, path: &Path) -> io::Result<()> {
         let Base::Nameless(pages) = &self.base else { return Ok(()) };
-        let file = StdFileSystem.open(path, Open::CreateOrOpen, Caching::Buffered)?;
+        let file = StdFileSystem.open(path, OpenMode::CreateOrOpen, Caching::Buffered)?;
         file.set_len(0)?;
         let mut bytes = [0; PAGE];
         for page in pages.numbers() {
@@ -142,16 +143,16 @@ impl Inode {
         Ok(())
     }
 
-    /// Zeros behind the base's end.
+    /// Reads from the base, with zeros past its end.
     fn read_base(&self, position: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let there = self.base_len.saturating_sub(position).min(buffer.len() as u64) as usize;
+        let available = self.base_len.saturating_sub(position).min(buffer.len() as u64) as usize;
         match &self.base {
-            Base::Disk(file) => read_exact_at(&**file, &mut buffer[..there], position)?,
+            Base::Disk(file) => read_exact_at(&**file, &mut buffer[..available], position)?,
             Base::Nameless(pages) => {
-                pages.read(position, &mut buffer[..there]);
+                pages.read(position, &mut buffer[..available]);
             }
         }
-        buffer[there..].fill(0);
+        buffer[available..].fill(0);
         Ok(())
     }
 }

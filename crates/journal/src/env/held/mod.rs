@@ -1,12 +1,12 @@
-//! The operating system's files, but what is not synced lives in this process only: `kill -9` is a
-//! power loss.
+//! A file system over real files that keeps unsynced writes in process memory, so that `kill -9`
+//! acts like a power loss.
 //!
-//! For test builds. Contents and lengths reach the disk with [`File::sync`]; creations, renames
-//! and removals with [`FileSystem::sync_dir`], in their order. Directories themselves are created
-//! and removed at once. One process, one such file system.
+//! For test builds. Contents and lengths reach the disk with [`File::sync`]. Creations, renames and
+//! removals reach it with [`FileSystem::sync_dir`], in order. Directories themselves are created
+//! and removed immediately. Use only one instance per process.
 
-mod hang;
 mod inode;
+mod sync_gate;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,31 +16,31 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use self::{hang::Hang, inode::Inode};
-use super::{Caching, File, FileSystem, Open, std::StdFileSystem};
+use self::{inode::Inode, sync_gate::SyncGate};
+use super::{Caching, File, FileSystem, OpenMode, std::StdFileSystem};
 
 type SharedInode = Arc<Mutex<Inode>>;
 
-/// Holds back what was not synced. Clones are the same.
+/// A file system that holds back unsynced writes in memory. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct HeldFileSystem {
     state: Arc<Mutex<HeldWrites>>,
-    hang: Hang,
+    hang: SyncGate,
 }
 
 #[derive(Debug, Default)]
 struct HeldWrites {
-    /// Files of the operating system that are open or not clean, by their path there.
+    /// The real files that are open or have unsynced changes, by their on-disk path.
     known: BTreeMap<PathBuf, SharedInode>,
-    /// Directories with names that were not synced.
-    dirs: BTreeMap<PathBuf, Pending>,
+    /// The directories with unsynced entries.
+    dirs: BTreeMap<PathBuf, PendingDir>,
 }
 
-/// What happened to a directory's names since its last sync.
+/// The changes to a directory's entries since its last sync.
 #[derive(Debug, Default)]
-struct Pending {
+struct PendingDir {
     changes: Vec<Change>,
-    /// Names that are not as the operating system has them.
+    /// The entries that differ from the real directory. `None` marks a removed one.
     names: BTreeMap<OsString, Option<SharedInode>>,
 }
 
@@ -53,16 +53,16 @@ enum Change {
 }
 
 impl HeldFileSystem {
-    /// Nothing is held yet.
+    /// Creates a file system with no held writes.
     #[must_use]
     pub fn new() -> HeldFileSystem {
         HeldFileSystem::default()
     }
 
-    /// The same, and no sync returns while somebody holds the lock of this file, which must exist.
+    /// Like [`HeldFileSystem::new`], but syncs block while `file`, which must exist, is locked.
     #[must_use]
     pub fn hanging_while_locked(file: PathBuf) -> HeldFileSystem {
-        HeldFileSystem { hang: Hang::while_locked(file), ..HeldFileSystem::default() }
+        HeldFileSystem { hang: SyncGate::while_locked(file), ..HeldFileSystem::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, HeldWrites> {
@@ -71,13 +71,13 @@ impl HeldFileSystem {
 }
 
 impl FileSystem for HeldFileSystem {
-    fn open(&self, path: &Path, open: Open, _caching: Caching) -> io::Result<Arc<dyn File>> {
+    fn open(&self, path: &Path, open: OpenMode, _caching: Caching) -> io::Result<Arc<dyn File>> {
         let mut state = self.state();
         let inode = match (state.find(path)?, open) {
-            (Some(_), Open::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
+            (Some(_), OpenMode::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
             (Some(inode), _) => inode,
-            (None, Open::Read | Open::Write) => return Err(io::ErrorKind::NotFound.into()),
-            (None, Open::CreateNew | Open::CreateOrOpen) => state.create(path)?,
+            (None, OpenMode::Read | OpenMode::Write) => return Err(io::ErrorKind::NotFound.into()),
+            (None, OpenMode::CreateNew | OpenMode::CreateOrOpen) => state.create(path)?,
         };
         Ok(Arc::new(HeldFile { system: self.clone(), inode }))
     }
@@ -109,7 +109,7 @@ impl FileSystem for HeldFileSystem {
         Ok(())
     }
 
-    fn is_one_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
+    fn is_same_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
         let mut state = self.state();
         let [name, other] = [state.find(name)?, state.find(other)?];
         let (name, other) = name.zip(other).ok_or(io::ErrorKind::NotFound)?;
@@ -184,12 +184,13 @@ impl FileSystem for HeldFileSystem {
 }
 
 impl HeldWrites {
-    /// What is held of a name: nothing, its removal, or its file.
+    /// Returns the unsynced state of a path: `None` if unchanged, `Some(None)` if removed, or else
+    /// its file.
     fn held(&self, path: &Path) -> Option<Option<SharedInode>> {
         self.dirs.get(path.parent()?)?.names.get(path.file_name()?).cloned()
     }
 
-    /// How many names a file has, those included that are held.
+    /// Returns the number of hard links to a file, including unsynced ones.
     fn names_of(&self, inode: &SharedInode) -> usize {
         let known = self.known.iter().filter(|(path, _)| self.held(path).is_none());
         let held = self.dirs.values().flat_map(|pending| pending.names.values().flatten());
@@ -208,7 +209,7 @@ impl HeldWrites {
                 let other_name = self
                     .known
                     .keys()
-                    .find(|known| StdFileSystem.is_one_file(known, path).unwrap_or(false));
+                    .find(|known| StdFileSystem.is_same_file(known, path).unwrap_or(false));
                 let inode = match other_name {
                     Some(known) => Arc::clone(&self.known[known]),
                     None => Arc::new(Mutex::new(inode)),
@@ -233,16 +234,16 @@ impl HeldWrites {
         Ok(inode)
     }
 
-    fn pending(&mut self, path: &Path) -> &mut Pending {
+    fn pending(&mut self, path: &Path) -> &mut PendingDir {
         self.dirs.entry(path.parent().unwrap_or(Path::new("")).to_owned()).or_default()
     }
 
-    /// Does to the operating system's names what was held back.
+    /// Applies a directory's held changes to the real file system.
     fn sync_dir(&mut self, dir: &Path) -> io::Result<()> {
         for change in self.dirs.remove(dir).unwrap_or_default().changes {
             match change {
                 Change::Create(path, inode) => {
-                    lock(&inode).settle(&path)?;
+                    lock(&inode).materialize(&path)?;
                     self.known.insert(path, inode);
                 }
                 Change::Rename(from, to) => {
@@ -252,7 +253,7 @@ impl HeldWrites {
                         self.known.insert(to, inode);
                     }
                 }
-                // The name before it is on the disk: nobody links what may not outlive the process.
+                // The link's source is already on disk, because callers link only durable files.
                 Change::Link(file, name) => {
                     StdFileSystem.link(&file, &name)?;
                     if let Some(inode) = self.known.get(&file).cloned() {
@@ -277,9 +278,10 @@ impl HeldWrites {
         dirs.iter().try_for_each(|dir| self.sync_dir(dir))
     }
 
-    /// Forgets a file that nobody has open and that the disk has all of.
+    /// Drops the state of a file once it is closed and fully synced.
     fn close(&mut self, closing: &SharedInode) {
-        // Known here and held by the handle that goes; a directory's pending names count more.
+        // The two references are `known` and the closing handle. A pending directory entry would
+        // add more.
         let last = Arc::strong_count(closing) == 2 && lock(closing).is_clean();
         if last {
             self.known.retain(|_, inode| !Arc::ptr_eq(inode, closing));
@@ -316,14 +318,14 @@ impl File for HeldFile {
         Ok(lock(&self.inode).len())
     }
 
-    fn has_other_names(&self) -> bool {
+    fn has_other_links(&self) -> bool {
         let names = self.system.state().names_of(&self.inode);
-        names > 1 || lock(&self.inode).has_other_names()
+        names > 1 || lock(&self.inode).has_other_links()
     }
 
     fn is_only_opener(&self) -> bool {
         let _state = self.system.state();
-        // Known to the file system, and held by this one.
+        // The two references are the file system's and this handle's.
         Arc::strong_count(&self.inode) == 2
     }
 
@@ -351,7 +353,7 @@ mod tests {
     use super::*;
     use crate::env::write_all_at;
 
-    /// The process is killed: what a new one finds.
+    /// Returns the files that a new process would find if this one were killed.
     fn killed(dir: &Path) -> Vec<(String, Vec<u8>)> {
         let names = StdFileSystem.list(dir).unwrap();
         let found = names.into_iter().map(|path| {
@@ -362,7 +364,7 @@ mod tests {
     }
 
     fn open(fs: &HeldFileSystem, path: &Path) -> Arc<dyn File> {
-        fs.open(path, Open::CreateOrOpen, Caching::Buffered).unwrap()
+        fs.open(path, OpenMode::CreateOrOpen, Caching::Buffered).unwrap()
     }
 
     fn write(file: &Arc<dyn File>, position: u64, bytes: &[u8]) {
@@ -370,7 +372,7 @@ mod tests {
     }
 
     fn contents(fs: &HeldFileSystem, path: &Path) -> Vec<u8> {
-        let file = fs.open(path, Open::Read, Caching::Buffered).unwrap();
+        let file = fs.open(path, OpenMode::Read, Caching::Buffered).unwrap();
         let mut bytes = vec![0; file.len().unwrap() as usize + 9];
         let read = file.read_at(&mut bytes, 0).unwrap();
         bytes.truncate(read);
@@ -378,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_synced_under_a_synced_name_outlives_the_process() {
+    fn only_synced_data_under_a_synced_name_survives_the_process() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, fs) = (dir.path(), HeldFileSystem::new());
         let path = dir.join("a");
@@ -412,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_name_counts_at_once_and_a_new_name_is_none() {
+    fn a_hard_link_counts_immediately_and_a_rename_does_not() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, fs) = (dir.path(), HeldFileSystem::new());
         let [a, b, c] = ["a", "b", "c"].map(|name| dir.join(name));
@@ -420,15 +422,15 @@ mod tests {
         file.sync().unwrap();
         fs.sync_dir(dir).unwrap();
         fs.rename(&a, &b).unwrap();
-        assert!(!file.has_other_names());
+        assert!(!file.has_other_links());
         fs.link(&b, &c).unwrap();
-        assert!(file.has_other_names());
+        assert!(file.has_other_links());
         fs.sync_dir(dir).unwrap();
         drop(file);
-        assert!(open(&fs, &b).has_other_names());
+        assert!(open(&fs, &b).has_other_links());
         fs.remove_file(&c).unwrap();
         fs.sync_dir(dir).unwrap();
-        assert!(!open(&fs, &b).has_other_names());
+        assert!(!open(&fs, &b).has_other_links());
     }
 
     #[test]
@@ -456,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_returns_once_nobody_holds_the_lock_any_more() {
+    fn a_sync_blocks_until_the_lock_is_released() {
         let dir = tempfile::tempdir().unwrap();
         let gate = dir.path().join("gate");
         let held_by_test = std::fs::File::create(&gate).unwrap();
@@ -474,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_away_reads_as_zeros_when_the_file_grows_again() {
+    fn truncated_bytes_read_as_zeros_when_the_file_grows_again() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, fs) = (dir.path(), HeldFileSystem::new());
         let file = open(&fs, &dir.join("a"));

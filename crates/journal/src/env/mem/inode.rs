@@ -1,4 +1,4 @@
-//! One file as the page cache has it and as the disk has it.
+//! One simulated file, with separate contents in the page cache and on disk.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,19 +11,19 @@ use super::{
     rng::Rng,
 };
 
-/// Bytes that a disk writes in one piece.
-const GRANULE: usize = 512;
+/// The sector size: the unit in which the simulated disk writes.
+const SECTOR_BYTES: usize = 512;
 
-/// A file's two contents, and which granules of the first the second still waits for.
+/// A file's cached and on-disk contents, and the sectors that are not synced yet.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Inode {
     cache: Pages,
     disk: Pages,
-    /// Page number → one bit for each of its granules.
+    /// Maps each page number to a bitmask of its dirty sectors.
     dirty: BTreeMap<u64, u8>,
     /// Pages that the disk cannot read, and the cache does not have.
     lost: BTreeSet<u64>,
-    /// When it counts as last written to; `None` until somebody says.
+    /// The modification time; `None` until it is set explicitly.
     pub(super) modified_ms: Option<i64>,
 }
 
@@ -36,15 +36,15 @@ impl Inode {
         self.cache.read(position, buffer)
     }
 
-    /// Reads past the cache: what is clean comes from the disk, whatever the cache says.
+    /// Reads with direct I/O: clean sectors come from the disk, regardless of the cache.
     pub(super) fn read_direct(&self, position: u64, buffer: &mut [u8]) -> usize {
-        let there = self.cache.read(position, buffer);
-        for (page, within, part) in parts(position, there) {
+        let available = self.cache.read(position, buffer);
+        for (page, within, part) in parts(position, available) {
             let clean = !self.dirty.get(&page).copied().unwrap_or(0);
-            for granule in within.start / GRANULE..within.end.div_ceil(GRANULE) {
-                if clean & 1 << granule != 0 {
-                    let start = (granule * GRANULE).max(within.start);
-                    let end = ((granule + 1) * GRANULE).min(within.end);
+            for sector in within.start / SECTOR_BYTES..within.end.div_ceil(SECTOR_BYTES) {
+                if clean & 1 << sector != 0 {
+                    let start = (sector * SECTOR_BYTES).max(within.start);
+                    let end = ((sector + 1) * SECTOR_BYTES).min(within.end);
                     let at = part.start + start - within.start;
                     let target = &mut buffer[at..at + end - start];
                     target.fill(0);
@@ -52,7 +52,7 @@ impl Inode {
                 }
             }
         }
-        there
+        available
     }
 
     pub(super) fn write(&mut self, position: u64, bytes: &[u8]) {
@@ -61,13 +61,13 @@ impl Inode {
         self.mark(position, bytes.len());
     }
 
-    /// From now on a page cannot be read, until it is written as a whole.
+    /// Makes a page unreadable until it is completely overwritten.
     pub(super) fn lose(&mut self, page: u64) {
         assert!(page * (PAGE as u64) < self.len(), "only what a file has can be lost");
         self.lost.insert(page);
     }
 
-    /// How many of these bytes a read gives: none of a lost page, nor of what is behind it.
+    /// Returns how many of these bytes can be read before the first lost page.
     pub(super) fn readable(&self, position: u64, len: usize) -> io::Result<usize> {
         let pages = position / PAGE as u64..(position + len as u64).div_ceil(PAGE as u64);
         let lost = if len == 0 { None } else { self.lost.range(pages).next() };
@@ -81,7 +81,8 @@ impl Inode {
         }
     }
 
-    /// Whether a write has all it needs: a page of which it changes a part is read first.
+    /// Fails if a write covers part of a lost page, because the kernel would have to read that page
+    /// first.
     pub(super) fn check_write(&self, position: u64, len: usize) -> io::Result<()> {
         let is_missing = |(page, within, _): (u64, std::ops::Range<usize>, _)| {
             within.len() < PAGE && self.lost.contains(&page)
@@ -92,7 +93,7 @@ impl Inode {
         }
     }
 
-    /// The same for a new length: what is behind it in its page is filled with zeros.
+    /// Like `check_write`, for a length change, which zeroes the rest of the last page.
     pub(super) fn check_len(&self, len: u64) -> io::Result<()> {
         self.check_write(len, PAGE - (len % PAGE as u64) as usize)
     }
@@ -109,7 +110,7 @@ impl Inode {
         &self.disk
     }
 
-    /// Changes a byte in memory and on disk alike, as a failing medium does.
+    /// Flips a bit both in the cache and on disk, to simulate media corruption.
     pub(super) fn flip(&mut self, position: u64, bit: u8) {
         for content in [&mut self.cache, &mut self.disk] {
             let mut byte = [0];
@@ -120,41 +121,47 @@ impl Inode {
     }
 
     pub(super) fn sync(&mut self) {
-        for (page, granules) in std::mem::take(&mut self.dirty) {
-            assert!(granules != 0, "a dirty page has something to write");
-            if granules == u8::MAX {
+        for (page, sectors) in std::mem::take(&mut self.dirty) {
+            assert!(sectors != 0, "a dirty page has something to write");
+            if sectors == u8::MAX {
                 self.disk.share_page(page, &self.cache);
             } else {
-                each_granule(page, granules, |at| copy(&self.cache, &mut self.disk, at, GRANULE));
+                each_sector(page, sectors, |at| {
+                    copy(&self.cache, &mut self.disk, at, SECTOR_BYTES)
+                });
             }
         }
         self.disk.set_len(self.cache.len());
     }
 
-    /// Part of it, in whole pages, reaches the disk, which has something there already.
+    /// Syncs the whole pages in `bytes` that lie within the file's on-disk length.
     pub(super) fn sync_part(&mut self, bytes: Range<u64>) {
         let pages = bytes.start / PAGE as u64..bytes.end.min(self.disk.len()) / PAGE as u64;
         for page in pages {
-            if let Some(granules) = self.dirty.remove(&page) {
-                each_granule(page, granules, |at| copy(&self.cache, &mut self.disk, at, GRANULE));
+            if let Some(sectors) = self.dirty.remove(&page) {
+                each_sector(page, sectors, |at| {
+                    copy(&self.cache, &mut self.disk, at, SECTOR_BYTES)
+                });
             }
         }
     }
 
-    /// A sync that fails: some of it reached the disk, and the cache holds all of it for clean.
-    pub(super) fn sync_in_vain(&mut self, rng: &mut Rng) -> io::Result<()> {
-        self.settle(rng);
+    /// Simulates a failed sync: only some data reaches the disk, but all cached pages are marked
+    /// clean.
+    pub(super) fn fail_sync(&mut self, rng: &mut Rng) -> io::Result<()> {
+        self.persist_randomly(rng);
         Err(io::Error::from_raw_os_error(libc::EIO))
     }
 
-    /// The power fails: each unsynced granule is on the disk or not, as is the new length.
+    /// Simulates a power failure: each unsynced sector, and the new length, may or may not reach
+    /// the disk.
     pub(super) fn lose_power(&mut self, rng: &mut Rng) {
-        self.settle(rng);
+        self.persist_randomly(rng);
         self.cache = self.disk.clone();
     }
 
-    /// Forgets the clean pages that `which` picks, so that they read as the disk has them.
-    pub(super) fn forget(&mut self, mut which: impl FnMut() -> bool) {
+    /// Evicts the clean pages that `which` selects, so that they read as they are on disk.
+    pub(super) fn evict(&mut self, mut which: impl FnMut() -> bool) {
         let numbers: std::collections::BTreeSet<u64> =
             self.cache.numbers().chain(self.disk.numbers()).collect();
         let len = self.cache.len();
@@ -166,14 +173,14 @@ impl Inode {
         self.cache.set_len(len);
     }
 
-    fn settle(&mut self, rng: &mut Rng) {
+    fn persist_randomly(&mut self, rng: &mut Rng) {
         let (old, new) = (self.disk.len(), self.cache.len());
         if self.dirty.is_empty() && old == new {
             return;
         }
         let mode = rng.below(6);
-        for (page, granules) in std::mem::take(&mut self.dirty) {
-            each_granule(page, granules, |at| self.settle_granule(at, mode, rng));
+        for (page, sectors) in std::mem::take(&mut self.dirty) {
+            each_sector(page, sectors, |at| self.persist_sector_randomly(at, mode, rng));
         }
         self.disk.set_len(match (mode, rng.below(4)) {
             (0, _) | (_, 0) => old,
@@ -182,7 +189,7 @@ impl Inode {
         });
     }
 
-    fn settle_granule(&mut self, at: u64, mode: u64, rng: &mut Rng) {
+    fn persist_sector_randomly(&mut self, at: u64, mode: u64, rng: &mut Rng) {
         let fate = match mode {
             0 => 0,
             1 => 4,
@@ -190,16 +197,16 @@ impl Inode {
         };
         match fate {
             0..4 => {}
-            4..8 => copy(&self.cache, &mut self.disk, at, GRANULE),
-            8 => copy(&self.cache, &mut self.disk, at, rng.below(GRANULE as u64) as usize),
+            4..8 => copy(&self.cache, &mut self.disk, at, SECTOR_BYTES),
+            8 => copy(&self.cache, &mut self.disk, at, rng.below(SECTOR_BYTES as u64) as usize),
             _ => self.garble(at, rng),
         }
     }
 
-    /// Bytes that were changing become anything. Bytes rewritten unchanged stay what they were:
-    /// that much we assume of a disk.
+    /// Randomizes the bytes of a sector that were being changed. Bytes rewritten with the same
+    /// value stay intact, which is an assumption that the logs make about disks.
     fn garble(&mut self, at: u64, rng: &mut Rng) {
-        let (mut old, mut new) = ([0; GRANULE], [0; GRANULE]);
+        let (mut old, mut new) = ([0; SECTOR_BYTES], [0; SECTOR_BYTES]);
         self.disk.read(at, &mut old);
         self.cache.read(at, &mut new);
         for (old, new) in old.iter_mut().zip(new).filter(|(old, new)| *old != new) {
@@ -210,28 +217,28 @@ impl Inode {
 
     fn mark(&mut self, position: u64, len: usize) {
         for (page, within, _) in parts(position, len) {
-            let granules = self.dirty.entry(page).or_default();
-            for granule in within.start / GRANULE..within.end.div_ceil(GRANULE) {
-                *granules |= 1 << granule;
+            let sectors = self.dirty.entry(page).or_default();
+            for sector in within.start / SECTOR_BYTES..within.end.div_ceil(SECTOR_BYTES) {
+                *sectors |= 1 << sector;
             }
         }
     }
 }
 
-/// Whether all of a page lies within these bytes.
+/// Returns whether a page lies entirely within the byte range.
 fn is_within(page: u64, position: u64, len: usize) -> bool {
     let start = page * PAGE as u64;
     position <= start && start + PAGE as u64 <= position + len as u64
 }
 
-fn each_granule(page: u64, granules: u8, mut act: impl FnMut(u64)) {
-    for granule in (0..8).filter(|granule| granules & 1 << granule != 0) {
-        act(page * PAGE as u64 + granule * GRANULE as u64);
+fn each_sector(page: u64, sectors: u8, mut act: impl FnMut(u64)) {
+    for sector in (0..8).filter(|sector| sectors & 1 << sector != 0) {
+        act(page * PAGE as u64 + sector * SECTOR_BYTES as u64);
     }
 }
 
 fn copy(from: &Pages, to: &mut Pages, at: u64, len: usize) {
-    let mut bytes = [0; GRANULE];
+    let mut bytes = [0; SECTOR_BYTES];
     from.read(at, &mut bytes);
     to.write(at, &bytes[..len]);
 }

@@ -1,14 +1,14 @@
-//! A machine in memory whose power can fail at any call.
+//! An in-memory file system that can simulate a power failure at any call.
 //!
-//! What was written and not synced may be on the disk afterwards, wholly, partly or not at all;
-//! the same holds for names in a directory that was not synced. A seed decides, so that what broke
-//! once breaks again. Time does not exist here, and no call blocks.
+//! After a crash, unsynced writes may be on disk wholly, partly or not at all, and so may unsynced
+//! directory entries. A seed decides, so failures are reproducible. There is no clock, and no call
+//! blocks.
 
+mod directory;
 mod inode;
-mod names;
+mod machine_state;
 pub(in crate::env) mod pages;
 mod rng;
-mod state;
 
 #[cfg(test)]
 mod tests;
@@ -20,15 +20,15 @@ use std::{
 };
 
 use self::{
+    directory::NodeId,
     inode::Inode,
-    names::NodeId,
+    machine_state::{FileOrDir, Machine},
     rng::Rng,
-    state::{FileOrDir, Machine},
 };
-use super::{Caching, DIRECT_ALIGN, File, FileSystem, Open};
+use super::{Caching, DIRECT_ALIGN, File, FileSystem, OpenMode};
 
-/// A disk and the page cache above it. Clones are the same machine; [`MemFileSystem::fork`] is
-/// another.
+/// A simulated disk with its page cache. Clones share the same state; [`MemFileSystem::fork`] makes
+/// an independent copy.
 #[derive(Debug, Clone)]
 pub struct MemFileSystem {
     state: Arc<Mutex<Machine>>,
@@ -40,15 +40,15 @@ impl Default for MemFileSystem {
     }
 }
 
-/// What a test does to the machine.
+/// Fault injection and inspection for tests.
 impl MemFileSystem {
-    /// An empty machine that does not fail.
+    /// Creates an empty file system with no faults scheduled.
     #[must_use]
     pub fn new() -> MemFileSystem {
         MemFileSystem { state: Arc::new(Mutex::new(Machine::new())) }
     }
 
-    /// A copy of the machine as it is now, to try another future. Handles stay with the original.
+    /// Returns an independent copy of the current state. Open handles stay with the original.
     #[must_use]
     pub fn fork(&self) -> MemFileSystem {
         let mut state = self.state().clone();
@@ -58,36 +58,37 @@ impl MemFileSystem {
         MemFileSystem { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// The power fails and comes back: `seed` decides what of the unsynced is on the disk. Locks
-    /// are free, handles from before are dead, and nothing is about to fail any more.
+    /// Simulates a power failure and reboot. `seed` decides which unsynced data survives. Locks are
+    /// released, open handles become invalid, and scheduled faults are cleared.
     pub fn crash(&self, seed: u64) {
         self.state().lose_power(seed);
     }
 
-    /// The process dies, the kernel lives: as [`MemFileSystem::crash`], but nothing written is
-    /// lost.
+    /// Simulates the death of the process only. Like [`MemFileSystem::crash`], but no written data
+    /// is lost.
     pub fn kill(&self) {
         self.state().end_process();
     }
 
-    /// Drops some clean pages: a read sees the disk again where a failed sync had left a lie.
+    /// Evicts some clean pages, so that reads see the disk again where a failed sync left different
+    /// data in the cache.
     pub fn evict(&self, seed: u64) {
         self.state().evict(seed);
     }
 
-    /// Calls so far that change anything, the one that failed included.
+    /// Returns the number of mutating calls so far, including the one that failed.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.state().calls
     }
 
-    /// The machine goes off in place of the changing call number `call` (the first is 1): that one
-    /// and every later call fails until [`MemFileSystem::crash`] or [`MemFileSystem::kill`].
+    /// Schedules a power failure instead of mutating call number `call`, counted from 1. That call
+    /// and all later ones fail until [`MemFileSystem::crash`] or [`MemFileSystem::kill`].
     pub fn crash_at(&self, call: u64) {
         self.state().crash_at = Some(call);
     }
 
-    /// Whether the machine is off.
+    /// Returns whether the scheduled power failure has happened.
     #[must_use]
     pub fn is_off(&self) -> bool {
         self.state().is_off
@@ -99,19 +100,19 @@ impl MemFileSystem {
         self.state().syncs
     }
 
-    /// Sync number `sync` of a file or of all (the first is 1) fails as Linux fails it: some
-    /// sectors reached the disk, and the cache takes all of them for clean, so that a
-    /// retry would succeed in vain.
+    /// Makes sync number `sync` fail, counting file and whole-disk syncs from 1. As on Linux, only
+    /// some sectors reach the disk but all pages are marked clean, so a retry would succeed without
+    /// writing them.
     pub fn fail_sync_at(&self, sync: u64, seed: u64) {
         self.state().failing_sync = Some((sync, seed));
     }
 
-    /// Bytes that all files together may have; writes beyond it fail with ENOSPC.
+    /// Sets the total capacity of all files, in bytes. Writes beyond it fail with ENOSPC.
     pub fn set_capacity(&self, bytes: u64) {
         self.state().capacity_bytes = bytes;
     }
 
-    /// Files that may be open at once; opens beyond it fail with EMFILE.
+    /// Sets the maximum number of open files. Opens beyond it fail with EMFILE.
     pub fn set_open_files_max(&self, files: usize) {
         self.state().open_files_max = files;
     }
@@ -131,7 +132,7 @@ impl MemFileSystem {
     /// A file's bytes as a read sees them.
     ///
     /// # Errors
-    /// Where there is no such file.
+    /// If there is no such file.
     pub fn contents(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         let state = self.state();
         let inode = state.file(state.find(path.as_ref())?)?;
@@ -143,7 +144,7 @@ impl MemFileSystem {
     /// A file's bytes as they would be if everything unsynced were lost.
     ///
     /// # Errors
-    /// Where there is no such file.
+    /// If there is no such file.
     pub fn disk_contents(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         let state = self.state();
         let disk = state.file(state.find(path.as_ref())?)?.on_disk();
@@ -155,7 +156,7 @@ impl MemFileSystem {
     /// Flips one bit, in the cache and on the disk.
     ///
     /// # Errors
-    /// Where there is no such file.
+    /// If there is no such file.
     pub fn flip(&self, path: impl AsRef<Path>, position: u64, bit: u8) -> io::Result<()> {
         let mut state = self.state();
         let node = state.find(path.as_ref())?;
@@ -163,11 +164,11 @@ impl MemFileSystem {
         Ok(())
     }
 
-    /// The disk loses the page that holds a position: reads of it fail with EIO, and writes of a
-    /// part of it, until it is written as a whole.
+    /// Makes the page at `position` unreadable. Reads and partial writes of it fail with EIO until
+    /// the whole page is overwritten.
     ///
     /// # Errors
-    /// Where there is no such file.
+    /// If there is no such file.
     pub fn lose_page(&self, path: impl AsRef<Path>, position: u64) -> io::Result<()> {
         let mut state = self.state();
         let node = state.find(path.as_ref())?;
@@ -175,7 +176,7 @@ impl MemFileSystem {
         Ok(())
     }
 
-    /// Whether everything can be synced at once. It can, until somebody says otherwise.
+    /// Sets whether [`FileSystem::sync_all`] is supported. It is by default.
     pub fn set_can_sync_all(&self, can_sync_all: bool) {
         self.state().can_sync_all = can_sync_all;
     }
@@ -186,7 +187,7 @@ impl MemFileSystem {
 }
 
 impl FileSystem for MemFileSystem {
-    fn open(&self, path: &Path, open: Open, caching: Caching) -> io::Result<Arc<dyn File>> {
+    fn open(&self, path: &Path, open: OpenMode, caching: Caching) -> io::Result<Arc<dyn File>> {
         let mut state = self.state();
         state.alive()?;
         if state.open_files.len() >= state.open_files_max {
@@ -212,7 +213,7 @@ impl FileSystem for MemFileSystem {
         state.link(file, name)
     }
 
-    fn is_one_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
+    fn is_same_file(&self, name: &Path, other: &Path) -> io::Result<bool> {
         let state = self.state();
         state.alive()?;
         Ok(state.find(name)? == state.find(other)?)
@@ -320,26 +321,26 @@ impl FileSystem for MemFileSystem {
     }
 }
 
-fn open_node(state: &mut Machine, path: &Path, open: Open) -> io::Result<NodeId> {
-    let (parent, name) = state.place(path)?;
+fn open_node(state: &mut Machine, path: &Path, open: OpenMode) -> io::Result<NodeId> {
+    let (parent, name) = state.parent_and_name(path)?;
     match (state.dir(parent)?.get(&name), open) {
-        (Some(_), Open::CreateNew) => Err(io::ErrorKind::AlreadyExists.into()),
+        (Some(_), OpenMode::CreateNew) => Err(io::ErrorKind::AlreadyExists.into()),
         (Some(node), _) => Ok(node),
-        (None, Open::Read | Open::Write) => Err(io::ErrorKind::NotFound.into()),
-        (None, Open::CreateNew | Open::CreateOrOpen) => {
+        (None, OpenMode::Read | OpenMode::Write) => Err(io::ErrorKind::NotFound.into()),
+        (None, OpenMode::CreateNew | OpenMode::CreateOrOpen) => {
             state.tick()?;
             state.create(parent, name, FileOrDir::File(Inode::default()))
         }
     }
 }
 
-/// An open file. It dies with the process that opened it.
+/// An open file handle, which becomes invalid when the simulated process ends.
 #[derive(Debug)]
 struct MemFile {
     machine: MemFileSystem,
     node: NodeId,
     process: u64,
-    open: Open,
+    open: OpenMode,
     caching: Caching,
 }
 
@@ -355,7 +356,7 @@ impl MemFile {
     }
 
     fn writable(&self) -> io::Result<MutexGuard<'_, Machine>> {
-        if self.open == Open::Read {
+        if self.open == OpenMode::Read {
             return Err(io::Error::from_raw_os_error(libc::EBADF));
         }
         let mut state = self.state()?;
@@ -380,11 +381,11 @@ impl File for MemFile {
         self.check_aligned(buffer, position)?;
         let state = self.state()?;
         let inode = state.file(self.node)?;
-        let there = inode.len().saturating_sub(position).min(buffer.len() as u64) as usize;
-        let readable = inode.readable(position, there)?;
+        let available = inode.len().saturating_sub(position).min(buffer.len() as u64) as usize;
+        let readable = inode.readable(position, available)?;
         Ok(match self.caching {
             Caching::Buffered => inode.read(position, &mut buffer[..readable]),
-            Caching::Direct if readable < there => {
+            Caching::Direct if readable < available => {
                 return Err(io::Error::from_raw_os_error(libc::EIO));
             }
             Caching::Direct => inode.read_direct(position, buffer),
@@ -407,7 +408,7 @@ impl File for MemFile {
             at += buffer.len() as u64;
         }
         if self.caching == Caching::Direct {
-            state.note_past_cache(self.node, position, bytes);
+            state.record_direct_write(self.node, position, bytes);
         }
         Ok(bytes as usize)
     }
@@ -418,10 +419,10 @@ impl File for MemFile {
         let failing = state.next_sync_fails();
         let inode = state.file_mut(self.node)?;
         match failing {
-            Some(seed) => inode.sync_in_vain(&mut Rng::new(seed)),
+            Some(seed) => inode.fail_sync(&mut Rng::new(seed)),
             None => {
                 inode.sync();
-                state.empty_disk_cache();
+                state.flush_disk_cache();
                 Ok(())
             }
         }
@@ -444,7 +445,7 @@ impl File for MemFile {
         Ok(state.file(self.node)?.len())
     }
 
-    fn has_other_names(&self) -> bool {
+    fn has_other_links(&self) -> bool {
         self.state().is_ok_and(|state| state.links(self.node) > 1)
     }
 
@@ -457,7 +458,7 @@ impl File for MemFile {
 
     fn drop_cache(&self) -> io::Result<()> {
         let mut state = self.state()?;
-        state.file_mut(self.node)?.forget(|| true);
+        state.file_mut(self.node)?.evict(|| true);
         Ok(())
     }
 }
@@ -472,7 +473,7 @@ impl Drop for MemFile {
     }
 }
 
-/// A directory taken, until dropped or until the process that took it ends.
+/// A directory lock, held until it is dropped or the simulated process ends.
 struct Lock {
     machine: MemFileSystem,
     node: NodeId,

@@ -1,11 +1,11 @@
-//! A file's bytes in memory: 4 KiB pages, shared until written, zeros left out.
+//! A file's bytes in memory, as sparse copy-on-write pages of 4 KiB.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 /// Bytes of a page.
 pub(in crate::env) const PAGE: usize = 4096;
 
-/// Bytes by position. Pages that were never written read as zeros and take no memory.
+/// A sparse byte array. Pages that were never written read as zeros and use no memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::env) struct Pages {
     len: u64,
@@ -23,19 +23,19 @@ impl Pages {
         self.pages.keys().copied()
     }
 
-    /// Reads up to the end; returns how many bytes there were.
+    /// Reads up to the end of the data, and returns the number of bytes read.
     pub(in crate::env) fn read(&self, position: u64, buffer: &mut [u8]) -> usize {
-        let there = self.len.saturating_sub(position).min(buffer.len() as u64) as usize;
-        for (page, within, part) in parts(position, there) {
+        let available = self.len.saturating_sub(position).min(buffer.len() as u64) as usize;
+        for (page, within, part) in parts(position, available) {
             match self.pages.get(&page) {
                 Some(bytes) => buffer[part].copy_from_slice(&bytes[within]),
                 None => buffer[part].fill(0),
             }
         }
-        there
+        available
     }
 
-    /// Writes, growing where it ends behind the end.
+    /// Writes bytes, and extends the length if necessary.
     pub(in crate::env) fn write(&mut self, position: u64, bytes: &[u8]) {
         for (page, within, part) in parts(position, bytes.len()) {
             let bytes = &bytes[part];
@@ -48,7 +48,7 @@ impl Pages {
         self.len = self.len.max(position + bytes.len() as u64);
     }
 
-    /// Cuts or extends with zeros.
+    /// Truncates the data, or extends it with zeros.
     pub(in crate::env) fn set_len(&mut self, len: u64) {
         if len <= self.len {
             self.pages.split_off(&len.div_ceil(PAGE as u64));
@@ -60,7 +60,8 @@ impl Pages {
         self.len = len;
     }
 
-    /// Takes one page as `other` has it, lengths aside.
+    /// Replaces one page with a shared reference to that page of `other`. The length does not
+    /// change.
     pub(in crate::env) fn share_page(&mut self, number: u64, other: &Pages) {
         match other.pages.get(&number) {
             Some(page) => self.pages.insert(number, Arc::clone(page)),
@@ -69,7 +70,8 @@ impl Pages {
     }
 }
 
-/// Splits a range of bytes at page borders: page, range within it, range within the whole.
+/// Splits a byte range at page boundaries. Yields the page number, the range within the page, and
+/// the range within the whole.
 pub(in crate::env) fn parts(
     position: u64,
     len: usize,

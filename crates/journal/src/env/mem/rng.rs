@@ -1,4 +1,4 @@
-//! Random numbers that a seed repeats.
+//! A small seeded random number generator, which makes simulated crashes reproducible.
 
 /// SplitMix64.
 #[derive(Debug, Clone)]
@@ -16,7 +16,7 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a random number below `bound`, which must not be 0.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "no number is below 0");
         self.next() % bound

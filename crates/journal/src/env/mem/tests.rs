@@ -1,4 +1,5 @@
-//! The machine does to unsynced data what real ones do, and only that.
+//! Tests that the in-memory file system loses unsynced data in the ways that real ones do, and in
+//! no other.
 
 use std::collections::BTreeSet;
 
@@ -8,14 +9,14 @@ use crate::env::{read_exact_at, write_all_at};
 const KIB: usize = 1024;
 
 fn open(machine: &MemFileSystem, path: &str) -> Arc<dyn File> {
-    machine.open(Path::new(path), Open::CreateOrOpen, Caching::Buffered).unwrap()
+    machine.open(Path::new(path), OpenMode::CreateOrOpen, Caching::Buffered).unwrap()
 }
 
 fn write(file: &Arc<dyn File>, position: u64, bytes: &[u8]) {
     write_all_at(&**file, &mut [IoSlice::new(bytes)], position).unwrap();
 }
 
-/// A file of `bytes` under a durable name.
+/// Creates a file with `bytes`, and syncs it and its directory.
 fn synced(machine: &MemFileSystem, path: &str, bytes: &[u8]) -> Arc<dyn File> {
     let file = open(machine, path);
     write(&file, 0, bytes);
@@ -24,12 +25,12 @@ fn synced(machine: &MemFileSystem, path: &str, bytes: &[u8]) -> Arc<dyn File> {
     file
 }
 
-/// What a crash can leave, over many seeds.
-fn outcomes<T: Ord>(machine: &MemFileSystem, look: impl Fn(&MemFileSystem) -> T) -> BTreeSet<T> {
+/// Returns the distinct results of `observe` after crashes with many seeds.
+fn outcomes<T: Ord>(machine: &MemFileSystem, observe: impl Fn(&MemFileSystem) -> T) -> BTreeSet<T> {
     let each = (0..200).map(|seed| {
         let after = machine.fork();
         after.crash(seed);
-        look(&after)
+        observe(&after)
     });
     each.collect()
 }
@@ -44,7 +45,7 @@ fn what_was_synced_survives_every_crash() {
 }
 
 #[test]
-fn a_seed_repeats_its_crash() {
+fn the_same_seed_gives_the_same_crash() {
     let machine = MemFileSystem::new();
     let file = synced(&machine, "a", &[1; 64 * KIB]);
     write(&file, 3 * KIB as u64, &[2; 40 * KIB]);
@@ -55,7 +56,7 @@ fn a_seed_repeats_its_crash() {
 }
 
 #[test]
-fn unsynced_sectors_are_kept_and_lost_each_for_itself() {
+fn unsynced_sectors_are_kept_or_lost_independently() {
     let machine = MemFileSystem::new();
     let file = synced(&machine, "a", &[1; 2 * KIB]);
     write(&file, 0, &[2; 2 * KIB]);
@@ -83,7 +84,7 @@ fn bytes_rewritten_unchanged_are_never_damaged() {
 }
 
 #[test]
-fn a_length_that_was_not_synced_is_the_old_the_new_or_between() {
+fn an_unsynced_length_is_the_old_one_the_new_one_or_in_between() {
     for (from, to) in [(1000, 5000), (5000, 1000)] {
         let machine = MemFileSystem::new();
         let file = synced(&machine, "a", &vec![1; from]);
@@ -132,7 +133,7 @@ fn a_failed_sync_leaves_a_clean_cache_over_a_disk_that_lost_the_data() {
         assert_eq!(machine.contents("a").unwrap(), [2; 4 * KIB], "the cache keeps all of it");
         file.sync().unwrap();
         let disk = machine.disk_contents("a").unwrap();
-        let direct = machine.open(Path::new("a"), Open::Read, Caching::Direct).unwrap();
+        let direct = machine.open(Path::new("a"), OpenMode::Read, Caching::Direct).unwrap();
         assert_eq!(read_aligned(&direct), disk, "a read past the cache sees the disk");
         machine.kill();
         let again = open(&machine, "a");
@@ -144,22 +145,22 @@ fn a_failed_sync_leaves_a_clean_cache_over_a_disk_that_lost_the_data() {
 }
 
 fn read_aligned(file: &Arc<dyn File>) -> Vec<u8> {
-    let mut room = vec![0; 2 * DIRECT_ALIGN];
-    let start = room.as_ptr().align_offset(DIRECT_ALIGN);
-    let buffer = &mut room[start..start + DIRECT_ALIGN];
+    let mut memory = vec![0; 2 * DIRECT_ALIGN];
+    let start = memory.as_ptr().align_offset(DIRECT_ALIGN);
+    let buffer = &mut memory[start..start + DIRECT_ALIGN];
     read_exact_at(&**file, buffer, 0).unwrap();
     buffer.to_vec()
 }
 
 #[test]
-fn a_direct_file_refuses_what_is_not_aligned() {
+fn a_direct_file_rejects_unaligned_writes() {
     let machine = MemFileSystem::new();
-    let file = machine.open(Path::new("a"), Open::CreateNew, Caching::Direct).unwrap();
-    let room = vec![1; 2 * DIRECT_ALIGN];
-    let start = room.as_ptr().align_offset(DIRECT_ALIGN);
-    let aligned = &room[start..start + DIRECT_ALIGN];
+    let file = machine.open(Path::new("a"), OpenMode::CreateNew, Caching::Direct).unwrap();
+    let memory = vec![1; 2 * DIRECT_ALIGN];
+    let start = memory.as_ptr().align_offset(DIRECT_ALIGN);
+    let aligned = &memory[start..start + DIRECT_ALIGN];
     let results =
-        [(aligned, 512), (&aligned[..512], 0), (&room[start + 1..][..8], 0), (aligned, 0)]
+        [(aligned, 512), (&aligned[..512], 0), (&memory[start + 1..][..8], 0), (aligned, 0)]
             .map(|(bytes, at)| file.write_at(&[IoSlice::new(bytes)], at).map_err(|e| e.kind()));
     let invalid = Err(io::ErrorKind::InvalidInput);
     assert_eq!(results, [invalid, invalid, invalid, Ok(DIRECT_ALIGN)]);
@@ -207,7 +208,7 @@ fn a_flipped_bit_is_flipped_in_memory_and_on_disk() {
 }
 
 #[test]
-fn a_full_disk_takes_rewrites_and_grows_again_when_there_is_room() {
+fn a_full_disk_allows_overwrites_and_grows_again_when_there_is_space() {
     let machine = MemFileSystem::new();
     let file = synced(&machine, "a", &[0; 10]);
     machine.set_capacity(12);
@@ -225,15 +226,15 @@ fn open_files_are_counted_and_limited() {
     let machine = MemFileSystem::new();
     machine.set_open_files_max(1);
     let file = open(&machine, "a");
-    let refused = machine.open(Path::new("a"), Open::Read, Caching::Buffered).unwrap_err();
+    let refused = machine.open(Path::new("a"), OpenMode::Read, Caching::Buffered).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(libc::EMFILE));
     drop(file);
     assert_eq!(machine.open_files(), 0);
-    assert!(machine.open(Path::new("a"), Open::Read, Caching::Buffered).is_ok());
+    assert!(machine.open(Path::new("a"), OpenMode::Read, Caching::Buffered).is_ok());
 }
 
 #[test]
-fn a_lost_page_is_missed_by_reads_and_by_writes_of_a_part_until_it_is_written_as_a_whole() {
+fn a_lost_page_fails_reads_and_partial_writes_until_it_is_overwritten() {
     let machine = MemFileSystem::new();
     let file = synced(&machine, "a", &[1; 14 * KIB]);
     machine.lose_page("a", 9 * KIB as u64).unwrap();

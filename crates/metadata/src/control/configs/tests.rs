@@ -1,11 +1,11 @@
-//! What may be set, and what becomes of it.
+//! Tests of config validation and of incremental and full config changes.
 
 use tidelog_types::{BrokerId, ErrorCode, TopicSettings};
 
 use super::{Alteration::*, ConfigOperation::*, *};
 use crate::{
     CreateTopic,
-    controller_test::{ControllerTest, topic},
+    test_controller::{ControllerTest, topic},
 };
 
 fn property(key: &'static str, kind: Kind, dynamic: bool) -> &'static Property {
@@ -35,7 +35,9 @@ fn of_broker() -> ConfigResource {
 }
 
 fn each(changes: &[(&str, ConfigOperation)]) -> Alteration {
-    Each(changes.iter().map(|(key, operation)| ((*key).to_owned(), operation.clone())).collect())
+    Incremental(
+        changes.iter().map(|(key, operation)| ((*key).to_owned(), operation.clone())).collect(),
+    )
 }
 
 fn alter(
@@ -90,13 +92,13 @@ fn settings_change_one_by_one_or_all_together() {
 }
 
 #[test]
-fn words_are_added_to_and_taken_from_what_a_list_holds_now() {
+fn append_and_subtract_apply_to_the_current_list() {
     let mut test = cluster();
     let broker = of_broker();
     let (append, subtract) =
         (|words: &str| Append(words.to_owned()), |words: &str| Subtract(words.to_owned()));
     for (operation, expected) in [
-        (append("b"), "a,b"), // to what the broker was started with
+        (append("b"), "a,b"), // appends to the broker's static value
         (append("c, b"), "a,b,c"),
         (subtract("b,a"), "c"),
         (subtract("a"), "c"),
@@ -108,14 +110,14 @@ fn words_are_added_to_and_taken_from_what_a_list_holds_now() {
 }
 
 #[test]
-fn lags_are_judged_by_the_defaults_of_now_except_for_the_nodes_own_topics() {
+fn compaction_lags_are_checked_against_current_defaults_except_for_internal_topics() {
     let mut test = cluster();
     let [min, max] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
-    for (default, is_lawful) in [("9", false), ("10", true)] {
+    for (default, is_valid) in [("9", false), ("10", true)] {
         let defaults = TopicSettings::default().with_overrides([(max, default)]);
         test.controller.set_topic_defaults(defaults.expect("a lawful number"));
         let altered = alter(&mut test, &of_topic(), each(&[(min, to("10"))]));
-        assert_eq!(altered.is_ok(), is_lawful, "{default}: {altered:?}");
+        assert_eq!(altered.is_ok(), is_valid, "{default}: {altered:?}");
     }
     let contradictory = TopicSettings::default().with_overrides([(min, "2"), (max, "1")]);
     test.controller.set_topic_defaults(contradictory.expect("lawful numbers"));
@@ -126,11 +128,11 @@ fn lags_are_judged_by_the_defaults_of_now_except_for_the_nodes_own_topics() {
 }
 
 #[test]
-fn settings_that_contradict_each_other_are_refused() {
+fn conflicting_settings_are_rejected() {
     let mut test = cluster();
     let topic = of_topic();
     let [min, max] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
-    for (changes, is_lawful) in [
+    for (changes, is_valid) in [
         (&[(min, to("10"))][..], true),
         (&[(max, to("9"))], false),
         (&[(max, to("10"))], true),
@@ -140,14 +142,14 @@ fn settings_that_contradict_each_other_are_refused() {
         (&[(min, to("13"))], true),
     ] {
         let altered = alter(&mut test, &topic, each(changes));
-        assert_eq!(altered.is_ok(), is_lawful, "{changes:?}: {altered:?}");
+        assert_eq!(altered.is_ok(), is_valid, "{changes:?}: {altered:?}");
     }
     let configs = [(min, "2"), (max, "1")];
     let configs = configs.map(|(key, value)| (key.to_owned(), Some(value.to_owned()))).into();
     let created = test.create(&[crate::CreateTopic { configs, ..self::topic("new", 1, 1) }]);
-    let refused = created[0].result.as_ref().expect_err("a contradiction");
-    assert_eq!(refused.error_code(), ErrorCode::InvalidConfig);
-    assert!(refused.to_string().contains("min.compaction.lag.ms = 2 is more than"), "{refused}");
+    let rejected = created[0].result.as_ref().expect_err("a contradiction");
+    assert_eq!(rejected.error_code(), ErrorCode::InvalidConfig);
+    assert!(rejected.to_string().contains("min.compaction.lag.ms = 2 is more than"), "{rejected}");
 }
 
 #[test]
@@ -160,7 +162,7 @@ fn a_value_that_is_set_already_is_not_written_again() {
 }
 
 #[test]
-fn what_cannot_be_set_is_refused_and_nothing_of_its_resource_changes() {
+fn an_invalid_config_is_rejected_and_its_resource_is_unchanged() {
     let mut test = cluster();
     let long = "x".repeat(VALUE_BYTES_MAX + 1);
     let unregistered = ConfigResource::Broker(Some(BrokerId(9)));
@@ -191,24 +193,24 @@ fn what_cannot_be_set_is_refused_and_nothing_of_its_resource_changes() {
         (default.clone(), ("some.nmber", to("1")), config, "did you mean \"some.number\""),
         (default, ("some.list", Append("d".to_owned())), request, "list of a, b, c"),
     ] {
-        let lawful = match resource {
+        let valid = match resource {
             ConfigResource::Topic(_) => ("segment.bytes", to("4096")),
             ConfigResource::Broker(_) => ("some.number", to("5")),
         };
         let key = change.0;
         let mut changes = vec![change];
-        if key != lawful.0 {
-            changes.insert(0, lawful);
+        if key != valid.0 {
+            changes.insert(0, valid);
         }
-        let refused = alter(&mut test, &resource, each(&changes)).expect_err("a refusal");
-        assert_eq!(refused.error_code(), code, "{key}");
-        assert!(refused.to_string().contains(text), "{refused}");
+        let rejected = alter(&mut test, &resource, each(&changes)).expect_err("a refusal");
+        assert_eq!(rejected.error_code(), code, "{key}");
+        assert!(rejected.to_string().contains(text), "{rejected}");
         assert_eq!(set(&test, &resource), vec![], "{key}");
     }
 }
 
 #[test]
-fn a_setting_named_twice_is_refused_and_other_resources_change_all_the_same() {
+fn a_duplicate_key_is_rejected_without_failing_other_resources() {
     let mut test = cluster();
     let twice = each(&[("flush.ms", to("1")), ("flush.ms", Delete)]);
     let once = each(&[("some.number", to("2"))]);
@@ -218,8 +220,8 @@ fn a_setting_named_twice_is_refused_and_other_resources_change_all_the_same() {
     ];
     let planned = test.controller.alter_configs(&wanted, false);
     let duplicate = "Error due to duplicate config keys: flush.ms".to_owned();
-    let refused = Err(ControllerError::InvalidRequest(duplicate));
-    assert_eq!(test.play(planned), [refused, Ok(())]);
+    let rejected = Err(ControllerError::InvalidRequest(duplicate));
+    assert_eq!(test.play(planned), [rejected, Ok(())]);
     assert_eq!(set(&test, &of_topic()), vec![]);
     let default = ConfigResource::Broker(None);
     assert_eq!(set(&test, &default), owned(&[("some.number", "2")]));

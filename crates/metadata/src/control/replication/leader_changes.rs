@@ -9,14 +9,14 @@ use crate::{
     record::{LeaderRecoveryState, MetadataRecord, PartitionChange, PartitionRegistration},
 };
 
-/// One partition gets another leader, or loses its leader.
+/// A change of one partition's leader, including to or from no leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaderChange {
-    /// As `topic-partition`.
+    /// The partition, formatted as `topic-partition`.
     pub partition: String,
-    /// The leader until now.
+    /// The previous leader.
     pub from: Option<BrokerId>,
-    /// The leader from now on.
+    /// The new leader.
     pub to: Option<BrokerId>,
     /// The new leader epoch.
     pub leader_epoch: LeaderEpoch,
@@ -96,7 +96,8 @@ impl MetadataImage {
         records.iter().filter_map(describe).collect()
     }
 
-    /// `event` is what the same plan does to the old leader's broker.
+    /// Determines the reason for one leader change. `event` is what the same plan does to the old
+    /// leader's broker.
     fn election_reason(
         &self,
         before: &PartitionRegistration,
@@ -107,7 +108,7 @@ impl MetadataImage {
         if before.awaits_best_log() {
             return ElectionReason::BestLog;
         }
-        if change.leader.flatten().is_some_and(|to| before.complete().all(|id| id != to)) {
+        if change.leader.flatten().is_some_and(|to| before.isr_and_elr().all(|id| id != to)) {
             return ElectionReason::Unclean;
         }
         let Some(from) = before.leader else { return ElectionReason::ReplicaReturned };
@@ -128,7 +129,7 @@ impl MetadataImage {
     }
 }
 
-/// The broker whose leaderships a record ends, and why.
+/// Returns the broker that loses its leaderships through this record, if any, and the reason.
 fn broker_event(record: &MetadataRecord) -> Option<(BrokerId, ElectionReason)> {
     match record {
         MetadataRecord::BrokerChange { broker_id, fenced: Some(true), .. } => {
@@ -152,7 +153,7 @@ mod tests {
     use super::*;
     use crate::{
         Election, Reassignment,
-        controller_test::{ControllerTest, topic},
+        test_controller::{ControllerTest, topic},
     };
 
     #[test]

@@ -1,40 +1,41 @@
-//! Topics and partitions: creating, deleting, and who holds what.
+//! The controller's planning for topics and partitions: creation, deletion, reassignment, ISR
+//! changes and leader elections.
 
-mod best_log;
-mod create;
-mod damaged;
-mod defaults;
-mod delete;
-mod elect;
-mod grow;
+mod alter_isr;
+mod best_log_election;
+mod broker_events;
+mod cluster_defaults;
+mod create_partitions;
+mod create_topics;
+mod damaged_replicas;
+mod delete_topics;
+mod elect_leaders;
 #[cfg(test)]
-mod history;
-mod internal;
-mod isolation;
-mod isr;
+mod election_proptests;
+mod election_settings;
+mod internal_topics;
+mod isolated_leader;
 mod leader_changes;
-mod leaders;
-mod name;
+mod partition_change;
 mod reassign;
-mod rules;
-mod settle;
 mod slow_leader;
 #[cfg(test)]
-mod tests;
+mod test_cluster;
 #[cfg(test)]
-mod world;
+mod tests;
+mod topic_name;
 
-pub use best_log::{BEST_LOG_TIMEOUT, BestLogElected, BestLogElections};
-pub use create::PARTITIONS_PER_REQUEST_MAX;
-pub use create::{CreateTopic, CreateTopicResult, CreatedTopic, ReplicaAssignment};
-pub use damaged::DamagedReplicas;
-pub use defaults::MinInsync;
-pub use delete::{DeleteTopicResult, DeletedTopic, TopicReference};
-pub use elect::Election;
-pub use grow::{CreatePartitions, CreatePartitionsResult};
-pub use isolation::LeaderIsolation;
+pub use best_log_election::{BEST_LOG_TIMEOUT, BestLogElected, BestLogElections};
+pub(crate) use broker_events::{AssignedReplica, BrokerEvent};
+pub use cluster_defaults::MinInsync;
+pub use create_partitions::{CreatePartitions, CreatePartitionsResult};
+pub use create_topics::PARTITIONS_PER_REQUEST_MAX;
+pub use create_topics::{CreateTopic, CreateTopicResult, CreatedTopic, ReplicaAssignment};
+pub use damaged_replicas::DamagedReplicas;
+pub use delete_topics::{DeleteTopicResult, DeletedTopic, TopicReference};
+pub use elect_leaders::Election;
+pub use election_settings::MIN_INSYNC;
+pub use isolated_leader::LeaderIsolation;
 pub use leader_changes::{ElectionReason, LeaderChange};
-pub(crate) use leaders::{BrokerNews, Held};
-pub use name::{TOPIC_NAME_BYTES_MAX, check_topic_name, is_internal_topic};
 pub use reassign::Reassignment;
-pub use rules::MIN_INSYNC;
+pub use topic_name::{TOPIC_NAME_BYTES_MAX, check_topic_name, is_internal_topic};

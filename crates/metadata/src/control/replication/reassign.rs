@@ -1,12 +1,12 @@
-//! Partitions that move to other brokers, or get more or fewer replicas (KIP-455, KIP-860).
+//! Partition reassignment, including changes of the replication factor (KIP-455, KIP-860).
 
 use std::collections::BTreeSet;
 
 use tidelog_types::BrokerId;
 
 use super::{
-    create::invalid_request,
-    settle::{change, settle},
+    create_topics::invalid_request,
+    partition_change::{diff_partition, update_leader_and_isr},
 };
 use crate::{
     controller::{Controller, ControllerResult},
@@ -14,32 +14,35 @@ use crate::{
     record::{MetadataRecord, PartitionChange, PartitionRegistration},
 };
 
-/// Where a partition is wanted.
+/// A request to reassign one partition, or to cancel its reassignment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reassignment {
-    /// The topic.
+    /// The topic's name.
     pub topic: String,
-    /// The partition's number.
+    /// The partition index.
     pub partition: i32,
-    /// Its brokers, the preferred leader first. `None` cancels what is under way.
+    /// The target replicas, with the preferred leader first. `None` cancels the reassignment in
+    /// progress.
     pub replicas: Option<Vec<BrokerId>>,
 }
 
 impl Controller {
-    /// Plans moves, each for itself. Answers come in the order of the request.
+    /// Plans partition reassignments. Each succeeds or fails independently, and results are in
+    /// request order.
     ///
-    /// New replicas are added first. Once they are in sync, and enough replicas with them, the
-    /// removed ones go. `allow_factor_change` lets the number of replicas change.
+    /// New replicas are added first. The old ones are removed once the new ones are in sync and
+    /// enough in-sync replicas remain. `allow_factor_change` permits a different replication
+    /// factor.
     pub fn alter_reassignments(
         &self,
-        wanted: &[Reassignment],
+        requests: &[Reassignment],
         allow_factor_change: bool,
     ) -> ControllerResult<Vec<Result<(), ControllerError>>> {
         let mut seen = BTreeSet::new();
         let (mut records, mut response) = (Vec::new(), Vec::new());
-        for wish in wanted {
-            let planned = match seen.insert((&wish.topic, wish.partition)) {
-                true => self.plan_reassignment(wish, allow_factor_change),
+        for request in requests {
+            let planned = match seen.insert((&request.topic, request.partition)) {
+                true => self.plan_reassignment(request, allow_factor_change),
                 false => Err(invalid_request("The partition is named twice.")),
             };
             response.push(planned.map(|change| {
@@ -51,67 +54,72 @@ impl Controller {
 
     fn plan_reassignment(
         &self,
-        wish: &Reassignment,
+        request: &Reassignment,
         allow_factor_change: bool,
     ) -> Result<Option<PartitionChange>, ControllerError> {
-        let topic = self.image.topics().get(&wish.topic);
-        let found = topic.and_then(|topic| Some((topic, topic.partition(wish.partition)?)));
-        let unknown = || ControllerError::UnknownTopic { name: wish.topic.clone() };
+        let topic = self.image.topics().get(&request.topic);
+        let found = topic.and_then(|topic| Some((topic, topic.partition(request.partition)?)));
+        let unknown = || ControllerError::UnknownTopic { name: request.topic.clone() };
         let (topic, before) = found.ok_or_else(unknown)?;
         let mut after = before.as_ref().clone();
-        match &wish.replicas {
-            None if !before.is_reassigned() => return Err(ControllerError::NoReassignment),
-            None => after.replicas = settled_replicas(before, &[]),
+        match &request.replicas {
+            None if !before.is_reassigning() => return Err(ControllerError::NoReassignment),
+            None => after.replicas = original_replicas(before, &[]),
             Some(replicas) => {
-                self.check_brokers(wish.partition, replicas)?;
+                self.check_brokers(request.partition, replicas)?;
                 if !allow_factor_change {
                     check_factor(before, replicas.len())?;
                 }
-                move_to(&mut after, replicas);
+                start_reassignment(&mut after, replicas);
             }
         }
-        if wish.replicas.is_none() {
+        if request.replicas.is_none() {
             after.adding_replicas.clear();
             after.removing_replicas.clear();
         }
-        settle(&mut after, self.image.cluster(), self.election_rules(&wish.topic));
-        Ok(change(topic.topic_id(), wish.partition, before, &after))
+        update_leader_and_isr(
+            &mut after,
+            self.image.cluster(),
+            self.election_rules(&request.topic),
+        );
+        Ok(diff_partition(topic.topic_id(), request.partition, before, &after))
     }
 }
 
-/// Adds the replicas that are new, and says which ones go once those are in sync.
-fn move_to(state: &mut PartitionRegistration, wanted: &[BrokerId]) {
-    let present = settled_replicas(state, wanted);
+/// Starts a reassignment: adds the new replicas, and marks the ones to remove once those are in
+/// sync.
+fn start_reassignment(state: &mut PartitionRegistration, target: &[BrokerId]) {
+    let current = original_replicas(state, target);
     let without = |ids: &[BrokerId], others: &[BrokerId]| -> Vec<BrokerId> {
         ids.iter().copied().filter(|id| !others.contains(id)).collect()
     };
-    state.adding_replicas = without(wanted, &present);
-    state.removing_replicas = without(&present, wanted);
-    state.replicas = [wanted, &state.removing_replicas].concat();
+    state.adding_replicas = without(target, &current);
+    state.removing_replicas = without(&current, target);
+    state.replicas = [target, &state.removing_replicas].concat();
 }
 
-/// A partition's replicas without those that are only being added.
+/// Returns a partition's replicas without those that a reassignment is adding.
 ///
-/// One of these stays where nobody else, and none of the `wanted` ones, has every acknowledged
-/// record: cancelling loses nothing, and never waits for a broker that is down.
-fn settled_replicas(state: &PartitionRegistration, wanted: &[BrokerId]) -> Vec<BrokerId> {
+/// One adding replica is kept if no remaining or `target` replica is in the ISR or ELR. A
+/// cancellation therefore loses no records, and never waits for a broker that is down.
+fn original_replicas(state: &PartitionRegistration, target: &[BrokerId]) -> Vec<BrokerId> {
     let is_new = |id: &BrokerId| state.adding_replicas.contains(id);
-    let mut settled = state.replicas.clone();
-    settled.retain(|id| !is_new(id));
-    let stays = |id: BrokerId| settled.contains(&id) || wanted.contains(&id);
-    if !state.complete().any(stays) {
-        settled.extend(state.leader.or(state.complete().next()));
+    let mut original = state.replicas.clone();
+    original.retain(|id| !is_new(id));
+    let stays = |id: BrokerId| original.contains(&id) || target.contains(&id);
+    if !state.isr_and_elr().any(stays) {
+        original.extend(state.leader.or(state.isr_and_elr().next()));
     }
-    settled
+    original
 }
 
-fn check_factor(state: &PartitionRegistration, wanted: usize) -> Result<(), ControllerError> {
-    let present = state.replicas.len() - state.removing_replicas.len();
-    if present == wanted {
+fn check_factor(state: &PartitionRegistration, target: usize) -> Result<(), ControllerError> {
+    let current = state.replicas.len() - state.removing_replicas.len();
+    if current == target {
         return Ok(());
     }
     Err(ControllerError::InvalidReplicationFactor(format!(
-        "The replication factor is changed from {present} to {wanted}"
+        "The replication factor is changed from {current} to {target}"
     )))
 }
 

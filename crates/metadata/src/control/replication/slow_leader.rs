@@ -2,7 +2,7 @@
 
 use tidelog_types::BrokerId;
 
-use super::settle::{change, settle};
+use super::partition_change::{diff_partition, update_leader_and_isr};
 use crate::{controller::Controller, record::MetadataRecord};
 
 impl Controller {
@@ -35,8 +35,8 @@ impl Controller {
                 let mut after = before.as_ref().clone();
                 after.leader = Some(successor);
                 after.isr.retain(|id| *id != slow);
-                settle(&mut after, cluster, rules);
-                let change = change(topic.topic_id(), number, before, &after);
+                update_leader_and_isr(&mut after, cluster, rules);
+                let change = diff_partition(topic.topic_id(), number, before, &after);
                 records.extend(change.map(MetadataRecord::PartitionChange));
             }
         }

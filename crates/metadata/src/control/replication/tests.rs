@@ -1,4 +1,4 @@
-//! Creating, growing and deleting topics: Kafka's rules, one row each.
+//! Table tests of topic creation, partition creation and topic deletion against Kafka's rules.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Uuid};
 use super::*;
 use crate::{
     ControllerError, MetadataRecord,
-    controller_test::{ControllerTest, topic},
     record::ConfigResource,
+    test_controller::{ControllerTest, topic},
 };
 
 fn with_configs(configs: &[(&str, Option<&str>)]) -> CreateTopic {
@@ -29,30 +29,35 @@ fn assigned(assignments: &[(i32, &[i32])]) -> CreateTopic {
     }
 }
 
-fn assert_refused(test: &mut ControllerTest, asked: &CreateTopic, code: ErrorCode, text: &str) {
-    let planned = test.plan_create(std::slice::from_ref(asked), false);
-    assert_eq!(planned.records, vec![], "{asked:?}");
+fn assert_rejected(
+    test: &mut ControllerTest,
+    requested: &CreateTopic,
+    code: ErrorCode,
+    text: &str,
+) {
+    let planned = test.plan_create(std::slice::from_ref(requested), false);
+    assert_eq!(planned.records, vec![], "{requested:?}");
     let error = planned.response[0].result.as_ref().expect_err("a refusal");
-    assert_eq!((error.error_code(), error.to_string().as_str()), (code, text), "{asked:?}");
+    assert_eq!((error.error_code(), error.to_string().as_str()), (code, text), "{requested:?}");
 }
 
 #[test]
-fn a_topic_has_what_the_request_says_and_the_brokers_settings_where_it_does_not() {
+fn a_new_topic_uses_the_requested_values_or_the_broker_defaults() {
     let mut test = ControllerTest::with_brokers(3);
     test.controller.config.num_partitions = 4;
     test.controller.config.replication_factor = 2;
-    for (asked, partitions, replicas) in [
+    for (requested, partitions, replicas) in [
         (topic("both", 2, 3), 2, 3),
         (topic("defaults", -1, -1), 4, 2),
         (topic("partitions", -1, 1), 4, 1),
         (topic("replicas", 5, -1), 5, 2),
     ] {
         let created =
-            test.create(std::slice::from_ref(&asked)).remove(0).result.expect("a lawful topic");
+            test.create(std::slice::from_ref(&requested)).remove(0).result.expect("a lawful topic");
         assert_eq!((created.num_partitions, created.replication_factor), (partitions, replicas));
-        assert_eq!(test.topic_id(&asked.name), created.topic_id);
+        assert_eq!(test.topic_id(&requested.name), created.topic_id);
         for number in 0..partitions {
-            let partition = test.partition(&asked.name, number);
+            let partition = test.partition(&requested.name, number);
             assert_eq!(partition.replicas.len(), replicas as usize);
             assert_eq!(partition.isr, partition.replicas);
             assert_eq!(partition.leader, Some(partition.replicas[0]));
@@ -63,7 +68,7 @@ fn a_topic_has_what_the_request_says_and_the_brokers_settings_where_it_does_not(
 }
 
 #[test]
-fn a_name_that_no_topic_may_have_is_refused() {
+fn an_invalid_topic_name_is_rejected() {
     let mut test = ControllerTest::with_brokers(1);
     test.create(&[topic("taken", 1, 1), topic("a.b_c", 1, 1)]);
     let long = "x".repeat(250);
@@ -86,7 +91,7 @@ fn a_name_that_no_topic_may_have_is_refused() {
         ("a_b.c", ErrorCode::InvalidTopicException, collides),
         ("__cluster_metadata", ErrorCode::InvalidRequest, internal),
     ] {
-        assert_refused(&mut test, &topic(name, 1, 1), code, text);
+        assert_rejected(&mut test, &topic(name, 1, 1), code, text);
     }
     for name in ["...", "a", "A-Z_0.9", &"x".repeat(249)] {
         assert_eq!(test.create(&[topic(name, 1, 1)])[0].result.as_ref().err(), None, "{name}");
@@ -94,7 +99,7 @@ fn a_name_that_no_topic_may_have_is_refused() {
 }
 
 #[test]
-fn numbers_that_no_topic_may_have_are_refused() {
+fn an_invalid_partition_count_or_replication_factor_is_rejected() {
     let mut test = ControllerTest::with_brokers(2);
     let factor = "Replication factor must be larger than 0, or -1 to use the default value.";
     let partitions = "Number of partitions was set to an invalid non-positive value.";
@@ -111,12 +116,12 @@ fn numbers_that_no_topic_may_have_are_refused() {
         (10_001, 1, ErrorCode::PolicyViolation, many),
         (i32::MAX, 1, ErrorCode::PolicyViolation, many),
     ] {
-        assert_refused(&mut test, &topic("new", num_partitions, replication_factor), code, text);
+        assert_rejected(&mut test, &topic("new", num_partitions, replication_factor), code, text);
     }
 }
 
 #[test]
-fn an_assignment_by_hand_is_followed_or_refused() {
+fn a_manual_assignment_is_applied_or_rejected() {
     let mut test = ControllerTest::with_brokers(3);
     let created = test.create(&[assigned(&[(1, &[3, 1]), (0, &[2, 3])])]);
     assert_eq!(created[0].result.as_ref().map(|created| created.replication_factor), Ok(2));
@@ -130,7 +135,7 @@ fn an_assignment_by_hand_is_followed_or_refused() {
         replication_factor,
         ..assigned(&[(0, &[1])])
     };
-    for (asked, code, text) in [
+    for (requested, code, text) in [
         (
             both(-1, 1),
             ErrorCode::InvalidRequest,
@@ -175,7 +180,7 @@ fn an_assignment_by_hand_is_followed_or_refused() {
             "partitions should be a consecutive 0-based integer sequence",
         ),
     ] {
-        assert_refused(&mut test, &asked, code, text);
+        assert_rejected(&mut test, &requested, code, text);
     }
 }
 
@@ -197,12 +202,12 @@ fn settings_are_checked_stored_and_gone_with_their_topic() {
              the default, \"false\"",
         ),
     ] {
-        assert_refused(&mut test, &with_configs(&[(key, value)]), ErrorCode::InvalidConfig, text);
+        assert_rejected(&mut test, &with_configs(&[(key, value)]), ErrorCode::InvalidConfig, text);
     }
     let long = "1".repeat(5000);
     let text = "segment.bytes: a value has at most 4096 bytes, not 5000";
-    let asked = with_configs(&[("segment.bytes", Some(&long))]);
-    assert_refused(&mut test, &asked, ErrorCode::InvalidConfig, text);
+    let requested = with_configs(&[("segment.bytes", Some(&long))]);
+    assert_rejected(&mut test, &requested, ErrorCode::InvalidConfig, text);
 
     let twice = [("segment.bytes", Some("2048")), ("segment.bytes", Some("4096"))];
     let created = test.create(&[with_configs(&twice)]).remove(0).result.expect("lawful");
@@ -216,9 +221,9 @@ fn settings_are_checked_stored_and_gone_with_their_topic() {
 }
 
 #[test]
-fn each_topic_of_a_request_stands_for_itself() {
+fn an_invalid_topic_does_not_fail_the_others_in_its_request() {
     let mut test = ControllerTest::with_brokers(1);
-    let asked = [
+    let requested = [
         topic("good", 1, 1),
         topic("twice", 1, 1),
         topic("bad name", 1, 1),
@@ -228,10 +233,12 @@ fn each_topic_of_a_request_stands_for_itself() {
         topic("many", 9_998, 1),
         topic("too.many", 1, 1),
     ];
-    let results = test.create(&asked);
-    let answers: Vec<_> = results
+    let results = test.create(&requested);
+    let outcomes: Vec<_> = results
         .iter()
-        .map(|answer| (answer.name.as_str(), answer.result.as_ref().err().map(|e| e.error_code())))
+        .map(|outcome| {
+            (outcome.name.as_str(), outcome.result.as_ref().err().map(|e| e.error_code()))
+        })
         .collect();
     let expected = [
         ("good", None),
@@ -242,16 +249,16 @@ fn each_topic_of_a_request_stands_for_itself() {
         ("many", None),
         ("too.many", Some(ErrorCode::PolicyViolation)),
     ];
-    assert_eq!(answers, expected);
+    assert_eq!(outcomes, expected);
     let names: Vec<_> = test.image.topics().iter().map(|topic| topic.name().to_owned()).collect();
     assert_eq!(names, ["a.b", "good", "many"]);
 }
 
 #[test]
-fn validating_only_answers_the_same_and_plans_nothing() {
+fn validate_only_gives_the_same_results_and_no_records() {
     let mut test = ControllerTest::with_brokers(1);
-    let asked = [topic("good", 3, 1), topic("bad name", 1, 1)];
-    let planned = test.plan_create(&asked, true);
+    let requested = [topic("good", 3, 1), topic("bad name", 1, 1)];
+    let planned = test.plan_create(&requested, true);
     assert_eq!(planned.records, vec![]);
     let created = planned.response[0].result.as_ref().expect("a lawful topic");
     assert_eq!((created.topic_id, created.num_partitions), (Uuid::ZERO, 3));
@@ -259,7 +266,7 @@ fn validating_only_answers_the_same_and_plans_nothing() {
 }
 
 #[test]
-fn an_id_that_is_reserved_used_or_reads_badly_is_passed_over() {
+fn reserved_used_and_dash_prefixed_topic_ids_are_skipped() {
     let mut test = ControllerTest::with_brokers(1);
     test.create(&[topic("first", 1, 1)]);
     let used = test.topic_id("first");
@@ -280,12 +287,12 @@ fn topics_are_deleted_by_name_or_id_once() {
     let name = |name: &str| TopicReference::Name(name.to_owned());
     let [by_id, both] = ["by-id", "both"].map(|name| TopicReference::Id(test.topic_id(name)));
     let unknown = TopicReference::Id(Uuid([3; 16]));
-    let asked =
+    let requested =
         [name("by-name"), by_id.clone(), name("both"), both.clone(), name("none"), unknown.clone()];
-    let results = test.delete(&asked);
-    let answers: Vec<_> = results
+    let results = test.delete(&requested);
+    let outcomes: Vec<_> = results
         .into_iter()
-        .map(|answer| (answer.reference, answer.result.err().map(|error| error.error_code())))
+        .map(|outcome| (outcome.reference, outcome.result.err().map(|error| error.error_code())))
         .collect();
     let expected = [
         (name("by-name"), None),
@@ -295,7 +302,7 @@ fn topics_are_deleted_by_name_or_id_once() {
         (name("none"), Some(ErrorCode::UnknownTopicOrPartition)),
         (unknown, Some(ErrorCode::UnknownTopicId)),
     ];
-    assert_eq!(answers, expected);
+    assert_eq!(outcomes, expected);
     assert_eq!(test.image.topics().len(), 2);
 
     let results = test.delete(&[name("kept"), name("kept")]);
@@ -328,7 +335,7 @@ fn ten_thousand_topics_one_by_one_and_ten_thousand_partitions_at_once() {
     let planned = test.plan_create(&[topic("wide", 10_000, 1)], false);
     assert_eq!(planned.records.len(), 10_001);
     test.controller.replay_all(&planned.records);
-    let restart = crate::controller_test::registration(1, 2);
+    let restart = crate::test_controller::registration(1, 2);
     let planned = test.controller.register_broker(&restart, &restart);
     assert_eq!(planned.records.len(), 20_001);
     test.controller.replay_all(&planned.records);
@@ -375,7 +382,7 @@ fn a_topic_grows_by_partitions_of_the_replication_factor_that_it_has() {
 }
 
 #[test]
-fn a_topic_that_cannot_grow_so_is_refused_in_kafkas_words() {
+fn an_invalid_partition_increase_is_rejected_with_kafkas_message() {
     let mut test = ControllerTest::with_brokers(2);
     test.create(&[topic("two", 2, 1)]);
     let (numbers, assignment) = (ErrorCode::InvalidPartitions, ErrorCode::InvalidReplicaAssignment);
@@ -394,9 +401,9 @@ fn a_topic_that_cannot_grow_so_is_refused_in_kafkas_words() {
     ] {
         let planned = test.controller.create_partitions(&[grow("two", count, assignments)], false);
         assert_eq!(planned.records, vec![], "{count}");
-        let refused = planned.response[0].result.as_ref().expect_err("a refusal");
-        assert_eq!(refused.error_code(), code, "{count} {assignments:?}");
-        assert!(refused.to_string().contains(text), "{refused}");
+        let rejected = planned.response[0].result.as_ref().expect_err("a refusal");
+        assert_eq!(rejected.error_code(), code, "{count} {assignments:?}");
+        assert!(rejected.to_string().contains(text), "{rejected}");
     }
     let twice = [grow("two", 3, None), grow("two", 4, None), grow("two", 5, None)];
     let planned = test.controller.create_partitions(&twice, false);
@@ -407,18 +414,18 @@ fn a_topic_that_cannot_grow_so_is_refused_in_kafkas_words() {
 }
 
 #[test]
-fn only_the_broker_creates_the_topics_that_are_its_own_and_they_never_grow() {
+fn clients_cannot_create_or_grow_internal_topics() {
     let mut test = ControllerTest::with_brokers(1);
     for name in ["__consumer_offsets", "__transaction_state", "__share_group_state"] {
         let text =
             format!("Topic '{name}' is internal: the broker creates it itself when it is needed.");
-        assert_refused(&mut test, &topic(name, 1, 1), ErrorCode::InvalidTopicException, &text);
+        assert_rejected(&mut test, &topic(name, 1, 1), ErrorCode::InvalidTopicException, &text);
         let own = CreateTopic { is_internal: true, ..topic(name, 50, 1) };
         assert_eq!(test.create(&[own])[0].result.as_ref().err(), None, "{name}");
         assert_eq!(test.image.topics().get(name).expect("created").partition_count(), 50);
         let planned = test.controller.create_partitions(&[grow(name, 60, None)], false);
         assert_eq!(planned.records, vec![], "what is kept in {name} would not be found again");
-        let refused = planned.response[0].result.as_ref().expect_err("a refusal");
-        assert_eq!(refused.error_code(), ErrorCode::InvalidPartitions);
+        let rejected = planned.response[0].result.as_ref().expect_err("a refusal");
+        assert_eq!(rejected.error_code(), ErrorCode::InvalidPartitions);
     }
 }

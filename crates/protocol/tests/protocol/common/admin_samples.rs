@@ -1,4 +1,4 @@
-//! Random requests about security, quotas, transactions and where replicas are.
+//! Random requests of the security, quota, transaction and replica placement APIs.
 
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, AddRaftVoterRequest,

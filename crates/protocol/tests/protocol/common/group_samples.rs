@@ -1,4 +1,4 @@
-//! Random requests of the APIs of groups.
+//! Random requests of the consumer group APIs.
 
 use kafka_protocol::messages::{
     DeleteGroupsRequest, DescribeGroupsRequest, GroupId, HeartbeatRequest, JoinGroupRequest,
@@ -20,14 +20,14 @@ use super::{
     samples::{Sample, tags, text, topic_name, uuid},
 };
 
-/// First version that the codec does not write: topics have an id in place of their name.
+/// The first version that identifies topics by id. The kafka-protocol crate cannot encode it.
 const IDS_FROM: i16 = 10;
 
 fn group_id(random: &mut Random) -> GroupId {
     GroupId(text(random))
 }
 
-/// Text that may be null, in versions that have it.
+/// Returns a random nullable string if `version` has the field, and `None` otherwise.
 fn since(since: i16, version: i16, random: &mut Random) -> Option<StrBytes> {
     if version >= since { random.maybe(text) } else { None }
 }
@@ -176,7 +176,7 @@ impl Sample for OffsetCommitRequest {
 
     fn encode_in(&self, version: i16) -> Vec<u8> {
         let ids = self.topics.iter().map(|topic| topic.topic_id);
-        named_and_replaced(self.clone(), version, ids.collect(), |request, names| {
+        encode_with_topic_ids(self.clone(), version, ids.collect(), |request, names| {
             request.topics.iter_mut().zip(names).for_each(|(topic, name)| topic.name = name);
         })
     }
@@ -221,16 +221,16 @@ impl Sample for OffsetFetchRequest {
     fn encode_in(&self, version: i16) -> Vec<u8> {
         let topics = self.groups.iter().filter_map(|group| group.topics.as_ref()).flatten();
         let ids = topics.map(|topic| topic.topic_id).collect();
-        named_and_replaced(self.clone(), version, ids, |request, names| {
+        encode_with_topic_ids(self.clone(), version, ids, |request, names| {
             let topics = request.groups.iter_mut().filter_map(|group| group.topics.as_mut());
             topics.flatten().zip(names).for_each(|(topic, name)| topic.name = name);
         })
     }
 }
 
-/// Encodes a request whose topics have ids: in the codec's last version under a name that occurs
-/// nowhere else, which then gives way to the id.
-fn named_and_replaced<R: Encodable>(
+/// Encodes a request with topic ids: encodes the previous version with unique placeholder names,
+/// then replaces each name with the topic's id.
+fn encode_with_topic_ids<R: Encodable>(
     mut request: R,
     version: i16,
     ids: Vec<uuid::Uuid>,
@@ -241,14 +241,14 @@ fn named_and_replaced<R: Encodable>(
         request.encode(&mut body, version).expect("a sample fits its version");
         return body;
     }
-    let names: Vec<String> = (0..ids.len()).map(|place| format!("<<topic {place}>>")).collect();
+    let names: Vec<String> = (0..ids.len()).map(|index| format!("<<topic {index}>>")).collect();
     let own = |name: &String| StrBytes::from_string(name.clone()).into();
     name(&mut request, names.iter().map(own).collect());
     request.encode(&mut body, IDS_FROM - 1).expect("a sample fits its version");
     for (name, id) in names.iter().zip(ids) {
         let found = body.windows(name.len()).position(|bytes| bytes == name.as_bytes());
         let start = found.expect("the name was written");
-        // One byte of length is in front of so short a name.
+        // A name this short has a one-byte length prefix, which is replaced too.
         body.splice(start - 1..start + name.len(), *id.as_bytes());
     }
     body

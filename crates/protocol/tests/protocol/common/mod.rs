@@ -1,4 +1,4 @@
-//! What the integration tests share: seeded samples, mutations and an allocator that counts.
+//! Shared test helpers: seeded sample requests, byte mutations and a counting allocator.
 
 pub mod admin_samples;
 pub mod allocation;

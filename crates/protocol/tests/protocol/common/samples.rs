@@ -1,4 +1,4 @@
-//! Random requests of every API that the codec decodes.
+//! Random requests of every API that the kafka-protocol crate decodes.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
@@ -28,11 +28,12 @@ use tidelog_protocol::{ApiKey, request::CodecRequest};
 
 use super::Random;
 
-/// A request that can be made up.
+/// A request type that can generate random instances.
 pub trait Sample: CodecRequest + Encodable + Debug + PartialEq {
     fn sample(version: i16, random: &mut Random) -> Self;
 
-    /// The request's body in one of our versions, which the codec may know under a lower number.
+    /// Encodes the request body in a served version, which the kafka-protocol crate may know under
+    /// a lower number.
     fn encode_in(&self, version: i16) -> Vec<u8> {
         let mut body = Vec::new();
         let version = if Self::API == ApiKey::ListOffsets { version.min(10) } else { version };
@@ -114,7 +115,7 @@ pub fn versions(api: ApiKey) -> impl Iterator<Item = i16> {
     api.api().served_min..=api.api().max
 }
 
-/// The request's body in one of our versions.
+/// Encodes the request body in the given version.
 pub fn encode<R: Sample>(request: &R, version: i16) -> Vec<u8> {
     request.encode_in(version)
 }
@@ -131,7 +132,7 @@ pub fn uuid(random: &mut Random) -> uuid::Uuid {
     uuid::Uuid::from_u64_pair(random.bits(), random.bits())
 }
 
-/// Tagged fields that nobody knows, in versions that may have them.
+/// Returns random unknown tagged fields, or none if the version is not flexible.
 pub fn tags(flexible: bool, random: &mut Random) -> BTreeMap<i32, Bytes> {
     let count = if flexible && random.chance(4) { random.below(4) } else { 0 };
     (0..count).map(|_| (random.below(1000) as i32 + 10, random.bytes(20).into())).collect()

@@ -1,4 +1,4 @@
-//! A controller as small as can be: one partition, elections, and who may be in sync (KIP-966).
+//! A minimal model controller for one partition, with leader elections, ISR and ELR (KIP-966).
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, PartitionEpoch,
@@ -8,7 +8,7 @@ use tidelog_types::{
 use super::NODES;
 use crate::Leadership;
 
-/// What metadata says at one moment.
+/// One version of the model cluster's metadata.
 #[derive(Debug, Clone)]
 pub(super) struct Metadata {
     pub leader: Option<usize>,
@@ -26,12 +26,12 @@ pub(super) struct Broker {
     pub is_fenced: bool,
 }
 
-/// The log of what was committed.
+/// The model controller, which keeps every committed version of the metadata.
 #[derive(Debug)]
 pub(super) struct Controller {
     pub committed: Vec<Metadata>,
     pub min_isr: usize,
-    /// Rather has a leader that lacks records than none.
+    /// Whether a replica that lacks records may be elected if no complete one is available.
     pub is_unclean: bool,
 }
 
@@ -48,13 +48,13 @@ impl Controller {
         Controller { committed: vec![first], min_isr, is_unclean }
     }
 
-    pub fn now(&self) -> &Metadata {
+    pub fn latest(&self) -> &Metadata {
         self.committed.last().expect("there is a first")
     }
 
-    /// A broker is not heard of any more, rightly or not.
+    /// Fences a broker, whether or not it has really failed.
     pub fn fence(&mut self, node: usize) {
-        let mut next = self.now().clone();
+        let mut next = self.latest().clone();
         next.brokers[node].is_fenced = true;
         if next.isr.contains(&node) {
             let isr = next.isr.iter().copied().filter(|id| *id != node).collect();
@@ -63,10 +63,11 @@ impl Controller {
         self.commit(next);
     }
 
-    /// A broker is back, maybe with another disk. Whatever it led, it leads in a new epoch.
+    /// Registers a restarted broker, possibly with a new disk. If it was the leader, the leader
+    /// epoch is bumped.
     pub fn register(&mut self, node: usize, is_disk_new: bool) {
         self.fence(node);
-        let mut next = self.now().clone();
+        let mut next = self.latest().clone();
         next.brokers[node] = Broker { epoch: next.brokers[node].epoch + 1, is_fenced: false };
         if is_disk_new {
             next.elr.retain(|id| *id != node);
@@ -74,34 +75,36 @@ impl Controller {
         self.commit(next);
     }
 
-    pub fn alter_isr(&mut self, from: usize, wish: &IsrRequest) -> Result<IsrState, ErrorCode> {
-        let mut next = self.now().clone();
-        if wish.leader_epoch != LeaderEpoch(next.leader_epoch) || next.leader != Some(from) {
+    pub fn alter_isr(&mut self, from: usize, request: &IsrRequest) -> Result<IsrState, ErrorCode> {
+        let mut next = self.latest().clone();
+        if request.leader_epoch != LeaderEpoch(next.leader_epoch) || next.leader != Some(from) {
             return Err(ErrorCode::FencedLeaderEpoch);
         }
-        if wish.partition_epoch != PartitionEpoch(next.partition_epoch) {
+        if request.partition_epoch != PartitionEpoch(next.partition_epoch) {
             return Err(ErrorCode::InvalidUpdateVersion);
         }
         let is_eligible = |(id, epoch): &(BrokerId, BrokerEpoch)| {
             let broker = next.brokers[id.0 as usize];
-            let is_meant = epoch.0 == broker.epoch;
-            !broker.is_fenced && (is_meant || epoch.0 == -1 && next.isr.contains(&(id.0 as usize)))
+            let is_same_epoch = epoch.0 == broker.epoch;
+            !broker.is_fenced
+                && (is_same_epoch || epoch.0 == -1 && next.isr.contains(&(id.0 as usize)))
         };
-        if !wish.isr.iter().all(is_eligible) {
+        if !request.isr.iter().all(is_eligible) {
             return Err(ErrorCode::IneligibleReplica);
         }
-        let isr = wish.isr.iter().map(|(id, _)| id.0 as usize).collect();
+        let isr = request.isr.iter().map(|(id, _)| id.0 as usize).collect();
         self.set_isr(&mut next, isr);
         self.commit(next);
-        let Metadata { leader_epoch, partition_epoch, .. } = *self.now();
+        let Metadata { leader_epoch, partition_epoch, .. } = *self.latest();
         Ok(IsrState {
             leader_epoch: LeaderEpoch(leader_epoch),
             partition_epoch: PartitionEpoch(partition_epoch),
-            isr: ids(&self.now().isr),
+            isr: ids(&self.latest().isr),
         })
     }
 
-    /// Who leaves an ISR that becomes too small stays eligible: the high watermark can't move.
+    /// Sets the ISR. Replicas that leave while it is below the minimum join the ELR, because the
+    /// high watermark can't advance.
     fn set_isr(&self, next: &mut Metadata, isr: Vec<usize>) {
         let left: Vec<usize> = next.isr.iter().copied().filter(|id| !isr.contains(id)).collect();
         next.elr.extend(left);
@@ -113,12 +116,12 @@ impl Controller {
     }
 
     fn commit(&mut self, mut next: Metadata) {
-        let is_able = |id: &usize| !next.brokers[*id].is_fenced;
+        let is_unfenced = |id: &usize| !next.brokers[*id].is_fenced;
         if next.leader.is_none_or(|leader| !next.isr.contains(&leader)) {
-            let in_sync = next.isr.iter().copied().find(is_able);
-            let complete = in_sync.or_else(|| next.elr.iter().copied().find(is_able));
-            let anybody = || (0..NODES).find(is_able).filter(|_| self.is_unclean);
-            let elected = complete.or_else(anybody);
+            let in_sync = next.isr.iter().copied().find(is_unfenced);
+            let complete = in_sync.or_else(|| next.elr.iter().copied().find(is_unfenced));
+            let unclean_candidate = || (0..NODES).find(is_unfenced).filter(|_| self.is_unclean);
+            let elected = complete.or_else(unclean_candidate);
             if elected != next.leader {
                 next.leader_epoch += 1;
             }

@@ -1,4 +1,5 @@
-//! A log on a disk that may lose what isn't synced, as the write-ahead log promises it.
+//! A model of a partition's log on disk, with the WAL's guarantees: a crash may lose only unsynced
+//! writes.
 
 use std::collections::VecDeque;
 
@@ -7,24 +8,24 @@ use tidelog_types::{BatchHeader, Offset};
 
 use super::random::Random;
 
-/// A batch, and the one write that it stands for.
+/// A batch header, and a value that identifies the write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Written {
+pub(super) struct StoredBatch {
     pub batch: BatchHeader,
     pub value: u64,
 }
 
-/// What a log holds.
+/// The offset range and batches of a model log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Log {
     pub start: Offset,
     pub end: Offset,
-    pub batches: Vec<Written>,
+    pub batches: Vec<StoredBatch>,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Frame {
-    Append(Written),
+    Append(StoredBatch),
     Truncate(Offset),
     Reset(Offset),
 }
@@ -32,65 +33,66 @@ enum Frame {
 /// One partition's log.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
-    /// As it is read.
+    /// The log as reads see it, including unsynced writes.
     pub log: Log,
-    /// As it is after a crash, at the least.
+    /// The synced part of the log, which survives any crash.
     pub synced: Log,
-    waiting: VecDeque<Frame>,
+    unsynced: VecDeque<Frame>,
     durable_end: Offset,
-    /// The newest snapshot, and what it knows.
+    /// The newest snapshot, with the offset up to which it covers the log.
     pub snapshot: Option<(Offset, Bytes)>,
 }
 
 impl Disk {
-    pub fn append(&mut self, written: Written) {
+    pub fn append(&mut self, written: StoredBatch) {
         self.push(Frame::Append(written));
     }
 
-    /// Cuts behind the last batch that ends at or below `to`.
+    /// Truncates the log after the last batch that ends at or below `to`.
     pub fn truncate(&mut self, to: Offset) {
         let ends = self.log.batches.iter().map(|written| written.batch.next_offset());
         let boundary = ends.take_while(|end| *end <= to).last().unwrap_or(self.log.start);
-        self.cut(Frame::Truncate(boundary), boundary);
+        self.push_truncation(Frame::Truncate(boundary), boundary);
         self.snapshot = self.snapshot.take().filter(|(tag, _)| *tag <= boundary);
     }
 
     pub fn reset(&mut self, at: Offset) {
-        self.cut(Frame::Reset(at), at);
+        self.push_truncation(Frame::Reset(at), at);
         self.snapshot = None;
     }
 
-    /// Everything below is on disk, and nothing that is cut since.
+    /// Returns the offset below which all records are synced and have not been truncated since.
     pub fn durable_end(&self) -> Offset {
         self.durable_end
     }
 
-    pub fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty()
+    pub fn has_unsynced(&self) -> bool {
+        !self.unsynced.is_empty()
     }
 
     /// Writes and syncs the first `count` frames.
     pub fn sync(&mut self, count: usize) {
-        for _ in 0..count.min(self.waiting.len()) {
-            let frame = self.waiting.pop_front().expect("it was counted");
+        for _ in 0..count.min(self.unsynced.len()) {
+            let frame = self.unsynced.pop_front().expect("it was counted");
             self.synced.apply(frame);
             let end = match frame {
                 Frame::Append(written) => written.batch.next_offset(),
                 Frame::Reset(at) => at,
                 Frame::Truncate(_) => continue,
             };
-            let cuts = self.waiting.iter().filter_map(|later| match later {
+            let truncations = self.unsynced.iter().filter_map(|later| match later {
                 Frame::Truncate(to) | Frame::Reset(to) => Some(*to),
                 Frame::Append(_) => None,
             });
-            self.durable_end = self.durable_end.max(cuts.fold(end, Offset::min)).min(self.log.end);
+            self.durable_end =
+                self.durable_end.max(truncations.fold(end, Offset::min)).min(self.log.end);
         }
     }
 
-    /// Some of what was not synced may be there all the same.
+    /// Simulates a crash. A random prefix of the unsynced writes survives.
     pub fn crash(&mut self, random: &mut Random) {
-        self.sync(random.below(self.waiting.len() + 1));
-        self.waiting.clear();
+        self.sync(random.below(self.unsynced.len() + 1));
+        self.unsynced.clear();
         self.log = self.synced.clone();
         self.durable_end = self.log.end;
         self.snapshot = self.snapshot.take().filter(|(tag, _)| *tag <= self.log.end);
@@ -102,20 +104,20 @@ impl Disk {
         self.synced.delete_below(start);
     }
 
-    /// Takes out a batch that compaction doesn't need.
+    /// Removes the batch with this value, as compaction would.
     pub fn compact(&mut self, value: u64) {
         self.log.batches.retain(|written| written.value != value);
         self.synced.batches.retain(|written| written.value != value);
     }
 
-    fn cut(&mut self, frame: Frame, to: Offset) {
+    fn push_truncation(&mut self, frame: Frame, to: Offset) {
         self.push(frame);
         self.durable_end = self.durable_end.min(to);
     }
 
     fn push(&mut self, frame: Frame) {
         self.log.apply(frame);
-        self.waiting.push_back(frame);
+        self.unsynced.push_back(frame);
     }
 }
 

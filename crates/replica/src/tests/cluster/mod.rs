@@ -1,8 +1,9 @@
-//! Three replicas, a small controller, and everything that may happen to them.
+//! A randomized simulation of three replicas and a model controller, with crashes, lost disks and
+//! broken links.
 
-mod checks;
 mod controller;
 mod disk;
+mod invariants;
 mod node;
 mod random;
 
@@ -10,24 +11,26 @@ use std::{collections::VecDeque, time::Duration};
 
 use tidelog_types::{
     BatchHeader, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
-    replication::{Fetched, Held, IsrAnswer, IsrRequest, Position},
+    replication::{DurableOffsets, FetchPosition, FetchedPartition, IsrRequest, IsrResponse},
 };
 
-use self::{checks::Ghost, controller::Controller, disk::Written, node::Node, random::Random};
+use self::{
+    controller::Controller, disk::StoredBatch, invariants::History, node::Node, random::Random,
+};
 use super::batch;
-use crate::{AppendRefusal, Wakes, producer_state::BATCHES_PER_PRODUCER};
+use crate::{AppendRejection, Wakes, producer_state::BATCHES_PER_PRODUCER};
 
 const NODES: usize = 3;
 const PRODUCERS: usize = 2;
 const LAG_MAX: Duration = Duration::from_millis(1500);
-/// Tokens of appends that nobody waits for.
-const NOBODY: u64 = u64::MAX;
+/// The token for an append whose acknowledgement no producer waits for.
+const NO_WAITER: u64 = u64::MAX;
 
-/// What travels from one node to another, in order, until the link breaks.
+/// A message between two nodes. Each link delivers in order, and drops its messages when it breaks.
 enum Message {
-    Position { broker_epoch: i64, position: Position },
-    News(Fetched),
-    Held { broker_epoch: i64, held: Held },
+    Fetch { broker_epoch: i64, position: FetchPosition },
+    FetchResponse(FetchedPartition),
+    DurableOffsets { broker_epoch: i64, offsets: DurableOffsets },
 }
 
 /// An idempotent producer, which sends its batches to each new leader until they are acknowledged.
@@ -35,13 +38,13 @@ enum Message {
 struct Producer {
     /// Sequence and number of records of each batch in flight.
     in_flight: VecDeque<(i32, i32)>,
-    /// How many of them the present leader was sent.
+    /// The number of in-flight batches that were sent to the current leader.
     sent: usize,
     next_sequence: i32,
     acknowledged: usize,
-    /// Raised where a leader has lost what came before.
+    /// The producer epoch, bumped when a leader has lost the producer's earlier batches.
     epoch: i16,
-    /// The newest leader that it has heard of.
+    /// The newest leader epoch that the producer has seen.
     leader_epoch: LeaderEpoch,
 }
 
@@ -51,14 +54,14 @@ struct World {
     controller: Controller,
     nodes: Vec<Node>,
     links: [[VecDeque<Message>; NODES]; NODES],
-    /// Questions to the controller that it has not seen, and answers that are on their way.
-    wishes: Vec<(usize, IsrRequest)>,
-    answers: Vec<(usize, IsrAnswer)>,
+    /// ISR change requests that the controller has not handled yet, and its undelivered responses.
+    isr_requests: Vec<(usize, IsrRequest)>,
+    isr_responses: Vec<(usize, IsrResponse)>,
     producers: [Producer; PRODUCERS],
-    /// Where each append went that is waited for.
+    /// The producer, base offset and base sequence of each awaited append, indexed by token.
     appended: Vec<(usize, Offset, i32)>,
     next_value: u64,
-    ghost: Ghost,
+    history: History,
 }
 
 impl World {
@@ -71,51 +74,51 @@ impl World {
             controller: Controller::new(min_isr, is_unclean),
             nodes: (0..NODES).map(Node::new).collect(),
             links: Default::default(),
-            wishes: Vec::new(),
-            answers: Vec::new(),
+            isr_requests: Vec::new(),
+            isr_responses: Vec::new(),
             producers: Default::default(),
             appended: Vec::new(),
             next_value: 0,
-            ghost: Ghost::default(),
+            history: History::default(),
         };
         (0..NODES).for_each(|node| world.apply_at(node, 0));
         world
     }
 
-    /// Anything may happen, faults the more the higher `trouble` is.
-    fn step(&mut self, trouble: usize) {
+    /// Performs one random action. `fault_percent` is the probability that the action is a fault.
+    fn step(&mut self, fault_percent: usize) {
         self.now += Duration::from_millis(self.random.below(4) as u64);
         let node = self.random.below(NODES);
-        if self.random.percent(trouble) {
-            return self.harm(node);
+        if self.random.percent(fault_percent) {
+            return self.inject_fault(node);
         }
         match self.random.below(20) {
             0..2 => self.produce(),
             2 => self.write_noise(node),
             3..6 => self.sync(node),
-            6..9 => self.ask(node),
+            6..9 => self.send_fetch(node),
             9..15 => self.deliver(node),
-            15 => self.learn(node),
-            16 => self.wish(node),
-            17 => self.hear_wish(),
-            18 => self.hear_answer(),
-            _ if trouble > 0 => self.tidy(node),
+            15 => self.apply_some_metadata(node),
+            16 => self.send_isr_request(node),
+            17 => self.handle_isr_request(),
+            18 => self.deliver_isr_response(),
+            _ if fault_percent > 0 => self.run_maintenance(node),
             _ => {}
         }
     }
 
-    fn harm(&mut self, node: usize) {
+    fn inject_fault(&mut self, node: usize) {
         match self.random.below(12) {
-            10..12 => self.now += LAG_MAX, // all stand still
+            10..12 => self.now += LAG_MAX, // all nodes pause
             0..2 => self.crash(node),
-            2 => (0..NODES).for_each(|node| self.crash(node)), // a power cut
+            2 => (0..NODES).for_each(|node| self.crash(node)), // power loss on all nodes
             3 => self.wipe(node),
             4 => self.controller.fence(node),
             5..8 => {
                 let peer = self.random.below(NODES);
                 self.break_link(node, peer);
             }
-            8 if !self.wishes.is_empty() => self.lose_wish(),
+            8 if !self.isr_requests.is_empty() => self.drop_isr_request(),
             _ => self.restart(node),
         }
     }
@@ -153,8 +156,8 @@ impl World {
                 self.appended.push((id, base_offset, base_sequence));
                 done.into_iter().for_each(|token| self.acknowledge(token));
             }
-            Err(AppendRefusal::NotLeader | AppendRefusal::NotEnoughReplicas) => {}
-            Err(AppendRefusal::Producer(error)) => {
+            Err(AppendRejection::NotLeader | AppendRejection::NotEnoughReplicas) => {}
+            Err(AppendRejection::Producer(error)) => {
                 assert!(self.controller.is_unclean, "a lawful producer is refused: {error}");
                 let Producer { acknowledged, epoch, .. } = *producer;
                 *producer = Producer { acknowledged, epoch: epoch + 1, ..Producer::default() };
@@ -162,35 +165,35 @@ impl World {
         }
     }
 
-    /// Records of nobody's, which compaction may take.
+    /// Appends a batch without a producer id, which compaction may remove.
     fn write_noise(&mut self, node: usize) {
         if self.leads(node) {
             self.next_value += 1;
             let header = batch(Offset::ZERO, 1 + self.random.below(3) as i32, LeaderEpoch::NONE);
-            let value = checks::NOISE + self.next_value;
-            let _ = self.nodes[node].append(header, value, NOBODY, self.now);
+            let value = invariants::NOISE + self.next_value;
+            let _ = self.nodes[node].append(header, value, NO_WAITER, self.now);
         }
     }
 
     fn sync(&mut self, node: usize) {
         if self.nodes[node].is_up {
             let count = 1 + self.random.below(6);
-            let (wakes, held) = self.nodes[node].sync(count);
-            self.tell(wakes);
-            self.send_held(node, held);
+            let (wakes, offsets) = self.nodes[node].sync(count);
+            self.complete_produces(wakes);
+            self.send_durable_offsets(node, offsets);
         }
     }
 
-    /// A follower asks its leader for more, once the last answer is there.
-    fn ask(&mut self, node: usize) {
+    /// Sends a follower's next fetch request, unless one is in flight.
+    fn send_fetch(&mut self, node: usize) {
         let Some(leader) = self.leader_of(node) else { return };
         let follower = &mut self.nodes[node];
-        let Some(position) = follower.replica.position(node::ID) else { return };
-        if !std::mem::replace(&mut follower.awaits_news, true) {
+        let Some(position) = follower.replica.fetch_position(node::ID) else { return };
+        if !std::mem::replace(&mut follower.is_fetch_in_flight, true) {
             let broker_epoch = follower.broker_epoch;
-            self.links[node][leader].push_back(Message::Position { broker_epoch, position });
-            let held = self.nodes[node].replica.held(node::ID);
-            self.send_held(node, held);
+            self.links[node][leader].push_back(Message::Fetch { broker_epoch, position });
+            let offsets = self.nodes[node].replica.durable_offsets(node::ID);
+            self.send_durable_offsets(node, offsets);
         }
     }
 
@@ -201,26 +204,29 @@ impl World {
         let Some(message) = self.links[from][to].pop_front() else { return };
         let now = self.now;
         match message {
-            Message::Position { broker_epoch, position } => {
-                let most = 1 + self.random.below(9);
-                let fetched = self.nodes[to].answer(from, broker_epoch, &position, most, now);
-                self.links[to][from].push_back(Message::News(fetched));
+            Message::Fetch { broker_epoch, position } => {
+                let batches_max = 1 + self.random.below(9);
+                let fetched =
+                    self.nodes[to].handle_fetch(from, broker_epoch, &position, batches_max, now);
+                self.links[to][from].push_back(Message::FetchResponse(fetched));
             }
-            Message::News(fetched) => {
-                let held = self.nodes[to].take(&fetched);
-                self.send_held(to, held);
+            Message::FetchResponse(fetched) => {
+                let offsets = self.nodes[to].apply_fetch(&fetched);
+                self.send_durable_offsets(to, offsets);
             }
-            Message::Held { broker_epoch, held } => {
+            Message::DurableOffsets { broker_epoch, offsets } => {
                 let (from, broker_epoch) = (BrokerId(from as i32), BrokerEpoch(broker_epoch));
-                if let Ok(wakes) = self.nodes[to].replica.on_held(from, broker_epoch, &held, now) {
-                    self.tell(wakes);
+                if let Ok(wakes) =
+                    self.nodes[to].replica.on_durable_offsets(from, broker_epoch, &offsets, now)
+                {
+                    self.complete_produces(wakes);
                 }
             }
         }
     }
 
-    /// A node hears of some of the metadata that it doesn't know.
-    fn learn(&mut self, node: usize) {
+    /// Applies some of the committed metadata that a node has not applied yet.
+    fn apply_some_metadata(&mut self, node: usize) {
         let unknown = self.controller.committed.len() - 1 - self.nodes[node].applied;
         if self.nodes[node].is_up && unknown > 0 {
             let to = self.nodes[node].applied + 1 + self.random.below(unknown);
@@ -228,44 +234,45 @@ impl World {
         }
     }
 
-    fn wish(&mut self, node: usize) {
-        let is_asking = self.wishes.iter().any(|(from, _)| *from == node)
-            || self.answers.iter().any(|(to, _)| *to == node);
-        if self.nodes[node].is_up && !is_asking {
+    fn send_isr_request(&mut self, node: usize) {
+        let is_in_flight = self.isr_requests.iter().any(|(from, _)| *from == node)
+            || self.isr_responses.iter().any(|(to, _)| *to == node);
+        if self.nodes[node].is_up && !is_in_flight {
             let known = self.controller.committed[self.nodes[node].applied].clone();
-            let (wish, wakes) = self.nodes[node].wish(&known, self.now);
-            self.tell(wakes);
-            self.wishes.extend(wish.map(|wish| (node, wish)));
+            let (wish, wakes) = self.nodes[node].propose_isr_change(&known, self.now);
+            self.complete_produces(wakes);
+            self.isr_requests.extend(wish.map(|wish| (node, wish)));
         }
     }
 
-    fn hear_wish(&mut self) {
-        if self.wishes.is_empty() {
+    fn handle_isr_request(&mut self) {
+        if self.isr_requests.is_empty() {
             return;
         }
-        let (node, wish) = self.wishes.remove(0);
-        let result = self.controller.alter_isr(node, &wish);
+        let (node, request) = self.isr_requests.remove(0);
+        let result = self.controller.alter_isr(node, &request);
         match self.random.percent(10) {
-            true => self.nodes[node].replica.on_isr_unanswered(), // it may have been done
-            false => self.answers.push((node, IsrAnswer { id: node::ID, result })),
+            // the change may have been committed
+            true => self.nodes[node].replica.on_isr_response_lost(),
+            false => self.isr_responses.push((node, IsrResponse { id: node::ID, result })),
         }
     }
 
-    fn hear_answer(&mut self) {
-        if !self.answers.is_empty() {
-            let (node, answer) = self.answers.remove(0);
-            let wakes = self.nodes[node].replica.on_isr_answer(&answer, self.now);
-            self.tell(wakes);
+    fn deliver_isr_response(&mut self) {
+        if !self.isr_responses.is_empty() {
+            let (node, response) = self.isr_responses.remove(0);
+            let wakes = self.nodes[node].replica.on_isr_response(&response, self.now);
+            self.complete_produces(wakes);
         }
     }
 
-    fn lose_wish(&mut self) {
-        let (node, _) = self.wishes.remove(0);
-        self.nodes[node].replica.on_isr_unanswered();
+    fn drop_isr_request(&mut self) {
+        let (node, _) = self.isr_requests.remove(0);
+        self.nodes[node].replica.on_isr_response_lost();
     }
 
-    /// Compaction, deleted records and snapshots.
-    fn tidy(&mut self, node: usize) {
+    /// Runs one random maintenance task: record deletion, a snapshot or compaction.
+    fn run_maintenance(&mut self, node: usize) {
         if !self.nodes[node].is_up {
             return;
         }
@@ -274,16 +281,17 @@ impl World {
             1 => self.nodes[node].make_snapshot(),
             _ => {
                 let random = &mut self.random;
-                if let Some(value) = checks::compactable(&self.nodes[node], random) {
+                if let Some(value) = invariants::compactable(&self.nodes[node], random) {
                     self.nodes[node].disk.compact(value);
                 }
             }
         }
     }
 
-    /// Not what a producer may still send again: nobody would know it any more.
+    /// Deletes old records, but none that a producer may still retry, because the duplicate could
+    /// then no longer be detected.
     fn delete_records(&mut self, node: usize) {
-        let in_flight = |written: &&Written| {
+        let in_flight = |written: &&StoredBatch| {
             let ids = self.producers.iter().enumerate();
             ids.flat_map(|(id, producer)| producer.in_flight.iter().map(move |batch| (id, batch)))
                 .any(|(id, (base_sequence, _))| value_of(id, *base_sequence) == written.value)
@@ -294,7 +302,7 @@ impl World {
         let more = most.min(replica.high_watermark()).0 - disk.log.start.0;
         if more > 0 {
             let start = disk.log.start.plus(self.random.below(more as usize + 1) as i64 / 3);
-            self.ghost.delete_below(start);
+            self.history.delete_below(start);
             self.nodes[node].delete_below(start);
         }
     }
@@ -302,22 +310,23 @@ impl World {
     fn crash(&mut self, node: usize) {
         if self.nodes[node].is_up {
             self.nodes[node].crash(&mut self.random);
-            self.wishes.retain(|(from, _)| *from != node);
-            self.answers.retain(|(to, _)| *to != node);
+            self.isr_requests.retain(|(from, _)| *from != node);
+            self.isr_responses.retain(|(to, _)| *to != node);
             (0..NODES).for_each(|peer| self.break_link(node, peer));
         }
     }
 
-    /// The disk is another one. Only where somebody else is known to have everything.
+    /// Replaces a node's disk with an empty one. In clean runs, this requires another replica that
+    /// is known to be complete.
     fn wipe(&mut self, node: usize) {
-        let now = self.controller.now();
+        let now = self.controller.latest();
         let complete = now.isr.iter().chain(&now.elr);
-        let is_whole = |id: &usize| *id != node && !self.ghost.is_lossy[*id];
+        let is_whole = |id: &usize| *id != node && !self.history.has_lost_disk[*id];
         if self.controller.is_unclean || complete.into_iter().any(is_whole) {
             self.crash(node);
             self.controller.fence(node);
             self.nodes[node].disk = Default::default();
-            self.ghost.is_lossy[node] = true;
+            self.history.has_lost_disk[node] = true;
         }
     }
 
@@ -330,9 +339,9 @@ impl World {
     }
 
     fn register(&mut self, node: usize) {
-        let is_disk_new = std::mem::take(&mut self.ghost.is_lossy[node]);
+        let is_disk_new = std::mem::take(&mut self.history.has_lost_disk[node]);
         self.controller.register(node, is_disk_new);
-        self.nodes[node].broker_epoch = self.controller.now().brokers[node].epoch;
+        self.nodes[node].broker_epoch = self.controller.latest().brokers[node].epoch;
         self.apply_at(node, self.controller.committed.len() - 1);
     }
 
@@ -340,7 +349,7 @@ impl World {
         for (from, to) in [(node, peer), (peer, node)] {
             self.links[from][to].clear();
             if self.leader_of(from) == Some(to) {
-                self.nodes[from].awaits_news = false;
+                self.nodes[from].is_fetch_in_flight = false;
             }
         }
     }
@@ -350,39 +359,40 @@ impl World {
         let before = self.leader_of(node);
         let wakes = self.nodes[node].apply(metadata, self.controller.min_isr, self.now);
         self.nodes[node].applied = index;
-        self.tell(wakes);
+        self.complete_produces(wakes);
         if let Some(before) = before.filter(|before| Some(*before) != self.leader_of(node)) {
             self.break_link(node, before);
         }
     }
 
-    fn send_held(&mut self, node: usize, held: Option<Held>) {
-        if let Some((held, leader)) = held.zip(self.leader_of(node)) {
+    fn send_durable_offsets(&mut self, node: usize, offsets: Option<DurableOffsets>) {
+        if let Some((offsets, leader)) = offsets.zip(self.leader_of(node)) {
             let broker_epoch = self.nodes[node].broker_epoch;
             let link = &mut self.links[node][leader];
-            link.retain(|message| !matches!(message, Message::Held { .. })); // this is newer
-            link.push_back(Message::Held { broker_epoch, held });
+            // superseded by this report
+            link.retain(|message| !matches!(message, Message::DurableOffsets { .. }));
+            link.push_back(Message::DurableOffsets { broker_epoch, offsets });
         }
     }
 
-    fn tell(&mut self, wakes: Wakes<u64, ()>) {
+    fn complete_produces(&mut self, wakes: Wakes<u64, ()>) {
         if wakes.outcome == ErrorCode::None {
             wakes.produces.into_iter().for_each(|token| self.acknowledge(token));
         }
     }
 
     fn acknowledge(&mut self, token: u64) {
-        if token == NOBODY {
+        if token == NO_WAITER {
             return;
         }
         let (id, base_offset, base_sequence) = self.appended[token as usize];
         if !self.controller.is_unclean {
-            self.ghost.acknowledge(value_of(id, base_sequence), base_offset);
+            self.history.acknowledge(value_of(id, base_sequence), base_offset);
         }
         let producer = &mut self.producers[id];
-        let is_it = |(sequence, _): &(i32, i32)| *sequence == base_sequence;
-        if let Some(place) = producer.in_flight.iter().position(is_it) {
-            producer.in_flight.remove(place);
+        let is_match = |(sequence, _): &(i32, i32)| *sequence == base_sequence;
+        if let Some(index) = producer.in_flight.iter().position(is_match) {
+            producer.in_flight.remove(index);
             producer.sent = producer.sent.saturating_sub(1);
             producer.acknowledged += 1;
         }
@@ -392,22 +402,22 @@ impl World {
         self.nodes[node].is_up && self.nodes[node].replica.leader().is_some()
     }
 
-    /// Whom a node follows, as far as it knows.
+    /// Returns the leader that a node follows according to its own metadata.
     fn leader_of(&self, node: usize) -> Option<usize> {
         let known = &self.controller.committed[self.nodes[node].applied];
         known.leader.filter(|leader| *leader != node && self.nodes[node].is_up)
     }
 }
 
-/// The same at each try.
+/// Returns the value that identifies a producer's batch. It is the same for every retry.
 fn value_of(producer: usize, base_sequence: i32) -> u64 {
     (base_sequence as u64) * PRODUCERS as u64 + producer as u64
 }
 
-/// Tells which history failed.
-struct Told(u64);
+/// Prints the seed of a simulation run if the run panics.
+struct SeedPrinter(u64);
 
-impl Drop for Told {
+impl Drop for SeedPrinter {
     #[expect(clippy::print_stdout, reason = "cargo shows it beside the panic")]
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -417,32 +427,33 @@ impl Drop for Told {
 }
 
 fn run(seed: u64) {
-    let _told = Told(seed);
+    let _seed_printer = SeedPrinter(seed);
     let mut world = World::new(seed, false);
-    let trouble = [1, 2, 5, 10][world.random.below(4)];
+    let fault_percent = [1, 2, 5, 10][world.random.below(4)];
     for _ in 0..400 {
-        world.step(trouble);
-        checks::check(&world);
-        checks::note_committed(&mut world);
+        world.step(fault_percent);
+        invariants::check(&world);
+        invariants::note_committed(&mut world);
     }
-    checks::heal(&mut world);
-    checks::check(&world);
+    invariants::heal(&mut world);
+    invariants::check(&world);
     assert!(world.nodes.iter().all(|node| node.conflicts == 0), "a false report of a conflict");
 }
 
-/// Where anybody may lead, whatever he lacks.
+/// Runs a simulation with unclean elections, in which a replica that lacks records may become
+/// leader.
 fn run_unclean(seed: u64) {
-    let _told = Told(seed);
+    let _told = SeedPrinter(seed);
     let mut world = World::new(seed, true);
     for _ in 0..400 {
         world.step(10);
-        checks::check_nodes(&world);
+        invariants::check_nodes(&world);
     }
-    checks::heal(&mut world);
-    checks::check_pairs(&world);
+    invariants::heal(&mut world);
+    invariants::check_pairs(&world);
 }
 
-/// As many as `HISTORIES` says, or the one that `SEED` names.
+/// Runs the simulation for as many seeds as `HISTORIES` specifies, or only for the seed in `SEED`.
 fn each_history(run: impl Fn(u64)) {
     let number = |name| std::env::var(name).ok().and_then(|number| number.parse::<u64>().ok());
     match number("SEED") {
@@ -452,11 +463,11 @@ fn each_history(run: impl Fn(u64)) {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whatever_happens() {
+fn no_acknowledged_record_is_lost_under_random_faults() {
     each_history(run);
 }
 
 #[test]
-fn replicas_become_one_again_after_elections_that_lose_records() {
+fn replicas_converge_after_unclean_elections() {
     each_history(run_unclean);
 }

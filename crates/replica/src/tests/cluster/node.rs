@@ -1,23 +1,24 @@
-//! One broker: a replica, its disk, and what a shell does between them.
+//! A model broker that connects one `Replica` to a model disk, as the real broker does.
 
 use std::time::Duration;
 
 use tidelog_types::{
     Acks, BatchHeader, BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition,
-    replication::{Fetched, Held, IsrRequest, News, Position},
+    replication::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition, IsrRequest},
 };
 
 use super::{
     LAG_MAX,
     controller::Metadata,
-    disk::{Disk, Log, Written},
+    disk::{Disk, Log, StoredBatch},
     random::Random,
 };
 use crate::{
-    AppendRefusal, Copies, PartitionSnapshot, ReadBack, Replica, Restored, Step, Verdict, Wakes,
+    AppendRejection, AppendVerdict, FollowerAppendPlan, FollowerStep, PartitionSnapshot,
+    RecoveredLog, Replica, ScannedBatches, Wakes,
 };
 
-/// The wall clock stands still: nobody expires.
+/// The wall clock is fixed, so no producer expires.
 const NOW_MS: i64 = 1;
 pub(super) const ID: TopicIdPartition =
     TopicIdPartition { topic_id: tidelog_types::Uuid::ZERO, partition: 0 };
@@ -27,12 +28,12 @@ pub(super) struct Node {
     pub replica: Replica<u64, ()>,
     pub disk: Disk,
     pub is_up: bool,
-    /// Its registration, and how much of the metadata it knows.
+    /// The node's broker epoch. `applied` is the index of its latest metadata version.
     pub broker_epoch: i64,
     pub applied: usize,
-    /// A position was sent, and no answer came.
-    pub awaits_news: bool,
-    /// How often it truncated below its high watermark.
+    /// Whether a fetch request is in flight.
+    pub is_fetch_in_flight: bool,
+    /// The number of times that the node had to truncate below its high watermark.
     pub conflicts: usize,
 }
 
@@ -45,7 +46,7 @@ impl Node {
             is_up: true,
             broker_epoch: 0,
             applied: 0,
-            awaits_news: false,
+            is_fetch_in_flight: false,
             conflicts: 0,
         }
     }
@@ -53,12 +54,12 @@ impl Node {
     pub fn crash(&mut self, random: &mut Random) {
         self.disk.crash(random);
         self.is_up = false;
-        self.awaits_news = false;
+        self.is_fetch_in_flight = false;
     }
 
-    /// Opens the log as it was left.
+    /// Restarts the node and recovers its replica from the log on disk.
     pub fn restart(&mut self) {
-        self.replica = self.restored();
+        self.replica = self.recover();
         self.is_up = true;
     }
 
@@ -70,30 +71,30 @@ impl Node {
                 self.replica.lead(BrokerId(self.me as i32), &metadata.leadership(min_isr), now)
             }
             Some(_) => self.replica.follow(leader_epoch),
-            None => self.replica.rest(),
+            None => self.replica.resign(),
         };
         if self.replica.leader_epoch() != before {
-            self.awaits_news = false;
+            self.is_fetch_in_flight = false;
         }
         wakes
     }
 
-    /// Appends a batch without a place, or finds it appended already. `token` waits for all in
-    /// sync; it comes back at once where the batch is safe.
+    /// Appends a produced batch with `acks=all`, or detects it as a duplicate. `token` is parked
+    /// until the batch is committed, or returned at once if it already is.
     pub fn append(
         &mut self,
         mut batch: BatchHeader,
         value: u64,
         token: u64,
         now: Duration,
-    ) -> Result<(Offset, Option<u64>), AppendRefusal> {
+    ) -> Result<(Offset, Option<u64>), AppendRejection> {
         let (leader_epoch, verdict) = self.replica.check_append(&batch, Acks::All, NOW_MS)?;
         let base_offset = match verdict {
-            Verdict::Duplicate { base_offset, .. } => base_offset,
-            Verdict::Append => {
+            AppendVerdict::Duplicate { base_offset, .. } => base_offset,
+            AppendVerdict::Append => {
                 batch.base_offset = self.replica.log_end_offset();
                 batch.leader_epoch = leader_epoch;
-                self.disk.append(Written { batch, value });
+                self.disk.append(StoredBatch { batch, value });
                 let _ = self.replica.on_append(&batch, 1, NOW_MS, now);
                 batch.base_offset
             }
@@ -102,65 +103,67 @@ impl Node {
         Ok((base_offset, self.replica.wait(Acks::All, end_offset, token)))
     }
 
-    pub fn sync(&mut self, count: usize) -> (Wakes<u64, ()>, Option<Held>) {
+    pub fn sync(&mut self, count: usize) -> (Wakes<u64, ()>, Option<DurableOffsets>) {
         self.disk.sync(count);
         let wakes = self.replica.on_durable(self.disk.durable_end());
-        (wakes, self.replica.held(ID))
+        (wakes, self.replica.durable_offsets(ID))
     }
 
-    /// A leader's answer to a follower's position.
-    pub fn answer(
+    /// Handles a follower's fetch request as the leader.
+    pub fn handle_fetch(
         &mut self,
         follower: usize,
         broker_epoch: i64,
-        position: &Position,
-        most: usize,
+        position: &FetchPosition,
+        batches_max: usize,
         now: Duration,
-    ) -> Fetched {
+    ) -> FetchedPartition {
         let log = &self.disk.log;
         let (follower, broker_epoch) = (BrokerId(follower as i32), BrokerEpoch(broker_epoch));
         let checked = self.replica.check_position(follower, broker_epoch, position, log.start, now);
-        let news = checked.err().unwrap_or_else(|| {
-            let is_next = |written: &&Written| written.batch.next_offset() > position.fetch_offset;
-            let batches = log.batches.iter().filter(is_next).take(most).map(pack).collect();
-            News::Records {
+        let outcome = checked.err().unwrap_or_else(|| {
+            let is_next =
+                |written: &&StoredBatch| written.batch.next_offset() > position.fetch_offset;
+            let batches = log.batches.iter().filter(is_next).take(batches_max).map(pack).collect();
+            FetchOutcome::Records {
                 min_replica_offset: self.replica.min_replica_offset(),
                 high_watermark: self.replica.high_watermark(),
                 log_start_offset: log.start,
                 batches,
             }
         });
-        Fetched { id: ID, leader_epoch: self.replica.leader_epoch(), news }
+        FetchedPartition { id: ID, leader_epoch: self.replica.leader_epoch(), outcome }
     }
 
-    /// Carries out a leader's news, as the broker's shell does. Returns what the leader is to hear.
-    pub fn take(&mut self, fetched: &Fetched) -> Option<Held> {
-        self.awaits_news = false;
+    /// Applies a fetch response as the real broker does. Returns the durable offsets to report to
+    /// the leader, if any.
+    pub fn apply_fetch(&mut self, fetched: &FetchedPartition) -> Option<DurableOffsets> {
+        self.is_fetch_in_flight = false;
         match self.replica.plan(fetched, self.disk.log.start) {
-            Step::Ignore | Step::Refused(_) | Step::AskAgain => None,
-            Step::Conflict { .. } => {
+            FollowerStep::Ignore | FollowerStep::Rejected(_) | FollowerStep::Retry => None,
+            FollowerStep::Conflict { .. } => {
                 self.conflicts += 1;
                 self.replica.accept_loss(fetched.leader_epoch);
-                self.take(fetched)
+                self.apply_fetch(fetched)
             }
-            Step::Discard => unreachable!("these logs are not compacted"),
-            Step::Copy => self.copy(fetched),
-            Step::Cut(to) => {
+            FollowerStep::Discard => unreachable!("these logs are not compacted"),
+            FollowerStep::Append => self.append_fetched(fetched),
+            FollowerStep::TruncateTo(to) => {
                 self.disk.truncate(to);
                 let (end, durable_end) = (self.disk.log.end, self.disk.durable_end());
-                if self.replica.on_cut(end, durable_end) {
-                    self.replica.recollect(self.restored());
+                if self.replica.on_truncated(end, durable_end) {
+                    self.replica.adopt_rebuilt_state(self.recover());
                 }
                 None
             }
-            Step::BeginAnew(at) => {
-                self.begin_anew(at);
+            FollowerStep::TruncateFully(at) => {
+                self.truncate_fully(at);
                 None
             }
         }
     }
 
-    pub fn wish(
+    pub fn propose_isr_change(
         &mut self,
         metadata: &Metadata,
         now: Duration,
@@ -169,12 +172,12 @@ impl Node {
             let broker = metadata.brokers[id.0 as usize];
             (!broker.is_fenced).then_some(BrokerEpoch(broker.epoch))
         };
-        self.replica.isr_wish(ID, (now, LAG_MAX), &eligible)
+        self.replica.propose_isr_change(ID, (now, LAG_MAX), &eligible)
     }
 
-    /// A checkpoint names a snapshot only of what is on disk.
+    /// Takes a snapshot if all writes are synced, because a checkpoint only refers to durable data.
     pub fn make_snapshot(&mut self) {
-        if !self.disk.has_waiting() {
+        if !self.disk.has_unsynced() {
             self.disk.snapshot = self.replica.snapshot(NOW_MS);
         }
     }
@@ -184,64 +187,67 @@ impl Node {
         let _ = self.replica.on_log_start(self.disk.log.start);
     }
 
-    fn copy(&mut self, fetched: &Fetched) -> Option<Held> {
-        let News::Records { high_watermark, log_start_offset, batches, .. } = &fetched.news else {
+    fn append_fetched(&mut self, fetched: &FetchedPartition) -> Option<DurableOffsets> {
+        let FetchOutcome::Records { high_watermark, log_start_offset, batches, .. } =
+            &fetched.outcome
+        else {
             panic!("only records are copied")
         };
-        let written: Vec<Written> = batches.iter().map(unpack).collect();
+        let written: Vec<StoredBatch> = batches.iter().map(unpack).collect();
         let headers: Vec<BatchHeader> = written.iter().map(|written| written.batch).collect();
-        let planned = self.replica.plan_copies(&headers, self.disk.log.start, *log_start_offset);
-        let Copies { skip, begin_at } = planned.expect("a lawful leader sent them");
-        if let Some(at) = begin_at {
-            self.begin_anew(at);
+        let planned =
+            self.replica.plan_follower_append(&headers, self.disk.log.start, *log_start_offset);
+        let FollowerAppendPlan { skip, restart_at } = planned.expect("a lawful leader sent them");
+        if let Some(at) = restart_at {
+            self.truncate_fully(at);
         }
         for written in &written[skip..] {
             self.disk.append(*written);
-            self.replica.on_copy(&written.batch, NOW_MS);
+            self.replica.on_follower_append(&written.batch, NOW_MS);
         }
-        let is_news = self.replica.on_copied(*high_watermark);
+        let is_newly_matched = self.replica.on_fetch_applied(*high_watermark);
         if *log_start_offset > self.disk.log.start {
             self.delete_below(*log_start_offset);
         }
-        self.replica.held(ID).filter(|_| is_news)
+        self.replica.durable_offsets(ID).filter(|_| is_newly_matched)
     }
 
-    fn begin_anew(&mut self, at: Offset) {
-        self.replica.expect_cut(at);
+    fn truncate_fully(&mut self, at: Offset) {
+        self.replica.prepare_truncation(at);
         self.disk.reset(at);
         self.replica.on_reset(at, self.disk.durable_end());
     }
 
-    /// What the log itself tells, as at a start.
-    fn restored(&self) -> Replica<u64, ()> {
+    /// Rebuilds the replica state from the snapshot and the log, as at startup.
+    fn recover(&self) -> Replica<u64, ()> {
         let Log { start, end, batches } = &self.disk.log;
-        let snapshot = self.disk.snapshot.as_ref().map(|(tag, bytes)| {
-            (*tag, PartitionSnapshot::decode(bytes).expect("it was encoded here"))
+        let snapshot = self.disk.snapshot.as_ref().map(|(snapshot_offset, bytes)| {
+            (*snapshot_offset, PartitionSnapshot::decode(bytes).expect("it was encoded here"))
         });
-        let found = Restored {
+        let found = RecoveredLog {
             log_start_offset: *start,
             log_end_offset: *end,
             high_watermark: *start,
             snapshot,
         };
         let mut replica = Replica::restore(found, NOW_MS);
-        let from = replica.included_end_offset().max(*start);
-        let behind = batches.iter().map(|written| written.batch);
-        let behind: Vec<_> = behind.filter(|batch| batch.next_offset() > from).collect();
-        let found = ReadBack { batches: &behind, holes_below: *end, damaged_below: None };
+        let from = replica.replayed_end_offset().max(*start);
+        let later = batches.iter().map(|written| written.batch);
+        let later: Vec<_> = later.filter(|batch| batch.next_offset() > from).collect();
+        let found = ScannedBatches { batches: &later, holes_below: *end, damaged_below: None };
         let lost = replica.replay_all(found, from, NOW_MS);
-        assert!(lost.is_none() || behind.is_empty(), "only compaction makes holes");
+        assert!(lost.is_none() || later.is_empty(), "only compaction makes holes");
         replica
     }
 }
 
-/// A batch as bytes: its header, and its value instead of records.
-fn pack(written: &Written) -> bytes::Bytes {
+/// Encodes a batch as its header followed by its value, which stands in for the records.
+fn pack(written: &StoredBatch) -> bytes::Bytes {
     [&written.batch.encode()[..], &written.value.to_be_bytes()].concat().into()
 }
 
-fn unpack(bytes: &bytes::Bytes) -> Written {
+fn unpack(bytes: &bytes::Bytes) -> StoredBatch {
     let (header, value) = bytes.split_first_chunk().expect("a header");
     let value = u64::from_be_bytes(value.try_into().expect("a value"));
-    Written { batch: BatchHeader::decode(header), value }
+    StoredBatch { batch: BatchHeader::decode(header), value }
 }

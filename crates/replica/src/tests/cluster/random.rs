@@ -1,4 +1,5 @@
-//! A small generator: a history is its seed.
+//! A small seeded random number generator, so that each simulation run is reproducible from its
+//! seed.
 
 pub(super) struct Random(u64);
 

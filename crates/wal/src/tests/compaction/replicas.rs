@@ -1,4 +1,5 @@
-//! Tombstones wait for the other replicas, and a log remembers up to where it lacks some.
+//! Tests that tombstones are retained for lagging replicas, and that a log tracks the offset below
+//! which tombstones may be missing.
 
 use super::*;
 
@@ -6,12 +7,14 @@ const WEEK_MS: i64 = 7 * 86_400_000;
 /// The offset of the only tombstone.
 const TOMBSTONE: i64 = 1;
 
-/// A log whose tombstone is past its delete horizon, and is not on one replica.
+/// Returns a log whose tombstone is past its delete horizon but has not reached one replica.
 fn waiting_world(is_finalized: bool) -> World {
     let mut world = World { is_finalized, ..World::new(1) };
     world.open().unwrap();
-    let replicas =
-        ReplicaProgress { replicated_below: Offset(TOMBSTONE), ..ReplicaProgress::ALONE };
+    let replicas = ReplicaProgress {
+        replicated_below: Offset(TOMBSTONE),
+        ..ReplicaProgress::NO_OTHER_REPLICAS
+    };
     *lock(&world.node.as_ref().unwrap().2.replicas) = Some(replicas);
     write(&mut world, 0, true);
     write(&mut world, 0, false);
@@ -27,14 +30,15 @@ fn write(world: &mut World, key: u8, has_value: bool) {
     world.append_as_is(with_records(end, 1, record.to_vec()));
 }
 
-/// Lets time pass and runs a pass.
+/// Advances time by `later_ms`, runs a compaction pass, and returns whether the tombstone still
+/// exists.
 fn has_tombstone_after(world: &mut World, later_ms: i64) -> bool {
     world.now_ms += later_ms;
     (0..30).for_each(|_| write(world, 1, true));
     let passes = world.passes();
     world.compact().unwrap();
     assert!(world.passes() > passes, "the log was dirty");
-    let mut batches = world.read().into_iter().map(|entry| entry.facts());
+    let mut batches = world.read().into_iter().map(|entry| entry.batch_header());
     batches.any(|batch| batch.base_offset == Offset(TOMBSTONE) && batch.records_count == 1)
 }
 
@@ -65,31 +69,32 @@ fn a_dead_replica_holds_a_tombstone_for_a_week_and_its_offset_survives_a_crash()
         assert!(!has_tombstone_after(&mut world, 1));
         assert_eq!((removed_below(&world), waited_seconds(&mut world)), (TOMBSTONE + 1, 0));
         let holes_below =
-            world.node.as_ref().unwrap().0.wal.shard().all_logs()[0].state().holes_below;
-        // Twice: recovery writes a checkpoint before the metadata level is known.
+            world.node.as_ref().unwrap().0.wal.shared().all_logs()[0].state().holes_below;
+        // Crash twice, because recovery writes a checkpoint before the metadata's feature level is
+        // known.
         world.is_finalized = false;
         world.crash().unwrap();
         world.crash().unwrap();
-        let path = crate::shard::wal_dir(&small_config()).join("checkpoint");
-        let checkpoint = crate::checkpoint::read_whole(&world.mem, &path).unwrap().unwrap();
+        let path = crate::shared::wal_dir(&small_config()).join("checkpoint");
+        let checkpoint = crate::checkpoint::read_file(&world.mem, &path).unwrap().unwrap();
         let expected = if is_finalized { TOMBSTONE + 1 } else { holes_below.0 };
         assert_eq!((checkpoint[8], removed_below(&world)), (version, expected));
     }
 }
 
 #[test]
-fn a_copy_of_compacted_batches_may_lack_tombstones_until_it_is_truncated() {
+fn a_follower_of_a_compacted_log_may_lack_tombstones_until_it_truncates() {
     let mut world = World::new(2);
     world.open().unwrap();
-    // Base offset, offsets and records of each batch.
+    // Columns: base offset, offset count, record count, expected `tombstones_removed_below`.
     for (base, offsets, records, expected) in
         [(0, 2, 2, 0), (5, 2, 2, 5), (7, 3, 1, 10), (10, 1, 1, 10)]
     {
         let Some((node, log, ..)) = world.node.as_mut() else { unreachable!() };
-        let header = with_records(Offset(base), offsets, Vec::new()).facts();
-        let entry = sealed(header, vec![0; records * RECORD_BYTES]);
+        let header = with_records(Offset(base), offsets, Vec::new()).batch_header();
+        let entry = build_entry(header, vec![0; records * RECORD_BYTES]);
         let mut reservation = node.wal.try_reserve(entry.memory_bytes()).unwrap().unwrap();
-        log.append_copies(vec![entry], &mut reservation).unwrap();
+        log.append_as_follower(vec![entry], &mut reservation).unwrap();
         drop(reservation);
         node.write().unwrap();
         world.crash().unwrap();

@@ -1,10 +1,11 @@
-//! Random histories of one data directory, each crashed again and again, compared with a model.
+//! Model-based crash tests: random histories of one data directory, each crashed repeatedly and
+//! compared with a model.
 //!
-//! The model is a list of what was asked of each partition, with the sequence of its frame. After
-//! a recovery that kept everything up to some sequence, a partition must be exactly what the
-//! operations up to there make of it; and everything that anybody was told of must be among them.
+//! The model lists each partition's operations with the sequences of their frames. After a recovery
+//! that kept everything up to some sequence, each partition must equal the result of the operations
+//! up to there, and those must include every acknowledged operation.
 
-/// Says what a history does, if somebody wants to know.
+/// Prints a step of the history if `TIDELOG_TRACE` is set.
 macro_rules! trace {
     ($world:expr, $($text:tt)*) => {
         if $world.trace {
@@ -13,10 +14,10 @@ macro_rules! trace {
     };
 }
 
-mod broker;
+mod bit_flips;
 mod compare;
 mod crashes;
-mod flips;
+mod operations;
 
 use std::{
     collections::BTreeMap,
@@ -28,43 +29,44 @@ use std::{
 
 use tidelog_journal::{
     chain::{self, ChainConfig, ChainFile, FileHeader, FoundFiles},
-    env::{FileSystem, fault::FaultFileSystem, mem::MemFileSystem},
+    env::{FileSystem, fault_injection::FaultFileSystem, mem::MemFileSystem},
     error::{DiskError, Fatal},
     lock,
 };
 use tidelog_types::{Entry, Offset, TopicIdPartition};
 
-use super::{lapses, model::*, support::*};
+use super::{model::*, planted_bugs, support::*};
 use crate::{
     Durability, Log, LogSettings, ReadError, ReadOutcome, Snapshot, StorageError, WalConfig,
     WalError,
-    checkpoint::{Checkpoint, Copies},
+    checkpoint::{Checkpoint, CheckpointCopies},
     files::file_cache::FileCache,
     recovery::OWNER,
     segment::{Segments, SegmentsConfig},
-    shard::{LogInner, partition_dir},
+    shared::{LogInner, partition_dir},
     snapshot,
     write::frame::FrameHeader,
 };
 
-/// A violation of what the log promises, or the expected end of a life.
-enum Stop {
+/// The reason why a simulated process stopped: a violated guarantee, or a fatal error that may be
+/// expected.
+enum StopReason {
     Violation(String),
-    /// The log gave up, and says why.
+    /// The WAL stopped with this fatal error.
     Died(String),
 }
 
-impl From<Fatal> for Stop {
-    fn from(fatal: Fatal) -> Stop {
-        Stop::Died(fatal.to_string())
+impl From<Fatal> for StopReason {
+    fn from(fatal: Fatal) -> StopReason {
+        StopReason::Died(fatal.to_string())
     }
 }
 
-fn violation<T>(what: impl Into<String>) -> Result<T, Stop> {
-    Err(Stop::Violation(what.into()))
+fn violation<T>(what: impl Into<String>) -> Result<T, StopReason> {
+    Err(StopReason::Violation(what.into()))
 }
 
-/// A header that was made unreadable.
+/// A frame whose header the test has corrupted.
 struct LostHeader {
     id: TopicIdPartition,
     sequence: u64,
@@ -76,49 +78,49 @@ struct World {
     config: WalConfig,
     random: Random,
     node: Option<Node>,
-    logs: BTreeMap<usize, (Log, Arc<Observer>)>,
+    logs: BTreeMap<usize, (Log, Arc<TestObserver>)>,
     models: Vec<Model>,
-    /// Everything up to here was told to somebody.
-    floor: u64,
+    /// The sequence up to which frames were reported as durable, and so must survive.
+    acknowledged_through: u64,
     next_tag: u64,
-    trouble: Trouble,
+    fault_mode: FaultMode,
     flipped: u32,
-    /// The number of the sync that fails in this life, if one does.
+    /// The number of the sync that is set to fail in this process run, if any.
     failing_sync: Option<u64>,
     lost_headers: Vec<LostHeader>,
     trace: bool,
 }
 
-/// Runs one history; an error is what was violated.
-pub(super) fn run(seed: u64, trouble: Trouble) -> Result<(), String> {
-    let (steps, lives) = [(14, 2), (25, 2), (60, 3), (120, 4), (250, 5)][seed as usize % 5];
-    let history = || World::new(seed, trouble).live(steps, lives);
+/// Runs one history. An error describes the violated guarantee.
+pub(super) fn run(seed: u64, fault_mode: FaultMode) -> Result<(), String> {
+    let (steps, restarts) = [(14, 2), (25, 2), (60, 3), (120, 4), (250, 5)][seed as usize % 5];
+    let history = || World::new(seed, fault_mode).run_history(steps, restarts);
     match catch_unwind(AssertUnwindSafe(history)) {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(Stop::Violation(what) | Stop::Died(what))) => {
-            Err(format!("seed {seed} {trouble:?}: {what}"))
+        Ok(Err(StopReason::Violation(what) | StopReason::Died(what))) => {
+            Err(format!("seed {seed} {fault_mode:?}: {what}"))
         }
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-            Err(format!("seed {seed} {trouble:?}: panicked: {}", text.unwrap_or_default()))
+            Err(format!("seed {seed} {fault_mode:?}: panicked: {}", text.unwrap_or_default()))
         }
     }
 }
 
 impl World {
-    fn new(seed: u64, trouble: Trouble) -> World {
+    fn new(seed: u64, fault_mode: FaultMode) -> World {
         let mem = MemFileSystem::new();
         let faults = FaultFileSystem::new(Arc::new(mem.clone()));
-        lapses::leave_out_calls(&faults);
+        planted_bugs::leave_out_calls(&faults);
         mem.set_can_sync_all(!seed.is_multiple_of(3));
         let models = (0..PARTITIONS).map(|_| Model { exists: true, ..Model::default() }).collect();
         World {
             faults,
             mem,
             config: WalConfig {
-                durability: match trouble {
-                    Trouble::PageCache => Durability::PageCache,
+                durability: match fault_mode {
+                    FaultMode::PageCache => Durability::PageCache,
                     _ => Durability::Synced,
                 },
                 reused_bytes_min: 1,
@@ -129,9 +131,9 @@ impl World {
             node: None,
             logs: BTreeMap::new(),
             models,
-            floor: 0,
+            acknowledged_through: 0,
             next_tag: 1,
-            trouble,
+            fault_mode,
             flipped: 0,
             failing_sync: None,
             lost_headers: Vec::new(),
@@ -139,9 +141,9 @@ impl World {
         }
     }
 
-    fn live(&mut self, steps: u64, lives: u64) -> Result<(), Stop> {
-        for life in 0..=lives {
-            let is_last = life == lives;
+    fn run_history(&mut self, steps: u64, restarts: u64) -> Result<(), StopReason> {
+        for run in 0..=restarts {
+            let is_last = run == restarts;
             if !self.recover(is_last)? {
                 return Ok(());
             }
@@ -149,56 +151,56 @@ impl World {
             if is_last {
                 return Ok(());
             }
-            let lives_on = self.random.percent(15) || self.act(steps)?;
-            if lives_on && self.trouble == Trouble::DiskFull && !self.mem.is_off() {
-                match self.check_relief() {
-                    Err(Stop::Died(fatal)) => self.check_death(&fatal)?,
+            let is_alive = self.random.percent(15) || self.run_operations(steps)?;
+            if is_alive && self.fault_mode == FaultMode::DiskFull && !self.mem.is_off() {
+                match self.check_appends_resume() {
+                    Err(StopReason::Died(fatal)) => self.check_fatal_error(&fatal)?,
                     relieved => relieved?,
                 }
             }
-            self.relieve();
-            self.end_life();
+            self.lift_limits();
+            self.crash_node();
         }
         Ok(())
     }
 }
 
 #[test]
-fn no_history_loses_what_was_told_or_brings_back_what_was_not() {
-    check_all(0..1500, Trouble::None);
+fn no_history_loses_acknowledged_records_or_resurrects_discarded_ones() {
+    check_all(0..1500, FaultMode::None);
 }
 
 #[test]
-fn a_flipped_bit_in_the_wal_is_named_and_never_shortens_a_log_silently() {
-    check_all(10_000..10_800, Trouble::FlipWal);
+fn a_flipped_bit_in_the_wal_is_reported_and_never_silently_shortens_a_log() {
+    check_all(10_000..10_800, FaultMode::FlipWal);
 }
 
 #[test]
 fn a_flipped_bit_in_a_segment_index_or_snapshot_never_serves_wrong_bytes() {
-    check_all(20_000..20_800, Trouble::FlipSegments);
+    check_all(20_000..20_800, FaultMode::FlipSegments);
 }
 
 #[test]
-fn whichever_copy_of_the_checkpoint_is_spoilt_nobody_misses_it() {
-    check_all(60_000..60_800, Trouble::SpoilCheckpoint);
+fn losing_either_checkpoint_copy_is_harmless() {
+    check_all(60_000..60_800, FaultMode::DamageCheckpoint);
 }
 
 #[test]
-fn a_full_disk_loses_nothing_and_ends_by_itself() {
-    check_all(30_000..30_600, Trouble::DiskFull);
+fn a_full_disk_loses_nothing_and_appends_resume_automatically() {
+    check_all(30_000..30_600, FaultMode::DiskFull);
 }
 
 #[test]
-fn few_descriptors_lose_nothing() {
-    check_all(40_000..40_500, Trouble::FewDescriptors);
+fn running_out_of_descriptors_loses_nothing() {
+    check_all(40_000..40_500, FaultMode::FewDescriptors);
 }
 
 #[test]
-fn without_waiting_for_syncs_a_power_loss_takes_the_end_and_nothing_before_it() {
-    check_all(50_000..50_600, Trouble::PageCache);
+fn with_page_cache_durability_a_power_loss_drops_only_a_suffix() {
+    check_all(50_000..50_600, FaultMode::PageCache);
 }
 
-fn check_all(seeds: Range<u64>, trouble: Trouble) {
+fn check_all(seeds: Range<u64>, fault_mode: FaultMode) {
     let seeds = match std::env::var("TIDELOG_SEED").ok().and_then(|seed| seed.parse().ok()) {
         Some(seed) => seed..seed + 1,
         None => {
@@ -206,7 +208,7 @@ fn check_all(seeds: Range<u64>, trouble: Trouble) {
             seeds.start..more.map_or(seeds.end, |more: u64| seeds.start + more)
         }
     };
-    let failures: Vec<String> = seeds.filter_map(|seed| run(seed, trouble).err()).collect();
+    let failures: Vec<String> = seeds.filter_map(|seed| run(seed, fault_mode).err()).collect();
     assert!(
         failures.is_empty(),
         "{} failures, first {:?}",

@@ -1,16 +1,17 @@
-//! Random damage to the files of a stopped node, many times over.
+//! Randomized tests that damage the files of a stopped node.
 //!
-//! Some short histories leave a directory each. Copies of them are damaged, each in another way,
-//! and opened. Then no wrong byte is served, and what is not served is named; whoever had nothing
-//! in the damaged places has lost nothing; and the log goes on, with all partitions.
+//! Several short histories each produce a data directory. Copies of it are damaged in different
+//! ways and then opened. No corrupt byte may be served, everything not served must be reported,
+//! partitions with no data in the damaged places must lose nothing, and all partitions must stay
+//! usable.
 //!
-//! Two things are beyond it. A batch's checksum does not cover its offset nor its leader epoch,
-//! which the index vouches for: so a segment and its index are never damaged at once. And of the
-//! WAL one place is damaged, for what lies there has its copy in another.
+//! Two cases are out of scope. A segment and its index are never damaged together, because only the
+//! index protects a batch's offset and leader epoch. And only one place in the WAL is damaged,
+//! because recovery relies on a copy elsewhere.
 
-mod changes;
-mod image;
-mod survey;
+mod check_served;
+mod data_dir_image;
+mod inject;
 mod wal_frames;
 
 use std::{
@@ -18,16 +19,16 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use self::{changes::damage, image::Image, survey::check};
+use self::{check_served::check, data_dir_image::DataDirImage, inject::damage};
 use super::model::Random;
 
-/// Copies of one directory that are damaged, each in its own way.
+/// The number of differently damaged copies of each data directory.
 const COPIES: u64 = 125;
-/// Copies in an ordinary run. `TIDELOG_DAMAGES` sets another number.
+/// The total number of damaged copies in a normal run. `TIDELOG_DAMAGES` overrides it.
 const ROUNDS: u64 = 3000;
 
 #[test]
-fn damaged_files_cost_what_they_held_and_the_log_goes_on() {
+fn damaged_files_lose_only_their_own_records_and_the_log_stays_usable() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let rounds = match number("TIDELOG_SEED") {
         Some(seed) => seed..seed + 1,
@@ -42,7 +43,7 @@ fn damaged_files_cost_what_they_held_and_the_log_goes_on() {
             if copies.start >= rounds.end {
                 return failures;
             }
-            let image = Image::make(history);
+            let image = DataDirImage::make(history);
             let copies = copies.filter(|round| rounds.contains(round));
             failures.extend(copies.filter_map(|round| run(round, &image).err()));
         }
@@ -56,8 +57,8 @@ fn damaged_files_cost_what_they_held_and_the_log_goes_on() {
     assert!(failures.is_empty(), "{} failures, first {some:#?}", failures.len());
 }
 
-/// Damages one copy; an error is what was violated.
-fn run(round: u64, image: &Image) -> Result<(), String> {
+/// Damages and checks one copy of `image`. An error describes the violated guarantee.
+fn run(round: u64, image: &DataDirImage) -> Result<(), String> {
     let mut random = Random::new(round);
     let mem = image.mem.fork();
     let damage = damage(&mem, &mut random);
@@ -67,5 +68,5 @@ fn run(round: u64, image: &Image) -> Result<(), String> {
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         Err(format!("panicked: {}", text.unwrap_or_default()))
     });
-    checked.map_err(|what| format!("TIDELOG_SEED={round}: {what} after {:?}", damage.places))
+    checked.map_err(|what| format!("TIDELOG_SEED={round}: {what} after {:?}", damage.sites))
 }

@@ -1,4 +1,4 @@
-//! What a stopped node's WAL holds, and what damage to a place of it may cost.
+//! Lists the frames in a stopped node's WAL, and predicts what damage to a part of it may lose.
 
 use std::{
     collections::BTreeMap,
@@ -10,25 +10,25 @@ use std::{
 use tidelog_journal::{
     chain::FoundFiles,
     env::{FileSystem, mem::MemFileSystem},
-    recovery::{self, Extent, Item},
+    recovery::{self, ScanItem, ScanRange},
 };
 
-use super::changes::{Place, is_wal};
+use super::inject::{DamageSite, is_wal};
 use crate::{
     checkpoint::Checkpoint,
     recovery::OWNER,
-    shard::wal_dir,
+    shared::wal_dir,
     tests::support::small_config,
     write::frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
 };
 
 pub(super) struct WalFrames {
     frames: Vec<Frame>,
-    /// How far each partition's frames are in segments.
-    positions: BTreeMap<usize, u64>,
-    /// Something says that everything up to here was synced.
-    vouched: u64,
-    /// The file that was being written, if the node did not stop by itself.
+    /// Each partition's `spilled_through` sequence in the checkpoint.
+    spilled_through: BTreeMap<usize, u64>,
+    /// The sequence up to which a frame or the checkpoint proves that everything was synced.
+    proven_through: u64,
+    /// The WAL file that was being written, if the node did not shut down cleanly.
     open: Option<PathBuf>,
 }
 
@@ -36,20 +36,20 @@ struct Frame {
     path: PathBuf,
     bytes: Range<u64>,
     sequence: u64,
-    /// Whose it is, unless it is nobody's.
+    /// The frame's partition, or `None` for an idle frame.
     partition: Option<usize>,
-    /// Where its batch begins; `None` for a truncation or a reset.
+    /// The base offset of the frame's batch, or `None` for a truncation or reset.
     base: Option<i64>,
-    /// The number of the early file that has the batch.
+    /// The number of the early file that holds the batch, if any.
     early_file: Option<u64>,
 }
 
-/// What a partition may have lost.
+/// The loss that WAL damage may cause in one partition.
 #[derive(Debug, Default)]
-pub(super) struct MayLack {
-    /// Base offsets of batches that may be refused.
-    pub(super) refused: Vec<i64>,
-    /// It may not know what it has lost.
+pub(super) struct PossibleLoss {
+    /// The base offsets of the batches that may be reported as damaged.
+    pub(super) damaged: Vec<i64>,
+    /// Whether the partition may become suspect, because the extent of its loss is unknown.
     pub(super) is_suspect: bool,
 }
 
@@ -59,19 +59,20 @@ impl WalFrames {
         let dir = wal_dir(&small_config());
         let checkpoint = Checkpoint::read(&fs, &dir).expect("nothing is damaged");
         let checkpoint = checkpoint.expect("each start writes one");
-        let found = FoundFiles::look(&*fs, &dir, OWNER, checkpoint.oldest_needed);
+        let found = FoundFiles::inspect(&*fs, &dir, OWNER, checkpoint.oldest_needed);
         let files = found.expect("nothing is damaged").chain;
-        let scan = recovery::scan(&files, Extent::ALL, |header: &FrameHeader, payload| {
+        let scan = recovery::scan(&files, ScanRange::ALL, |header: &FrameHeader, payload| {
             let is_early = header.kind == FrameKind::Early;
             is_early.then(|| EarlyRecord::decode(payload)).flatten().map(|record| record.file)
         });
         let scan = scan.expect("nothing is damaged");
-        let frames = scan.items.iter().filter_map(|(item, place)| {
-            let Item::Whole(header, early_file) = item else { return None };
-            let end = place.position + (FRAME_HEADER_BYTES + header.payload_bytes as usize) as u64;
+        let frames = scan.items.iter().filter_map(|(item, location)| {
+            let ScanItem::Intact(header, early_file) = item else { return None };
+            let end =
+                location.position + (FRAME_HEADER_BYTES + header.payload_bytes as usize) as u64;
             Some(Frame {
-                path: files[place.file].path.clone(),
-                bytes: place.position..end,
+                path: files[location.file].path.clone(),
+                bytes: location.position..end,
                 sequence: header.sequence,
                 partition: (header.kind != FrameKind::Idle).then_some(header.id.partition as usize),
                 base: header.kind.is_append().then_some(header.base_offset.0),
@@ -81,76 +82,81 @@ impl WalFrames {
         let entries = checkpoint.partitions.iter();
         WalFrames {
             frames: frames.collect(),
-            positions: entries.map(|(id, e)| (id.partition as usize, e.spilled_through)).collect(),
-            vouched: scan.synced_through.max(checkpoint.vouches_through()),
+            spilled_through: entries
+                .map(|(id, e)| (id.partition as usize, e.spilled_through))
+                .collect(),
+            proven_through: scan.synced_through.max(checkpoint.proven_durable_through()),
             open: files.last().filter(|_| !checkpoint.is_closed).map(|file| file.path.clone()),
         }
     }
 
-    /// Whether a start may take a file for one in which more was written than can be read. It does
-    /// when the file is used again, has no more than the lost blocks behind its end, and the node
+    /// Returns whether a later startup may conclude that this file held frames that it cannot read.
+    /// That happens if the file is recycled, only lost blocks follow its last frame, and the node
     /// is killed.
-    pub(super) fn may_hide_frames(place: &Place) -> bool {
-        is_wal(&place.path) && !place.is_small()
+    pub(super) fn may_hide_frames(site: &DamageSite) -> bool {
+        is_wal(&site.path) && !site.is_small()
     }
 
-    /// Whether more than a block is gone of the file that was being written. Then the last batches
-    /// may be gone with all that vouches for them, without a trace.
-    pub(super) fn may_miss_the_end(&self, place: &Place) -> bool {
-        !place.is_small() && self.is_open(place)
+    /// Returns whether more than one block of the WAL file being written is damaged. The last
+    /// batches may then vanish undetectably, along with every frame that proves them durable.
+    pub(super) fn may_miss_the_end(&self, site: &DamageSite) -> bool {
+        !site.is_small() && self.is_open(site)
     }
 
-    fn is_open(&self, place: &Place) -> bool {
-        self.open.as_ref().is_some_and(|open| same_file(open, &place.path))
+    fn is_open(&self, site: &DamageSite) -> bool {
+        self.open.as_ref().is_some_and(|open| same_file(open, &site.path))
     }
 
-    /// What one damaged place may cost a partition. The headers that lay in one block have copies
-    /// in another: it is known whose they were. Nobody knows for more than that, so whoever may
-    /// have had something there is suspect.
-    pub(super) fn may_lack(&self, place: &Place, partition: usize) -> MayLack {
-        let position = self.positions.get(&partition).copied().unwrap_or(0);
-        let in_file = self.frames.iter().filter(|frame| same_file(&frame.path, &place.path));
+    /// Returns the loss that one damaged site may cause in a partition. The headers in a single
+    /// block have copies in another, so their partitions are known. With more damage they are not,
+    /// so every partition that may have had a frame there is suspect.
+    pub(super) fn possible_loss(&self, site: &DamageSite, partition: usize) -> PossibleLoss {
+        let position = self.spilled_through.get(&partition).copied().unwrap_or(0);
+        let in_file = self.frames.iter().filter(|frame| same_file(&frame.path, &site.path));
         let hit = in_file.filter(|frame| {
-            frame.bytes.start < place.bytes.end && place.bytes.start < frame.bytes.end
+            frame.bytes.start < site.bytes.end && site.bytes.start < frame.bytes.end
         });
         let hit: Vec<&Frame> = hit.filter(|frame| frame.sequence > position).collect();
         let own = hit.iter().filter(|frame| frame.partition == Some(partition));
-        // No group has followed that would have a copy of its header.
+        // The last frame's header has no copy, because no later group repeats it.
         let last = self.frames.last().map(|frame| frame.sequence);
-        MayLack {
-            refused: own.filter_map(|frame| frame.base).collect(),
-            // Behind the end of what was being written, more may have been.
+        PossibleLoss {
+            damaged: own.filter_map(|frame| frame.base).collect(),
+            // In the file being written, the damaged blocks after the last frame could have held
+            // more frames.
             is_suspect: hit.iter().any(|frame| Some(frame.sequence) == last)
-                || !place.is_small() && (!hit.is_empty() || self.is_open(place)),
+                || !site.is_small() && (!hit.is_empty() || self.is_open(site)),
         }
     }
 
-    /// Base offsets of the batches that a partition has in this early file only.
+    /// Returns the base offsets of a partition's unspilled batches in this early file.
     pub(super) fn in_early_file(&self, path: &Path, partition: usize) -> Vec<i64> {
         let is_early = path.parent().is_some_and(|dir| dir.ends_with("early"));
         let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
         let Some(number) = number.filter(|_: &u64| is_early) else { return Vec::new() };
-        let position = self.positions.get(&partition).copied().unwrap_or(0);
+        let position = self.spilled_through.get(&partition).copied().unwrap_or(0);
         let own = self.frames.iter().filter(|frame| frame.partition == Some(partition));
         let needed = own.filter(|f| f.sequence > position && f.early_file == Some(number));
         needed.filter_map(|frame| frame.base).collect()
     }
 
-    /// Whether a start may cut a batch off: nothing vouched for its sync.
-    pub(super) fn may_be_cut(&self, partition: usize, base: i64) -> bool {
+    /// Returns whether recovery may truncate a batch as a torn tail, because nothing proves that it
+    /// was synced.
+    pub(super) fn may_be_torn(&self, partition: usize, base: i64) -> bool {
         let own = self.frames.iter().rev().filter(|frame| frame.partition == Some(partition));
         let last = own.into_iter().find(|frame| frame.base == Some(base));
-        last.is_some_and(|frame| frame.sequence > self.vouched)
+        last.is_some_and(|frame| frame.sequence > self.proven_through)
     }
 
-    /// Whether it may forget a truncation in the same way, so that older batches come back.
-    pub(super) fn may_forget_a_cut(&self, partition: usize) -> bool {
+    /// Returns whether recovery may drop a truncate frame as a torn tail, so that older batches
+    /// reappear.
+    pub(super) fn may_lose_a_truncation(&self, partition: usize) -> bool {
         let own = self.frames.iter().filter(|frame| frame.partition == Some(partition));
-        own.into_iter().any(|frame| frame.base.is_none() && frame.sequence > self.vouched)
+        own.into_iter().any(|frame| frame.base.is_none() && frame.sequence > self.proven_through)
     }
 }
 
-/// The machine lists its files without the root.
+/// Compares paths by suffix, because the in-memory file system lists them without the root.
 fn same_file(path: &Path, other: &Path) -> bool {
     path.ends_with(other)
 }

@@ -1,4 +1,5 @@
-//! One pass of a fetch over its partitions: from memory where it can, else from the disk.
+//! One read pass of a Fetch request over its partitions, from memory if possible and else from
+//! disk.
 
 use std::{
     future::Future as _,
@@ -7,59 +8,60 @@ use std::{
     task::{Context, Poll},
 };
 
-use tidelog_net::{ReplyBudget, ReplyRoom};
+use tidelog_net::{ReplyBudget, ReplyReservation};
 use tidelog_protocol::{
     RecordChunks, TopicRef,
     fetch::{EpochEndOffset, FetchPartition, FetchPartitionResponse},
 };
 use tidelog_replica::EpochEnd;
 use tidelog_types::{Compression, ErrorCode, LeaderEpoch, Offset};
-use tidelog_wal::{ColdRead, ColdReply, ReadError, ReadOutcome, ToSend};
+use tidelog_wal::{ColdRead, ColdReply, ReadError, ReadOutcome, SendableBatches};
 use tokio::sync::oneshot;
 
-use super::{Fetch, Limits, Wanted};
-use crate::partition::{Partition, View, error_codes};
+use super::{Fetch, FetchLimits, FetchTarget};
+use crate::partition::{OffsetSnapshot, Partition, error_codes};
 
-/// First version whose clients can open zstd (KIP-110).
+/// The first version whose clients can decompress zstd (KIP-110).
 const ZSTD_FROM: i16 = 10;
-/// Room that a first batch, sent whole whatever its size, is expected to need, in bytes.
+/// The memory to reserve for a response's first batch, which is sent whole whatever its size.
 const FIRST_BATCH_BYTES: u64 = 1 << 20;
 
-/// One pass over the partitions.
-pub(super) struct Round {
-    /// Holds `bytes`, and what the disk was asked for.
-    room: ReplyRoom,
-    pub(super) answers: Vec<FetchPartitionResponse>,
-    /// What was seen of each partition that could be read, to notice what changes before a wait is
-    /// registered.
+/// The state of one read pass over the partitions.
+pub(super) struct ReadRound {
+    /// The reply memory reserved for `bytes` and for any disk read in flight.
+    memory: ReplyReservation,
+    pub(super) responses: Vec<FetchPartitionResponse>,
+    /// The leader epoch and high watermark of each partition that was read. Used to detect changes
+    /// between the read and the registration of a watch.
     pub(super) seen: Vec<Option<(LeaderEpoch, Offset)>>,
     pub(super) bytes: usize,
-    /// Something other than records makes the answer worth sending: see [`is_urgent`].
+    /// Whether the response must be sent now even with too few records: see [`is_urgent`].
     pub(super) is_urgent: bool,
-    cold: Option<Cold>,
+    cold: Option<PendingDiskRead>,
 }
 
-/// Tells a fetch what the disk gave.
-struct ColdReadReply(oneshot::Sender<Result<ToSend, ReadError>>);
+/// Passes the result of a disk read to the waiting fetch.
+struct ColdReadReply(oneshot::Sender<Result<SendableBatches, ReadError>>);
 
-/// A partition whose batches the disk is asked for.
-struct Cold {
-    view: View,
-    receiver: oneshot::Receiver<Result<ToSend, ReadError>>,
+/// A partition whose disk read is in flight.
+struct PendingDiskRead {
+    view: OffsetSnapshot,
+    receiver: oneshot::Receiver<Result<SendableBatches, ReadError>>,
 }
 
-/// What one partition gives at once.
-enum Read {
-    /// With the leader epoch that it was read in, if it could be read.
-    Answer(FetchPartitionResponse, Option<LeaderEpoch>),
-    Cold(Cold),
-    /// Nothing: it is to be read once the fetch is the next, and there is room.
-    Later,
+/// The immediate result of reading one partition.
+enum PartitionRead {
+    /// The partition's response, with the leader epoch of the read if it succeeded.
+    Ready(FetchPartitionResponse, Option<LeaderEpoch>),
+    Cold(PendingDiskRead),
+    /// The read must wait until this fetch is next on its connection and has reply memory.
+    Deferred,
 }
 
 impl Fetch {
-    /// Reads on from where the round stopped. Pending where the disk is asked, or room is wanting.
-    pub(super) fn read(&self, round: &mut Round, context: &mut Context<'_>) -> Poll<()> {
+    /// Continues the round from where it stopped. Returns `Pending` while it waits for the disk or
+    /// for reply memory.
+    pub(super) fn read(&self, round: &mut ReadRound, context: &mut Context<'_>) -> Poll<()> {
         loop {
             if let Some(cold) = &mut round.cold {
                 let Poll::Ready(outcome) = Pin::new(&mut cold.receiver).poll(context) else {
@@ -69,32 +71,36 @@ impl Fetch {
                 round.cold = None;
                 self.finish_cold(round, view, outcome.unwrap_or(Err(ReadError::Closed)));
             }
-            let Some(wanted) = self.wanted.get(round.answers.len()) else {
+            let Some(target) = self.targets.get(round.responses.len()) else {
                 return Poll::Ready(());
             };
-            match self.read_partition(round, wanted) {
-                Read::Answer(answer, leader_epoch) => {
-                    round.is_urgent |= wanted.is_gone;
-                    round.take(wanted, answer, leader_epoch);
+            match self.read_partition(round, target) {
+                PartitionRead::Ready(response, leader_epoch) => {
+                    round.is_urgent |= target.is_gone;
+                    round.add_response(target, response, leader_epoch);
                 }
-                Read::Cold(cold) => round.cold = Some(cold),
-                Read::Later if self.is_next && !round.room.wait(context.waker()) => {}
-                Read::Later => return Poll::Pending,
+                PartitionRead::Cold(cold) => round.cold = Some(cold),
+                PartitionRead::Deferred if self.is_next && !round.memory.wait(context.waker()) => {}
+                PartitionRead::Deferred => return Poll::Pending,
             }
         }
     }
 
-    fn read_partition(&self, round: &mut Round, wanted: &Wanted) -> Read {
-        let request = &wanted.request;
-        let failed = |code| Read::failed(request, code);
-        let partition = match &wanted.partition {
+    fn read_partition(&self, round: &mut ReadRound, target: &FetchTarget) -> PartitionRead {
+        let request = &target.request;
+        let failed = |code| PartitionRead::failed(request, code);
+        let partition = match &target.partition {
             Ok(partition) => partition,
             Err(error) => return failed(error.error_code()),
         };
         if self.context.version() < ZSTD_FROM && self.is_stored_in_zstd(partition) {
             return failed(ErrorCode::UnsupportedCompressionType);
         }
-        let view = match self.nearby.view(&self.broker, partition, request.current_leader_epoch) {
+        let view = match self.nearby.readable_offsets(
+            &self.broker,
+            partition,
+            request.current_leader_epoch,
+        ) {
             Ok(view) => view,
             Err(error) => return failed(error.error_code()),
         };
@@ -108,90 +114,100 @@ impl Fetch {
             Ok(None) => {}
             Ok(Some(end)) => {
                 let diverging_epoch = Some(end);
-                let answer = answer(&view, request, self.limits, RecordChunks::None);
-                let answer = FetchPartitionResponse { diverging_epoch, ..answer };
-                return Read::Answer(answer, Some(view.leader_epoch));
+                let response = partition_response(&view, request, self.limits, RecordChunks::None);
+                let response = FetchPartitionResponse { diverging_epoch, ..response };
+                return PartitionRead::Ready(response, Some(view.leader_epoch));
             }
             Err(code) => return failed(code),
         }
-        // A client that is past the end because its log parted from this one was told where.
+        // Checked after divergence, so that a client with a diverged log gets the diverging epoch
+        // instead.
         if request.fetch_offset > view.log_end_offset {
             return failed(ErrorCode::OffsetOutOfRange);
         }
         let from = request.fetch_offset;
         if let Some(replica) = self.nearby.preferred(&self.broker, partition, from) {
-            let answer = answer(&view, request, self.limits, RecordChunks::None);
-            let answer = FetchPartitionResponse { preferred_read_replica: Some(replica), ..answer };
-            return Read::Answer(answer, Some(view.leader_epoch));
+            let response = partition_response(&view, request, self.limits, RecordChunks::None);
+            let response =
+                FetchPartitionResponse { preferred_read_replica: Some(replica), ..response };
+            return PartitionRead::Ready(response, Some(view.leader_epoch));
         }
         self.read_log(round, partition, &view, request)
     }
 
-    /// As with Kafka, a topic's setting tells: what producers compressed where it leaves them the
-    /// choice is sent as it is.
+    /// Returns whether the topic's `compression.type` is zstd. As in Kafka, only the setting
+    /// counts: with `producer`, batches are sent as they are.
     fn is_stored_in_zstd(&self, partition: &Partition) -> bool {
         let topics = self.broker.replicas.topics();
         let topic = topics.find(&TopicRef::Id(partition.id().topic_id));
         topic.is_ok_and(|topic| topic.settings.codec() == Some(Compression::Zstd))
     }
 
-    /// The at-least-one rule (KIP-74): the first batch of a response is sent whole, however large.
+    /// Reads a partition's records. A response's first batch is sent whole, however large (KIP-74).
     fn read_log(
         &self,
-        round: &mut Round,
+        round: &mut ReadRound,
         partition: &Partition,
-        view: &View,
+        view: &OffsetSnapshot,
         request: &FetchPartition,
-    ) -> Read {
+    ) -> PartitionRead {
         let upper = self.limits.readable_end(view);
         let is_first = round.bytes == 0;
         let budget = self.limits.max_bytes.saturating_sub(round.bytes);
         let budget = budget.min(usize::try_from(request.partition_max_bytes).unwrap_or(0));
         let nothing = || {
-            let answer = answer(view, request, self.limits, RecordChunks::None);
-            Read::Answer(answer, Some(view.leader_epoch))
+            let response = partition_response(view, request, self.limits, RecordChunks::None);
+            PartitionRead::Ready(response, Some(view.leader_epoch))
         };
         if request.fetch_offset >= upper || (budget == 0 && !is_first) {
             return nothing();
         }
-        let Some(budget) = round.make_room(budget) else {
-            // Who holds room does not wait for more, and who may not wait any longer has to ask
-            // again: else all could wait for each other.
-            let may_wait = self.deadline.or(self.patience).is_some();
-            return if is_first && may_wait { Read::Later } else { nothing() };
+        let Some(budget) = round.reserve(budget) else {
+            // A fetch that already holds reply memory must not wait for more, or fetches could
+            // deadlock. A fetch past its deadline returns nothing, and the client retries.
+            let may_wait = self.deadline.or(self.memory_deadline).is_some();
+            return if is_first && may_wait { PartitionRead::Deferred } else { nothing() };
         };
         match partition.read(request.fetch_offset, upper, budget, is_first) {
             Ok(ReadOutcome::Entries(entries)) => {
                 let records = RecordChunks::Entries(entries);
-                Read::Answer(answer(view, request, self.limits, records), Some(view.leader_epoch))
+                PartitionRead::Ready(
+                    partition_response(view, request, self.limits, records),
+                    Some(view.leader_epoch),
+                )
             }
-            Ok(ReadOutcome::Cold(_)) if !self.is_next => Read::Later,
-            Ok(ReadOutcome::Cold(read)) => ask_the_disk(partition, *view, read, request),
-            Err(error) => Read::failed(request, error_codes::read(&error)),
+            Ok(ReadOutcome::Cold(_)) if !self.is_next => PartitionRead::Deferred,
+            Ok(ReadOutcome::Cold(read)) => start_disk_read(partition, *view, read, request),
+            Err(error) => PartitionRead::failed(request, error_codes::read(&error)),
         }
     }
 
-    fn finish_cold(&self, round: &mut Round, view: View, outcome: Result<ToSend, ReadError>) {
-        let wanted = &self.wanted[round.answers.len()];
+    fn finish_cold(
+        &self,
+        round: &mut ReadRound,
+        view: OffsetSnapshot,
+        outcome: Result<SendableBatches, ReadError>,
+    ) {
+        let target = &self.targets[round.responses.len()];
         let records = match outcome {
-            Ok(ToSend { pieces, file: None }) => RecordChunks::Bytes(pieces),
-            Ok(ToSend { pieces, file: Some(file) }) => RecordChunks::File(pieces, file),
+            Ok(SendableBatches { chunks, file: None }) => RecordChunks::Bytes(chunks),
+            Ok(SendableBatches { chunks, file: Some(file) }) => RecordChunks::File(chunks, file),
             Err(error) => {
                 let code = error_codes::read(&error);
-                let failed = FetchPartitionResponse::failed(wanted.request.partition, code);
-                return round.take(wanted, failed, None);
+                let failed = FetchPartitionResponse::failed(target.request.partition, code);
+                return round.add_response(target, failed, None);
             }
         };
-        let answer = answer(&view, &wanted.request, self.limits, records);
-        round.take(wanted, answer, Some(view.leader_epoch));
+        let response = partition_response(&view, &target.request, self.limits, records);
+        round.add_response(target, response, Some(view.leader_epoch));
     }
 }
 
-impl Round {
-    pub(super) fn new(replies: &Arc<ReplyBudget>, connection_id: u64) -> Round {
-        Round {
-            room: ReplyRoom::new(replies, connection_id),
-            answers: Vec::new(),
+impl ReadRound {
+    pub(super) fn new(replies: &Arc<ReplyBudget>, connection_id: u64) -> ReadRound {
+        ReadRound {
+            memory: ReplyReservation::new(replies, connection_id),
+            responses: Vec::new(),
             seen: Vec::new(),
             bytes: 0,
             is_urgent: false,
@@ -199,43 +215,43 @@ impl Round {
         }
     }
 
-    /// Room for up to so many bytes more, `None` where there is none. The first batch of a
-    /// response is sent whole, so it gets room in any case where there is some.
-    fn make_room(&mut self, bytes: usize) -> Option<usize> {
+    /// Reserves reply memory for up to `bytes` more bytes. Returns `None` if none is free. A
+    /// response's first batch is sent whole, so any free memory is enough for it.
+    fn reserve(&mut self, bytes: usize) -> Option<usize> {
         let wanted = match self.bytes {
             0 => FIRST_BATCH_BYTES.max(bytes as u64),
             _ => bytes as u64,
         };
-        let taken = usize::try_from(self.room.take(wanted)?).unwrap_or(usize::MAX);
+        let taken = usize::try_from(self.memory.reserve(wanted)?).unwrap_or(usize::MAX);
         Some(bytes.min(taken))
     }
 
-    fn take(
+    fn add_response(
         &mut self,
-        wanted: &Wanted,
-        answer: FetchPartitionResponse,
+        target: &FetchTarget,
+        response: FetchPartitionResponse,
         leader_epoch: Option<LeaderEpoch>,
     ) {
-        if let Ok(partition) = &wanted.partition
-            && answer.error_code == ErrorCode::KafkaStorageError
-            && !partition.is_led()
+        if let Ok(partition) = &target.partition
+            && response.error_code == ErrorCode::KafkaStorageError
+            && !partition.is_leader()
         {
-            partition.tell_damage(); // else the leader sends the consumer here again
+            partition.report_damage(); // or the leader keeps redirecting the consumer here
         }
-        self.bytes += answer.records.len();
-        self.room.settle(self.bytes as u64);
-        self.is_urgent |= is_urgent(answer.error_code)
-            || answer.diverging_epoch.is_some()
-            || answer.preferred_read_replica.is_some();
-        self.seen.push(leader_epoch.map(|epoch| (epoch, answer.high_watermark)));
-        self.answers.push(answer);
+        self.bytes += response.records.len();
+        self.memory.resize(self.bytes as u64);
+        self.is_urgent |= is_urgent(response.error_code)
+            || response.diverging_epoch.is_some()
+            || response.preferred_read_replica.is_some();
+        self.seen.push(leader_epoch.map(|epoch| (epoch, response.high_watermark)));
+        self.responses.push(response);
     }
 }
 
-/// Whether a client has to hear of an error at once, for it can do something about it. Of the
-/// others it hears when the wait is over: told at once, it would ask again at once, without end. As
-/// with Kafka, that is so for partitions that do not exist; and here for those that cannot be read,
-/// because there is no other replica to go to.
+/// Returns whether an error must be reported immediately, because the client can act on it. Other
+/// errors are reported when the wait ends, or the client would retry in a tight loop. As in Kafka,
+/// that applies to unknown partitions. Here it also applies to unreadable ones, because there is no
+/// other replica to go to.
 fn is_urgent(code: ErrorCode) -> bool {
     use ErrorCode::{
         InvalidRequest, KafkaStorageError, None, UnknownTopicId, UnknownTopicOrPartition,
@@ -246,31 +262,32 @@ fn is_urgent(code: ErrorCode) -> bool {
     )
 }
 
-impl Read {
-    fn failed(request: &FetchPartition, code: ErrorCode) -> Read {
-        let answer = FetchPartitionResponse::failed(request.partition, code);
-        Read::Answer(answer, None)
+impl PartitionRead {
+    fn failed(request: &FetchPartition, code: ErrorCode) -> PartitionRead {
+        let response = FetchPartitionResponse::failed(request.partition, code);
+        PartitionRead::Ready(response, None)
     }
 }
 
-impl ColdReply<ToSend> for ColdReadReply {
+impl ColdReply<SendableBatches> for ColdReadReply {
     fn is_abandoned(&self) -> bool {
         self.0.is_closed()
     }
 
-    fn done(self: Box<Self>, outcome: Result<ToSend, ReadError>) {
-        // The client may have gone while the disk was read.
+    fn done(self: Box<Self>, outcome: Result<SendableBatches, ReadError>) {
+        // The client may have disconnected during the disk read.
         let _ = self.0.send(outcome);
     }
 }
 
-impl Limits {
-    fn readable_end(self, view: &View) -> Offset {
+impl FetchLimits {
+    fn readable_end(self, view: &OffsetSnapshot) -> Offset {
         if self.read_committed { view.last_stable_offset } else { view.high_watermark }
     }
 }
 
-/// Where the client's log and this one part, for a client that says what it read last (KIP-595).
+/// Returns where the client's log diverges from this one, if the request has a last fetched epoch
+/// (KIP-595).
 fn diverging(
     partition: &Partition,
     request: &FetchPartition,
@@ -283,27 +300,27 @@ fn diverging(
         return Err(ErrorCode::OffsetOutOfRange);
     }
     let EpochEnd { leader_epoch: epoch, end_offset } = end;
-    let parts = epoch < request.last_fetched_epoch || end_offset < request.fetch_offset;
-    Ok(parts.then_some(EpochEndOffset { epoch, end_offset }))
+    let diverges = epoch < request.last_fetched_epoch || end_offset < request.fetch_offset;
+    Ok(diverges.then_some(EpochEndOffset { epoch, end_offset }))
 }
 
-fn ask_the_disk(
+fn start_disk_read(
     partition: &Partition,
-    view: View,
+    view: OffsetSnapshot,
     read: ColdRead,
     request: &FetchPartition,
-) -> Read {
+) -> PartitionRead {
     let (sender, receiver) = oneshot::channel();
     match partition.log().send_cold(read, Box::new(ColdReadReply(sender))) {
-        Ok(()) => Read::Cold(Cold { view, receiver }),
-        Err(error) => Read::failed(request, error_codes::read(&error)),
+        Ok(()) => PartitionRead::Cold(PendingDiskRead { view, receiver }),
+        Err(error) => PartitionRead::failed(request, error_codes::read(&error)),
     }
 }
 
-fn answer(
-    view: &View,
+fn partition_response(
+    view: &OffsetSnapshot,
     request: &FetchPartition,
-    limits: Limits,
+    limits: FetchLimits,
     records: RecordChunks,
 ) -> FetchPartitionResponse {
     FetchPartitionResponse {

@@ -1,4 +1,5 @@
-//! What a fetch is about: the partitions that it names, or those of its session (KIP-227).
+//! The partitions that a fetch covers: those in the request, or the changed ones of its session
+//! (KIP-227).
 
 use std::{
     collections::BTreeSet,
@@ -14,15 +15,15 @@ use tidelog_protocol::{
 };
 use tidelog_replica::{
     SessionError, SessionId, SessionRequest,
-    fetch_session::{Look, Slot},
+    fetch_session::{ReadSummary, Slot},
 };
 use tidelog_types::ErrorCode;
 
-use super::{Wanted, round::Round};
+use super::{FetchTarget, round::ReadRound};
 use crate::{
     api::{
         broker::Broker,
-        fetch_sessions::{Opening, Overtaken, SessionFetch, Unsettled},
+        fetch_sessions::{DirtyPartition, NewSession, SessionFetch, Superseded},
         replica_selector,
     },
     partition::{
@@ -35,57 +36,58 @@ use crate::{
 /// First version in which requests name topics by id (KIP-516).
 const TOPIC_ID_VERSION: i16 = 13;
 
-/// What is read, and how it is answered.
-pub(super) enum Subject {
-    /// All that the request names, answered in its order.
-    Request(Whole),
-    /// What changed in a session.
-    Session(Changes),
+/// The set of partitions that a fetch reads, like Kafka's `FetchContext`.
+pub(super) enum FetchScope {
+    /// All partitions in the request, with responses in request order.
+    Full(FullFetch),
+    /// The changed partitions of a fetch session.
+    Incremental(IncrementalFetch),
 }
 
-/// A request without a session, or with one that is to begin.
-pub(super) struct Whole {
+/// A full fetch: a request without a session, or one that creates a session.
+pub(super) struct FullFetch {
     topics: Vec<(TopicRef, usize)>,
-    begins: Option<Beginning>,
+    new_session: Option<SessionParams>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Beginning {
+struct SessionParams {
     is_follower: bool,
     uses_topic_ids: bool,
 }
 
-/// A request in a session, and what its look is at.
-pub(super) struct Changes {
+/// An incremental fetch, with the session slots that its current round reads.
+pub(super) struct IncrementalFetch {
     fetch: SessionFetch,
-    places: Vec<(Slot, TopicRef)>,
-    /// Partitions that the first look did not find; `None` before it.
+    slots: Vec<(Slot, TopicRef)>,
+    /// The partitions that didn't exist in the first round. `None` before that round.
     unknown: Option<BTreeSet<Slot>>,
 }
 
-/// What a fetch waits on.
-pub(super) enum Wait {
-    /// Dropping the watches leaves.
+/// The registration through which a waiting fetch is woken.
+pub(super) enum WaitRegistration {
+    /// A full fetch's own wait. Dropping the watches unregisters it.
     Request(Arc<FetchWait>, #[allow(dead_code, reason = "dropping them leaves")] Vec<Watch>),
-    /// The session knows what.
+    /// An incremental fetch uses its session's watches.
     Session,
 }
 
-impl Subject {
-    /// Takes the request's part in its session, if any. Returns with it what to read, which a
-    /// session does not know before its first look.
+impl FetchScope {
+    /// Applies the request's session fields. Also returns the partitions to read; for an
+    /// incremental fetch, that list is empty until the first round.
     pub(super) fn of(
         broker: &Broker,
         request: &FetchRequest,
         version: i16,
-    ) -> Result<(Subject, Vec<Wanted>), SessionError> {
+    ) -> Result<(FetchScope, Vec<FetchTarget>), SessionError> {
         let uses_topic_ids = version >= TOPIC_ID_VERSION;
-        let begins = match SessionRequest::of(request.session_id, request.session_epoch) {
+        let new_session = match SessionRequest::classify(request.session_id, request.session_epoch)
+        {
             SessionRequest::Incremental(id, epoch) => {
                 let begun = broker.fetch_sessions.begin(id, epoch, request, uses_topic_ids)?;
                 if let Some(fetch) = begun {
-                    let changes = Changes { fetch, places: Vec::new(), unknown: None };
-                    return Ok((Subject::Session(changes), Vec::new()));
+                    let incremental = IncrementalFetch { fetch, slots: Vec::new(), unknown: None };
+                    return Ok((FetchScope::Incremental(incremental), Vec::new()));
                 }
                 None
             }
@@ -96,161 +98,185 @@ impl Subject {
             SessionRequest::Full(id) => {
                 broker.fetch_sessions.remove(id);
                 let is_follower = request.replica_id != FetchRequest::CONSUMER;
-                Some(Beginning { is_follower, uses_topic_ids })
+                Some(SessionParams { is_follower, uses_topic_ids })
             }
         };
         let topics = request.topics().map(|(topic, partitions)| (topic.clone(), partitions.len()));
-        let whole = Whole { topics: topics.collect(), begins };
-        Ok((Subject::Request(whole), find_all(&broker.replicas.topics(), request)))
+        let full = FullFetch { topics: topics.collect(), new_session };
+        Ok((FetchScope::Full(full), find_all(&broker.replicas.topics(), request)))
     }
 
-    /// About how many partitions the next round reads, where nobody asked for each of them.
-    pub(super) fn unasked_len(&self) -> usize {
+    /// Returns roughly how many partitions the next round reads that the request doesn't list.
+    pub(super) fn implicit_len(&self) -> usize {
         match self {
-            Subject::Request(_) => 0,
-            Subject::Session(changes) => changes.fetch.unsettled_len(),
+            FetchScope::Full(_) => 0,
+            FetchScope::Incremental(incremental) => incremental.fetch.dirty_len(),
         }
     }
 
-    /// Whether there is nothing to wait for, because none of the partitions exists.
-    pub(super) fn is_nothing(&self, wanted: &[Wanted]) -> bool {
+    /// Returns whether none of the partitions exists, so that there is nothing to wait for.
+    pub(super) fn are_all_unknown(&self, wanted: &[FetchTarget]) -> bool {
         let is_all = match self {
-            Subject::Request(_) => true,
-            Subject::Session(changes) => wanted.len() == changes.fetch.partitions(),
+            FetchScope::Full(_) => true,
+            FetchScope::Incremental(incremental) => wanted.len() == incremental.fetch.partitions(),
         };
-        is_all && wanted.iter().all(Wanted::is_unknown)
+        is_all && wanted.iter().all(FetchTarget::is_unknown)
     }
 
-    /// What a round is to read, where that is not what the round before read.
+    /// Returns the partitions for the next round, or `None` if they are the same as in the last.
     pub(super) fn begin_round(
         &mut self,
         broker: &Broker,
-    ) -> Result<Option<Vec<Wanted>>, Overtaken> {
+    ) -> Result<Option<Vec<FetchTarget>>, Superseded> {
         match self {
-            Subject::Request(_) => Ok(None),
-            Subject::Session(changes) => changes.begin_look(broker).map(Some),
+            FetchScope::Full(_) => Ok(None),
+            FetchScope::Incremental(incremental) => incremental.begin_read(broker).map(Some),
         }
     }
 
-    /// A round found too little: `missing` more bytes are worth another one. `None` if something
-    /// came in between, so that there has to be another one now.
+    /// Registers to be woken once `missing` more bytes are readable. Returns `None` if a partition
+    /// has changed since the round read it, so another round must run now.
     pub(super) fn wait(
         &mut self,
-        wanted: &mut Vec<Wanted>,
-        round: &Round,
+        wanted: &mut Vec<FetchTarget>,
+        round: &ReadRound,
         missing: u64,
-    ) -> Option<Wait> {
+    ) -> Option<WaitRegistration> {
         match self {
-            Subject::Request(_) => {
+            FetchScope::Full(_) => {
                 let wait = Arc::new(FetchWait::default());
                 let watches = watch_all(wanted, round, &wait)?;
                 wait.wait_for(missing);
-                Some(Wait::Request(wait, watches))
+                Some(WaitRegistration::Request(wait, watches))
             }
-            Subject::Session(changes) => {
-                changes.fetch.settle(changes.found(wanted, round)).ok()?;
-                // A session's next look may be elsewhere. Who waits holds no more than it must.
-                (*wanted, changes.places) = (Vec::new(), Vec::new());
-                changes.fetch.wait_for(missing);
-                Some(Wait::Session)
+            FetchScope::Incremental(incremental) => {
+                incremental.fetch.record_results(incremental.summaries(wanted, round)).ok()?;
+                // The next round may read other partitions, so free these while waiting.
+                (*wanted, incremental.slots) = (Vec::new(), Vec::new());
+                incremental.fetch.wait_for(missing);
+                Some(WaitRegistration::Session)
             }
         }
     }
 
-    /// Ready once another round is worth it.
-    pub(super) fn poll(&self, wait: &Wait, context: &mut Context<'_>) -> Poll<()> {
+    /// Returns `Ready` once another round is worthwhile.
+    pub(super) fn poll(&self, wait: &WaitRegistration, context: &mut Context<'_>) -> Poll<()> {
         match (self, wait) {
-            (_, Wait::Request(wait, _)) => wait.poll(context),
-            (Subject::Session(changes), Wait::Session) => changes.fetch.poll(context),
-            (Subject::Request(_), Wait::Session) => unreachable!("it waits as what it is"),
+            (_, WaitRegistration::Request(wait, _)) => wait.poll(context),
+            (FetchScope::Incremental(incremental), WaitRegistration::Session) => {
+                incremental.fetch.poll(context)
+            }
+            (FetchScope::Full(_), WaitRegistration::Session) => {
+                unreachable!("it waits as what it is")
+            }
         }
     }
 
-    /// The answer that a round leads to.
-    pub(super) fn answer(
+    /// Builds the response from a finished round.
+    pub(super) fn response(
         &self,
         broker: &Broker,
-        wanted: &[Wanted],
-        round: Round,
-    ) -> Result<FetchResponse, Overtaken> {
+        wanted: &[FetchTarget],
+        round: ReadRound,
+    ) -> Result<FetchResponse, Superseded> {
         match self {
-            Subject::Request(whole) => Ok(whole.answer(broker, wanted, round)),
-            Subject::Session(changes) => changes.answer(wanted, round),
+            FetchScope::Full(full) => Ok(full.response(broker, wanted, round)),
+            FetchScope::Incremental(incremental) => incremental.response(wanted, round),
         }
     }
 
-    /// The answer to a request that was overtaken.
-    pub(super) fn refusal(&self) -> FetchResponse {
+    /// Builds the error response for a request that a newer one has superseded.
+    pub(super) fn superseded_response(&self) -> FetchResponse {
         let session_id = match self {
-            Subject::Request(_) => SessionId::NONE,
-            Subject::Session(changes) => changes.fetch.id(),
+            FetchScope::Full(_) => SessionId::NONE,
+            FetchScope::Incremental(incremental) => incremental.fetch.id(),
         };
-        let refused = FetchResponse::failed(ErrorCode::InvalidFetchSessionEpoch);
-        FetchResponse { session_id: session_id.0, ..refused }
+        let failed = FetchResponse::failed(ErrorCode::InvalidFetchSessionEpoch);
+        FetchResponse { session_id: session_id.0, ..failed }
     }
 }
 
-impl Whole {
-    fn answer(&self, broker: &Broker, wanted: &[Wanted], round: Round) -> FetchResponse {
-        let session_id = self.begin(broker, wanted, &round);
-        let mut answers = round.answers.into_iter();
+impl FullFetch {
+    fn response(&self, broker: &Broker, wanted: &[FetchTarget], round: ReadRound) -> FetchResponse {
+        let session_id = self.create_session(broker, wanted, &round);
+        let mut responses = round.responses.into_iter();
         let topic = |(topic, count): &(TopicRef, usize)| FetchTopicResponse {
             topic: topic.clone(),
-            partitions: answers.by_ref().take(*count).collect(),
+            partitions: responses.by_ref().take(*count).collect(),
         };
         let topics = self.topics.iter().map(topic).collect();
         FetchResponse { session_id: session_id.0, topics, ..FetchResponse::failed(ErrorCode::None) }
     }
 
-    fn begin(&self, broker: &Broker, wanted: &[Wanted], round: &Round) -> SessionId {
-        let Some(Beginning { is_follower, uses_topic_ids }) = self.begins else {
+    fn create_session(
+        &self,
+        broker: &Broker,
+        wanted: &[FetchTarget],
+        round: &ReadRound,
+    ) -> SessionId {
+        let Some(SessionParams { is_follower, uses_topic_ids }) = self.new_session else {
             return SessionId::NONE;
         };
-        if !broker.fetch_sessions.takes(is_follower, wanted.len()) {
+        if !broker.fetch_sessions.would_admit(is_follower, wanted.len()) {
             return SessionId::NONE;
         }
-        let mut opening = Opening::new(uses_topic_ids);
-        let mut found = wanted.iter().zip(&round.answers);
+        let mut session = NewSession::new(uses_topic_ids);
+        let mut found = wanted.iter().zip(&round.responses);
         for (topic, count) in &self.topics {
             let found = found.by_ref().take(*count);
-            opening.answer(topic, found.map(|(w, answer)| (&w.request, look(&w.request, answer))));
+            session.add_partitions(
+                topic,
+                found.map(|(w, response)| (&w.request, summarize(&w.request, response))),
+            );
         }
-        broker.fetch_sessions.create(opening, is_follower)
+        broker.fetch_sessions.create(session, is_follower)
     }
 }
 
-impl Changes {
-    fn begin_look(&mut self, broker: &Broker) -> Result<Vec<Wanted>, Overtaken> {
-        let unsettled = self.fetch.begin_look(&broker.replicas.topics())?;
+impl IncrementalFetch {
+    fn begin_read(&mut self, broker: &Broker) -> Result<Vec<FetchTarget>, Superseded> {
+        let dirty = self.fetch.begin_read(&broker.replicas.topics())?;
         let unknown = self.unknown.get_or_insert_with(|| {
-            let missing = unsettled.iter().filter(|found| found.partition.is_err());
+            let missing = dirty.iter().filter(|found| found.partition.is_err());
             missing.map(|missing| missing.slot).collect()
         });
-        self.places = Vec::with_capacity(unsettled.len());
-        let take = |Unsettled { slot, topic, request, partition }| {
-            self.places.push((slot, topic));
+        self.slots = Vec::with_capacity(dirty.len());
+        let take = |DirtyPartition { slot, topic, request, partition }| {
+            self.slots.push((slot, topic));
             let is_gone = partition.is_err() && !unknown.contains(&slot);
-            Wanted { partition, request, is_gone }
+            FetchTarget { partition, request, is_gone }
         };
-        Ok(unsettled.into_iter().map(take).collect())
+        Ok(dirty.into_iter().map(take).collect())
     }
 
-    fn found(&self, wanted: &[Wanted], round: &Round) -> impl Iterator<Item = (Slot, Look)> {
-        assert_eq!(self.places.len(), round.answers.len(), "a round is over when all was read");
-        let looks = wanted.iter().zip(&round.answers).map(|(w, answer)| look(&w.request, answer));
-        self.places.iter().map(|(slot, _)| *slot).zip(looks)
+    fn summaries(
+        &self,
+        wanted: &[FetchTarget],
+        round: &ReadRound,
+    ) -> impl Iterator<Item = (Slot, ReadSummary)> {
+        assert_eq!(self.slots.len(), round.responses.len(), "a round is over when all was read");
+        let reads = wanted
+            .iter()
+            .zip(&round.responses)
+            .map(|(w, response)| summarize(&w.request, response));
+        self.slots.iter().map(|(slot, _)| *slot).zip(reads)
     }
 
-    /// Only what the client does not know. Neighbours of one topic share its name.
-    fn answer(&self, wanted: &[Wanted], round: Round) -> Result<FetchResponse, Overtaken> {
-        let news = self.fetch.answer(self.found(wanted, &round))?;
+    /// Builds a response with only the partitions that changed. Consecutive partitions of a topic
+    /// share one topic entry.
+    fn response(
+        &self,
+        wanted: &[FetchTarget],
+        round: ReadRound,
+    ) -> Result<FetchResponse, Superseded> {
+        let included = self.fetch.complete(self.summaries(wanted, &round))?;
         let mut topics: Vec<FetchTopicResponse> = Vec::new();
-        let answers = self.places.iter().zip(round.answers).zip(news);
-        for (((_, topic), answer), _) in answers.filter(|(_, is_news)| *is_news) {
+        let responses = self.slots.iter().zip(round.responses).zip(included);
+        for (((_, topic), response), _) in responses.filter(|(_, is_included)| *is_included) {
             match topics.last_mut().filter(|last| last.topic == *topic) {
-                Some(last) => last.partitions.push(answer),
+                Some(last) => last.partitions.push(response),
                 None => {
-                    let (topic, partitions) = (topic.clone(), vec![answer]);
+                    let (topic, partitions) = (topic.clone(), vec![response]);
                     topics.push(FetchTopicResponse { topic, partitions });
                 }
             }
@@ -260,8 +286,8 @@ impl Changes {
     }
 }
 
-/// What the request names, each partition once.
-fn find_all(topics: &Topics, request: &FetchRequest) -> Vec<Wanted> {
+/// Looks up the partitions in the request. A duplicate gets an error.
+fn find_all(topics: &Topics, request: &FetchRequest) -> Vec<FetchTarget> {
     let mut wanted = Vec::new();
     let mut seen = BTreeSet::new();
     for (topic, partitions) in request.topics() {
@@ -271,17 +297,21 @@ fn find_all(topics: &Topics, request: &FetchRequest) -> Vec<Wanted> {
                 hosted.and_then(|topic| replica_selector::readable(topic, partition.partition));
             let hosted = hosted.and_then(|found| match seen.insert(found.id()) {
                 true => Ok(found),
-                false => Err(LookupError::Twice),
+                false => Err(LookupError::Duplicate),
             });
             let (hosted, request) = (hosted.cloned(), *partition);
-            wanted.push(Wanted { partition: hosted, request, is_gone: false });
+            wanted.push(FetchTarget { partition: hosted, request, is_gone: false });
         }
     }
     wanted
 }
 
-/// Watches every partition that could be read. `None` where something happened since.
-fn watch_all(wanted: &[Wanted], round: &Round, wait: &Arc<FetchWait>) -> Option<Vec<Watch>> {
+/// Watches every partition that the round read. Returns `None` if one has changed since.
+fn watch_all(
+    wanted: &[FetchTarget],
+    round: &ReadRound,
+    wait: &Arc<FetchWait>,
+) -> Option<Vec<Watch>> {
     let mut watches = Vec::with_capacity(wanted.len());
     for ((slot, wanted), seen) in (0..).zip(wanted).zip(&round.seen) {
         let (Ok(partition), Some(seen)) = (&wanted.partition, seen) else { continue };
@@ -294,19 +324,19 @@ fn watch_all(wanted: &[Wanted], round: &Round, wait: &Arc<FetchWait>) -> Option<
     Some(watches)
 }
 
-fn look(request: &FetchPartition, answer: &FetchPartitionResponse) -> Look {
-    let has_records = !answer.records.is_empty();
-    let is_notable = answer.error_code != ErrorCode::None
-        || answer.diverging_epoch.is_some()
-        || answer.preferred_read_replica.is_some();
-    // Records of open transactions lie above what some requests of a session may read, and not
-    // above what others may.
-    let is_at_end = request.fetch_offset >= answer.high_watermark;
-    Look {
+fn summarize(request: &FetchPartition, response: &FetchPartitionResponse) -> ReadSummary {
+    let has_records = !response.records.is_empty();
+    let must_report = response.error_code != ErrorCode::None
+        || response.diverging_epoch.is_some()
+        || response.preferred_read_replica.is_some();
+    // Compare with the high watermark, not the last stable offset: requests in one session may
+    // differ in isolation level.
+    let is_at_end = request.fetch_offset >= response.high_watermark;
+    ReadSummary {
         has_records,
-        high_watermark: answer.high_watermark,
-        log_start_offset: answer.log_start_offset,
-        is_notable,
-        is_drained: !has_records && !is_notable && is_at_end,
+        high_watermark: response.high_watermark,
+        log_start_offset: response.log_start_offset,
+        must_report,
+        is_drained: !has_records && !must_report && is_at_end,
     }
 }

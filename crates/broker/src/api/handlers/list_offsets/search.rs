@@ -1,5 +1,7 @@
-//! Searches one partition for a time: the log's reader thread finds the batches that may hold the
-//! record, and the broker's walker opens them. Where none has it, the search goes on behind them.
+//! Searches one partition by timestamp for ListOffsets.
+//!
+//! The WAL's reader thread finds candidate batches, and the record walker decompresses them. If
+//! none has the record, the search continues after them.
 
 use std::sync::Arc;
 
@@ -8,182 +10,200 @@ use tidelog_types::{Entry, ErrorCode, Offset};
 use tidelog_wal::{ColdReply, ReadError};
 use tokio::sync::oneshot;
 
-use super::Place;
+use super::TimestampAndOffset;
 use crate::{
-    api::record_walker::{RecordWalker, WalkerRoom},
-    common::decompression_limits::OPENED_BYTES_MAX,
+    api::record_walker::{RecordWalker, WalkerPermit},
+    common::decompression_limits::DECOMPRESSED_BYTES_MAX,
     partition::{Partition, error_codes},
 };
 
-/// Bytes of small batches that a search may have opened at one time.
+/// The total size of the small batches that a search processes at once.
 const BATCHES_BYTES: usize = 1 << 20;
 
-/// The record that is wanted.
+/// The record that a search looks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sought {
-    /// The first of this time or later.
+pub(super) enum SearchTarget {
+    /// The first record with this timestamp or a later one.
     AtOrAfter(i64),
-    /// The latest, the first of equals (KIP-734).
-    Latest,
+    /// The record with the largest timestamp; the first one if several have it (KIP-734).
+    MaxTimestamp,
 }
 
-/// A search among a partition's records.
+/// A timestamp search over a range of a partition's records.
 pub(super) struct Search {
     pub(super) partition: Arc<Partition>,
-    pub(super) sought: Sought,
+    pub(super) target: SearchTarget,
     pub(super) from: Offset,
     pub(super) upper: Offset,
-    pub(super) unsettled: Option<Unsettled>,
-    /// The topic's largest batch.
+    pub(super) new_leader_bound: Option<NewLeaderBound>,
+    /// The topic's maximum batch size.
     pub(super) batch_bytes_max: usize,
-    /// The latest record in front of `from`.
-    pub(super) before: Option<Place>,
+    /// The record with the largest timestamp before `from`.
+    pub(super) before: Option<TimestampAndOffset>,
 }
 
-/// A new leader's high watermark has not reached the start of its epoch yet (KIP-207). Only a
-/// record below it is a result: consumers may have read further at the previous leader.
+/// The limit on results while a new leader's high watermark is below the start of its epoch
+/// (KIP-207). Only a record below the high watermark is valid: consumers may have read further at
+/// the previous leader.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Unsettled {
+pub(super) struct NewLeaderBound {
     pub(super) readable_end: Offset,
-    /// The response to any other result.
-    pub(super) refusal: ErrorCode,
+    /// The error code for any other result.
+    pub(super) error_code: ErrorCode,
 }
 
-impl Unsettled {
-    fn check(self, place: Place) -> Result<Place, ErrorCode> {
-        if (0..self.readable_end.0).contains(&place.offset) { Ok(place) } else { Err(self.refusal) }
+impl NewLeaderBound {
+    fn check(self, result: TimestampAndOffset) -> Result<TimestampAndOffset, ErrorCode> {
+        if (0..self.readable_end.0).contains(&result.offset) {
+            Ok(result)
+        } else {
+            Err(self.error_code)
+        }
     }
 }
 
-/// What a look at some batches leads to.
-enum Step {
-    Found(Place),
-    /// The record may lie behind them.
-    GoesOn(Search),
+/// The outcome of scanning one set of batches.
+enum SearchStep {
+    Found(TimestampAndOffset),
+    /// The record may be in a later batch.
+    Continue(Search),
 }
 
-/// Tells a client what was found, unless it has gone: then nothing is searched for or opened.
+/// Receives candidate batches from the reader thread and scans them. Skips the work if the client
+/// has disconnected.
 struct SearchReply {
-    sender: oneshot::Sender<Result<Step, ErrorCode>>,
+    sender: oneshot::Sender<Result<SearchStep, ErrorCode>>,
     walker: RecordWalker,
-    room: WalkerRoom,
+    permit: WalkerPermit,
     search: Search,
 }
 
 impl Search {
-    /// Looks until the place is known. Dropping this ends the search.
-    pub(super) async fn run(mut self, walker: RecordWalker) -> Result<Place, ErrorCode> {
-        let unsettled = self.unsettled;
+    /// Runs the search to completion. Dropping the future cancels it.
+    pub(super) async fn run(
+        mut self,
+        walker: RecordWalker,
+    ) -> Result<TimestampAndOffset, ErrorCode> {
+        let bound = self.new_leader_bound;
         loop {
-            // Room for the batches comes before they are read, so that none has to be given up.
-            let room = walker.enter(self.batch_bytes_max.max(BATCHES_BYTES)).await;
+            // Reserve memory for the batches before reading them, so that no read is wasted.
+            let permit = walker.reserve(self.batch_bytes_max.max(BATCHES_BYTES)).await;
             let (sender, step) = oneshot::channel();
-            self.look(sender, walker.clone(), room);
-            // A thread is gone, or the log is closing.
+            self.find_batches(sender, walker.clone(), permit);
+            // The channel closes if a thread has exited or the log is closing.
             match step.await.unwrap_or(Err(ErrorCode::RequestTimedOut))? {
-                Step::Found(place) => return unsettled.map_or(Ok(place), |it| it.check(place)),
-                Step::GoesOn(search) => self = search,
+                SearchStep::Found(result) => {
+                    return bound.map_or(Ok(result), |it| it.check(result));
+                }
+                SearchStep::Continue(search) => self = search,
             }
         }
     }
 
-    fn look(
+    fn find_batches(
         self,
-        sender: oneshot::Sender<Result<Step, ErrorCode>>,
+        sender: oneshot::Sender<Result<SearchStep, ErrorCode>>,
         walker: RecordWalker,
-        room: WalkerRoom,
+        permit: WalkerPermit,
     ) {
         let log = self.partition.log().clone();
-        let Search { sought, from, upper, .. } = self;
-        let done = Box::new(SearchReply { sender, walker, room, search: self });
-        match sought {
-            Sought::AtOrAfter(timestamp_ms) => {
+        let Search { target, from, upper, .. } = self;
+        let done = Box::new(SearchReply { sender, walker, permit, search: self });
+        match target {
+            SearchTarget::AtOrAfter(timestamp_ms) => {
                 log.find_by_timestamp(timestamp_ms, from, upper, done);
             }
-            Sought::Latest => log.find_max_timestamp(from, upper, done),
+            SearchTarget::MaxTimestamp => log.find_max_timestamp(from, upper, done),
         }
     }
 
-    /// Opens batches until the record is found.
-    fn open(self, batches: &[Entry]) -> Step {
-        match self.sought {
-            Sought::AtOrAfter(timestamp_ms) => self.open_for_time(timestamp_ms, batches),
-            Sought::Latest => self.open_for_latest(batches),
+    /// Scans the batches' records until the target is found.
+    fn scan(self, batches: &[Entry]) -> SearchStep {
+        match self.target {
+            SearchTarget::AtOrAfter(timestamp_ms) => self.scan_for_timestamp(timestamp_ms, batches),
+            SearchTarget::MaxTimestamp => self.scan_for_max_timestamp(batches),
         }
     }
 
-    fn open_for_time(self, timestamp_ms: i64, batches: &[Entry]) -> Step {
+    fn scan_for_timestamp(self, timestamp_ms: i64, batches: &[Entry]) -> SearchStep {
         for batch in batches {
             let found = match self.stamped(batch) {
-                Some(place) => Some(place).filter(|place| place.timestamp_ms >= timestamp_ms),
+                Some(result) => Some(result).filter(|result| result.timestamp_ms >= timestamp_ms),
                 None => match first_at_or_after(batch, self.from, timestamp_ms, bytes_max(batch)) {
-                    Ok(record) => record.map(|record| Place::of(batch, &record)),
+                    Ok(record) => record.map(|record| TimestampAndOffset::of(batch, &record)),
                     Err(_) => Some(self.start_of(batch)),
                 },
             };
-            if let Some(place) = found {
-                return Step::Found(place);
+            if let Some(result) = found {
+                return SearchStep::Found(result);
             }
         }
-        self.behind(batches.last(), None)
+        self.continue_after(batches.last(), None)
     }
 
-    fn open_for_latest(self, batches: &[Entry]) -> Step {
+    fn scan_for_max_timestamp(self, batches: &[Entry]) -> SearchStep {
         let mut latest = self.before;
         for batch in batches {
             let found = self.stamped(batch).or_else(|| {
                 match with_max_timestamp(batch, self.from, bytes_max(batch)) {
-                    Ok(record) => record.map(|record| Place::of(batch, &record)),
+                    Ok(record) => record.map(|record| TimestampAndOffset::of(batch, &record)),
                     Err(_) => Some(self.start_of(batch)),
                 }
             });
-            let is_later = |place: &Place| {
-                latest.is_none_or(|latest| place.timestamp_ms > latest.timestamp_ms)
+            let is_later = |candidate: &TimestampAndOffset| {
+                latest.is_none_or(|latest| candidate.timestamp_ms > latest.timestamp_ms)
             };
             latest = found.filter(is_later).or(latest);
         }
-        // Where the log starts inside of a batch, its header may speak of a record that is deleted:
-        // the latest of the others may lie behind it.
-        let told_ms = latest.map_or(i64::MIN, |latest| latest.timestamp_ms);
-        let cut = batches.iter().find(|batch| {
-            let facts = batch.facts();
-            facts.base_offset < self.from && facts.latest_timestamp() > told_ms
+        // If the log starts inside a batch, the header's maximum timestamp may belong to a deleted
+        // record. The true maximum may then be in a later batch.
+        let max_ms = latest.map_or(i64::MIN, |latest| latest.timestamp_ms);
+        let partial = batches.iter().find(|batch| {
+            let header = batch.batch_header();
+            header.base_offset < self.from && header.latest_timestamp() > max_ms
         });
-        match cut {
-            Some(_) => self.behind(cut, latest),
-            None => Step::Found(latest.unwrap_or(Place::NONE)),
+        match partial {
+            Some(_) => self.continue_after(partial, latest),
+            None => SearchStep::Found(latest.unwrap_or(TimestampAndOffset::NONE)),
         }
     }
 
-    /// Where a batch's first record is, if all have the time with which the broker stamped them.
-    fn stamped(&self, batch: &Entry) -> Option<Place> {
-        batch.facts().is_log_append_time().then(|| self.start_of(batch))
+    /// Returns the batch's first record if the batch uses log append time, so that all its records
+    /// share one timestamp.
+    fn stamped(&self, batch: &Entry) -> Option<TimestampAndOffset> {
+        batch.batch_header().is_log_append_time().then(|| self.start_of(batch))
     }
 
-    /// The place told for a batch that cannot be opened. A consumer then reads a little too early,
-    /// never too late.
-    fn start_of(&self, batch: &Entry) -> Place {
-        let facts = batch.facts();
-        Place {
-            timestamp_ms: facts.latest_timestamp(),
-            offset: facts.base_offset.max(self.from).0,
-            leader_epoch: facts.leader_epoch,
+    /// Returns the start of a batch, also used as the result if it can't be decoded. A consumer
+    /// then starts slightly too early, never too late.
+    fn start_of(&self, batch: &Entry) -> TimestampAndOffset {
+        let header = batch.batch_header();
+        TimestampAndOffset {
+            timestamp_ms: header.latest_timestamp(),
+            offset: header.base_offset.max(self.from).0,
+            leader_epoch: header.leader_epoch,
         }
     }
 
-    fn behind(self, batch: Option<&Entry>, before: Option<Place>) -> Step {
+    fn continue_after(
+        self,
+        batch: Option<&Entry>,
+        before: Option<TimestampAndOffset>,
+    ) -> SearchStep {
         match batch {
-            Some(batch) => {
-                Step::GoesOn(Search { from: batch.facts().next_offset(), before, ..self })
-            }
-            None => Step::Found(before.unwrap_or(Place::NONE)),
+            Some(batch) => SearchStep::Continue(Search {
+                from: batch.batch_header().next_offset(),
+                before,
+                ..self
+            }),
+            None => SearchStep::Found(before.unwrap_or(TimestampAndOffset::NONE)),
         }
     }
 }
 
-/// What a batch may take once it is open.
+/// Returns the maximum decompressed size of a batch.
 fn bytes_max(batch: &Entry) -> usize {
-    OPENED_BYTES_MAX.max(batch.records.len())
+    DECOMPRESSED_BYTES_MAX.max(batch.records.len())
 }
 
 impl ColdReply<Vec<Entry>> for SearchReply {
@@ -192,12 +212,12 @@ impl ColdReply<Vec<Entry>> for SearchReply {
     }
 
     fn done(self: Box<Self>, found: Result<Vec<Entry>, ReadError>) {
-        let SearchReply { sender, walker, room, search } = *self;
-        // A client may have gone, and needs no answer.
+        let SearchReply { sender, walker, permit, search } = *self;
+        // Send errors are ignored: the client may have disconnected.
         match found {
-            Ok(batches) => walker.queue(room, move || {
+            Ok(batches) => walker.queue(permit, move || {
                 if !sender.is_closed() {
-                    let _ = sender.send(Ok(search.open(&batches)));
+                    let _ = sender.send(Ok(search.scan(&batches)));
                 }
             }),
             Err(error) => _ = sender.send(Err(error_codes::read(&error))),

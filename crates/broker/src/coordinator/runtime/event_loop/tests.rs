@@ -1,4 +1,5 @@
-//! One shard over a real log, stepped by hand: what it is told of topics that were deleted.
+//! Tests of the coordinator loop with one shard on a real log: topic deletion, reloads and lag
+//! metrics.
 
 use std::task::Waker;
 
@@ -20,8 +21,8 @@ use super::*;
 use crate::{
     common::clock::SystemClock,
     coordinator::{
-        group::lag::{Known, LagMeter, Progress},
-        runtime::commands::{Asked, ReplyTo},
+        group::lag::{GroupOffset, LagMeter, TimestampCache},
+        runtime::commands::{ReplyTo, ResponseReceiver},
     },
     metrics::{BrokerMetrics, groups::GroupMetrics},
     partition::{
@@ -34,10 +35,10 @@ use crate::{
 const ME: BrokerId = BrokerId(1);
 const OFFSETS: &str = GroupShard::TOPIC;
 
-/// How long anything may take before a test fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout for any wait in a test.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The loop's state with the only partition of the offsets topic, and what metadata tells it.
+/// A test fixture: the coordinator loop's state for a one-partition offsets topic, and its mailbox.
 struct ShardsTest {
     shards: Shards<GroupShard>,
     shared: CoordinatorMailbox,
@@ -57,7 +58,7 @@ impl ShardsTest {
         let metrics = Arc::new(BrokerMetrics::register(&registry).expect("new names"));
         let replicas =
             ReplicaManager::new(ME, wal.clone(), Arc::clone(&clock), Arc::clone(&metrics));
-        let offsets = TopicSpec { partitions: vec![Role::Leads(led_in(0))], ..topic(OFFSETS, 1) };
+        let offsets = TopicSpec { partitions: vec![Role::Leader(led_in(0))], ..topic(OFFSETS, 1) };
         let topics = vec![offsets, topic("topic", 2), topic("gone", 3)];
         replicas.apply(topics, &[], &mut |_| None);
         let partition =
@@ -66,7 +67,7 @@ impl ShardsTest {
         let shards = Shards {
             owned: BTreeMap::new(),
             settings: GroupSettings::default(),
-            memory: Memory { bytes_max: 1 << 20, held_bytes: 0 },
+            memory: MemoryBudget { bytes_max: 1 << 20, used_bytes: 0 },
             replicas: Arc::clone(&replicas),
             wal,
             clock,
@@ -79,66 +80,73 @@ impl ShardsTest {
         let shared = CoordinatorMailbox::default();
         let metrics = Arc::clone(&metrics.coordinator);
         let mut test = ShardsTest { shards, shared, replicas, partition, metrics };
-        test.follow();
+        test.apply_metadata();
         test
     }
 
-    /// Has the loop look at what metadata says.
-    fn follow(&mut self) {
+    /// Makes the loop apply the current metadata, and waits until it is idle.
+    fn apply_metadata(&mut self) {
         self.shared.published(false);
-        self.shards.follow(&self.shared);
-        self.settle();
+        self.shards.apply_metadata(&self.shared);
+        self.run_until_idle();
     }
 
-    /// The topic goes, and its shards hear of it; with an id, another one takes its name.
-    fn delete(&mut self, name: &str, again: Option<u8>) {
+    /// Deletes a topic and notifies the loop. With `recreated_id`, recreates the topic under that
+    /// id.
+    fn delete(&mut self, name: &str, recreated_id: Option<u8>) {
         let id = self.replicas.topics().named(name).expect("it is there").id;
-        let specs = again.map(|id| topic(name, id));
+        let specs = recreated_id.map(|id| topic(name, id));
         self.replicas.apply(specs.into_iter().collect(), &[id], &mut |_| None);
         self.shared.published(true);
     }
 
-    /// Has an offset committed; whether it is safe is for [`ShardsTest::settle`] to see.
+    /// Sends an offset commit. [`ShardsTest::run_until_idle`] waits for it to be committed.
     fn commit(&mut self, topic: &str, offset: i64) {
         let topic_id = self.replicas.topics().named(topic).expect("it is there").id;
         self.commit_to(topic, topic_id, offset);
     }
 
-    /// The same for the topic as a client's request found it, with the answer.
-    fn commit_to(&mut self, topic: &str, topic_id: TopicId, offset: i64) -> Asked<GroupResponse> {
-        let (reply, answer) = oneshot::channel();
+    /// Sends an offset commit that was validated against `topic_id`, and returns the response
+    /// receiver.
+    fn commit_to(
+        &mut self,
+        topic: &str,
+        topic_id: TopicId,
+        offset: i64,
+    ) -> ResponseReceiver<GroupResponse> {
+        let (reply, response) = oneshot::channel();
         let request = GroupRequest::CommitOffsets(commit_of(topic, topic_id, Offset(offset)));
-        let ask = Ask { partition: 0, request, reply: ReplyTo(reply) };
-        self.shards.ask_all(&self.shared, [ask]);
-        answer
+        let shard_request = ShardRequest { partition: 0, request, reply: ReplyTo(reply) };
+        self.shards.handle_all(&self.shared, [shard_request]);
+        response
     }
 
-    /// The log refuses what was planned, so that the shard is loaded again.
-    fn lose(&mut self) {
+    /// Makes the log reject the planned records, so that the shard is reloaded.
+    fn force_reload(&mut self) {
         let lost = self.shards.metrics.lost.get();
         self.partition.resign();
         self.step_until("the shard is lost", |shards| shards.metrics.lost.get() > lost);
         self.lead_in(1);
-        self.follow();
+        self.apply_metadata();
     }
 
-    /// Metadata makes this broker the leader in another epoch. The loop is not notified.
+    /// Makes this broker the leader in another epoch, without notifying the loop.
     fn lead_in(&self, leader_epoch: i32) {
-        let partitions = vec![Role::Leads(led_in(leader_epoch))];
+        let partitions = vec![Role::Leader(led_in(leader_epoch))];
         let offsets = TopicSpec { partitions, ..topic(OFFSETS, 1) };
         self.replicas.apply(vec![offsets], &[], &mut |_| None);
     }
 
-    /// Moves on until everything that was planned is safe.
-    fn settle(&mut self) {
-        let is_quiet = |serving: &Serving<_>| !serving.is_busy();
+    /// Steps the loop until all planned records are committed.
+    fn run_until_idle(&mut self) {
+        let is_quiet = |serving: &ActiveShard<_>| !serving.is_busy();
         self.step_until("all is safe", |shards| shards.serving().any(is_quiet));
     }
 
-    fn step_until(&mut self, what: &str, holds: impl Fn(&Shards<GroupShard>) -> bool) {
-        let deadline = self.shards.now().elapsed + PATIENCE;
-        while !holds(&self.shards) {
-            assert!(self.shards.now().elapsed < deadline, "not in {PATIENCE:?}: {what}");
+    fn step_until(&mut self, what: &str, condition: impl Fn(&Shards<GroupShard>) -> bool) {
+        let deadline = self.shards.now().elapsed + TIMEOUT;
+        while !condition(&self.shards) {
+            assert!(self.shards.now().elapsed < deadline, "not in {TIMEOUT:?}: {what}");
             let _ = self.shards.poll(&mut Context::from_waker(Waker::noop()));
             self.shards.advance();
         }
@@ -162,7 +170,7 @@ fn led_in(leader_epoch: i32) -> Leadership {
     }
 }
 
-/// A topic whose partitions do not matter here.
+/// Returns the spec of a topic without partitions.
 fn topic(name: &str, id: u8) -> TopicSpec {
     let settings = TopicSettings::default();
     TopicSpec { id: Uuid([id; 16]), name: name.into(), settings, partitions: Vec::new() }
@@ -188,96 +196,96 @@ fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
     }
 }
 
-/// FindCoordinator answers from the image, which a client may see before the loop hears its bell.
+/// FindCoordinator responds from the image, which a client may see before the loop is notified.
 #[test]
-fn a_new_shard_answers_whoever_was_sent_to_it_before_the_bell_was_heard() {
+fn a_new_shard_serves_a_client_that_arrives_before_the_loop_is_notified() {
     let mut test = ShardsTest::new();
     test.shards.owned.clear();
     test.shared.published(false);
     let topic_id = test.replicas.topics().named("topic").expect("it is there").id;
-    let mut answer = test.commit_to("topic", topic_id, 7);
-    assert_eq!(answer.try_recv(), Err(oneshot::error::TryRecvError::Empty), "not refused");
-    test.settle();
+    let mut response = test.commit_to("topic", topic_id, 7);
+    assert_eq!(response.try_recv(), Err(oneshot::error::TryRecvError::Empty), "not refused");
+    test.run_until_idle();
     assert_eq!(test.offsets(), [("topic", 7)]);
 }
 
 #[test]
-fn a_log_that_goes_while_it_is_loaded_is_an_error_only_if_this_broker_still_leads() {
+fn a_log_removed_during_a_load_is_an_error_only_if_this_broker_still_leads() {
     for is_led in [true, false] {
         let mut test = ShardsTest::new();
         test.commit("topic", 7);
-        test.settle();
+        test.run_until_idle();
         test.shards.owned.clear();
         test.shared.published(false);
-        test.shards.follow(&test.shared);
+        test.shards.apply_metadata(&test.shared);
         if !is_led {
             test.partition.resign();
         }
         test.shards.wal.remove_log(test.partition.id()).expect("an open log");
-        let said = tempfile::NamedTempFile::new().expect("a file");
-        let writer = said.reopen().expect("a file");
+        let output = tempfile::NamedTempFile::new().expect("a file");
+        let writer = output.reopen().expect("a file");
         let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(writer)).finish();
         let has_failed = |shards: &Shards<_>| matches!(shards.owned[&0].phase, Phase::Failed(_));
         with_default(subscriber, || test.step_until("the load fails", has_failed));
-        let said = std::fs::read_to_string(said.path()).expect("text");
-        assert_eq!(said.contains("cannot read this partition"), is_led, "{said}");
+        let output = std::fs::read_to_string(output.path()).expect("text");
+        assert_eq!(output.contains("cannot read this partition"), is_led, "{output}");
     }
 }
 
 #[test]
-fn a_deleted_topic_is_forgotten_though_the_log_refused_that_at_first() {
+fn offsets_of_a_deleted_topic_are_removed_even_if_the_first_append_fails() {
     let mut test = ShardsTest::new();
     test.commit("gone", 7);
     test.commit("topic", 8);
-    test.settle();
+    test.run_until_idle();
     test.delete("gone", None);
-    test.shards.follow(&test.shared);
+    test.shards.apply_metadata(&test.shared);
     test.shards.advance();
     assert_eq!(test.offsets(), [("topic", 8)], "planned");
-    test.lose();
+    test.force_reload();
     assert_eq!(test.offsets(), [("topic", 8)], "planned again");
 }
 
 #[test]
-fn a_deletion_comes_before_the_offsets_of_a_topic_that_is_there_again_and_never_after() {
+fn a_topic_deletion_is_applied_before_the_offsets_of_the_recreated_topic() {
     let mut test = ShardsTest::new();
     test.commit("topic", 7);
-    test.settle();
+    test.run_until_idle();
     test.delete("topic", Some(9));
     test.commit("topic", 3);
-    test.shards.follow(&test.shared); // the bell is heard only now
-    test.settle();
+    test.shards.apply_metadata(&test.shared); // the loop handles the notification only now
+    test.run_until_idle();
     assert_eq!(test.offsets(), [("topic", 3)]);
     test.commit("topic", 4);
-    test.lose();
+    test.force_reload();
     assert_eq!(test.offsets(), [("topic", 3)]);
 }
 
 #[test]
-fn a_commit_is_refused_whose_topic_has_gone_since_it_was_checked() {
+fn a_commit_is_rejected_if_its_topic_was_deleted_after_validation() {
     for again in [None, Some(9)] {
         let mut test = ShardsTest::new();
         let checked = test.replicas.topics().named("topic").expect("it is there").id;
         test.delete("topic", again);
-        let mut answer = test.commit_to("topic", checked, 7);
-        assert_eq!(answer.try_recv(), Ok(Err(ErrorCode::CoordinatorNotAvailable)), "{again:?}");
-        test.settle();
+        let mut response = test.commit_to("topic", checked, 7);
+        assert_eq!(response.try_recv(), Ok(Err(ErrorCode::CoordinatorNotAvailable)), "{again:?}");
+        test.run_until_idle();
         assert_eq!(test.offsets(), []);
     }
 }
 
 #[test]
-fn a_shard_that_is_loaded_forgets_what_was_deleted_before_and_is_not_there_again() {
+fn a_loaded_shard_removes_the_offsets_of_topics_deleted_before_the_load() {
     let mut test = ShardsTest::new();
     test.commit("gone", 7);
     test.commit("topic", 8);
-    test.settle();
-    test.shards.owned.clear(); // the broker ends, and another one takes over
+    test.run_until_idle();
+    test.shards.owned.clear(); // simulate a coordinator failover
     test.delete("gone", None);
-    test.follow();
+    test.apply_metadata();
     assert_eq!(test.offsets(), [("topic", 8)]);
     test.shards.owned.clear();
-    test.follow();
+    test.apply_metadata();
     assert_eq!(test.offsets(), [("topic", 8)], "in the log");
 }
 
@@ -285,10 +293,10 @@ fn a_shard_that_is_loaded_forgets_what_was_deleted_before_and_is_not_there_again
 fn a_new_coordinator_deletes_the_offsets_of_a_topic_that_was_created_again_before_it_led() {
     let mut test = ShardsTest::new();
     test.commit("topic", 900);
-    test.settle();
+    test.run_until_idle();
     test.shards.owned.clear();
     test.delete("topic", Some(9));
-    test.follow();
+    test.apply_metadata();
     assert_eq!(test.offsets(), []);
 }
 
@@ -296,37 +304,37 @@ fn a_new_coordinator_deletes_the_offsets_of_a_topic_that_was_created_again_befor
 fn a_broker_with_old_metadata_keeps_the_offsets_of_a_topic_that_it_does_not_know_yet() {
     let mut test = ShardsTest::new();
     test.delete("topic", None);
-    test.follow();
-    // Another leader commits for the topic's successor. The partition is back in epoch 2, but the
-    // publisher has not stored the topics of that metadata yet.
+    test.apply_metadata();
+    // Another leader commits an offset for the recreated topic. This broker then leads again in
+    // epoch 2, but the publisher has not stored that metadata's topics yet.
     let (reply, _answer) = oneshot::channel();
     let request = GroupRequest::CommitOffsets(commit_of("topic", Uuid([9; 16]), Offset(3)));
-    test.shards.ask(Ask { partition: 0, request, reply: ReplyTo(reply) });
-    test.settle();
+    test.shards.handle(ShardRequest { partition: 0, request, reply: ReplyTo(reply) });
+    test.run_until_idle();
     test.shards.owned.clear();
     test.partition.lead(ME, &led_in(2));
     test.shared.published(true);
-    test.shards.follow(&test.shared);
+    test.shards.apply_metadata(&test.shared);
     test.step_until("the shard is lost", |shards| shards.metrics.lost.get() > 0);
     test.replicas.apply(vec![topic("topic", 9)], &[], &mut |_| None);
     test.lead_in(2);
-    test.follow();
+    test.apply_metadata();
     assert_eq!(test.offsets(), [("topic", 3)]);
 }
 
 #[test]
 fn a_record_that_was_planned_in_an_earlier_leader_epoch_does_not_reach_the_log() {
     let mut test = ShardsTest::new();
-    let mut answer = test.commit_to("topic", Uuid([2; 16]), 7);
+    let mut response = test.commit_to("topic", Uuid([2; 16]), 7);
     test.lead_in(2);
-    test.step_until("it has a response", |shards| !shards.serving().any(Serving::is_busy));
-    assert_eq!(answer.try_recv(), Ok(Err(ErrorCode::NotCoordinator)));
+    test.step_until("it has a response", |shards| !shards.serving().any(ActiveShard::is_busy));
+    assert_eq!(response.try_recv(), Ok(Err(ErrorCode::NotCoordinator)));
     assert_eq!(test.partition.log().log_end_offset(), Offset(0));
 }
 
 #[tokio::test]
-async fn a_group_does_not_lag_where_all_that_it_lacked_was_deleted() {
-    /// An hour after all that was written.
+async fn a_group_has_no_time_lag_if_all_its_unread_records_were_deleted() {
+    /// A clock that is one hour ahead of the records' timestamps.
     struct Later;
     impl Clock for Later {
         fn wall_ms(&self) -> i64 {
@@ -338,32 +346,33 @@ async fn a_group_does_not_lag_where_all_that_it_lacked_was_deleted() {
     }
     let mut test = ShardsTest::new();
     for offset in 0..3 {
-        test.commit("topic", offset); // any log will do: this one has a record of each now
-        test.settle();
+        test.commit("topic", offset); // only to add a record to the offsets topic's log
+        test.run_until_idle();
     }
     let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.metrics));
     let meter =
         LagMeter { replicas, cluster: None, clock: Arc::new(Later), metrics, series_max: 1 };
     let group_id: Arc<str> = "group".into();
-    let progress = Progress { group_id, topic: OFFSETS.into(), partition: 0, offset: Offset(1) };
+    let progress = GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset: Offset(1) };
     let seconds = || {
         let labels = ["group", OFFSETS, "0"];
         test.metrics.lag_seconds.with_label_values(&labels).get()
     };
-    let known = meter.show(&meter.lags(vec![progress.clone()]).await, &Known::new()).await;
+    let cache =
+        meter.export(&meter.lags(vec![progress.clone()]).await, &TimestampCache::new()).await;
     assert!(seconds() >= 3_600.0, "{}", seconds());
-    let nobody = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
-    test.partition.delete_records(None, nobody).expect("a leader");
-    meter.show(&meter.lags(vec![progress]).await, &known).await;
+    let waiter = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
+    test.partition.delete_records(None, waiter).expect("a leader");
+    meter.export(&meter.lags(vec![progress]).await, &cache).await;
     assert_eq!(seconds(), 0.0);
 }
 
 #[tokio::test]
-async fn a_record_without_a_time_has_no_age() {
+async fn a_record_without_a_timestamp_has_no_age() {
     let mut test = ShardsTest::new();
-    test.commit("topic", 0); // any log will do: this one has a record now
-    test.settle();
-    let end = || test.partition.view(LeaderEpoch::NONE).expect("a leader").high_watermark;
+    test.commit("topic", 0); // only to add a record to the offsets topic's log
+    test.run_until_idle();
+    let end = || test.partition.offsets(LeaderEpoch::NONE).expect("a leader").high_watermark;
     let (timeless, before) = (BatchBuilder::new(-1).record(-1, None, None).entry(), end());
     let reserved = test.shards.wal.try_reserve(timeless.memory_bytes()).expect("an open log");
     let mut reservation = reserved.expect("there is room");
@@ -375,30 +384,30 @@ async fn a_record_without_a_time_has_no_age() {
     let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.metrics));
     let clock = Arc::new(SystemClock::default());
     let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 1 };
-    let mut known = Known::new();
+    let mut cache = TimestampCache::new();
     for (offset, has_age) in [(Offset(0), true), (before, false)] {
         let group_id: Arc<str> = "group".into();
-        let progress = Progress { group_id, topic: OFFSETS.into(), partition: 0, offset };
-        known = meter.show(&meter.lags(vec![progress]).await, &known).await;
+        let progress = GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset };
+        cache = meter.export(&meter.lags(vec![progress]).await, &cache).await;
         let shown = test.metrics.lag_seconds.collect()[0].get_metric().len();
         assert_eq!(shown, usize::from(has_age), "{offset}");
     }
 }
 
-/// Clients may commit any number, before the log's start and behind its end.
+/// Clients may commit any offset, even one below the log start or beyond the log end.
 #[tokio::test]
-async fn lags_of_any_committed_offset_can_be_told() {
+async fn lag_is_reported_for_any_committed_offset() {
     let test = ShardsTest::new();
     let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.metrics));
     let clock = Arc::new(SystemClock::default());
     let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 3 };
-    let progress = [i64::MIN, 0, i64::MAX].map(|offset| Progress {
+    let progress = [i64::MIN, 0, i64::MAX].map(|offset| GroupOffset {
         group_id: offset.to_string().into(),
         topic: OFFSETS.into(),
         partition: 0,
         offset: Offset(offset),
     });
-    meter.show(&meter.lags(progress.to_vec()).await, &Known::new()).await;
+    meter.export(&meter.lags(progress.to_vec()).await, &TimestampCache::new()).await;
     let records = |group: i64| {
         let labels = [&*group.to_string(), OFFSETS, "0"];
         test.metrics.lag_records.with_label_values(&labels).get()
@@ -407,24 +416,24 @@ async fn lags_of_any_committed_offset_can_be_told() {
 }
 
 #[test]
-fn a_group_may_be_as_large_as_the_offsets_topic_takes_records() {
+fn a_groups_size_is_limited_by_the_offsets_topics_max_message_bytes() {
     let mut test = ShardsTest::new();
     let cases = [(1 << 20, true), (64 << 10, false), (1 << 20, true)];
-    for (member, (max_message_bytes, is_taken)) in (0..).zip(cases) {
+    for (member, (max_message_bytes, is_accepted)) in (0..).zip(cases) {
         let settings = TopicSettings { max_message_bytes, ..TopicSettings::default() };
-        let partitions = vec![Role::Leads(led_in(0))];
+        let partitions = vec![Role::Leader(led_in(0))];
         let offsets = TopicSpec { partitions, settings, ..topic(OFFSETS, 1) };
         test.replicas.apply(vec![offsets], &[], &mut |_| None);
-        test.follow();
-        let (reply, mut answer) = oneshot::channel();
+        test.apply_metadata();
+        let (reply, mut response) = oneshot::channel();
         let request = GroupRequest::Join(join_of(member, vec![7; 100 << 10]));
-        let ask = Ask { partition: 0, request, reply: ReplyTo(reply) };
-        test.shards.ask_all(&test.shared, [ask]);
-        let refused = matches!(
-            answer.try_recv(),
+        let shard_request = ShardRequest { partition: 0, request, reply: ReplyTo(reply) };
+        test.shards.handle_all(&test.shared, [shard_request]);
+        let rejected = matches!(
+            response.try_recv(),
             Ok(Ok(GroupResponse::Join(joined))) if joined.error_code == ErrorCode::InvalidRequest
         );
-        assert_eq!(refused, !is_taken, "{max_message_bytes}");
+        assert_eq!(rejected, !is_accepted, "{max_message_bytes}");
     }
 }
 

@@ -1,9 +1,9 @@
-//! Partitions on their way to other brokers, step by step.
+//! Tests of partition reassignment and its cancellation.
 
 use tidelog_types::{ErrorCode, TopicIdPartition, replication::IsrRequest};
 
 use super::*;
-use crate::controller_test::{ControllerTest, topic};
+use crate::test_controller::{ControllerTest, topic};
 
 /// Brokers 1 to 4; `topic` has one partition on brokers 1 and 2.
 fn four() -> ControllerTest {
@@ -17,7 +17,7 @@ fn four() -> ControllerTest {
     test
 }
 
-/// Leader, replicas and ISR, and what is being added and removed.
+/// Formats the partition's leader, replicas, ISR, and adding and removing replicas.
 fn state(test: &ControllerTest) -> String {
     let state = test.partition("topic", 0);
     let ids =
@@ -48,20 +48,21 @@ fn cancel(test: &mut ControllerTest) -> Result<(), ControllerError> {
     test.play(planned).remove(0)
 }
 
-/// The leader says who is in sync.
+/// Makes the leader change the ISR to these replicas.
 fn in_sync(test: &mut ControllerTest, isr: &[i32]) {
     let state = test.partition("topic", 0);
     let leader = state.leader.expect("a leader");
     let epoch = |id: BrokerId| (id, test.image.cluster().broker(id).expect("known").broker_epoch);
-    let wish = IsrRequest {
+    let request = IsrRequest {
         id: TopicIdPartition { topic_id: test.topic_id("topic"), partition: 0 },
         leader_epoch: state.leader_epoch,
         partition_epoch: state.partition_epoch,
         isr: isr.iter().map(|id| epoch(BrokerId(*id))).collect(),
     };
-    let planned = test.controller.alter_isr(leader, epoch(leader).1, &[wish], &Default::default());
-    let answers = test.play(planned).expect("its present registration");
-    let result = &answers[0].result;
+    let planned =
+        test.controller.alter_isr(leader, epoch(leader).1, &[request], &Default::default());
+    let outcomes = test.play(planned).expect("its present registration");
+    let result = &outcomes[0].result;
     assert!(matches!(result, Ok(_) | Err(ErrorCode::NewLeaderElected)), "{result:?}");
 }
 
@@ -96,14 +97,14 @@ fn a_move_completes_beside_a_replica_that_is_down_if_the_minimum_stays_in_sync()
         test.play(ControllerResult { records: vec![record], response: () });
         test.fence(2).expect("its present registration");
         reassign(&mut test, target).expect("known brokers");
-        assert!(test.partition("topic", 0).is_reassigned(), "3 has nothing yet");
+        assert!(test.partition("topic", 0).is_reassigning(), "3 has nothing yet");
         in_sync(&mut test, &[1, 3]);
         assert_eq!(state(&test), expected);
     }
 }
 
 #[test]
-fn what_needs_no_new_replica_is_done_at_once() {
+fn a_reassignment_without_new_replicas_completes_immediately() {
     let mut test = four();
     reassign(&mut test, &[2, 1]).expect("known brokers");
     assert_eq!(state(&test), "1: 2,1 in sync 1,2", "another preferred leader");
@@ -142,7 +143,7 @@ fn cancelling_keeps_a_new_replica_that_alone_has_all_records() {
 }
 
 #[test]
-fn another_goal_replaces_the_one_before() {
+fn a_new_reassignment_replaces_the_one_in_progress() {
     let mut test = four();
     reassign(&mut test, &[2, 3]).expect("known brokers");
     reassign(&mut test, &[2, 4]).expect("known brokers");
@@ -152,29 +153,29 @@ fn another_goal_replaces_the_one_before() {
 }
 
 #[test]
-fn a_goal_that_cannot_be_is_refused() {
+fn an_invalid_reassignment_is_rejected() {
     let test = four();
-    let wish = |topic: &str, partition, ids: &[i32]| Reassignment {
+    let request = |topic: &str, partition, ids: &[i32]| Reassignment {
         topic: topic.to_owned(),
         partition,
         replicas: Some(ids.iter().map(|id| BrokerId(*id)).collect()),
     };
     let factor = "The replication factor is changed from 2 to 3";
-    for (wish, code, text) in [
-        (wish("none", 0, &[1]), ErrorCode::UnknownTopicOrPartition, "does not host"),
-        (wish("topic", 1, &[1]), ErrorCode::UnknownTopicOrPartition, "does not host"),
-        (wish("topic", 0, &[]), ErrorCode::InvalidReplicaAssignment, "an empty replica list"),
-        (wish("topic", 0, &[1, 1]), ErrorCode::InvalidReplicaAssignment, "more than once"),
-        (wish("topic", 0, &[1, 9]), ErrorCode::InvalidReplicaAssignment, "no such broker"),
-        (wish("topic", 0, &[1, 2, 3]), ErrorCode::InvalidReplicationFactor, factor),
+    for (request, code, text) in [
+        (request("none", 0, &[1]), ErrorCode::UnknownTopicOrPartition, "does not host"),
+        (request("topic", 1, &[1]), ErrorCode::UnknownTopicOrPartition, "does not host"),
+        (request("topic", 0, &[]), ErrorCode::InvalidReplicaAssignment, "an empty replica list"),
+        (request("topic", 0, &[1, 1]), ErrorCode::InvalidReplicaAssignment, "more than once"),
+        (request("topic", 0, &[1, 9]), ErrorCode::InvalidReplicaAssignment, "no such broker"),
+        (request("topic", 0, &[1, 2, 3]), ErrorCode::InvalidReplicationFactor, factor),
     ] {
-        let planned = test.controller.alter_reassignments(&[wish], false);
+        let planned = test.controller.alter_reassignments(&[request], false);
         assert_eq!(planned.records, []);
-        let refused = planned.response[0].as_ref().expect_err("a refusal");
-        assert_eq!(refused.error_code(), code);
-        assert!(refused.to_string().contains(text), "{refused}");
+        let rejected = planned.response[0].as_ref().expect_err("a refusal");
+        assert_eq!(rejected.error_code(), code);
+        assert!(rejected.to_string().contains(text), "{rejected}");
     }
-    let twice = [wish("topic", 0, &[3, 4]), wish("topic", 0, &[4, 3])];
+    let twice = [request("topic", 0, &[3, 4]), request("topic", 0, &[4, 3])];
     let planned = test.controller.alter_reassignments(&twice, false);
     assert_eq!(planned.records.len(), 1);
     assert_eq!(planned.response[1], Err(invalid_request("The partition is named twice.")));

@@ -1,0 +1,291 @@
+//! Zero-copy parsers for Produce, Fetch and Metadata responses; the full codec would use more CPU
+//! than the broker.
+
+use anyhow::{Context, Result, bail, ensure};
+use tidelog_protocol::record_batch::crc;
+use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, batch_header::BATCH_OVERHEAD_LEN};
+
+use crate::measure::thread_stats::Volume;
+#[cfg(doc)]
+use crate::requests::{FETCH_VERSION, METADATA_VERSION, PRODUCE_VERSION};
+
+/// The position of the correlation id in a request frame, after the length, API key and version.
+pub(crate) const CORRELATION_ID_START: usize = 8;
+
+/// The broker's result for the single batch of a Produce request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ProduceResult {
+    pub error_code: i16,
+    pub base_offset: i64,
+}
+
+/// One partition of a Fetch response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FetchedPartition<'a> {
+    pub partition: i32,
+    pub error_code: i16,
+    pub records: &'a [u8],
+}
+
+/// A summary of the complete batches in one fetched partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct BatchSummary {
+    pub volume: Volume,
+    /// The offset after the last record.
+    pub next_offset: i64,
+}
+
+/// The correlation id of a response frame.
+pub(crate) fn correlation_id(frame: &[u8]) -> Result<i32> {
+    Reader(frame).int32()
+}
+
+/// Parses a Produce response of [`PRODUCE_VERSION`] for a single partition.
+pub(crate) fn parse_produce_response(frame: &[u8]) -> Result<ProduceResult> {
+    let mut reader = Reader(frame);
+    reader.take(4)?; // correlation id
+    ensure!(reader.int32()? == 1, "an answer for another number of topics");
+    reader.string()?;
+    ensure!(reader.int32()? == 1, "an answer for another number of partitions");
+    reader.take(4)?; // partition
+    Ok(ProduceResult { error_code: reader.int16()?, base_offset: reader.int64()? })
+}
+
+/// Parses a Fetch response of [`FETCH_VERSION`], calls `on_partition` for each partition, and
+/// returns the top-level error code.
+pub(crate) fn parse_fetch_response<'a>(
+    frame: &'a [u8],
+    mut on_partition: impl FnMut(FetchedPartition<'a>) -> Result<()>,
+) -> Result<i16> {
+    let mut reader = Reader(frame);
+    reader.take(4 + 4)?; // correlation id, throttle time
+    let error_code = reader.int16()?;
+    reader.take(4)?; // session
+    for _ in 0..reader.int32()? {
+        reader.string()?;
+        for _ in 0..reader.int32()? {
+            let (partition, error_code) = (reader.int32()?, reader.int16()?);
+            reader.take(8 + 8 + 8)?; // high watermark, last stable offset, log start offset
+            let aborted = usize::try_from(reader.int32()?).unwrap_or(0);
+            reader.take(aborted.checked_mul(16).context("a lawful count")?)?;
+            reader.take(4)?; // preferred replica
+            let length = usize::try_from(reader.int32()?).unwrap_or(0);
+            let records = reader.take(length)?;
+            on_partition(FetchedPartition { partition, error_code, records })?;
+        }
+    }
+    Ok(error_code)
+}
+
+/// Parses a Metadata response of [`METADATA_VERSION`] for a single topic, and returns the topic's
+/// error code.
+pub(crate) fn parse_metadata_response(frame: &[u8]) -> Result<i16> {
+    let mut reader = Reader(frame);
+    reader.take(4 + 4)?; // correlation id, throttle time
+    for _ in 0..reader.int32()? {
+        reader.take(4)?; // node
+        reader.string()?; // host
+        reader.take(4)?; // port
+        reader.string()?; // rack
+    }
+    reader.string()?; // cluster
+    reader.take(4)?; // controller
+    ensure!(reader.int32()? == 1, "an answer for another number of topics");
+    reader.int16()
+}
+
+/// Options for validating fetched batches, beyond the basic format checks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BatchChecks {
+    pub crcs: bool,
+    /// Whether offset gaps are allowed, as in a compacted topic.
+    pub gaps: bool,
+}
+
+/// Iterates over the batches fetched at offset `from` and checks that their offsets are contiguous.
+/// Calls `on_batch` with each batch's base offset and size.
+pub(crate) fn walk_batches(
+    mut bytes: &[u8],
+    from: i64,
+    checks: BatchChecks,
+    mut on_batch: impl FnMut(i64, Volume),
+) -> Result<BatchSummary> {
+    let mut batches = BatchSummary { next_offset: from, ..BatchSummary::default() };
+    while let Some(header) = bytes.first_chunk::<BATCH_HEADER_LEN>() {
+        let batch_header = BatchHeader::decode(header);
+        let length = usize::try_from(batch_header.length).context("a lawful batch length")?;
+        let Some((batch, rest)) = bytes.split_at_checked(BATCH_OVERHEAD_LEN + length) else {
+            break; // Kafka may truncate the last batch
+        };
+        ensure!(batch.len() >= BATCH_HEADER_LEN, "a batch of {length} bytes");
+        let (base, next) = (batch_header.base_offset.0, batch_header.next_offset().0);
+        let (is_first, expected) = (batches.volume.bytes == 0, batches.next_offset);
+        // The first batch may begin before the fetch offset.
+        let contains_fetch_offset = is_first && base < expected && next > expected;
+        if !(base == expected || contains_fetch_offset || checks.gaps && base > expected) {
+            bail!("a batch at {base} to {next} where {expected} was next");
+        }
+        if checks.crcs && crc(header, &batch[BATCH_HEADER_LEN..]) != batch_header.crc {
+            bail!("the batch at {base} fails its checksum");
+        }
+        let records = i64::from(batch_header.records_count).min(next - base.max(from));
+        let records = u64::try_from(records).unwrap_or(0);
+        let volume = Volume { records, bytes: batch.len() as u64 };
+        on_batch(base, volume);
+        batches.volume += volume;
+        batches.next_offset = next;
+        bytes = rest;
+    }
+    Ok(batches)
+}
+
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn take(&mut self, count: usize) -> Result<&'a [u8]> {
+        let (taken, rest) = self.0.split_at_checked(count).context("the answer ends too soon")?;
+        self.0 = rest;
+        Ok(taken)
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        Ok(self.take(N)?.try_into()?)
+    }
+
+    fn int16(&mut self) -> Result<i16> {
+        Ok(i16::from_be_bytes(self.array()?))
+    }
+
+    fn int32(&mut self) -> Result<i32> {
+        Ok(i32::from_be_bytes(self.array()?))
+    }
+
+    fn int64(&mut self) -> Result<i64> {
+        Ok(i64::from_be_bytes(self.array()?))
+    }
+
+    fn string(&mut self) -> Result<&'a [u8]> {
+        let length = usize::try_from(self.int16()?).unwrap_or(0);
+        self.take(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::{Bytes, BytesMut};
+    use kafka_protocol::{
+        messages::{
+            FetchResponse, MetadataResponse, ProduceResponse, TopicName, fetch_response,
+            metadata_response, produce_response,
+        },
+        protocol::{Encodable, StrBytes},
+    };
+    use tidelog_protocol::batch_builder::BatchBuilder;
+    use tidelog_types::{LeaderEpoch, Offset, batch_header::patch_offset_and_epoch};
+
+    use super::*;
+    use crate::requests::{FETCH_VERSION, METADATA_VERSION, PRODUCE_VERSION};
+
+    fn batch(records: usize) -> Bytes {
+        let mut batch = BatchBuilder::new(0);
+        (0..records).for_each(|_| batch.push(0, None, Some(b"value")));
+        batch.build()
+    }
+
+    fn name() -> TopicName {
+        StrBytes::from_static_str("t").into()
+    }
+
+    fn frame(response: &impl Encodable, version: i16) -> Vec<u8> {
+        let mut frame = BytesMut::from(&9_i32.to_be_bytes()[..]);
+        response.encode(&mut frame, version).expect("a good response");
+        frame.to_vec()
+    }
+
+    #[test]
+    fn a_produce_response_round_trips() {
+        let partition = produce_response::PartitionProduceResponse::default()
+            .with_index(3)
+            .with_error_code(6)
+            .with_base_offset(77);
+        let topic = produce_response::TopicProduceResponse::default()
+            .with_name(name())
+            .with_partition_responses(vec![partition]);
+        let response = ProduceResponse::default().with_responses(vec![topic]);
+        let frame = frame(&response, PRODUCE_VERSION);
+        assert_eq!(correlation_id(&frame).ok(), Some(9));
+        let expected = ProduceResult { error_code: 6, base_offset: 77 };
+        assert_eq!(parse_produce_response(&frame).ok(), Some(expected));
+        for length in 0..29 {
+            assert!(parse_produce_response(&frame[..length]).is_err(), "cut to {length} bytes");
+        }
+    }
+
+    #[test]
+    fn a_fetch_response_round_trips() {
+        let partition = fetch_response::PartitionData::default()
+            .with_partition_index(2)
+            .with_high_watermark(40)
+            .with_records(Some(batch(1)));
+        let topic = fetch_response::FetchableTopicResponse::default()
+            .with_topic(name())
+            .with_partitions(vec![partition]);
+        let response = FetchResponse::default().with_error_code(5).with_responses(vec![topic]);
+        let frame = frame(&response, FETCH_VERSION);
+        let mut seen = Vec::new();
+        let error_code = parse_fetch_response(&frame, |partition| {
+            seen.push((partition.partition, partition.records.len()));
+            Ok(())
+        });
+        assert_eq!(error_code.ok(), Some(5));
+        assert_eq!(seen, [(2, batch(1).len())]);
+    }
+
+    #[test]
+    fn a_metadata_response_round_trips() {
+        let broker = metadata_response::MetadataResponseBroker::default()
+            .with_host(StrBytes::from_static_str("broker-1"))
+            .with_rack(Some(StrBytes::from_static_str("r")));
+        let topic = metadata_response::MetadataResponseTopic::default()
+            .with_error_code(3)
+            .with_name(Some(name()));
+        let response = MetadataResponse::default()
+            .with_brokers(vec![broker.clone(), broker.with_rack(None)])
+            .with_topics(vec![topic]);
+        assert_eq!(parse_metadata_response(&frame(&response, METADATA_VERSION)).ok(), Some(3));
+    }
+
+    #[test]
+    fn non_contiguous_batches_are_detected() {
+        let at = |base: i64| {
+            let mut bytes = batch(10).to_vec();
+            let header = bytes.first_chunk_mut().expect("a header");
+            patch_offset_and_epoch(header, Offset(base), LeaderEpoch(1));
+            bytes
+        };
+        let good = [at(20), at(30)].concat();
+        let mut bases = Vec::new();
+        let whole = BatchChecks { crcs: true, gaps: false };
+        let walked = walk_batches(&good, 25, whole, |base, _| bases.push(base)).expect("no gap");
+        let volume = Volume { records: 15, bytes: good.len() as u64 };
+        assert_eq!((walked, bases), (BatchSummary { volume, next_offset: 40 }, vec![20, 30]));
+        let walk_batches = |bytes: &[u8], from, crcs| {
+            super::walk_batches(bytes, from, BatchChecks { crcs, gaps: false }, |_, _| ())
+        };
+        // The last batch may be truncated.
+        let cut = walk_batches(&good[..good.len() - 1], 20, true).expect("no gap");
+        assert_eq!((cut.volume.records, cut.next_offset), (10, 30));
+        for (gap, from) in [([at(20), at(31)], 20), ([at(20), at(30)], 19)] {
+            assert!(walk_batches(&gap.concat(), from, false).is_err());
+        }
+        // In a compacted log gaps are allowed; only batches whose offsets go backwards are errors.
+        let compacted = BatchChecks { crcs: true, gaps: true };
+        let walked = super::walk_batches(&[at(20), at(35)].concat(), 10, compacted, |_, _| ());
+        assert_eq!(walked.map(|all| (all.volume.records, all.next_offset)).ok(), Some((20, 45)));
+        let back = [at(20), at(25)].concat();
+        assert!(super::walk_batches(&back, 20, compacted, |_, _| ()).is_err());
+        let mut damaged = at(0);
+        *damaged.last_mut().expect("bytes") ^= 1;
+        assert!(walk_batches(&damaged, 0, true).is_err());
+    }
+}

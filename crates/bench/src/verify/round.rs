@@ -1,0 +1,277 @@
+//! Runs one verification round: creates a topic, runs producers and consumers on it, and rereads it
+//! at the end.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use kafka_protocol::messages::ApiKey;
+use tidelog_client::{AttemptError, RetryingClient};
+use tokio::task::{JoinSet, LocalSet};
+
+use super::{
+    args::VerifyArgs,
+    consumer::Consumer,
+    history::{History, PartitionHistory, Reader, SentBatch},
+    offset_committer::Committer,
+    producer::Producer,
+    transactional_producer::TransactionalProducer,
+};
+use crate::{
+    durability_probe,
+    report::Storage,
+    requests::{self, NewTopic},
+    shutdown_signal,
+};
+
+/// The number of batches at which a round ends early, because its history then takes about a
+/// gigabyte.
+const BATCHES_MAX: u64 = 10_000_000;
+/// Topic settings that disable retention, because deleted records would look lost.
+const UNLIMITED_RETENTION: &[(&str, &str)] = &[("retention.ms", "-1"), ("retention.bytes", "-1")];
+/// The maximum number of distinct error messages that are counted.
+const RETRIED_ERRORS_MAX: usize = 100;
+/// The APIs and versions with which consumer groups commit offsets.
+const OFFSET_COMMIT_APIS: &[(ApiKey, i16)] = &[
+    (ApiKey::FindCoordinator, requests::FIND_COORDINATOR_VERSION),
+    (ApiKey::OffsetCommit, requests::OFFSET_COMMIT_VERSION),
+    (ApiKey::OffsetFetch, requests::OFFSET_FETCH_VERSION),
+];
+/// The APIs and versions that transactional producers need.
+const TRANSACTION_APIS: &[(ApiKey, i16)] = &[
+    (ApiKey::FindCoordinator, requests::FIND_COORDINATOR_VERSION),
+    (ApiKey::AddPartitionsToTxn, requests::ADD_PARTITIONS_TO_TXN_VERSION),
+    (ApiKey::EndTxn, requests::END_TXN_VERSION),
+];
+
+/// The state shared by all producers and consumers of a round.
+pub(super) struct RoundContext {
+    pub args: Rc<VerifyArgs>,
+    pub brokers: RetryingClient,
+    pub topic: String,
+    pub start: Instant,
+    /// The time after which no new batches are sent.
+    pub end: Instant,
+    serves_offset_commits: bool,
+    batches: Cell<u64>,
+    is_over: Cell<bool>,
+    errors: RefCell<RoundErrors>,
+}
+
+#[derive(Debug, Default)]
+struct RoundErrors {
+    retried_errors: BTreeMap<String, u64>,
+    problems: Vec<String>,
+}
+
+/// The result of one verification round.
+#[derive(Debug)]
+pub(super) struct Round {
+    pub topic: String,
+    pub history: History,
+    /// The broker's durability guarantee for acknowledged records.
+    pub storage: Storage,
+    /// Whether the broker supports the offset commit APIs.
+    pub serves_offset_commits: bool,
+    /// The errors that were retried, counted by message.
+    pub retried_errors: BTreeMap<String, u64>,
+    /// The errors that kept the round from completing.
+    pub problems: Vec<String>,
+}
+
+/// Creates a topic, produces and consumes, and finally rereads all records.
+///
+/// # Errors
+/// When the topic cannot be created, or the broker lacks a required API.
+pub(super) async fn run_round(
+    args: &Rc<VerifyArgs>,
+    brokers: &RetryingClient,
+    topic: String,
+    duration: Duration,
+) -> Result<Round> {
+    let VerifyArgs { partitions, replication_factor, transactions, .. } = **args;
+    if transactions {
+        let served = brokers.serves(TRANSACTION_APIS).await?;
+        ensure!(served, "--transactions: this broker has none (no AddPartitionsToTxn, no EndTxn)");
+    }
+    let configs = UNLIMITED_RETENTION;
+    let new = NewTopic { name: &topic, partitions, replication_factor, configs };
+    brokers.create_topic(new).await?;
+    let serves_offset_commits = brokers.serves(OFFSET_COMMIT_APIS).await?;
+    // The durability settings are informational, so a failed lookup does not stop the round.
+    let storage = brokers.with_retries("DescribeConfigs is not answered", async |client| {
+        // Every failure is retried, as if the new topic had no leader yet.
+        durability_probe::probe(client, &topic, None).await.or(Err(AttemptError::NO_LEADER))
+    });
+    let storage = storage.await.unwrap_or_default();
+    let mut load = RoundContext::new(args, brokers.clone(), topic, duration);
+    load.serves_offset_commits = serves_offset_commits;
+    let load = Rc::new(load);
+    let history = LocalSet::new().run_until(produce_and_consume(Rc::clone(&load))).await?;
+    let RoundErrors { retried_errors, problems } = load.errors.take();
+    let topic = load.topic.clone();
+    Ok(Round { topic, history, storage, serves_offset_commits, retried_errors, problems })
+}
+
+impl RoundContext {
+    fn new(
+        args: &Rc<VerifyArgs>,
+        brokers: RetryingClient,
+        topic: String,
+        duration: Duration,
+    ) -> RoundContext {
+        let start = Instant::now();
+        RoundContext {
+            args: Rc::clone(args),
+            brokers,
+            topic,
+            start,
+            end: start + duration,
+            serves_offset_commits: false,
+            batches: Cell::new(0),
+            is_over: Cell::new(false),
+            errors: RefCell::default(),
+        }
+    }
+
+    /// Returns the time at which a producer's first request is due.
+    pub fn first_due(&self, producer: u32) -> Instant {
+        self.start + self.args.rate.map_or(Duration::ZERO, |rate| interval(rate, producer))
+    }
+
+    /// Returns the time at which a producer's next request is due, given the previous due time.
+    pub fn due_after(&self, due: Instant) -> Instant {
+        due + self.args.rate.map_or(Duration::ZERO, |rate| interval(rate, self.args.concurrency))
+    }
+
+    /// Converts an instant to nanoseconds since the load began.
+    pub fn nanoseconds(&self, time: Instant) -> u64 {
+        let elapsed = time.saturating_duration_since(self.start);
+        u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    pub fn count_batch(&self) {
+        self.batches.update(|batches| batches + 1);
+    }
+
+    /// Returns whether producers should stop sending new batches: the time is up, the history is at
+    /// its memory limit, or a stop was requested.
+    pub fn is_ending(&self) -> bool {
+        Instant::now() >= self.end
+            || self.batches.get() >= BATCHES_MAX
+            || shutdown_signal::is_requested()
+    }
+
+    /// Returns whether all producers have finished.
+    pub fn is_over(&self) -> bool {
+        self.is_over.get()
+    }
+
+    /// Counts an error that will be retried.
+    pub fn record_retry(&self, error: &anyhow::Error) {
+        let retried_errors = &mut self.errors.borrow_mut().retried_errors;
+        let name = error.to_string();
+        if retried_errors.len() < RETRIED_ERRORS_MAX || retried_errors.contains_key(&name) {
+            *retried_errors.entry(name).or_default() += 1;
+        }
+    }
+
+    /// Records an unrecoverable error, which fails the verification.
+    pub fn record_problem(&self, problem: String) {
+        self.errors.borrow_mut().problems.push(problem);
+    }
+}
+
+async fn produce_and_consume(load: Rc<RoundContext>) -> Result<History> {
+    let (mut consumers, mut committers) = (JoinSet::new(), JoinSet::new());
+    for partition in 0..load.args.partitions {
+        for number in 0..load.args.consumers {
+            let consumer = Consumer::new(Rc::clone(&load), partition, Reader::Tailing(number));
+            if load.serves_offset_commits {
+                let progress = consumer.progress();
+                let committer = Committer::new(Rc::clone(&load), partition, number, progress);
+                committers.spawn_local(committer.run());
+            }
+            consumers.spawn_local(consumer.follow());
+        }
+    }
+    let idempotent = !load.args.no_idempotence;
+    let mut history = History { idempotent, ..History::default() };
+    match load.args.transactions {
+        true => transact(&load, &mut history).await?,
+        false => produce(&load, &mut history).await?,
+    }
+    load.is_over.set(true);
+    while let Some(ended) = consumers.join_next().await {
+        let (partition, reading) = ended.context("a consumer failed")?;
+        history.partitions.entry(partition).or_default().readings.push(reading);
+    }
+    while let Some(ended) = committers.join_next().await {
+        let (partition, offsets) = ended.context("a consumer's commits failed")?;
+        history.partitions.entry(partition).or_default().groups.push(offsets);
+    }
+    read_again(&load, &mut history).await?;
+    Ok(history)
+}
+
+async fn produce(load: &Rc<RoundContext>, history: &mut History) -> Result<()> {
+    let mut producers = JoinSet::new();
+    for number in 0..load.args.concurrency {
+        producers.spawn_local(Producer::new(Rc::clone(load), number).run());
+    }
+    while let Some(ended) = producers.join_next().await {
+        let (partition, mut sends) = ended.context("a producer failed")?;
+        history.partitions.entry(partition).or_default().sends.append(&mut sends);
+    }
+    Ok(())
+}
+
+async fn transact(load: &Rc<RoundContext>, history: &mut History) -> Result<()> {
+    let mut producers = JoinSet::new();
+    for number in 0..load.args.concurrency {
+        producers.spawn_local(TransactionalProducer::new(Rc::clone(load), number).run());
+    }
+    while let Some(ended) = producers.join_next().await {
+        let mut seen = ended.context("a producer failed")?;
+        for (partition, send) in seen.sends {
+            history.partitions.entry(partition).or_default().sends.push(send);
+        }
+        for (partition, reading) in (0..).zip(seen.readings) {
+            history.partitions.entry(partition).or_default().readings.push(reading);
+        }
+        history.transactions.append(&mut seen.transactions);
+    }
+    Ok(())
+}
+
+/// Rereads every partition from the start, each with a new consumer.
+async fn read_again(load: &Rc<RoundContext>, history: &mut History) -> Result<()> {
+    let mut readers = JoinSet::new();
+    for (&partition, seen) in &history.partitions {
+        let reader = Consumer::new(Rc::clone(load), partition, Reader::Final);
+        readers.spawn_local(reader.read_all(acknowledged_end(seen)));
+    }
+    while let Some(ended) = readers.join_next().await {
+        match ended.context("a reader failed")? {
+            Ok((partition, reading)) => {
+                history.partitions.entry(partition).or_default().readings.push(reading);
+            }
+            Err(error) => load.record_problem(format!("cannot read everything again: {error:#}")),
+        }
+    }
+    Ok(())
+}
+
+/// The offset after the last acknowledged record.
+fn acknowledged_end(seen: &PartitionHistory) -> i64 {
+    let acknowledged = seen.sends.iter().filter_map(SentBatch::acknowledged);
+    acknowledged.map(|span| span.end()).max().unwrap_or(0)
+}
+
+fn interval(rate: f64, requests: u32) -> Duration {
+    Duration::from_secs_f64(f64::from(requests) / rate)
+}

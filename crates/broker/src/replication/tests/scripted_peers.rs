@@ -1,0 +1,444 @@
+//! Tests of the replication tasks against scripted peers.
+
+use std::{
+    future::{Future, pending, poll_fn},
+    pin::{Pin, pin},
+    task::Poll,
+    time::Instant,
+};
+
+use crossbeam::channel::{Receiver, bounded};
+use tidelog_metadata::{
+    MetadataRecord,
+    record::{PartitionRegistration, RegisterBroker},
+};
+use tidelog_peers::{KnownPeer, NodeInfo, PeerMetrics, Peers, Request, RpcError, SimulatedNetwork};
+use tidelog_raft::{NoTransport, RaftConfig, RaftEvent, RaftMetrics, RaftNode};
+use tidelog_types::replication::{IsrResponse, IsrState};
+use tidelog_wal::ReadOutcome;
+use tokio::{sync::oneshot, task::spawn_blocking};
+
+use super::*;
+use crate::{common::clock::ClusterClock, lifecycle::ClusterParts};
+
+/// The timeout for any wait in a test.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A fake peer whose closure responds immediately, or returns `None` to never respond.
+struct Script<F>(F);
+
+impl<F: Fn(Request) -> Option<Response> + Send + Sync + 'static> SimulatedNetwork for Script<F> {
+    fn send(
+        &self,
+        _: u64,
+        request: Request,
+    ) -> Pin<Box<dyn Future<Output = Result<Response, RpcError>> + Send>> {
+        let response = (self.0)(request);
+        Box::pin(async move {
+            match response {
+                Some(response) => Ok(response),
+                None => pending().await,
+            }
+        })
+    }
+
+    fn is_up(&self, _: u64) -> bool {
+        true
+    }
+
+    fn last_received_at(&self, _: u64) -> Option<Instant> {
+        Some(Instant::now())
+    }
+}
+
+/// A test fixture: the replication context of a broker whose peer is scripted.
+struct Fixture {
+    context: Arc<ReplicationContext>,
+    /// Keeps the Raft node's event channel open.
+    _events: Receiver<RaftEvent>,
+}
+
+impl Fixture {
+    fn new(
+        me: BrokerId,
+        node: &Node,
+        script: impl Fn(Request) -> Option<Response> + Send + Sync + 'static,
+    ) -> Fixture {
+        let (registry, runtime) = (Registry::new(), Handle::current());
+        let raft_id = |of: BrokerId| u64::from(of.0.unsigned_abs());
+        let introduction = NodeInfo {
+            cluster_id: Some(Uuid([1; 16])),
+            node_id: me,
+            raft_id: raft_id(me),
+            directory_id: Uuid([2; 16]),
+            incarnation_id: Uuid([3; 16]),
+            address: "nowhere:1".to_owned(),
+            seeds: Vec::new(),
+            is_new: false,
+            generation: 0,
+            version_max: tidelog_peers::PROTOCOL_VERSION,
+        };
+        let metrics = PeerMetrics::register(&registry).expect("new names");
+        let peers =
+            Peers::simulated(introduction, Arc::new(Script(script)), metrics, runtime.clone());
+        let other = if me == LEADER { FOLLOWER } else { LEADER };
+        let address = "nowhere:2".to_owned();
+        peers.set_members(vec![KnownPeer { raft_id: raft_id(other), node_id: other, address }]);
+        let (events, receiver) = bounded(1024);
+        let config = RaftConfig::sole_voter(raft_id(me), "/data/raft/group-0".into());
+        let metrics = RaftMetrics::register(&registry).expect("new names");
+        let fs = Arc::new(MemFileSystem::new());
+        let raft = RaftNode::start(config, fs, Box::new(NoTransport), events, metrics);
+        let (requests, _) = bounded(1);
+        let joining = ClusterParts { peers, runtime };
+        let context = ReplicationContext {
+            me,
+            cluster: Arc::new(Cluster::new(
+                joining,
+                raft.expect("a node"),
+                ClusterClock::for_test(),
+                requests,
+            )),
+            replicas: Arc::clone(&node.replicas),
+            image: Arc::new(ArcSwap::from_pointee(image(3, &[LEADER], &[]))),
+            wal: node.wal.clone(),
+            clock: Arc::new(SystemClock::default()),
+            metrics: Arc::clone(&node.metrics),
+            queue_bytes_max: 1 << 20,
+            lag_max: Duration::from_secs(3600),
+        };
+        Fixture { context: Arc::new(context), _events: receiver }
+    }
+}
+
+/// Returns an image with both brokers registered and one partition in this leader epoch.
+fn image(leader_epoch: i32, isr: &[BrokerId], elr: &[BrokerId]) -> MetadataImage {
+    image_of(leader_epoch, &[isr], elr)
+}
+
+/// Returns an image with one partition for each of the given ISRs.
+pub(super) fn image_of(leader_epoch: i32, isrs: &[&[BrokerId]], elr: &[BrokerId]) -> MetadataImage {
+    let broker = |broker_id| {
+        MetadataRecord::RegisterBroker(RegisterBroker {
+            broker_id,
+            broker_epoch: BROKER_EPOCH,
+            incarnation_id: Uuid([1; 16]),
+            endpoints: Vec::new(),
+            rack: None,
+            fenced: false,
+            in_controlled_shutdown: false,
+            directories: Vec::new(),
+            features: Vec::new(),
+            raft_id: None,
+            replaced_raft_id: None,
+        })
+    };
+    let registration = |isr: &&[BrokerId]| PartitionRegistration {
+        replicas: vec![LEADER, FOLLOWER],
+        isr: isr.to_vec(),
+        leader: Some(LEADER),
+        leader_epoch: LeaderEpoch(leader_epoch),
+        partition_epoch: PartitionEpoch(0),
+        elr: elr.to_vec(),
+        last_known_elr: Vec::new(),
+        adding_replicas: Vec::new(),
+        removing_replicas: Vec::new(),
+        leader_recovery_state: Default::default(),
+        directories: Vec::new(),
+    };
+    let topic = MetadataRecord::Topic { name: "topic".to_owned(), topic_id: TOPIC };
+    let partitions = (0..).zip(isrs.iter().map(registration));
+    let partitions = partitions.map(|(partition, registration)| MetadataRecord::Partition {
+        topic_id: TOPIC,
+        partition,
+        registration,
+    });
+    let records: Vec<_> =
+        [broker(LEADER), broker(FOLLOWER), topic].into_iter().chain(partitions).collect();
+    MetadataImage::default().apply(&records, 1).0
+}
+
+/// Returns a leader that is the only ISR member, and whose follower has caught up.
+fn alone_in_sync() -> Node {
+    let leadership = Leadership {
+        leader_epoch: LeaderEpoch(3),
+        partition_epoch: PartitionEpoch(0),
+        isr: vec![LEADER],
+        replicas: vec![LEADER, FOLLOWER],
+        min_insync_replicas: 1,
+    };
+    let node = Node::new(LEADER, 1, &Role::Leader(leadership));
+    let position = first(1, 0).positions[0];
+    let partition = node.partition(0);
+    partition.check_position(FOLLOWER, BROKER_EPOCH, &position).expect("nothing fits everywhere");
+    let leader_epoch = LeaderEpoch(3);
+    let (durable_end_offset, log_start_offset) = (Offset::ZERO, Offset::ZERO);
+    let is_damaged = false;
+    let held = DurableOffsets {
+        id: id(0),
+        leader_epoch,
+        durable_end_offset,
+        log_start_offset,
+        is_damaged,
+    };
+    partition.on_durable_offsets(FOLLOWER, BROKER_EPOCH, &held).expect("it was compared");
+    node
+}
+
+async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "not in time: {what}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Returns a leader's response with one record, for a follower with an empty log.
+async fn one_record(partition: i32) -> FetchedPartition {
+    let leader = Node::leader(1);
+    leader.append(0, 10);
+    let mut sent = fetched(leader.followers().fetch(FOLLOWER, first(1, LONG_WAIT_MS)).await);
+    FetchedPartition { id: id(partition), ..sent.remove(0) }
+}
+
+#[tokio::test]
+async fn only_a_follower_that_fetches_may_join_the_isr() {
+    let node = alone_in_sync();
+    let Fixture { context, _events } = Fixture::new(LEADER, &node, |_| None);
+    let proposals = || context.proposals_for([id(0)].into());
+    assert_eq!(proposals(), [], "it would join, fall behind and join again");
+    let keepalive = Request::DurableOffsets { broker_epoch: BROKER_EPOCH, partitions: Vec::new() };
+    context.cluster.lease.on_peer_request(FOLLOWER, &keepalive);
+    assert_eq!(proposals(), [], "a follower with a full disk sends only keepalives");
+    context.cluster.lease.on_peer_request(FOLLOWER, &Request::Fetch(first(1, 0)));
+    assert_eq!(proposals()[0].isr, [(LEADER, BrokerEpoch(-1)), (FOLLOWER, BROKER_EPOCH)]);
+}
+
+#[tokio::test]
+async fn an_isr_change_takes_effect_once_its_metadata_is_published() {
+    let node = alone_in_sync();
+    let partition = node.partition(0);
+    let agrees = |request| {
+        let Request::AlterIsr { proposals, .. } = request else { panic!("{request:?}") };
+        let state = IsrState {
+            leader_epoch: LeaderEpoch(3),
+            partition_epoch: PartitionEpoch(1),
+            isr: proposals[0].isr.iter().map(|(id, _)| *id).collect(),
+        };
+        let results = vec![IsrResponse { id: proposals[0].id, result: Ok(state) }];
+        Some(Response::IsrAltered { results, index: 9 })
+    };
+    let Fixture { context: replication, _events } = Fixture::new(LEADER, &node, agrees);
+    replication.cluster.lease.on_peer_request(FOLLOWER, &Request::Fetch(first(1, 0)));
+    let in_sync = || partition.replication_status().expect("it leads").in_sync;
+    let mut sending =
+        pin!(replication.send_proposals(replication.proposals_for([id(0)].into()), Vec::new()));
+    for published in 0..9 {
+        replication.cluster.published.send_replace(published);
+        // The response arrives immediately, so the request can only be waiting for the metadata.
+        for _ in 0..100 {
+            let polled = poll_fn(|context| Poll::Ready(sending.as_mut().poll(context))).await;
+            assert_eq!((polled, in_sync()), (Poll::Pending, 1));
+        }
+    }
+    replication.cluster.published.send_replace(9);
+    sending.await;
+    assert_eq!(in_sync(), 2);
+}
+
+#[tokio::test]
+async fn a_report_that_the_leader_rejects_for_one_partition_delays_no_other() {
+    let node = Node::follower(2);
+    for partition in 0..2 {
+        assert_eq!(node.apply(one_record(partition).await), ApplyOutcome::Appended);
+    }
+    let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
+    assignment.take_durable_offsets(usize::MAX); // clear the initial reports
+    let (sent, received) = std::sync::mpsc::sync_channel(100);
+    let more = Arc::clone(&assignment);
+    let refuses_the_first = move |request| {
+        let Request::DurableOffsets { partitions, .. } = request else { panic!("{request:?}") };
+        let ids: Vec<_> = partitions.iter().map(|partitions| partitions.id.partition).collect();
+        if ids == [0, 1] {
+            more.mark_unreported([id(1)]); // as if partition 1 had synced more
+        }
+        let judge = |partition: &i32| match partition {
+            0 => Err(ErrorCode::UnknownLeaderEpoch),
+            _ => Ok(Offset::ZERO),
+        };
+        let results = ids.iter().map(judge).collect();
+        sent.send(ids).expect("the test waits");
+        Some(Response::DurableOffsets(results))
+    };
+    let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, refuses_the_first);
+    assignment.mark_unreported([id(0), id(1)]);
+    let reporter = tokio::spawn(durable_offsets::run_offset_reporter(context, assignment));
+    let received = spawn_blocking(move || {
+        [0; 3].map(|_| received.recv_timeout(TIMEOUT).expect("the leader is told"))
+    });
+    assert_eq!(received.await.expect("no panic"), [vec![0, 1], vec![1], vec![0]]);
+    reporter.abort();
+}
+
+#[tokio::test]
+async fn busy_partitions_take_turns_in_reports_that_are_too_small_for_all() {
+    let node = Node::follower(3);
+    for partition in 0..3 {
+        assert_eq!(node.apply(one_record(partition).await), ApplyOutcome::Appended);
+    }
+    let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
+    let reports = [(); 3].map(|()| {
+        assignment.mark_unreported((0..3).map(id));
+        Vec::from_iter(assignment.take_durable_offsets(2).iter().map(|held| held.id.partition))
+    });
+    assert_eq!(reports, [[0, 1], [2, 0], [1, 2]]);
+}
+
+#[tokio::test]
+async fn the_responses_of_all_leaders_fit_into_the_fetch_memory() {
+    let node = Node::follower(1);
+    let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, |_| None);
+    let context = Arc::into_inner(context).expect("no task runs");
+    let context = ReplicationContext { queue_bytes_max: 1 << 30, ..context };
+    for (brokers, expected) in [(3, 8 << 20), (33, 1 << 20)] {
+        let image = context.image.load_full();
+        let known = image.cluster().broker(LEADER).expect("registered").as_ref();
+        let register = |id| RegisterBroker { broker_id: BrokerId(id), ..known.clone() };
+        let new = (3..=brokers).filter(|id| image.cluster().broker(BrokerId(*id)).is_none());
+        let records: Vec<_> = new.map(register).map(MetadataRecord::RegisterBroker).collect();
+        context.image.store(Arc::new(image.apply(&records, image.index() + 1).0));
+        assert_eq!(context.window_max(), expected, "{brokers} brokers");
+    }
+}
+
+#[tokio::test]
+async fn a_follower_that_has_nothing_to_report_sends_keepalives() {
+    let node = Node::follower(1);
+    let (sent, received) = std::sync::mpsc::sync_channel(100);
+    let records_reports = move |request| {
+        let Request::DurableOffsets { partitions, .. } = request else { panic!("{request:?}") };
+        sent.send(partitions).expect("the test waits");
+        Some(Response::DurableOffsets(Vec::new()))
+    };
+    let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, records_reports);
+    let task = tokio::spawn(durable_offsets::run_offset_reporter(
+        context,
+        node.replicas.fetcher_assignments().for_leader(LEADER),
+    ));
+    let first = spawn_blocking(move || received.recv_timeout(TIMEOUT));
+    assert_eq!(first.await.expect("no panic"), Ok(Vec::new()));
+    task.abort();
+}
+
+#[tokio::test]
+async fn a_follower_throttles_only_the_replicas_that_a_topic_lists() {
+    let node = Node::follower(3);
+    let following = LeaderAndEpoch { leader: LEADER, leader_epoch: LeaderEpoch(3) };
+    let named = [("follower.replication.throttled.replicas", "0:2,1:1")];
+    let topic = topic(3, &Role::Follower(following), &named);
+    node.replicas.apply(vec![topic], &[], &mut |_| None);
+    node.replicas.throttles().follower.set(1);
+    let response = vec![one_record(0).await, one_record(1).await, one_record(2).await];
+    let (sent, received) = std::sync::mpsc::sync_channel(100);
+    let answers_once = move |request| {
+        let Request::Fetch(request) = request else { return None };
+        sent.send(request.removed).expect("the test waits");
+        (request.number == 0).then(|| Response::Fetched(response.clone()))
+    };
+    let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, answers_once);
+    let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
+    let fetching = tokio::spawn(fetcher::run_fetcher(context, assignment));
+    let received = spawn_blocking(move || {
+        [0; 2].map(|_| received.recv_timeout(TIMEOUT).expect("the leader is asked"))
+    });
+    assert_eq!(received.await.expect("no panic"), [vec![], vec![id(0)]]);
+    fetching.abort();
+}
+
+#[tokio::test]
+async fn a_report_has_the_current_durable_offsets_and_not_those_before_a_truncation() {
+    let node = Node::follower(1);
+    node.apply(one_record(0).await);
+    let partition = node.partition(0);
+    node.wait_until_durable(&partition);
+    let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
+    assignment.mark_unreported([id(0)]);
+    assert!(matches!(partition.discard_log(LeaderEpoch(3)), Ok(ApplyOutcome::FetchFrom(_))));
+    assert_eq!(
+        assignment.take_durable_offsets(usize::MAX),
+        [],
+        "the leader has not compared what is there"
+    );
+}
+
+#[test]
+fn a_full_truncation_delays_no_other_partition() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.max_blocking_threads(1).enable_all().build().expect("a thread");
+    runtime.block_on(async {
+        let node = Node::follower(2);
+        let (log_start_offset, log_end_offset) = (Offset(5), Offset(9));
+        let out_of_range = FetchedPartition {
+            id: id(0),
+            leader_epoch: LeaderEpoch(3),
+            outcome: FetchOutcome::OutOfRange { log_start_offset, log_end_offset },
+        };
+        let response = vec![out_of_range, one_record(1).await];
+        let (sent, received) = std::sync::mpsc::sync_channel(100);
+        let answers_once = move |request| {
+            let Request::Fetch(request) = request else { panic!("{request:?}") };
+            sent.send(request.positions.clone()).expect("the test waits");
+            (request.number == 0).then(|| Response::Fetched(response.clone()))
+        };
+        // Occupy the only blocking thread, so that disk work has to wait.
+        let (release, released) = oneshot::channel::<()>();
+        let disk = spawn_blocking(move || released.blocking_recv());
+        let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, answers_once);
+        let at = node.replicas.fetcher_assignments().for_leader(LEADER);
+        let fetching = tokio::spawn(fetcher::run_fetcher(context, at));
+        let end = |partition| node.partition(partition).log().log_end_offset();
+        wait_until("the other partition is copied", || end(1) == Offset(1)).await;
+        assert_eq!(end(0), Offset::ZERO);
+        release.send(()).expect("the disk waits");
+        disk.await.expect("no panic").expect("it was released");
+        let began = || {
+            received.try_iter().flatten().any(|at| (at.id, at.fetch_offset) == (id(0), Offset(5)))
+        };
+        wait_until("the leader hears where the first one goes on", began).await;
+        fetching.abort();
+    });
+}
+
+#[tokio::test]
+async fn a_damaged_log_is_discarded_unless_its_replica_is_in_the_isr_or_elr() {
+    let mem = MemFileSystem::new();
+    let node = Node::follower_on(&mem, 1);
+    node.apply(one_record(0).await);
+    node.wal.flush_and_close().expect("room for a segment");
+    drop(node);
+    let segment = format!("/data/topics/{TOPIC}/0/{:020}.log", 0);
+    mem.flip(segment, 65, 0).expect("a record");
+    let node = Node::follower_on(&mem, 1);
+    let partition = node.partition(0);
+    let position = partition.position().expect("it follows");
+    assert_eq!(position.fetch_offset, Offset(1));
+    let read = partition.read_for_follower(Offset::ZERO, 1 << 20);
+    let Ok(ReadOutcome::Cold(read)) = read else { panic!("{read:?}") };
+    let (told, found) = oneshot::channel();
+    let done = move |read: Result<_, _>| told.send(read.is_err()).expect("the test waits");
+    partition.log().read_cold(read, Box::new(done)).expect("few reads wait");
+    assert!(found.await.expect("an answer"), "it is damaged");
+
+    let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, |_| None);
+    for (leader_epoch, isr, elr, expected) in [
+        (2, &[LEADER][..], &[][..], None), // the image is still in an older epoch
+        (3, &[LEADER, FOLLOWER], &[], Some(1)),
+        (3, &[LEADER], &[FOLLOWER], Some(1)),
+        (3, &[LEADER], &[], Some(0)),
+    ] {
+        context.image.store(Arc::new(image(leader_epoch, isr, elr)));
+        let told = context.first_position(&partition, position);
+        assert_eq!(told.map(|at| at.fetch_offset), expected.map(Offset), "{isr:?} {elr:?}");
+    }
+    assert_eq!(partition.log().damage(), None);
+}

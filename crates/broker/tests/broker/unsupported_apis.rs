@@ -1,0 +1,422 @@
+//! Tests of the APIs for security, quotas, transactions, elections and newer group types on one
+//! node.
+//!
+//! The node responds like an Apache Kafka on which these features are unused, and never reports
+//! success for something that it didn't do.
+
+use bytes::Bytes;
+use tidelog_protocol::{
+    ApiKey,
+    kafka_protocol::messages::{
+        AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, AddRaftVoterRequest,
+        AlterClientQuotasRequest, AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest,
+        AlterUserScramCredentialsRequest, BrokerId, ConsumerGroupDescribeRequest,
+        CreateAclsRequest, CreateDelegationTokenRequest, DeleteAclsRequest,
+        DeleteShareGroupOffsetsRequest, DescribeAclsRequest, DescribeClientQuotasRequest,
+        DescribeConfigsRequest, DescribeDelegationTokenRequest, DescribeLogDirsRequest,
+        DescribeShareGroupOffsetsRequest, DescribeTransactionsRequest,
+        DescribeUserScramCredentialsRequest, ElectLeadersRequest, EndTxnRequest,
+        ExpireDelegationTokenRequest, FindCoordinatorRequest, GroupId,
+        ListPartitionReassignmentsRequest, ListTransactionsRequest, RemoveRaftVoterRequest,
+        RenewDelegationTokenRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
+        ShareGroupDescribeRequest, TopicName, TransactionalId, TxnOffsetCommitRequest,
+        UnregisterBrokerRequest,
+        add_partitions_to_txn_request::{AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction},
+        alter_client_quotas_request::{EntityData, EntryData, OpData},
+        alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
+        alter_replica_log_dirs_request::{AlterReplicaLogDir, AlterReplicaLogDirTopic},
+        alter_user_scram_credentials_request::{ScramCredentialDeletion, ScramCredentialUpsertion},
+        create_acls_request::AclCreation,
+        delete_acls_request::DeleteAclsFilter,
+        describe_client_quotas_request::ComponentData,
+        describe_configs_request::DescribeConfigsResource,
+        describe_share_group_offsets_request::{
+            DescribeShareGroupOffsetsRequestGroup, DescribeShareGroupOffsetsRequestTopic,
+        },
+        describe_user_scram_credentials_request::UserName,
+        elect_leaders_request::TopicPartitions,
+        txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
+    },
+};
+
+use crate::harness::{BrokerTest, resolve, text};
+
+const NONE: i16 = 0;
+const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+const INVALID_GROUP_ID: i16 = 24;
+const ILLEGAL_SASL_STATE: i16 = 34;
+const UNSUPPORTED_VERSION: i16 = 35;
+const INVALID_REPLICA_ASSIGNMENT: i16 = 39;
+const INVALID_REQUEST: i16 = 42;
+const INVALID_PRODUCER_ID_MAPPING: i16 = 49;
+const SECURITY_DISABLED: i16 = 54;
+const LOG_DIR_NOT_FOUND: i16 = 57;
+const DELEGATION_TOKEN_REQUEST_NOT_ALLOWED: i16 = 64;
+const GROUP_ID_NOT_FOUND: i16 = 69;
+const ELECTION_NOT_NEEDED: i16 = 84;
+const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
+const RESOURCE_NOT_FOUND: i16 = 91;
+const DUPLICATE_RESOURCE: i16 = 92;
+const BROKER_ID_NOT_REGISTERED: i16 = 102;
+const TRANSACTIONAL_ID_NOT_FOUND: i16 = 105;
+const VOTER_NOT_FOUND: i16 = 127;
+
+fn name(name: &str) -> TopicName {
+    TopicName(text(name))
+}
+
+/// Calls one of these APIs in one version, and checks the expected error code.
+pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
+    let (code, expected) = match key {
+        ApiKey::SaslHandshake => {
+            let request = SaslHandshakeRequest::default().with_mechanism(text("PLAIN"));
+            (test.call(version, &request).error_code, ILLEGAL_SASL_STATE)
+        }
+        ApiKey::SaslAuthenticate => {
+            let response = test.call(version, &SaslAuthenticateRequest::default());
+            (response.error_code, ILLEGAL_SASL_STATE)
+        }
+        ApiKey::CreateDelegationToken => {
+            let response = test.call(version, &CreateDelegationTokenRequest::default());
+            (response.error_code, DELEGATION_TOKEN_REQUEST_NOT_ALLOWED)
+        }
+        ApiKey::RenewDelegationToken => {
+            let response = test.call(version, &RenewDelegationTokenRequest::default());
+            (response.error_code, DELEGATION_TOKEN_REQUEST_NOT_ALLOWED)
+        }
+        ApiKey::ExpireDelegationToken => {
+            let response = test.call(version, &ExpireDelegationTokenRequest::default());
+            (response.error_code, DELEGATION_TOKEN_REQUEST_NOT_ALLOWED)
+        }
+        ApiKey::DescribeDelegationToken => {
+            let response = test.call(version, &DescribeDelegationTokenRequest::default());
+            (response.error_code, DELEGATION_TOKEN_REQUEST_NOT_ALLOWED)
+        }
+        ApiKey::DescribeAcls => {
+            let response = test.call(version, &DescribeAclsRequest::default());
+            (response.error_code, SECURITY_DISABLED)
+        }
+        ApiKey::CreateAcls => {
+            let request = CreateAclsRequest::default().with_creations(vec![AclCreation::default()]);
+            (test.call(version, &request).results[0].error_code, SECURITY_DISABLED)
+        }
+        ApiKey::DeleteAcls => {
+            let request =
+                DeleteAclsRequest::default().with_filters(vec![DeleteAclsFilter::default()]);
+            (test.call(version, &request).filter_results[0].error_code, SECURITY_DISABLED)
+        }
+        ApiKey::DescribeClientQuotas => {
+            let response = test.call(version, &DescribeClientQuotasRequest::default());
+            assert_eq!(response.entries, Some(vec![]), "v{version}");
+            (response.error_code, NONE)
+        }
+        ApiKey::AlterClientQuotas => {
+            (alter_quota(test, version, "user", false), UNSUPPORTED_VERSION)
+        }
+        ApiKey::DescribeUserScramCredentials => {
+            let request = DescribeUserScramCredentialsRequest::default().with_users(None);
+            let response = test.call(version, &request);
+            assert_eq!(response.results, vec![], "v{version}");
+            (response.error_code, NONE)
+        }
+        ApiKey::AlterUserScramCredentials => {
+            let response = test.call(version, &AlterUserScramCredentialsRequest::default());
+            (response.results.len() as i16, 0)
+        }
+        ApiKey::AlterPartitionReassignments => {
+            let response = test.call(version, &AlterPartitionReassignmentsRequest::default());
+            (response.error_code, NONE)
+        }
+        ApiKey::ListPartitionReassignments => {
+            let request = ListPartitionReassignmentsRequest::default().with_topics(None);
+            let response = test.call(version, &request);
+            assert_eq!(response.topics, vec![], "v{version}");
+            (response.error_code, NONE)
+        }
+        ApiKey::AlterReplicaLogDirs => (move_to(test, version, "/elsewhere"), LOG_DIR_NOT_FOUND),
+        ApiKey::ElectLeaders => (elect(test, version, "topic", 0), ELECTION_NOT_NEEDED),
+        ApiKey::UnregisterBroker => {
+            let request = UnregisterBrokerRequest::default().with_broker_id(BrokerId(7));
+            (test.call(version, &request).error_code, BROKER_ID_NOT_REGISTERED)
+        }
+        ApiKey::AddRaftVoter => {
+            let request = AddRaftVoterRequest::default().with_cluster_id(None).with_voter_id(7);
+            let request = request.with_timeout_ms(10_000);
+            (test.call(version, &request).error_code, VOTER_NOT_FOUND)
+        }
+        ApiKey::RemoveRaftVoter => {
+            let request = RemoveRaftVoterRequest::default().with_cluster_id(None).with_voter_id(7);
+            (test.call(version, &request).error_code, VOTER_NOT_FOUND)
+        }
+        ApiKey::ConsumerGroupDescribe => {
+            let request = ConsumerGroupDescribeRequest::default()
+                .with_group_ids(vec![GroupId(text("classic"))]);
+            (test.call(version, &request).groups[0].error_code, GROUP_ID_NOT_FOUND)
+        }
+        ApiKey::ShareGroupDescribe => {
+            let request =
+                ShareGroupDescribeRequest::default().with_group_ids(vec![GroupId::default()]);
+            (test.call(version, &request).groups[0].error_code, INVALID_GROUP_ID)
+        }
+        ApiKey::StreamsGroupDescribe => {
+            // Encoded by hand because the codec lacks this API: a null client id, one one-letter
+            // group, no operations.
+            let frame = [0, 89, 0, 0, 0, 0, 0, 42, 255, 255, 0, 2, 2, b'a', 0, 0];
+            let answer = resolve(test.send_frame(Bytes::copy_from_slice(&frame)));
+            let answer = answer.expect("the connection stays").expect("an answer");
+            // The error code follows the length, correlation id, tags, throttle time and group
+            // count.
+            (i16::from_be_bytes([answer[14], answer[15]]), GROUP_ID_NOT_FOUND)
+        }
+        ApiKey::DescribeShareGroupOffsets => {
+            let group = DescribeShareGroupOffsetsRequestGroup::default().with_topics(None);
+            let request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![group]);
+            (test.call(version, &request).groups[0].error_code, NONE)
+        }
+        ApiKey::DeleteShareGroupOffsets => {
+            let request =
+                DeleteShareGroupOffsetsRequest::default().with_group_id(GroupId(text("absent")));
+            (test.call(version, &request).error_code, GROUP_ID_NOT_FOUND)
+        }
+        _ => return check_transaction_api(test, key, version),
+    };
+    assert_eq!(code, expected, "{key:?} v{version}");
+}
+
+fn check_transaction_api(test: &BrokerTest, key: ApiKey, version: i16) {
+    let code = match key {
+        ApiKey::AddPartitionsToTxn => {
+            let topic = AddPartitionsToTxnTopic::default().with_name(name("topic"));
+            let topics = vec![topic.with_partitions(vec![0])];
+            let request = AddPartitionsToTxnRequest::default();
+            let response = if version < 4 {
+                test.call(version, &request.with_v3_and_below_topics(topics))
+            } else {
+                let transaction = AddPartitionsToTxnTransaction::default().with_topics(topics);
+                test.call(version, &request.with_transactions(vec![transaction]))
+            };
+            assert_eq!(response.error_code, NONE, "v{version}");
+            let batched = response.results_by_transaction.iter().flat_map(|one| &one.topic_results);
+            let mut topics = batched.chain(&response.results_by_topic_v3_and_below);
+            let topic = topics.next().expect("one topic was named");
+            topic.results_by_partition[0].partition_error_code
+        }
+        ApiKey::AddOffsetsToTxn => {
+            test.call(version, &AddOffsetsToTxnRequest::default()).error_code
+        }
+        ApiKey::EndTxn => test.call(version, &EndTxnRequest::default()).error_code,
+        ApiKey::TxnOffsetCommit => {
+            let partition = TxnOffsetCommitRequestPartition::default();
+            let topic = TxnOffsetCommitRequestTopic::default().with_partitions(vec![partition]);
+            let request = TxnOffsetCommitRequest::default().with_topics(vec![topic]);
+            test.call(version, &request).topics[0].partitions[0].error_code
+        }
+        ApiKey::ListTransactions => {
+            let filters = ["Ongoing", "Asleep"].map(text).to_vec();
+            let request = ListTransactionsRequest::default().with_state_filters(filters);
+            let response = test.call(version, &request);
+            assert_eq!((response.error_code, response.transaction_states), (NONE, vec![]));
+            assert_eq!(response.unknown_state_filters, [text("Asleep")]);
+            return;
+        }
+        ApiKey::DescribeTransactions => {
+            let ids = ["absent", ""].map(|id| TransactionalId(text(id))).to_vec();
+            let request = DescribeTransactionsRequest::default().with_transactional_ids(ids);
+            let response = test.call(version, &request);
+            let codes: Vec<_> = response.transaction_states.iter().map(|t| t.error_code).collect();
+            assert_eq!(codes, [TRANSACTIONAL_ID_NOT_FOUND, INVALID_REQUEST]);
+            return;
+        }
+        other => panic!("{other:?} is asked elsewhere"),
+    };
+    assert_eq!(code, INVALID_PRODUCER_ID_MAPPING, "{key:?} v{version}");
+}
+
+#[test]
+fn find_coordinator_returns_any_broker_for_a_transactional_id() {
+    let test = BrokerTest::new();
+    let request = FindCoordinatorRequest::default()
+        .with_key_type(1)
+        .with_coordinator_keys(vec![text("absent")]);
+    let found = test.call(6, &request).coordinators.remove(0);
+    assert_eq!((found.error_code, found.node_id, found.port), (NONE, BrokerId(1), 9092));
+}
+
+fn elect(test: &BrokerTest, version: i16, topic: &str, partition: i32) -> i16 {
+    let topic = TopicPartitions::default().with_topic(name(topic)).with_partitions(vec![partition]);
+    let request = ElectLeadersRequest::default().with_topic_partitions(Some(vec![topic]));
+    let response = test.call(version, &request);
+    assert_eq!(response.error_code, NONE);
+    response.replica_election_results[0].partition_result[0].error_code
+}
+
+#[test]
+fn no_election_is_needed_where_the_only_broker_leads() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 2, &[]);
+    for (topic, partition, expected) in [
+        ("topic", 1, ELECTION_NOT_NEEDED),
+        ("topic", 2, UNKNOWN_TOPIC_OR_PARTITION),
+        ("topic", -1, UNKNOWN_TOPIC_OR_PARTITION),
+        ("none", 0, UNKNOWN_TOPIC_OR_PARTITION),
+    ] {
+        assert_eq!(elect(&test, 2, topic, partition), expected, "{topic} {partition}");
+    }
+    // Election types: preferred, unclean, and an invalid one.
+    for (election, expected) in [(0, NONE), (1, NONE), (2, INVALID_REQUEST)] {
+        let request = ElectLeadersRequest::default().with_election_type(election);
+        let response = test.call(2, &request.with_topic_partitions(None));
+        assert_eq!((response.error_code, response.replica_election_results), (expected, vec![]));
+    }
+}
+
+#[test]
+fn a_reassignment_on_one_broker_is_a_no_op_or_is_rejected() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    let reassign = |topic: &str, partition, replicas: Option<&[i32]>| {
+        let replicas = replicas.map(|ids| ids.iter().copied().map(BrokerId).collect());
+        let partition = ReassignablePartition::default()
+            .with_partition_index(partition)
+            .with_replicas(replicas);
+        let topic = ReassignableTopic::default().with_name(name(topic));
+        let topic = topic.with_partitions(vec![partition]);
+        let request = AlterPartitionReassignmentsRequest::default().with_topics(vec![topic]);
+        test.call(1, &request).responses[0].partitions[0].error_code
+    };
+    for (topic, partition, replicas, expected) in [
+        ("topic", 0, Some(&[1][..]), NONE),
+        ("topic", 0, Some(&[]), INVALID_REPLICA_ASSIGNMENT),
+        ("topic", 0, Some(&[1, 1]), INVALID_REPLICA_ASSIGNMENT),
+        ("topic", 0, Some(&[1, 2]), INVALID_REPLICA_ASSIGNMENT),
+        ("topic", 0, None, NO_REASSIGNMENT_IN_PROGRESS),
+        ("topic", 1, Some(&[1]), UNKNOWN_TOPIC_OR_PARTITION),
+        ("none", 0, Some(&[1]), UNKNOWN_TOPIC_OR_PARTITION),
+    ] {
+        assert_eq!(reassign(topic, partition, replicas), expected, "{topic} {replicas:?}");
+    }
+}
+
+fn move_to(test: &BrokerTest, version: i16, path: &str) -> i16 {
+    let topic = AlterReplicaLogDirTopic::default().with_name(name("topic"));
+    let topic = topic.with_partitions(vec![0]);
+    let dir = AlterReplicaLogDir::default().with_path(text(path)).with_topics(vec![topic]);
+    let request = AlterReplicaLogDirsRequest::default().with_dirs(vec![dir]);
+    test.call(version, &request).results[0].partitions[0].error_code
+}
+
+#[test]
+fn a_partition_is_in_the_only_directory_already() {
+    let test = BrokerTest::new();
+    let described = test.call(4, &DescribeLogDirsRequest::default().with_topics(None));
+    let here = described.results[0].log_dir.to_string();
+    assert_eq!(move_to(&test, 2, &here), UNKNOWN_TOPIC_OR_PARTITION);
+    test.create_topic("topic", 1, &[]);
+    assert_eq!(move_to(&test, 2, &here), NONE);
+    assert_eq!(move_to(&test, 2, &format!("{here}/other")), LOG_DIR_NOT_FOUND);
+}
+
+fn alter_quota(test: &BrokerTest, version: i16, entity_type: &str, remove: bool) -> i16 {
+    let entity = EntityData::default().with_entity_type(text(entity_type));
+    let op = OpData::default().with_key(text("producer_byte_rate")).with_remove(remove);
+    let entry = EntryData::default().with_entity(vec![entity]).with_ops(vec![op]);
+    let request = AlterClientQuotasRequest::default().with_entries(vec![entry]);
+    let answer = test.call(version, &request).entries.remove(0);
+    assert_eq!(&*answer.entity[0].entity_type, entity_type);
+    answer.error_code
+}
+
+#[test]
+fn a_quota_can_be_removed_because_there_is_none_and_none_can_be_set() {
+    let test = BrokerTest::new();
+    for (entity_type, remove, expected) in [
+        ("user", true, NONE),
+        ("client-id", false, UNSUPPORTED_VERSION),
+        ("ip", false, UNSUPPORTED_VERSION),
+        ("nobody", true, INVALID_REQUEST),
+    ] {
+        assert_eq!(alter_quota(&test, 1, entity_type, remove), expected, "{entity_type}");
+    }
+    let component = |entity_type: &str, match_type, name: Option<&str>| {
+        ComponentData::default()
+            .with_entity_type(text(entity_type))
+            .with_match_type(match_type)
+            .with_match(name.map(text))
+    };
+    for (filter, expected) in [
+        (vec![component("user", 0, Some("a")), component("client-id", 1, None)], NONE),
+        (vec![component("user", 0, Some("a")), component("ip", 1, None)], INVALID_REQUEST),
+        (vec![component("client-id", 2, None)], NONE),
+        (vec![component("nobody", 2, None)], UNSUPPORTED_VERSION),
+        (vec![component("user", 2, None), component("user", 1, None)], INVALID_REQUEST),
+        (vec![component("user", 0, None)], INVALID_REQUEST),
+        (vec![component("user", 1, Some("a"))], INVALID_REQUEST),
+        (vec![component("user", 3, None)], INVALID_REQUEST),
+    ] {
+        let request = DescribeClientQuotasRequest::default().with_components(filter.clone());
+        assert_eq!(test.call(1, &request).error_code, expected, "{filter:?}");
+    }
+}
+
+#[test]
+fn no_user_has_credentials_and_none_gets_any() {
+    let test = BrokerTest::new();
+    let users = ["al", "bo", "al"].map(|user| UserName::default().with_name(text(user)));
+    let request = DescribeUserScramCredentialsRequest::default().with_users(Some(users.to_vec()));
+    let results = test.call(0, &request).results;
+    let results: Vec<_> = results.iter().map(|user| (&*user.user, user.error_code)).collect();
+    assert_eq!(results, [("al", DUPLICATE_RESOURCE), ("bo", RESOURCE_NOT_FOUND)]);
+    let request = AlterUserScramCredentialsRequest::default()
+        .with_deletions(vec![ScramCredentialDeletion::default().with_name(text("al"))])
+        .with_upsertions(vec![ScramCredentialUpsertion::default().with_name(text("bo"))]);
+    let results = test.call(0, &request).results;
+    let results: Vec<_> = results.iter().map(|user| (&*user.user, user.error_code)).collect();
+    assert_eq!(results, [("al", RESOURCE_NOT_FOUND), ("bo", UNSUPPORTED_VERSION)]);
+}
+
+#[test]
+fn the_only_broker_cannot_be_unregistered() {
+    let test = BrokerTest::new();
+    let request = UnregisterBrokerRequest::default().with_broker_id(BrokerId(1));
+    assert_eq!(test.call(0, &request).error_code, INVALID_REQUEST);
+    assert_eq!(test.metadata(12).brokers.len(), 1);
+}
+
+#[test]
+fn a_share_group_that_does_not_exist_has_no_offsets() {
+    let test = BrokerTest::new();
+    let id = test.create_topic("topic", 1, &[]);
+    let topic = |topic: &str| {
+        let topic = DescribeShareGroupOffsetsRequestTopic::default().with_topic_name(name(topic));
+        topic.with_partitions(vec![0])
+    };
+    let topics = Some(vec![topic("topic"), topic("none")]);
+    let group = DescribeShareGroupOffsetsRequestGroup::default().with_topics(topics);
+    let request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![group]);
+    let results = test.call(0, &request).groups.remove(0).topics;
+    let results: Vec<_> = results
+        .iter()
+        .map(|topic| (topic.topic_id.into_bytes(), topic.partitions[0].start_offset))
+        .collect();
+    assert_eq!(results, [(id.0, -1), ([0; 16], -1)]);
+}
+
+#[test]
+fn loggers_client_metrics_and_groups_have_no_settings_of_their_own() {
+    const BROKER_LOGGER: i8 = 8;
+    let test = BrokerTest::new();
+    for (kind, resource, expected) in [
+        (BROKER_LOGGER, "1", NONE),
+        (BROKER_LOGGER, "2", INVALID_REQUEST),
+        (16, "metrics", NONE),
+        (32, "group", NONE),
+    ] {
+        let resource = DescribeConfigsResource::default()
+            .with_resource_type(kind)
+            .with_resource_name(text(resource))
+            .with_configuration_keys(None);
+        let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+        let result = test.call(4, &request).results.remove(0);
+        assert_eq!((result.error_code, result.configs), (expected, vec![]), "{kind}");
+    }
+}

@@ -1,0 +1,415 @@
+//! Queries brokers for consumer groups: their members, committed offsets and lag.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Buf as _;
+use kafka_protocol::{
+    messages::{
+        BrokerId, ConsumerGroupDescribeRequest, ConsumerProtocolAssignment, DescribeGroupsRequest,
+        ListGroupsRequest, OffsetFetchRequest, OffsetFetchResponse,
+        consumer_group_describe_response, describe_groups_response::DescribedGroupMember,
+    },
+    protocol::Decodable as _,
+};
+use tidelog_client::{
+    Client, ClientError, Cluster, Retries, RetryPolicy, is_passing,
+    requests::{OFFSET_FETCH_VERSION, OffsetSpec, group_id},
+};
+use tidelog_types::ErrorCode;
+use tokio::task::JoinSet;
+
+use super::lag::{self, ReportedRange};
+use crate::{
+    failure::{Exit, Failure},
+    name_suggestions,
+    offsets::{self, Isolation, OffsetRange, Offsets, Partition},
+    output::count,
+};
+
+/// The DescribeGroups version used; every broker since Kafka 2.1 supports it.
+const DESCRIBE_GROUPS_VERSION: i16 = 1;
+/// The leader of each partition of this topic coordinates the groups stored in that partition.
+const OFFSETS_TOPIC: &str = "__consumer_offsets";
+/// The maximum number of groups whose offsets are fetched concurrently.
+const GROUPS_AT_ONCE: usize = 100;
+/// The newest version of the consumer protocol's assignment that this client can decode.
+const ASSIGNMENT_VERSION_MAX: i16 = 3;
+
+/// One group in a ListGroups response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ListedGroupInfo {
+    pub name: String,
+    /// The group's state. Empty if an older broker doesn't report it.
+    pub state: String,
+    /// The group type: `classic`, `consumer`, `share` or `streams`.
+    pub kind: String,
+    coordinator: BrokerId,
+}
+
+/// A described group, with its members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Group {
+    pub name: String,
+    pub state: String,
+    pub kind: &'static str,
+    pub members: Vec<Member>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Member {
+    pub id: String,
+    pub client_id: String,
+    pub host: String,
+    pub partitions: BTreeSet<Partition>,
+}
+
+impl Member {
+    /// Formats the member for display, as its client id and host.
+    pub fn show(&self) -> String {
+        format!("{} at {}", self.client_id, self.host)
+    }
+}
+
+/// The groups of all brokers that responded.
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    pub groups: Vec<ListedGroupInfo>,
+    /// The reasons why some groups may be missing.
+    pub gaps: Vec<String>,
+}
+
+/// Lists the groups of all reachable brokers.
+///
+/// # Errors
+/// Fails if no broker returns its groups.
+pub(crate) async fn list(cluster: &mut Cluster) -> Result<Listing, Failure> {
+    cluster.refresh(Some(&[OFFSETS_TOPIC.to_owned()])).await?;
+    let brokers: Vec<BrokerId> = cluster.metadata.brokers.iter().map(|b| b.node_id).collect();
+    let partitions = cluster.partitions(OFFSETS_TOPIC).into_iter();
+    let leaderless = partitions.filter(|p| cluster.leader(OFFSETS_TOPIC, *p).is_none()).count();
+    let (mut listing, mut failures) = (Listing::default(), Vec::new());
+    for coordinator in &brokers {
+        match list_on_broker(cluster, *coordinator).await {
+            Ok(mut groups) => listing.groups.append(&mut groups),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    if failures.len() == brokers.len() && !failures.is_empty() {
+        return Err(failures.remove(0));
+    }
+    listing.gaps.extend(failures.into_iter().filter_map(|failure| match failure {
+        Failure::Message { message, .. } => Some(message),
+        _ => None,
+    }));
+    if leaderless > 0 {
+        let partitions = count(leaderless as u64, "partition");
+        listing.gaps.push(format!("{partitions} of {OFFSETS_TOPIC} without a leader"));
+    }
+    listing.groups.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(listing)
+}
+
+async fn list_on_broker(
+    cluster: &mut Cluster,
+    coordinator: BrokerId,
+) -> Result<Vec<ListedGroupInfo>, Failure> {
+    let version = cluster.version::<ListGroupsRequest>(0..=5).unwrap_or(0);
+    let client = cluster.broker(coordinator).await?;
+    let deadline = cluster.retry.start();
+    let what = format!("broker {} lists no groups", coordinator.0);
+    let listed = loop {
+        let response = client.call(&ListGroupsRequest::default(), version).await;
+        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
+        match response.error_code {
+            0 => break response.groups,
+            code => backoff_or_fail(deadline, code, &what).await?,
+        }
+    };
+    let groups = listed.iter().map(|group| ListedGroupInfo {
+        name: group.group_id.to_string(),
+        state: group.group_state.to_string(),
+        kind: group.group_type.to_lowercase(),
+        coordinator,
+    });
+    Ok(groups.collect())
+}
+
+/// Describes a group of either the classic or the consumer protocol. Returns `None` if the group
+/// doesn't exist.
+pub(crate) async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option<Group>, Failure> {
+    let client = cluster.coordinator(name).await?;
+    let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
+    describe_at(&client, version, name, cluster.retry.start()).await
+}
+
+/// Describes a group at its coordinator. `version` is the ConsumerGroupDescribe version, if the
+/// coordinator supports that API.
+async fn describe_at(
+    client: &Client,
+    version: Option<i16>,
+    name: &str,
+    deadline: Retries,
+) -> Result<Option<Group>, Failure> {
+    let what = format!("group {name}");
+    if let Some(version) = version {
+        let request = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id(name)]);
+        let response = client.call(&request, version).await;
+        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
+        let described = response.groups.into_iter().next();
+        // On any error, the group is of another type or doesn't exist: fall back to DescribeGroups.
+        if let Some(described) = described.filter(|described| described.error_code == 0) {
+            return Ok(Some(Group {
+                name: name.to_owned(),
+                state: described.group_state.to_string(),
+                kind: "consumer",
+                members: described.members.iter().map(consumer_member).collect(),
+            }));
+        }
+    }
+    let request = DescribeGroupsRequest::default().with_groups(vec![group_id(name)]);
+    let described = loop {
+        let response = client.call(&request, DESCRIBE_GROUPS_VERSION).await;
+        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
+        let described = response.groups.into_iter().next();
+        let empty_response = || Failure::new(Exit::Failed, "DescribeGroups answers for no group");
+        let described = described.ok_or_else(empty_response)?;
+        match described.error_code {
+            0 => break described,
+            code if code == ErrorCode::GroupIdNotFound.code() => return Ok(None),
+            code => backoff_or_fail(deadline, code, &what).await?,
+        }
+    };
+    if described.group_state.as_str() == "Dead" {
+        return Ok(None);
+    }
+    Ok(Some(Group {
+        name: name.to_owned(),
+        state: described.group_state.to_string(),
+        kind: "classic",
+        members: described.members.iter().map(classic_member).collect(),
+    }))
+}
+
+/// Builds the "no such group" error, with suggestions of similar names.
+pub(super) async fn unknown_group(cluster: &mut Cluster, name: &str) -> Failure {
+    match list(cluster).await {
+        Ok(Listing { groups, .. }) => {
+            name_suggestions::unknown("group", name, groups.iter().map(|group| group.name.as_str()))
+        }
+        Err(failure) => failure,
+    }
+}
+
+fn consumer_member(member: &consumer_group_describe_response::Member) -> Member {
+    let topics = member.assignment.topic_partitions.iter();
+    let partitions = topics.flat_map(|topic| {
+        topic.partitions.iter().map(|partition| (topic.topic_name.to_string(), *partition))
+    });
+    Member {
+        id: member.member_id.to_string(),
+        client_id: member.client_id.to_string(),
+        host: host(&member.client_host),
+        partitions: partitions.collect(),
+    }
+}
+
+fn classic_member(member: &DescribedGroupMember) -> Member {
+    Member {
+        id: member.member_id.to_string(),
+        client_id: member.client_id.to_string(),
+        host: host(&member.client_host),
+        partitions: assigned(member).unwrap_or_default(),
+    }
+}
+
+/// Strips the slash that Java puts before an address without a host name.
+fn host(client_host: &str) -> String {
+    client_host.trim_start_matches('/').to_owned()
+}
+
+/// Decodes the partitions assigned to a classic member. Returns `None` for non-consumer groups,
+/// whose assignments have another format.
+fn assigned(member: &DescribedGroupMember) -> Option<BTreeSet<Partition>> {
+    let mut bytes = member.member_assignment.clone();
+    let version = bytes.try_get_i16().ok()?.min(ASSIGNMENT_VERSION_MAX);
+    let assignment = ConsumerProtocolAssignment::decode(&mut bytes, version).ok()?;
+    let topics = assignment.assigned_partitions.iter();
+    let partitions = topics.flat_map(|topic| {
+        topic.partitions.iter().map(|partition| (topic.topic.to_string(), *partition))
+    });
+    Some(partitions.collect())
+}
+
+/// Fetches a group's committed offsets.
+pub(crate) async fn committed(cluster: &mut Cluster, group: &str) -> Result<Offsets, Failure> {
+    let client = cluster.coordinator(group).await?;
+    let deadline = cluster.retry.start();
+    let what = format!("cannot read the offsets of group {group}");
+    loop {
+        let response = fetch_offsets(&client, group).await;
+        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
+        match response.error_code {
+            0 => return Ok(offsets_of(&response)),
+            code => backoff_or_fail(deadline, code, &what).await?,
+        }
+    }
+}
+
+/// Sleeps before the next attempt if `code` is retriable and time remains. Fails otherwise.
+async fn backoff_or_fail(retries: Retries, code: i16, what: &str) -> Result<(), Failure> {
+    let failure = Failure::from_code(code, what, None);
+    if is_passing(code) { retries.backoff(failure).await } else { Err(failure) }
+}
+
+async fn fetch_offsets(client: &Client, group: &str) -> Result<OffsetFetchResponse, ClientError> {
+    // `None` requests the offsets of all topics.
+    let request = OffsetFetchRequest::default().with_group_id(group_id(group)).with_topics(None);
+    client.call(&request, OFFSET_FETCH_VERSION).await
+}
+
+fn offsets_of(response: &OffsetFetchResponse) -> Offsets {
+    let partitions = response.topics.iter().flat_map(|topic| {
+        topic.partitions.iter().map(|partition| (topic.name.to_string(), partition))
+    });
+    let committed = partitions.filter(|(_, partition)| partition.committed_offset >= 0);
+    committed.map(|(topic, p)| ((topic, p.partition_index), p.committed_offset)).collect()
+}
+
+/// The partitions that a group consumes, with the committed offset of each.
+type GroupPositions = BTreeMap<Partition, Option<i64>>;
+
+/// Returns the lag of each group. Omits groups whose coordinator doesn't respond, and groups for
+/// which [`lag::of_group`] is unknown.
+pub(crate) async fn lags(
+    cluster: &mut Cluster,
+    groups: &[ListedGroupInfo],
+) -> Result<BTreeMap<String, i64>, Failure> {
+    let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
+    let mut positions: BTreeMap<String, GroupPositions> = BTreeMap::new();
+    for chunk in groups.chunks(GROUPS_AT_ONCE) {
+        let mut requests = JoinSet::new();
+        for group in chunk {
+            let Ok(client) = cluster.broker(group.coordinator).await else { continue };
+            let group = group.clone();
+            requests.spawn(async move {
+                let response = fetch_positions(&client, version, &group).await;
+                (group.name, response)
+            });
+        }
+        while let Some(joined) = requests.join_next().await {
+            if let (name, Some(response)) = joined.expect("a call does not panic") {
+                positions.insert(name, response);
+            }
+        }
+    }
+    let partitions: BTreeSet<Partition> =
+        positions.values().flat_map(|positions| positions.keys().cloned()).collect();
+    let ranges = offset_ranges(cluster, &partitions).await?;
+    let lag = |(name, positions): (String, GroupPositions)| {
+        let partitions =
+            positions.iter().map(|(partition, committed)| (*committed, ranges[partition]));
+        Some((name, lag::of_group(partitions)?))
+    };
+    Ok(positions.into_iter().filter_map(lag).collect())
+}
+
+/// Fetches a group's partitions and committed offsets. Returns `None` if the offset fetch fails.
+async fn fetch_positions(
+    client: &Client,
+    version: Option<i16>,
+    group: &ListedGroupInfo,
+) -> Option<GroupPositions> {
+    let response = fetch_offsets(client, &group.name).await.ok();
+    let committed = offsets_of(&response.filter(|response| response.error_code == 0)?);
+    let mut positions: GroupPositions =
+        committed.into_iter().map(|(key, offset)| (key, Some(offset))).collect();
+    if group.state != "Empty" {
+        // Groups of other types can't be described; only their committed offsets are used.
+        let once = RetryPolicy::NEVER.start();
+        let described = describe_at(client, version, &group.name, once).await.unwrap_or_default();
+        let members = described.into_iter().flat_map(|group| group.members);
+        for partition in members.flat_map(|member| member.partitions) {
+            positions.entry(partition).or_insert(None);
+        }
+    }
+    Some(positions)
+}
+
+/// Fetches the offset range of each partition in one attempt, without waiting for leaders.
+pub(super) async fn offset_ranges(
+    cluster: &mut Cluster,
+    partitions: &BTreeSet<Partition>,
+) -> Result<BTreeMap<Partition, ReportedRange>, Failure> {
+    let topics: BTreeSet<String> = partitions.iter().map(|(topic, _)| topic.clone()).collect();
+    cluster.refresh(Some(&topics.into_iter().collect::<Vec<_>>())).await?;
+    let exists = |(topic, partition): &&Partition| !cluster.is_deleted(topic, *partition);
+    let existing: Vec<Partition> = partitions.iter().filter(exists).cloned().collect();
+    let isolation = Isolation::ReadUncommitted;
+    let starts = offsets::list_once(cluster, &existing, OffsetSpec::Start, isolation).await.offsets;
+    let ends = offsets::list_once(cluster, &existing, OffsetSpec::End, isolation).await.offsets;
+    let mut ranges: BTreeMap<Partition, ReportedRange> =
+        partitions.iter().map(|partition| (partition.clone(), ReportedRange::Deleted)).collect();
+    for partition in existing {
+        let range = match (starts.get(&partition), ends.get(&partition)) {
+            (Some(&start), Some(&end)) => {
+                ReportedRange::Known(OffsetRange { start, end: start.max(end) })
+            }
+            _ => ReportedRange::Unknown,
+        };
+        ranges.insert(partition, range);
+    }
+    Ok(ranges)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use bytes::{BufMut as _, BytesMut};
+    use kafka_protocol::{
+        messages::{ApiKey, consumer_protocol_assignment::TopicPartition},
+        protocol::Encodable as _,
+    };
+    use tidelog_client::requests::{METADATA_VERSION, topic_name};
+
+    use super::*;
+    use crate::{
+        args::BrokerArgs,
+        scripted_broker::{ScriptedBroker, bind, encoded, metadata},
+    };
+
+    #[tokio::test]
+    async fn a_leaderless_partition_is_not_reported_as_deleted() {
+        let (listener, port) = bind().await;
+        let metadata_bytes = encoded(&metadata(&[port], &[-1]), METADATA_VERSION);
+        let script = move |key| (key == ApiKey::Metadata).then(|| metadata_bytes.clone()).flatten();
+        let _broker = ScriptedBroker::start(listener, Arc::new(script));
+        let brokers = BrokerArgs {
+            bootstrap_servers: vec![format!("127.0.0.1:{port}")],
+            timeout: Duration::from_secs(5),
+        };
+        let mut cluster = crate::cluster::connect(&brokers).await.expect("a broker");
+        let [existing, gone] = [("t".to_owned(), 0), ("gone".to_owned(), 0)];
+        let requested = BTreeSet::from([existing.clone(), gone.clone()]);
+        let expected = [(existing, ReportedRange::Unknown), (gone, ReportedRange::Deleted)].into();
+        assert_eq!(offset_ranges(&mut cluster, &requested).await.expect("an answer"), expected);
+    }
+
+    #[test]
+    fn a_classic_members_assignment_is_decoded_in_every_version() {
+        let topic =
+            TopicPartition::default().with_topic(topic_name("t")).with_partitions(vec![0, 2]);
+        let assignment =
+            ConsumerProtocolAssignment::default().with_assigned_partitions(vec![topic]);
+        for version in [0, 1, 3, 9] {
+            let mut bytes = BytesMut::new();
+            bytes.put_i16(version);
+            let known = version.min(ASSIGNMENT_VERSION_MAX);
+            assignment.encode(&mut bytes, known).expect("a lawful assignment");
+            let member = DescribedGroupMember::default().with_member_assignment(bytes.freeze());
+            let expected = [("t".to_owned(), 0), ("t".to_owned(), 2)].into();
+            assert_eq!(assigned(&member), Some(expected), "version {version}");
+        }
+        assert_eq!(assigned(&DescribedGroupMember::default()), None, "nothing is assigned yet");
+    }
+}

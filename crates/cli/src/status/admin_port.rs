@@ -1,0 +1,207 @@
+//! Reads from a node's admin port what Kafka's protocol lacks: readiness, disk space, corruption.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kafka_protocol::messages::DescribeConfigsRequest;
+use tidelog_client::{
+    Cluster,
+    requests::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
+};
+
+use super::brokers;
+use crate::failure::Failure;
+
+/// The timeout for each admin page. It is short because a status check must be quick.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The free fraction of the disk below which it counts as almost full, as in
+/// `operations/alerts.yml`.
+const FREE_FRACTION_MIN: f64 = 0.05;
+/// Metrics that count corruption, each with its description. `/readyz` reports corrupt partitions
+/// separately.
+const CORRUPTION_METRICS: [(&str, &str); 2] = [
+    ("tidelog_log_cleaner_uncleanable_partitions", "damaged partitions that are not compacted"),
+    ("tidelog_group_coordinator_unreadable_records_total", "unreadable records of groups"),
+];
+
+/// The data read from a node's `/readyz` and `/metrics` pages.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct AdminPages {
+    pub address: String,
+    pub free_bytes: Option<u64>,
+    pub total_bytes: Option<u64>,
+    /// The number of open connections, and the connection limit.
+    pub connections: (u64, u64),
+    pub problems: Vec<String>,
+}
+
+impl AdminPages {
+    /// Returns a message if the connection limit has been reached.
+    pub fn connection_limit_problem(&self) -> Option<String> {
+        let (open, limit) = self.connections;
+        // Local connections may exceed the limit.
+        (open >= limit).then(|| format!("{limit} of {limit} connections are in use"))
+    }
+}
+
+/// Finds the admin address of the bootstrap broker. Returns `None` if the broker is not Tidelog,
+/// runs on another machine, or has no admin port.
+pub(super) async fn find(cluster: &Cluster) -> Result<Option<String>, Failure> {
+    let serves = cluster.version::<DescribeConfigsRequest>(DESCRIBE_CONFIGS_VERSION..=1).is_some();
+    if !cluster.bootstrap.is_local() || !serves {
+        return Ok(None);
+    }
+    // A broker describes only its own configs, and its id is unknown here, so request every id.
+    let resources =
+        |id: i32| config_resource(BROKER_RESOURCE, &id.to_string(), Some(&["admin.listener"]));
+    let resources = brokers::registered(cluster).await.into_keys().map(resources).collect();
+    let request = DescribeConfigsRequest::default().with_resources(resources);
+    let response = cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?;
+    let mut configs = response.results.iter().flat_map(|broker| &broker.configs);
+    let listener = configs.find(|config| config.name.as_str() == "admin.listener");
+    Ok(listener.and_then(|listener| loopback_address(listener.value.as_deref()?)))
+}
+
+/// Returns the loopback address with a listener's port.
+fn loopback_address(listener: &str) -> Option<String> {
+    let (_, port) = listener.rsplit_once(':')?;
+    let port = port.parse::<u16>().ok().filter(|port| *port != 0)?;
+    Some(format!("127.0.0.1:{port}"))
+}
+
+/// Fetches and parses `/readyz` and `/metrics`.
+///
+/// # Errors
+/// Returns a message if the address doesn't respond or is not a Tidelog admin port.
+pub(super) fn query(address: &str) -> Result<AdminPages, String> {
+    let config = ureq::Agent::config_builder().timeout_global(Some(PAGE_TIMEOUT));
+    let agent: ureq::Agent = config.http_status_as_error(false).build().into();
+    let get = |page: &str| {
+        let response = agent.get(format!("http://{address}{page}")).call();
+        let read = response.and_then(|mut response| {
+            let text = response.body_mut().read_to_string()?;
+            Ok((response.status().is_success(), text))
+        });
+        read.map_err(|error| format!("the admin port at {address} does not answer: {error}"))
+    };
+    let ((is_ready, ready), (_, metrics)) = (get("/readyz")?, get("/metrics")?);
+    let metrics = read_metrics(&metrics);
+    if !metrics.keys().any(|name| name.starts_with("tidelog_")) {
+        return Err(format!("{address} is no admin port of Tidelog"));
+    }
+    Ok(AdminPages {
+        address: address.to_owned(),
+        free_bytes: metrics.get("tidelog_storage_free_bytes").map(|bytes| *bytes as u64),
+        total_bytes: metrics.get("tidelog_storage_total_bytes").map(|bytes| *bytes as u64),
+        connections: connections(&metrics),
+        problems: readiness(is_ready, &ready).into_iter().chain(problems(&metrics)).collect(),
+    })
+}
+
+/// Extracts the problems from `/readyz`. On a ready node, the first line says "ready" and the
+/// others list partitions that reject requests.
+fn readiness(is_ready: bool, page: &str) -> Vec<String> {
+    let lines = page.lines().map(str::to_owned);
+    match is_ready {
+        true => lines.skip(1).collect(),
+        false => lines.map(|line| format!("the node is not ready: {line}")).collect(),
+    }
+}
+
+/// Returns the open connections of all listeners, and the connection limit.
+fn connections(metrics: &BTreeMap<&str, f64>) -> (u64, u64) {
+    let of_listeners = metrics.iter().filter(|(name, _)| name.starts_with("tidelog_connections{"));
+    let open: f64 = of_listeners.map(|(_, open)| open).sum();
+    let limit = metrics.get("tidelog_connections_limit").map_or(u64::MAX, |limit| *limit as u64);
+    (open as u64, limit)
+}
+
+/// Parses a Prometheus text page into values, keyed by metric name with labels.
+fn read_metrics(page: &str) -> BTreeMap<&str, f64> {
+    let samples = page.lines().filter(|line| !line.starts_with('#'));
+    let samples = samples.filter_map(|line| line.rsplit_once(' '));
+    samples.filter_map(|(name, value)| Some((name, value.parse().ok()?))).collect()
+}
+
+fn problems(metrics: &BTreeMap<&str, f64>) -> Vec<String> {
+    let value = |name| metrics.get(name).copied().unwrap_or_default();
+    let (free, total) = (value("tidelog_storage_free_bytes"), value("tidelog_storage_total_bytes"));
+    let mut problems = Vec::new();
+    if free < total * FREE_FRACTION_MIN {
+        let percent = 100.0 * free / total;
+        problems.push(format!("the disk is almost full: {percent:.1} % are free"));
+    }
+    let damage = CORRUPTION_METRICS.iter().filter(|(name, _)| value(name) > 0.0);
+    problems.extend(damage.map(|(name, what)| {
+        format!(
+            "{} {what}; the node's log says where, and `tidelog wal verify` checks all",
+            value(name)
+        )
+    }));
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metrics_reveal_corruption_and_an_almost_full_disk() {
+        let page = |free: u64, damaged: u64| {
+            format!(
+                "# HELP tidelog_storage_free_bytes Bytes.\ntidelog_storage_free_bytes {free}\n\
+                 tidelog_storage_total_bytes 1000\ntidelog_connections{{listener=\"a b\"}} 3\n\
+                 tidelog_log_cleaner_uncleanable_partitions {damaged}\n"
+            )
+        };
+        assert_eq!(problems(&read_metrics(&page(50, 0))), Vec::<String>::new());
+        let full = problems(&read_metrics(&page(49, 0)));
+        assert_eq!(full, ["the disk is almost full: 4.9 % are free"]);
+        let damaged = problems(&read_metrics(&page(500, 2)));
+        let text = "2 damaged partitions that are not compacted; ";
+        assert!(damaged.len() == 1 && damaged[0].starts_with(text), "{damaged:?}");
+    }
+
+    #[test]
+    fn the_connection_limit_applies_to_all_listeners_together() {
+        for (inside, outside, limit, expected) in [
+            (3, 72, "76", None),
+            (4, 72, "76", Some("76 of 76 connections are in use")),
+            (9, 72, "76", Some("76 of 76 connections are in use")),
+            (9, 72, "9223372036854775807", None),
+        ] {
+            let page = format!(
+                "tidelog_connections{{listener=\"IN SIDE\"}} {inside}\n\
+                 tidelog_connections{{listener=\"OUTSIDE\"}} {outside}\n\
+                 tidelog_connections_limit {limit}\n"
+            );
+            let pages = AdminPages {
+                address: String::new(),
+                free_bytes: None,
+                total_bytes: None,
+                connections: connections(&read_metrics(&page)),
+                problems: Vec::new(),
+            };
+            assert_eq!(pages.connection_limit_problem().as_deref(), expected, "{page}");
+        }
+    }
+
+    #[test]
+    fn a_ready_node_may_still_have_partitions_that_reject_requests() {
+        assert_eq!(readiness(true, "ready\n"), Vec::<String>::new());
+        assert_eq!(readiness(true, "ready\n1 of 2 partitions ...\n"), ["1 of 2 partitions ..."]);
+        assert_eq!(readiness(false, "disk full\n"), ["the node is not ready: disk full"]);
+    }
+
+    #[test]
+    fn a_discovered_admin_port_is_only_queried_on_loopback() {
+        for (listener, expected) in [
+            ("127.0.0.1:9644", Some("127.0.0.1:9644")),
+            ("0.0.0.0:7000", Some("127.0.0.1:7000")),
+            ("[::]:7000", Some("127.0.0.1:7000")),
+            ("127.0.0.1:0", None),
+            ("", None),
+        ] {
+            assert_eq!(loopback_address(listener).as_deref(), expected, "{listener}");
+        }
+    }
+}

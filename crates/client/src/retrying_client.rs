@@ -1,0 +1,155 @@
+//! A cluster client that retries admin and lookup requests until a timeout, because brokers may be
+//! down.
+
+use std::{cell::Cell, net::SocketAddr, rc::Rc};
+
+use kafka_protocol::messages::ApiKey;
+use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
+
+use crate::{
+    Client, ClientConfig, RetryPolicy,
+    lookup::{AttemptError, check_code, find_leader, list_offsets, resolve},
+    requests::{
+        self, CREATE_TOPICS_VERSION, CoordinatorType, DELETE_TOPICS_VERSION,
+        FIND_COORDINATOR_VERSION, INIT_PRODUCER_ID_VERSION, NewTopic, OffsetSpec,
+        ProducerIdAndEpoch,
+    },
+};
+
+/// A cluster client that retries each request across the bootstrap servers.
+#[derive(Debug, Clone)]
+pub struct RetryingClient {
+    /// The bootstrap servers, each as `host:port`.
+    bootstrap_servers: Vec<String>,
+    /// The index of the server that last responded, which is tried first. Other servers may accept
+    /// connections and never respond.
+    preferred: Rc<Cell<usize>>,
+    /// For every connection.
+    pub config: ClientConfig,
+    retry: RetryPolicy,
+}
+
+/// An operation of [`RetryingClient`] that failed for good, with the error of its last attempt.
+#[derive(Debug, thiserror::Error)]
+#[error("{context}")]
+pub struct OperationError {
+    context: String,
+    source: AttemptError,
+}
+
+type Result<T, E = OperationError> = std::result::Result<T, E>;
+
+impl RetryingClient {
+    /// Does not connect: every attempt opens its own connection. Panics without a server.
+    pub fn new(
+        bootstrap_servers: Vec<String>,
+        config: ClientConfig,
+        retry: RetryPolicy,
+    ) -> RetryingClient {
+        assert!(!bootstrap_servers.is_empty(), "a broker is named");
+        RetryingClient { bootstrap_servers, preferred: Rc::default(), config, retry }
+    }
+
+    /// Creates a topic. Succeeds if it exists.
+    pub async fn create_topic(&self, topic: NewTopic<'_>) -> Result<()> {
+        let request = requests::create_topic(&topic, self.config.timeout_ms());
+        let what = format!("cannot create topic {}", topic.name);
+        self.with_retries(&what, async |client| {
+            let response = client.call(&request, CREATE_TOPICS_VERSION).await?;
+            let code = response.topics.first().map_or(-1, |topic| topic.error_code);
+            // An earlier attempt may have created the topic; no other client uses this name.
+            if code == ErrorCode::TopicAlreadyExists.code() { Ok(()) } else { check_code(code) }
+        })
+        .await
+    }
+
+    /// Deletes a topic. Succeeds if it does not exist.
+    pub async fn delete_topic(&self, name: &str) -> Result<()> {
+        let request = requests::delete_topic(name, self.config.timeout_ms());
+        self.with_retries(&format!("cannot delete topic {name}"), async |client| {
+            let response = client.call(&request, DELETE_TOPICS_VERSION).await?;
+            let code = response.responses.first().map_or(-1, |topic| topic.error_code);
+            let gone = code == ErrorCode::UnknownTopicOrPartition.code();
+            if gone { Ok(()) } else { check_code(code) }
+        })
+        .await
+    }
+
+    /// Allocates a new producer id with InitProducerId.
+    pub async fn new_identity(&self) -> Result<ProducerIdAndEpoch> {
+        let request = requests::init_producer_id(None, self.config.timeout_ms());
+        self.with_retries("no producer id is given", async |client| {
+            let response = client.call(&request, INIT_PRODUCER_ID_VERSION).await?;
+            check_code(response.error_code)?;
+            let producer_id = ProducerId(response.producer_id.0);
+            Ok(ProducerIdAndEpoch { producer_id, epoch: ProducerEpoch(response.producer_epoch) })
+        })
+        .await
+    }
+
+    /// Returns the address of a partition's leader.
+    pub async fn leader(&self, topic: &str, partition: i32) -> Result<SocketAddr> {
+        let what = format!("partition {partition} of {topic} has no leader");
+        self.with_retries(&what, async |client| {
+            Ok(find_leader(client, topic, partition).await?.address)
+        })
+        .await
+    }
+
+    /// Returns a partition's start or end offset.
+    pub async fn offset(&self, topic: &str, partition: i32, place: OffsetSpec) -> Result<i64> {
+        self.with_retries("ListOffsets is not answered", async |client| {
+            let leader = find_leader(client, topic, partition).await?;
+            let offset =
+                list_offsets(&[leader], topic, place, &self.config).await?.remove(&partition);
+            offset.ok_or(AttemptError::Incomplete("ListOffsets answers for no partition"))
+        })
+        .await
+    }
+
+    /// Whether a broker serves all these pairs of API key and version.
+    pub async fn serves(&self, needed: &[(ApiKey, i16)]) -> Result<bool> {
+        self.with_retries("ApiVersions is not answered", async |client| {
+            let served = client.served_versions().await?;
+            let serves =
+                |&(api, version): &_| served.newest(api as i16, version..=version).is_some();
+            Ok(needed.iter().all(serves))
+        })
+        .await
+    }
+
+    /// Returns the address of the coordinator of a group or a transactional id.
+    pub async fn coordinator(&self, kind: CoordinatorType, name: &str) -> Result<SocketAddr> {
+        let request = requests::find_coordinator(kind, name);
+        self.with_retries(&format!("{name} has no coordinator"), async |client| {
+            let found = client.call(&request, FIND_COORDINATOR_VERSION).await?;
+            check_code(found.error_code)?;
+            resolve(&format!("{}:{}", found.host, found.port))
+        })
+        .await
+    }
+
+    /// Runs `attempt` against the bootstrap servers in turn, until it succeeds, fails fatally, or
+    /// the retry timeout expires.
+    pub async fn with_retries<T>(
+        &self,
+        what: &str,
+        attempt: impl AsyncFn(&Client) -> Result<T, AttemptError>,
+    ) -> Result<T> {
+        let servers = &self.bootstrap_servers;
+        let mut next = self.preferred.get();
+        let try_next_server = async || {
+            let number = next;
+            next = (next + 1) % servers.len();
+            let client = Client::connect(resolve(&servers[number])?, self.config.clone()).await?;
+            attempt(&client).await.inspect(|_| self.preferred.set(number))
+        };
+        self.retry.run(AttemptError::is_retriable, try_next_server).await.map_err(|source| {
+            let context = match source.is_retriable() {
+                true => format!("{what}, {:?} long", self.retry.timeout),
+                false => what.to_owned(),
+            };
+            OperationError { context, source }
+        })
+    }
+}

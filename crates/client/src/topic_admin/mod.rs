@@ -1,0 +1,374 @@
+//! Caches a cluster's metadata and one connection to each broker, for a single owner.
+
+mod broker_check;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use kafka_protocol::{
+    messages::{BrokerId, MetadataResponse, metadata_response::MetadataResponseTopic},
+    protocol::Request,
+};
+
+use crate::{
+    Client, ClientConfig, ClientError, ConnectError, RetryPolicy, ServedVersions,
+    connect::{connect, handshake_any},
+    is_passing,
+    requests::{
+        CoordinatorType, FIND_COORDINATOR_VERSION, METADATA_VERSION, find_coordinator, metadata_of,
+        server_of,
+    },
+};
+
+const UNKNOWN_TOPIC: i16 = 3;
+/// How long a leader may be unreachable before that is reported. If the leader has just died, the
+/// cluster elects another within this time.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why an operation of [`Cluster`] failed. The caller words the message.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
+pub enum ClusterError {
+    /// No bootstrap server responds. Holds at least one error.
+    Bootstrap(Vec<ConnectError>),
+    /// A request to the bootstrap broker `server` failed.
+    BootstrapRequest { server: String, source: ClientError },
+    /// A request to `server` failed.
+    Request { server: String, source: ClientError },
+    /// The metadata from `bootstrap` puts broker `id` at `server`, where connecting fails.
+    Unreachable {
+        id: BrokerId,
+        server: String,
+        bootstrap: String,
+        is_only_broker: bool,
+        source: ConnectError,
+    },
+    /// A broker is not in the metadata or has failed [`Cluster::check`], for this reason.
+    Unavailable(String),
+    /// There is no topic `name`. `existing` lists the topics that are not internal.
+    UnknownTopic { name: String, existing: Vec<String> },
+    /// None of these partitions has a leader.
+    NoLeader { topic: String, partitions: Vec<i32> },
+    /// The broker responded with an error code and perhaps a message. `context` names the lookup.
+    Code { code: i16, context: String, message: Option<String> },
+}
+
+type Result<T> = std::result::Result<T, ClusterError>;
+
+impl ClusterError {
+    fn is_retriable(&self) -> bool {
+        matches!(self, ClusterError::Code { code, .. } if is_passing(*code))
+    }
+}
+
+/// A client's view of a cluster: its metadata and the connections to its brokers.
+#[derive(Debug)]
+pub struct Cluster {
+    /// For every connection.
+    pub config: ClientConfig,
+    /// For lookups, and for the caller's own requests.
+    pub retry: RetryPolicy,
+    /// The bootstrap servers from the command line.
+    servers: Vec<String>,
+    /// The address of the bootstrap server that responded first.
+    pub server: String,
+    /// The connection to `server`.
+    pub bootstrap: Client,
+    versions: ServedVersions,
+    /// The most recent Metadata response.
+    pub metadata: MetadataResponse,
+    clients: BTreeMap<i32, Client>,
+    /// Brokers that [`Cluster::check`] found unusable, with the reason.
+    unusable: BTreeMap<i32, String>,
+}
+
+impl Cluster {
+    /// Connects to the first bootstrap server that responds in Kafka's protocol.
+    pub async fn connect(
+        servers: Vec<String>,
+        config: ClientConfig,
+        retry: RetryPolicy,
+    ) -> Result<Cluster> {
+        let (server, bootstrap, versions) =
+            handshake_any(&servers, &config).await.map_err(ClusterError::Bootstrap)?;
+        Ok(Cluster {
+            config,
+            retry,
+            servers,
+            server,
+            bootstrap,
+            versions,
+            metadata: MetadataResponse::default(),
+            clients: BTreeMap::new(),
+            unusable: BTreeMap::new(),
+        })
+    }
+
+    /// Sends a request to the bootstrap broker.
+    pub async fn send<R: Request>(&self, request: &R, version: i16) -> Result<R::Response> {
+        let failed =
+            |source| ClusterError::BootstrapRequest { server: self.server.clone(), source };
+        self.bootstrap.call(request, version).await.map_err(failed)
+    }
+
+    /// Refreshes the metadata of the given topics, or of all topics for `None`.
+    pub async fn refresh(&mut self, topics: Option<&[String]>) -> Result<()> {
+        let is_brokers_only = topics.is_some_and(<[String]>::is_empty);
+        let request = metadata_of(topics);
+        let mut metadata = match self.bootstrap.call(&request, METADATA_VERSION).await {
+            Ok(metadata) => metadata,
+            Err(ClientError::Disconnected(_)) => {
+                // The broker may have closed an idle connection, or restarted.
+                self.reconnect().await?;
+                self.send(&request, METADATA_VERSION).await?
+            }
+            Err(source) => {
+                return Err(ClusterError::Request { server: self.server.clone(), source });
+            }
+        };
+        if is_brokers_only {
+            metadata.topics = std::mem::take(&mut self.metadata.topics);
+        }
+        self.metadata = metadata;
+        Ok(())
+    }
+
+    /// Reconnects to the bootstrap broker, or to any other known broker.
+    async fn reconnect(&mut self) -> Result<()> {
+        let advertised = self.metadata.brokers.iter();
+        let advertised = advertised.filter_map(|broker| server_of(&self.metadata, broker.node_id));
+        let mut servers = vec![self.server.clone()];
+        for server in self.servers.iter().cloned().chain(advertised) {
+            if !servers.contains(&server) {
+                servers.push(server);
+            }
+        }
+        let connected = handshake_any(&servers, &self.config).await;
+        (self.server, self.bootstrap, self.versions) =
+            connected.map_err(|mut failures| ClusterError::Bootstrap(vec![failures.remove(0)]))?;
+        Ok(())
+    }
+
+    /// Returns the cached metadata of a topic.
+    pub fn topic(&self, name: &str) -> Option<&MetadataResponseTopic> {
+        let is_named = |topic: &&MetadataResponseTopic| {
+            topic.name.as_ref().is_some_and(|found| found.as_str() == name)
+        };
+        self.metadata.topics.iter().find(is_named)
+    }
+
+    /// Refreshes the metadata until it has all of these topics. Their partitions may lack leaders:
+    /// each command waits only for the partitions that it uses.
+    pub async fn find_topics(&mut self, topics: &[String]) -> Result<()> {
+        let retry = self.retry;
+        let attempt = async || {
+            self.refresh(Some(topics)).await?;
+            let mut outcome = Ok(());
+            for name in topics {
+                match self.topic(name).map_or(UNKNOWN_TOPIC, |topic| topic.error_code) {
+                    0 => {}
+                    UNKNOWN_TOPIC => return Err(self.unknown_topic(name).await),
+                    code => {
+                        let context = format!("topic {name}");
+                        outcome = Err(ClusterError::Code { code, context, message: None });
+                        if !is_passing(code) {
+                            break;
+                        }
+                    }
+                }
+            }
+            outcome
+        };
+        retry.run(ClusterError::is_retriable, attempt).await
+    }
+
+    /// Waits until every partition of a topic that this command created has a leader.
+    pub async fn wait_for_new_topic(&mut self, name: &str) -> Result<()> {
+        let codes = |topic: &MetadataResponseTopic| {
+            let partitions = topic.partitions.iter().map(|partition| partition.error_code);
+            [topic.error_code].into_iter().chain(partitions).find(|code| *code != 0)
+        };
+        self.wait_for_topic(name, codes).await
+    }
+
+    /// Waits for a topic that another client created, perhaps just now. Its partitions may lack
+    /// leaders.
+    pub async fn wait_for_existing_topic(&mut self, name: &str) -> Result<()> {
+        let code = |topic: &MetadataResponseTopic| Some(topic.error_code).filter(|code| *code != 0);
+        self.wait_for_topic(name, code).await
+    }
+
+    /// Polls the metadata until `error_of` finds no error. Brokers learn of a new topic slightly
+    /// after the create request returns.
+    async fn wait_for_topic(
+        &mut self,
+        name: &str,
+        error_of: impl Fn(&MetadataResponseTopic) -> Option<i16>,
+    ) -> Result<()> {
+        let (retry, topics) = (self.retry, [name.to_owned()]);
+        let attempt = async || {
+            self.refresh(Some(&topics)).await?;
+            let Some(code) = self.topic(name).map_or(Some(UNKNOWN_TOPIC), &error_of) else {
+                return Ok(());
+            };
+            let context = format!("topic {name} exists, but is not ready yet");
+            Err(ClusterError::Code { code, context, message: None })
+        };
+        retry.run(ClusterError::is_retriable, attempt).await
+    }
+
+    /// Builds the "no such topic" error, with suggestions of similar names.
+    async fn unknown_topic(&mut self, name: &str) -> ClusterError {
+        if let Err(failure) = self.refresh(None).await {
+            return failure;
+        }
+        let topics = self.metadata.topics.iter().filter(|topic| !topic.is_internal);
+        let existing = topics.filter_map(|topic| Some(topic.name.as_ref()?.to_string())).collect();
+        ClusterError::UnknownTopic { name: name.to_owned(), existing }
+    }
+
+    /// Returns the partitions of a topic from the cached metadata.
+    pub fn partitions(&self, topic: &str) -> BTreeSet<i32> {
+        let partitions = self.topic(topic).into_iter().flat_map(|topic| &topic.partitions);
+        partitions.map(|partition| partition.partition_index).collect()
+    }
+
+    /// Returns whether a partition was deleted. If the topic's lookup failed with another error,
+    /// the partition may still exist.
+    pub fn is_deleted(&self, topic: &str, partition: i32) -> bool {
+        let Some(topic) = self.topic(topic) else { return true };
+        match topic.error_code {
+            0 => !topic.partitions.iter().any(|found| found.partition_index == partition),
+            code => code == UNKNOWN_TOPIC,
+        }
+    }
+
+    /// A partition's leader, if the metadata lists that broker.
+    pub fn leader(&self, topic: &str, partition: i32) -> Option<BrokerId> {
+        let mut partitions = self.topic(topic)?.partitions.iter();
+        let found = partitions.find(|found| found.partition_index == partition)?;
+        self.metadata.brokers.iter().find(|b| b.node_id == found.leader_id).map(|b| b.node_id)
+    }
+
+    /// Returns the given partitions whose leaders are reachable; at least one. Waits while no
+    /// partition has a leader, and waits briefly for unreachable leaders to be replaced.
+    ///
+    /// # Errors
+    /// Fails if no leader is reachable in time. Fails at once if the only broker is unreachable.
+    pub async fn reachable(&mut self, topic: &str, partitions: &[i32]) -> Result<Vec<i32>> {
+        let (retries, topics) = (self.retry.start(), [topic.to_owned()]);
+        loop {
+            let (failure, retries) = match self.reachable_now(topic, partitions).await {
+                (reachable, _) if !reachable.is_empty() => return Ok(reachable),
+                (_, Some(unreachable)) => (unreachable, retries.within(self.failover_timeout())),
+                (_, None) => {
+                    let (topic, partitions) = (topic.to_owned(), partitions.to_vec());
+                    (ClusterError::NoLeader { topic, partitions }, retries)
+                }
+            };
+            retries.backoff(failure).await?;
+            self.refresh(Some(&topics)).await?;
+        }
+    }
+
+    /// Like [`Cluster::reachable`], but doesn't wait. Also returns the error of an unreachable
+    /// leader, if any.
+    pub async fn reachable_now(
+        &mut self,
+        topic: &str,
+        partitions: &[i32],
+    ) -> (Vec<i32>, Option<ClusterError>) {
+        self.clients.retain(|_, client| !client.is_closed());
+        let mut by_leader: BTreeMap<BrokerId, Vec<i32>> = BTreeMap::new();
+        for partition in partitions {
+            if let Some(leader) = self.leader(topic, *partition) {
+                by_leader.entry(leader).or_default().push(*partition);
+            }
+        }
+        let (mut reachable, mut unreachable) = (Vec::new(), None);
+        for (leader, mut led) in by_leader {
+            match self.broker(leader).await {
+                Ok(_) => reachable.append(&mut led),
+                Err(failure) => unreachable = Some(failure),
+            }
+        }
+        reachable.sort_unstable();
+        (reachable, unreachable)
+    }
+
+    /// Returns how long to wait for an unreachable leader to be replaced.
+    pub fn failover_timeout(&self) -> Duration {
+        let has_others = self.metadata.brokers.len() > 1;
+        if has_others { FAILOVER_TIMEOUT } else { Duration::ZERO }
+    }
+
+    /// Returns whether a broker has closed its connection and has not been reconnected yet.
+    pub fn has_closed_connection(&self) -> bool {
+        self.clients.values().any(Client::is_closed)
+    }
+
+    /// Returns a connection for admin requests. In a cluster without ZooKeeper, any broker accepts
+    /// them.
+    pub async fn controller(&mut self) -> Result<Client> {
+        self.refresh(Some(&[])).await?;
+        self.broker(self.metadata.controller_id).await
+    }
+
+    /// Returns a connection to a group's coordinator.
+    pub async fn coordinator(&mut self, group: &str) -> Result<Client> {
+        let (retry, request) = (self.retry, find_coordinator(CoordinatorType::Group, group));
+        let attempt = async || {
+            self.refresh(Some(&[])).await?;
+            let response = self.send(&request, FIND_COORDINATOR_VERSION).await?;
+            if response.error_code == 0 {
+                return self.broker(response.node_id).await;
+            }
+            let context = format!("group {group} has no coordinator");
+            let message = response.error_message.map(|message| message.to_string());
+            Err(ClusterError::Code { code: response.error_code, context, message })
+        };
+        retry.run(ClusterError::is_retriable, attempt).await
+    }
+
+    /// Returns a connection to a broker at its advertised address.
+    pub async fn broker(&mut self, id: BrokerId) -> Result<Client> {
+        if let Some(why) = self.unusable.get(&id.0) {
+            return Err(ClusterError::Unavailable(why.clone()));
+        }
+        if let Some(client) = self.clients.get(&id.0).filter(|client| !client.is_closed()) {
+            return Ok(client.clone());
+        }
+        let server = server_of(&self.metadata, id).ok_or_else(|| {
+            ClusterError::Unavailable(format!("broker {} is not available", id.0))
+        })?;
+        let client = if server == self.server && !self.bootstrap.is_closed() {
+            self.bootstrap.clone()
+        } else {
+            connect(&server, &self.config).await.map_err(|source| {
+                let (bootstrap, is_only_broker) =
+                    (self.server.clone(), self.metadata.brokers.len() == 1);
+                ClusterError::Unreachable { id, server, bootstrap, is_only_broker, source }
+            })?
+        };
+        self.clients.insert(id.0, client.clone());
+        Ok(client)
+    }
+
+    /// Builds the error for a request to a broker that got no response.
+    pub fn request_failure(&self, id: BrokerId, error: &ClientError) -> ClusterError {
+        let server = server_of(&self.metadata, id).unwrap_or_else(|| format!("broker {}", id.0));
+        ClusterError::Request { server, source: error.clone() }
+    }
+
+    /// Drops the cached connection to a broker.
+    pub fn disconnect(&mut self, id: BrokerId) {
+        self.clients.remove(&id.0);
+    }
+
+    /// Returns the newest version of an API that both sides support, or `None` if there is none.
+    pub fn version<R: Request>(&self, supported: std::ops::RangeInclusive<i16>) -> Option<i16> {
+        self.versions.newest(R::KEY, supported)
+    }
+}

@@ -1,0 +1,24 @@
+//! Estimates of the memory that groups use, accurate enough to enforce a limit.
+//!
+//! Most of it is client-supplied: names, member metadata and offset metadata. The constants cover
+//! the fixed overhead, and a test compares them with the process's resident memory.
+
+/// The fixed overhead of a group in bytes, excluding its id, members and offsets.
+pub(crate) const GROUP_BYTES: usize = 1_024;
+/// The fixed overhead of a member in bytes, excluding client-supplied data.
+pub(crate) const MEMBER_BYTES: usize = 1_024;
+/// The fixed overhead of a pending member id in bytes, excluding the id itself.
+pub(crate) const PENDING_MEMBER_BYTES: usize = 256;
+/// The fixed overhead in bytes of each topic that a group has offsets for, excluding its name.
+pub(crate) const TOPIC_BYTES: usize = 512;
+/// The fixed overhead of a committed offset in bytes, excluding its metadata.
+pub(crate) const OFFSET_BYTES: usize = 160;
+
+/// The memory that a request adds to a shard.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct MemoryGrowth {
+    /// An upper bound on the added bytes.
+    pub bytes: usize,
+    /// Whether the request creates a new group or member.
+    pub adds_group_or_member: bool,
+}

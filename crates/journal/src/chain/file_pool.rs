@@ -1,0 +1,494 @@
+//! The pool of a chain's files: the live ones that recovery would read, and the free ones that are
+//! ready to be written.
+
+use std::{
+    collections::VecDeque,
+    io::IoSlice,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+};
+
+use super::{
+    BLOCK_BYTES, ChainConfig, ChainFile, FileHeader, FreeFile, block_align,
+    file_header::STAMP_AT,
+    resume::remove_if_there,
+    zeroing_throttle::{Zeroing, ZeroingThrottle},
+};
+use crate::{
+    env::{Caching, File, FileSystem, OpenMode, write_all_at},
+    error::{DiskError, Fatal, sync_dir},
+};
+
+/// The size of the fallback file in which a log continues when the disk is full.
+pub const FULL_DISK_FILE_BYTES: u64 = 64 << 10;
+/// Bytes of zeros written at once.
+const ZEROS_BYTES: usize = 256 << 10;
+
+/// A chain's files, shared by the writer and by the threads that recycle and zero-fill files.
+#[derive(Debug)]
+pub struct FilePool {
+    fs: Arc<dyn FileSystem>,
+    config: ChainConfig,
+    state: Mutex<PoolFiles>,
+    /// Throttles the zero-filling of new files.
+    throttle: ZeroingThrottle,
+}
+
+#[derive(Debug, Default)]
+struct PoolFiles {
+    /// Oldest first; the last one is being written.
+    live: VecDeque<Arc<ChainFile>>,
+    ready: VecDeque<FreeFile>,
+    /// The number of files being zero-filled. They count towards `files_max`.
+    filling: usize,
+    /// Whether the next file may exceed `files_max` by one.
+    may_exceed: bool,
+    /// The largest number of files by which `files_max` was exceeded.
+    exceeded: usize,
+    next_slot: u64,
+    highest_number: u64,
+    /// The number of the newest file in the durable file list.
+    listed: u64,
+}
+
+impl PoolFiles {
+    fn wants_file(&self, config: &ChainConfig) -> bool {
+        let coming = self.ready_full_size(config) + self.filling;
+        let may_exceed = self.may_exceed && coming == 0;
+        coming < config.files_ready && (self.files(config) < config.files_max || may_exceed)
+    }
+
+    fn files(&self, config: &ChainConfig) -> usize {
+        self.live.len() + self.ready_full_size(config) + self.filling
+    }
+
+    /// Counts the ready files of full size. Smaller ones, from a startup or an earlier setting, are
+    /// used when they suffice, but are not counted so that they never delay a full-size file.
+    fn ready_full_size(&self, config: &ChainConfig) -> usize {
+        self.ready.iter().filter(|blank| blank.bytes >= config.file_bytes).count()
+    }
+}
+
+impl FilePool {
+    pub(super) fn new(
+        fs: Arc<dyn FileSystem>,
+        config: ChainConfig,
+        live: Vec<Arc<ChainFile>>,
+        ready: Vec<FreeFile>,
+        next_slot: u64,
+        highest_number: u64,
+    ) -> Arc<FilePool> {
+        let (live, ready) = (live.into(), ready.into());
+        let state = PoolFiles { live, ready, next_slot, highest_number, ..PoolFiles::default() };
+        let listed = highest_number;
+        let state = PoolFiles { listed, ..state };
+        Arc::new(FilePool {
+            fs,
+            config,
+            state: Mutex::new(state),
+            throttle: ZeroingThrottle::default(),
+        })
+    }
+
+    /// Records bytes written by the log writer, which speeds up zero-filling.
+    pub(super) fn on_written(&self, bytes: u64) {
+        self.throttle.on_written(bytes);
+    }
+
+    /// Lifts the zero-filling throttle, because the writer is waiting for a file.
+    pub fn unthrottle(&self) {
+        self.throttle.unthrottle();
+    }
+
+    /// Abandons any zero-filling in progress, because the log is closing.
+    pub fn cancel_zeroing(&self) {
+        self.throttle.cancel();
+    }
+
+    /// Whether a file should be zeroed now.
+    #[must_use]
+    pub fn wants_file(&self) -> bool {
+        self.lock().wants_file(&self.config)
+    }
+
+    /// Opens a file for direct writes, if the chain is configured for them and the file system
+    /// supports them.
+    pub(super) fn open_direct(&self, file: &ChainFile) -> Option<Arc<dyn File>> {
+        match self.config.writes {
+            Caching::Direct => self.fs.open(&file.path, OpenMode::Write, Caching::Direct).ok(),
+            Caching::Buffered => None,
+        }
+    }
+
+    /// Returns whether the disk has space for one more file.
+    #[must_use]
+    pub fn has_space(&self) -> bool {
+        // If free space is unknown, assume there is enough: the write will fail if not.
+        self.fs.free_bytes(&self.config.dir).unwrap_or(u64::MAX) >= self.config.file_bytes
+    }
+
+    /// Creates and zero-fills one file if one is needed, and returns whether it did. Blocks on disk
+    /// I/O, so call it on a background thread.
+    ///
+    /// # Errors
+    /// [`DiskError::DiskFull`] or [`DiskError::TooManyOpenFiles`], after which no partial file
+    /// remains.
+    pub fn fill_one(&self) -> Result<bool, DiskError> {
+        self.fill(None)
+    }
+
+    /// Like [`FilePool::fill_one`], but throttled, because the log writer shares the disk.
+    ///
+    /// # Errors
+    /// As [`FilePool::fill_one`].
+    pub fn fill_throttled(&self) -> Result<bool, DiskError> {
+        self.fill(Some(self.throttle.begin()))
+    }
+
+    fn fill(&self, throttle: Option<Zeroing<'_>>) -> Result<bool, DiskError> {
+        let slot = {
+            let mut state = self.lock();
+            if !state.wants_file(&self.config) {
+                return Ok(false);
+            }
+            if !self.has_space() {
+                // Don't even start, because other writers may need the remaining space.
+                let path = self.config.dir.join(file_name(state.next_slot));
+                return Err(DiskError::DiskFull { path });
+            }
+            let files = state.files(&self.config) + 1;
+            if files > self.config.files_max {
+                state.may_exceed = false;
+                state.exceeded = state.exceeded.max(files - self.config.files_max);
+            }
+            state.filling += 1;
+            state.next_slot += 1;
+            state.next_slot - 1
+        };
+        let created = self.create(slot, self.config.file_bytes, throttle);
+        let mut state = self.lock();
+        state.filling -= 1;
+        let Some(blank) = created? else { return Ok(false) };
+        state.ready.push_back(blank);
+        self.throttle.rethrottle();
+        let files_max = self.config.files_max.saturating_add(state.exceeded);
+        assert!(state.files(&self.config) <= files_max, "no more files than allowed");
+        Ok(true)
+    }
+
+    /// Allows one file beyond `files_max`, for a waiting writer whose next write is needed to free
+    /// older files.
+    pub fn allow_extra_file(&self) {
+        self.lock().may_exceed = true;
+    }
+
+    /// Recycles the oldest files that hold nothing at or above `oldest_needed`, and returns their
+    /// number. Call it only when whatever made them obsolete is durable.
+    ///
+    /// # Errors
+    /// If a file that is not recycled cannot be deleted.
+    pub fn recycle_below(&self, oldest_needed: u64) -> Result<usize, DiskError> {
+        let mut recycled = 0;
+        loop {
+            let mut state = self.lock();
+            let Some(next) = state.live.get(1) else { return Ok(recycled) };
+            // Keep this file until its successor is listed, because until then the file list names
+            // it as the newest.
+            let is_listed = next.header.number <= state.listed;
+            if next.header.first_sequence > oldest_needed || !is_listed {
+                return Ok(recycled);
+            }
+            let Some(file) = state.live.pop_front() else { return Ok(recycled) };
+            assert!(!state.live.is_empty(), "the file that is being written stays");
+            recycled += 1;
+            if file.bytes == self.config.file_bytes
+                && !file.is_damaged()
+                && state.files(&self.config) < self.config.files_max
+                && state.ready_full_size(&self.config) < self.config.files_recycled_max
+            {
+                state.ready.push_back(FreeFile::of(&file));
+            } else {
+                drop(state);
+                remove_if_there(&*self.fs, &file.path)?;
+            }
+        }
+    }
+
+    /// The files that recovery would read, oldest first.
+    #[must_use]
+    pub fn live_files(&self) -> Vec<Arc<ChainFile>> {
+        self.lock().live.iter().cloned().collect()
+    }
+
+    /// Bytes of the files that recovery would read.
+    #[must_use]
+    pub fn live_bytes(&self) -> u64 {
+        self.lock().live.iter().map(|file| file.bytes).sum()
+    }
+
+    /// First sequence of the oldest file that recovery would read.
+    #[must_use]
+    pub fn first_sequence(&self) -> Option<u64> {
+        self.lock().live.front().map(|file| file.header.first_sequence)
+    }
+
+    pub(super) fn random_epoch(&self) -> Result<u64, Fatal> {
+        let random = self.fs.random();
+        random.map_err(|error| Fatal::new("no randomness for", &self.config.dir, error))
+    }
+
+    pub(super) fn config(&self) -> &ChainConfig {
+        &self.config
+    }
+
+    /// Makes a free file of at least `bytes_min` bytes the newest file of the chain. It replaces
+    /// the current newest file if that is empty. The header is built but not written. Returns
+    /// `None` if no such file is ready.
+    pub(super) fn start_file(
+        &self,
+        first_sequence: u64,
+        bytes_min: u64,
+        epoch: u64,
+        is_newest_empty: bool,
+    ) -> Option<Arc<ChainFile>> {
+        let mut state = self.lock();
+        let index = state.ready.iter().position(|blank| blank.bytes >= bytes_min)?;
+        let blank = state.ready.remove(index)?;
+        if is_newest_empty && let Some(empty) = state.live.pop_back() {
+            state.ready.push_back(FreeFile::of(&empty));
+        }
+        state.highest_number += 1;
+        let predecessor = state.live.back().map_or(0, |file| file.header.number);
+        let number = state.highest_number;
+        assert!(predecessor < number, "a file's number is above its predecessor's");
+        let before = state.live.back().map_or(0, |file| file.header.first_sequence);
+        assert!(before < first_sequence, "a file begins behind its predecessor's first record");
+        let header = FileHeader { number, epoch, first_sequence, predecessor };
+        let FreeFile { path, bytes, file, .. } = blank;
+        if bytes >= self.config.file_bytes {
+            self.throttle.rethrottle();
+        }
+        let file = Arc::new(ChainFile {
+            header,
+            is_own_header_lost: false,
+            is_header_missing: false,
+            path,
+            bytes,
+            file,
+            has_lost_blocks: AtomicBool::new(false),
+        });
+        state.live.push_back(Arc::clone(&file));
+        // The limit may now be exceeded: a small file was not counted while it was free, and
+        // another file may be being filled.
+        let over = state.files(&self.config).saturating_sub(self.config.files_max);
+        state.exceeded = state.exceeded.max(over);
+        Some(file)
+    }
+
+    /// Records that the durable file list now includes the file with this number.
+    pub(super) fn note_listed(&self, number: u64) {
+        let mut state = self.lock();
+        assert!(state.listed < number, "the newest file is listed last");
+        state.listed = number;
+    }
+
+    /// Adds a file that was removed from the chain to the ready files.
+    pub(super) fn recycle(&self, file: &ChainFile) {
+        self.lock().ready.push_back(FreeFile::of(file));
+    }
+
+    /// Returns the newest file, which must still be empty, to the ready files.
+    pub(super) fn undo_start_file(&self, file: &ChainFile) {
+        let mut state = self.lock();
+        let newest = state.live.pop_back();
+        assert!(
+            newest.is_some_and(|newest| newest.header == file.header),
+            "only the newest file can be empty"
+        );
+        state.ready.push_back(FreeFile::of(file));
+    }
+
+    /// Creates the first file immediately, for a startup with no ready file. On a full disk it
+    /// creates a much smaller one, so that the node can still serve its existing data.
+    pub(super) fn create_first(&self) -> Result<(), DiskError> {
+        let slot = self.take_slot();
+        let bytes = self.config.first_file_bytes;
+        let blank = match self.create(slot, bytes, None) {
+            Err(DiskError::DiskFull { .. }) => {
+                self.create(slot, bytes.min(FULL_DISK_FILE_BYTES), None)
+            }
+            made => made,
+        };
+        self.lock().ready.push_front(blank?.expect("nobody gives it up"));
+        Ok(())
+    }
+
+    /// Creates a small file, for a log that must continue while the disk has no space for a full
+    /// one. It has the first file's size, or enough for a group of `bytes_min` bytes if that is
+    /// larger.
+    ///
+    /// # Errors
+    /// As [`FilePool::fill_one`].
+    pub fn fill_small(&self, bytes_min: u64) -> Result<(), DiskError> {
+        let bytes = self.config.first_file_bytes.max(BLOCK_BYTES + block_align(bytes_min));
+        let blank = self.create(self.take_slot(), bytes, None)?;
+        self.lock().ready.push_back(blank.expect("only a paced file is given up"));
+        Ok(())
+    }
+
+    fn take_slot(&self) -> u64 {
+        let mut state = self.lock();
+        state.next_slot += 1;
+        state.next_slot - 1
+    }
+
+    /// Creates a zero-filled file. It gets its final name only when all its bytes are on disk, so a
+    /// chain file is never short. Returns `None` if zero-filling was cancelled.
+    fn create(
+        &self,
+        slot: u64,
+        bytes: u64,
+        throttle: Option<Zeroing<'_>>,
+    ) -> Result<Option<FreeFile>, DiskError> {
+        let path = self.config.dir.join(file_name(slot));
+        let temporary = path.with_extension("tmp");
+        let created = self.create_at(&temporary, &path, bytes, throttle);
+        if !matches!(created, Ok(Some(_))) {
+            // Free the space of the partial file. If this fails, the next recovery cleans it up.
+            let _ = self.fs.remove_file(&temporary);
+            let _ = self.fs.remove_file(&path);
+        }
+        created
+    }
+
+    fn create_at(
+        &self,
+        temporary: &Path,
+        path: &Path,
+        bytes: u64,
+        throttle: Option<Zeroing<'_>>,
+    ) -> Result<Option<FreeFile>, DiskError> {
+        let failed = |what| move |error| DiskError::of(what, path, error);
+        let fatal = |error| Fatal::new("cannot sync", path, error);
+        if !self.zero(temporary, bytes, throttle).map_err(failed("cannot zero"))? {
+            return Ok(None);
+        }
+        let file = self
+            .fs
+            .open(temporary, OpenMode::Write, Caching::Buffered)
+            .map_err(failed("cannot open"))?;
+        let stamp = FileHeader::BLANK.encode(self.config.owner);
+        write_all_at(&*file, &mut [IoSlice::new(&stamp)], STAMP_AT as u64)
+            .map_err(failed("cannot write"))?;
+        file.sync().map_err(fatal)?;
+        self.fs.rename(temporary, path).map_err(failed("cannot rename"))?;
+        sync_dir(&*self.fs, &self.config.dir)?;
+        Ok(Some(FreeFile { path: path.to_owned(), bytes, file, is_stamped: true }))
+    }
+
+    /// Fills a file with zeros, and returns false if that was cancelled. Uses direct I/O if
+    /// possible, because such a large writeback would delay the writer's syncs.
+    fn zero(
+        &self,
+        path: &Path,
+        bytes: u64,
+        throttle: Option<Zeroing<'_>>,
+    ) -> std::io::Result<bool> {
+        let direct = self.fs.open(path, OpenMode::CreateOrOpen, Caching::Direct);
+        let file = match direct {
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
+                self.fs.open(path, OpenMode::CreateOrOpen, Caching::Buffered)?
+            }
+            other => other?,
+        };
+        write_zeros(&*file, bytes, throttle)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, PoolFiles> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn write_zeros(
+    file: &dyn File,
+    bytes: u64,
+    throttle: Option<Zeroing<'_>>,
+) -> std::io::Result<bool> {
+    let align = crate::env::DIRECT_ALIGN;
+    let piece = ZEROS_BYTES.min(block_align(bytes) as usize);
+    let zeros = vec![0_u8; piece + align];
+    let start = zeros.as_ptr().align_offset(align);
+    let zeros = &zeros[start..start + piece];
+    assert!(zeros.as_ptr().addr().is_multiple_of(align), "the disk takes it from aligned memory");
+    let mut position = 0;
+    while position < bytes {
+        let piece = zeros.len().min((bytes - position) as usize);
+        write_all_at(file, &mut [IoSlice::new(&zeros[..piece])], position)?;
+        position += piece as u64;
+        if position < bytes
+            && throttle.as_ref().is_some_and(|throttle| !throttle.wait_for_allowance(position))
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the file name for a slot. The name says nothing about the file's position in the chain.
+pub(super) fn file_name(slot: u64) -> PathBuf {
+    PathBuf::from(format!("{slot:020}.wal"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::mem::MemFileSystem;
+
+    fn pool(fs: &MemFileSystem, files_max: usize) -> Arc<FilePool> {
+        fs.create_dir_all(Path::new("/wal")).unwrap();
+        let config = ChainConfig {
+            dir: "/wal".into(),
+            owner: *b"TEST",
+            file_bytes: 8 * ZEROS_BYTES as u64,
+            first_file_bytes: 1 << 20,
+            files_max,
+            files_ready: 2,
+            files_recycled_max: 2,
+            writes: Caching::Buffered,
+        };
+        FilePool::new(Arc::new(fs.clone()), config, vec![], vec![], 0, 0)
+    }
+
+    /// A startup finds such smaller files after `wal.file.bytes` was raised.
+    #[test]
+    fn smaller_files_may_be_used_up_while_one_is_being_zeroed() {
+        let pool = pool(&MemFileSystem::new(), 2);
+        for slot in 100..104 {
+            let blank = pool.create(slot, 8192, None).unwrap().expect("nobody gives it up");
+            pool.lock().ready.push_back(blank);
+        }
+        std::thread::scope(|scope| {
+            let filled = scope.spawn(|| pool.fill_throttled());
+            while pool.lock().filling == 0 {
+                std::thread::yield_now();
+            }
+            for first_sequence in 1..5 {
+                assert!(pool.start_file(first_sequence, 8192, 7, false).is_some());
+            }
+            assert!(!filled.is_finished(), "it takes an eighth of a second");
+            assert!(filled.join().expect("no assertion fails").unwrap());
+        });
+    }
+
+    #[test]
+    fn cancelled_zeroing_leaves_no_file() {
+        let fs = MemFileSystem::new();
+        let pool = pool(&fs, 8);
+        assert!(pool.fill_throttled().unwrap());
+        assert_eq!(fs.files().len(), 1);
+        pool.cancel_zeroing();
+        assert!(!pool.fill_throttled().unwrap());
+        assert_eq!(fs.files().len(), 1, "nothing is left of the other one");
+        assert!(pool.wants_file());
+    }
+}

@@ -1,0 +1,136 @@
+//! Throttles the zero-filling of new files. Unthrottled, a whole file of zeros would delay the
+//! writer's syncs until the disk has written it.
+
+use std::{
+    sync::{
+        Condvar, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use crate::lock;
+
+/// The base rate of zero-filling, in bytes per second, which is low enough not to delay other
+/// writes.
+const BYTES_PER_SECOND: u64 = 16 << 20;
+/// The extra zeros allowed per byte that the log writer writes, so that the next file is ready well
+/// in time under any load.
+const BYTES_PER_WRITTEN_BYTE: u64 = 2;
+/// How long a throttled zero-fill sleeps before it checks the writer's progress again.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The log writer's progress and urgency, which set the rate of zero-filling.
+#[derive(Debug, Default)]
+pub(super) struct ZeroingThrottle {
+    written: AtomicU64,
+    urgency: Mutex<Urgency>,
+    changed: Condvar,
+}
+
+/// How urgently the log writer needs the next zero-filled file.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Urgency {
+    /// The writer will need the file later, so zero-filling is throttled.
+    #[default]
+    Normal,
+    /// The writer is waiting for the file, so zero-filling runs at full speed.
+    Urgent,
+    /// The log has closed, so zero-filling is abandoned.
+    Cancelled,
+}
+
+/// The throttle state for zero-filling one file.
+pub(super) struct Zeroing<'a> {
+    throttle: &'a ZeroingThrottle,
+    started: Instant,
+    written_before: u64,
+}
+
+impl ZeroingThrottle {
+    /// Records bytes written by the log writer.
+    pub fn on_written(&self, bytes: u64) {
+        self.written.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Lifts the throttle until a file is ready, because the writer is waiting for one.
+    pub fn unthrottle(&self) {
+        self.set_urgency(Urgency::Urgent);
+    }
+
+    /// Restores the throttle once a full-size file is ready or was taken.
+    pub fn rethrottle(&self) {
+        self.set_urgency(Urgency::Normal);
+    }
+
+    /// Cancels zero-filling permanently.
+    pub fn cancel(&self) {
+        self.set_urgency(Urgency::Cancelled);
+    }
+
+    fn set_urgency(&self, urgency: Urgency) {
+        let mut current = lock(&self.urgency);
+        if *current != Urgency::Cancelled {
+            *current = urgency;
+        }
+        self.changed.notify_all();
+    }
+
+    pub fn begin(&self) -> Zeroing<'_> {
+        let written_before = self.written.load(Ordering::Relaxed);
+        Zeroing { throttle: self, started: Instant::now(), written_before }
+    }
+}
+
+impl Zeroing<'_> {
+    /// Blocks until the throttle allows `zeroed` bytes. Returns false if zero-filling was
+    /// cancelled.
+    pub fn wait_for_allowance(&self, zeroed: u64) -> bool {
+        let mut urgency = lock(&self.throttle.urgency);
+        while *urgency == Urgency::Normal && zeroed > self.allowance() {
+            let waited = self.throttle.changed.wait_timeout(urgency, POLL_INTERVAL);
+            urgency = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        *urgency != Urgency::Cancelled
+    }
+
+    fn allowance(&self) -> u64 {
+        let written = self.throttle.written.load(Ordering::Relaxed) - self.written_before;
+        allowance(self.started.elapsed(), written)
+    }
+}
+
+/// Returns how many bytes may be zeroed after `elapsed`, during which the writer wrote `written`
+/// bytes.
+fn allowance(elapsed: Duration, written: u64) -> u64 {
+    let by_time = elapsed.as_millis() as u64 * BYTES_PER_SECOND / 1000;
+    by_time + BYTES_PER_WRITTEN_BYTE * written
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_faster_the_writer_the_faster_the_next_file() {
+        let second = Duration::from_secs(1);
+        assert_eq!(allowance(second, 0), 16 << 20);
+        assert_eq!(allowance(2 * second, 300 << 20), 632 << 20);
+    }
+
+    #[test]
+    fn zeroing_is_not_throttled_while_the_writer_waits() {
+        let pace = ZeroingThrottle::default();
+        pace.unthrottle();
+        let zeroing = pace.begin();
+        let started = Instant::now();
+        assert!(zeroing.wait_for_allowance(u64::MAX), "at once, or it would take for ever");
+        pace.rethrottle();
+        let zeroing = pace.begin();
+        assert!(zeroing.wait_for_allowance(1 << 20)); // a sixteenth of a second
+        assert!(started.elapsed() >= Duration::from_millis(60), "the next file has time again");
+        pace.cancel();
+        pace.unthrottle();
+        assert!(!zeroing.wait_for_allowance(u64::MAX), "the log has ended");
+    }
+}

@@ -1,0 +1,150 @@
+//! Drives an outbound connection: writes queued frames, and checks that the peer acknowledges each
+//! one in time.
+
+use std::{
+    collections::VecDeque,
+    future::Future,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::{
+    network::connection::{LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, transfer_timeout},
+    wire::{ConnectionError, Frame, FrameKind},
+};
+
+/// A ping is sent after this long without any other frame.
+pub(crate) const PING_INTERVAL: Duration = Duration::from_millis(500);
+/// An on-demand connection is closed after this long with nothing but pings. It exceeds the timeout
+/// of any request.
+const IDLE_MAX: Duration = Duration::from_secs(120);
+/// The maximum number of unacknowledged frames on a connection.
+const UNACKNOWLEDGED_MAX: usize = 1 << 16;
+
+/// The source of the frames that an outbound connection sends.
+pub(crate) trait FrameSource: Send {
+    /// Returns the next frame, encoded in this protocol version, or `None` once the source is
+    /// closed. Cancel-safe.
+    fn next(&mut self, version: u32) -> impl Future<Output = Option<Frame>> + Send;
+}
+
+/// Handles the acknowledgements and responses that arrive on an outbound connection.
+pub(crate) trait ResponseHandler: Send + Sync {
+    /// Records the time that the peer took to acknowledge a frame.
+    fn on_ack(&self, round_trip: Duration);
+    /// Handles a response frame from the peer.
+    fn on_response(&self, frame: Frame, version: u32) -> Result<(), ConnectionError>;
+}
+
+/// Runs the connection until it fails. With `close_when_idle`, it also ends after a long time
+/// without traffic.
+pub(crate) async fn run(
+    (mut reader, mut writer): (Reader, Writer),
+    source: &mut impl FrameSource,
+    handler: &impl ResponseHandler,
+    close_when_idle: bool,
+) -> ConnectionError {
+    let acks =
+        AckTracker { last_received: reader.last_received(), unacknowledged: Mutex::default() };
+    let version = reader.version;
+    let broken = tokio::select! {
+        biased; // process received acks before checking the timeout
+        broken = read(&mut reader, handler, &acks) => broken,
+        broken = write(&mut writer, version, source, &acks, close_when_idle) => broken,
+        broken = acks.timed_out() => Err(broken),
+    };
+    let Err(broken) = broken;
+    broken
+}
+
+async fn read(
+    reader: &mut Reader,
+    handler: &impl ResponseHandler,
+    acks: &AckTracker,
+) -> Result<std::convert::Infallible, ConnectionError> {
+    loop {
+        let frame = reader.read().await?;
+        match frame.kind {
+            FrameKind::Ack => handler.on_ack(acks.acknowledged()?),
+            _ => handler.on_response(frame, reader.version)?,
+        }
+    }
+}
+
+async fn write(
+    writer: &mut Writer,
+    version: u32,
+    source: &mut impl FrameSource,
+    acks: &AckTracker,
+    close_when_idle: bool,
+) -> Result<std::convert::Infallible, ConnectionError> {
+    let mut last_used = Instant::now();
+    loop {
+        let frame = match timeout(PING_INTERVAL, source.next(version)).await {
+            Ok(Some(frame)) => {
+                last_used = Instant::now();
+                frame
+            }
+            Ok(None) => return Err(ConnectionError::Idle),
+            Err(_) if close_when_idle && last_used.elapsed() > IDLE_MAX => {
+                return Err(ConnectionError::Idle);
+            }
+            Err(_) => Frame::PING,
+        };
+        acks.sent(frame.len())?;
+        writer.write(frame).await?;
+    }
+}
+
+/// Tracks the frames that the peer has not acknowledged, to detect a dead connection.
+struct AckTracker {
+    last_received: LastReceived,
+    /// The send time and length of each unacknowledged frame.
+    unacknowledged: Mutex<VecDeque<(Instant, usize)>>,
+}
+
+impl AckTracker {
+    fn sent(&self, bytes: usize) -> Result<(), ConnectionError> {
+        let mut frames = self.frames();
+        if frames.len() == UNACKNOWLEDGED_MAX {
+            return Err(ConnectionError::Protocol("reads frames and acknowledges none".to_owned()));
+        }
+        frames.push_back((Instant::now(), bytes));
+        Ok(())
+    }
+
+    fn acknowledged(&self) -> Result<Duration, ConnectionError> {
+        match self.frames().pop_front() {
+            Some((sent, _)) => Ok(sent.elapsed()),
+            None => {
+                Err(ConnectionError::Protocol("acknowledged a frame that nobody sent".to_owned()))
+            }
+        }
+    }
+
+    /// Completes when an acknowledgement is overdue and the peer has sent nothing else in the
+    /// meantime.
+    async fn timed_out(&self) -> ConnectionError {
+        loop {
+            let now = Instant::now();
+            let oldest = self.frames().front().copied();
+            let (deadline, limit) = match oldest {
+                Some((sent, bytes)) => {
+                    let limit = transfer_timeout(OUTBOUND_TIMEOUT, bytes);
+                    (sent.max(self.last_received.get()) + limit, limit)
+                }
+                None => (now + OUTBOUND_TIMEOUT, OUTBOUND_TIMEOUT),
+            };
+            if deadline <= now {
+                return ConnectionError::TimedOut(limit);
+            }
+            sleep_until(deadline).await;
+        }
+    }
+
+    fn frames(&self) -> MutexGuard<'_, VecDeque<(Instant, usize)>> {
+        self.unacknowledged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

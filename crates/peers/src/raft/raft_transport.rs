@@ -1,0 +1,33 @@
+//! The Raft transport, which routes each message to the peer's queue for its priority lane.
+
+use std::sync::Arc;
+
+use tidelog_raft::{LogConflict, Transport, eraftpb::Message};
+use tracing::error;
+
+use crate::{discovery::stale_directory::StaleDirectory, shared_state::PeersInner, wire::Lane};
+
+/// Sends Raft's messages to other nodes.
+pub(crate) struct PeerTransport {
+    pub(crate) shared: Arc<PeersInner>,
+}
+
+impl Transport for PeerTransport {
+    fn send(&mut self, messages: Vec<Message>) {
+        for message in messages {
+            match Lane::of(&message) {
+                Some(lane) => {
+                    self.shared.outgoing(message.to).send_raft(&self.shared, lane, message)
+                }
+                None => error!(kind = ?message.get_msg_type(), "Raft sent what must not leave"),
+            }
+        }
+    }
+
+    fn report_conflict(&mut self, conflict: LogConflict) {
+        self.shared.stale_directory.send_replace(Some(match conflict {
+            LogConflict::LostEntries => StaleDirectory::LostEntries,
+            LogConflict::Diverged => StaleDirectory::Diverged,
+        }));
+    }
+}

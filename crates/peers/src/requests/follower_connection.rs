@@ -1,0 +1,179 @@
+//! Serves a follower's replication connection, on the runtime that serves clients.
+//!
+//! A follower's report of its durable offsets takes effect immediately: it waits neither for a
+//! long-polling fetch nor for records that are being sent.
+
+use std::{collections::HashMap, sync::Arc};
+
+use futures_util::{
+    StreamExt as _,
+    future::{AbortHandle, Abortable, Aborted},
+    stream::FuturesUnordered,
+};
+use tidelog_types::ErrorCode;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use crate::{
+    discovery::node_info::NodeInfo,
+    network::{
+        connection::{Reader, Writer},
+        incoming_connections::response_frame,
+    },
+    requests::{
+        questions::{SLOTS_MAX, slots_for},
+        request::{PeerService, Request, Response},
+    },
+    wire::{ConnectionError, Frame, FrameKind, RpcRequest, RpcResponse, WriteBuffer},
+};
+
+/// The maximum number of frames queued for writing. At the limit, the connection is not read.
+const QUEUED_FRAMES_MAX: usize = 1024;
+/// The maximum number of concurrent fetches per follower. A fetch counts until its response is
+/// written. A follower sends its next fetch after it has received a response or cancelled.
+const FETCHES_MAX: usize = 2;
+
+/// A frame queued for writing, with the fetch permit that it holds until it is written.
+type QueuedFrame = (Frame, Option<OwnedSemaphorePermit>);
+
+/// A response, with the fetch permit that it holds until it is written.
+type PendingResponse = (Response, Option<OwnedSemaphorePermit>);
+
+/// Serves one follower until its connection fails.
+pub(crate) async fn serve_follower(
+    service: &Arc<dyn PeerService>,
+    (reader, writer): (Reader, Writer),
+    peer: &NodeInfo,
+) -> Result<(), ConnectionError> {
+    let (replies, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
+    tokio::select! {
+        biased; // read all available requests first, to batch the responses
+        ended = read_requests(service, reader, peer, replies) => ended,
+        ended = write(writer, queue) => ended,
+    }
+}
+
+async fn read_requests(
+    service: &Arc<dyn PeerService>,
+    mut reader: Reader,
+    peer: &NodeInfo,
+    replies: mpsc::Sender<QueuedFrame>,
+) -> Result<(), ConnectionError> {
+    reader.accept(&[FrameKind::Ping, FrameKind::Request]);
+    let version = reader.version;
+    let fetches = Arc::new(Semaphore::new(FETCHES_MAX));
+    let mut handlers = FuturesUnordered::new();
+    let mut in_flight = InFlightRequests::default();
+    loop {
+        let queued = tokio::select! {
+            biased;
+            Some((number, result)) = handlers.next(), if !handlers.is_empty() => {
+                in_flight.end(number);
+                queued_response(version, number, result)
+            }
+            frame = reader.read_with_timeout() => {
+                let frame = frame?;
+                if frame.kind == FrameKind::Request {
+                    match RpcRequest::parse(&frame, version)? {
+                        (number, RpcRequest::Cancel) => in_flight.cancel(number),
+                        (number, RpcRequest::Request(request)) => {
+                            let slots = slots_for(frame.body_bytes());
+                            let registration = in_flight.begin(number, slots)?;
+                            let response =
+                                handle_request(service, peer, request, Arc::clone(&fetches));
+                            let response = Abortable::new(response, registration);
+                            handlers.push(async move { (number, response.await) });
+                        }
+                        _ => {
+                            let violation = "sent a snapshot as a follower".to_owned();
+                            return Err(ConnectionError::Protocol(violation));
+                        }
+                    }
+                }
+                (Frame::ACK, None)
+            }
+        };
+        if replies.send(queued).await.is_err() {
+            return Err(ConnectionError::Closed);
+        }
+    }
+}
+
+async fn handle_request(
+    service: &Arc<dyn PeerService>,
+    peer: &NodeInfo,
+    request: Request,
+    fetches: Arc<Semaphore>,
+) -> PendingResponse {
+    let permit = match request {
+        Request::Fetch(_) => fetches.acquire_owned().await.ok(),
+        _ => None,
+    };
+    (service.handle(peer, request).await, permit)
+}
+
+/// Builds the response frame for a request. Every request gets exactly one response, even if it was
+/// cancelled.
+fn queued_response(
+    version: u32,
+    number: u64,
+    result: Result<PendingResponse, Aborted>,
+) -> QueuedFrame {
+    let (response, permit) = result.unwrap_or_else(|Aborted| {
+        let message = "whoever asked has given up".to_owned();
+        (Response::Rejected { code: ErrorCode::RequestTimedOut, message }, None)
+    });
+    (response_frame(version, number, RpcResponse::Response(response)), permit)
+}
+
+/// Writes all queued frames in one batch, until the connection fails.
+async fn write(
+    mut writer: Writer,
+    mut queue: mpsc::Receiver<QueuedFrame>,
+) -> Result<(), ConnectionError> {
+    while let Some((frame, permit)) = queue.recv().await {
+        let (mut buffer, mut permits) = (WriteBuffer::from(frame), vec![permit]);
+        while let Ok((frame, permit)) = queue.try_recv() {
+            buffer.add(frame);
+            permits.push(permit);
+        }
+        writer.write_with_timeout(buffer).await?;
+    }
+    Err(ConnectionError::Closed)
+}
+
+/// The requests of a follower that have no response yet.
+#[derive(Default)]
+struct InFlightRequests {
+    by_number: HashMap<u64, (AbortHandle, usize)>,
+    slots_used: usize,
+}
+
+impl InFlightRequests {
+    fn begin(
+        &mut self,
+        number: u64,
+        slots: usize,
+    ) -> Result<futures_util::future::AbortRegistration, ConnectionError> {
+        let (abort_handle, registration) = AbortHandle::new_pair();
+        self.slots_used += slots;
+        if self.slots_used > SLOTS_MAX {
+            return Err(ConnectionError::Protocol("asked too much at once".to_owned()));
+        }
+        if self.by_number.insert(number, (abort_handle, slots)).is_some() {
+            return Err(ConnectionError::Protocol(format!(
+                "asked two questions with the number {number}"
+            )));
+        }
+        Ok(registration)
+    }
+
+    fn end(&mut self, number: u64) {
+        let (_, slots) = self.by_number.remove(&number).expect("it began");
+        self.slots_used -= slots;
+    }
+
+    /// Cancels a request. Does nothing if its response has already been queued.
+    fn cancel(&self, number: u64) {
+        self.by_number.get(&number).iter().for_each(|(abort_handle, _)| abort_handle.abort());
+    }
+}

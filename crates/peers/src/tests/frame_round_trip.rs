@@ -1,0 +1,252 @@
+//! Tests that random requests and responses survive encoding and decoding, however the stream is
+//! split.
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
+use tidelog_types::{
+    BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
+    ProducerId, TopicIdPartition, Uuid,
+    replication::{
+        BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
+        FetchedPartition, IsrRequest, IsrResponse, IsrState,
+    },
+};
+use tokio_util::codec::Decoder as _;
+
+use super::invalid_input::{Seed, seeds};
+use crate::{
+    Heartbeat, PROTOCOL_VERSION, Request, Response,
+    wire::{Frame, FrameCodec, FrameKind, RpcRequest, RpcResponse, WriteBuffer},
+};
+
+/// Generates messages with random contents.
+struct MessageGenerator(StdRng);
+
+impl MessageGenerator {
+    fn number(&mut self) -> i64 {
+        let number = self.0.next_u64() as i64;
+        // Shift by a random amount, to cover both small and extreme values.
+        number >> self.0.random_range(0..64)
+    }
+
+    fn many<T>(&mut self, draw: impl Fn(&mut MessageGenerator) -> T) -> Vec<T> {
+        (0..self.0.random_range(0..5)).map(|_| draw(self)).collect()
+    }
+
+    fn bytes(&mut self) -> Bytes {
+        let longest = if self.0.random_bool(0.5) { 100 } else { 5000 };
+        let mut bytes = vec![0; self.0.random_range(0..longest)];
+        self.0.fill_bytes(&mut bytes);
+        bytes.into()
+    }
+
+    fn batch(&mut self) -> Bytes {
+        [&[7; BATCH_HEADER_LEN], &self.bytes()[..]].concat().into()
+    }
+
+    fn id(&mut self) -> TopicIdPartition {
+        let topic_id = Uuid(self.0.random());
+        TopicIdPartition { topic_id, partition: self.number() as i32 }
+    }
+
+    fn offset(&mut self) -> Offset {
+        Offset(self.number())
+    }
+
+    fn epoch(&mut self) -> LeaderEpoch {
+        LeaderEpoch(self.number() as i32)
+    }
+
+    fn broker_id(&mut self) -> BrokerId {
+        BrokerId(self.number() as i32)
+    }
+
+    fn broker_epoch(&mut self) -> BrokerEpoch {
+        BrokerEpoch(self.number())
+    }
+
+    fn code(&mut self) -> ErrorCode {
+        [ErrorCode::NotController, ErrorCode::UnknownServerError][self.0.random_range(0..2)]
+    }
+
+    fn position(&mut self) -> FetchPosition {
+        FetchPosition {
+            id: self.id(),
+            leader_epoch: self.epoch(),
+            fetch_offset: self.offset(),
+            last_fetched_epoch: self.epoch(),
+        }
+    }
+
+    fn fetched(&mut self) -> FetchedPartition {
+        let outcome = match self.0.random_range(0..4) {
+            0 => FetchOutcome::Records {
+                high_watermark: self.offset(),
+                log_start_offset: self.offset(),
+                min_replica_offset: self.offset(),
+                batches: self.many(MessageGenerator::batch),
+            },
+            1 => FetchOutcome::Diverging { epoch: self.epoch(), end_offset: self.offset() },
+            2 => FetchOutcome::OutOfRange {
+                log_start_offset: self.offset(),
+                log_end_offset: self.offset(),
+            },
+            _ => FetchOutcome::Rejected(self.code()),
+        };
+        FetchedPartition { id: self.id(), leader_epoch: self.epoch(), outcome }
+    }
+
+    fn isr_response(&mut self) -> IsrResponse {
+        let result = match self.0.random() {
+            true => Ok(IsrState {
+                leader_epoch: self.epoch(),
+                partition_epoch: PartitionEpoch(self.number() as i32),
+                isr: self.many(MessageGenerator::broker_id),
+            }),
+            false => Err(self.code()),
+        };
+        IsrResponse { id: self.id(), result }
+    }
+
+    fn request(&mut self, kind: u64) -> Request {
+        let (broker_id, broker_epoch) = (self.broker_id(), self.broker_epoch());
+        match kind % 7 {
+            0 => Request::Register(self.bytes()),
+            1 => Request::Heartbeat(Heartbeat {
+                broker_id,
+                broker_epoch,
+                metadata_index: self.0.random(),
+                wants_shutdown: self.0.random(),
+                cannot_write: self.0.random(),
+                is_disk_slow: self.0.random(),
+                damaged: self.many(|generator| DamagedReplica {
+                    id: generator.id(),
+                    is_suspect: generator.0.random(),
+                }),
+                broken_links: self.0.random::<bool>().then(|| BrokenLinks {
+                    outbound: self.many(Self::broker_id),
+                    inbound: self.many(Self::broker_id),
+                }),
+            }),
+            2 => Request::Forward {
+                frame: self.bytes(),
+                listener: "PLAINTEXT".to_owned(),
+                client: ["127.0.0.1:5", "[::1]:65535"][self.0.random_range(0..2)]
+                    .parse()
+                    .expect("an address"),
+            },
+            3 => Request::ProducerIds { broker_id, broker_epoch },
+            4 => Request::Fetch(FetchRecords {
+                broker_epoch,
+                session: self.0.random(),
+                number: self.0.random(),
+                positions: self.many(MessageGenerator::position),
+                removed: self.many(MessageGenerator::id),
+                bytes_max: self.0.random(),
+                wait_ms: self.0.random(),
+            }),
+            5 => Request::DurableOffsets {
+                broker_epoch,
+                partitions: self.many(|generator| DurableOffsets {
+                    id: generator.id(),
+                    leader_epoch: generator.epoch(),
+                    durable_end_offset: generator.offset(),
+                    log_start_offset: generator.offset(),
+                    is_damaged: generator.0.random(),
+                }),
+            },
+            _ => Request::AlterIsr {
+                broker_id,
+                broker_epoch,
+                silent: self.many(|generator| generator.broker_id()),
+                proposals: self.many(|generator| IsrRequest {
+                    id: generator.id(),
+                    leader_epoch: generator.epoch(),
+                    partition_epoch: PartitionEpoch(generator.number() as i32),
+                    isr: generator
+                        .many(|generator| (generator.broker_id(), generator.broker_epoch())),
+                }),
+            },
+        }
+    }
+
+    fn rpc_request(&mut self, kind: u64) -> RpcRequest {
+        match kind % 10 {
+            0 => RpcRequest::SnapshotBegin {
+                group: self.0.random(),
+                message: self.bytes(),
+                data_bytes: self.0.random(),
+                data_crc: self.0.random(),
+            },
+            1 => RpcRequest::SnapshotChunk { position: self.0.random(), data: self.bytes() },
+            2 => RpcRequest::Cancel,
+            kind => RpcRequest::Request(self.request(kind)),
+        }
+    }
+
+    fn rpc_response(&mut self, kind: u64) -> RpcResponse {
+        let index = self.0.random();
+        RpcResponse::Response(match kind % 10 {
+            0 => return RpcResponse::SnapshotReceived(index),
+            1 => Response::Registered { broker_epoch: self.broker_epoch(), index },
+            2 => Response::Heartbeat {
+                is_fenced: self.0.random(),
+                silence_timeout_ms: self.0.random(),
+                quorum_age_ms: self.0.random(),
+                index: self.0.random(),
+            },
+            3 => Response::Forwarded { frame: self.bytes(), index },
+            4 => Response::ProducerIds { first: ProducerId(self.number()), count: 1000 },
+            5 => Response::NotLeader { leader: self.0.random::<bool>().then_some(index) },
+            6 => Response::Rejected { code: self.code(), message: "für Menschen".to_owned() },
+            7 => Response::Fetched(self.many(MessageGenerator::fetched)),
+            8 => Response::DurableOffsets(self.many(|generator| match generator.0.random() {
+                true => Ok(generator.offset()),
+                false => Err(generator.code()),
+            })),
+            _ => Response::IsrAltered { results: self.many(MessageGenerator::isr_response), index },
+        })
+    }
+
+    /// Encodes a frame, feeds it to a decoder in random chunks, and returns the decoded frame.
+    fn round_trip(&mut self, frame: Frame) -> Frame {
+        let bytes = frame.len();
+        let mut sending = WriteBuffer::from(frame);
+        assert_eq!(sending.remaining(), bytes);
+        let mut codec =
+            FrameCodec::new(&[FrameKind::Request, FrameKind::Response, FrameKind::Records]);
+        codec.expected_bytes = self.0.random_range(0..10_000);
+        let mut source = BytesMut::new();
+        while sending.has_remaining() {
+            let piece = self.0.random_range(1..=sending.remaining().min(3000));
+            source.extend_from_slice(&sending.copy_to_bytes(piece));
+            match codec.decode(&mut source).expect("it was written here") {
+                Some(frame) => {
+                    assert!(!sending.has_remaining() && source.is_empty());
+                    return frame;
+                }
+                None => assert!(sending.has_remaining()),
+            }
+        }
+        unreachable!("an empty frame")
+    }
+}
+
+#[test]
+fn requests_and_responses_survive_a_round_trip() {
+    for seed in seeds() {
+        let _seed = Seed(seed);
+        let mut generator = MessageGenerator(StdRng::seed_from_u64(seed));
+        let number = generator.0.next_u64();
+        let question = generator.rpc_request(seed);
+        let frame = generator.round_trip(question.frame(number));
+        assert_eq!(
+            RpcRequest::parse(&frame, PROTOCOL_VERSION).expect("a question"),
+            (number, question)
+        );
+        let reply = generator.rpc_response(seed);
+        let frame = generator
+            .round_trip(reply.frame_in(PROTOCOL_VERSION, number).expect("the newest version"));
+        assert_eq!(RpcResponse::parse(&frame, PROTOCOL_VERSION).expect("a reply"), (number, reply));
+    }
+}

@@ -1,0 +1,51 @@
+//! Nodes of different releases use the newest protocol version that both speak.
+
+use std::{
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
+
+use tidelog_types::{BrokerEpoch, BrokerId};
+
+use super::harness::{Node, listener, member};
+use crate::{
+    NodeInfo, PROTOCOL_VERSION, Request, Response,
+    wire::{Frame, FrameKind, RpcRequest, RpcResponse},
+};
+
+/// The version 3 encoding of each request and response, as commit `9704db1` writes it. Each line
+/// has the kind, the name and the body in hex.
+const VERSION_3: &str = include_str!("version_3.txt");
+
+#[test]
+fn version_3_has_the_bytes_of_the_release_that_introduced_it() {
+    for line in VERSION_3.lines() {
+        let (name, hex) = line.rsplit_once(' ').expect("a name and a body");
+        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
+        let body: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
+        let frame = Frame::of(FrameKind::Request, body.into());
+        let written = match name.starts_with("request") {
+            true => RpcRequest::parse(&frame, 3).expect(name).1.frame_in(3, 1),
+            false => RpcResponse::parse(&frame, 3).expect(name).1.frame_in(3, 1),
+        };
+        assert_eq!(written.map(|written| written.body), Some(frame.body), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn nodes_of_different_versions_exchange_requests() {
+    for versions in [[3, PROTOCOL_VERSION], [PROTOCOL_VERSION, 3]] {
+        let [(one, first), (two, second)] = [listener(), listener()];
+        let version_max = versions[0];
+        let controller = Node::start(NodeInfo { version_max, ..member(1, &first) }, one);
+        controller.group.leads.store(1, Ordering::Relaxed);
+        let (seeds, version_max) = (vec![first], versions[1]);
+        let broker = Node::start(NodeInfo { seeds, version_max, ..member(2, &second) }, two);
+        let request = Request::ProducerIds { broker_id: BrokerId(2), broker_epoch: BrokerEpoch(5) };
+        let deadline = Instant::now() + Duration::from_secs(10);
+        let response = broker.peers.send_to_controller(request, deadline).await;
+        let is_from_controller =
+            matches!(&response, Ok(Response::Rejected { message, .. }) if message == "1");
+        assert!(is_from_controller, "{versions:?}: {response:?}");
+    }
+}

@@ -1,0 +1,366 @@
+//! Encodes RPC messages as a sequence of plain fields, in the protocol version of the connection.
+//!
+//! Numbers are big-endian. Lists and byte strings have a length prefix, and enum variants a numeric
+//! tag. Large byte strings are copied neither when written nor when read.
+
+use std::net::{IpAddr, SocketAddr};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tidelog_types::{
+    BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
+    ProducerId, TopicIdPartition, Uuid,
+};
+
+/// Byte strings below this size are copied, which is cheaper than a separate buffer.
+const ZERO_COPY_BYTES_MIN: usize = 1024;
+
+/// The output of the encoder: a list of buffers, in which large byte strings are shared instead of
+/// copied.
+#[derive(Debug, Default)]
+pub(crate) struct FieldWriter {
+    done: Vec<Bytes>,
+    last: BytesMut,
+    /// The protocol version to write.
+    pub(super) version: u32,
+    /// Set when a value was written that this version does not have.
+    pub(super) is_too_new: bool,
+}
+
+/// Bytes to read, and the protocol version in which they were written.
+#[derive(Debug)]
+pub(crate) struct FieldReader {
+    pub(super) bytes: Bytes,
+    pub(super) version: u32,
+}
+
+impl FieldWriter {
+    pub(super) fn new(version: u32) -> FieldWriter {
+        FieldWriter { version, ..FieldWriter::default() }
+    }
+
+    fn push(&mut self, bytes: &Bytes) {
+        if bytes.len() < ZERO_COPY_BYTES_MIN {
+            return self.last.put_slice(bytes);
+        }
+        self.finish_buffer();
+        self.done.push(bytes.clone());
+    }
+
+    fn finish_buffer(&mut self) {
+        if !self.last.is_empty() {
+            self.done.push(self.last.split().freeze());
+        }
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<Bytes> {
+        self.finish_buffer();
+        self.done
+    }
+}
+
+/// A value that can be encoded in and decoded from the peer protocol.
+pub(crate) trait Field: Sized {
+    /// Appends the encoded value to `out`.
+    fn write(&self, out: &mut FieldWriter);
+    /// Decodes a value from the front of `from`. Returns `None` if the input is truncated or
+    /// invalid.
+    fn read(from: &mut FieldReader) -> Option<Self>;
+    /// Decodes one element of a list.
+    fn read_item(from: &mut FieldReader) -> Option<Self> {
+        Self::read(from)
+    }
+}
+
+macro_rules! numbers {
+    ($($type:ty: $write:ident, $read:ident;)*) => {$(
+        impl Field for $type {
+            fn write(&self, out: &mut FieldWriter) {
+                out.last.$write(*self);
+            }
+
+            fn read(from: &mut FieldReader) -> Option<$type> {
+                from.bytes.$read().ok()
+            }
+        }
+    )*};
+}
+
+numbers! {
+    u8: put_u8, try_get_u8;
+    u16: put_u16, try_get_u16;
+    u32: put_u32, try_get_u32;
+    u64: put_u64, try_get_u64;
+    i16: put_i16, try_get_i16;
+    i32: put_i32, try_get_i32;
+    i64: put_i64, try_get_i64;
+}
+
+/// Writes a field, unless it is newer than the connection's protocol version.
+macro_rules! write_field {
+    ($value:expr, $out:ident $(, $since:literal)?) => {
+        $(if $out.version >= $since)? {
+            $crate::wire::field_codec::Field::write($value, $out);
+        }
+    };
+}
+
+/// Reads a field. A field that is newer than the connection's protocol version gets its default
+/// value.
+macro_rules! read_field {
+    ($from:ident) => {
+        $crate::wire::field_codec::Field::read($from)?
+    };
+    ($from:ident, $since:literal) => {
+        match $from.version >= $since {
+            true => $crate::wire::field_codec::Field::read($from)?,
+            false => Default::default(),
+        }
+    };
+}
+
+/// Implements `Field` for structs from a list of their fields, with tuple fields given by index.
+/// `field @ 4` exists from protocol version 4 on.
+macro_rules! structs {
+    ($($type:ident { $($field:tt $(@ $since:literal)?),* $(,)? })*) => {$(
+        impl $crate::wire::field_codec::Field for $type {
+            fn write(&self, out: &mut $crate::wire::field_codec::FieldWriter) {
+                $($crate::wire::field_codec::write_field!(&self.$field, out $(, $since)?);)*
+            }
+
+            fn read(from: &mut $crate::wire::field_codec::FieldReader) -> Option<$type> {
+                Some($type {
+                    $($field: $crate::wire::field_codec::read_field!(from $(, $since)?)),*
+                })
+            }
+        }
+    )*};
+}
+
+/// Implements `Field` for enums from the tag and the fields of each variant. `8 @ 4 => Variant` and
+/// `field @ 4` exist from protocol version 4 on.
+macro_rules! enums {
+    ($($type:ident {$(
+        $number:literal $(@ $added:literal)? => $choice:ident
+            $(($inner:ident))? $({ $($field:ident $(@ $since:literal)?),* $(,)? })?,
+    )*})*) => {$(
+        impl $crate::wire::field_codec::Field for $type {
+            fn write(&self, out: &mut $crate::wire::field_codec::FieldWriter) {
+                match self {$(
+                    $type::$choice $(($inner))? $({ $($field),* })? => {
+                        $(out.is_too_new |= out.version < $added;)?
+                        <u8 as $crate::wire::field_codec::Field>::write(&$number, out);
+                        $($crate::wire::field_codec::Field::write($inner, out);)?
+                        $($($crate::wire::field_codec::write_field!($field, out $(, $since)?);)*)?
+                    }
+                )*}
+            }
+
+            fn read(from: &mut $crate::wire::field_codec::FieldReader) -> Option<$type> {
+                match <u8 as $crate::wire::field_codec::Field>::read(from)? {
+                    $($number $(if from.version >= $added)? => {
+                        $(let $inner = $crate::wire::field_codec::Field::read(from)?;)?
+                        $($(
+                            let $field = $crate::wire::field_codec::read_field!(from $(, $since)?);
+                        )*)?
+                        Some($type::$choice $(($inner))? $({ $($field),* })?)
+                    })*
+                    _ => None,
+                }
+            }
+        }
+    )*};
+}
+
+pub(super) use {enums, read_field, structs, write_field};
+
+structs! {
+    BrokerId { 0 }
+    BrokerEpoch { 0 }
+    LeaderEpoch { 0 }
+    Offset { 0 }
+    PartitionEpoch { 0 }
+    ProducerId { 0 }
+    TopicIdPartition { topic_id, partition }
+}
+
+impl Field for bool {
+    fn write(&self, out: &mut FieldWriter) {
+        u8::from(*self).write(out);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<bool> {
+        match u8::read(from)? {
+            0 => Some(false),
+            1 => Some(true),
+            _ => None,
+        }
+    }
+}
+
+impl Field for Uuid {
+    fn write(&self, out: &mut FieldWriter) {
+        out.last.put_slice(&self.0);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<Uuid> {
+        let mut id = Uuid::ZERO;
+        from.bytes.try_copy_to_slice(&mut id.0).ok().map(|()| id)
+    }
+}
+
+impl Field for ErrorCode {
+    fn write(&self, out: &mut FieldWriter) {
+        self.code().write(out);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<ErrorCode> {
+        // A newer release may know more codes.
+        i16::read(from)
+            .map(|code| ErrorCode::from_wire(code).unwrap_or(ErrorCode::UnknownServerError))
+    }
+}
+
+impl Field for Bytes {
+    fn write(&self, out: &mut FieldWriter) {
+        length(self.len()).write(out);
+        out.push(self);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<Bytes> {
+        let bytes = u32::read(from)? as usize;
+        (bytes <= from.bytes.len()).then(|| from.bytes.split_to(bytes))
+    }
+
+    /// Byte strings in lists are always record batches. Rejecting shorter ones keeps a list from
+    /// using more memory than its encoding.
+    fn read_item(from: &mut FieldReader) -> Option<Bytes> {
+        Bytes::read(from).filter(|batch| batch.len() >= BATCH_HEADER_LEN)
+    }
+}
+
+impl Field for String {
+    fn write(&self, out: &mut FieldWriter) {
+        length(self.len()).write(out);
+        out.last.put_slice(self.as_bytes());
+    }
+
+    fn read(from: &mut FieldReader) -> Option<String> {
+        String::from_utf8(Bytes::read(from)?.into()).ok()
+    }
+}
+
+impl Field for SocketAddr {
+    fn write(&self, out: &mut FieldWriter) {
+        match self.ip() {
+            IpAddr::V4(ip) => ip.octets().to_vec().write(out),
+            IpAddr::V6(ip) => ip.octets().to_vec().write(out),
+        }
+        self.port().write(out);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<SocketAddr> {
+        let ip = Bytes::read(from)?;
+        let v4 = <[u8; 4]>::try_from(&ip[..]).map(IpAddr::from);
+        let ip = v4.or_else(|_| <[u8; 16]>::try_from(&ip[..]).map(IpAddr::from));
+        Some(SocketAddr::new(ip.ok()?, u16::read(from)?))
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn write(&self, out: &mut FieldWriter) {
+        length(self.len()).write(out);
+        self.iter().for_each(|item| item.write(out));
+    }
+
+    fn read(from: &mut FieldReader) -> Option<Vec<T>> {
+        // Don't preallocate from the announced count: the list grows only as elements are decoded.
+        (0..u32::read(from)?).map(|_| T::read_item(from)).collect()
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    fn write(&self, out: &mut FieldWriter) {
+        self.is_some().write(out);
+        self.iter().for_each(|value| value.write(out));
+    }
+
+    fn read(from: &mut FieldReader) -> Option<Option<T>> {
+        match bool::read(from)? {
+            true => T::read(from).map(Some),
+            false => Some(None),
+        }
+    }
+}
+
+impl<T: Field> Field for Result<T, ErrorCode> {
+    fn write(&self, out: &mut FieldWriter) {
+        self.is_ok().write(out);
+        match self {
+            Ok(value) => value.write(out),
+            Err(code) => code.write(out),
+        }
+    }
+
+    fn read(from: &mut FieldReader) -> Option<Result<T, ErrorCode>> {
+        match bool::read(from)? {
+            true => T::read(from).map(Ok),
+            false => ErrorCode::read(from).map(Err),
+        }
+    }
+}
+
+impl<A: Field, B: Field> Field for (A, B) {
+    fn write(&self, out: &mut FieldWriter) {
+        self.0.write(out);
+        self.1.write(out);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<(A, B)> {
+        Some((A::read(from)?, B::read(from)?))
+    }
+}
+
+fn length(length: usize) -> u32 {
+    u32::try_from(length).expect("no frame holds that much")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, PartialEq)]
+    struct Extended {
+        old: u8,
+        new: u8,
+    }
+
+    #[derive(Debug, PartialEq)]
+    enum Message {
+        Old { inner: Extended, new: u8 },
+        New,
+    }
+
+    structs! { Extended { old, new @ 4 } }
+    enums! { Message { 1 => Old { inner, new @ 4 }, 2 @ 4 => New, } }
+
+    fn old(inner_new: u8, new: u8) -> Message {
+        Message::Old { inner: Extended { old: 7, new: inner_new }, new }
+    }
+
+    #[test]
+    fn an_older_connection_carries_neither_new_fields_nor_new_variants() {
+        for (message, version, bytes, read_back) in [
+            (old(8, 9), 4, &[1, 7, 8, 9][..], Some(old(8, 9))),
+            (old(8, 9), 3, &[1, 7], Some(old(0, 0))),
+            (Message::New, 4, &[2], Some(Message::New)),
+            (Message::New, 3, &[2], None),
+        ] {
+            let mut out = FieldWriter::new(version);
+            message.write(&mut out);
+            assert_eq!(out.is_too_new, read_back.is_none(), "{message:?} in {version}");
+            assert_eq!(out.finish().concat(), bytes);
+            let mut from = FieldReader { bytes: Bytes::from_static(bytes), version };
+            assert_eq!(Message::read(&mut from), read_back);
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The wire encoding of RPC requests and responses between nodes.
+
+use bytes::Bytes;
+use tidelog_types::replication::{
+    BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
+    FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
+};
+
+use super::{
+    ConnectionError, Frame, FrameKind, PROTOCOL_VERSION,
+    field_codec::{Field, FieldReader, FieldWriter, enums, structs},
+};
+use crate::requests::request::{Heartbeat, LogOffsets, OffsetsQuery, Request, Response};
+
+/// The payload of a request frame: a service request, part of a snapshot, or a cancellation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum RpcRequest {
+    Request(Request),
+    SnapshotBegin {
+        /// The Raft group.
+        group: u32,
+        /// The Raft message, without the snapshot's data.
+        message: Bytes,
+        data_bytes: u64,
+        /// The CRC-32C of the snapshot's data.
+        data_crc: u32,
+    },
+    SnapshotChunk {
+        /// The position of the chunk's first byte in the snapshot's data.
+        position: u64,
+        data: Bytes,
+    },
+    /// Cancels the request with the same number.
+    Cancel,
+}
+
+/// The payload of a response frame.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum RpcResponse {
+    Response(Response),
+    /// The number of snapshot bytes that the receiver has so far.
+    SnapshotReceived(u64),
+}
+
+impl RpcRequest {
+    /// Encodes the request in the newest protocol version. `number` is its correlation id on the
+    /// connection, which the response repeats.
+    pub(crate) fn frame(&self, number: u64) -> Frame {
+        self.frame_in(PROTOCOL_VERSION, number).expect("the newest version has every question")
+    }
+
+    /// Encodes the request in the given protocol version. Returns `None` if that version lacks it.
+    pub(crate) fn frame_in(&self, version: u32, number: u64) -> Option<Frame> {
+        frame(FrameKind::Request, version, number, self)
+    }
+
+    pub(crate) fn parse(frame: &Frame, version: u32) -> Result<(u64, RpcRequest), ConnectionError> {
+        parse(frame, version)
+    }
+}
+
+impl RpcResponse {
+    /// Encodes the response in the given protocol version. Returns `None` if that version lacks it.
+    pub(crate) fn frame_in(&self, version: u32, number: u64) -> Option<Frame> {
+        let has_records = matches!(self, RpcResponse::Response(Response::Fetched(_)));
+        frame(
+            if has_records { FrameKind::Records } else { FrameKind::Response },
+            version,
+            number,
+            self,
+        )
+    }
+
+    pub(crate) fn parse(
+        frame: &Frame,
+        version: u32,
+    ) -> Result<(u64, RpcResponse), ConnectionError> {
+        parse(frame, version)
+    }
+}
+
+fn frame(kind: FrameKind, version: u32, number: u64, message: &impl Field) -> Option<Frame> {
+    let mut out = FieldWriter::new(version);
+    number.write(&mut out);
+    message.write(&mut out);
+    if out.is_too_new {
+        return None;
+    }
+    let mut pieces = out.finish().into_iter();
+    Some(Frame { kind, body: pieces.next().unwrap_or_default(), more: pieces.collect() })
+}
+
+fn parse<T: Field>(frame: &Frame, version: u32) -> Result<(u64, T), ConnectionError> {
+    let mut body = FieldReader { bytes: frame.body.clone(), version };
+    let read = <(u64, T)>::read(&mut body).filter(|_| body.bytes.is_empty());
+    read.ok_or_else(|| {
+        let (kind, bytes) = (frame.kind, frame.body.len());
+        ConnectionError::Protocol(format!("sent a {kind:?} of {bytes} bytes that can't be read"))
+    })
+}
+
+enums! {
+    RpcRequest {
+        1 => Request(request),
+        2 => SnapshotBegin { group, message, data_bytes, data_crc },
+        3 => SnapshotChunk { position, data },
+        4 => Cancel,
+    }
+    Request {
+        1 => Register(registration),
+        2 => Heartbeat(heartbeat),
+        3 => Forward { frame, listener, client },
+        4 => ProducerIds { broker_id, broker_epoch },
+        5 => Fetch(fetch),
+        6 => DurableOffsets { broker_epoch, partitions },
+        7 => AlterIsr { broker_id, broker_epoch, proposals, silent @ 4 },
+        10 @ 4 => Time,
+        25 @ 4 => LogOffsets(queries),
+        15 @ 4 => DescribeLogs { metadata_index, partitions },
+        16 @ 4 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
+    }
+    RpcResponse {
+        1 => Response(answer),
+        2 => SnapshotReceived(bytes),
+    }
+    Response {
+        1 => Registered { broker_epoch, index },
+        2 => Heartbeat { is_fenced, silence_timeout_ms @ 4, quorum_age_ms @ 4, index @ 4 },
+        3 => Forwarded { frame, index },
+        4 => ProducerIds { first, count },
+        5 => NotLeader { leader },
+        6 => Rejected { code, message },
+        7 => Fetched(fetched),
+        8 => DurableOffsets(held),
+        9 => IsrAltered { results, index },
+        10 @ 4 => Time { wall_ms },
+        25 @ 4 => LogOffsets(offsets),
+        15 @ 4 => Logs(logs),
+        16 @ 4 => LogConflictsReported,
+    }
+    FetchOutcome {
+        1 => Records { high_watermark, log_start_offset, batches, min_replica_offset @ 4 },
+        2 => Diverging { epoch, end_offset },
+        3 => OutOfRange { log_start_offset, log_end_offset },
+        4 => Rejected(code),
+    }
+}
+
+structs! {
+    Heartbeat {
+        broker_id, broker_epoch, metadata_index, wants_shutdown, cannot_write, damaged,
+        broken_links @ 4, is_disk_slow @ 4
+    }
+    BrokenLinks { outbound, inbound }
+    FetchRecords { broker_epoch, session, number, positions, removed, bytes_max, wait_ms }
+    FetchPosition { id, leader_epoch, fetch_offset, last_fetched_epoch }
+    DamagedReplica { id, is_suspect }
+    DurableOffsets { id, leader_epoch, durable_end_offset, log_start_offset, is_damaged }
+    FetchedPartition { id, leader_epoch, outcome }
+    IsrRequest { id, leader_epoch, partition_epoch, isr }
+    IsrResponse { id, result }
+    OffsetsQuery { id, timestamp_at }
+    LogOffsets { log_start_offset, high_watermark, timestamp_ms }
+    LogConflict { id, leader_epoch }
+    LogSummary { log_start_offset, log_end_offset, epochs, highest_epoch, is_damaged, is_suspect }
+    IsrState { leader_epoch, partition_epoch, isr }
+}

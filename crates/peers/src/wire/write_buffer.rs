@@ -1,0 +1,61 @@
+//! A buffer of outgoing frames for vectored writes, which does not copy their bodies.
+
+use std::{collections::VecDeque, io::IoSlice};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::{Frame, frame_codec::HEADER_BYTES};
+
+/// The bytes of outgoing frames that have not been written to the socket yet.
+#[derive(Debug, Default)]
+pub(crate) struct WriteBuffer {
+    chunks: VecDeque<Bytes>,
+}
+
+impl WriteBuffer {
+    /// Appends a frame to the buffer.
+    pub(crate) fn add(&mut self, frame: Frame) {
+        let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
+        assert!(bytes <= limit, "a {:?} of {bytes} bytes, which nobody accepts", frame.kind);
+        let mut head = BytesMut::with_capacity(HEADER_BYTES);
+        head.put_u32(1 + bytes as u32);
+        head.put_u8(frame.kind as u8);
+        let pieces = [head.freeze(), frame.body].into_iter().chain(frame.more);
+        self.chunks.extend(pieces.filter(|piece| !piece.is_empty()));
+    }
+}
+
+impl From<Frame> for WriteBuffer {
+    fn from(frame: Frame) -> WriteBuffer {
+        let mut buffer = WriteBuffer::default();
+        buffer.add(frame);
+        buffer
+    }
+}
+
+impl Buf for WriteBuffer {
+    fn remaining(&self) -> usize {
+        self.chunks.iter().map(Bytes::len).sum()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.chunks.front().map_or(&[], |first| first)
+    }
+
+    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+        let filled = slices.iter_mut().zip(&self.chunks);
+        filled.map(|(slice, piece)| *slice = IoSlice::new(piece)).count()
+    }
+
+    fn advance(&mut self, mut bytes: usize) {
+        while bytes > 0 {
+            let first = self.chunks.front_mut().expect("no more is written than there is");
+            let written = bytes.min(first.len());
+            first.advance(written);
+            if first.is_empty() {
+                self.chunks.pop_front();
+            }
+            bytes -= written;
+        }
+    }
+}

@@ -1,0 +1,273 @@
+//! The leader side of `Replica`: appending produced batches, validating follower fetches and
+//! maintaining the ISR.
+
+use std::time::Duration;
+
+use tidelog_types::{
+    Acks, BatchHeader, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset,
+    replication::{DurableOffsets, FetchOutcome, FetchPosition, IsrRequest, IsrResponse},
+};
+
+use super::{Replica, Role, notify_readable};
+use crate::{
+    delayed_requests::{DelayedProduce, FetchWatcher, Wakes},
+    error::{AppendRejection, FollowerError},
+    follower_progress::{Uncommitted, UncommittedBatch},
+    leader_epoch_cache::EpochEnd,
+    producer_state::AppendVerdict,
+};
+
+/// The maximum number of uncommitted batches that are tracked individually. While the high
+/// watermark is stalled, further batches are merged into the last entry, and fetches are notified
+/// of them together.
+const UNCOMMITTED_MAX: usize = 4096;
+/// Produces have no deadline in the purgatory, because each connection runs its own timer.
+const NO_DEADLINE: Duration = Duration::MAX;
+
+impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
+    /// Validates a produced batch. Returns the leader epoch to write it in, and whether it is a
+    /// duplicate.
+    ///
+    /// # Errors
+    /// If the batch must be rejected. The state is unchanged.
+    pub fn check_append(
+        &self,
+        batch: &BatchHeader,
+        acks: Acks,
+        now_ms: i64,
+    ) -> Result<(LeaderEpoch, AppendVerdict), AppendRejection> {
+        let leader = self.leader().ok_or(AppendRejection::NotLeader)?;
+        if acks == Acks::All && leader.is_under_min_isr() {
+            return Err(AppendRejection::NotEnoughReplicas);
+        }
+        Ok((leader.leader_epoch(), self.producers.check(batch, now_ms)?))
+    }
+
+    /// Records a batch that was appended with its offsets assigned. Returns the follower fetches to
+    /// wake. `now_ms` is the wall-clock time, and `now` is the monotonic time used to measure
+    /// follower lag.
+    #[must_use]
+    pub fn on_append(
+        &mut self,
+        batch: &BatchHeader,
+        bytes: u64,
+        now_ms: i64,
+        now: Duration,
+    ) -> Vec<F> {
+        assert!(self.leader().is_some(), "only a leader appends");
+        assert_eq!(batch.base_offset, self.log_end_offset, "a batch was not placed at the end");
+        self.track_appended_batch(batch, now_ms);
+        self.startup_check = None;
+        let is_at_limit = self.uncommitted.len() >= UNCOMMITTED_MAX;
+        let appended =
+            UncommittedBatch { end_offset: self.log_end_offset, bytes, appended_at: now };
+        match self.uncommitted.back_mut() {
+            Some(last) if is_at_limit => {
+                *last = UncommittedBatch { bytes: last.bytes + bytes, ..appended };
+            }
+            Some(_) | None => self.uncommitted.push_back(appended),
+        }
+        notify_readable(&mut self.purgatory.follower_fetches, bytes)
+    }
+
+    /// Parks a produce until the log is acknowledged up to `end_offset`, as `acks` requires.
+    /// Returns the produce if it can complete immediately.
+    pub fn wait(&mut self, acks: Acks, end_offset: Offset, produce: P) -> Option<P> {
+        assert!(self.leader().is_some(), "only a leader appends");
+        let (reached, waits) = match acks {
+            Acks::None => return Some(produce),
+            Acks::Leader => (self.durable_end_offset, &mut self.purgatory.durable),
+            Acks::All => (self.high_watermark, &mut self.purgatory.replicated),
+        };
+        if end_offset <= reached {
+            return Some(produce);
+        }
+        waits.add(end_offset, NO_DEADLINE, produce);
+        None
+    }
+
+    /// Parks a deletion until all in-sync replicas have deleted the records below `log_start`.
+    /// Returns the request if it can complete immediately.
+    pub fn wait_until_deleted(&mut self, log_start: Offset, produce: P) -> Option<P> {
+        let leader = self.leader().expect("only a leader deletes");
+        if log_start <= leader.low_watermark(self.durable_log_start) {
+            return Some(produce);
+        }
+        self.purgatory.deleted.add(log_start, NO_DEADLINE, produce);
+        None
+    }
+
+    /// Validates a follower's fetch offset and last fetched epoch against the leader's log. A
+    /// follower is rejected instead of told to truncate if it may have records that the leader has
+    /// lost.
+    ///
+    /// # Errors
+    /// The outcome to send to the follower instead of records.
+    pub fn check_position(
+        &mut self,
+        follower: BrokerId,
+        broker_epoch: BrokerEpoch,
+        position: &FetchPosition,
+        log_start_offset: Offset,
+        now: Duration,
+    ) -> Result<(), FetchOutcome> {
+        let (log_end_offset, is_suspect) = (self.log_end_offset, self.is_suspect());
+        let Role::Leader(leader) = &mut self.role else {
+            return Err(FetchOutcome::Rejected(ErrorCode::NotLeaderOrFollower));
+        };
+        let rejected = |error: FollowerError| FetchOutcome::Rejected(error.error_code());
+        leader.check_leader_epoch(position.leader_epoch).map_err(|error| rejected(error.into()))?;
+        leader.register(follower, broker_epoch, log_end_offset, now).map_err(rejected)?;
+        if is_suspect {
+            return Err(FetchOutcome::Rejected(ErrorCode::KafkaStorageError));
+        }
+        if self.compare_follower(follower, position) {
+            return Err(FetchOutcome::Rejected(ErrorCode::OffsetNotAvailable));
+        }
+        let FetchPosition { fetch_offset, last_fetched_epoch, .. } = *position;
+        if fetch_offset < log_start_offset {
+            return Err(FetchOutcome::OutOfRange { log_start_offset, log_end_offset });
+        }
+        if last_fetched_epoch != LeaderEpoch::NONE {
+            let end = self.leader_epochs.end_offset_for(last_fetched_epoch, log_end_offset);
+            if end == EpochEnd::UNDEFINED {
+                return Err(FetchOutcome::Rejected(ErrorCode::UnknownLeaderEpoch));
+            }
+            if end.leader_epoch < last_fetched_epoch || end.end_offset < fetch_offset {
+                let EpochEnd { leader_epoch, end_offset } = end;
+                if self.damaged_below.is_some_and(|below| end_offset <= below) {
+                    return Err(FetchOutcome::Rejected(ErrorCode::KafkaStorageError));
+                }
+                return Err(FetchOutcome::Diverging { epoch: leader_epoch, end_offset });
+            }
+        }
+        if fetch_offset > log_end_offset {
+            return Err(FetchOutcome::OutOfRange { log_start_offset, log_end_offset });
+        }
+        if let Role::Leader(leader) = &mut self.role {
+            leader.on_match(follower, fetch_offset);
+            if fetch_offset == log_start_offset && fetch_offset < log_end_offset {
+                leader.begin_full_copy(follower, log_end_offset, now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies a follower's report of its durable offsets, and advances the watermarks.
+    ///
+    /// # Errors
+    /// If the report is invalid. It is then ignored: a peer's mistake must not stop this broker.
+    pub fn on_durable_offsets(
+        &mut self,
+        follower: BrokerId,
+        broker_epoch: BrokerEpoch,
+        offsets: &DurableOffsets,
+        now: Duration,
+    ) -> Result<Wakes<P, F>, FollowerError> {
+        let Role::Leader(leader) = &mut self.role else { return Err(FollowerError::NotLeader) };
+        leader.check_leader_epoch(offsets.leader_epoch)?;
+        leader.on_durable_offsets(follower, broker_epoch, offsets, self.log_end_offset, now)?;
+        Ok(self.advance_watermarks())
+    }
+
+    /// Returns the ISR change to send to the controller, if any. Followers that have not caught up
+    /// for `lag_max` leave, and followers that have reached the high watermark join. `eligible`
+    /// returns the broker epoch of each broker that may be in the ISR.
+    ///
+    /// Must not be called while an earlier request is in flight, because a response is matched to
+    /// the latest request. A suspect leader proposes nothing, since it rejects its followers'
+    /// fetches itself.
+    ///
+    /// The high watermark may advance, because it stops waiting for a joining follower that has
+    /// stalled.
+    pub fn propose_isr_change(
+        &mut self,
+        id: tidelog_types::TopicIdPartition,
+        (now, lag_max): (Duration, Duration),
+        eligible: &dyn Fn(BrokerId) -> Option<BrokerEpoch>,
+    ) -> (Option<IsrRequest>, Wakes<P, F>) {
+        let is_suspect = self.is_suspect();
+        let Role::Leader(leader) = &mut self.role else { return (None, Wakes::NONE) };
+        if is_suspect {
+            return (None, Wakes::NONE);
+        }
+        let uncommitted = Uncommitted {
+            start_offset: self.high_watermark.max(leader.start_offset()),
+            log_end_offset: self.log_end_offset,
+            batches: &self.uncommitted,
+        };
+        let request =
+            leader.propose_isr(&uncommitted, (now, lag_max), eligible).map(|isr| IsrRequest {
+                id,
+                leader_epoch: leader.leader_epoch(),
+                partition_epoch: leader.partition_epoch(),
+                isr,
+            });
+        self.isr_request_epoch = request.as_ref().map(|request| request.leader_epoch);
+        (request, self.advance_watermarks())
+    }
+
+    /// The longest lag among the followers that the high watermark waits for; `None` unless this
+    /// broker leads.
+    #[must_use]
+    pub fn isr_lag(&self, now: Duration) -> Option<Duration> {
+        let leader = self.leader()?;
+        let uncommitted = Uncommitted {
+            start_offset: self.high_watermark.max(leader.start_offset()),
+            log_end_offset: self.log_end_offset,
+            batches: &self.uncommitted,
+        };
+        Some(leader.longest_lag(&uncommitted, now))
+    }
+
+    /// Returns whether a follower is ready to join the ISR and no ISR change is in flight.
+    #[must_use]
+    pub fn can_expand_isr(&self) -> bool {
+        let leader = self.leader().filter(|_| !self.is_suspect());
+        leader.is_some_and(|leader| leader.can_expand_isr(self.high_watermark))
+    }
+
+    /// Handles the controller's response to the last ISR change request.
+    pub fn on_isr_response(&mut self, response: &IsrResponse, now: Duration) -> Wakes<P, F> {
+        let request_epoch = self.isr_request_epoch.take();
+        let log_end_offset = self.log_end_offset;
+        match &mut self.role {
+            Role::Leader(leader) if request_epoch == Some(leader.leader_epoch()) => {
+                leader.on_isr_response(&response.result, log_end_offset, now);
+            }
+            Role::Inactive | Role::Leader(_) | Role::Follower(_) => {}
+        }
+        self.advance_watermarks()
+    }
+
+    /// Handles an ISR change request whose outcome is unknown. Joining and leaving replicas both
+    /// stay in the maximal ISR until newer metadata arrives or a retry gets a response.
+    pub fn on_isr_response_lost(&mut self) {
+        self.isr_request_epoch = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{batch, leader_metadata};
+
+    #[test]
+    fn uncommitted_batches_are_tracked_in_a_bounded_list() {
+        let (others, now) = (&[1, 2][..], Duration::ZERO);
+        let mut replica: Replica<u64, ()> = Replica::default();
+        let _ = replica.lead(BrokerId(1), &leader_metadata((0, 0), &[1], others, 2), now);
+        for _ in 0..10_000 {
+            let batch = batch(replica.log_end_offset(), 1, LeaderEpoch(0));
+            let _ = replica.on_append(&batch, 3, 0, now);
+        }
+        assert_eq!(
+            (replica.uncommitted.len(), replica.uncommitted_bytes()),
+            (UNCOMMITTED_MAX, 30_000)
+        );
+        for (readable, left) in [(4095, 17_715), (9_999, 17_715), (10_000, 0)] {
+            replica.pop_committed(Offset(readable));
+            assert_eq!(replica.uncommitted_bytes(), left);
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Recovery of a replica's state at startup, from a snapshot and the batches after it.
+
+use tidelog_types::{BatchHeader, Offset};
+
+use super::Replica;
+use crate::partition_snapshot::PartitionSnapshot;
+
+/// The offsets and snapshot of a log that has just been opened.
+#[derive(Debug, Default)]
+pub struct RecoveredLog {
+    /// First offset still readable.
+    pub log_start_offset: Offset,
+    /// The log end offset. All records below it are synced.
+    pub log_end_offset: Offset,
+    /// The last checkpointed high watermark.
+    pub high_watermark: Offset,
+    /// The newest readable snapshot, with the offset up to which it covers the log.
+    pub snapshot: Option<(Offset, PartitionSnapshot)>,
+}
+
+/// The batch headers that were read from a log to rebuild its state.
+#[derive(Debug, Clone, Copy)]
+pub struct ScannedBatches<'a> {
+    /// The batch headers, in offset order.
+    pub batches: &'a [BatchHeader],
+    /// An offset gap before a batch that starts below this offset may be from compaction, and is
+    /// not treated as loss.
+    pub holes_below: Offset,
+    /// If corrupt batches were skipped, the offset that all of them are below.
+    pub damaged_below: Option<Offset>,
+}
+
+impl<P, F> Replica<P, F> {
+    /// Creates a replica from the snapshot. [`Replica::replay_all`] then brings it up to the log
+    /// end.
+    #[must_use]
+    pub fn restore(log: RecoveredLog, now_ms: i64) -> Replica<P, F> {
+        let RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot } = log;
+        let (snapshot_offset, snapshot) =
+            snapshot.unwrap_or_else(|| (log_start_offset, PartitionSnapshot::default()));
+        assert!(snapshot_offset <= log_end_offset, "a snapshot is no newer than the log");
+        let PartitionSnapshot { mut producers, mut leader_epochs } = snapshot;
+        producers.expire(now_ms);
+        leader_epochs.truncate_from_start(log_start_offset);
+        // Drop a trailing epoch without records, because the batches after the snapshot may have an
+        // older epoch.
+        leader_epochs.truncate_from_end(snapshot_offset);
+        Replica {
+            log_end_offset,
+            durable_end_offset: log_end_offset,
+            high_watermark: high_watermark.min(log_end_offset),
+            durable_log_start: log_start_offset,
+            replayed_end_offset: snapshot_offset,
+            producers,
+            leader_epochs,
+            ..Replica::default()
+        }
+    }
+
+    /// Returns the offset up to which producer state and leader epochs reflect the log.
+    #[must_use]
+    pub fn replayed_end_offset(&self) -> Offset {
+        self.replayed_end_offset
+    }
+
+    /// Replays the batches read from offset `from` on. Returns the offset below which batches are
+    /// missing, if any. A log has offset gaps only where it was compacted, and compaction keeps
+    /// each producer's newest batch.
+    pub fn replay_all(
+        &mut self,
+        scanned: ScannedBatches<'_>,
+        from: Offset,
+        now_ms: i64,
+    ) -> Option<Offset> {
+        let (mut expected, mut lost) = (from, scanned.damaged_below);
+        for batch in scanned.batches.iter().filter(|batch| batch.next_offset() > from) {
+            if batch.base_offset > expected && batch.base_offset >= scanned.holes_below {
+                lost = Some(batch.base_offset);
+            }
+            // Lost batches may have belonged to this epoch, so start it at the gap. Compaction, in
+            // contrast, keeps each epoch's first batch.
+            let is_damaged = scanned.damaged_below.is_some_and(|below| expected < below);
+            let begins_at = if is_damaged { expected } else { batch.base_offset.max(from) };
+            self.replay(batch, begins_at, now_ms);
+            expected = batch.next_offset();
+        }
+        if expected < self.log_end_offset {
+            lost = Some(self.log_end_offset);
+        }
+        self.replayed_end_offset = self.log_end_offset;
+        self.mark_damaged_below(lost);
+        lost
+    }
+
+    /// Records that batches below this offset may be lost, including whole leader epochs.
+    pub fn mark_damaged_below(&mut self, below: Option<Offset>) {
+        self.damaged_below = self.damaged_below.max(below);
+    }
+
+    /// Records that the batches after the snapshot could not be read. The read is retried before
+    /// this broker becomes leader.
+    pub fn on_replay_failed(&mut self) {
+        self.needs_state_rebuild = true;
+        self.mark_damaged_below(Some(self.log_end_offset));
+    }
+
+    /// Returns whether producer state and leader epochs miss some batches of the log, and must be
+    /// rebuilt.
+    #[must_use]
+    pub fn needs_state_rebuild(&self) -> bool {
+        self.needs_state_rebuild
+    }
+
+    /// Forces producers whose last batches may be lost below `below` to start a new epoch.
+    /// Accepting their retries could silently store duplicates.
+    pub fn mark_producer_history_lost(&mut self, below: Offset, now_ms: i64) {
+        self.replayed_end_offset = self.log_end_offset;
+        self.producers.mark_batches_lost(below, now_ms);
+    }
+
+    /// Replays one batch. If it has a new leader epoch, that epoch starts at `begins_at`.
+    fn replay(&mut self, batch: &BatchHeader, begins_at: Offset, now_ms: i64) {
+        self.producers.replay(batch, now_ms);
+        if self.leader_epochs.latest().is_none_or(|latest| latest < batch.leader_epoch) {
+            self.leader_epochs.assign(batch.leader_epoch, begins_at);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::{BATCH_HEADER_LEN, LeaderEpoch};
+
+    use super::*;
+
+    fn batch(base_offset: i64, count: i32) -> BatchHeader {
+        BatchHeader {
+            base_offset: Offset(base_offset),
+            last_offset_delta: count - 1,
+            leader_epoch: LeaderEpoch(0),
+            ..BatchHeader::decode(&[0; BATCH_HEADER_LEN])
+        }
+    }
+
+    fn scanned(
+        batches: &[BatchHeader],
+        holes_below: i64,
+        damaged_below: Option<i64>,
+    ) -> ScannedBatches<'_> {
+        let damaged_below = damaged_below.map(Offset);
+        ScannedBatches { batches, holes_below: Offset(holes_below), damaged_below }
+    }
+
+    fn replica(log_end_offset: i64) -> Replica<(), ()> {
+        let log_end_offset = Offset(log_end_offset);
+        Replica::restore(RecoveredLog { log_end_offset, ..RecoveredLog::default() }, 0)
+    }
+
+    #[test]
+    fn a_log_may_start_inside_the_first_batch_of_a_leader_epoch() {
+        let mut replica = replica(13);
+        replica.leader_epochs.assign(LeaderEpoch(0), Offset(4));
+        replica.leader_epochs.truncate_from_start(Offset(10)); // as when a snapshot is restored
+        let header = BatchHeader { leader_epoch: LeaderEpoch(1), ..batch(8, 5) };
+        assert_eq!(replica.replay_all(scanned(&[header], 0, None), Offset(10), 0), None);
+        assert_eq!(replica.leader_epochs.epoch_of(Offset(10)), Some(LeaderEpoch(1)));
+        assert_eq!(replica.leader_epochs.epoch_of(Offset(9)), None);
+    }
+
+    #[test]
+    fn missing_batches_after_a_snapshot_are_detected() {
+        let (a, b, c) = (batch(10, 5), batch(15, 5), batch(20, 5));
+        for (batches, from, lost) in [
+            (&[a, b, c][..], 10, None),
+            (&[a, b, c], 12, None), // the log starts inside a batch
+            (&[a, c], 10, Some(20)),
+            (&[b, c], 10, Some(15)),
+            (&[a, b], 10, Some(25)),
+            (&[], 10, Some(25)),
+        ] {
+            let noticed = replica(25).replay_all(scanned(batches, 0, None), Offset(from), 0);
+            assert_eq!(noticed, lost.map(Offset), "{batches:?} {from}");
+        }
+    }
+
+    #[test]
+    fn compaction_gaps_are_not_treated_as_damage() {
+        let batches = [batch(10, 5), batch(20, 5)];
+        for (holes_below, damaged_below, lost) in [
+            (21, None, None),
+            (20, None, Some(20)), // not compacted at that offset
+            (0, None, Some(20)),
+            (21, Some(18), Some(18)),
+        ] {
+            let found = scanned(&batches, holes_below, damaged_below);
+            let noticed = replica(25).replay_all(found, Offset(10), 0);
+            assert_eq!(noticed, lost.map(Offset), "{found:?}");
+        }
+    }
+}

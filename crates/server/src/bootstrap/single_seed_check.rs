@@ -1,0 +1,67 @@
+//! Stops the start of a new node whose only seed accepts no other nodes.
+//!
+//! Published compose files often name one voter for all nodes. That node finds only itself among
+//! its seeds, runs alone and opens no controller listener, so the others would wait for ever. Its
+//! settings are also those of a single node: only the others can notice the mistake.
+
+use std::{
+    io::ErrorKind,
+    net::{TcpStream, ToSocketAddrs as _},
+    sync::mpsc::{RecvTimeoutError, sync_channel},
+    thread,
+    time::Duration,
+};
+
+use anyhow::bail;
+use tidelog_broker::{NodeSettings, config::Endpoint};
+use tidelog_peers::Peers;
+
+/// How long a seed that starts at the same time gets to open its controller listener.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Runs `form`, which waits for a cluster until `peers` are stopped, and aborts it if the only seed
+/// refuses connections. A seed that doesn't resolve or respond is waited for as usual: its machine
+/// may still be starting.
+///
+/// # Errors
+/// If there is one seed, and it refuses connections.
+pub fn watch<T>(
+    settings: &NodeSettings,
+    peers: &Peers,
+    form: impl FnOnce() -> T,
+) -> anyhow::Result<T> {
+    let seeds = settings.broker.seeds().unwrap_or_default();
+    let [seed] = seeds.as_slice() else { return Ok(form()) };
+    let address = &seed.address;
+    let (forming, ended) = sync_channel::<()>(0);
+    thread::scope(|scope| {
+        let watcher = scope.spawn(move || {
+            while ended.recv_timeout(LISTEN_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+                if refuses_connections(address) {
+                    peers.stop();
+                    return true;
+                }
+            }
+            false
+        });
+        let formed = form();
+        drop(forming);
+        if watcher.join().expect("a panic ends the process") {
+            bail!(
+                "{address}, the only seed, refuses connections. A node whose only seed is itself \
+                 runs alone and accepts no other nodes. List the controller listeners of all nodes \
+                 in cluster.seeds (or controller.quorum.voters) on every node, that one included. \
+                 If it belongs to a cluster already, start it first"
+            );
+        }
+        Ok(formed)
+    })
+}
+
+fn refuses_connections(Endpoint { host, port }: &Endpoint) -> bool {
+    let addresses = (host.as_str(), *port).to_socket_addrs().into_iter().flatten();
+    let attempts = addresses.map(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
+    let errors: Vec<_> = attempts.map(|attempt| attempt.err().map(|error| error.kind())).collect();
+    errors.contains(&Some(ErrorKind::ConnectionRefused)) && !errors.contains(&None)
+}

@@ -1,0 +1,287 @@
+//! The ports, directories and command lines of the `tidelog dev` nodes, and the banner that lists
+//! them.
+
+use std::{
+    borrow::Cow,
+    io::ErrorKind,
+    net::{Ipv4Addr, TcpListener},
+    path::Path,
+    process,
+    sync::atomic::{AtomicU32, Ordering},
+};
+
+use anyhow::{anyhow, bail};
+
+/// The offsets of a node's controller and admin ports from its client port.
+const CONTROLLER_PORT_OFFSET: u16 = 10_000;
+const ADMIN_PORT_OFFSET: u16 = 552;
+/// The highest base port that leaves space for 15 controller ports.
+pub const PORT_MAX: u16 = u16::MAX - CONTROLLER_PORT_OFFSET - 15;
+/// The range searched for free ports, below the kernel's ephemeral ports.
+const FREE_FROM: u32 = 12_000;
+const FREE: u32 = 20_000;
+/// The flag that makes a node exit when `tidelog dev` is killed.
+const ENDS_WITH_PARENT: &str = "--ends-with-parent";
+
+/// The ports of one node, all on the loopback address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ports {
+    /// The port of the client listener.
+    pub clients: u16,
+    /// The port of the controller listener.
+    pub controller: u16,
+    /// The port for metrics and health checks.
+    pub admin: u16,
+}
+
+impl Ports {
+    /// Returns the ports of `count` nodes, starting at `base`. Picks free ports if `base` is 0.
+    pub fn choose(base: u16, count: u16) -> anyhow::Result<Vec<Ports>> {
+        if base != 0 {
+            let ports = |clients| Ports {
+                clients,
+                controller: clients + CONTROLLER_PORT_OFFSET,
+                admin: clients + ADMIN_PORT_OFFSET,
+            };
+            return Ok((base..base + count).map(ports).collect());
+        }
+        static TRIED: AtomicU32 = AtomicU32::new(0);
+        let tried =
+            (0..FREE).map(|_| candidate_port(process::id(), TRIED.fetch_add(1, Ordering::Relaxed)));
+        let mut free = tried.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+        let mut next = || free.next();
+        let ports = (0..count)
+            .map_while(|_| Some(Ports { clients: next()?, controller: next()?, admin: next()? }));
+        let ports: Vec<Ports> = ports.collect();
+        if ports.len() < usize::from(count) {
+            bail!("no free ports from {FREE_FROM} to {}", FREE_FROM + FREE);
+        }
+        Ok(ports)
+    }
+
+    /// Checks that the ports are free, before anything is created on disk.
+    ///
+    /// # Errors
+    /// If a port is in use or cannot be bound.
+    pub fn check(ports: &[Ports]) -> anyhow::Result<()> {
+        let is_alone = ports.len() == 1;
+        for Ports { clients, controller, admin } in ports {
+            let controller = Some(controller).filter(|_| !is_alone);
+            for port in [clients, admin].into_iter().chain(controller) {
+                let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, *port)) else { continue };
+                return Err(match error.kind() {
+                    ErrorKind::AddrInUse => anyhow!(
+                        "another process listens on port {port}, perhaps another `tidelog dev`; \
+                         --port-base 0 takes free ports"
+                    ),
+                    _ => anyhow!(error).context(format!("cannot listen on 127.0.0.1:{port}")),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the next candidate in a process's search for a free port. The nodes bind it only later,
+/// so processes with consecutive pids get different candidates.
+fn candidate_port(process: u32, tried: u32) -> u16 {
+    let port = FREE_FROM + process.wrapping_mul(7_919).wrapping_add(tried) % FREE;
+    u16::try_from(port).expect("the range lies below 65,536")
+}
+
+/// Returns a node's command-line arguments. The cluster's own settings come last, so that the
+/// user's `--set` can't override them.
+pub fn arguments(dir: &Path, node: usize, ports: &[Ports], set: &[String]) -> Vec<String> {
+    let Ports { clients, controller, admin } = ports[node];
+    let data = dir.join(name(node));
+    let mut listen = format!("PLAINTEXT://127.0.0.1:{clients}");
+    let mut seeds = String::new();
+    if ports.len() > 1 {
+        listen += &format!(",CONTROLLER://127.0.0.1:{controller}");
+        seeds = list(ports, |ports| ports.controller);
+    }
+    let mut arguments = vec!["serve".to_owned(), ENDS_WITH_PARENT.to_owned()];
+    for (flag, value) in [
+        ("--data-dir", data.display().to_string()),
+        ("--node-id", (node + 1).to_string()),
+        ("--listen", listen.clone()),
+        ("--advertise", listen),
+        ("--admin", format!("127.0.0.1:{admin}")),
+    ] {
+        arguments.extend([flag.to_owned(), value]);
+    }
+    // Replicate by default, so that killing a node loses no records.
+    let replicas = [format!("default.replication.factor={}", ports.len().min(3))];
+    let ours =
+        [format!("cluster.seeds={seeds}"), "controller.listener.names=CONTROLLER".to_owned()];
+    for setting in replicas.into_iter().chain(set.iter().cloned()).chain(ours) {
+        arguments.extend(["--set".to_owned(), setting]);
+    }
+    arguments
+}
+
+/// Returns the shell command for starting a node by hand.
+pub fn shell_command(program: &str, arguments: &[String]) -> String {
+    // A node that is started by hand is not tied to its parent process.
+    let own = arguments.iter().filter(|argument| *argument != ENDS_WITH_PARENT);
+    let words = [program].into_iter().chain(own.map(String::as_str)).map(quoted);
+    words.collect::<Vec<_>>().join(" ")
+}
+
+/// Quotes a word for the shell, if necessary.
+fn quoted(word: &str) -> Cow<'_, str> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,=@%+".contains(c);
+    match !word.is_empty() && word.chars().all(is_plain) {
+        true => word.into(),
+        false => format!("'{}'", word.replace('\'', r"'\''")).into(),
+    }
+}
+
+/// Returns the name of a node's data directory, which is also the stem of its log file.
+pub fn name(node: usize) -> String {
+    format!("node-{}", node + 1)
+}
+
+/// Returns the banner that is printed once all nodes are ready. `second` is the pid of node 2;
+/// `enter` is whether pressing Enter restarts it.
+pub fn ready_banner(
+    program: &str,
+    dir: &Path,
+    ports: &[Ports],
+    is_temporary: bool,
+    second: Option<u32>,
+    enter: bool,
+) -> String {
+    let brokers = list(ports, |ports| ports.clients);
+    let admins = ports.iter().map(|ports| format!("http://127.0.0.1:{}/metrics", ports.admin));
+    let admins: Vec<String> = admins.collect();
+    let fate = if is_temporary { " (removed at the end; --data-dir keeps it)" } else { "" };
+    let nodes = match ports.len() {
+        1 => "1 node is".to_owned(),
+        count => format!("{count} nodes are"),
+    };
+    let again = if enter { "; Enter starts it again" } else { "" };
+    let failure = second.map(|process| {
+        format!("\x20 failure   kill -9 {process}  # ends node 2, and the others go on{again}\n")
+    });
+    format!(
+        "{nodes} ready; Ctrl-C ends {}\n\
+         \x20 data      {}{fate}\n\
+         \x20 metrics   {}\n\
+         \x20 brokers   {brokers}\n\
+         \n\
+         \x20 produce   echo hello | {program} produce greetings --create -b {brokers}\n\
+         \x20 consume   {program} consume greetings -b {brokers}\n\
+         \x20 kcat      kcat -b {brokers} -L\n\
+         \x20 Java      kafka-console-producer.sh --bootstrap-server {brokers} --topic greetings\n\
+         {}",
+        if ports.len() == 1 { "it" } else { "them" },
+        dir.display(),
+        admins.join(" "),
+        failure.unwrap_or_default(),
+    )
+}
+
+fn list(ports: &[Ports], port: impl Fn(&Ports) -> u16) -> String {
+    let addresses = ports.iter().map(|ports| format!("127.0.0.1:{}", port(ports)));
+    addresses.collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::{
+        cli::{Cli, Command},
+        settings::LoadedSettings,
+    };
+
+    #[test]
+    fn ports_match_the_documentation_and_free_ports_are_distinct() {
+        let ports = Ports::choose(9092, 3).expect("ports");
+        let last = Ports { clients: 9094, controller: 19094, admin: 9646 };
+        assert_eq!((ports.len(), ports[2]), (3, last));
+        assert!(Ports::choose(PORT_MAX, 15).is_ok(), "the highest fits");
+        let free = Ports::choose(0, 15).expect("ports");
+        let all = free.iter().flat_map(|node| [node.clients, node.controller, node.admin]);
+        assert_eq!(all.collect::<BTreeSet<u16>>().len(), 45, "{free:?}");
+    }
+
+    #[test]
+    fn processes_that_start_together_try_different_ports() {
+        const EACH: u32 = 45; // what 15 nodes need
+        for first in [1, 4_711, u32::MAX - 50] {
+            let processes = (first..).take(50);
+            let tried = processes
+                .flat_map(|process| (0..EACH).map(move |tried| candidate_port(process, tried)));
+            let tried: Vec<u16> = tried.collect();
+            let different: BTreeSet<u16> = tried.iter().copied().collect();
+            assert_eq!(different.len(), tried.len(), "from process {first} on");
+        }
+    }
+
+    #[test]
+    fn every_node_gets_the_settings_of_a_cluster_member() {
+        for (count, is_alone) in [(1, true), (3, false)] {
+            let ports = Ports::choose(9092, count).expect("ports");
+            for node in 0..ports.len() {
+                let set = ["num.partitions=4".to_owned(), "cluster.seeds=elsewhere:1".to_owned()];
+                let line = arguments(Path::new("/data"), node, &ports, &set);
+                let line = ["tidelog".to_owned()].into_iter().chain(line);
+                let Ok(Cli { command: Some(Command::Serve(args)), .. }) = Cli::try_parse_from(line)
+                else {
+                    panic!("it starts a node")
+                };
+                let loaded = LoadedSettings::read(&args);
+                assert_eq!((loaded.problems, loaded.warnings), (vec![], vec![]));
+                let broker = loaded.settings.broker;
+                assert_eq!((broker.node_id, broker.num_partitions), (node as i32 + 1, 4));
+                assert_eq!(broker.log_dirs, format!("/data/node-{}", node + 1));
+                assert_eq!(broker.is_standalone(), is_alone);
+                assert_eq!(broker.default_replication_factor, count as i32);
+            }
+        }
+    }
+
+    #[test]
+    fn each_client_has_a_line_to_copy() {
+        let ports = Ports::choose(9092, 3).expect("ports");
+        let said = ready_banner("./tidelog", Path::new("/data"), &ports, false, Some(42), true);
+        let brokers = "127.0.0.1:9092,127.0.0.1:9093,127.0.0.1:9094";
+        for line in [
+            "3 nodes are ready; Ctrl-C ends them".to_owned(),
+            "  data      /data".to_owned(),
+            format!("  consume   ./tidelog consume greetings -b {brokers}"),
+            format!("  kcat      kcat -b {brokers} -L"),
+            "  failure   kill -9 42  # ends node 2, and the others go on; Enter starts it again"
+                .to_owned(),
+        ] {
+            assert!(said.lines().any(|said| said == line), "{line} in {said}");
+        }
+        let one = ready_banner("tidelog", Path::new("/data"), &ports[..1], true, None, true);
+        assert!(one.starts_with("1 node is ready; Ctrl-C ends it\n"), "{one}");
+    }
+
+    #[test]
+    fn a_shell_command_is_quoted_correctly() {
+        let arguments = [ENDS_WITH_PARENT, "--data-dir", "it's $HOME", "a=b,c:1/%p", ""];
+        let line = shell_command("echo", &arguments.map(str::to_owned));
+        assert_eq!(line, r"echo --data-dir 'it'\''s $HOME' a=b,c:1/%p ''");
+        let said = process::Command::new("sh").args(["-c", &line]).output().expect("a shell");
+        assert_eq!(said.stdout, b"--data-dir it's $HOME a=b,c:1/%p \n");
+    }
+
+    #[test]
+    fn a_port_in_use_is_named_in_the_error() {
+        let mut ports = Ports::choose(0, 2).expect("ports");
+        assert!(Ports::check(&ports).is_ok(), "{ports:?}");
+        let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
+        ports[0].controller = taken.local_addr().expect("an address").port();
+        let refusal = Ports::check(&ports).expect_err("it is taken").to_string();
+        assert!(refusal.contains(&format!("port {}", ports[0].controller)), "{refusal}");
+        assert!(Ports::check(&ports[..1]).is_ok(), "one node has no others to listen for");
+    }
+}

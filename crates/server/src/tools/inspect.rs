@@ -1,0 +1,526 @@
+//! `tidelog wal inspect|verify` and `tidelog raft status|log`: print the contents of a data
+//! directory.
+//!
+//! These commands are read-only. All except `verify` work while the node is running.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand, ValueEnum};
+use comfy_table::{ContentArrangement, Table, presets::ASCII_MARKDOWN};
+use serde_json::{Value, json};
+use tidelog_cli::BrokerArgs;
+use tidelog_journal::env::{FileSystem, std::StdFileSystem};
+use tidelog_metadata::decode_records;
+use tidelog_raft::{
+    Inspection,
+    eraftpb::{Entry, EntryType},
+};
+use tidelog_types::{TopicId, TopicIdPartition};
+use tidelog_wal::{
+    inspect::{self as wal, Damage, DamagedRange, inspect, verify},
+    segment::DamageLocation,
+};
+
+use crate::data_dir::{identity::Identity, topic_names};
+
+/// The id of the only Raft group, which holds the metadata.
+const GROUP: u32 = 0;
+/// The timeout for requests to a running cluster, which may have to elect a leader first.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The width, in characters, of a table whose cells wrap.
+const COLUMNS: u16 = 100;
+
+/// The read-only subcommands of `tidelog raft`.
+#[derive(Debug, Subcommand)]
+pub enum RaftCommand {
+    /// Shows the metadata quorum of a running cluster, with --bootstrap-servers; otherwise the
+    /// state of a node's own metadata log: term, vote, indexes, files.
+    Status(Status),
+    /// Prints entries of a node's metadata log, decoded.
+    Log {
+        /// The data directory and output format.
+        #[command(flatten)]
+        place: DataDirArgs,
+        /// The first index; the oldest on disk if not given
+        #[arg(long, value_name = "INDEX", default_value_t = 0)]
+        from: u64,
+        /// Maximum number of entries to print
+        #[arg(long, value_name = "NUMBER", default_value_t = 100)]
+        count: u64,
+    },
+}
+
+/// Arguments of `tidelog raft status`: a running cluster or a data directory.
+#[derive(Debug, Clone, Args)]
+pub struct Status {
+    /// Brokers of a running cluster, separated by commas; any one is enough
+    #[arg(
+        long,
+        short,
+        alias = "bootstrap-server",
+        value_name = "HOST:PORT",
+        value_delimiter = ',',
+        conflicts_with = "data_dir"
+    )]
+    bootstrap_servers: Vec<String>,
+    /// The data directory and output format.
+    #[command(flatten)]
+    place: DataDirArgs,
+}
+
+/// The read-only subcommands of `tidelog wal`.
+#[derive(Debug, Subcommand)]
+pub enum WalCommand {
+    /// Shows each partition as of the last checkpoint, and the files of the write-ahead log.
+    Inspect(DataDirArgs),
+    /// Checks every record of a stopped node for damage; exits with 1 if it finds any.
+    Verify(DataDirArgs),
+}
+
+/// The options that all offline commands share: data directory and output format.
+#[derive(Debug, Clone, Args)]
+pub struct DataDirArgs {
+    /// The node's data directory (log.dirs)
+    #[arg(long, value_name = "DIRECTORY", default_value = "./tidelog-data")]
+    pub data_dir: PathBuf,
+    /// How to print it
+    #[arg(long, short, value_enum, default_value_t = Output::Table)]
+    pub output: Output,
+}
+
+/// The output format of a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Output {
+    /// For people.
+    Table,
+    /// For programs.
+    Json,
+}
+
+/// Runs `tidelog wal inspect` or `verify`. Returns false if verification found damage.
+///
+/// # Errors
+/// When there is no such log, or its checkpoint is damaged.
+pub fn wal(command: &WalCommand) -> anyhow::Result<bool> {
+    let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);
+    let (WalCommand::Inspect(target) | WalCommand::Verify(target)) = command;
+    let dir = &target.data_dir;
+    if !dir.join("wal").is_dir() {
+        bail!("{}: no log here; name a node's data directory with --data-dir", dir.display());
+    }
+    let mut out = io::stdout().lock();
+    match command {
+        WalCommand::Inspect(_) => {
+            let found =
+                inspect(&fs, dir).with_context(|| format!("cannot read {}", dir.display()))?;
+            let names = topic_names::read(dir);
+            ignore_broken_pipe(match target.output {
+                Output::Table => inspection_table(&mut out, &found, &names),
+                Output::Json => print_json(&mut out, &inspection_json(&found, &names)),
+            })?;
+            Ok(true)
+        }
+        WalCommand::Verify(_) => {
+            let found =
+                verify(&fs, dir).with_context(|| format!("cannot read {}", dir.display()))?;
+            let names = topic_names::read(dir);
+            ignore_broken_pipe(match target.output {
+                Output::Table => verified_text(&mut out, &found, &names),
+                Output::Json => print_json(&mut out, &verified_json(&found, &names)),
+            })?;
+            Ok(found.damage.is_empty())
+        }
+    }
+}
+
+impl RaftCommand {
+    /// Returns the brokers to query, if `--bootstrap-servers` was given instead of a directory.
+    pub fn brokers(&self) -> Option<(BrokerArgs, tidelog_cli::Output)> {
+        let RaftCommand::Status(Status { bootstrap_servers, place: target }) = self else {
+            return None;
+        };
+        let output = match target.output {
+            Output::Table => tidelog_cli::Output::Table,
+            Output::Json => tidelog_cli::Output::Json,
+        };
+        let bootstrap_servers = bootstrap_servers.clone();
+        let brokers = BrokerArgs { bootstrap_servers, timeout: REQUEST_TIMEOUT };
+        (!brokers.bootstrap_servers.is_empty()).then_some((brokers, output))
+    }
+}
+
+/// Runs `tidelog raft` on a directory.
+///
+/// # Errors
+/// When there is no such log, or it is damaged.
+pub fn raft(command: &RaftCommand) -> anyhow::Result<()> {
+    let mut out = io::stdout().lock();
+    ignore_broken_pipe(match command {
+        RaftCommand::Status(Status { place: target, .. }) => {
+            let found = read(&target.data_dir)?;
+            let own = Identity::read(&StdFileSystem, &target.data_dir).ok();
+            match target.output {
+                Output::Table => status_table(&mut out, &found, own.as_ref()),
+                Output::Json => print_json(&mut out, &status_json(&found, own.as_ref())),
+            }
+        }
+        RaftCommand::Log { place: target, from, count } => {
+            let entries = entries(&read(&target.data_dir)?, *from, *count);
+            match target.output {
+                Output::Table => entries_table(&mut out, &entries),
+                Output::Json => print_json(&mut out, &entries_json(&entries)),
+            }
+        }
+    })
+}
+
+pub fn ignore_broken_pipe(printed: io::Result<()>) -> anyhow::Result<()> {
+    match printed {
+        // The reader closed the pipe, as `head` does.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        printed => Ok(printed?),
+    }
+}
+
+/// Reads the metadata log of a node, which may be running.
+///
+/// # Errors
+/// When there is none, or it is damaged.
+pub fn read(data_dir: &Path) -> anyhow::Result<Inspection> {
+    let dir = data_dir.join("raft").join(format!("group-{GROUP}"));
+    if !dir.join("log").is_dir() {
+        bail!(
+            "{}: no metadata log here; name a node's data directory with --data-dir, or ask a \
+             running cluster with `tidelog raft status -b HOST:PORT`",
+            dir.display()
+        );
+    }
+    let read = Inspection::read(&StdFileSystem, &dir, GROUP);
+    read.with_context(|| format!("cannot read the metadata log of {}", data_dir.display()))
+}
+
+fn status_json(found: &Inspection, own: Option<&Identity>) -> Value {
+    let files: Vec<Value> = found
+        .files
+        .iter()
+        .map(|file| {
+            json!({
+                "name": file.name,
+                "number": file.number,
+                "first_sequence": file.first_sequence,
+                "bytes": file.bytes,
+            })
+        })
+        .collect();
+    json!({
+        "group": GROUP,
+        "raft_id": own.map(|own| own.raft_id),
+        "node_id": own.map(|own| own.node_id.0),
+        "term": found.term,
+        "vote": found.vote,
+        "commit_index": found.commit,
+        "snapshot_index": found.snapshot.map(|(index, _)| index),
+        "snapshot_term": found.snapshot.map(|(_, term)| term),
+        "voters": found.voters,
+        "first_index": found.first_index,
+        "last_index": found.last_index,
+        "last_term": found.last_term,
+        "files": files,
+    })
+}
+
+fn status_table(
+    out: &mut impl Write,
+    found: &Inspection,
+    own: Option<&Identity>,
+) -> io::Result<()> {
+    let snapshot = found.snapshot.map(|(index, term)| format!("{index} (term {term})"));
+    let voters: Vec<String> = found.voters.iter().map(|id| voter(*id, own)).collect();
+    let facts = [
+        ("group", GROUP.to_string()),
+        ("term", found.term.to_string()),
+        ("voted for", voter(found.vote, own)),
+        ("commit index", found.commit.to_string()),
+        ("first index", found.first_index.to_string()),
+        ("last index", format!("{} (term {})", found.last_index, found.last_term)),
+        ("snapshot index", snapshot.unwrap_or_else(|| "none".to_owned())),
+        // These are the voters as of the snapshot. Later changes are in the log's entries.
+        ("voters then", voters.join(", ")),
+    ];
+    for (name, value) in facts {
+        writeln!(out, "{name:<15} {value}")?;
+    }
+    writeln!(out, "\nfiles (an index counts entries, a sequence votes and the like too):\n")?;
+    let mut files = table(&["file", "number", "first sequence", "bytes"]);
+    for file in &found.files {
+        let numbers =
+            [file.number, file.first_sequence, file.bytes].map(|number| number.to_string());
+        files.add_row([vec![file.name.clone()], numbers.to_vec()].concat());
+    }
+    writeln!(out, "{files}")
+}
+
+/// Formats a Raft id, noting whether it is this data directory's. Each directory generates its own
+/// id.
+fn voter(raft_id: u64, own: Option<&Identity>) -> String {
+    match own {
+        _ if raft_id == 0 => "nobody".to_owned(),
+        Some(own) if own.raft_id == raft_id => {
+            format!("{raft_id} (this data directory, node.id {})", own.node_id.0)
+        }
+        Some(_) => format!("{raft_id} (another data directory)"),
+        None => raft_id.to_string(),
+    }
+}
+
+/// A Raft entry, decoded for printing.
+struct DecodedEntry {
+    index: u64,
+    term: u64,
+    bytes: usize,
+    records: Vec<String>,
+}
+
+fn entries(found: &Inspection, from: u64, count: u64) -> Vec<DecodedEntry> {
+    let shown = |entry: Entry| {
+        let records = match (entry.get_entry_type(), entry.data.is_empty()) {
+            (EntryType::EntryNormal, true) => vec!["(a leader began its term)".to_owned()],
+            (EntryType::EntryNormal, false) => match decode_records(&entry.data) {
+                Ok(records) => records.iter().map(|record| format!("{record:?}")).collect(),
+                Err(error) => vec![format!("(not readable: {error})")],
+            },
+            (kind, _) => vec![format!("({kind:?})")],
+        };
+        DecodedEntry { index: entry.index, term: entry.term, bytes: entry.data.len(), records }
+    };
+    found.entries(from, count).into_iter().map(shown).collect()
+}
+
+fn entries_table(out: &mut impl Write, entries: &[DecodedEntry]) -> io::Result<()> {
+    let mut table = table(&["index", "term", "bytes", "records"]);
+    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(COLUMNS);
+    for entry in entries {
+        let numbers = [entry.index.to_string(), entry.term.to_string(), entry.bytes.to_string()];
+        table.add_row([numbers.to_vec(), vec![entry.records.join("\n")]].concat());
+    }
+    writeln!(out, "{table}")
+}
+
+fn entries_json(entries: &[DecodedEntry]) -> Value {
+    let shown = entries.iter().map(|entry| {
+        json!({
+            "index": entry.index,
+            "term": entry.term,
+            "bytes": entry.bytes,
+            "records": entry.records,
+        })
+    });
+    Value::Array(shown.collect())
+}
+
+fn inspection_table(
+    out: &mut impl Write,
+    found: &wal::Inspection,
+    names: &BTreeMap<TopicId, String>,
+) -> io::Result<()> {
+    writeln!(out, "{:<20} {}", "durable sequence", found.durable_sequence)?;
+    writeln!(out, "{:<20} {}", "oldest needed", found.oldest_needed)?;
+    let mut partitions = table(&[
+        "topic",
+        "partition",
+        "log start",
+        "high watermark",
+        "in segments to",
+        "segments",
+        "bytes",
+    ]);
+    // A running node has newer state, in its WAL frames and in memory.
+    writeln!(out, "\nas of the last checkpoint:\n")?;
+    let (empty, filled): (Vec<_>, Vec<_>) = found.partitions.iter().partition(|p| is_empty(p));
+    for partition in filled {
+        let numbers =
+            [partition.log_start, partition.high_watermark, partition.recovery_point].map(|o| o.0);
+        let numbers = numbers.map(|number| number.to_string());
+        let sizes = [partition.segments.to_string(), partition.bytes.to_string()];
+        let topic = names.get(&partition.id.topic_id).map_or("-", String::as_str);
+        let name_cells = [topic.to_owned(), partition.id.to_string()];
+        partitions.add_row([&name_cells[..], &numbers[..], &sizes[..]].concat());
+    }
+    let mut files = table(&["WAL file", "number", "first sequence", "bytes"]);
+    for file in &found.files {
+        let header = file.header.map(|header| [header.number, header.first_sequence]);
+        let header =
+            header.map_or(["blank".to_owned(), "-".to_owned()], |h| h.map(|n| n.to_string()));
+        let bytes = if file.is_missing { "MISSING".to_owned() } else { file.bytes.to_string() };
+        files.add_row([std::slice::from_ref(&file.name), &header[..], &[bytes]].concat());
+    }
+    writeln!(out, "{partitions}")?;
+    if !empty.is_empty() {
+        writeln!(out, "\nempty and left out: {} (--output json lists all)", empty.len())?;
+    }
+    writeln!(out, "\n{files}")?;
+    if found.early_bytes > 0 {
+        let bytes = found.early_bytes;
+        writeln!(
+            out,
+            "\nfiles in early/ that have the newest records or wait for them: {bytes} bytes"
+        )?;
+    }
+    if found.unneeded_bytes > 0 {
+        let bytes = found.unneeded_bytes;
+        writeln!(out, "\nfiles that wait to be used again or deleted: {bytes} bytes")?;
+    }
+    found.partitions.iter().try_for_each(|partition| damage_lines(out, partition, names))
+}
+
+/// Prints which reads and writes a damaged partition rejects.
+fn damage_lines(
+    out: &mut impl Write,
+    partition: &wal::PartitionView,
+    names: &BTreeMap<TopicId, String>,
+) -> io::Result<()> {
+    let name = partition_name(partition.id, names);
+    if partition.is_suspect {
+        let what = "refuses all reads and writes, because records may be missing";
+        writeln!(out, "DAMAGED {name}: {what}")?;
+    }
+    for DamagedRange { offsets, location } in &partition.damaged {
+        let (first, last) = (offsets.start.0, offsets.end.0 - 1);
+        let location = match location {
+            DamageLocation::InFile(file) => format!(", in {}", file.display()),
+            DamageLocation::Gap { missing, after } => {
+                let after = after.as_deref().and_then(Path::file_name);
+                let after = after.map(|name| format!(", and {} ends before them", name.display()));
+                format!(": there is no {}{}", missing.display(), after.unwrap_or_default())
+            }
+        };
+        let offsets = match first == last {
+            true => format!("offset {first}"),
+            false => format!("offsets {first} to {last}"),
+        };
+        writeln!(out, "DAMAGED {name}: refuses reads of {offsets}{location}")?;
+    }
+    Ok(())
+}
+
+/// Formats a partition as `topic-N`, or with the topic id if the metadata log lacks the name.
+fn partition_name(id: TopicIdPartition, names: &BTreeMap<TopicId, String>) -> String {
+    match names.get(&id.topic_id) {
+        Some(name) => format!("{name}-{}", id.partition),
+        None => id.to_string(),
+    }
+}
+
+/// Returns whether a partition has neither records nor damage.
+fn is_empty(partition: &wal::PartitionView) -> bool {
+    partition.high_watermark == partition.log_start
+        && partition.bytes == 0
+        && partition.damaged.is_empty()
+        && !partition.is_suspect
+}
+
+fn inspection_json(found: &wal::Inspection, names: &BTreeMap<TopicId, String>) -> Value {
+    let ranges = |damaged: &[DamagedRange]| -> Vec<Value> {
+        let offsets = damaged.iter().map(|range| &range.offsets);
+        offsets.map(|range| json!([range.start.0, range.end.0])).collect()
+    };
+    let files = |damaged: &[DamagedRange]| -> Vec<Value> {
+        damaged.iter().map(|range| json!(range.location.file().display().to_string())).collect()
+    };
+    let partition = |partition: &wal::PartitionView| {
+        json!({
+            "topic": names.get(&partition.id.topic_id),
+            "topic_id": partition.id.topic_id.to_string(),
+            "partition": partition.id.partition,
+            "log_start_offset": partition.log_start.0,
+            "checkpoint_high_watermark": partition.high_watermark.0,
+            "recovery_point": partition.recovery_point.0,
+            "segments": partition.segments,
+            "bytes": partition.bytes,
+            "damaged": ranges(&partition.damaged),
+            "damaged_files": files(&partition.damaged),
+            "suspect": partition.is_suspect,
+        })
+    };
+    let file = |file: &wal::FileView| {
+        json!({
+            "name": file.name,
+            "bytes": file.bytes,
+            "missing": file.is_missing,
+            "number": file.header.map(|header| header.number),
+            "first_sequence": file.header.map(|header| header.first_sequence),
+        })
+    };
+    json!({
+        "durable_sequence": found.durable_sequence,
+        "oldest_needed": found.oldest_needed,
+        "early_bytes": found.early_bytes,
+        "unneeded_bytes": found.unneeded_bytes,
+        "partitions": found.partitions.iter().map(partition).collect::<Vec<_>>(),
+        "files": found.files.iter().map(file).collect::<Vec<_>>(),
+    })
+}
+
+fn verified_text(
+    out: &mut impl Write,
+    found: &wal::VerifyReport,
+    names: &BTreeMap<TopicId, String>,
+) -> io::Result<()> {
+    let wal::VerifyReport { frames, batches, segments, bytes, torn_frames, damage } = found;
+    writeln!(out, "WAL frames           {frames}")?;
+    writeln!(out, "segments             {segments}")?;
+    writeln!(out, "batches in segments  {batches} ({bytes} bytes)")?;
+    if *torn_frames > 0 {
+        writeln!(
+            out,
+            "never synced         {torn_frames} frames at the end, which a start cuts off"
+        )?;
+    }
+    for Damage { path, position, partition, description } in damage {
+        let at_byte = position.map(|position| format!(" at byte {position}")).unwrap_or_default();
+        let in_partition = partition.map(|id| format!(" ({})", partition_name(id, names)));
+        let in_partition = in_partition.unwrap_or_default();
+        writeln!(out, "DAMAGED {}{at_byte}{in_partition}: {description}", path.display())?;
+    }
+    let verdict = match damage.is_empty() {
+        true => "no damage: everything that was synced reads",
+        false => "damaged: LogDamaged in docs/operations/runbooks.md says what to do",
+    };
+    writeln!(out, "{verdict}")
+}
+
+fn verified_json(found: &wal::VerifyReport, names: &BTreeMap<TopicId, String>) -> Value {
+    let damage = |damage: &Damage| {
+        json!({
+            "partition": damage.partition.map(|id| partition_name(id, names)),
+            "path": damage.path.display().to_string(),
+            "position": damage.position,
+            "what": damage.description,
+        })
+    };
+    json!({
+        "frames": found.frames,
+        "batches": found.batches,
+        "segments": found.segments,
+        "bytes": found.bytes,
+        "torn_frames": found.torn_frames,
+        "damage": found.damage.iter().map(damage).collect::<Vec<_>>(),
+    })
+}
+
+pub fn table(columns: &[&str]) -> Table {
+    let mut table = Table::new();
+    table.load_preset(ASCII_MARKDOWN).set_header(columns.to_vec());
+    table
+}
+
+pub fn print_json(out: &mut impl Write, value: &Value) -> io::Result<()> {
+    writeln!(out, "{value:#}")
+}

@@ -1,0 +1,296 @@
+//! The committed log of one partition, and which of its records a replica may have removed.
+
+use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
+
+use tidelog_protocol::{compaction, record_batch};
+use tidelog_types::{BatchHeader, BrokerId, Entry, Offset, ProducerEpoch, ProducerId};
+
+use crate::{
+    coverage::{Situation, reach},
+    libc_overrides,
+    records::{BatchId, Key, Record},
+    scenario::{Cleanup, DELETE_RETENTION, RETENTION, RETENTION_BYTES},
+    violation::{Check, ensure},
+};
+
+/// The checker's model of one partition: the batches that producers sent, and those that were
+/// committed. Compaction and retention remove nothing from the model.
+pub struct CommittedLog {
+    name: String,
+    cleanup: Cleanup,
+    /// Batches by producer, epoch and base sequence.
+    sent: BTreeMap<(ProducerId, ProducerEpoch, i32), (BatchId, BatchHeader)>,
+    /// Bytes of the batches that were sent and are not committed.
+    uncommitted_bytes: i64,
+    /// Batches below the high watermark, by base offset.
+    committed: BTreeMap<Offset, CommittedBatch>,
+    /// The end offset of `committed`. It is below `high_watermark` only while no replica that
+    /// reports that high watermark can read its log.
+    pub committed_end: Offset,
+    /// The highest high watermark that any replica has reported.
+    pub high_watermark: Offset,
+    /// The highest log start offset of any replica.
+    log_start_offset: Offset,
+    acknowledged: BTreeMap<Offset, BatchId>,
+    pub acknowledged_end: Offset,
+    /// Each producer's next record number.
+    next_records: BTreeMap<ProducerId, i32>,
+    /// Each producer's first record number that retention has not deleted.
+    first_retained: BTreeMap<ProducerId, i32>,
+    /// The last record of each key, if the topic is compacted.
+    latest: BTreeMap<Key, (Offset, Record)>,
+}
+
+struct CommittedBatch {
+    header: BatchHeader,
+    batch_id: BatchId,
+    committed_at: Duration,
+}
+
+/// The true time, and by how much a drifting clock may be ahead of it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct TrueTime {
+    pub now: Duration,
+    pub drift_max: Duration,
+}
+
+impl CommittedLog {
+    pub fn new(name: String, cleanup: Cleanup) -> CommittedLog {
+        CommittedLog {
+            name,
+            cleanup,
+            sent: BTreeMap::new(),
+            uncommitted_bytes: 0,
+            committed: BTreeMap::new(),
+            committed_end: Offset::ZERO,
+            high_watermark: Offset::ZERO,
+            log_start_offset: Offset::ZERO,
+            acknowledged: BTreeMap::new(),
+            acknowledged_end: Offset::ZERO,
+            next_records: BTreeMap::new(),
+            first_retained: BTreeMap::new(),
+            latest: BTreeMap::new(),
+        }
+    }
+
+    /// Records that a producer sent a batch, possibly as a retry.
+    pub fn send(&mut self, batch_id: BatchId, header: BatchHeader) {
+        if self.sent.insert(sequence_of(&header), (batch_id, header)).is_none() {
+            self.uncommitted_bytes += header.batch_bytes();
+        }
+    }
+
+    /// Records that a producer received a successful response for a batch.
+    pub fn acknowledge(&mut self, base_offset: Offset, batch_id: BatchId) {
+        if base_offset < self.committed_end {
+            self.check_acknowledged(base_offset, batch_id);
+        }
+        self.acknowledged.insert(base_offset, batch_id);
+        self.acknowledged_end = self.acknowledged_end.max(base_offset.plus(batch_id.count.into()));
+    }
+
+    pub fn acknowledged_batches(&self) -> usize {
+        self.acknowledged.len()
+    }
+
+    /// Whether this record of a producer was committed and retention has deleted it since.
+    pub fn has_expired(&self, producer: ProducerId, record: i32) -> bool {
+        self.first_retained.get(&producer).is_some_and(|first| record < *first)
+    }
+
+    /// Appends the next batch below a replica's high watermark.
+    pub fn commit(&mut self, header: BatchHeader, now: Duration) {
+        let (offset, end) = (header.base_offset, self.committed_end);
+        ensure!(Check::SameRecords, offset == end, "{self}: no batch has offsets {end}..{offset}");
+        let sent = self.sent.get(&sequence_of(&header)).filter(|(_, sent)| sent.crc == header.crc);
+        ensure!(Check::SameRecords, sent.is_some(), "{self}: no producer sent {header:?}");
+        let (batch_id, _) = *sent.expect("checked above");
+        let next = self.next_records.insert(batch_id.producer, batch_id.record + batch_id.count);
+        let next = next.unwrap_or(0);
+        ensure!(
+            Check::Idempotence,
+            next == batch_id.record,
+            "{self}, offset {offset}: expected record {next}, found {batch_id:?}"
+        );
+        if self.cleanup == Cleanup::Compact {
+            for delta in 0..batch_id.count {
+                let record = batch_id.record(delta);
+                self.latest.insert(record.key(), (offset.plus(delta.into()), record));
+            }
+        }
+        self.uncommitted_bytes -= header.batch_bytes();
+        self.committed_end = header.next_offset();
+        self.committed.insert(offset, CommittedBatch { header, batch_id, committed_at: now });
+    }
+
+    /// Checks that retention was allowed to delete everything below a replica's log start offset.
+    pub fn check_log_start(&mut self, node: BrokerId, start: Offset, time: TrueTime) {
+        if start <= self.log_start_offset {
+            return;
+        }
+        let deleted = || self.committed.range(self.log_start_offset..start).map(|(_, batch)| batch);
+        let newest_ms = deleted().map(|batch| batch.header.max_timestamp).max().unwrap_or(0);
+        let age_ms = libc_overrides::date_ms(time.now + time.drift_max) - newest_ms;
+        let kept = self.committed.range(start..).map(|(_, batch)| batch.header.batch_bytes());
+        let kept_bytes = kept.sum::<i64>() + self.uncommitted_bytes;
+        let is_allowed = match self.cleanup {
+            Cleanup::Keep | Cleanup::Compact => false,
+            Cleanup::Age => age_ms >= RETENTION.as_millis() as i64,
+            Cleanup::Size => kept_bytes >= RETENTION_BYTES,
+        };
+        ensure!(
+            Check::Retention,
+            is_allowed && start <= self.high_watermark,
+            "{self} ({:?}): node {node} deleted the records below {start}. The newest is {age_ms} \
+             ms old, {kept_bytes} bytes remain, and the high watermark is {}",
+            self.cleanup,
+            self.high_watermark
+        );
+        reach(match self.cleanup {
+            Cleanup::Age => Situation::RetentionByAge,
+            _ => Situation::RetentionBySize,
+        });
+        let ends =
+            deleted().map(|batch| batch.batch_id).map(|it| (it.producer, it.record + it.count));
+        self.first_retained.extend(ends.collect::<Vec<_>>());
+        self.log_start_offset = start;
+    }
+
+    /// Checks that a replica's batch is the committed one, apart from compacted records.
+    pub fn check_header(&self, node: BrokerId, found: &BatchHeader) {
+        let expected = self.committed.get(&found.base_offset).map(|batch| &batch.header);
+        let identity = |it: &BatchHeader| (it.last_offset_delta, it.leader_epoch, sequence_of(it));
+        let is_same = match self.cleanup {
+            Cleanup::Compact => expected.map(identity) == Some(identity(found)),
+            _ => expected == Some(found),
+        };
+        ensure!(Check::SameRecords, is_same, "{self}: node {node} has {found:?}, not {expected:?}");
+    }
+
+    /// Checks a batch that a read from offset `from` returned, and the records that the read
+    /// skipped. Returns the records of the batch.
+    pub fn check_read(
+        &self,
+        node: BrokerId,
+        from: Offset,
+        entry: &Entry,
+        time: TrueTime,
+    ) -> Vec<(Offset, Record)> {
+        let header = entry.batch_header();
+        let (base, end) = (header.base_offset, header.next_offset());
+        let is_intact = header.crc == record_batch::crc(&entry.header, &entry.records);
+        ensure!(Check::Readable, is_intact, "{self}: node {node} served a damaged batch at {base}");
+        ensure!(
+            Check::HighWatermark,
+            end <= self.high_watermark,
+            "{self}: node {node} served offsets up to {end}, and the high watermark is {}",
+            self.high_watermark
+        );
+        if end > self.committed_end {
+            return Vec::new(); // a later read checks it
+        }
+        self.check_header(node, &header);
+        let records = self.records_in(node, entry);
+        let mut next = from.min(base);
+        for offset in records.iter().map(|(offset, _)| *offset).chain([end]) {
+            self.check_removed(node, next..offset, time);
+            next = offset.plus(1);
+        }
+        records
+    }
+
+    /// Checks that `records`, a replica's whole log, hold no value for a key that a tombstone has
+    /// deleted.
+    pub fn check_keys(&self, node: BrokerId, records: &[(Offset, Record)]) {
+        let found: BTreeMap<Key, Offset> =
+            records.iter().map(|(offset, record)| (record.key(), *offset)).collect();
+        for (key, (deleted_at, _)) in self.latest.iter().filter(|(_, (_, it))| it.is_tombstone()) {
+            let offset = found.get(key).unwrap_or(deleted_at);
+            ensure!(
+                Check::DeletedKeys,
+                offset == deleted_at,
+                "{self}: node {node} has {key:?} at offset {offset}, and lacks its tombstone at \
+                 {deleted_at}"
+            );
+        }
+    }
+
+    /// Checks that every acknowledged batch was committed at the offset of its response.
+    pub fn check_all_acknowledged(&self) {
+        for (base_offset, batch_id) in &self.acknowledged {
+            self.check_acknowledged(*base_offset, *batch_id);
+        }
+    }
+
+    fn check_acknowledged(&self, offset: Offset, batch_id: BatchId) {
+        let found = self.committed.get(&offset).map(|batch| batch.batch_id);
+        ensure!(
+            Check::Durability,
+            found == Some(batch_id),
+            "{self}, offset {offset}: {batch_id:?} was acknowledged, and the log has {found:?}"
+        );
+    }
+
+    /// The records of a batch whose header matches the committed one.
+    fn records_in(&self, node: BrokerId, entry: &Entry) -> Vec<(Offset, Record)> {
+        let header = entry.batch_header();
+        let CommittedBatch { header: original, batch_id, .. } =
+            &self.committed[&header.base_offset];
+        let record = |delta: i32| (header.base_offset.plus(delta.into()), batch_id.record(delta));
+        if header == *original {
+            return (0..batch_id.count).map(record).collect();
+        }
+        let mut locations = Vec::new();
+        let decompressed =
+            compaction::scan_records(entry, usize::MAX, |location| locations.push(location));
+        ensure!(
+            Check::Compaction,
+            decompressed.is_ok(),
+            "{self}: node {node} can't open {header:?}"
+        );
+        let bytes = decompressed.expect("checked above");
+        for location in &locations {
+            let (offset, expected) = record(location.offset_delta);
+            // A record ends with its value and a header count of zero.
+            let tail = [expected.value().unwrap_or_default(), vec![0]].concat();
+            let is_same =
+                location.key.clone().is_some_and(|key| bytes[key] == expected.key().bytes())
+                    && location.has_value != expected.is_tombstone()
+                    && bytes[location.bytes.clone()].ends_with(&tail);
+            ensure!(Check::Compaction, is_same, "{self}: node {node} changed record {offset}");
+        }
+        locations.iter().map(|location| record(location.offset_delta)).collect()
+    }
+
+    /// Checks that compaction was allowed to remove these offsets.
+    fn check_removed(&self, node: BrokerId, offsets: Range<Offset>, time: TrueTime) {
+        for offset in (offsets.start.0..offsets.end.0).map(Offset) {
+            let is_compacted = self.cleanup == Cleanup::Compact;
+            ensure!(Check::SameRecords, is_compacted, "{self}: node {node} lacks offset {offset}");
+            let (base, batch) = self.committed.range(..=offset).next_back().expect("no gaps");
+            let record = batch.batch_id.record((offset.0 - base.0) as i32);
+            if self.latest[&record.key()].0 > offset {
+                reach(Situation::RecordCompacted);
+                continue;
+            }
+            let age = time.now + time.drift_max - batch.committed_at;
+            ensure!(
+                Check::Compaction,
+                record.is_tombstone() && age >= DELETE_RETENTION,
+                "{self}: node {node} lacks offset {offset}, the last record of {:?}, after {age:?}",
+                record.key()
+            );
+            reach(Situation::TombstoneRemoved);
+        }
+    }
+}
+
+impl fmt::Display for CommittedLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+fn sequence_of(header: &BatchHeader) -> (ProducerId, ProducerEpoch, i32) {
+    (header.producer_id, header.producer_epoch, header.base_sequence)
+}

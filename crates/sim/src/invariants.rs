@@ -1,0 +1,352 @@
+//! The safety invariants that are checked after every simulated event.
+//!
+//! Each node's state is compared with what all nodes together have reported before. Groups are
+//! checked by their own members, in `consumer_group.rs`; transactions are not served.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    sync::Arc,
+};
+
+use tidelog_broker::partition::{OffsetSnapshot, Partition};
+use tidelog_metadata::{MetadataImage, record::PartitionRegistration, snapshot};
+use tidelog_raft::Role;
+use tidelog_types::{BatchHeader, BrokerId, LeaderEpoch, Offset, TopicId, TopicIdPartition, Uuid};
+
+use crate::{
+    committed_log::{CommittedLog, TrueTime},
+    coverage::{Situation, reach},
+    disk_damage::Damage,
+    node::{Node, Running},
+    scenario::Scenario,
+    violation::{Check, ensure},
+};
+
+/// The checker's model of the cluster: everything that nodes have reported, which no node may later
+/// contradict.
+pub struct ClusterModel {
+    scenario: Scenario,
+    pub time: TrueTime,
+    /// The partitions that clients use, as long as their topic exists.
+    pub partitions: BTreeMap<TopicIdPartition, CommittedLog>,
+    pub damage: Damage,
+    /// Topics whose deletion was requested.
+    pub deletions: BTreeSet<TopicId>,
+    /// The newest metadata image on any node. Images hold only committed records.
+    newest: Arc<MetadataImage>,
+    /// A fingerprint of the metadata at each index.
+    images: BTreeMap<u64, u64>,
+    /// The last metadata index that was checked for each process.
+    checked_indexes: BTreeMap<Uuid, u64>,
+    /// The Raft id of the leader of each term.
+    terms: BTreeMap<u64, u64>,
+    /// The process that leads each partition in each leader epoch.
+    leaders: BTreeMap<(TopicIdPartition, LeaderEpoch), Uuid>,
+    /// For each process and partition: the leader epoch and the offset up to which its log was
+    /// compared with the committed log.
+    compared: BTreeMap<(Uuid, TopicIdPartition), (LeaderEpoch, Offset)>,
+}
+
+/// A partition's log on a running node.
+#[derive(Clone, Copy)]
+struct Replica<'a> {
+    node: &'a Node,
+    process: Uuid,
+    partition: &'a Partition,
+    /// The partition in the newest metadata.
+    state: &'a PartitionRegistration,
+}
+
+impl ClusterModel {
+    pub fn new(scenario: Scenario) -> ClusterModel {
+        ClusterModel {
+            scenario,
+            time: TrueTime::default(),
+            partitions: BTreeMap::new(),
+            damage: Damage::default(),
+            deletions: BTreeSet::new(),
+            newest: Arc::default(),
+            images: BTreeMap::new(),
+            checked_indexes: BTreeMap::new(),
+            terms: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+            compared: BTreeMap::new(),
+        }
+    }
+
+    /// The newest metadata that any node has.
+    pub fn metadata(&self) -> &Arc<MetadataImage> {
+        &self.newest
+    }
+
+    /// Returns a partition's registration in the newest metadata. The partition must exist.
+    pub fn state(&self, id: TopicIdPartition) -> &PartitionRegistration {
+        self.newest.topics().partition(id).expect("clients use only partitions that exist")
+    }
+
+    pub fn committed_log(&mut self, id: TopicIdPartition) -> &mut CommittedLog {
+        self.partitions.get_mut(&id).expect("clients use only partitions that exist")
+    }
+
+    /// Returns whether every partition has a running in-sync replica on a node other than `node`.
+    pub fn has_other_in_sync_replicas(&self, node: BrokerId, nodes: &[Node]) -> bool {
+        let is_up = |id: &BrokerId| {
+            *id != node && nodes.iter().any(|node| node.id == *id && node.running.is_some())
+        };
+        let mut partitions = self.newest.topics().iter().flat_map(|topic| topic.partitions());
+        partitions.all(|(_, state)| state.isr.iter().any(is_up))
+    }
+
+    /// Checks all invariants that have no time limit.
+    pub fn check(&mut self, nodes: &[Node]) {
+        for node in nodes {
+            let Some(running) = &node.running else { continue };
+            self.check_metadata(running);
+            self.check_raft(node, running);
+        }
+        let newest = Arc::clone(&self.newest);
+        let ids: Vec<TopicIdPartition> = self.partitions.keys().copied().collect();
+        let mut replicas = Vec::new();
+        let running = nodes.iter().filter_map(|node| Some((node, node.running.as_ref()?)));
+        let hosted: Vec<_> = running
+            .map(|(node, it)| (node, it.incarnation_id, it.broker.replicas().topics()))
+            .collect();
+        for id in ids {
+            let state = newest.topics().partition(id).expect("deleted partitions are forgotten");
+            replicas.extend(hosted.iter().filter_map(|(node, process, topics)| {
+                let partition = topics.with_id(id.topic_id)?.log(id.partition)?;
+                Some(Replica { node, process: *process, partition, state })
+            }));
+        }
+        replicas.iter().for_each(|replica| self.observe_high_watermark(*replica));
+        for replica in replicas {
+            let view = replica.partition.offsets(LeaderEpoch::NONE).ok();
+            view.into_iter().for_each(|view| self.check_leader(replica, &view));
+            self.check_log(replica);
+            self.compare_log(replica, view);
+        }
+    }
+
+    fn check_raft(&mut self, node: &Node, running: &Running) {
+        let status = running.raft_status();
+        if status.role == Role::Leader {
+            let (term, known) =
+                (status.term, *self.terms.entry(status.term).or_insert(node.raft_id));
+            ensure!(Check::OneController, known == node.raft_id, "two leaders in term {term}");
+        }
+    }
+
+    /// Checks that all nodes have the same metadata at the same index, and that epochs never
+    /// decrease.
+    fn check_metadata(&mut self, running: &Running) {
+        let image = running.broker.image();
+        let index = image.index();
+        if self.checked_indexes.insert(running.incarnation_id, index) == Some(index) || index == 0 {
+            return;
+        }
+        let mut hasher = DefaultHasher::new();
+        snapshot::encode(image).hash(&mut hasher);
+        let fingerprint = hasher.finish();
+        let known = *self.images.entry(index).or_insert(fingerprint);
+        ensure!(Check::SameMetadata, known == fingerprint, "two nodes differ at index {index}");
+        if index > self.newest.index() {
+            let before = std::mem::replace(&mut self.newest, Arc::clone(image));
+            self.compare_images(&before);
+            self.update_topics();
+            self.damage.on_metadata(&self.newest);
+        }
+    }
+
+    fn compare_images(&self, before: &MetadataImage) {
+        for broker in before.cluster().brokers() {
+            let now = self.newest.cluster().broker(broker.broker_id);
+            let has_risen = now.is_none_or(|now| now.broker_epoch >= broker.broker_epoch);
+            ensure!(Check::PartitionState, has_risen, "a broker epoch decreased");
+        }
+        for (_, state) in self.newest.topics().iter().flat_map(|topic| topic.partitions()) {
+            self.check_registration(state);
+        }
+        for topic in before.topics().iter() {
+            let Some(now) = self.newest.topics().get_by_id(topic.topic_id()) else {
+                let is_requested = self.deletions.contains(&topic.topic_id());
+                ensure!(Check::Deletion, is_requested, "topic {} disappeared", topic.name());
+                reach(Situation::TopicDeleted);
+                continue;
+            };
+            for ((_, old), (_, new)) in topic.partitions().zip(now.partitions()) {
+                let is_in_order = new.leader_epoch >= old.leader_epoch
+                    && new.partition_epoch >= old.partition_epoch
+                    && (new.leader == old.leader || new.leader_epoch > old.leader_epoch);
+                ensure!(Check::PartitionState, is_in_order, "{new:?} can't follow {old:?}");
+                if old.removing_replicas.iter().any(|id| !new.replicas.contains(id)) {
+                    reach(Situation::ReplicaMoved);
+                }
+            }
+        }
+    }
+
+    /// Removes deleted topics from the model, and adds an empty log for each new partition.
+    fn update_topics(&mut self) {
+        let topics = self.newest.topics();
+        self.partitions.retain(|id, _| topics.partition(*id).is_some());
+        for plan in &self.scenario.topics {
+            let Some(topic) = topics.get(plan.name) else { continue };
+            for (partition, _) in topic.partitions() {
+                let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
+                let empty =
+                    || CommittedLog::new(format!("{}-{partition}", plan.name), plan.cleanup);
+                self.partitions.entry(id).or_insert_with(empty);
+            }
+        }
+    }
+
+    fn check_registration(&self, state: &PartitionRegistration) {
+        let PartitionRegistration { replicas, isr, elr, leader, .. } = state;
+        let is_fenced =
+            |id: &BrokerId| self.newest.cluster().broker(*id).is_none_or(|broker| broker.fenced);
+        let has_enough = isr.len() >= state.min_insync_replicas(self.scenario.min_insync);
+        for (is_broken, problem) in [
+            (isr.iter().chain(elr).any(|id| !replicas.contains(id)), "a member is no replica"),
+            (isr.iter().any(|id| elr.contains(id)), "a replica is in the ISR and the ELR"),
+            (isr.iter().any(is_fenced), "a fenced broker is in the ISR"),
+            (has_enough && !elr.is_empty(), "the ISR is large enough and the ELR isn't empty"),
+            (leader.is_some_and(|id| !isr.contains(&id)), "the leader isn't in the ISR"),
+        ] {
+            ensure!(Check::PartitionState, !is_broken, "{problem}: {state:?}");
+        }
+    }
+
+    /// Extends the committed log to this replica's high watermark. Consumers can read below any
+    /// replica's high watermark, so those records are committed.
+    fn observe_high_watermark(&mut self, Replica { node, partition, .. }: Replica<'_>) {
+        let Ok(OffsetSnapshot { high_watermark, .. }) = partition.local_offsets(LeaderEpoch::NONE)
+        else {
+            return;
+        };
+        let committed_log = self.partitions.get_mut(&partition.id()).expect("the partition exists");
+        committed_log.high_watermark = committed_log.high_watermark.max(high_watermark);
+        if high_watermark > committed_log.committed_end {
+            let found = headers(
+                &self.damage,
+                node,
+                partition,
+                (committed_log.committed_end, high_watermark),
+            );
+            found
+                .into_iter()
+                .flatten()
+                .for_each(|header| committed_log.commit(header, self.time.now));
+        }
+    }
+
+    fn check_leader(&mut self, replica: Replica<'_>, view: &OffsetSnapshot) {
+        let Replica { node, process, partition, state } = replica;
+        let (committed_log, epoch) = (&self.partitions[&partition.id()], view.leader_epoch);
+        let known = *self.leaders.entry((partition.id(), epoch)).or_insert(process);
+        ensure!(
+            Check::OneLeader,
+            known == process,
+            "{committed_log}: two leaders in epoch {}",
+            epoch.0
+        );
+        if epoch != state.leader_epoch {
+            return;
+        }
+        if let Some(awaited) = partition.maximal_isr() {
+            ensure!(
+                Check::WaitsForIsr,
+                state.isr_and_elr().all(|id| awaited.contains(&id)),
+                "{committed_log}: the leader waits for {awaited:?}, and others may be elected: \
+                 {state:?}"
+            );
+        }
+        ensure!(
+            Check::Durability,
+            view.log_end_offset >= committed_log.acknowledged_end,
+            "{committed_log}: leader {} ends at {}, and offsets up to {} were acknowledged",
+            node.id,
+            view.log_end_offset,
+            committed_log.acknowledged_end
+        );
+        ensure!(
+            Check::HighWatermark,
+            !view.is_high_watermark_current || view.high_watermark >= committed_log.high_watermark,
+            "{committed_log}: the latest offset decreases from {} to {}",
+            committed_log.high_watermark,
+            view.high_watermark
+        );
+    }
+
+    /// Checks that a log has no unexplained damage and a valid start offset, and that an ISR or ELR
+    /// member has all acknowledged records.
+    fn check_log(&mut self, Replica { node, partition, state, .. }: Replica<'_>) {
+        let (id, log) = (partition.id(), partition.log());
+        if let Some(damage) = log.damage() {
+            self.damage.check_report(node.id, id, &format!("{damage:?}"));
+        }
+        let committed_log = self.partitions.get_mut(&id).expect("the partition exists");
+        committed_log.check_log_start(node.id, log.log_start_offset(), self.time);
+        let is_complete = state.isr.contains(&node.id) || state.elr.contains(&node.id);
+        let durable_end = log.durable_end_offset();
+        ensure!(
+            Check::Durability,
+            !is_complete
+                || self.damage.is_lossy(node.id)
+                || durable_end >= committed_log.acknowledged_end,
+            "{committed_log}: node {} counts as complete and has {durable_end} on disk, and \
+             offsets up to {} were acknowledged",
+            node.id,
+            committed_log.acknowledged_end
+        );
+    }
+
+    /// Checks that the leader, or a follower that has reconciled its log, has the committed
+    /// batches.
+    fn compare_log(&mut self, replica: Replica<'_>, view: Option<OffsetSnapshot>) {
+        let Replica { node, process, partition, state } = replica;
+        let followed = || Some(partition.durable_offsets()?.leader_epoch);
+        let epoch = view.map(|view| view.leader_epoch).or_else(followed);
+        if epoch != Some(state.leader_epoch) {
+            return; // the replica's log may diverge
+        }
+        let (committed_log, log) = (&self.partitions[&partition.id()], partition.log());
+        let (compared_in, end) = self.compared.entry((process, partition.id())).or_default();
+        let from = if *compared_in == state.leader_epoch { *end } else { Offset::ZERO };
+        let from = from.max(log.log_start_offset());
+        let to = log.durable_end_offset().min(committed_log.committed_end);
+        (*compared_in, *end) = (state.leader_epoch, to.max(from));
+        if from >= to {
+            return;
+        }
+        for header in headers(&self.damage, node, partition, (from, to)).into_iter().flatten() {
+            committed_log.check_header(node.id, &header);
+            let epoch = partition.epoch_of(header.base_offset);
+            ensure!(
+                Check::SameRecords,
+                epoch == header.leader_epoch,
+                "{committed_log}: node {} has leader epoch {} in its cache for {header:?}",
+                node.id,
+                epoch.0
+            );
+        }
+    }
+}
+
+/// Returns the headers of the batches in an offset range, or `None` if an injected fault makes some
+/// unreadable.
+fn headers(
+    damage: &Damage,
+    node: &Node,
+    partition: &Partition,
+    (from, to): (Offset, Offset),
+) -> Option<Vec<BatchHeader>> {
+    let found = partition.log().headers_from(from);
+    let mut found = found.map_err(|error| damage.check_error(node, partition.id(), &error)).ok()?;
+    if let Some(end) = found.damaged_below {
+        damage.check_report(node.id, partition.id(), &format!("headers below {end}"));
+        return None;
+    }
+    found.headers.retain(|header| header.base_offset >= from && header.next_offset() <= to);
+    Some(found.headers)
+}

@@ -1,0 +1,465 @@
+//! Planted bugs ("lapses"), each of which disables one rule of the broker and must be detected by a
+//! check.
+//!
+//! Production code has no switch for them. A lapse is injected between components: in a node's file
+//! system, in its recovered state, in the responses to clients, or in the messages between nodes.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+};
+
+use clap::ValueEnum;
+use tidelog_broker::partition::{OffsetSnapshot, compaction::Rewriter};
+use tidelog_journal::env::{
+    FileSystem,
+    fault_injection::{Call, Fault, FaultFileSystem},
+    mem::MemFileSystem,
+};
+use tidelog_metadata::MetadataImage;
+use tidelog_peers::{Request, Response};
+use tidelog_raft::{
+    RaftEvent,
+    eraftpb::{Message, MessageType},
+};
+use tidelog_replica::{LeaderEpochCache, PartitionSnapshot, ProducerState};
+use tidelog_types::{
+    Acks, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
+    replication::{
+        DurableOffsets, FetchOutcome, FetchedPartition, IsrRequest, IsrResponse, IsrState,
+    },
+};
+use tidelog_wal::{BatchRewriter, DecompressedBatch, RecoveredPartition, Snapshot};
+
+use crate::{
+    disk_damage::TOPICS_DIRECTORY,
+    node::{Node, Running},
+    scenario::Mode,
+    violation::Check,
+};
+
+/// A planted bug that disables one rule of the broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Lapse {
+    /// Records are not synced.
+    UnsyncedRecords,
+    /// The metadata log is not synced.
+    UnsyncedMetadata,
+    /// Segments are not synced before the WAL files that hold their records are released.
+    UnsyncedSegments,
+    /// New directory entries are not synced.
+    UnsyncedNames,
+    /// A node continues after a failed sync.
+    FailedSyncIgnored,
+    /// Recovery doesn't restore a partition's producer state.
+    ForgottenProducers,
+    /// A restarted broker continues as leader in its previous leader epoch.
+    SameEpochAfterRestart,
+    /// A node whose disk was replaced keeps its previous Raft id and vote.
+    SameVoterAfterWipe,
+    /// A node whose disk was restored from a copy rejoins without detecting the restore.
+    PutBackUnnoticed,
+    /// A record is acknowledged once its leader has it on disk.
+    AcknowledgedByLeader,
+    /// A record is acknowledged before any replica has it on disk.
+    AcknowledgedAtOnce,
+    /// A broker accepts a producer's next batch right after rejecting the previous one.
+    Overtaken,
+    /// Consumers read above the high watermark.
+    ReadTooEarly,
+    /// A leader counts what a follower has received, on disk or not.
+    ReceivedIsHeld,
+    /// A leader doesn't check a follower's last fetched epoch.
+    EpochsNotCompared,
+    /// A follower doesn't truncate its log where it diverges from the leader's.
+    NothingCut,
+    /// A follower treats every record that it has fetched as committed.
+    HighWatermarkTooHigh,
+    /// A leader shrinks the ISR before the controller has agreed.
+    IsrShrunkAlone,
+    /// A leader adds replicas that lack records to the ISR.
+    IsrJoinedTooEarly,
+    /// A replica that lacks records may lead.
+    ElectedOutsideIsr,
+    /// A node misses a change of the metadata.
+    MetadataSkipped,
+    /// A node acknowledges entries of the metadata log that it doesn't have on disk.
+    EntriesAcknowledgedTooEarly,
+    /// Raft append messages that carry older metadata entries are sent empty.
+    EmptyRangeOfEntries,
+    /// A node grants every vote request.
+    VotesForAll,
+    /// Segments get damaged although the simulator records no flipped bit.
+    SegmentsDamaged,
+    /// Retention follows one node's wrong date: all nodes adopt it.
+    WrongClockTrusted,
+    /// Compaction removes the last value of a key.
+    LatestValueCompacted,
+    /// Compaction removes a tombstone and keeps the value that it deletes.
+    DeletedValueKept,
+    /// The files of removed replicas are not deleted.
+    FilesNotDeleted,
+    /// A leader serves clients after its lease has expired.
+    LeaseIgnored,
+    /// The controller doesn't fence silent brokers.
+    SilenceIgnored,
+    /// The controller fences a broker after a short pause.
+    FencedTooSoon,
+    /// Brokers don't register their racks.
+    RacksIgnored,
+}
+
+/// The way in which the checks must detect a planted bug.
+pub struct Expected {
+    pub mode: Mode,
+    /// The check that must fail for at least one seed.
+    pub check: Check,
+    /// Other checks that the planted bug may fail. A run that ends with one of them proves nothing.
+    pub side_effects: &'static [Check],
+}
+
+impl Lapse {
+    pub fn expected(self) -> Expected {
+        use Check::*;
+        let (check, side_effects): (Check, &[Check]) = match self {
+            Lapse::AcknowledgedByLeader | Lapse::AcknowledgedAtOnce => (Durability, &[]),
+            Lapse::ReceivedIsHeld => (Durability, &[HighWatermark]),
+            Lapse::ElectedOutsideIsr => (Durability, &[HighWatermark]),
+            Lapse::PutBackUnnoticed => (Durability, &[Assertion, SameMetadata, Convergence]),
+            Lapse::UnsyncedRecords | Lapse::FailedSyncIgnored => {
+                (Readable, &[Durability, Convergence])
+            }
+            Lapse::UnsyncedSegments | Lapse::SegmentsDamaged => (Readable, &[]),
+            Lapse::UnsyncedNames => (SameMetadata, &[Assertion, Durability, Readable, Convergence]),
+            Lapse::MetadataSkipped => (SameMetadata, &[]),
+            // The node refuses to start or to join, which loses nothing.
+            Lapse::UnsyncedMetadata | Lapse::SameVoterAfterWipe => {
+                (Convergence, &[Assertion, SameMetadata])
+            }
+            Lapse::ForgottenProducers | Lapse::Overtaken => (Idempotence, &[]),
+            Lapse::SameEpochAfterRestart => (OneLeader, &[Convergence]),
+            Lapse::EntriesAcknowledgedTooEarly => (Assertion, &[SameMetadata, Convergence]),
+            Lapse::ReadTooEarly | Lapse::HighWatermarkTooHigh => (HighWatermark, &[]),
+            Lapse::EpochsNotCompared | Lapse::NothingCut => (SameRecords, &[Convergence]),
+            Lapse::IsrShrunkAlone => (WaitsForIsr, &[Convergence]),
+            Lapse::IsrJoinedTooEarly => (WaitsForIsr, &[Durability]),
+            Lapse::EmptyRangeOfEntries => (Convergence, &[]),
+            Lapse::VotesForAll => (OneController, &[Assertion, SameMetadata]),
+            Lapse::WrongClockTrusted => (Retention, &[Compaction, Idempotence, GroupOffsets]),
+            Lapse::LatestValueCompacted => (Compaction, &[]),
+            Lapse::DeletedValueKept => (DeletedKeys, &[]),
+            Lapse::FilesNotDeleted => (Deletion, &[Bounds]),
+            Lapse::LeaseIgnored => (Lease, &[]),
+            Lapse::SilenceIgnored => (Availability, &[Lease]),
+            Lapse::FencedTooSoon => (StableLeaders, &[Availability]),
+            Lapse::RacksIgnored => (VoterRacks, &[]),
+        };
+        let mode = match check {
+            Lease | Availability | StableLeaders | VoterRacks => Mode::Liveness,
+            _ => Mode::Safety,
+        };
+        Expected { mode, check, side_effects }
+    }
+}
+
+static LEFT_OUT: OnceLock<Lapse> = OnceLock::new();
+
+/// The state that planted bugs keep between calls.
+#[derive(Default)]
+struct LapseState {
+    /// The log ends of each node, by its Raft id.
+    ends: BTreeMap<(u64, TopicIdPartition), Offset>,
+    /// The term and index of the last Raft entry that was sent to each node.
+    entries: BTreeMap<u64, (u64, u64)>,
+    /// The leader epochs of each log when its process ended.
+    leader_epochs: BTreeMap<(BrokerId, TopicIdPartition), LeaderEpochCache>,
+    /// The newest metadata of any node.
+    metadata: Option<Arc<MetadataImage>>,
+}
+
+static MEMORY: Mutex<LapseState> = Mutex::new(LapseState {
+    ends: BTreeMap::new(),
+    entries: BTreeMap::new(),
+    leader_epochs: BTreeMap::new(),
+    metadata: None,
+});
+
+/// Enables a planted bug for this process.
+pub fn enable(lapse: Lapse) {
+    LEFT_OUT.set(lapse).expect("one rule is left out at a time");
+}
+
+/// Returns whether this planted bug is enabled.
+pub fn is_enabled(lapse: Lapse) -> bool {
+    LEFT_OUT.get() == Some(&lapse)
+}
+
+/// Returns a node's file system: `disk`, wrapped with the faults of the enabled planted bug.
+pub fn file_system(disk: &MemFileSystem) -> Arc<dyn FileSystem> {
+    let disk: Arc<dyn FileSystem> = Arc::new(disk.clone());
+    let faults = FaultFileSystem::new(Arc::clone(&disk));
+    match LEFT_OUT.get() {
+        Some(Lapse::UnsyncedRecords) => {
+            faults.inject(Fault::skipped(Call::Sync).on_path("/data/wal/0"));
+        }
+        Some(Lapse::UnsyncedMetadata) => {
+            faults.inject(Fault::skipped(Call::Sync).on_path("/data/raft"));
+        }
+        Some(Lapse::UnsyncedSegments) => {
+            faults.inject(Fault::skipped(Call::Sync).on_path("/data/topics"));
+            faults.inject(Fault::skipped(Call::SyncAll));
+        }
+        Some(Lapse::UnsyncedNames) => {
+            faults.inject(Fault::skipped(Call::SyncDir));
+            faults.inject(Fault::skipped(Call::SyncAll));
+        }
+        Some(Lapse::FailedSyncIgnored) => {
+            faults.inject(Fault::error_ignored(Call::Sync));
+            faults.inject(Fault::error_ignored(Call::SyncAll));
+        }
+        Some(Lapse::FilesNotDeleted) => {
+            faults.inject(Fault::skipped(Call::RemoveFile).on_path(TOPICS_DIRECTORY));
+            faults.inject(Fault::skipped(Call::RemoveDir).on_path(TOPICS_DIRECTORY));
+        }
+        _ => return disk,
+    }
+    Arc::new(faults)
+}
+
+/// Settings that override those of the scenario.
+pub fn settings() -> &'static [(&'static str, &'static str)] {
+    match LEFT_OUT.get() {
+        Some(Lapse::FencedTooSoon) => {
+            &[("broker.session.timeout.ms", "300"), ("broker.heartbeat.interval.ms", "100")]
+        }
+        Some(Lapse::RacksIgnored) => &[("broker.rack", "")],
+        _ => &[],
+    }
+}
+
+/// Flips a bit in a segment of each node, just before the final checks.
+pub fn damage_segments(nodes: &[Node]) {
+    for node in nodes.iter().filter(|_| is_enabled(Lapse::SegmentsDamaged)) {
+        node.flip(node.scenario.seed << 16, |directory| directory.starts_with(TOPICS_DIRECTORY));
+    }
+}
+
+/// Rewrites batches for a node's cleaner.
+pub fn rewriter() -> Arc<dyn BatchRewriter> {
+    match is_enabled(Lapse::LatestValueCompacted) || is_enabled(Lapse::DeletedValueKept) {
+        true => Arc::new(WrongRewriter),
+        false => Arc::new(Rewriter),
+    }
+}
+
+/// A faulty compaction rewriter that keeps different records than the cleaner chose.
+struct WrongRewriter;
+
+impl BatchRewriter for WrongRewriter {
+    fn decompress(&self, batch: &Entry, opened: &mut DecompressedBatch) -> bool {
+        Rewriter.decompress(batch, opened)
+    }
+
+    fn rewrite(
+        &self,
+        batch: &Entry,
+        opened: &DecompressedBatch,
+        keeps: &[bool],
+        delete_horizon_ms: Option<i64>,
+    ) -> Entry {
+        let keeps_values = is_enabled(Lapse::DeletedValueKept);
+        let records = opened.records.iter().zip(keeps);
+        let keeps =
+            records.map(|(record, keeps)| if record.has_value { keeps_values } else { *keeps });
+        Rewriter.rewrite(batch, opened, &keeps.collect::<Vec<_>>(), delete_horizon_ms)
+    }
+
+    fn empty(&self, batch: &Entry) -> Entry {
+        Rewriter.empty(batch)
+    }
+}
+
+/// Saves the leader epochs of a stopping process, so that [`Lapse::ForgottenProducers`] loses only
+/// producer state.
+pub fn note_stop(id: BrokerId, running: &Running) {
+    if !is_enabled(Lapse::ForgottenProducers) {
+        return;
+    }
+    let topics = running.broker.replicas().topics();
+    for partition in topics.iter().flat_map(|topic| topic.local_partitions()) {
+        let (log, mut leader_epochs) = (partition.log(), LeaderEpochCache::default());
+        for offset in (log.log_start_offset().0..log.log_end_offset().0).map(Offset) {
+            let epoch = partition.epoch_of(offset);
+            if epoch != LeaderEpoch::NONE {
+                leader_epochs.assign(epoch, offset);
+            }
+        }
+        memory().leader_epochs.insert((id, partition.id()), leader_epochs);
+    }
+}
+
+/// Returns the recovered partitions, without their producer state under
+/// [`Lapse::ForgottenProducers`].
+pub fn recovered(id: BrokerId, mut partitions: Vec<RecoveredPartition>) -> Vec<RecoveredPartition> {
+    for found in &mut partitions {
+        let Some(mut leader_epochs) = memory().leader_epochs.remove(&(id, found.id)) else {
+            continue;
+        };
+        leader_epochs.truncate_from_end(found.log_end_offset);
+        let forgotten = PartitionSnapshot { producers: ProducerState::default(), leader_epochs };
+        found.snapshot =
+            Some(Snapshot { end_offset: found.log_end_offset, bytes: forgotten.encode() });
+    }
+    partitions
+}
+
+/// Returns the incarnation id that a broker registers with. A planted bug keeps it the same across
+/// restarts.
+pub fn incarnation(id: BrokerId, incarnation_id: Uuid) -> Uuid {
+    match is_enabled(Lapse::SameEpochAfterRestart) {
+        true => Uuid([id.0 as u8; 16]),
+        false => incarnation_id,
+    }
+}
+
+/// Returns the `acks` level for simulated producers: `all`, unless a planted bug weakens it.
+pub fn acks() -> Acks {
+    match LEFT_OUT.get() {
+        Some(Lapse::AcknowledgedByLeader) => Acks::Leader,
+        Some(Lapse::AcknowledgedAtOnce) => Acks::None,
+        _ => Acks::All,
+    }
+}
+
+/// Returns the offset up to which a consumer may read.
+pub fn readable_end(view: &OffsetSnapshot) -> Offset {
+    if is_enabled(Lapse::ReadTooEarly) { view.log_end_offset } else { view.high_watermark }
+}
+
+/// Returns whether [`Lapse::MetadataSkipped`] hides this Raft event from the node.
+pub fn skips(id: BrokerId, event: &RaftEvent) -> bool {
+    let is_one = |index: u64| id.0 == 2 && index.is_multiple_of(13);
+    is_enabled(Lapse::MetadataSkipped)
+        && matches!(event, RaftEvent::Committed { index, .. } if is_one(*index))
+}
+
+/// Records a node's metadata and log end offsets for the planted bugs that need them.
+pub fn note_received(raft_id: u64, running: &Running) {
+    if is_enabled(Lapse::IsrJoinedTooEarly) {
+        let (image, known) = (running.broker.image(), &mut memory().metadata);
+        if known.as_ref().is_none_or(|known| known.index() < image.index()) {
+            *known = Some(Arc::clone(image));
+        }
+    }
+    if !is_enabled(Lapse::ReceivedIsHeld) {
+        return;
+    }
+    let topics = running.broker.replicas().topics();
+    for partition in topics.iter().flat_map(|topic| topic.local_partitions()) {
+        memory().ends.insert((raft_id, partition.id()), partition.log().log_end_offset());
+    }
+}
+
+/// Returns a forged response to an ISR change under [`Lapse::IsrShrunkAlone`], so that the
+/// controller never sees the request.
+pub fn forged_response(request: &Request) -> Option<Response> {
+    let Request::AlterIsr { proposals, .. } = request else { return None };
+    let agree = |wish: &IsrRequest| IsrResponse {
+        id: wish.id,
+        result: Ok(IsrState {
+            leader_epoch: wish.leader_epoch,
+            partition_epoch: PartitionEpoch(wish.partition_epoch.0 + 1),
+            isr: wish.isr.iter().map(|(id, _)| *id).collect(),
+        }),
+    };
+    is_enabled(Lapse::IsrShrunkAlone)
+        .then(|| Response::IsrAltered { results: proposals.iter().map(agree).collect(), index: 0 })
+}
+
+/// Applies the enabled planted bug to a request from the node with Raft id `from`.
+pub fn tamper_request(from: u64, mut request: Request) -> Request {
+    match (LEFT_OUT.get(), &mut request) {
+        (Some(Lapse::ReceivedIsHeld), Request::DurableOffsets { partitions, .. }) => {
+            let memory = memory();
+            for DurableOffsets { id, durable_end_offset, .. } in partitions {
+                let received = memory.ends.get(&(from, *id)).copied().unwrap_or_default();
+                *durable_end_offset = received.max(*durable_end_offset);
+            }
+        }
+        (Some(Lapse::EpochsNotCompared), Request::Fetch(fetch)) => {
+            fetch.positions.iter_mut().for_each(|at| at.last_fetched_epoch = LeaderEpoch::NONE);
+        }
+        (Some(Lapse::IsrJoinedTooEarly), Request::AlterIsr { proposals, .. }) => {
+            let metadata = memory().metadata.clone().unwrap_or_default();
+            proposals.iter_mut().for_each(|request| add_all_replicas(request, &metadata));
+        }
+        _ => {}
+    }
+    request
+}
+
+/// Makes a request that expands an ISR add every active replica, caught up or not.
+fn add_all_replicas(request: &mut IsrRequest, metadata: &MetadataImage) {
+    let state = metadata.topics().partition(request.id);
+    let Some(state) = state.filter(|state| request.isr.len() > state.isr.len()) else { return };
+    for broker in metadata.cluster().alive().filter(|it| state.replicas.contains(&it.broker_id)) {
+        if request.isr.iter().all(|(id, _)| *id != broker.broker_id) {
+            request.isr.push((broker.broker_id, broker.broker_epoch));
+        }
+    }
+}
+
+/// Applies the enabled planted bug to a response from a peer.
+pub fn tamper_response(mut response: Response) -> Response {
+    let Response::Fetched(fetched) = &mut response else { return response };
+    for FetchedPartition { outcome, .. } in fetched {
+        match (LEFT_OUT.get(), &mut *outcome) {
+            (Some(Lapse::HighWatermarkTooHigh), FetchOutcome::Records { high_watermark, .. }) => {
+                *high_watermark = Offset(i64::MAX);
+            }
+            (Some(Lapse::NothingCut), FetchOutcome::Diverging { .. }) => {
+                let (high_watermark, log_start_offset) = (Offset::ZERO, Offset::ZERO);
+                *outcome = FetchOutcome::Records {
+                    high_watermark,
+                    log_start_offset,
+                    min_replica_offset: Offset::ZERO,
+                    batches: Vec::new(),
+                };
+            }
+            _ => {}
+        }
+    }
+    response
+}
+
+/// Applies the enabled planted bug to a Raft message in transit.
+pub fn tamper_raft_message(mut message: Message) -> Message {
+    match (LEFT_OUT.get(), message.get_msg_type()) {
+        (Some(Lapse::EntriesAcknowledgedTooEarly), MessageType::MsgAppend) => {
+            if let Some(last) = message.entries.last() {
+                memory().entries.insert(message.to, (message.term, last.index));
+            }
+        }
+        (Some(Lapse::EntriesAcknowledgedTooEarly), MessageType::MsgAppendResponse) => {
+            let sent = memory().entries.get(&message.from).copied();
+            if let Some((_, last)) = sent.filter(|(term, _)| *term == message.term)
+                && !message.reject
+            {
+                message.index = message.index.max(last);
+            }
+        }
+        (Some(Lapse::EmptyRangeOfEntries), MessageType::MsgAppend) if message.entries.len() > 2 => {
+            message.entries.clear();
+        }
+        (
+            Some(Lapse::VotesForAll),
+            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse,
+        ) => message.reject = false,
+        _ => {}
+    }
+    message
+}
+
+fn memory() -> MutexGuard<'static, LapseState> {
+    MEMORY.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,234 @@
+//! Runs many seeds, each in its own process, and minimizes the faults of a failing run.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    env, iter,
+    ops::Range,
+    process::{Child, Command, ExitCode, Output, Stdio},
+    thread,
+};
+
+use clap::ValueEnum as _;
+
+use crate::{
+    coverage::{self, Situation},
+    faults,
+    planted_bugs::Lapse,
+    scenario::{Mode, Scenario},
+    violation::{Check, name},
+};
+
+/// The number of log lines that are shown for a failed run.
+const LINES_SHOWN: usize = 60;
+
+/// The number of seeds within which a planted bug must be detected.
+const SEEDS_PER_LAPSE: u64 = 500;
+
+/// The arguments that fully determine a simulation run.
+#[derive(Debug, Clone)]
+pub struct RunSpec {
+    pub seed: u64,
+    pub mode: Mode,
+    pub lapse: Option<Lapse>,
+    /// The omitted faults, by their indexes in the fault plan.
+    pub without: Vec<usize>,
+}
+
+/// Runs simulations on all processors, and yields their results in seed order.
+struct Runs {
+    template: RunSpec,
+    seeds: Range<u64>,
+    running: VecDeque<(RunSpec, Child)>,
+}
+
+/// Reads `FROM..TO`.
+pub fn range(text: &str) -> Result<Range<u64>, String> {
+    let why = || format!("expected two numbers as in 0..200, not {text}");
+    let (from, to) = text.split_once("..").ok_or_else(why)?;
+    let number = |text: &str| text.parse().map_err(|_| why());
+    let range: Range<u64> = number(from)?..number(to)?;
+    if range.is_empty() { Err(format!("there is no seed in {text}")) } else { Ok(range) }
+}
+
+/// Runs all seeds, and counts the situations that they reach. Stops at the first failure unless
+/// `keeps_going` is set.
+pub fn run_all(template: RunSpec, seeds: Range<u64>, keeps_going: bool) -> ExitCode {
+    let (count, mut failures) = (seeds.end - seeds.start, 0);
+    let mut reached: BTreeMap<String, u64> = BTreeMap::new();
+    for (history, output) in Runs::new(template, seeds) {
+        if output.status.success() {
+            let line = first_line(&output);
+            let names = line.strip_prefix(coverage::PREFIX).unwrap_or_default().split_whitespace();
+            names.for_each(|name| *reached.entry(name.to_owned()).or_default() += 1);
+        } else if keeps_going {
+            failures += 1;
+            eprintln!("{}", first_line(&output));
+        } else {
+            history.report(&output);
+            return ExitCode::FAILURE;
+        }
+    }
+    for situation in Situation::value_variants().iter().map(name) {
+        eprintln!("{:6} {situation}", reached.get(&situation).unwrap_or(&0));
+    }
+    eprintln!("{count} histories, {failures} failed");
+    if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Enables each planted bug in turn. Fails unless the bug's expected check detects it.
+pub fn detect_all_lapses(but: &[Lapse]) -> ExitCode {
+    let mut code = ExitCode::SUCCESS;
+    for lapse in Lapse::value_variants().iter().filter(|lapse| !but.contains(lapse)) {
+        match detect_lapse(*lapse) {
+            Ok(line) => eprintln!("{}: {line}", name(lapse)),
+            Err(why) => {
+                eprintln!("{}: FAILED: expected [{}], {why}", name(lapse), lapse.expected().check);
+                code = ExitCode::FAILURE;
+            }
+        }
+    }
+    code
+}
+
+/// Runs seeds with a planted bug, and returns the first violation of the bug's expected check.
+fn detect_lapse(lapse: Lapse) -> Result<String, String> {
+    let expected = lapse.expected();
+    let template = RunSpec { seed: 0, mode: expected.mode, lapse: Some(lapse), without: vec![] };
+    let runs = Runs::new(template, 0..SEEDS_PER_LAPSE);
+    for (_, output) in runs.filter(|(_, output)| !output.status.success()) {
+        let line = first_line(&output);
+        match Check::named_in(&line) {
+            check if check == expected.check => return Ok(line),
+            check if expected.side_effects.contains(&check) => {}
+            check => return Err(format!("but [{check}] failed: {line}")),
+        }
+    }
+    Err(format!("but it passed in {SEEDS_PER_LAPSE} histories"))
+}
+
+/// Removes faults one at a time, as long as the run still fails at the same source line.
+pub fn minimize(mut history: RunSpec) -> ExitCode {
+    let play = |history: &RunSpec| {
+        let output = history.start().wait_with_output().expect("a child that ends");
+        (!output.status.success()).then_some(output)
+    };
+    let Some(mut shortest) = play(&history) else {
+        eprintln!("seed {}: nothing is wrong with this history", history.seed);
+        return ExitCode::FAILURE;
+    };
+    let broken_at = failure_location(&shortest);
+    let faults = faults::plan(&Scenario::new(history.seed, history.mode));
+    for number in (0..faults.len()).rev() {
+        history.without.push(number);
+        match play(&history).filter(|output| failure_location(output) == broken_at) {
+            Some(output) => shortest = output,
+            None => {
+                history.without.pop();
+            }
+        }
+    }
+    eprint!("{}", String::from_utf8_lossy(&shortest.stderr));
+    eprintln!("These faults are enough:");
+    for (number, fault) in faults.iter().enumerate() {
+        if !history.without.contains(&number) {
+            eprintln!("{number:4} {fault}");
+        }
+    }
+    eprintln!("To see the history: {} --history", history.command());
+    ExitCode::SUCCESS
+}
+
+/// Returns the source location of a failed run's violation.
+fn failure_location(output: &Output) -> String {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    stderr.lines().last().unwrap_or_default().to_owned()
+}
+
+/// Returns the first line of a run's stderr: its violation, or the situations that it reached.
+fn first_line(output: &Output) -> String {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    stderr
+        .lines()
+        .next()
+        .map_or_else(|| format!("the process ended: {}", output.status), Into::into)
+}
+
+impl RunSpec {
+    /// Prints the violation and the last log lines before it.
+    fn report(&self, failed_run: &Output) {
+        let log = self.program().arg("--history").output().map(|output| output.stdout);
+        let log = String::from_utf8_lossy(&log.unwrap_or_default()).into_owned();
+        let lines: Vec<&str> = log.lines().collect();
+        for line in &lines[lines.len().saturating_sub(LINES_SHOWN)..] {
+            eprintln!("{line}");
+        }
+        eprint!("{}", String::from_utf8_lossy(&failed_run.stderr));
+        if failed_run.status.code() != Some(crate::logging::VIOLATION_EXIT_CODE) {
+            eprintln!("seed {}: the process ended: {}", self.seed, failed_run.status);
+        }
+        eprintln!("All of it: {} --trace", self.command());
+        eprintln!("Made short: {} --minimize", self.command());
+    }
+
+    fn start(&self) -> Child {
+        let started = self.program().stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+        started.expect("this program can be started again")
+    }
+
+    fn program(&self) -> Command {
+        let mut program = Command::new(env::current_exe().expect("this program has a path"));
+        program.args(self.arguments());
+        program
+    }
+
+    /// Returns the shell command that reproduces this run.
+    fn command(&self) -> String {
+        format!("cargo run -p tidelog-sim -- {}", self.arguments().join(" "))
+    }
+
+    fn arguments(&self) -> Vec<String> {
+        let without: Vec<String> = self.without.iter().map(ToString::to_string).collect();
+        let options = [
+            ("--seed", Some(self.seed.to_string())),
+            ("--mode", Some(name(&self.mode))),
+            ("--lapse", self.lapse.as_ref().map(name)),
+            ("--without", (!without.is_empty()).then(|| without.join(","))),
+        ];
+        options
+            .into_iter()
+            .filter_map(|(flag, value)| Some([flag.into(), value?]))
+            .flatten()
+            .collect()
+    }
+}
+
+impl Runs {
+    fn new(template: RunSpec, seeds: Range<u64>) -> Runs {
+        Runs { template, seeds, running: VecDeque::new() }
+    }
+}
+
+impl Iterator for Runs {
+    type Item = (RunSpec, Output);
+
+    fn next(&mut self) -> Option<(RunSpec, Output)> {
+        let at_once = thread::available_parallelism().map_or(1, |count| count.get());
+        let free = at_once.saturating_sub(self.running.len());
+        for seed in iter::from_fn(|| self.seeds.next()).take(free) {
+            let history = RunSpec { seed, ..self.template.clone() };
+            let child = history.start();
+            self.running.push_back((history, child));
+        }
+        let (history, child) = self.running.pop_front()?;
+        Some((history, child.wait_with_output().expect("a child that ends")))
+    }
+}
+
+impl Drop for Runs {
+    fn drop(&mut self) {
+        for (_, child) in &mut self.running {
+            let _ = child.kill(); // the child may have exited
+            let _ = child.wait();
+        }
+    }
+}

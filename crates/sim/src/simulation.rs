@@ -1,0 +1,347 @@
+//! The simulation's main loop, which steps the nodes, network, clients and checks one event at a
+//! time.
+
+mod fault_injection;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{ProducerId, TopicIdPartition};
+use tracing::{info, warn};
+
+use self::fault_injection::Repair;
+use crate::{
+    clients::Consumer,
+    committed_log::{CommittedLog, TrueTime},
+    consumer_group::Group,
+    coverage::{Situation, has_reached, reach},
+    faults::{FAULT_PERIOD, Fault},
+    final_checks,
+    invariants::ClusterModel,
+    liveness::{self, Availability, CHECK_INTERVAL, StaleLeaders, Topology, WRITE_WITHIN},
+    logging,
+    network::Network,
+    node::{Node, Running},
+    planted_bugs::{self, Lapse},
+    producer::Producer,
+    resource_limits,
+    scenario::{Mode, Scenario, Timings},
+    violation::{Check, ensure},
+};
+
+/// The number of nodes that start at the beginning of a run.
+const FIRST_NODES: usize = 3;
+/// The maximum simulated time between two steps.
+const STEP_MAX: Duration = Duration::from_millis(5);
+/// The minimum simulated time between two steps.
+const STEP_MIN: Duration = Duration::from_millis(1);
+/// How long a cluster without faults may take to reach an expected state.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time until an ended process is started again.
+const RESTARTS_AFTER: Duration = Duration::from_millis(300);
+/// How long lasting faults are observed beyond the limit of the availability rule.
+const OBSERVED_LONGER: Duration = Duration::from_secs(3);
+
+/// The whole state of one simulation run: nodes, network, clients and checkers.
+pub struct Simulation {
+    scenario: Scenario,
+    random: StdRng,
+    now: Duration,
+    network: Arc<Network>,
+    nodes: Vec<Node>,
+    clients: BTreeMap<TopicIdPartition, PartitionClients>,
+    producers_started: i64,
+    /// Whether producers create new batches.
+    is_producing: bool,
+    group: Group,
+    model: ClusterModel,
+    /// Set while faults last in liveness mode.
+    availability: Option<Availability>,
+    stale_leaders: StaleLeaders,
+    /// The metadata before mild slowness began.
+    stable_leaders: Option<Arc<MetadataImage>>,
+    next_timed_checks_at: Duration,
+    /// The largest drift of any clock so far, in parts per million.
+    drift_ppm_max: u32,
+    /// When each fault ends.
+    repairs: Vec<(Duration, Repair)>,
+    steps: u64,
+}
+
+struct PartitionClients {
+    producers: Vec<Producer>,
+    consumer: Consumer,
+}
+
+impl Simulation {
+    /// Creates the scenario's nodes, which know each other's addresses but have no data yet.
+    pub fn new(scenario: Scenario) -> Simulation {
+        let mut random = StdRng::seed_from_u64(scenario.seed);
+        let mut nodes: Vec<Node> = (0..scenario.nodes).map(|at| Node::new(at, &scenario)).collect();
+        if scenario.mode == Mode::Safety {
+            // The remaining nodes join while faults are being injected.
+            for node in &mut nodes[FIRST_NODES..] {
+                node.starts_at = Duration::from_millis(random.random_range(0..5000));
+            }
+        }
+        Simulation {
+            network: Network::new(random.random(), scenario.timings),
+            now: Duration::ZERO,
+            nodes,
+            clients: BTreeMap::new(),
+            producers_started: 0,
+            is_producing: false,
+            group: Group::new(),
+            model: ClusterModel::new(scenario.clone()),
+            availability: None,
+            stale_leaders: StaleLeaders::default(),
+            stable_leaders: None,
+            next_timed_checks_at: Duration::ZERO,
+            drift_ppm_max: 0,
+            repairs: Vec::new(),
+            steps: 0,
+            random,
+            scenario,
+        }
+    }
+
+    /// Runs the whole simulation. Panics if a check fails.
+    pub fn run(mut self, faults: Vec<Fault>) {
+        info!(scenario = ?self.scenario, "a cluster begins");
+        self.form_cluster();
+        self.is_producing = true;
+        let began = self.now;
+        for Fault { at, what } in faults {
+            self.run_to(began + at);
+            self.inject(what);
+        }
+        match self.scenario.mode == Mode::Liveness && !self.scenario.is_mild {
+            true => self.run_to(self.now + WRITE_WITHIN + OBSERVED_LONGER),
+            false => self.run_to(began + FAULT_PERIOD),
+        }
+        self.is_producing = false;
+        self.repair_all();
+        self.finish();
+        let batches: usize =
+            self.model.partitions.values().map(CommittedLog::acknowledged_batches).sum();
+        info!(batches, steps = self.steps, "the history ends as it should");
+    }
+
+    fn form_cluster(&mut self) {
+        if self.scenario.timings != Timings::Short {
+            reach(Situation::DefaultTimings);
+        }
+        self.run_until(Check::Convergence, "the topics exist", |world| world.has_topics());
+        if self.scenario.mode == Mode::Safety {
+            return;
+        }
+        self.run_until(Check::Convergence, "the cluster has formed", |world| {
+            world.voters()?;
+            final_checks::has_converged(&world.model, &world.nodes)
+        });
+        self.run_until(Check::VoterRacks, "the voters are spread over the racks", |world| {
+            liveness::are_voters_spread(&world.scenario, &world.voters()?)
+        });
+        self.availability = Some(Availability::new(&self.model));
+        if self.scenario.is_mild {
+            reach(Situation::MildSlowness);
+            self.stable_leaders = Some(Arc::clone(self.model.metadata()));
+        }
+    }
+
+    /// Waits until the cluster has recovered, and checks what it has stored.
+    fn finish(&mut self) {
+        self.run_until(Check::Convergence, "all producers are answered", |world| {
+            world.producers().try_for_each(|producer| producer.is_done())
+        });
+        let healed = self.now;
+        self.run_until(Check::Convergence, "the group's offset is read", |world| {
+            let is_read = world.group.read_at().is_some_and(|at| at > healed);
+            is_read.then_some(()).ok_or_else(|| "nobody answers its members".to_owned())
+        });
+        planted_bugs::damage_segments(&self.nodes);
+        self.run_until(Check::Convergence, "all replicas are the same", |world| {
+            world.has_topics()?;
+            final_checks::has_converged(&world.model, &world.nodes)?;
+            final_checks::read_all_replicas(&world.model, &mut world.nodes)
+        });
+        self.run_until(Check::Deletion, "the files of removed replicas are deleted", |world| {
+            final_checks::are_removed_logs_gone(&world.model, &world.nodes)
+        });
+    }
+
+    fn run_to(&mut self, end: Duration) {
+        while self.now < end {
+            self.step();
+        }
+    }
+
+    fn run_until(
+        &mut self,
+        check: Check,
+        what: &str,
+        mut holds: impl FnMut(&mut Simulation) -> Result<(), String>,
+    ) {
+        let end = self.now + CONVERGENCE_TIMEOUT;
+        while let Err(why) = holds(self) {
+            ensure!(check, self.now < end, "never: {what}: {why}");
+            self.run_to(self.now + CHECK_INTERVAL);
+        }
+    }
+
+    /// Steps every node and client, runs the checks, and advances time to the next event.
+    fn step(&mut self) {
+        self.steps += 1;
+        if planted_bugs::is_enabled(Lapse::PutBackUnnoticed) && self.steps.is_multiple_of(400) {
+            self.nodes.iter_mut().for_each(Node::copy_disk);
+        }
+        let drift_max = self.now / 1_000_000 * self.drift_ppm_max;
+        self.model.time = TrueTime { now: self.now, drift_max };
+        self.network.deliver(self.now);
+        self.repair_due();
+        let mut order: Vec<usize> = (0..self.nodes.len()).collect();
+        order.shuffle(&mut self.random);
+        order.iter().for_each(|at| self.step_node(*at));
+        logging::set_context(self.now, None);
+        self.model.check(&self.nodes);
+        self.run_clients();
+        resource_limits::check(&self.nodes, &self.network);
+        if let Some(before) = &self.stable_leaders {
+            liveness::check_leaders_unchanged(before, self.model.metadata());
+        }
+        if self.now >= self.next_timed_checks_at {
+            self.next_timed_checks_at += CHECK_INTERVAL;
+            self.run_timed_checks();
+            self.create_missing_topics();
+        }
+        let next = self.network.next_at().unwrap_or(Duration::MAX);
+        self.now = next.clamp(self.now + STEP_MIN, self.now + STEP_MAX);
+    }
+
+    fn step_node(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        if node.is_paused(self.now) {
+            return;
+        }
+        logging::set_context(self.now, Some(node.id));
+        node.clock.install(self.now);
+        if node.running.is_none() {
+            if self.now >= node.starts_at.max(node.hangs_until) {
+                self.start(index);
+            }
+            return;
+        }
+        let ended = node.step(&self.network, self.now, &mut self.random);
+        if let Err(why) = ended.and_then(|()| logging::ended_process()) {
+            info!(why = format!("{why:#}"), "the process ends");
+            self.stop(index, RESTARTS_AFTER);
+        }
+    }
+
+    fn run_clients(&mut self) {
+        let Simulation { nodes, model, random, clients, producers_started, .. } = self;
+        clients.retain(|id, _| model.partitions.contains_key(id));
+        for id in model.partitions.keys() {
+            clients.entry(*id).or_insert_with(|| {
+                let new_producer = |_| {
+                    *producers_started += 1;
+                    Producer::new(ProducerId(*producers_started), *id, self.scenario.mode)
+                };
+                let producers = (0..2).map(new_producer).collect();
+                PartitionClients { producers, consumer: Consumer::new(*id) }
+            });
+        }
+        for PartitionClients { producers, consumer } in clients.values_mut() {
+            producers.iter_mut().for_each(|it| it.step(nodes, model, random, self.is_producing));
+            consumer.step(nodes, model, random, self.now);
+        }
+        self.availability.iter_mut().for_each(|rule| rule.step(nodes, model, random));
+        self.group.step(nodes, model.metadata(), random, self.now);
+    }
+
+    fn run_timed_checks(&mut self) {
+        let topology = Topology { nodes: &self.nodes, network: &self.network, now: self.now };
+        self.stale_leaders.check(&topology, &self.model);
+        if let Some(availability) = &mut self.availability {
+            availability.check(&topology, &self.model, self.scenario.min_insync);
+        }
+        let may_reuse = [Situation::RetentionByAge, Situation::RetentionBySize].map(has_reached);
+        let is_sought = may_reuse.contains(&true) && !has_reached(Situation::SegmentReused);
+        if is_sought && final_checks::has_reused_segment(&self.nodes[0]) {
+            reach(Situation::SegmentReused);
+        }
+    }
+
+    fn start(&mut self, index: usize) {
+        let others = self.nodes.iter().enumerate().filter(|(other, _)| *other != index);
+        let others = others.map(|(_, node)| node.as_known_peer()).collect();
+        let node = &mut self.nodes[index];
+        info!("starts");
+        if let Err(why) = node.start(&self.network, others, self.now) {
+            warn!(why = format!("{why:#}"), "does not start");
+            self.stop(index, RESTARTS_AFTER);
+        }
+    }
+
+    /// Stops a node's process for `down`. If its disk lost power, the seed decides which unsynced
+    /// writes survive.
+    fn stop(&mut self, index: usize, down: Duration) {
+        let node = &mut self.nodes[index];
+        let (is_off, was_down) = (node.disk.is_off(), node.running.is_none());
+        node.stop(&self.network);
+        if is_off {
+            node.lose_power(self.random.random());
+        }
+        let stays_down = was_down && self.scenario.mode == Mode::Liveness;
+        node.starts_at = (self.now + down).max(if stays_down { node.starts_at } else { self.now });
+    }
+
+    fn producers(&mut self) -> impl Iterator<Item = &mut Producer> {
+        self.clients.values_mut().flat_map(|clients| &mut clients.producers)
+    }
+
+    /// The processes that consider themselves the controller.
+    fn controllers(&self) -> impl Iterator<Item = &Running> {
+        self.nodes.iter().filter_map(Node::as_controller)
+    }
+
+    /// Returns the indexes of the voters, once there are three or more and no membership change is
+    /// in progress.
+    fn voters(&self) -> Result<Vec<usize>, String> {
+        let group = self.controllers().next().ok_or("there is no controller")?.group();
+        if group.is_joint || group.voters.len() < FIRST_NODES {
+            return Err(format!("the voters are {:?}", group.voters));
+        }
+        let votes = |at: &usize| group.voters.contains(&self.nodes[*at].raft_id);
+        Ok((0..self.nodes.len()).filter(votes).collect())
+    }
+
+    fn has_topics(&self) -> Result<(), String> {
+        let (topics, alive) = (self.model.metadata().topics(), self.alive());
+        match topics.len() > self.scenario.topics.len() {
+            true => Ok(()),
+            false => Err(format!("{} topics exist, and {alive} nodes are alive", topics.len())),
+        }
+    }
+
+    fn create_missing_topics(&self) {
+        let needed = match self.scenario.mode {
+            Mode::Safety => FIRST_NODES,
+            Mode::Liveness => self.nodes.len(),
+        };
+        let is_first = self.model.metadata().topics().is_empty();
+        if self.has_topics().is_ok() || is_first && self.alive() < needed {
+            return;
+        }
+        for controller in self.controllers() {
+            // Ignore the response: the metadata will show the result, and existing topics are
+            // rejected.
+            drop(controller.broker.create_topics(self.scenario.create_requests()));
+        }
+    }
+
+    fn alive(&self) -> usize {
+        self.model.metadata().cluster().alive().count()
+    }
+}

@@ -1,0 +1,288 @@
+//! Injects the planned faults into a simulation, and repairs them when they end.
+
+use std::{path::Path, time::Duration};
+
+use rand::{
+    Rng as _, SeedableRng as _,
+    rngs::StdRng,
+    seq::{IteratorRandom as _, SliceRandom as _},
+};
+use tidelog_metadata::{Reassignment, TopicReference};
+use tidelog_types::BrokerId;
+use tracing::{info, warn};
+
+use super::{RESTARTS_AFTER, Simulation};
+use crate::{
+    coverage::{Situation, reach},
+    faults::{DRIFT_PPM_MAX, FaultKind, MONTH_MS},
+    logging,
+    network::{Block, HEALTHY},
+    node::{Node, QUICK_SYNCS},
+    planted_bugs::{self, Lapse},
+    producer::Producer,
+    scenario::TEMPORARY_TOPIC,
+};
+
+/// The time that a node in controlled shutdown gets to hand over its leaderships.
+const DRAINS_FOR: Duration = Duration::from_secs(1);
+
+/// The action that ends a fault.
+pub(super) enum Repair {
+    Unblock(Block),
+    NetworkConditions,
+    SyncTime {
+        node: usize,
+    },
+    DiskSpace {
+        node: usize,
+    },
+    /// Stops the process of a node that has handed over its leaderships.
+    Stop {
+        node: usize,
+        down: Duration,
+    },
+}
+
+impl Simulation {
+    pub(super) fn inject(&mut self, what: FaultKind) {
+        logging::set_context(self.now, None);
+        warn!(?what, "a fault");
+        self.availability.iter_mut().for_each(|rule| rule.on_fault(self.now, what.lasting()));
+        match what {
+            FaultKind::PowerLoss { node, down } => self.lose_power(node, down),
+            FaultKind::PowerLossAt { node, calls, down } => {
+                let node = &mut self.nodes[node];
+                node.disk.crash_at(node.disk.calls() + calls);
+                node.starts_at = self.now + down;
+            }
+            FaultKind::PowerLossOfAll { down } => {
+                (0..self.nodes.len()).for_each(|node| self.lose_power(node, down));
+            }
+            FaultKind::SilentDeath { node, down } => self.die_silently(node, down),
+            FaultKind::RackOutage { rack, down } => self.lose_rack(rack, down),
+            FaultKind::Kill { node, down } => self.stop(node, down),
+            FaultKind::KillTwo { node, down } => {
+                self.stop(node, down);
+                self.stop((node + 1) % self.nodes.len(), down);
+            }
+            FaultKind::Pause { node, lasts } => self.pause(node, lasts),
+            FaultKind::Cut { from, to, both, lasts } => {
+                let (from, to) = (self.nodes[from].id.0, self.nodes[to].id.0);
+                self.block(Block::Packets { from, to }, lasts);
+                if both {
+                    self.block(Block::Packets { from: to, to: from }, lasts);
+                }
+            }
+            FaultKind::Firewall { from, to, lasts } => self.firewall(from, to, lasts),
+            FaultKind::Isolate { node, except, lasts } => self.isolate(node, except, lasts),
+            FaultKind::Storm { weather, lasts } => {
+                self.network.set_conditions(weather);
+                self.repair_after(lasts, Repair::NetworkConditions);
+            }
+            FaultKind::SlowDisk { node, takes, is_steady, lasts } => {
+                let least = if is_steady { takes } else { Duration::ZERO };
+                self.nodes[node].sync_takes = least..=takes;
+                self.repair_after(lasts, Repair::SyncTime { node });
+            }
+            FaultKind::HangingDisk { node, lasts } => {
+                self.nodes[node].hangs_until = self.now + lasts
+            }
+            FaultKind::FailedSync { node, after } => {
+                let disk = &self.nodes[node].disk;
+                disk.fail_sync_at(disk.syncs() + after, self.random.random());
+            }
+            FaultKind::FullDisk { node, lasts } => {
+                self.nodes[node].fill_disk();
+                self.repair_after(lasts, Repair::DiskSpace { node });
+            }
+            FaultKind::Wipe { node, down } => self.wipe(node, down),
+            FaultKind::Flip { node, place } => self.flip(node, place),
+            FaultKind::Clock { node, drift_ppm, date_off_ms } => {
+                self.set_clock(node, drift_ppm, date_off_ms);
+            }
+            FaultKind::Leave { node, down } => {
+                if let Some(running) = &self.nodes[node].running {
+                    running.broker.controlled_shutdown();
+                    self.repair_after(DRAINS_FOR, Repair::Stop { node, down });
+                }
+            }
+            FaultKind::HangUp => self.producers().for_each(Producer::disconnect),
+            FaultKind::Reassign { choice } => self.reassign(choice),
+            FaultKind::CancelReassignments => self.cancel_reassignments(),
+            FaultKind::DeleteTopic => self.delete_topic(),
+        }
+    }
+
+    /// Ends the faults whose time is over.
+    pub(super) fn repair_due(&mut self) {
+        let now = self.now;
+        let due: Vec<_> = self.repairs.extract_if(.., |(at, _)| *at <= now).collect();
+        due.into_iter().for_each(|(_, repair)| self.repair(repair));
+    }
+
+    /// Ends all faults. Wrong clocks stay wrong.
+    pub(super) fn repair_all(&mut self) {
+        logging::set_context(self.now, None);
+        info!("no more faults");
+        self.availability = None;
+        std::mem::take(&mut self.repairs).into_iter().for_each(|(_, repair)| self.repair(repair));
+        for node in &mut self.nodes {
+            (node.paused_until, node.hangs_until) = (self.now, self.now);
+            node.starts_at = node.starts_at.min(self.now + RESTARTS_AFTER);
+            node.repair_disk();
+        }
+    }
+
+    fn repair(&mut self, repair: Repair) {
+        match repair {
+            Repair::Unblock(block) => self.network.unblock(block),
+            Repair::NetworkConditions => self.network.set_conditions(HEALTHY),
+            Repair::SyncTime { node } => self.nodes[node].sync_takes = QUICK_SYNCS,
+            Repair::DiskSpace { node } => self.nodes[node].repair_disk(),
+            Repair::Stop { node, down } => self.stop(node, down),
+        }
+    }
+
+    fn repair_after(&mut self, lasts: Duration, repair: Repair) {
+        self.repairs.push((self.now + lasts, repair));
+    }
+
+    fn block(&mut self, block: Block, lasts: Duration) {
+        self.network.block(block);
+        self.repair_after(lasts, Repair::Unblock(block));
+    }
+
+    fn pause(&mut self, index: usize, lasts: Duration) {
+        let node = &mut self.nodes[index];
+        node.paused_until = node.paused_until.max(self.now + lasts);
+        let node = node.id.0;
+        self.block(Block::Process { node }, lasts);
+    }
+
+    fn firewall(&mut self, from: Option<usize>, to: usize, lasts: Duration) {
+        let is_blocked = |node: &usize| *node != to && from.is_none_or(|from| from == *node);
+        for from in (0..self.nodes.len()).filter(is_blocked) {
+            let (from, to) = (self.nodes[from].id.0, self.nodes[to].id.0);
+            self.block(Block::Connections { from, to }, lasts);
+        }
+    }
+
+    fn isolate(&mut self, node: usize, except: Option<usize>, lasts: Duration) {
+        for other in (0..self.nodes.len()).filter(|it| *it != node && Some(*it) != except) {
+            let (from, to) = (self.nodes[node].id.0, self.nodes[other].id.0);
+            self.block(Block::Packets { from, to }, lasts);
+            self.block(Block::Packets { from: to, to: from }, lasts);
+        }
+    }
+
+    fn lose_power(&mut self, index: usize, down: Duration) {
+        self.stop(index, down);
+        self.nodes[index].lose_power(self.random.random());
+    }
+
+    fn die_silently(&mut self, node: usize, down: Duration) {
+        self.isolate(node, None, down);
+        self.lose_power(node, down);
+    }
+
+    fn lose_rack(&mut self, rack: usize, down: Duration) {
+        reach(Situation::RackOutage);
+        for node in 0..self.nodes.len() {
+            if self.scenario.rack(node) == Some(rack) {
+                self.die_silently(node, down);
+            }
+        }
+    }
+
+    fn set_clock(&mut self, index: usize, drift_ppm: i64, date_off_ms: i64) {
+        if date_off_ms.abs() >= MONTH_MS {
+            reach(Situation::WrongDate);
+        }
+        self.drift_ppm_max = DRIFT_PPM_MAX as u32;
+        self.nodes[index].clock.set_drift(self.now, drift_ppm);
+        let wrong = if planted_bugs::is_enabled(Lapse::WrongClockTrusted) {
+            0..self.nodes.len()
+        } else {
+            index..index + 1
+        };
+        self.nodes[wrong].iter_mut().for_each(|node| node.clock.date_off_ms = date_off_ms);
+    }
+
+    fn flip(&mut self, index: usize, choice: u64) {
+        let id = self.nodes[index].id;
+        if !self.model.has_other_in_sync_replicas(id, &self.nodes) {
+            return info!("it would be the last one");
+        }
+        let may_damage = |directory: &Path| self.model.damage.can_flip(id, directory);
+        if let Some(file) = self.nodes[index].flip(choice, may_damage) {
+            info!(file = %file.display(), "a bit is another one");
+            self.model.damage.flip(id, &file);
+        }
+    }
+
+    /// Replaces a node's disk, but only if the other nodes have all records and keep a Raft quorum
+    /// without it.
+    fn wipe(&mut self, index: usize, down: Duration) {
+        let id = self.nodes[index].id;
+        let is_dispensable = self.has_quorum_without(id)
+            && self.model.damage.can_replace_disk(id)
+            && self.model.has_other_in_sync_replicas(id, &self.nodes);
+        if !is_dispensable {
+            return info!("it would be the last one");
+        }
+        self.stop(index, down);
+        self.nodes[index].wipe();
+        self.model.damage.replace_disk(id);
+    }
+
+    /// Returns whether another node is the controller and a majority of voters is up without node
+    /// `id`.
+    fn has_quorum_without(&self, id: BrokerId) -> bool {
+        let is_other = |node: &&Node| node.id != id && node.running.is_some();
+        let up: Vec<&Node> = self.nodes.iter().filter(is_other).collect();
+        up.iter().filter_map(|node| node.as_controller()).any(|controller| {
+            let voters = controller.group().voters;
+            let here = up.iter().filter(|node| voters.contains(&node.raft_id)).count();
+            here * 2 > voters.len()
+        })
+    }
+
+    fn reassign(&self, choice: u64) {
+        let random = &mut StdRng::seed_from_u64(choice);
+        let metadata = self.model.metadata();
+        let Some(topic) = metadata.topics().iter().choose(random) else { return };
+        let mut replicas: Vec<BrokerId> = self.nodes.iter().map(|node| node.id).collect();
+        replicas.shuffle(random);
+        replicas.truncate(random.random_range(2..=3));
+        let partition = random.random_range(0..topic.partition_count());
+        self.request(&Reassignment {
+            topic: topic.name().into(),
+            partition,
+            replicas: Some(replicas),
+        });
+    }
+
+    fn cancel_reassignments(&self) {
+        for topic in self.model.metadata().topics().iter() {
+            for (partition, _) in topic.partitions().filter(|(_, state)| state.is_reassigning()) {
+                self.request(&Reassignment {
+                    topic: topic.name().into(),
+                    partition,
+                    replicas: None,
+                });
+            }
+        }
+    }
+
+    fn request(&self, reassignment: &Reassignment) {
+        info!(?reassignment, "an operator sends a request");
+        self.controllers().for_each(|controller| controller.broker.reassign(reassignment.clone()));
+    }
+
+    fn delete_topic(&mut self) {
+        let Some(topic) = self.model.metadata().topics().get(TEMPORARY_TOPIC) else { return };
+        let id = topic.topic_id();
+        self.model.deletions.insert(id);
+        self.controllers().for_each(|it| it.broker.delete_topic(TopicReference::Id(id)));
+    }
+}

@@ -1,0 +1,113 @@
+//! Decides whether a partition's next batch goes to an early file or to the WAL.
+//!
+//! Architecture invariant: pure.
+
+use std::sync::Arc;
+
+use tidelog_types::BatchHeader;
+
+use super::{EarlyFile, EarlyLocation};
+use crate::{
+    config::WalConfig,
+    log_state::LogState,
+    segment::{RollTracker, SegmentLimits},
+};
+
+/// The number of consecutive appends with few bytes in flight after which batches go through the
+/// WAL again.
+const QUIET_MAX: u32 = 64;
+
+/// The early file that a partition is currently filling.
+#[derive(Debug, Clone)]
+pub(crate) struct ActiveEarlyFile {
+    file: Arc<EarlyFile>,
+    roll_tracker: RollTracker,
+    /// The number of consecutive appends that found few bytes in flight.
+    quiet: u32,
+    /// The bytes that must go through the WAL after this file is abandoned, before the partition
+    /// may start another.
+    cooldown_bytes: u64,
+}
+
+impl LogState {
+    /// Returns the early file that the partition is currently filling.
+    pub(crate) fn early_file(&self) -> Option<&EarlyFile> {
+        Some(&self.active_early_file.as_ref()?.file)
+    }
+
+    /// Returns whether `batch` may start a new early file. A log that is damaged or has a
+    /// truncation pending gets none.
+    pub(crate) fn may_begin_early_file(&self, batch: &BatchHeader) -> bool {
+        self.active_early_file.is_none() && self.early_cooldown == 0 && self.can_be_early(batch)
+    }
+
+    /// Directs the following batches to `file`.
+    pub(crate) fn begin_early_file(
+        &mut self,
+        file: Arc<EarlyFile>,
+        limits: SegmentLimits,
+        cooldown_bytes: u64,
+    ) {
+        let roll_tracker = RollTracker::new(None, self.log_end, limits);
+        self.early_files.push(Arc::clone(&file));
+        self.active_early_file =
+            Some(ActiveEarlyFile { file, roll_tracker, quiet: 0, cooldown_bytes });
+    }
+
+    /// Assigns the batch being appended a location in the current early file. Returns `None` if the
+    /// batch goes to the WAL.
+    pub(crate) fn allocate_early(
+        &mut self,
+        batch: &BatchHeader,
+        config: &WalConfig,
+    ) -> Option<EarlyLocation> {
+        let bytes = batch.batch_bytes() as u64;
+        let in_flight_bytes = self.unsynced_bytes + bytes;
+        let can_be_early = self.can_be_early(batch);
+        let Some(active) = &mut self.active_early_file else {
+            self.early_cooldown = self.early_cooldown.saturating_sub(bytes);
+            return None;
+        };
+        let is_busy = in_flight_bytes >= active.file.bytes_to_continue(config);
+        active.quiet = if is_busy { 0 } else { active.quiet + 1 };
+        if !can_be_early || active.quiet >= QUIET_MAX {
+            self.begin_early_cooldown();
+            return None;
+        }
+        let is_first = active.file.base().is_none();
+        if active.roll_tracker.add(batch).is_some() && !is_first {
+            self.end_early_file();
+            return None;
+        }
+        Some(active.file.allocate(batch.base_offset, bytes as usize))
+    }
+
+    /// Ends the current early file and starts a cooldown in which batches go through the WAL,
+    /// because each early file starts a new segment.
+    pub(crate) fn begin_early_cooldown(&mut self) {
+        if let Some(cooldown_bytes) = self.end_early_file() {
+            self.early_cooldown = cooldown_bytes;
+        }
+    }
+
+    /// Removes and returns the early files that the durable checkpoint no longer needs.
+    pub(crate) fn take_unneeded_early_files(&mut self) -> Vec<Arc<EarlyFile>> {
+        let through = self.entry.spilled_through;
+        self.early_files.extract_if(.., |file| !file.is_needed_above(through)).collect()
+    }
+
+    /// Ends the current early file, if any. Returns the cooldown in bytes that should precede the
+    /// next one, to avoid a series of small segments.
+    pub(crate) fn end_early_file(&mut self) -> Option<u64> {
+        let active = self.active_early_file.take()?;
+        active.file.finish();
+        Some(active.cooldown_bytes)
+    }
+
+    pub(super) fn can_be_early(&self, batch: &BatchHeader) -> bool {
+        batch.base_offset == self.log_end
+            && !self.has_pending_truncation()
+            && self.segment_truncation.is_none()
+            && self.damaged.is_empty()
+    }
+}

@@ -1,0 +1,144 @@
+//! The tail cache: a partition's newest batches in memory, shared with the WAL writer without a
+//! copy.
+//!
+//! The oldest entries may already be in segments and are kept for readers that lag slightly. The
+//! rest exist only in the WAL and must not be evicted.
+
+use std::collections::VecDeque;
+
+use tidelog_types::{Entry, Offset};
+
+use crate::early::EarlyLocation;
+
+/// A batch in the tail cache.
+#[derive(Debug, Clone)]
+pub(crate) struct TailEntry {
+    pub(crate) entry: Entry,
+    pub(crate) base: Offset,
+    pub(crate) last: Offset,
+    /// The sequence number of the batch's WAL frame.
+    pub(crate) sequence: u64,
+    /// The batch's location in an early file, if it was written to one.
+    pub(crate) early: Option<EarlyLocation>,
+}
+
+impl TailEntry {
+    pub(crate) fn new(entry: Entry, sequence: u64) -> TailEntry {
+        let batch_header = entry.batch_header();
+        let (base, last) = (batch_header.base_offset, batch_header.last_offset());
+        TailEntry { entry, base, last, sequence, early: None }
+    }
+
+    /// Returns the bytes that this entry counts against the tail cache's memory limit.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.entry.memory_bytes()
+    }
+}
+
+/// A partition's cached batches in offset order. Damaged ranges may leave gaps, but batches never
+/// overlap.
+#[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
+pub(crate) struct Tail {
+    entries: VecDeque<TailEntry>,
+    /// The number of entries at the front that have already been spilled to segments.
+    spilled: usize,
+}
+
+impl Tail {
+    pub(crate) fn push(&mut self, entry: TailEntry) {
+        assert!(
+            self.entries.back().is_none_or(|back| back.last < entry.base),
+            "a batch starts behind the one before"
+        );
+        self.entries.push_back(entry);
+    }
+
+    /// Records that the batch of the frame `sequence` was written to an early file.
+    pub(crate) fn set_early(&mut self, sequence: u64, location: EarlyLocation) {
+        let is_last = self.entries.back().is_some_and(|entry| entry.sequence == sequence);
+        let index = match is_last {
+            true => self.entries.len() - 1,
+            false => self.entries.partition_point(|entry| entry.sequence < sequence),
+        };
+        if let Some(entry) = self.entries.get_mut(index).filter(|entry| entry.sequence == sequence)
+        {
+            entry.early = Some(location);
+        }
+    }
+
+    /// Removes every batch that contains offsets at or above `to`. Returns the bytes freed and, if
+    /// `to` fell inside a batch, that batch's base offset.
+    pub(crate) fn truncate(&mut self, to: Offset) -> (u64, Option<Offset>) {
+        let (mut bytes, mut inside) = (0, None);
+        while let Some(back) = self.entries.pop_back_if(|back| back.last >= to) {
+            bytes += back.bytes();
+            inside = (back.base < to).then_some(back.base);
+        }
+        self.spilled = self.spilled.min(self.entries.len());
+        assert!(self.entries.back().is_none_or(|back| back.last < to), "nothing stays beyond");
+        (bytes, inside)
+    }
+
+    /// Removes all batches and returns the bytes freed.
+    pub(crate) fn clear(&mut self) -> u64 {
+        let bytes = self.bytes();
+        self.entries.clear();
+        self.spilled = 0;
+        bytes
+    }
+
+    /// Evicts spilled batches that end at or below `through`, and returns the bytes freed.
+    pub(crate) fn evict(&mut self, through: Offset) -> u64 {
+        let mut bytes = 0;
+        while self.spilled > 0
+            && let Some(front) = self.entries.pop_front_if(|front| front.last <= through)
+        {
+            self.spilled -= 1;
+            bytes += front.bytes();
+        }
+        assert!(self.spilled <= self.entries.len(), "only what is spilled was forgotten");
+        bytes
+    }
+
+    /// Marks all batches below `end` as spilled to segments.
+    pub(crate) fn mark_spilled(&mut self, end: Offset) {
+        let spilled = self.entries.partition_point(|entry| entry.base < end);
+        assert!(spilled >= self.spilled, "what is in segments stays there");
+        self.spilled = spilled;
+    }
+
+    /// Returns the batches that are not yet in segments, oldest first.
+    pub(crate) fn unspilled(&self) -> impl Iterator<Item = &TailEntry> {
+        self.entries.range(self.spilled..)
+    }
+
+    /// Returns the cached batches starting with the first that ends at or after `offset`. Returns
+    /// `None` if the cache is empty, or if the read must start in the segments, which end at
+    /// `segments_end`.
+    pub(crate) fn iter_from(
+        &self,
+        offset: Offset,
+        segments_end: Offset,
+    ) -> Option<impl Iterator<Item = &TailEntry>> {
+        self.entries.front().filter(|front| front.base.min(segments_end) <= offset)?;
+        Some(self.entries.range(self.entries.partition_point(|entry| entry.last < offset)..))
+    }
+
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &TailEntry> {
+        self.entries.iter()
+    }
+
+    /// Returns the base offset of the first cached batch.
+    pub(crate) fn start(&self) -> Option<Offset> {
+        Some(self.entries.front()?.base)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.entries.iter().map(TailEntry::bytes).sum()
+    }
+
+    pub(crate) fn unspilled_bytes(&self) -> u64 {
+        self.unspilled().map(|entry| entry.entry.len() as u64).sum()
+    }
+}

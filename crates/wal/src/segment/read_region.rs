@@ -1,0 +1,155 @@
+//! Reads a byte range of a segment file into memory, bypassing the page cache for large first-time
+//! reads.
+
+use std::{io, ops::Range};
+
+use bytes::Bytes;
+use tidelog_journal::env::{DIRECT_ALIGN, File};
+
+use super::log_segment::Segment;
+use crate::{
+    files::file_cache::{FileCache, FileId},
+    index::IndexInterval,
+};
+
+/// The size at which a read uses a pooled buffer and, if the bytes are read for the first time,
+/// direct I/O.
+pub(super) const LARGE_BYTES_MIN: usize = 256 << 10;
+
+/// A range of a segment file in memory, not yet verified.
+#[derive(Debug, Clone)]
+pub(crate) struct FileRegion {
+    log_id: FileId,
+    /// The region's start position in the file.
+    pub(crate) start: u64,
+    /// The bytes read. Fewer than requested if the file ends early.
+    pub(crate) bytes: Bytes,
+    /// Whether all the bytes were read through the page cache.
+    pub(super) is_cached: bool,
+}
+
+impl FileRegion {
+    /// Reads the intervals' bytes.
+    pub(crate) fn read(
+        files: &FileCache,
+        segment: &Segment,
+        intervals: &[IndexInterval],
+    ) -> io::Result<FileRegion> {
+        let start = intervals[0].position;
+        let len: u64 = intervals.iter().map(|interval| interval.bytes).sum();
+        let file = files.read(segment.log_id, &segment.log)?;
+        let len = match len >= LARGE_BYTES_MIN as u64 {
+            true => available_bytes(&*file, start, len)?,
+            false => len,
+        } as usize;
+        let (bytes, is_cached) = match len >= LARGE_BYTES_MIN {
+            true => read_large(files, segment, start, len)?,
+            false => {
+                let mut bytes = vec![0; len];
+                let read = segment.unreadable.read(&*file, &mut bytes, start)?;
+                bytes.truncate(read);
+                (bytes.into(), true)
+            }
+        };
+        Ok(FileRegion { log_id: segment.log_id, start, bytes, is_cached })
+    }
+
+    /// Returns whether these intervals are large enough to read ahead. The kernel already reads
+    /// ahead for small reads.
+    pub(crate) fn is_large(intervals: &[IndexInterval]) -> bool {
+        let bytes: u64 = intervals.iter().map(|interval| interval.bytes).sum();
+        bytes >= LARGE_BYTES_MIN as u64
+    }
+
+    /// Returns the prefix of `intervals` that this region contains.
+    pub(crate) fn covered<'a>(
+        &self,
+        segment: &Segment,
+        intervals: &'a [IndexInterval],
+    ) -> &'a [IndexInterval] {
+        let first = intervals.first();
+        if self.log_id != segment.log_id || first.is_none_or(|first| first.position < self.start) {
+            return &[];
+        }
+        let end = self.start + self.bytes.len() as u64;
+        &intervals[..intervals.partition_point(|interval| interval.end_position() <= end)]
+    }
+
+    /// Converts a range within the region to a range of file positions.
+    pub(super) fn position_of(&self, part: &Range<usize>) -> Range<u64> {
+        self.start + part.start as u64..self.start + part.end as u64
+    }
+
+    /// Returns an interval's position within the region, and the region's bytes from there on.
+    pub(crate) fn bytes_from(&self, interval: &IndexInterval) -> (usize, &[u8]) {
+        let position = ((interval.position - self.start) as usize).min(self.bytes.len());
+        (position, &self.bytes[position..])
+    }
+}
+
+/// Returns how many of the `len` bytes at `start` exist in the file. This keeps a corrupt index
+/// entry from causing a huge allocation.
+fn available_bytes(file: &dyn File, start: u64, len: u64) -> io::Result<u64> {
+    Ok(file.len()?.saturating_sub(start).min(len))
+}
+
+/// Reads a large range, with direct I/O if it is read for the first time. Such a read comes from a
+/// consumer that is catching up: caching it would only evict other pages, and costs more than the
+/// disk read. A repeated read means that there are several consumers, so it fills the page cache.
+fn read_large(
+    files: &FileCache,
+    segment: &Segment,
+    start: u64,
+    len: usize,
+) -> io::Result<(Bytes, bool)> {
+    let within = (start % DIRECT_ALIGN as u64) as usize;
+    let aligned = (within + len).next_multiple_of(DIRECT_ALIGN);
+    let mut buffer = files.buffers().take(aligned);
+    let mut read = 0;
+    if !segment.unreadable.has_any()
+        && segment.record_scan(start, start + len as u64)
+        && let Some(direct) = files.read_direct(segment.log_id, &segment.log)?
+    {
+        read = match direct.read_at(buffer.bytes_mut(), start - within as u64) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                files.disable_direct_io();
+                0
+            }
+            // One unreadable block fails the whole direct read. Read the other blocks through the
+            // page cache.
+            Err(_) => 0,
+            Ok(read) => read,
+        };
+    }
+    let is_cached = read == 0;
+    // Read any remainder through the page cache, because it may not be block-aligned.
+    if read < within + len {
+        let file = files.read(segment.log_id, &segment.log)?;
+        let rest = &mut buffer.bytes_mut()[read..within + len];
+        read += segment.unreadable.read(&*file, rest, start - within as u64 + read as u64)?;
+    }
+    Ok((buffer.freeze().slice(within.min(read)..read.min(within + len)), is_cached))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use tidelog_journal::env::{Caching, FileSystem as _, OpenMode, mem::MemFileSystem};
+
+    #[test]
+    fn no_memory_is_allocated_for_bytes_beyond_the_end_of_the_file() {
+        let fs = MemFileSystem::new();
+        let file = fs.open(Path::new("/file"), OpenMode::CreateNew, Caching::Buffered).unwrap();
+        file.set_len(100).unwrap();
+        let cases = [(0, 100, 100), (40, 3 << 30, 60), (100, 1, 0), (4 << 30, 3 << 30, 0)];
+        for (start, len, expected) in cases {
+            assert_eq!(
+                available_bytes(&*file, start, len).unwrap(),
+                expected,
+                "{len} from {start}"
+            );
+        }
+    }
+}

@@ -1,0 +1,633 @@
+//! The state that the WAL's threads share for one data directory.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
+    },
+    time::Instant,
+};
+
+use tidelog_journal::{chain::FilePool, env::FileSystem, error::DiskError, lock, staging::Staged};
+use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
+
+use crate::{
+    compaction::CompactionTime,
+    config::{Durability, LogSettings, WalConfig},
+    doorbell::Doorbell,
+    early::{EarlyFilePool, EarlyLocation},
+    error::StorageError,
+    log::LogObserver,
+    log_state::LogState,
+    metrics::WalMetrics,
+    read::reader::ColdJob,
+    segment::{CompactedSegment, SegmentReader},
+    write::{
+        frame::{FrameHeader, FrameKind},
+        reservations::MemoryBudget,
+        staging::TailStaging,
+        write_times::WriteTimes,
+    },
+};
+
+/// The maximum number of jobs queued for the reader thread.
+const COLD_JOBS_MAX: usize = 4096;
+
+/// The maximum number of distinct damaged ranges that are logged for one partition.
+const REPORTED_MAX: usize = 1000;
+
+/// The state of one data directory that all WAL threads share. Lock order: a log's state, then the
+/// queue; never two logs at once.
+#[derive(Debug)]
+pub(crate) struct WalShared {
+    pub(crate) config: WalConfig,
+    pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) metrics: WalMetrics,
+    pub(crate) budget: Arc<MemoryBudget>,
+    pub(crate) pool: Arc<FilePool>,
+    /// The pool of early files, or `None` if every batch goes through the WAL.
+    pub(crate) early_files: Option<EarlyFilePool>,
+    pub(crate) staging: TailStaging,
+    queue: Mutex<WriteQueue>,
+    logs: Mutex<BTreeMap<TopicIdPartition, Arc<LogInner>>>,
+    cold: Mutex<ColdQueue>,
+    /// The sequence up to which all frames are synced.
+    durable_sequence: AtomicU64,
+    /// The durations of the recent group commits.
+    pub(crate) write_times: Mutex<WriteTimes>,
+    /// Whether the writer should sync, so that a spill can proceed under page-cache durability.
+    pub(crate) sync_wanted: AtomicBool,
+    pub(crate) spill_wanted: AtomicBool,
+    /// The tail cache size, in bytes, at which the writer wakes the spill thread.
+    pub(crate) spill_due_bytes: AtomicU64,
+    /// Whether some logs have requested a spill through their `is_spill_wanted` flag.
+    log_spills_wanted: AtomicBool,
+    /// Whether a client's `DeleteRecords` request is waiting for one of the requested spills.
+    pub(crate) is_client_waiting: AtomicBool,
+    pub(crate) checkpoint_wanted: AtomicBool,
+    /// Whether a snapshot includes records that are not durable yet. A checkpoint after the next
+    /// sync records it.
+    pub(crate) snapshot_ahead: AtomicBool,
+    /// Whether a removed log still has unsynced frames. A later checkpoint records the removal.
+    pub(crate) removal_ahead: AtomicBool,
+    pub(crate) unknown_suspect: AtomicBool,
+    pub(crate) allows_checkpoint_version_4: AtomicBool,
+    /// The logs that were found damaged or suspect. They may since have been repaired or removed.
+    pub(crate) damaged: Mutex<BTreeSet<TopicIdPartition>>,
+    /// The time of a requested retention check, in milliseconds since 1970.
+    retention_wanted: Mutex<Option<i64>>,
+    /// The time of a requested search for logs to compact.
+    compaction_wanted: Mutex<Option<CompactionTime>>,
+    /// The mailbox through which the cleaner hands compacted segments to the spill thread.
+    swaps: Mutex<SwapMailbox>,
+    disk_full: Mutex<SpaceNeeded>,
+    log_start_waits: Mutex<Vec<LogStartWait>>,
+    /// The removed partitions, each with the last sequence that belongs to the removed log.
+    pub(crate) tombstones: Mutex<BTreeMap<TopicIdPartition, u64>>,
+    /// The error that kept data from being written or spilled during shutdown.
+    pub(crate) close_error: Mutex<Option<DiskError>>,
+    pub(crate) is_writer_done: AtomicBool,
+    pub(crate) bells: Doorbells,
+}
+
+/// The job queue of the reader thread.
+#[derive(Debug, Default)]
+struct ColdQueue {
+    jobs: VecDeque<ColdJob>,
+    /// Whether the reader thread has exited.
+    is_closed: bool,
+}
+
+/// The counter values from which the WAL continues after recovery.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RecoveredCounters {
+    /// The sequence up to which all frames are synced.
+    pub(crate) durable_sequence: u64,
+    /// The first early file number that is not in use.
+    pub(crate) next_early_file: u64,
+}
+
+/// A callback that waits for a log start offset to become durable.
+pub(crate) struct LogStartWait {
+    pub(crate) log: Arc<LogInner>,
+    pub(crate) to: Offset,
+    pub(crate) done: Box<dyn FnOnce() + Send>,
+}
+
+impl std::fmt::Debug for LogStartWait {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogStartWait").field("log", &self.log).field("to", &self.to).finish()
+    }
+}
+
+/// The wakeup signals of the WAL's threads.
+#[derive(Debug, Default)]
+pub(crate) struct Doorbells {
+    pub(crate) writer: Doorbell,
+    pub(crate) spill: Doorbell,
+    pub(crate) filler: Doorbell,
+    pub(crate) remover: Doorbell,
+    pub(crate) reader: Doorbell,
+    pub(crate) cleaner: Doorbell,
+}
+
+/// The frames queued for the WAL writer, in write order.
+#[derive(Debug)]
+pub(crate) struct WriteQueue {
+    pub(crate) frames: VecDeque<QueuedFrame>,
+    /// The time at which the oldest queued frame was added.
+    pub(crate) waiting_since: Option<Instant>,
+    pub(crate) next_sequence: u64,
+    pub(crate) is_closing: bool,
+}
+
+/// A frame in the write queue. Its file epoch and durable sequence are filled in when it is
+/// written.
+#[derive(Debug)]
+pub(crate) struct QueuedFrame {
+    pub(crate) log: Arc<LogInner>,
+    pub(crate) header: FrameHeader,
+    pub(crate) entry: Option<Entry>,
+    /// The batch's location in an early file, if it is not stored inline in the WAL.
+    pub(crate) early: Option<EarlyLocation>,
+    /// The batch's copy in the staging area, from which direct I/O can write it.
+    pub(crate) staged: Option<Staged>,
+}
+
+/// The thread that found the disk full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskUser {
+    Filler,
+    Spill,
+    /// The WAL writer. It overwrites preallocated files, so it runs out of space only on a
+    /// copy-on-write file system.
+    Writer,
+}
+
+/// The bytes that each thread needs, if it found the disk full.
+#[derive(Debug, Default)]
+struct SpaceNeeded {
+    filler: Option<u64>,
+    spill: Option<u64>,
+    writer: Option<u64>,
+}
+
+impl SpaceNeeded {
+    /// Returns the total bytes needed, or `None` if no thread found the disk full.
+    fn needed(&self) -> Option<u64> {
+        let users = [self.filler, self.spill, self.writer].into_iter().flatten();
+        users.reduce(|all, needed| all + needed)
+    }
+}
+
+/// One partition's log, shared by its handles and the threads.
+pub(crate) struct LogInner {
+    pub(crate) id: TopicIdPartition,
+    state: Mutex<LogState>,
+    observer: Mutex<Option<Arc<dyn LogObserver>>>,
+    pub(crate) settings: Mutex<LogSettings>,
+    reader: Mutex<Option<Arc<SegmentReader>>>,
+    /// The damaged ranges that were already logged.
+    reported: Mutex<Vec<Range<Offset>>>,
+    pub(crate) durable_end: AtomicI64,
+    pub(crate) segment_bytes: AtomicU64,
+    /// Whether the next spill pass must include this log, even if it does not spill all logs.
+    pub(crate) is_spill_wanted: AtomicBool,
+    pub(crate) is_removed: AtomicBool,
+    /// Whether the metadata does not know this partition, so that its directory is to be renamed as
+    /// stray.
+    pub(crate) is_stray: AtomicBool,
+    /// Whether the log is removed, its memory is freed, and its files are being deleted.
+    is_deleting: AtomicBool,
+    /// Whether the log's files have been deleted.
+    pub(crate) is_deleted: AtomicBool,
+    /// Whether the cleaner is writing files into the log's directory.
+    pub(crate) is_cleaning: AtomicBool,
+}
+
+impl std::fmt::Debug for LogInner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogInner").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl WalShared {
+    pub(crate) fn new(
+        config: WalConfig,
+        fs: Arc<dyn FileSystem>,
+        metrics: WalMetrics,
+        pool: Arc<FilePool>,
+        logs: Vec<Arc<LogInner>>,
+        tombstones: BTreeMap<TopicIdPartition, u64>,
+        ends: RecoveredCounters,
+    ) -> WalShared {
+        let RecoveredCounters { durable_sequence, next_early_file } = ends;
+        metrics.set_limits(&config);
+        let budget = MemoryBudget::new(config.queue_bytes_max, config.tail_bytes_max);
+        budget.charge_tail(logs.iter().map(|log| log.state().tail.bytes()).sum());
+        let next_sequence = durable_sequence + 1;
+        let damaged = logs.iter().filter(|log| log.state().is_damaged()).map(|log| log.id);
+        let damaged = Mutex::new(damaged.collect());
+        // Early files require syncs: without them, a frame could survive a power loss while the
+        // batch it points to does not.
+        let has_early =
+            config.durability == Durability::Synced && config.early_bytes_min < u64::MAX;
+        WalShared {
+            early_files: has_early.then(|| EarlyFilePool::new(&config, next_early_file)),
+            staging: TailStaging::new(&config),
+            config,
+            fs,
+            metrics,
+            budget,
+            pool,
+            queue: Mutex::new(WriteQueue::new(next_sequence)),
+            logs: Mutex::new(logs.into_iter().map(|log| (log.id, log)).collect()),
+            cold: Mutex::default(),
+            durable_sequence: AtomicU64::new(durable_sequence),
+            write_times: Mutex::default(),
+            sync_wanted: AtomicBool::new(false),
+            spill_wanted: AtomicBool::new(false),
+            spill_due_bytes: AtomicU64::new(0),
+            log_spills_wanted: AtomicBool::new(false),
+            is_client_waiting: AtomicBool::new(false),
+            snapshot_ahead: AtomicBool::new(false),
+            removal_ahead: AtomicBool::new(false),
+            checkpoint_wanted: AtomicBool::new(false),
+            unknown_suspect: AtomicBool::new(false),
+            damaged,
+            retention_wanted: Mutex::default(),
+            compaction_wanted: Mutex::default(),
+            allows_checkpoint_version_4: AtomicBool::new(false),
+            swaps: Mutex::default(),
+            disk_full: Mutex::default(),
+            log_start_waits: Mutex::default(),
+            tombstones: Mutex::new(tombstones),
+            close_error: Mutex::default(),
+            is_writer_done: AtomicBool::new(false),
+            bells: Doorbells::default(),
+        }
+    }
+
+    pub(crate) fn queue(&self) -> MutexGuard<'_, WriteQueue> {
+        lock(&self.queue)
+    }
+
+    pub(crate) fn logs(&self) -> MutexGuard<'_, BTreeMap<TopicIdPartition, Arc<LogInner>>> {
+        lock(&self.logs)
+    }
+
+    /// Returns a copy of the list of logs, so that the caller does not hold the map's lock.
+    pub(crate) fn all_logs(&self) -> Vec<Arc<LogInner>> {
+        self.logs().values().cloned().collect()
+    }
+
+    pub(crate) fn durable_sequence(&self) -> u64 {
+        self.durable_sequence.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_durable_sequence(&self, sequence: u64) {
+        let before = self.durable_sequence.swap(sequence, Ordering::AcqRel);
+        assert!(before <= sequence, "what is durable stays durable");
+    }
+
+    /// Returns the directory of the WAL files and the checkpoint.
+    pub(crate) fn wal_dir(&self) -> PathBuf {
+        wal_dir(&self.config)
+    }
+
+    /// Queues a job for the reader thread. Returns the job as the error if the queue is full or
+    /// closed.
+    pub(crate) fn queue_cold(&self, job: ColdJob) -> Result<(), ColdJob> {
+        let mut cold = lock(&self.cold);
+        if cold.is_closed || cold.jobs.len() >= COLD_JOBS_MAX {
+            return Err(job);
+        }
+        cold.jobs.push_back(job);
+        drop(cold);
+        self.bells.reader.ring();
+        Ok(())
+    }
+
+    /// Takes the reader thread's next job. Closes the queue once the WAL is closing and no job is
+    /// left.
+    pub(crate) fn next_cold(&self, is_closing: bool) -> Option<ColdJob> {
+        let mut cold = lock(&self.cold);
+        cold.is_closed = is_closing && cold.jobs.is_empty();
+        cold.jobs.pop_front()
+    }
+
+    /// Calls `done` once a checkpoint has made the log start offset `to` durable.
+    pub(crate) fn wait_for_log_start(
+        &self,
+        log: &Arc<LogInner>,
+        to: Offset,
+        done: Box<dyn FnOnce() + Send>,
+    ) {
+        lock(&self.log_start_waits).push(LogStartWait { log: Arc::clone(log), to, done });
+    }
+
+    /// Takes the waits that are complete, because the checkpoint covers their offset or their log
+    /// was removed.
+    pub(crate) fn finished_log_start_waits(&self) -> Vec<LogStartWait> {
+        let mut waits = lock(&self.log_start_waits);
+        waits
+            .extract_if(.., |wait| {
+                wait.log.is_removed() || wait.log.state().entry.log_start >= wait.to
+            })
+            .collect()
+    }
+
+    pub(crate) fn has_log_start_waits(&self) -> bool {
+        !lock(&self.log_start_waits).is_empty()
+    }
+
+    pub(crate) fn request_checkpoint(&self) {
+        self.checkpoint_wanted.store(true, Ordering::Release);
+        self.bells.spill.ring();
+    }
+
+    /// Requests a spill of one log, without spilling the others.
+    pub(crate) fn request_spill_of(&self, log: &LogInner) {
+        log.is_spill_wanted.store(true, Ordering::Release);
+        self.request_log_spills();
+    }
+
+    /// Requests a spill of the logs whose `is_spill_wanted` flag is set.
+    pub(crate) fn request_log_spills(&self) {
+        self.log_spills_wanted.store(true, Ordering::Release);
+        self.bells.spill.ring();
+    }
+
+    pub(crate) fn take_log_spills(&self) -> bool {
+        self.log_spills_wanted.swap(false, Ordering::AcqRel)
+    }
+
+    /// Requests a retention check of all logs as of `now_ms`.
+    pub(crate) fn request_retention(&self, now_ms: i64) {
+        *lock(&self.retention_wanted) = Some(now_ms);
+        self.bells.spill.ring();
+    }
+
+    pub(crate) fn take_retention(&self) -> Option<i64> {
+        lock(&self.retention_wanted).take()
+    }
+
+    /// Requests a scan of all logs for those due for compaction.
+    pub(crate) fn request_compaction(&self, time: CompactionTime) {
+        *lock(&self.compaction_wanted) = Some(time);
+        self.bells.cleaner.ring();
+    }
+
+    pub(crate) fn take_compaction(&self) -> Option<CompactionTime> {
+        lock(&self.compaction_wanted).take()
+    }
+
+    /// Requests that the spill thread swap in a compacted segment.
+    pub(crate) fn request_swap(&self, job: SwapJob) {
+        let mut mailbox = lock(&self.swaps);
+        assert!(mailbox.job.is_none() && mailbox.outcome.is_none(), "one swap at a time");
+        mailbox.job = Some(job);
+        drop(mailbox);
+        self.bells.spill.ring();
+    }
+
+    pub(crate) fn take_swap(&self) -> Option<SwapJob> {
+        lock(&self.swaps).job.take()
+    }
+
+    pub(crate) fn send_swap_outcome(&self, outcome: SwapOutcome) {
+        lock(&self.swaps).outcome = Some(outcome);
+        self.bells.cleaner.ring();
+    }
+
+    pub(crate) fn take_swap_outcome(&self) -> Option<SwapOutcome> {
+        lock(&self.swaps).outcome.take()
+    }
+
+    /// Returns whether any thread is currently blocked by a full disk.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        lock(&self.disk_full).needed().is_some()
+    }
+
+    /// Records the bytes that a thread needs because the disk is full, or `None` once it has space
+    /// again. Appends are rejected while any thread needs space.
+    pub(crate) fn set_disk_full(&self, user: DiskUser, needed: Option<u64>) {
+        let mut full = lock(&self.disk_full);
+        let slot = match user {
+            DiskUser::Filler => &mut full.filler,
+            DiskUser::Spill => &mut full.spill,
+            DiskUser::Writer => &mut full.writer,
+        };
+        if std::mem::replace(slot, needed).is_some() == needed.is_some() {
+            return;
+        }
+        let path = &self.config.dir;
+        let free = self.fs.free_bytes(path).unwrap_or_default();
+        let all_needed = full.needed();
+        self.metrics.disk_full.set(i64::from(all_needed.is_some()));
+        match (needed, all_needed) {
+            (Some(_), Some(needed)) => tracing::error!(
+                path = %path.display(), free, needed,
+                "disk full: appends are refused until there is room"
+            ),
+            (None, None) => tracing::info!(free, "disk no longer full: appends are accepted"),
+            (_, Some(_)) | (Some(_), None) => {}
+        }
+        if !self.queue().is_closing {
+            self.budget.set_rejection(all_needed.map(|needed| StorageError::DiskFull {
+                free,
+                needed,
+                path: path.clone(),
+            }));
+        }
+        drop(full);
+        // Wake the writer, which may hold batches that cannot be written now.
+        self.bells.writer.ring();
+    }
+
+    /// Records that the writer has finished, and wakes the threads that exit after it.
+    pub(crate) fn set_writer_done(&self) {
+        self.is_writer_done.store(true, Ordering::Release);
+        self.pool.cancel_zeroing();
+        self.bells.spill.ring();
+        self.bells.filler.ring();
+        self.bells.remover.ring();
+        self.bells.cleaner.ring();
+    }
+
+    pub(crate) fn is_writer_done(&self) -> bool {
+        self.is_writer_done.load(Ordering::Acquire)
+    }
+
+    /// Rejects all further appends.
+    pub(crate) fn close(&self) {
+        self.queue().is_closing = true;
+        self.budget.set_rejection(Some(StorageError::Closed));
+    }
+}
+
+impl WriteQueue {
+    fn new(next_sequence: u64) -> WriteQueue {
+        let frames = VecDeque::new();
+        WriteQueue { frames, waiting_since: None, next_sequence, is_closing: false }
+    }
+
+    /// Appends a frame to the queue.
+    pub(crate) fn push(&mut self, frame: QueuedFrame) {
+        // Read the clock once per group, not once per frame.
+        self.waiting_since.get_or_insert_with(Instant::now);
+        self.frames.push_back(frame);
+    }
+
+    /// Allocates the next sequence and returns a frame header with it.
+    pub(crate) fn next_header(
+        &mut self,
+        kind: FrameKind,
+        id: TopicIdPartition,
+        leader_epoch: LeaderEpoch,
+    ) -> FrameHeader {
+        assert!(!self.is_closing, "nothing is enqueued once the writer may be gone");
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        FrameHeader {
+            kind,
+            is_group_end: false,
+            epoch: 0,
+            sequence,
+            id,
+            leader_epoch,
+            base_offset: Offset::ZERO,
+            last_offset: Offset::ZERO,
+            durable_through: 0,
+            previous_sequence: 0,
+            payload_bytes: 0,
+        }
+    }
+}
+
+impl LogInner {
+    pub(crate) fn new(id: TopicIdPartition, state: LogState) -> LogInner {
+        LogInner {
+            id,
+            durable_end: AtomicI64::new(state.durable_end.0),
+            state: Mutex::new(state),
+            observer: Mutex::new(None),
+            settings: Mutex::default(),
+            reader: Mutex::new(None),
+            reported: Mutex::default(),
+            segment_bytes: AtomicU64::new(0),
+            is_spill_wanted: AtomicBool::new(false),
+            is_removed: AtomicBool::new(false),
+            is_stray: AtomicBool::new(false),
+            is_deleting: AtomicBool::new(false),
+            is_deleted: AtomicBool::new(false),
+            is_cleaning: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, LogState> {
+        lock(&self.state)
+    }
+
+    pub(crate) fn observer(&self) -> Option<Arc<dyn LogObserver>> {
+        lock(&self.observer).clone()
+    }
+
+    pub(crate) fn set_observer(&self, observer: Option<Arc<dyn LogObserver>>) {
+        *lock(&self.observer) = observer;
+    }
+
+    pub(crate) fn reader(&self) -> Option<Arc<SegmentReader>> {
+        lock(&self.reader).clone()
+    }
+
+    pub(crate) fn set_reader(&self, reader: Option<Arc<SegmentReader>>) {
+        *lock(&self.reader) = reader;
+    }
+
+    /// Records that a damaged range is being logged, and returns whether this is the first time.
+    pub(crate) fn mark_reported(&self, range: Range<Offset>) -> bool {
+        let mut reported = lock(&self.reported);
+        let is_new = !reported.contains(&range) && reported.len() < REPORTED_MAX;
+        if is_new {
+            reported.push(range);
+        }
+        is_new
+    }
+
+    pub(crate) fn settings(&self) -> LogSettings {
+        *lock(&self.settings)
+    }
+
+    pub(crate) fn publish(&self, durable_end: Offset) {
+        self.durable_end.store(durable_end.0, Ordering::Release);
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the log is removed or marked as stray.
+    pub(crate) fn is_removed_or_stray(&self) -> bool {
+        self.is_removed() || self.is_stray.load(Ordering::Acquire)
+    }
+
+    /// Marks the log's files as being deleted, and returns whether this call was the first to do
+    /// so.
+    pub(crate) fn begin_deleting(&self) -> bool {
+        assert!(self.is_removed(), "only a removed log leaves");
+        !self.is_deleting.swap(true, Ordering::AcqRel)
+    }
+
+    pub(crate) fn is_deleting(&self) -> bool {
+        self.is_deleting.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Acquire)
+    }
+}
+
+/// A request to swap a compacted segment into its log.
+#[derive(Debug)]
+pub(crate) struct SwapJob {
+    pub(crate) log: Arc<LogInner>,
+    /// The partition's truncation count when the cleaner read the log.
+    pub(crate) truncation_count: u64,
+    pub(crate) compacted: CompactedSegment,
+}
+
+/// The outcome of a segment swap.
+#[derive(Debug)]
+pub(crate) enum SwapOutcome {
+    Swapped,
+    /// The log has changed since it was compacted, so the result was discarded.
+    Stale,
+    Failed(DiskError),
+}
+
+/// A single-slot mailbox for segment swaps. The cleaner waits for each job's outcome before it
+/// sends the next.
+#[derive(Debug, Default)]
+pub(crate) struct SwapMailbox {
+    pub(crate) job: Option<SwapJob>,
+    pub(crate) outcome: Option<SwapOutcome>,
+}
+
+/// Returns the directory of the WAL files and the checkpoint.
+pub(crate) fn wal_dir(config: &WalConfig) -> PathBuf {
+    config.dir.join("wal")
+}
+
+/// Returns the directory of a partition's segments.
+pub(crate) fn partition_dir(config: &WalConfig, id: TopicIdPartition) -> PathBuf {
+    partition_dir_in(&config.dir, id)
+}
+
+/// Returns the directory of a partition's segments within `data_dir`.
+pub(crate) fn partition_dir_in(data_dir: &Path, id: TopicIdPartition) -> PathBuf {
+    data_dir.join("topics").join(id.topic_id.to_string()).join(id.partition.to_string())
+}

@@ -1,0 +1,85 @@
+//! The filler thread: preallocates zeroed WAL files, so that the writer never waits for one to be
+//! created.
+
+use std::sync::Arc;
+
+use tidelog_journal::error::{DiskError, Fatal};
+
+use crate::{
+    shared::{DiskUser, WalShared},
+    threads::Step,
+};
+
+/// The state of the thread that preallocates WAL files and early files.
+#[derive(Debug)]
+pub(crate) struct Filler {
+    shared: Arc<WalShared>,
+}
+
+impl Filler {
+    pub(crate) fn new(shared: Arc<WalShared>) -> Filler {
+        Filler { shared }
+    }
+
+    /// Rejects appends if a WAL file is needed and the disk has no space for it. Runs before
+    /// clients are served, so that a node with too small a disk does not appear ready.
+    pub(crate) fn check_free_space(&self) {
+        self.shared.free_truncated();
+        if self.shared.pool.wants_file() && !self.shared.pool.has_space() {
+            self.report_disk_full();
+        }
+    }
+
+    /// Preallocates one zeroed WAL file if one is needed, or else an early file.
+    pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
+        if self.shared.queue().is_closing && self.shared.is_writer_done() {
+            return Ok(Step::Done);
+        }
+        self.shared.free_truncated();
+        if self.shared.is_disk_full() {
+            // Appends are rejected until a WAL file is available again, so do not delay.
+            self.shared.pool.unthrottle();
+        }
+        match self.shared.pool.fill_throttled() {
+            Ok(is_created) => {
+                self.shared.set_disk_full(DiskUser::Filler, None);
+                if is_created {
+                    self.shared.bells.writer.ring();
+                    return Ok(Step::Worked);
+                }
+                self.refill_early_files()
+            }
+            Err(DiskError::Fatal(fatal)) => Err(fatal),
+            Err(error) => {
+                if matches!(error, DiskError::DiskFull { .. }) {
+                    self.report_disk_full();
+                    self.refill_early_files()?; // also updates the pool's free space flag
+                } else {
+                    tracing::warn!(%error, "cannot make a WAL file now; trying again");
+                }
+                Ok(Step::Idle)
+            }
+        }
+    }
+
+    /// Creates an early file if the pool needs one. No append waits for this.
+    fn refill_early_files(&self) -> Result<Step, Fatal> {
+        let Some(early_files) = &self.shared.early_files else { return Ok(Step::Idle) };
+        early_files.check_free_space(&*self.shared.fs);
+        if self.shared.is_disk_full() {
+            return Ok(Step::Idle); // the remover would delete the file at once
+        }
+        match early_files.refill(&*self.shared.fs) {
+            Ok(is_created) => Ok(if is_created { Step::Worked } else { Step::Idle }),
+            Err(DiskError::Fatal(fatal)) => Err(fatal),
+            Err(error) => {
+                tracing::debug!(%error, "no early file now");
+                Ok(Step::Idle)
+            }
+        }
+    }
+
+    fn report_disk_full(&self) {
+        self.shared.set_disk_full(DiskUser::Filler, Some(self.shared.config.file_bytes));
+    }
+}

@@ -1,0 +1,41 @@
+//! Runs `tidelog bench` against a real node, with each mode and each flag that changes the
+//! requests.
+
+use std::process::Command;
+
+use tidelog_tests::{
+    external_programs::{run, tidelog},
+    node::{Node, Options},
+};
+
+const LOADS: [&str; 12] = [
+    "--concurrency 4 --connections 2 --inflight 3",
+    "--idempotent --concurrency 4 --connections 2",
+    "--acks 0",
+    "--acks 1 --compression gzip",
+    "--compression snappy --key-distribution uniform",
+    "--compression lz4 --key-distribution zipf --key-range 10",
+    "--compression zstd --partitions 2 --replication-factor 1",
+    "--rate 200 --batch-records 1 --message-size 10",
+    "--mode produce-consume --check-crcs",
+    "--mode round-trip --rate 200",
+    "--topic kept --keep-topic",
+    "--mode consume --topic kept --check-crcs",
+];
+
+#[test]
+fn every_load_runs_without_an_error() {
+    let node = Node::start(Options::default());
+    assert_eq!(node.wire().create_topic("asked-for", &[]).expect("an answer"), 0);
+    for load in LOADS.into_iter().chain(["--mode metadata --topic asked-for"]) {
+        let mut bench = Command::new(tidelog());
+        bench.args(["bench", "--quiet", "--bootstrap-servers", &node.bootstrap()]);
+        bench.args("--duration 200ms --warmup 0s".split(' ')).args(load.split(' '));
+        let output_text = run(bench, "");
+        let went_wrong = output_text
+            .lines()
+            .find(|line| line.starts_with("error, ") || line.starts_with("problem, "));
+        assert_eq!(went_wrong, None, "{load}: {output_text}");
+        assert!(output_text.contains("| requests/s "), "{load}: {output_text}");
+    }
+}

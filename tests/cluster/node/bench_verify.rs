@@ -1,0 +1,47 @@
+//! Runs `tidelog bench verify` against a broker that repeatedly loses power under the load.
+
+use std::{process::Command, thread, time::Duration};
+
+use tidelog_tests::{
+    external_programs::{self, wait_until},
+    http,
+    node::{Node, Options},
+    seeded_random::Random,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const LOAD: &str = "bench verify --duration 8s --round 3s --concurrency 6 --partitions 3 \
+                    --consumers 2 --rate 3000 --bootstrap-servers";
+
+#[test]
+fn bench_verify_finds_everything_there_after_power_losses() {
+    let mut random = Random::new("bench_verify_finds_everything_there_after_power_losses");
+    let mut node = Node::start(Options::default().small_bounds().held().expect_torn_tails());
+    let mut command = Command::new(external_programs::tidelog());
+    command.args(LOAD.split_whitespace()).arg(node.bootstrap());
+    let load = thread::spawn(move || external_programs::run(command, ""));
+    let mut kills = 0;
+    while !load.is_finished() {
+        let wanted = produce_requests(&node) + random.below(800);
+        wait_until("more produce requests, or the end", TIMEOUT, || {
+            load.is_finished() || produce_requests(&node) >= wanted
+        });
+        if !load.is_finished() {
+            node.kill();
+            node.restart();
+            kills += 1;
+        }
+    }
+    let output_text = load.join().expect("a verdict without a fault");
+    eprintln!("{kills} kills\n{output_text}");
+    assert!(kills >= 3, "{kills} kills");
+    assert!(output_text.contains("PASSED") && output_text.contains("overcome"), "{output_text}");
+}
+
+/// Returns the number of produce requests that the broker has handled since it started.
+fn produce_requests(node: &Node) -> u64 {
+    const NAME: &str = "tidelog_requests_total{api=\"Produce\"} ";
+    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("a broker that runs");
+    let counted = metrics.lines().find_map(|line| line.strip_prefix(NAME));
+    counted.map_or(0, |count| count.parse().expect("a number"))
+}

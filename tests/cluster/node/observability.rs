@@ -1,0 +1,330 @@
+//! Tests metrics, health endpoints, logging, dynamic settings and alert rules.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    fmt::Write as _,
+    fs,
+};
+
+use tidelog_tests::{
+    alter_configs::{ConfigResource, alter},
+    batch::Batch,
+    cluster::Cluster,
+    external_programs::{on_path, root, run, wait_until},
+    groups::await_coordinator,
+    http,
+    node::{NODE_TIMEOUT, Node, Options},
+    topics::NewTopic,
+    wire::Wire,
+};
+
+#[test]
+fn metrics_pass_promtool_and_count_what_happened() {
+    let node = Node::start(Options::default());
+    let mut wire = node.wire();
+    assert_eq!(wire.create_topic("seen", &[]).expect("an answer"), 0);
+    let batch = Batch::new(vec![b"x".to_vec()]).encode().freeze();
+    assert_eq!(wire.produce("seen", batch).expect("an answer"), (0, 0));
+    let (status, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    assert_eq!(status, 200);
+    let mut promtool = on_path("promtool");
+    promtool.args(["check", "metrics"]);
+    run(promtool, &metrics);
+    for name in [
+        "tidelog_raft_entries_hit_total",
+        "tidelog_raft_wal_fallback_total",
+        "tidelog_raft_wal_fallback_duration_seconds",
+    ] {
+        assert!(metrics.contains(&format!("# TYPE {name}")), "no {name}");
+    }
+    let lines = metrics.lines().filter(|line| !line.starts_with('#'));
+    let is_known = |line: &&str| line.starts_with("tidelog_") || line.starts_with("process_");
+    let unknown: Vec<&str> = lines.filter(|line| !is_known(line)).collect();
+    assert!(unknown.is_empty(), "{unknown:?}");
+}
+
+#[test]
+fn health_readiness_and_version_endpoints_respond() {
+    let node = Node::start(Options::default());
+    for (path, expected) in
+        [("/", 200), ("/healthz", 200), ("/readyz", 200), ("/version", 200), ("/no", 404)]
+    {
+        let (status, _) = http::get(node.admin_port(), path).expect("an answer");
+        assert_eq!(status, expected, "{path}");
+    }
+}
+
+#[test]
+fn the_documentation_lists_every_metric() {
+    const BEGIN: &str = "<!-- generated: begin -->\n";
+    const END: &str = "<!-- generated: end -->\n";
+    const REGENERATE: &str =
+        "TIDELOG_REGENERATE=1 cargo test -p tidelog-tests --test node every_metric";
+    let node = Node::start(Options::default().set("log.retention.check.interval.ms", "10"));
+    // Write to a log, so that the metric for the largest log has a sample.
+    assert_eq!(node.wire().create_topic("measured", &[]).expect("an answer"), 0);
+    let batch = Batch::new(vec![b"x".to_vec()]).encode().freeze();
+    assert_eq!(node.wire().produce("measured", batch).expect("an answer"), (0, 0));
+    let metrics = || http::get(node.admin_port(), "/metrics").expect("an answer").1;
+    wait_until("logs are measured", NODE_TIMEOUT, || {
+        metrics().contains("tidelog_log_largest_bytes{")
+    });
+    // Create a group, so that the lag metrics have a sample.
+    await_coordinator(&mut node.wire(), "measured");
+    wait_until("lags are measured", NODE_TIMEOUT, || {
+        metrics().contains("tidelog_group_lag_seconds{")
+    });
+    // Cause an error, so that the error counter has a sample.
+    let error_code = node.wire().create_topic("no such name!", &[]).expect("an answer");
+    assert_ne!(error_code, 0);
+    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    let mut shown = families(&metrics);
+    shown.extend(families(&controller_metrics()));
+    let unseen: Vec<String> =
+        named_in_sources().into_iter().filter(|n| !shown.contains_key(n)).collect();
+    assert!(unseen.is_empty(), "named in the sources and not shown: {unseen:?}");
+
+    let path = root().join("docs/metrics.md");
+    let document = fs::read_to_string(&path).expect("docs/metrics.md is readable");
+    let (head, rest) = document.split_once(BEGIN).expect("the generated part begins");
+    let (tables, tail) = rest.split_once(END).expect("the generated part ends");
+    let expected = metric_tables(&shown);
+    if env::var_os("TIDELOG_REGENERATE").is_some() {
+        let document = [head, BEGIN, &expected, END, tail].concat();
+        fs::write(&path, document).expect("docs/metrics.md is writable");
+        return;
+    }
+    assert_eq!(tables, expected, "docs/metrics.md is stale; run\n    {REGENERATE}");
+}
+
+/// Returns the metrics of an active controller in a two-node cluster, after its peer was killed.
+fn controller_metrics() -> String {
+    let mut cluster = Cluster::start(2, Options::default().expect_node_failures());
+    let (leader, other) = if cluster.leader() == 1 { (1, 2) } else { (2, 1) };
+    // Each node leads one partition and follows the other.
+    NewTopic::new("copied", 2, 2).create(&cluster[leader]);
+    let admin_port = cluster[leader].admin_port();
+    let metrics = || http::get(admin_port, "/metrics").expect("an answer").1;
+    let peer_metrics = [
+        "tidelog_peer_round_trip_seconds{",
+        "tidelog_raft_peer_lag_entries{",
+        "tidelog_replication_lag_records{",
+    ];
+    for shown in peer_metrics {
+        wait_until("the other node is measured", NODE_TIMEOUT, || metrics().contains(shown));
+    }
+    cluster[other].kill();
+    let dropped = "tidelog_peer_messages_dropped_total{";
+    wait_until("messages are dropped", NODE_TIMEOUT, || metrics().contains(dropped));
+    metrics()
+}
+
+#[test]
+fn what_is_logged_changes_while_the_broker_runs_and_stays_changed() {
+    let mut node = Node::start(Options::default().set("logging.format", "json"));
+    let debug = "\"level\":\"DEBUG\"";
+    assert!(!node.log_text().contains(debug), "not asked for");
+    assert_eq!(set_broker_config(&mut node.wire(), "logging.level", "debug"), 0);
+    node.wait_for_log("logging.level was changed");
+    let lines = node.log();
+    let logged = lines.iter().filter(|line| line.starts_with('{'));
+    assert!(logged.count() > 0, "{lines:?}");
+    assert!(node.terminate().success());
+    node.restart();
+    node.wait_for_log(debug);
+    assert_ne!(set_broker_config(&mut node.wire(), "logging.level", "loud"), 0, "no level");
+    assert_eq!(set_broker_config(&mut node.wire(), "logging.level", "info"), 0);
+}
+
+#[test]
+fn connection_limits_change_at_runtime_and_never_lock_out_the_operator() {
+    let key = "max.connections.per.ip";
+    let mut node = Node::start(Options::default().expect_log("connections are being refused"));
+    let served = |node: &Node| {
+        let connect = |_| {
+            let mut wire = Wire::connect(node.port()).ok()?;
+            wire.api_versions().ok().map(|_| wire)
+        };
+        (0..8).map_while(connect).collect::<Vec<_>>().len()
+    };
+    assert_eq!(set_broker_config(&mut node.wire(), key, "0"), 0);
+    wait_until("five are let in", NODE_TIMEOUT, || served(&node) == 5);
+    assert!(node.terminate().success());
+    node.restart();
+    let mut operator = node.wire();
+    operator.api_versions().expect("he is let in");
+    wait_until("and four beside him", NODE_TIMEOUT, || served(&node) == 4);
+    assert_eq!(set_broker_config(&mut operator, key, "1000"), 0);
+    wait_until("everybody is", NODE_TIMEOUT, || served(&node) == 8);
+}
+
+#[test]
+fn startup_logs_a_dynamic_override_of_its_settings_and_how_to_undo_it() {
+    let key = "max.connections";
+    let overridden = "a change by request overrides what this start has set";
+    let mut node = Node::start(Options::default());
+    assert_eq!(set_broker_config(&mut node.wire(), key, "15"), 0);
+    let lines = |node: &Node, text: &str| -> Vec<String> {
+        node.log().into_iter().filter(|line| line.contains(text)).collect()
+    };
+    let changed = "a setting was changed by request";
+    node.wait_for_log(changed);
+    assert!(lines(&node, changed)[0].contains("from=\"-1\" to=\"15\""), "{}", node.log_text());
+    assert!(node.terminate().success());
+    node.change(|options| options.set(key, "10"));
+    node.restart();
+    let warnings = lines(&node, overridden);
+    assert_eq!(warnings.len(), 1, "{}", node.log_text());
+    let undo = "--entity-type brokers --entity-default --delete-config max.connections";
+    for part in [key, "value=\"15\"", "started_with=\"10\"", undo] {
+        assert!(warnings[0].contains(part), "no {part}: {}", warnings[0]);
+    }
+    assert_eq!(alter(&mut node.wire(), ConfigResource::EveryNode, key, None), 0);
+    wait_until("it is undone", NODE_TIMEOUT, || lines(&node, changed).len() == 2);
+    assert!(lines(&node, changed)[1].contains("from=\"15\" to=\"10\""), "{}", node.log_text());
+    assert!(node.terminate().success());
+    node.restart();
+    assert_eq!(lines(&node, overridden).len(), 1, "nothing is overridden any more");
+}
+
+/// Sets a cluster-wide broker config, and returns the error code.
+fn set_broker_config(wire: &mut Wire, key: &str, value: &str) -> i16 {
+    alter(wire, ConfigResource::EveryNode, key, Some(value))
+}
+
+#[test]
+fn every_alert_fires_stays_quiet_and_resolves() {
+    let dir = root().join("docs/operations");
+    for arguments in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts_test.yml"]] {
+        let mut promtool = on_path("promtool");
+        promtool.args(arguments).current_dir(&dir);
+        run(promtool, "");
+    }
+    let read = |name: &str| fs::read_to_string(dir.join(name)).expect("a readable file");
+    let (rules, tests, runbooks) =
+        (read("alerts.yml"), read("alerts_test.yml"), read("runbooks.md"));
+    let metrics = fs::read_to_string(root().join("docs/metrics.md")).expect("a readable file");
+    let after = |mark: &str| -> Vec<String> {
+        let words = rules.match_indices(mark).map(|(position, _)| &rules[position + mark.len()..]);
+        words.map(|rest| rest.split_whitespace().next().expect("a word").to_owned()).collect()
+    };
+    let alerts = after("- alert: ");
+    assert!(alerts.len() > 8, "{alerts:?}");
+    for alert in &alerts {
+        let heading = format!("\n## {alert}\n");
+        assert!(runbooks.contains(&heading), "runbooks.md says nothing of {alert}");
+        assert!(rules.contains(&format!("runbooks.md#{}\"", alert.to_lowercase())), "{alert}");
+        let fires = format!("- alertname: {alert}\n");
+        assert!(tests.contains(&fires), "no test in which {alert} fires");
+        let quiet = format!("alertname: {alert}, ");
+        assert!(tests.contains(&quiet) || alert == "Watchdog", "no test in which {alert} is quiet");
+    }
+    for name in metric_names(&rules) {
+        let name = ["_bucket", "_sum", "_count"]
+            .iter()
+            .find_map(|end| name.strip_suffix(end))
+            .unwrap_or(&name);
+        assert!(metrics.contains(&format!("| `{name}` |")), "{name} is no metric of a node");
+    }
+}
+
+/// The type, help text and label names of one metric in `/metrics`.
+#[derive(Default)]
+struct MetricFamily {
+    kind: String,
+    help: String,
+    labels: BTreeSet<String>,
+}
+
+fn families(text: &str) -> BTreeMap<String, MetricFamily> {
+    let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
+    for line in text.lines() {
+        let mut words = line.splitn(4, ' ');
+        let (first, second) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let (third, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        match (first, second) {
+            ("#", "HELP") => families.entry(third.to_owned()).or_default().help = rest.to_owned(),
+            ("#", "TYPE") => families.entry(third.to_owned()).or_default().kind = rest.to_owned(),
+            _ => add_labels(&mut families, line),
+        }
+    }
+    families
+}
+
+/// Adds the label names of one sample, `name{label="value",...} number`, to its family. Assumes
+/// that label values contain no commas.
+fn add_labels(families: &mut BTreeMap<String, MetricFamily>, line: &str) {
+    let Some((name, rest)) = line.split_once('{') else { return };
+    let is_of = |family: &&String| {
+        let end = name.strip_prefix(family.as_str());
+        end.is_some_and(|end| ["", "_bucket", "_sum", "_count"].contains(&end))
+    };
+    let family = families.keys().find(is_of).expect("TYPE comes before samples").clone();
+    let (labels, _) = rest.split_once('}').expect("labels end");
+    let names = labels.split(',').filter_map(|pair| Some(pair.split_once('=')?.0));
+    let names = names.filter(|label| *label != "le").map(str::to_owned);
+    families.get_mut(&family).expect("found").labels.extend(names);
+}
+
+fn metric_tables(families: &BTreeMap<String, MetricFamily>) -> String {
+    const GROUPS: [(&str, &str); 5] = [
+        ("tidelog_wal_", "Write-ahead log and segments"),
+        ("tidelog_raft_", "Metadata"),
+        ("tidelog_peer_", "Other nodes"),
+        ("process_", "Process"),
+        ("", "Broker and network"),
+    ];
+    let group = |name: &str| GROUPS.iter().position(|(start, _)| name.starts_with(start));
+    let mut text = String::new();
+    for index in [4, 0, 1, 2, 3] {
+        let heading = format!(
+            "## {}\n\n| metric | type | labels | what it says |\n|---|---|---|---|\n",
+            GROUPS[index].1
+        );
+        text.push_str(&heading);
+        for (name, family) in families.iter().filter(|(name, _)| group(name) == Some(index)) {
+            let labels: Vec<String> =
+                family.labels.iter().map(|label| format!("`{label}`")).collect();
+            writeln!(
+                text,
+                "| `{name}` | {} | {} | {} |",
+                family.kind,
+                labels.join(", "),
+                family.help
+            )
+            .expect("writing to a String cannot fail");
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Returns every metric name that appears in the crates' metrics and wiring source files.
+fn named_in_sources() -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    let mut folders = vec![root().join("crates")];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).expect("a folder") {
+            let path = entry.expect("an entry").path();
+            if path.is_dir() {
+                folders.push(path);
+            } else if path.ends_with("metrics.rs") || path.ends_with("wiring.rs") {
+                names.extend(metric_names(&fs::read_to_string(path).expect("text")));
+            }
+        }
+    }
+    // Drop prefixes, which aren't complete metric names.
+    names.retain(|name| !name.ends_with('_'));
+    names
+}
+
+fn metric_names(text: &str) -> BTreeSet<String> {
+    let starts = text.match_indices("tidelog_").chain(text.match_indices("process_"));
+    let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    let is_start = |at: usize| !text[..at].ends_with(|c: char| is_word(c) || c == ':');
+    let names = starts.filter(|(at, _)| is_start(*at)).map(|(at, _)| {
+        text[at..].split(|c: char| !is_word(c)).next().expect("at least the start").to_owned()
+    });
+    names.filter(|name| name.matches('_').count() > 1).collect()
+}

@@ -1,0 +1,81 @@
+//! Tests that a node opens data written by released versions without loss. `tests/formats` holds
+//! their data directories, after a clean stop and after `kill -9`, and the expected contents.
+
+use std::{path::Path, process::Command};
+
+use tidelog_tests::{
+    external_programs::{python, root, run, tidelog, unpack},
+    node::{Node, Options},
+};
+
+const FIRST: &str = "tests/formats/00eec95";
+const SECOND: &str = "tests/formats/9704db1";
+
+/// The records that every start appends to the metadata log. Any other record would change the
+/// stored metadata.
+const ADDED_BY_A_START: [&str; 3] =
+    ["(a leader began its term)", "RegisterBroker(", "PartitionChange("];
+
+#[test]
+fn what_the_first_release_stored_opens_whole_after_its_stop() {
+    opens_whole(FIRST, "stopped.tar.zst");
+}
+
+#[test]
+fn what_the_first_release_stored_opens_whole_after_its_kill() {
+    opens_whole(FIRST, "killed.tar.zst");
+}
+
+#[test]
+fn what_the_second_release_stored_opens_whole_after_its_stop() {
+    opens_whole(SECOND, "stopped.tar.zst");
+}
+
+#[test]
+fn what_the_second_release_stored_opens_whole_after_its_kill() {
+    opens_whole(SECOND, "killed.tar.zst");
+}
+
+fn opens_whole(release: &str, archive: &str) {
+    let unpacked = tempfile::tempdir().expect("a temporary directory");
+    unpack(&root().join(release).join(archive), unpacked.path());
+    // The archive's group offsets were committed long ago, and must not expire.
+    let options = Options::default().set("offsets.retention.minutes", "2147483647");
+    let mut node = Node::at(unpacked.path().join("data"), options);
+    let mut verify = Command::new(tidelog());
+    verify.args(["wal", "verify", "--data-dir"]).arg(node.dir());
+    assert!(run(verify, "").contains("no damage"));
+    let stored = metadata_records(node.dir());
+    assert!(stored.len() > 10, "the log has records: {stored:?}");
+    holds_what_was_stored(&mut node, release);
+    let records = metadata_records(node.dir());
+    // The second release's metadata log is long enough to be compacted at startup.
+    let is_compacted = release == SECOND && node.log_text().contains("compacted the Raft log");
+    let stored = if is_compacted { Vec::new() } else { stored };
+    let (kept, added) = records.split_at(stored.len().min(records.len()));
+    assert_eq!(kept, stored, "metadata is not rewritten");
+    let is_usual =
+        |record: &&String| ADDED_BY_A_START.iter().any(|usual| record.starts_with(usual));
+    assert_eq!(added.iter().find(|record| !is_usual(record)), None, "metadata is not added to");
+    // The second start reads what the first start wrote.
+    holds_what_was_stored(&mut node, release);
+}
+
+fn holds_what_was_stored(node: &mut Node, release: &str) {
+    node.restart();
+    let mut check = python("tests/formats/check.py");
+    check.arg(node.bootstrap()).arg(root().join(release).join("expected.json"));
+    run(check, "");
+    assert!(node.terminate().success());
+}
+
+/// All records of the metadata log, in order.
+fn metadata_records(dir: &Path) -> Vec<String> {
+    let mut command = Command::new(tidelog());
+    command.args(["raft", "log", "--count", "1000000", "--output", "json", "--data-dir"]).arg(dir);
+    let log = run(command, "");
+    // In the pretty-printed JSON, each record is a string indented by six spaces. The fields of an
+    // entry are indented less.
+    let records = log.lines().filter_map(|line| line.strip_prefix("      \""));
+    records.map(|record| record.trim_end_matches(',').trim_end_matches('"').to_owned()).collect()
+}

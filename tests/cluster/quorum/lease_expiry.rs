@@ -1,0 +1,110 @@
+//! Tests that a broker whose lease has expired reports it, and keeps serving the partitions that no
+//! other broker could lead.
+
+use std::{process::Command, time::Instant};
+
+use tidelog_tests::{
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::{finish, tidelog, wait_until},
+    http,
+    network_faults::LinkState,
+    node::Node,
+    producer_load::{Load, PARTITIONS},
+    seeded_random::Random,
+    topics::{NewTopic, partitions, partitions_by, wait_until_all},
+};
+
+use crate::{
+    partition_requests::{leaders, partition_of, produce, record, wait_until_fenced},
+    short_sessions,
+};
+
+fn readiness(node: &Node) -> (u16, String) {
+    http::get(node.admin_port(), "/readyz").expect("an answer")
+}
+
+fn wait_until_lease_expired(node: &Node) {
+    wait_until("it says that it is out of touch", CLUSTER_TIMEOUT, || {
+        let (status, text) = readiness(node);
+        status == 503 && text.starts_with("out of touch")
+    });
+}
+
+#[test]
+fn a_broker_that_is_cut_off_is_not_ready_and_keeps_what_only_it_has() {
+    let cluster = Cluster::start_linked(3, short_sessions().expect_node_failures());
+    NewTopic::new("alone", 3, 1).create(&cluster[1]);
+    for cut_off in [cluster.follower(), cluster.leader()] {
+        let partition = partition_of(&cluster, cut_off, "alone");
+        let mut wire = cluster[cut_off].wire();
+        let (_, first) = produce(&mut wire, "alone", partition, record("a")).expect("an answer");
+        cluster.links().set_links_of(cut_off, LinkState::Silent);
+        wait_until_lease_expired(&cluster[cut_off]);
+        let leader = leaders(&mut wire, "alone")[partition as usize];
+        assert_eq!(leader, Some(cut_off), "nobody else could lead it");
+        let produced = produce(&mut wire, "alone", partition, record("b")).expect("an answer");
+        assert_eq!(produced, (0, first + 1));
+        cluster.links().set_links_of(cut_off, LinkState::Open);
+        wait_until("it is ready again", CLUSTER_TIMEOUT, || cluster[cut_off].is_ready());
+        wait_until_fenced(&cluster, cut_off, &[]);
+    }
+}
+
+/// Clients keep requesting metadata from the broker that they know, even after leadership has
+/// moved.
+#[test]
+fn clients_of_a_broker_that_may_have_been_replaced_look_for_another_one() {
+    let mut random = Random::new("clients_of_a_broker_that_may_have_been_replaced");
+    let options = short_sessions().set("min.insync.replicas", "2").expect_node_failures();
+    let cluster = Cluster::start_linked(3, options);
+    NewTopic::on("alone", &[&[1]]).create(&cluster[1]);
+    NewTopic::on("elsewhere", &[&[2, 3]]).create(&cluster[1]);
+    let everywhere: &[usize] = &[1, 2, 3];
+    NewTopic::on("shared", &[everywhere; PARTITIONS]).create(&cluster[1]);
+    wait_until_all(&cluster, "shared", "all are in sync", |partition| partition.isr.len() == 3);
+    let mut load = Load::start(&cluster[1].bootstrap(), "shared");
+    load.wait_for_more(&mut random);
+    let mut wire = cluster[1].wire();
+    cluster.links().set_links_of(1, LinkState::Silent);
+    let began = Instant::now();
+    wait_until("its connections are closed", CLUSTER_TIMEOUT, || {
+        partitions_by(&mut wire, "alone").is_err()
+    });
+    // franz-go gives up on a connection that closes before its first response.
+    let mut wire = cluster[1].wire();
+    assert_eq!(leaders(&mut wire, "shared"), [None; PARTITIONS]);
+    let again = partitions_by(&mut wire, "shared");
+    assert!(again.is_err(), "the client must turn to another broker: {again:?}");
+    load.wait_for_each(1);
+    eprintln!("its clients write again after {:?}", began.elapsed());
+    wait_until_lease_expired(&cluster[1]);
+    let mut wire = cluster[1].wire();
+    assert_eq!(leaders(&mut wire, "elsewhere"), [Some(2)]);
+    assert!(partitions_by(&mut wire, "elsewhere").is_err(), "it would miss a change of leader");
+    let mut status = Command::new(tidelog());
+    status.args(["status", "--bootstrap-servers", &cluster[1].bootstrap()]);
+    let text = String::from_utf8(finish(status, "").stdout).expect("text");
+    assert!(text.contains("the node is not ready: out of touch: "), "{text}");
+    let alone = partitions(&cluster[1], "alone").expect("nobody else could lead it");
+    assert_eq!(alone[0].leader, Some(1));
+    cluster.links().set_links_of(1, LinkState::Open);
+    wait_until_all(&cluster, "shared", "all are in sync", |partition| partition.isr.len() == 3);
+    load.finish_and_verify(&cluster.bootstrap());
+}
+
+#[test]
+fn an_outage_of_the_metadata_stops_no_partition() {
+    let options = short_sessions().expect_torn_tails().expect_node_failures();
+    let mut cluster = Cluster::start(3, options);
+    NewTopic::new("alone", 3, 1).create(&cluster[1]);
+    let partition = partition_of(&cluster, 1, "alone");
+    let mut wire = cluster[1].wire();
+    cluster[2].kill();
+    cluster[3].kill();
+    wait_until_lease_expired(&cluster[1]);
+    let produced = produce(&mut wire, "alone", partition, record("a")).expect("an answer");
+    assert_eq!(produced, (0, 0));
+    cluster.restart();
+    let produced = produce(&mut wire, "alone", partition, record("b")).expect("an answer");
+    assert_eq!(produced, (0, 1));
+}

@@ -1,0 +1,96 @@
+//! Tests that a cluster opens data written by released versions, from a single node or from three.
+
+use std::process::Command;
+
+use tidelog_tests::{
+    cluster::Cluster,
+    external_programs::{python, root, run, tidelog, unpack},
+    node::Options,
+};
+
+use crate::{
+    cluster_restore::{ALL_RESTORED, expect_restore},
+    metadata_comparison::common_image,
+    restored_directories::{BackupKind, restore_into},
+};
+
+const RELEASED: &str = "tests/formats/00eec95";
+const RELEASED_CLUSTER: &str = "tests/formats/9704db1/cluster";
+/// The controller ports in the released cluster's metadata. On other ports, the nodes would count
+/// as a clone.
+const RELEASED_PORTS: [u16; 3] = [26911, 26912, 26913];
+
+/// Both archives are tested in one test, because they need the same ports.
+#[test]
+fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
+    cluster_opens_whole("stopped.tar.zst", BackupKind::Snapshot);
+    cluster_opens_whole("killed.tar.zst", BackupKind::Snapshot);
+}
+
+#[test]
+fn a_released_cluster_opens_whole_from_copies_and_keeps_its_level_until_it_is_finalized() {
+    let cluster = cluster_opens_whole("stopped.tar.zst", BackupKind::Copy);
+    let finalize = || {
+        let mut command = Command::new(tidelog());
+        command.args(["cluster", "finalize-upgrade", "--yes", "-b", &cluster.bootstrap()]);
+        run(command, "")
+    };
+    assert!(finalize().starts_with("finalized at level 3"));
+    for node in cluster.numbers() {
+        cluster[node].wait_for_log("no node can be downgraded to a release without it from=2 to=3");
+    }
+    assert!(finalize().starts_with("nothing to finalize"));
+}
+
+#[test]
+fn a_released_cluster_opens_whole_from_copies_after_its_kill() {
+    cluster_opens_whole("killed.tar.zst", BackupKind::Copy);
+}
+
+/// Restores a released cluster and checks its data. Snapshots taken of all nodes at the same time
+/// are equivalent to directories that stayed in place.
+fn cluster_opens_whole(archive: &str, from: BackupKind) -> Cluster {
+    let mut cluster =
+        Cluster::new(3, expect_restore().set("offsets.retention.minutes", "2147483647"));
+    if from == BackupKind::Snapshot {
+        cluster.use_controller_ports(&RELEASED_PORTS);
+    }
+    let (stored, unpacked) = (root().join(RELEASED_CLUSTER), cluster.scratch_path("released"));
+    std::fs::create_dir(&unpacked).expect("a directory of ours");
+    unpack(&stored.join(archive), &unpacked);
+    for node in cluster.numbers() {
+        restore_into(&unpacked.join(format!("node{node}")), cluster[node].dir(), from);
+    }
+    cluster.restart();
+    let mut check = python("tests/formats/check.py");
+    check.arg(cluster.bootstrap()).arg(stored.join("expected.json"));
+    run(check, "");
+    let was_restored =
+        cluster.numbers().any(|node| cluster[node].log_text().contains(ALL_RESTORED));
+    assert_eq!(was_restored, from == BackupKind::Copy);
+    cluster
+}
+
+#[test]
+fn a_released_directory_becomes_the_first_of_three_nodes_with_everything_in_it() {
+    // The archive's group offsets were committed long ago, and must not expire.
+    let options = Options::default().set("offsets.retention.minutes", "2147483647");
+    let mut cluster = Cluster::new(3, options.expect_torn_tails().expect_node_failures());
+    let unpacked = cluster.scratch_path("released");
+    std::fs::create_dir(&unpacked).expect("a directory of ours");
+    unpack(&root().join(RELEASED).join("killed.tar.zst"), &unpacked);
+    std::fs::rename(unpacked.join("data"), cluster[1].dir()).expect("one file system");
+    cluster.restart();
+    for _ in 0..2 {
+        // Check through every node. The records are all on the original single node.
+        for node in cluster.numbers() {
+            let mut check = python("tests/formats/check.py");
+            check.arg(cluster[node].bootstrap());
+            check.arg(root().join(RELEASED).join("expected.json"));
+            run(check, "");
+        }
+        common_image(&cluster);
+        cluster.terminate();
+        cluster.restart();
+    }
+}

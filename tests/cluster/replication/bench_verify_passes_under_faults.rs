@@ -1,0 +1,133 @@
+//! Tests that `tidelog bench verify` passes while a series of faults is injected into the cluster.
+
+use std::{
+    process::{Command, Stdio},
+    sync::mpsc::{self, Receiver, TryRecvError},
+    thread,
+};
+
+use tidelog_tests::{
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::{tidelog, wait_until},
+    node::Options,
+    seeded_random::Random,
+};
+
+use crate::{
+    faults::{Isolation, WIPED_NODE_LOGS, heal, isolate},
+    requests::{drain_node, unregister},
+    short_sessions, sized,
+};
+
+const LOAD: &str = "bench verify --concurrency 6 --partitions 3 --replication-factor 3 \
+                    --consumers 2 --rate 500 --round 4s --request-timeout 2s --duration";
+
+/// A fault injected into one node or the whole cluster.
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    /// One node loses power.
+    PowerLoss,
+    Isolated(Isolation),
+    /// One node's disk is replaced with an empty one.
+    Wiped,
+    /// All nodes lose power at the same time.
+    ClusterPowerLoss,
+    /// A fourth node joins, and the first node is drained and removed.
+    Churn,
+}
+
+/// The faults to inject, repeated in this order.
+const FAULTS: [Fault; 7] = [
+    Fault::PowerLoss,
+    Fault::Isolated(Isolation::Paused),
+    Fault::ClusterPowerLoss,
+    Fault::Isolated(Isolation::OutboundDropped),
+    Fault::Wiped,
+    Fault::Isolated(Isolation::InboundDropped),
+    Fault::Isolated(Isolation::Partitioned),
+];
+
+#[test]
+fn bench_verify_finds_all_records_under_every_fault() {
+    let mut random = Random::new("bench_verify_finds_everything_there_whatever_befalls");
+    let options = short_sessions().small_bounds().held();
+    let options = WIPED_NODE_LOGS.iter().fold(options, |options, line| options.expect_log(line));
+    let mut cluster = Cluster::start_linked(3, options.clone());
+    let (more_load, is_wanted) = mpsc::sync_channel(0);
+    let bootstrap = cluster.bootstrap();
+    let load = thread::spawn(move || verify_while(&is_wanted, &bootstrap));
+    let round = &FAULTS[..sized(1, FAULTS.len())];
+    // Churn happens once. Every other fault is injected both before and after it.
+    let faults = round.iter().chain(&[Fault::Churn]).chain(round.iter().cycle());
+    let (mut more_load, mut count) = (Some(more_load), 0);
+    for &fault in faults {
+        let victim = cluster.numbers().start() + random.index(3);
+        let others: Vec<usize> = cluster.numbers().filter(|node| *node != victim).collect();
+        let mut await_progress = |cluster: &Cluster| {
+            let requests =
+                || others.iter().map(|node| produce_requests(cluster, *node)).sum::<f64>();
+            let wanted = requests() + 1.0 + random.below(200) as f64;
+            wait_until("more produce requests, or the end", CLUSTER_TIMEOUT, || {
+                load.is_finished() || requests() >= wanted
+            });
+        };
+        await_progress(&cluster);
+        if load.is_finished() {
+            break;
+        }
+        eprintln!("{fault:?}: node {victim}");
+        match fault {
+            Fault::PowerLoss => cluster[victim].kill(),
+            Fault::Isolated(silence) => {
+                isolate(&mut cluster, victim, silence);
+                await_progress(&cluster);
+                heal(&mut cluster, victim, silence);
+            }
+            Fault::Wiped => {
+                cluster[victim].kill();
+                cluster[victim].wipe();
+            }
+            Fault::ClusterPowerLoss => cluster.kill(),
+            Fault::Churn => replace_first(&mut cluster, options.clone()),
+        }
+        cluster.restart();
+        count += 1;
+        more_load.take_if(|_| count > 2 * round.len());
+    }
+    load.join().expect("it finds nothing wrong");
+    eprintln!("{count} troubles");
+}
+
+/// Runs the load repeatedly until the sender is dropped. One full-size run outlasts the required
+/// faults, but a short run may not.
+fn verify_while(is_wanted: &Receiver<()>, bootstrap: &str) {
+    let mut command = Command::new(tidelog());
+    command.args(LOAD.split_whitespace()).arg(sized("4s", "10m"));
+    // Inherit stderr, so that the tool's errors appear in the output of a failed test.
+    command.args(["--bootstrap-servers", bootstrap]).stderr(Stdio::inherit());
+    while is_wanted.try_recv() == Err(TryRecvError::Empty) {
+        let output = command.output().expect("it runs");
+        let output_text = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && output_text.contains("PASSED"), "{output_text}");
+        eprintln!("{output_text}");
+    }
+}
+
+fn replace_first(cluster: &mut Cluster, options: Options) {
+    let new = cluster.join(options);
+    let others = [2, 3, 4];
+    let mut wire = cluster[new].wire();
+    wait_until("node 1 is empty", CLUSTER_TIMEOUT, || drain_node(&mut wire, 1, &others));
+    assert!(cluster[1].terminate().success());
+    // Each round of the load creates a topic, which may have placed new replicas on node 1 in the
+    // meantime.
+    wait_until("node 1 is unregistered", CLUSTER_TIMEOUT, || {
+        drain_node(&mut wire, 1, &others) && unregister(&mut wire, 1)
+    });
+    cluster.remove_first();
+}
+
+/// Returns the number of produce requests that the node has handled since it started.
+fn produce_requests(cluster: &Cluster, node: usize) -> f64 {
+    cluster[node].metric("tidelog_requests_total{api=\"Produce\"}").unwrap_or(0.0)
+}
