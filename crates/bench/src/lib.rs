@@ -1,12 +1,13 @@
-//! A load driver for any Kafka-compatible broker: many connections, one process, honest figures.
+//! A load generator that benchmarks any Kafka-compatible broker over many connections from one
+//! process.
 //!
 //! Architecture invariant: it speaks only Kafka's protocol, so that it measures every broker alike.
 //!
-//! Architecture invariant: no answer is taken on trust. Correlation ids, error codes, and the
-//! offsets that were acknowledged or fetched are checked; what does not fit ends in the report.
+//! Architecture invariant: every response is validated. Correlation ids, error codes, and
+//! acknowledged or fetched offsets are checked; any inconsistency goes into the report.
 //!
-//! Never in it: anything that a broker needs. Nothing of ours but `types`, `protocol`, `net` and
-//! `client`.
+//! This crate contains no code that a broker needs. Of Tidelog's crates it depends only on `types`,
+//! `protocol`, `net` and `client`.
 
 mod args;
 mod concurrency_sweep;

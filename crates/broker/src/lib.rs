@@ -1,12 +1,13 @@
-//! Handlers and loops that join cores to disk and net.
+//! The broker: request handlers and event loops that connect the pure cores to disk and network.
 //!
 //! Architecture invariants:
-//! * No rule of replication, metadata or the protocol is decided here: cores decide, this acts.
-//! * No file and no socket is opened here, and no task blocks or is spawned for a request.
-//! * A produce request costs one counter: no channel, no timer. Nobody is woken under a lock.
-//! * Readers of metadata and of the partition map take no lock; one thread writes.
-//! * A partition is led in a leader epoch of this very process before anything of it is served.
-//! * Every error becomes a Kafka code in one match without `_`.
+//! * This crate decides no rule of replication, metadata or the protocol. The cores decide, and
+//!   this crate carries out their decisions.
+//! * This crate opens no file and no socket. No task blocks, and none is spawned per request.
+//! * A produce request costs one counter, and no channel or timer. No task is woken under a lock.
+//! * Readers of the metadata image and the partition map take no lock. One thread writes them.
+//! * A partition is served only once this broker leads it in a leader epoch of the current process.
+//! * Every error is mapped to a Kafka error code in one `match` without `_`.
 //!
 //! A folder imports only from those below it in this table, in its unit tests too. Only `api` and
 //! `startup` name [`Broker`]. The `tidy` test checks both rules.

@@ -1,4 +1,4 @@
-//! Connects to brokers by name: each address that a name has is tried in turn.
+//! Connects to brokers by host name, trying each resolved address in turn.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -39,14 +39,14 @@ pub enum ConnectError {
     /// The server accepts the connection, but the first request fails.
     #[error("{server} does not respond like a broker")]
     Handshake {
-        /// As it was named.
+        /// The address as the caller gave it.
         server: String,
         /// Why ApiVersions failed.
         source: ClientError,
     },
 }
 
-/// A server, the connection to it, and the versions that it serves.
+/// A server's address, the connection to it, and the API versions that it supports.
 type Handshake = (String, Client, ServedVersions);
 
 /// Connects to the first reachable broker in `servers`.

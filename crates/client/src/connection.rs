@@ -1,6 +1,6 @@
 //! A Kafka protocol client that pipelines typed requests or raw frames over one connection.
 //!
-//! Never in it: retries, metadata, a connection pool. The caller chooses the broker.
+//! This module has no retries, metadata or connection pool. The caller chooses the broker.
 
 use std::{
     collections::{BTreeMap, VecDeque},

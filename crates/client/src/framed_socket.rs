@@ -34,7 +34,7 @@ pub struct Wire {
     incoming: Incoming,
 }
 
-/// A response that is being received. Never more memory than its announced length.
+/// A partly received response. Its buffer never exceeds the length in its prefix.
 #[derive(Debug)]
 struct Incoming {
     bytes_max: usize,

@@ -1,13 +1,12 @@
 //! A Kafka client for the `tidelog` commands and the load tool.
 //!
 //! [`Cluster`] caches metadata and connections, and reports a lost connection to its caller.
-//! [`RetryingClient`] caches neither, and retries on the next bootstrap server, so it outlasts
-//! restarts.
-//! Both take a [`RetryPolicy`].
+//! [`RetryingClient`] caches neither, and retries on the next bootstrap server, so it survives
+//! broker restarts. Both take a [`RetryPolicy`].
 //!
 //! Architecture invariant: every connection to a broker is opened by [`Wire::connect`].
 //!
-//! Never in it: anything that a broker needs, group membership, record batching.
+//! This crate contains no group membership, no record batching and no code that a broker needs.
 
 mod connect;
 mod connection;

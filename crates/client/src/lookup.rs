@@ -36,7 +36,7 @@ impl AttemptError {
     /// A partition has no leader, or the metadata does not list its broker.
     pub const NO_LEADER: AttemptError = AttemptError::Code(ErrorCode::LeaderNotAvailable as i16);
 
-    /// Whether a later attempt may succeed, on a new connection if necessary.
+    /// Returns whether a later attempt may succeed, on a new connection if necessary.
     pub fn is_retriable(&self) -> bool {
         match self {
             AttemptError::Client(error) => {

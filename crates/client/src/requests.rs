@@ -47,7 +47,7 @@ pub const OFFSET_FETCH_VERSION: i16 = 5;
 pub const ADD_PARTITIONS_TO_TXN_VERSION: i16 = 1;
 /// The EndTxn version that the tools send.
 pub const END_TXN_VERSION: i16 = 1;
-/// Reads the settings of topics and brokers.
+/// The DescribeConfigs version that the tools send to read topic and broker configs.
 pub const DESCRIBE_CONFIGS_VERSION: i16 = 1;
 /// The resource type of a topic in DescribeConfigs.
 pub const TOPIC_RESOURCE: i8 = 2;

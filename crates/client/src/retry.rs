@@ -7,10 +7,10 @@ use tokio::{select, time::sleep};
 
 use crate::shutdown_signal;
 
-/// How a caller wants failed attempts to be retried.
+/// The timeout and backoff for retrying failed attempts.
 #[derive(Debug, Clone, Copy)]
 pub struct RetryPolicy {
-    /// An attempt that fails later than this is the last one.
+    /// The retry timeout. An attempt that fails after it has expired is not retried.
     pub timeout: Duration,
     /// The delay between two attempts.
     pub backoff: Duration,
@@ -18,7 +18,7 @@ pub struct RetryPolicy {
     pub is_interruptible: bool,
 }
 
-/// The retries of one operation.
+/// The retry state of one operation.
 #[derive(Debug, Clone, Copy)]
 pub struct Retries {
     policy: RetryPolicy,
@@ -26,7 +26,7 @@ pub struct Retries {
 }
 
 impl RetryPolicy {
-    /// The first attempt is the only one.
+    /// A policy that never retries.
     pub const NEVER: RetryPolicy =
         RetryPolicy { timeout: Duration::ZERO, backoff: Duration::ZERO, is_interruptible: false };
 

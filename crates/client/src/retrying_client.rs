@@ -24,12 +24,12 @@ pub struct RetryingClient {
     /// The index of the server that last responded, which is tried first. Other servers may accept
     /// connections and never respond.
     preferred: Rc<Cell<usize>>,
-    /// For every connection.
+    /// The configuration of every connection.
     pub config: ClientConfig,
     retry: RetryPolicy,
 }
 
-/// An operation of [`RetryingClient`] that failed for good, with the error of its last attempt.
+/// A permanent failure of a [`RetryingClient`] operation, with the error of its last attempt.
 #[derive(Debug, thiserror::Error)]
 #[error("{context}")]
 pub struct OperationError {
@@ -40,7 +40,8 @@ pub struct OperationError {
 type Result<T, E = OperationError> = std::result::Result<T, E>;
 
 impl RetryingClient {
-    /// Does not connect: every attempt opens its own connection. Panics without a server.
+    /// Creates a client without connecting: every attempt opens its own connection. Panics if there
+    /// is no bootstrap server.
     pub fn new(
         bootstrap_servers: Vec<String>,
         config: ClientConfig,
@@ -107,7 +108,7 @@ impl RetryingClient {
         .await
     }
 
-    /// Whether a broker serves all these pairs of API key and version.
+    /// Returns whether a broker supports all the given pairs of API key and version.
     pub async fn serves(&self, needed: &[(ApiKey, i16)]) -> Result<bool> {
         self.with_retries("ApiVersions is not answered", async |client| {
             let served = client.served_versions().await?;

@@ -71,11 +71,11 @@ impl Socket {
         })
     }
 
-    /// Has the kernel send what it has in its page cache.
+    /// Sends file bytes from the page cache with `sendfile`.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] where the file was shortened meanwhile: the client was
-    /// promised more, so there is no answer but to close.
+    /// [`io::ErrorKind::UnexpectedEof`] if the file was truncated meanwhile. The response length
+    /// has already been sent, so the connection must close.
     pub fn send_file(&mut self, file: &FileBytes) -> io::Result<usize> {
         let mut position = file.position;
         let sent = self.stream.try_io(Interest::WRITABLE, || {

@@ -107,7 +107,7 @@ pub(crate) struct PeersInner {
     pub(crate) formed: Mutex<Option<(Uuid, u32)>>,
     /// The reason why this node's data directory is stale, once a peer has reported one.
     pub(crate) stale_directory: watch::Sender<Option<StaleDirectory>>,
-    /// What this node had on disk at its start. Read it with [`PeersInner::stored`].
+    /// This node's on-disk state at startup. Read it with [`PeersInner::stored`].
     pub(crate) stored: Mutex<Option<StoredState>>,
     /// The seeds that last reported a different cluster than this node's, with that cluster's id.
     /// Watchers are also notified when a seed repeats its report.
@@ -161,7 +161,8 @@ impl PeersInner {
         change(&mut lock(&self.me));
     }
 
-    /// What this node had on disk at its start; `None` once a controller may have changed that.
+    /// Returns this node's on-disk state at startup, or `None` once a controller may have changed
+    /// that state.
     pub(crate) fn stored(&self) -> Option<StoredState> {
         let has_leader = self.attached().is_some_and(|attached| attached.group.leader().is_some());
         let mut stored = lock(&self.stored);

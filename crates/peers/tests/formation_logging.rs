@@ -1,4 +1,4 @@
-//! The log of a new node says whom it waits for, each time that this changes.
+//! Tests that a new node logs which seeds it is waiting for, whenever that changes.
 //!
 //! This test needs its own process, because it installs the global tracing subscriber.
 

@@ -1,4 +1,4 @@
-//! One partition's records from a producer: judged by their header, then opened and walked.
+//! Fuzzes one partition's produced records: header validation, decompression and record iteration.
 
 use bytes::Bytes;
 use tidelog_protocol::{
@@ -9,17 +9,17 @@ use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
 
 use super::{allocation::peak_of, input::Input};
 
-/// What a batch's records may become.
+/// The maximum decompressed size of a batch's records.
 const OPENED_BYTES_MAX: usize = 1 << 20;
-/// Doubling while the output grows, and what the codecs hold themselves.
+/// The memory limit for decompression. It allows for output buffer doubling and codec state.
 const OPENED_MEMORY_MAX: usize = 4 * OPENED_BYTES_MAX + (1 << 20);
 const JUDGE_MEMORY_MAX: usize = 64 << 10;
 const LENGTH_AT: usize = 8;
 const CRC_AT: usize = 17;
 const NOW_MS: i64 = 1_700_000_000_000;
 
-/// Flags, then the batch. Bit 0: the broker's timestamps. Bit 1: how old a record may be is
-/// bounded. Bits 2 and 3: length and checksum are made right first.
+/// Runs one input: flags, then the batch. Bit 0 selects `LogAppendTime`. Bit 1 limits record
+/// timestamps. Bits 2 and 3 repair the batch's length and checksum first.
 pub fn run(data: &[u8]) {
     let mut input = Input(data);
     let flags = input.byte();

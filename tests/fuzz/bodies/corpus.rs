@@ -1,4 +1,4 @@
-//! Replays what the fuzzer kept, in the ordinary suite.
+//! Replays a fuzz target's saved corpus in the ordinary test suite.
 
 use std::{fs, path::Path};
 

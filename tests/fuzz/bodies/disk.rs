@@ -1,5 +1,5 @@
-//! Spoils the files of a machine in memory: bits, stretches, lengths, whole files; and makes
-//! checksums right again, so that what lies behind them is reached too.
+//! Corrupts bits, byte ranges, lengths and whole files in an in-memory file system. It can also
+//! recompute checksums, so that the fuzzer reaches the code behind the checksum checks.
 
 use std::path::{Path, PathBuf};
 
@@ -10,12 +10,12 @@ use tidelog_journal::{
 
 use super::input::Input;
 
-/// Changes that one input may make.
+/// The maximum number of edits that one input may make.
 const EDITS_MAX: usize = 24;
 const BLOCK: usize = 4096;
 const ALIGN: usize = 64;
 
-/// Changes files as the input says until it is spent.
+/// Applies the file edits that `input` encodes, until the input is exhausted.
 pub fn spoil(fs: &MemFileSystem, input: &mut Input<'_>) {
     for _ in 0..EDITS_MAX {
         let files = fs.files();
@@ -92,7 +92,7 @@ fn replace(fs: &MemFileSystem, path: &Path, bytes: &[u8]) {
     file.sync().expect("a disk that works");
 }
 
-/// Makes the checksums right of whatever the format has at this place.
+/// Recomputes the checksums of the structure at byte position `place`, by the file's format.
 fn update_crc(path: &Path, bytes: &mut [u8], place: usize) {
     let extension = path.extension().and_then(|extension| extension.to_str());
     match extension {
@@ -112,7 +112,7 @@ fn update_crc(path: &Path, bytes: &mut [u8], place: usize) {
     }
 }
 
-/// A frame of the WAL or a record of the Raft log: of its header first, or of its payload.
+/// Recomputes the header and payload checksums of the WAL frame or Raft log record at `at`.
 fn seal_record(bytes: &mut [u8], at: usize) {
     let number = |bytes: &[u8], at: usize| {
         let found = bytes.get(at..at + 4).and_then(|four| four.try_into().ok());
@@ -155,7 +155,7 @@ fn seal_batch(bytes: &mut [u8], at: usize) {
     bytes[at + 17..at + 21].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// Puts the checksum of `length` bytes from `from` where it belongs.
+/// Writes the little-endian checksum of the `length` bytes starting at `from` to position `at`.
 fn seal_little(bytes: &mut [u8], from: usize, length: usize, at: usize) {
     let covered = bytes.get(from..from.saturating_add(length));
     let crc = covered.map(|covered| crc32c(&[covered]));

@@ -1,4 +1,5 @@
-//! A connection's bytes, in pieces: no panic, and no more memory than was promised.
+//! Fuzzes request framing and decoding with chunked input: no panic, and memory stays within
+//! limits.
 
 use bytes::Bytes;
 use tidelog_protocol::{
@@ -12,12 +13,12 @@ use tidelog_protocol::{
 use super::{allocation::peak_of, input::Input};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
-/// What the decoders of Produce and Fetch may take beyond twice the frame.
+/// The memory that the Produce and Fetch decoders may use beyond twice the frame size.
 const OWN_SLACK_BYTES: usize = 64 << 10;
-/// What one announcement may hold before its bytes arrive.
+/// The memory that may be allocated for a length prefix before the frame's bytes arrive.
 const EAGER_BYTES: usize = 64 << 10;
 
-/// The first byte says in pieces of which size the others arrive.
+/// Runs one input. The first byte selects the size of the chunks in which the rest arrives.
 pub fn run(data: &[u8]) {
     let mut input = Input(data);
     let piece = usize::from(input.byte()) + 1;

@@ -1,4 +1,4 @@
-//! Reads choices off the front of what the fuzzer made up; zeros once that is spent.
+//! Reads values from the front of the fuzzer's input, and yields zeros once it is exhausted.
 
 #![allow(dead_code, reason = "each target uses its part")]
 
@@ -9,13 +9,13 @@ impl<'a> Input<'a> {
         self.number(1) as u8
     }
 
-    /// A little-endian number of so many bytes.
+    /// Reads a little-endian integer that is `bytes` bytes long.
     pub fn number(&mut self, bytes: usize) -> u64 {
         let taken = self.take(bytes);
         taken.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
     }
 
-    /// At most so many bytes.
+    /// Takes at most `bytes` bytes from the input.
     pub fn take(&mut self, bytes: usize) -> &'a [u8] {
         let (taken, rest) = self.0.split_at(bytes.min(self.0.len()));
         self.0 = rest;

@@ -1,5 +1,5 @@
-//! A connection between nodes, in pieces: no panic, what can be read can be written, and room only
-//! for what has come.
+//! Fuzzes the peer protocol decoder with chunked input. It must not panic, every decoded message
+//! must be encodable, and buffers may grow only in proportion to the bytes received.
 
 mod input;
 
@@ -14,10 +14,10 @@ pub const SPEECHES: [StreamKind; 6] = [
     StreamKind::Responses,
     StreamKind::Records,
 ];
-/// Room that a connection may have for nothing.
+/// The buffer capacity that a connection may have regardless of the bytes received.
 const EAGER_BYTES: usize = 64 << 10;
 
-/// The first byte says what comes, the second in pieces of which size.
+/// Runs one input. The first byte selects the stream kind, and the second the chunk size.
 pub fn run(data: &[u8]) {
     let mut input = Input(data);
     let kind = SPEECHES[usize::from(input.byte()) % SPEECHES.len()];

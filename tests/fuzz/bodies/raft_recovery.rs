@@ -1,5 +1,5 @@
-//! A Raft log's directory with spoiled files: a node starts from it or says why not, hands out
-//! entries in order, and starts a second time with what the first start kept.
+//! Fuzzes recovery from a corrupted Raft log directory. The node must either start or report an
+//! error. It must deliver entries in order, and a second start must find what the first kept.
 
 mod disk;
 mod input;
@@ -18,10 +18,10 @@ use tidelog_raft::{
     NoTransport, RaftConfig, RaftError, RaftEvent, RaftMetrics, Role, StepOutcome, SteppedNode,
 };
 
-/// Turns of a node's parts that are enough for any start.
+/// A number of steps that is sufficient for any node startup.
 const TURNS_MAX: usize = 10_000;
 
-/// Every byte says how the files of one group are spoiled: see `disk`.
+/// Runs one input, whose bytes encode how to corrupt one Raft group's files. See `disk`.
 pub fn run(data: &[u8]) {
     static IMAGE: OnceLock<MemFileSystem> = OnceLock::new();
     let fs = IMAGE.get_or_init(image).fork();
@@ -32,14 +32,15 @@ pub fn run(data: &[u8]) {
     assert_eq!(first, second, "starting twice equals starting once");
 }
 
-/// What a state machine is told: a snapshot's index and bytes if there is one, then entries.
+/// The events that a state machine receives: a snapshot's index and bytes, if any, then entries.
 #[derive(Debug, Default, PartialEq)]
 struct Told {
     restored: Option<(u64, Bytes)>,
     committed: Vec<(u64, Bytes)>,
 }
 
-/// Starts, leads, applies all there is. `None` where the directory is refused.
+/// Starts a node, lets it become leader, and applies all entries. Returns `None` if recovery
+/// rejects the directory.
 fn survey(fs: &MemFileSystem) -> Option<Told> {
     let mut node = match Node::open(fs) {
         Ok(node) => node,
@@ -74,7 +75,7 @@ impl Node {
         Ok(Node { parts, events, told: Told::default(), leads: false })
     }
 
-    /// Gives every part its turn until this node leads and nothing more is to do.
+    /// Steps every component until this node is the leader and is idle.
     fn lead(&mut self) {
         for _ in 0..TURNS_MAX {
             if !self.turn() && self.leads {
@@ -117,7 +118,7 @@ impl Node {
     }
 }
 
-/// Small bounds, so that a short history meets all of them.
+/// Returns a configuration with small limits, so that a short history reaches all of them.
 fn config() -> RaftConfig {
     let mut config = RaftConfig::sole_voter(1, PathBuf::from("/data/raft/group-0"));
     config.settings.segment_bytes = 64 << 10;
@@ -128,7 +129,7 @@ fn config() -> RaftConfig {
     config
 }
 
-/// A log over several files with a snapshot in the middle of it, whose process was killed.
+/// Builds a multi-file log with a snapshot in the middle, as left by a killed process.
 fn image() -> MemFileSystem {
     let fs = MemFileSystem::new();
     let mut node = Node::open(&fs).expect("an empty machine");

@@ -1,4 +1,5 @@
-//! One request's body: what the walk lets through decodes, within the memory that it counted.
+//! Fuzzes one request body. A body that passes the shape check must decode within the memory that
+//! the check estimated.
 
 use bytes::Bytes;
 use tidelog_protocol::{
@@ -10,12 +11,12 @@ use tidelog_protocol::{
 
 use super::{allocation::peak_of, input::Input};
 
-/// What the decoders of Produce and Fetch may take beyond twice the frame.
+/// The memory that the Produce and Fetch decoders may use beyond twice the frame size.
 const OWN_SLACK_BYTES: usize = 64 << 10;
-/// Splitting a frame for the first time takes a few bytes of its own.
+/// The memory allocated when a frame's buffer is first split.
 const SPLIT_BYTES: usize = 64;
 
-/// The first byte chooses the API, the second its version.
+/// Runs one input. The first byte selects the API, and the second its version.
 pub fn run(data: &[u8]) {
     let mut input = Input(data);
     let api = &TABLE[usize::from(input.byte()) % TABLE.len()];

@@ -1,5 +1,5 @@
-//! A data directory with spoiled files: it opens or says why not, serves only batches that are
-//! whole and in order, and a second recovery finds what the first one kept.
+//! Fuzzes recovery from a corrupted data directory. The WAL must either open or report an error. It
+//! must serve only complete batches in order, and a second recovery must find what the first kept.
 
 mod disk;
 mod input;
@@ -23,7 +23,8 @@ use tidelog_wal::{
 
 const EPOCH: LeaderEpoch = LeaderEpoch(1);
 
-/// The first byte says which directory is spoiled; the others how: see `disk`.
+/// Runs one input. The first byte selects the directory image, and the rest encodes how to corrupt
+/// it. See `disk`.
 pub fn run(data: &[u8]) {
     static IMAGES: OnceLock<[MemFileSystem; ENDS]> = OnceLock::new();
     let images = IMAGES.get_or_init(|| std::array::from_fn(image));
@@ -35,7 +36,7 @@ pub fn run(data: &[u8]) {
     assert_eq!(first, second, "recovering twice equals recovering once");
 }
 
-/// What one partition serves: where it starts and ends, its batches, and what it refuses.
+/// One partition's readable state: start and end offsets, batches, and unreadable offset ranges.
 #[derive(Debug, PartialEq)]
 struct Served {
     id: TopicIdPartition,
@@ -46,7 +47,7 @@ struct Served {
     refused: Vec<Range<i64>>,
 }
 
-/// Opens, reads everything, closes. `None` where the directory is refused.
+/// Opens the WAL, reads everything and closes it. Returns `None` if recovery rejects the directory.
 fn survey(fs: &MemFileSystem) -> Option<Vec<Served>> {
     let (mut stepped, recovered) = match open(fs) {
         Ok(opened) => opened,
@@ -84,7 +85,7 @@ fn open(fs: &MemFileSystem) -> Result<(SteppedWal, Recovered), DiskError> {
     SteppedWal::open(config(), Arc::new(fs.clone()), metrics)
 }
 
-/// Small files, so that a short history has all kinds of them.
+/// Returns a configuration with small files, so that a short history creates every kind of file.
 fn config() -> WalConfig {
     WalConfig {
         tail_bytes_max: 64 << 10,
@@ -104,7 +105,7 @@ fn settings() -> LogSettings {
     LogSettings { segment_bytes: 2048, ..LogSettings::default() }
 }
 
-/// Every whole batch, each by itself, and the ranges that are refused.
+/// Returns every complete batch separately, and the offset ranges that cannot be read.
 fn read_all(stepped: &mut SteppedWal, log: &Log) -> (Vec<Bytes>, Vec<Range<i64>>) {
     let (mut batches, mut refused) = (Vec::new(), Vec::new());
     let (mut next, end) = (log.log_start_offset(), log.log_end_offset());
@@ -127,7 +128,7 @@ fn read_all(stepped: &mut SteppedWal, log: &Log) -> (Vec<Bytes>, Vec<Range<i64>>
     (batches, refused)
 }
 
-/// At least one batch from `from` on, from memory or from segments.
+/// Reads at least one batch starting at `from`, from memory or from segments.
 fn read(stepped: &mut SteppedWal, log: &Log, from: Offset) -> Result<Vec<u8>, ReadError> {
     let bytes = match log.read(from, log.log_end_offset(), 4096, true)? {
         ReadOutcome::Entries(entries) => {
@@ -144,7 +145,7 @@ fn read(stepped: &mut SteppedWal, log: &Log, from: Offset) -> Result<Vec<u8>, Re
     Ok(bytes)
 }
 
-/// The batches in some bytes: whole, in order, the first one with `from` in it.
+/// Splits `bytes` into batches. They must be complete and ordered, and the first must hold `from`.
 fn split(bytes: &[u8], from: Offset) -> Vec<Bytes> {
     let mut batches = Vec::new();
     let (mut rest, mut expected) = (bytes, None);
@@ -162,7 +163,7 @@ fn split(bytes: &[u8], from: Offset) -> Vec<Bytes> {
     batches
 }
 
-/// Knows the high watermark: what became durable.
+/// A log observer that treats the durable end offset as the high watermark.
 struct Watermark(Mutex<Offset>);
 
 impl Watermark {
@@ -185,11 +186,12 @@ impl LogObserver for Watermark {
     }
 }
 
-/// Ways in which the process ends that leaves a directory.
+/// The number of ways in which the process that wrote a directory image can end.
 pub const ENDS: usize = 4;
 
-/// Two partitions with segments, one with frames of every kind behind them, and one that is only
-/// in the WAL. The same directory each time: an input must mean the same tomorrow.
+/// Builds a directory with two partitions that have segments, one of them followed by frames of
+/// every kind, and a third partition that is only in the WAL. The result is deterministic, so that
+/// corpus inputs keep their meaning.
 pub fn image(end: usize) -> MemFileSystem {
     let fs = MemFileSystem::new();
     let (mut stepped, _) = open(&fs).expect("an empty machine");
@@ -212,13 +214,13 @@ pub fn image(end: usize) -> MemFileSystem {
     append(&mut stepped, &logs[2], 1, 50);
     match end {
         0 => stepped.run_until_idle().expect("a disk that works"),
-        // Nothing says that the last group was synced.
+        // No record shows that the last group was synced.
         1 => {}
         2 => {
             stepped.close().expect("a disk that works");
             return fs;
         }
-        // Killed twice, and more written in between.
+        // The process is killed twice, and writes more in between.
         _ => {
             drop((stepped, logs));
             fs.kill();
@@ -241,7 +243,7 @@ fn append(stepped: &mut SteppedWal, log: &Log, records: i32, bytes: usize) {
     stepped.write().expect("a disk that works");
 }
 
-/// A valid batch whose bytes depend on its place.
+/// Builds a valid batch whose bytes depend on its base offset.
 fn batch(base: Offset, records: i32, bytes: usize) -> Entry {
     let records_bytes: Vec<u8> = (0..bytes).map(|at| (at as i64 * 7 + base.0) as u8).collect();
     let mut facts = BatchHeader {

@@ -27,7 +27,7 @@ const UNKNOWN_TOPIC: i16 = 3;
 /// cluster elects another within this time.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why an operation of [`Cluster`] failed. The caller words the message.
+/// Why an operation of [`Cluster`] failed. The caller formats the error message.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum ClusterError {
@@ -37,7 +37,7 @@ pub enum ClusterError {
     BootstrapRequest { server: String, source: ClientError },
     /// A request to `server` failed.
     Request { server: String, source: ClientError },
-    /// The metadata from `bootstrap` puts broker `id` at `server`, where connecting fails.
+    /// Connecting to broker `id` failed at `server`, its address in the metadata from `bootstrap`.
     Unreachable {
         id: BrokerId,
         server: String,
@@ -66,9 +66,9 @@ impl ClusterError {
 /// A client's view of a cluster: its metadata and the connections to its brokers.
 #[derive(Debug)]
 pub struct Cluster {
-    /// For every connection.
+    /// The configuration of every connection.
     pub config: ClientConfig,
-    /// For lookups, and for the caller's own requests.
+    /// The retry policy for lookups and for the caller's own requests.
     pub retry: RetryPolicy,
     /// The bootstrap servers from the command line.
     servers: Vec<String>,
@@ -245,7 +245,7 @@ impl Cluster {
         }
     }
 
-    /// A partition's leader, if the metadata lists that broker.
+    /// Returns a partition's leader, if the metadata lists that broker.
     pub fn leader(&self, topic: &str, partition: i32) -> Option<BrokerId> {
         let mut partitions = self.topic(topic)?.partitions.iter();
         let found = partitions.find(|found| found.partition_index == partition)?;

@@ -86,7 +86,7 @@ pub struct ScanRange<'a> {
     pub end: FileEnd<'a>,
 }
 
-/// What is known about the end of a file's frames.
+/// The known end of a file's frames, if any.
 #[derive(Debug, Clone, Copy)]
 pub enum FileEnd<'a> {
     /// The end is unknown, because the file was still being written.

@@ -146,8 +146,8 @@ async fn the_request_timeout_restarts_for_each_request() {
     repeat_if_stalled(|| async {
         let test = NetTest::start(with("connection.request.timeout.ms", "300"));
         let mut peer = test.connect().await;
-        // The end of one request and the start of the next arrive together, for longer than the
-        // limit.
+        // Each write ends one request and starts the next, so some request is incomplete for longer
+        // than the timeout.
         let frames: Vec<u8> = (0..12).flat_map(|id| request(id, Action::Respond(0))).collect();
         let (start, rest) = frames.split_at(10);
         peer.send(start).await;

@@ -103,7 +103,7 @@ pub(crate) struct Welcome {
     pub(crate) known: Vec<KnownPeer>,
     /// Whether the responder remembers a later start of the connecting node's data directory.
     pub(crate) is_rolled_back: bool,
-    /// What the sender had on disk at its start, until it sees a controller.
+    /// The sender's on-disk state at startup. Sent until the sender sees a controller.
     pub(crate) stored: Option<StoredState>,
 }
 

@@ -1,6 +1,6 @@
-//! A follower copies what its leader has, and cuts what its leader never had.
+//! The follower side of `Replica`: appending fetched batches and truncating a diverging log.
 //!
-//! A follower serves consumers that are near it, up to its own high watermark (KIP-392).
+//! A follower also serves fetches from nearby consumers, up to its own high watermark (KIP-392).
 
 use std::ops::Range;
 

@@ -62,7 +62,7 @@ pub(crate) struct RecordInfo {
     pub(crate) has_value: bool,
 }
 
-/// What a compaction pass does with a batch, decided from its header alone.
+/// A compaction pass's action for a batch, decided from the batch header alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BatchAction {
     /// Keeps the batch unchanged.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// A write is slow if this many like it exceed the timeout together.
 const WRITES_PER_TIMEOUT: usize = 4;
-/// What scheduling may add to the measured time of a write that isn't slow.
+/// The delay that thread scheduling may add to the measured time of a write that isn't slow.
 const SCHEDULING_MARGIN: Duration = Duration::from_millis(50);
 
 /// The write in flight and the last completed ones. A write includes its sync.

@@ -108,7 +108,7 @@ impl Program {
         }
         for (number, delivery) in deliveries {
             let delivery = delivery.await.expect("an answer").expect("delivered");
-            // Without acknowledgements nobody knows the offset.
+            // With `acks=0`, the producer does not learn the offset.
             if settings.get(1) != Some(&("acks", "0")) {
                 assert_eq!(delivery.offset, number, "offset acknowledged with {settings:?}");
             }

@@ -19,7 +19,7 @@ pub(crate) trait Shard: Send + 'static {
     type Response: Send + 'static;
     /// A state change that a plan produces and `replay` applies.
     type Event;
-    /// What a plan reports for metrics and the operator's log. It changes no state.
+    /// An event that a plan reports for metrics and the operator's log. It changes no state.
     type Notice;
 
     /// The internal topic whose partitions store the shards' records.

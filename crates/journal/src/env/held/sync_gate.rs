@@ -17,7 +17,7 @@ impl SyncGate {
     /// Blocks while the lock file is locked.
     pub(super) fn wait(&self) -> io::Result<()> {
         match &self.locked {
-            // Open the file anew for each wait, because a lock belongs to an open file description.
+            // Reopen the file for each wait, because a lock belongs to an open file description.
             Some(path) => File::open(&**path)?.lock_shared(),
             None => Ok(()),
         }

@@ -105,7 +105,7 @@ impl Inode {
         self.mark(len.min(old), old.saturating_sub(len) as usize);
     }
 
-    /// What the disk holds now.
+    /// Returns the pages that are currently on the simulated disk.
     pub(super) fn on_disk(&self) -> &Pages {
         &self.disk
     }

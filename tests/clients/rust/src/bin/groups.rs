@@ -61,8 +61,8 @@ struct Group {
     seen: Arc<Mutex<Seen>>,
 }
 
-/// By partition: who owns it, how often it was given to somebody, and how far its records were
-/// written and consumed.
+/// The state of each partition: its owner, how often it was assigned, and the offsets up to which
+/// records were produced and consumed.
 #[derive(Clone, Default)]
 struct Seen {
     owners: [Option<String>; PARTITIONS],
@@ -149,7 +149,7 @@ struct Program {
 }
 
 impl Program {
-    /// Every record is consumed once, whoever joins and leaves meanwhile.
+    /// Checks that every record is consumed once while members join and leave.
     fn members_come_and_go(&self, assignor: &str) {
         let group = self.creates(&format!("rust-{assignor}"), PARTITIONS);
         let joins = |name| self.joins(&group, name, &[("partition.assignment.strategy", assignor)]);
@@ -171,7 +171,8 @@ impl Program {
         settles(&group, &[&joins("fourth")]); // goes on from what the others committed
     }
 
-    /// Nobody else notices, whether or not the one that goes leads the group.
+    /// Checks that a static member's restart does not affect other members, whether or not it is
+    /// the group leader.
     fn static_members_come_back(&self) {
         let group = self.creates("rust-static", PARTITIONS);
         let joins = |name| self.joins(&group, name, &[("group.instance.id", name)]);
