@@ -39,7 +39,7 @@ impl From<ClusterError> for Failure {
     fn from(error: ClusterError) -> Failure {
         match error {
             ClusterError::Bootstrap(errors) => {
-                nobody(errors.iter().map(bootstrap_failure).collect())
+                all_bootstrap_servers_failed(errors.iter().map(bootstrap_failure).collect())
             }
             ClusterError::BootstrapRequest {
                 server,
@@ -51,7 +51,13 @@ impl From<ClusterError> for Failure {
             ClusterError::BootstrapRequest { server, source }
             | ClusterError::Request { server, source } => Failure::from(&source).context(&server),
             ClusterError::Unreachable { id, server, bootstrap, is_only_broker, source } => {
-                misled(id.0, &server, &bootstrap, is_only_broker, &reason(&source))
+                advertised_address_failure(
+                    id.0,
+                    &server,
+                    &bootstrap,
+                    is_only_broker,
+                    &reason(&source),
+                )
             }
             ClusterError::Unavailable(why) => Failure::new(Exit::Unavailable, why),
             ClusterError::UnknownTopic { name, existing } => {
@@ -99,19 +105,26 @@ pub(crate) fn no_leader(topic: &str, partitions: &[i32]) -> Failure {
 }
 
 /// Builds the error for a broker that is unreachable at its advertised address.
-fn misled(id: i32, told: &str, bootstrap: &str, is_only_broker: bool, reason: &str) -> Failure {
+fn advertised_address_failure(
+    id: i32,
+    advertised: &str,
+    bootstrap: &str,
+    is_only_broker: bool,
+    reason: &str,
+) -> Failure {
     if told == bootstrap {
-        return Failure::new(Exit::Unavailable, format!("{told}: {reason}"));
+        return Failure::new(Exit::Unavailable, format!("{advertised}: {reason}"));
     }
     if !is_only_broker {
         return Failure::new(
             Exit::Unavailable,
-            format!("broker {id} should be at {told}, but {reason}"),
+            format!("broker {id} should be at {advertised}, but {reason}"),
         )
         .tip("if it runs, its advertised.listeners needs an address that works from here");
     }
-    let what =
-        format!("the broker at {bootstrap} tells its clients to connect to {told}, but {reason}");
+    let what = format!(
+        "the broker at {bootstrap} tells its clients to connect to {advertised}, but {reason}"
+    );
     Failure::new(Exit::Unavailable, what).tip(format!(
         "start it with an address that works from here: tidelog --advertise {bootstrap} (in Apache \
          Kafka advertised.listeners)"
@@ -174,7 +187,7 @@ fn describe_io_error(cause: &io::Error) -> String {
 }
 
 /// Combines the errors of all bootstrap servers when none of them responded.
-fn nobody(mut failures: Vec<Failure>) -> Failure {
+fn all_bootstrap_servers_failed(mut failures: Vec<Failure>) -> Failure {
     if failures.len() == 1 {
         return failures.remove(0);
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, ListOffsetsResponse};
 use tidelog_client::{
-    Cluster, is_passing,
+    Cluster, is_retriable_code,
     requests::{OffsetSpec, list_offsets, topic_name},
 };
 use tidelog_types::ErrorCode;
@@ -89,15 +89,15 @@ pub(crate) async fn resolve(
     let by_time = match position {
         Position::Time(time) => {
             let partitions: Vec<Partition> = ranges.keys().cloned().collect();
-            let place = OffsetSpec::Time(time.timestamp_millis().max(0));
-            list_with_retries(cluster, &partitions, place, Isolation::ReadUncommitted).await?
+            let spec = OffsetSpec::Time(time.timestamp_millis().max(0));
+            list_with_retries(cluster, &partitions, spec, Isolation::ReadUncommitted).await?
         }
         _ => Offsets::new(),
     };
-    let place = |(partition, range): (&Partition, &OffsetRange)| {
+    let to_offset = |(partition, range): (&Partition, &OffsetRange)| {
         (partition.clone(), range.resolve(position, by_time.get(partition).copied()))
     };
-    Ok(ranges.iter().map(place).collect())
+    Ok(ranges.iter().map(to_offset).collect())
 }
 
 impl OffsetRange {
@@ -168,7 +168,7 @@ impl OffsetLookup {
                     self.offsets.insert((name.to_owned(), index), partition.offset);
                 } else {
                     let what = format!("no offsets of partition {index} of topic {name}");
-                    let (error_message, retry_timeout) = match is_passing(code) {
+                    let (error_message, retry_timeout) = match is_retriable_code(code) {
                         true if code == ErrorCode::KafkaStorageError.code() => {
                             (Some(STORAGE_ERROR_TEXT), STORAGE_ERROR_TIMEOUT)
                         }

@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
     describe_quorum_response::{PartitionData, ReplicaState},
 };
 use serde_json::{Value, json};
-use tidelog_client::{is_passing, requests::topic_name};
+use tidelog_client::{is_retriable_code, requests::topic_name};
 use tidelog_types::ErrorCode;
 
 use crate::{
@@ -74,7 +74,7 @@ async fn describe_quorum(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
         }
         let failure = Failure::from_code(code, "cannot tell who keeps the metadata", error_message);
         let failure = failure.context(&cluster.server);
-        if !is_passing(code) {
+        if !is_retriable_code(code) {
             return Err(failure);
         }
         deadline.backoff(failure).await?;

@@ -8,6 +8,7 @@
 //!
 //! This crate contains no group membership, no record batching and no code that a broker needs.
 
+mod cluster;
 mod connect;
 mod connection;
 mod framed_socket;
@@ -17,8 +18,8 @@ pub mod requests;
 mod retry;
 mod retrying_client;
 pub mod shutdown_signal;
-mod topic_admin;
 
+pub use cluster::{Cluster, ClusterError};
 pub use connect::{ConnectError, connect_any};
 pub use connection::{
     Client, ClientConfig, ClientError, ServedVersions, decode_response, encode_request,
@@ -28,6 +29,5 @@ pub use lookup::{
     AttemptError, Leader, check_code, find_leader, find_leaders, list_offsets, resolve,
 };
 pub use partitioner::partition_of_key;
-pub use retry::{Retries, RetryPolicy, is_passing};
+pub use retry::{Retries, RetryPolicy, is_retriable_code};
 pub use retrying_client::{OperationError, RetryingClient};
-pub use topic_admin::{Cluster, ClusterError};

@@ -9,7 +9,7 @@ use std::{
 use tidelog_types::ErrorCode;
 
 use crate::{
-    Client, ClientConfig, ClientError, is_passing,
+    Client, ClientConfig, ClientError, is_retriable_code,
     requests::{self, LIST_OFFSETS_VERSION, METADATA_VERSION, OffsetSpec, server_of, topic_name},
 };
 
@@ -42,7 +42,7 @@ impl AttemptError {
             AttemptError::Client(error) => {
                 matches!(error, ClientError::Disconnected(_) | ClientError::TimedOut(_))
             }
-            AttemptError::Code(code) => is_passing(*code),
+            AttemptError::Code(code) => is_retriable_code(*code),
             AttemptError::Incomplete(_) | AttemptError::Unresolved(..) => false,
         }
     }
@@ -97,11 +97,11 @@ pub async fn find_leader(client: &Client, topic: &str, partition: i32) -> Result
     find_leaders(client, topic, Some(partition)).await?.pop().ok_or(AttemptError::NO_LEADER)
 }
 
-/// Requests the offset at `place` from each leader. A response may omit partitions.
+/// Requests the offset at `spec` from each leader. A response may omit partitions.
 pub async fn list_offsets(
     leaders: &[Leader],
     topic: &str,
-    place: OffsetSpec,
+    spec: OffsetSpec,
     config: &ClientConfig,
 ) -> Result<BTreeMap<i32, i64>> {
     let mut offsets = BTreeMap::new();
@@ -111,7 +111,7 @@ pub async fn list_offsets(
     }
     for (address, partitions) in by_address {
         let client = Client::connect(address, config.clone()).await?;
-        let request = requests::list_offsets(topic_name(topic), partitions, place);
+        let request = requests::list_offsets(topic_name(topic), partitions, spec);
         let response = client.call(&request, LIST_OFFSETS_VERSION).await?;
         for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
             check_code(partition.error_code)?;

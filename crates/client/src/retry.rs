@@ -71,6 +71,6 @@ impl Retries {
 }
 
 /// Returns whether a request that failed with this code may succeed when retried.
-pub fn is_passing(code: i16) -> bool {
+pub fn is_retriable_code(code: i16) -> bool {
     ErrorCode::from_wire(code).is_some_and(ErrorCode::is_retriable)
 }

@@ -98,11 +98,11 @@ impl RetryingClient {
     }
 
     /// Returns a partition's start or end offset.
-    pub async fn offset(&self, topic: &str, partition: i32, place: OffsetSpec) -> Result<i64> {
+    pub async fn offset(&self, topic: &str, partition: i32, spec: OffsetSpec) -> Result<i64> {
         self.with_retries("ListOffsets is not answered", async |client| {
             let leader = find_leader(client, topic, partition).await?;
             let offset =
-                list_offsets(&[leader], topic, place, &self.config).await?.remove(&partition);
+                list_offsets(&[leader], topic, spec, &self.config).await?.remove(&partition);
             offset.ok_or(AttemptError::Incomplete("ListOffsets answers for no partition"))
         })
         .await

@@ -286,7 +286,7 @@ impl<S: Service> Connection<S> {
         if !account.may_read(trickles) {
             // If the client left in mid-request, the request never completes, so do not wait for
             // memory.
-            let is_over = trickles() && socket.has_left();
+            let is_over = trickles() && socket.is_peer_closed();
             return if is_over { Err(CloseReason::Disconnected) } else { Ok(false) };
         }
         self.arrived = now;
@@ -461,7 +461,7 @@ impl<S: Service> Connection<S> {
         }
         if now >= self.last_liveness_check + LIVENESS_CHECK_INTERVAL {
             self.last_liveness_check = now;
-            if reads_paused && self.socket.has_left() {
+            if reads_paused && self.socket.is_peer_closed() {
                 return Err(CloseReason::Disconnected);
             }
         }

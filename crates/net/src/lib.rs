@@ -10,7 +10,7 @@
 //! of requests, requests in flight, bytes of replies, of one connection and of all. At a bound the
 //! socket is not read, or the reply waits for room.
 //!
-//! Never in it: files, the log, authorization, retries.
+//! Never in it: opening files (it only sends from open ones), the log, authorization, retries.
 
 pub mod client_log;
 pub mod config;

@@ -51,7 +51,7 @@ impl Socket {
     }
 
     /// Returns whether the client has closed or reset the connection, even if unread data remains.
-    pub fn has_left(&self) -> bool {
+    pub fn is_peer_closed(&self) -> bool {
         let mut asked = [PollFd::new(&self.stream, PollFlags::RDHUP)];
         // `poll` reports a reset regardless of the requested flags.
         poll(&mut asked, Some(&Timespec::default())).is_ok() && !asked[0].revents().is_empty()

@@ -82,7 +82,7 @@ fn measure_on(
     broker: &BrokerArgs,
     progress: Progress,
 ) -> Result<Run> {
-    let offsets = |place| runtime()?.block_on(topic::offsets(&topic.leaders, &topic.name, place));
+    let offsets = |spec| runtime()?.block_on(topic::offsets(&topic.leaders, &topic.name, spec));
     let (starts, ends) = (offsets(OffsetSpec::Start)?, offsets(OffsetSpec::End)?);
     let empty = args.mode == Mode::Consume && starts == ends;
     ensure!(!empty, "topic {} is empty: there is nothing to read", topic.name);

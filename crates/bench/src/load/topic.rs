@@ -14,7 +14,7 @@ use kafka_protocol::{
 };
 use tidelog_client::{
     AttemptError, Client, ClientConfig, ClientError, ConnectError, Leader, RetryPolicy,
-    connect_any, find_leaders, is_passing, list_offsets,
+    connect_any, find_leaders, is_retriable_code, list_offsets,
 };
 use tidelog_types::{ErrorCode, ProducerId};
 
@@ -242,12 +242,13 @@ async fn first_produce(args: &LoadArgs, topic: &str, leader: Leader) -> Result<(
 pub(crate) async fn offsets(
     leaders: &[Leader],
     topic: &str,
-    place: OffsetSpec,
+    spec: OffsetSpec,
 ) -> Result<BTreeMap<i32, i64>> {
     let config = ClientConfig::default();
-    let is_retriable = |error: &_| matches!(error, AttemptError::Code(code) if is_passing(*code));
-    let attempt = async || list_offsets(leaders, topic, place, &config).await;
-    let offsets = match RETRY.run(is_retriable, attempt).await {
+    let should_retry =
+        |error: &_| matches!(error, AttemptError::Code(code) if is_retriable_code(*code));
+    let attempt = async || list_offsets(leaders, topic, spec, &config).await;
+    let offsets = match RETRY.run(should_retry, attempt).await {
         Err(AttemptError::Code(code)) => bail!("ListOffsets answers {}", error_name(code)),
         found => found?,
     };

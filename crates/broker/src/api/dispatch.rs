@@ -59,7 +59,7 @@ impl Service for BrokerService {
         now: Instant,
     ) -> Handled {
         let (info, rejections) = (Arc::clone(connection), Arc::clone(rejections));
-        match dispatch(&self.0, ClientConnection { info, refusals: rejections }, frame, now) {
+        match dispatch(&self.0, ClientConnection { info, rejections }, frame, now) {
             Ok(handled) => handled,
             Err(error) => {
                 debug!(peer = %connection.peer, %error, "closing a connection");

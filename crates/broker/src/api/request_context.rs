@@ -51,7 +51,7 @@ pub(crate) enum Origin {
 #[derive(Debug, Clone)]
 pub(crate) struct ClientConnection {
     pub info: Arc<ConnectionInfo>,
-    pub refusals: Arc<Rejections>,
+    pub rejections: Arc<Rejections>,
 }
 
 impl RequestContext {
@@ -102,7 +102,7 @@ impl RequestContext {
     /// As [`Rejections::on_stale_request`]. A forwarded request has no connection to close.
     pub fn note_cut_off(&self) -> Result<(), CloseReason> {
         match &self.origin {
-            Origin::Connection(connection) => connection.refusals.on_stale_request(),
+            Origin::Connection(connection) => connection.rejections.on_stale_request(),
             Origin::Forwarded { .. } => Ok(()),
         }
     }

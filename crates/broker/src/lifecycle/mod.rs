@@ -60,7 +60,12 @@ pub(crate) enum BrokerRequest {
     /// A broker sends a heartbeat.
     Heartbeat(Heartbeat, oneshot::Sender<Response>),
     /// A broker requests a block of producer ids.
-    ProducerIds { broker_id: BrokerId, broker_epoch: BrokerEpoch, reply: oneshot::Sender<Response> },
+    ProducerIds {
+        broker_id: BrokerId,
+        /// The controller rejects a request with a stale epoch.
+        broker_epoch: BrokerEpoch,
+        reply: oneshot::Sender<Response>,
+    },
     /// A partition leader proposes ISR changes.
     AlterIsr {
         broker_id: BrokerId,

@@ -8,8 +8,8 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub(crate) struct CoordinatorMailbox {
     /// Notified when the metadata has changed or the loop must stop.
-    pub bell: Notify,
-    news: Mutex<MailboxState>,
+    pub notify: Notify,
+    state: Mutex<MailboxState>,
 }
 
 /// The notifications that the coordinator loop has not handled yet.
@@ -23,29 +23,29 @@ struct MailboxState {
 impl CoordinatorMailbox {
     /// Notifies the loop of a metadata change. Call this before any client can see the change.
     pub fn published(&self, has_deletions: bool) {
-        self.news(|state| *state.change.get_or_insert_default() |= has_deletions);
-        self.bell.notify_one();
+        self.with_state(|state| *state.change.get_or_insert_default() |= has_deletions);
+        self.notify.notify_one();
     }
 
     /// Returns whether topics were deleted since the last call, or `None` if the metadata has not
     /// changed.
     pub fn take_change(&self) -> Option<bool> {
-        self.news(|state| state.change.take())
+        self.with_state(|state| state.change.take())
     }
 
     /// Stops the loop. Pending requests fail with `NOT_COORDINATOR`.
     pub fn stop(&self) {
-        self.news(|state| state.is_stopping = true);
-        self.bell.notify_one();
+        self.with_state(|state| state.is_stopping = true);
+        self.notify.notify_one();
     }
 
     /// Returns whether the loop must stop.
     pub fn is_stopping(&self) -> bool {
-        self.news(|state| state.is_stopping)
+        self.with_state(|state| state.is_stopping)
     }
 
-    fn news<T>(&self, access: impl FnOnce(&mut MailboxState) -> T) -> T {
+    fn with_state<T>(&self, access: impl FnOnce(&mut MailboxState) -> T) -> T {
         // Nothing panics under this lock.
-        access(&mut self.news.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use kafka_protocol::messages::{BrokerId, FetchResponse, fetch_response::PartitionData};
 use tidelog_client::{
-    ClientError, Cluster, Retries, is_passing,
+    ClientError, Cluster, Retries, is_retriable_code,
     requests::{FETCH_VERSION, fetch, topic_name},
 };
 use tidelog_protocol::records::KeyedRecord;
@@ -267,7 +267,7 @@ impl Reader {
                     let (number, topic) = (partition.partition_index, &self.topic);
                     let what = format!("cannot read partition {number} of {topic}");
                     let failure = Failure::from_code(code, what, None);
-                    if !is_passing(code) {
+                    if !is_retriable_code(code) {
                         return Err(failure);
                     }
                     retriable = Some(failure);

@@ -12,7 +12,7 @@ use kafka_protocol::{
     protocol::Decodable as _,
 };
 use tidelog_client::{
-    Client, ClientError, Cluster, Retries, RetryPolicy, is_passing,
+    Client, ClientError, Cluster, Retries, RetryPolicy, is_retriable_code,
     requests::{OFFSET_FETCH_VERSION, OffsetSpec, group_id},
 };
 use tidelog_types::ErrorCode;
@@ -258,7 +258,7 @@ pub(crate) async fn committed(cluster: &mut Cluster, group: &str) -> Result<Offs
 /// Sleeps before the next attempt if `code` is retriable and time remains. Fails otherwise.
 async fn backoff_or_fail(retries: Retries, code: i16, what: &str) -> Result<(), Failure> {
     let failure = Failure::from_code(code, what, None);
-    if is_passing(code) { retries.backoff(failure).await } else { Err(failure) }
+    if is_retriable_code(code) { retries.backoff(failure).await } else { Err(failure) }
 }
 
 async fn fetch_offsets(client: &Client, group: &str) -> Result<OffsetFetchResponse, ClientError> {

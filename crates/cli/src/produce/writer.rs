@@ -6,7 +6,7 @@ use kafka_protocol::messages::{
     BrokerId, InitProducerIdRequest, ProduceResponse, produce_response::PartitionProduceResponse,
 };
 use tidelog_client::{
-    ClientError, Cluster, Retries, is_passing,
+    ClientError, Cluster, Retries, is_retriable_code,
     requests::{
         INIT_PRODUCER_ID_VERSION, PRODUCE_VERSION, ProducerIdAndEpoch, init_producer_id, produce,
         topic_name,
@@ -239,7 +239,7 @@ async fn identity(cluster: &Cluster) -> Result<ProducerIdAndEpoch, Failure> {
                     epoch: ProducerEpoch(response.producer_epoch),
                 });
             }
-            code if is_passing(code) => {
+            code if is_retriable_code(code) => {
                 let failure = Failure::from_code(code, "no producer id is given", None);
                 deadline.backoff(failure.context(&cluster.server)).await?;
             }

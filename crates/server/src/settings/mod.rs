@@ -207,7 +207,8 @@ impl LoadedSettings {
     /// Warns about values that are valid but rarely intended.
     fn warn_about_risks(&mut self) {
         let broker = &self.settings.broker;
-        let everywhere = broker.exposed_controller_listener().map(|ListenerConfig { name, address, .. }| {
+        let exposed = broker.exposed_controller_listener();
+        let everywhere = exposed.map(|ListenerConfig { name, address, .. }| {
             let port = address.port;
             format!(
                 "{name} listens on every address: whoever reaches port {port} can speak to this \

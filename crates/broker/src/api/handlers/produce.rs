@@ -131,7 +131,7 @@ fn plan(
     let topics = broker.replicas.topics();
     let now_ms = broker.clock.wall_ms();
     let timeout_ms = request.timeout_ms;
-    let rejections = &context.connection().refusals;
+    let rejections = &context.connection().rejections;
     let topics_planned = Vec::with_capacity(request.topics().len());
     let mut plan = ProducePlan { acks, timeout_ms, topics: topics_planned, bytes: 0 };
     for (topic, partitions) in request.topics() {
@@ -345,7 +345,7 @@ fn append_all(
     plan: ProducePlan,
     mut reservation: Option<Reservation>,
 ) -> Handled {
-    let wait = wait_for(&plan, &context.connection().refusals);
+    let wait = wait_for(&plan, &context.connection().rejections);
     let topics = Vec::with_capacity(plan.topics.len());
     let mut response = ProduceResponse { topics, ..ProduceResponse::default() };
     let mut slot = 0;
@@ -373,12 +373,12 @@ fn append_all(
     respond(ProduceReply { broker, context, response, wait, deadline }, plan.acks)
 }
 
-fn wait_for(plan: &ProducePlan, refusals: &Arc<Rejections>) -> Arc<ProduceWait> {
+fn wait_for(plan: &ProducePlan, rejections: &Arc<Rejections>) -> Arc<ProduceWait> {
     if !plan.partitions().any(|planned| planned.sent.is_some()) {
         return ProduceWait::new(plan.partitions().count());
     }
     let sent = plan.partitions().map(|planned| planned.sent).collect();
-    ProduceWait::ordered(OrderedBatches { rejections: Arc::clone(refusals), sent })
+    ProduceWait::ordered(OrderedBatches { rejections: Arc::clone(rejections), sent })
 }
 
 fn append(

@@ -112,8 +112,8 @@ pub(crate) fn coordinator(
 
 /// Counts and logs each rebalance that begins.
 fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
-    Arc::new(move |begun: &Rebalance| {
-        let Rebalance { group_id, generation_id, cause, reason } = begun;
+    Arc::new(move |rebalance: &Rebalance| {
+        let Rebalance { group_id, generation_id, cause, reason } = rebalance;
         metrics.count_rebalance(*cause);
         let group = &group_id[..group_id.floor_char_boundary(LOGGED_ID_BYTES_MAX)];
         let (cause, reason) = (cause.name(), reason.as_deref());

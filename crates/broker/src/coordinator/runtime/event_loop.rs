@@ -86,7 +86,7 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
         let wake = shards.next_deadline().map_or(next_report, |deadline| deadline.min(next_report));
         tokio::select! {
             biased;
-            () = shared.bell.notified() => {
+            () = shared.notify.notified() => {
                 if shared.is_stopping() {
                     return shards.stop();
                 }

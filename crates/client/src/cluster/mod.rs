@@ -15,7 +15,7 @@ use kafka_protocol::{
 use crate::{
     Client, ClientConfig, ClientError, ConnectError, RetryPolicy, ServedVersions,
     connect::{connect, handshake_any},
-    is_passing,
+    is_retriable_code,
     requests::{
         CoordinatorType, FIND_COORDINATOR_VERSION, METADATA_VERSION, find_coordinator, metadata_of,
         server_of,
@@ -59,7 +59,7 @@ type Result<T> = std::result::Result<T, ClusterError>;
 
 impl ClusterError {
     fn is_retriable(&self) -> bool {
-        matches!(self, ClusterError::Code { code, .. } if is_passing(*code))
+        matches!(self, ClusterError::Code { code, .. } if is_retriable_code(*code))
     }
 }
 
@@ -173,7 +173,7 @@ impl Cluster {
                     code => {
                         let context = format!("topic {name}");
                         outcome = Err(ClusterError::Code { code, context, message: None });
-                        if !is_passing(code) {
+                        if !is_retriable_code(code) {
                             break;
                         }
                     }
