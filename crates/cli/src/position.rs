@@ -73,7 +73,7 @@ fn read_time<Z: TimeZone>(
     now: &DateTime<Z>,
 ) -> Result<Option<DateTime<FixedOffset>>, String> {
     if let Some(number) = text.strip_prefix('@').and_then(|number| number.parse::<i64>().ok()) {
-        let milliseconds = if number < UNIX_MS_MIN { number * 1000 } else { number };
+        let milliseconds = if number < UNIX_MS_MIN { number.saturating_mul(1000) } else { number };
         return Ok(DateTime::from_timestamp_millis(milliseconds).map(|time| time.fixed_offset()));
     }
     let ago = text.strip_prefix('-').or_else(|| text.strip_suffix("ago")).map(str::trim);
@@ -181,8 +181,18 @@ mod tests {
 
     #[test]
     fn an_invalid_position_lists_the_valid_forms() {
-        for text in ["", "-", "--yes", "tomorrow", "1.5", "2026-13-01", "25:00", "yesterday 25:00"]
-        {
+        let overflow = "@-9223372036854775807";
+        for text in [
+            "",
+            "-",
+            "--yes",
+            "tomorrow",
+            "1.5",
+            "2026-13-01",
+            "25:00",
+            "yesterday 25:00",
+            overflow,
+        ] {
             assert_eq!(read(text, &now()), Err(format!("expected {FORMS}")), "{text}");
         }
     }
