@@ -112,7 +112,7 @@ fn advertised_address_failure(
     is_only_broker: bool,
     reason: &str,
 ) -> Failure {
-    if told == bootstrap {
+    if advertised == bootstrap {
         return Failure::new(Exit::Unavailable, format!("{advertised}: {reason}"));
     }
     if !is_only_broker {
