@@ -46,4 +46,4 @@ pub use lifecycle::{ClusterParts, startup_signal::MetadataLoopError};
 pub use metadata::metadata_loop::ReconfigureCallback;
 pub use metrics::BrokerMetrics;
 pub use partition::damaged_partitions::{DamagedPartitions, PartitionNames};
-pub use startup::{BrokerParts, StartError, metadata_events, stepped::SteppedBroker};
+pub use startup::{BrokerParts, StartError, metadata_events, simulated_broker::SteppedBroker};

@@ -1,6 +1,6 @@
 //! Builds a broker from its parts and starts its threads.
 
-pub(crate) mod stepped;
+pub(crate) mod simulated_broker;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ use crate::{
         fetch_sessions::FetchSessions,
         peer_service::ClusterService,
         recompressor::Recompressor,
-        record_walker::RecordWalker,
+        timestamp_scan_thread::RecordWalker,
         unsupported_features::UnsupportedFeatureLog,
     },
     common::clock::ClusterClock,

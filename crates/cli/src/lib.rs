@@ -16,9 +16,9 @@ mod failure;
 mod group;
 mod lazy_args;
 mod name_suggestions;
+mod offset_argument;
 mod offsets;
 mod output;
-mod position;
 mod produce;
 mod prompt;
 mod quorum;
@@ -39,7 +39,7 @@ pub use args::{BrokerArgs, ClientCommand, Output};
 pub use consume::write_batch_json;
 use failure::{Exit, Failure};
 pub use lazy_args::LazyArgs;
-pub use position::local_time;
+pub use offset_argument::local_time;
 
 /// Runs a client command, prints any error, and returns the exit code.
 pub fn run(command: ClientCommand) -> ExitCode {

@@ -12,7 +12,7 @@ use tidelog_types::ErrorCode;
 use crate::{
     cluster::{STORAGE_ERROR_TIMEOUT, no_leader},
     failure::{Failure, STORAGE_ERROR_TEXT},
-    position::Position,
+    offset_argument::Position,
 };
 
 /// The first ListOffsets version with an isolation level.

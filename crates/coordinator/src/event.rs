@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::group::volatile_change::GroupChange;
+use crate::group::in_memory_change::GroupChange;
 use crate::record::GroupRecord;
 
 /// A state change of a group shard. Replaying events is the only way to change a shard.

@@ -12,9 +12,9 @@ use crate::group::admin::{self, CLASSIC};
 use crate::group::classic::{
     check_group_id, check_join, heartbeat, join_error, leave_unknown_group,
 };
+use crate::group::in_memory_change::GroupChange;
 use crate::group::offsets::{self, Offsets};
 use crate::group::plan_builder::{PlanBuilder, volatile};
-use crate::group::volatile_change::GroupChange;
 use crate::group::{Group, offset_expiration};
 use crate::memory_estimate::{GROUP_BYTES, MemoryGrowth};
 use crate::record::GroupRecord;

@@ -18,12 +18,12 @@
 pub mod buffer_pool;
 pub mod chain;
 pub mod checksum;
+pub mod direct_io_memory;
 pub mod direct_write;
 pub mod env;
 pub mod error;
 mod lock;
 pub mod metrics;
 pub mod recovery;
-pub mod staging;
 
 pub use lock::lock;

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_protocol::outgoing::Outgoing;
+use tidelog_protocol::encoded_response::Outgoing;
 
 use crate::{
     service::{CloseReason, PendingReply, Phase, Reply},

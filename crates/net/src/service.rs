@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidelog_protocol::outgoing::Outgoing;
+use tidelog_protocol::encoded_response::Outgoing;
 
 use crate::reply_budget::ReplyBudget;
 

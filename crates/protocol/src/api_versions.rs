@@ -9,7 +9,7 @@ use kafka_protocol::protocol::StrBytes;
 use tidelog_types::ErrorCode;
 
 use crate::{
-    RequestHeader, error::RequestError, outgoing::Outgoing, request, response,
+    RequestHeader, encoded_response::Outgoing, error::RequestError, request, response,
     response::EncodeError,
 };
 

@@ -3,8 +3,8 @@
 use kafka_protocol::protocol::Encodable;
 
 use crate::{
+    encoded_response::{Outgoing, begin_frame},
     header::RequestHeader,
-    outgoing::{Outgoing, begin_frame},
     request::codec_version,
 };
 

@@ -10,8 +10,8 @@ use tidelog_types::ErrorCode;
 
 use crate::{
     ApiKey, RequestHeader,
+    encoded_response::{Outgoing, begin_frame},
     error::{Malformed, RequestError},
-    outgoing::{Outgoing, begin_frame},
     shape,
     wire::Writer,
 };

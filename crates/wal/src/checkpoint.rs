@@ -3,7 +3,7 @@
 //!
 //! Only one thread writes it. `docs/formats.md` documents the layout.
 
-mod copies;
+mod redundant_copies;
 
 use std::{
     io::{self, IoSlice},
@@ -19,7 +19,7 @@ use tidelog_journal::{
 };
 use tidelog_types::{Offset, TopicIdPartition, Uuid};
 
-pub(crate) use self::copies::{CheckpointCopies, read_and_repair};
+pub(crate) use self::redundant_copies::{CheckpointCopies, read_and_repair};
 use crate::write::frame::SEQUENCE_END;
 
 const MAGIC: [u8; 8] = *b"TIDECKP1";
@@ -127,7 +127,7 @@ impl Checkpoint {
     /// # Errors
     /// [`DiskError::DiskFull`] leaves the previous checkpoint usable; a failed sync is fatal.
     pub(crate) fn write(&self, fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<(), DiskError> {
-        copies::write(&**fs, dir, &self.encode())
+        redundant_copies::write(&**fs, dir, &self.encode())
     }
 
     /// Reads the newest checkpoint in `dir`, or returns `None` if there is none.

@@ -9,7 +9,7 @@ use crate::{
     error::ReadError,
     log_state::LogState,
     segment::{DamageLocation, base_of},
-    shared::{LogInner, WalShared, partition_dir},
+    shared_state::{LogInner, WalShared, partition_dir},
 };
 
 /// The maximum number of damaged ranges that reads record for one partition. Further ranges have to

@@ -21,7 +21,7 @@ use crate::{
     checkpoint::{Checkpoint, PartitionEntry},
     files::file_cache::FileCache,
     segment::{Segments, SegmentsConfig},
-    shared::{partition_dir, wal_dir},
+    shared_state::{partition_dir, wal_dir},
 };
 
 /// The minimum number of offsets that a suspect log skips, which is more than a WAL can hold.

@@ -12,11 +12,11 @@ use tidelog_types::{BatchHeader, Entry, FileBytes, LeaderEpoch, Offset, TopicIdP
 
 use crate::{
     compaction::ReplicaProgress,
-    early,
+    early_segments,
     error::{ReadError, StorageError},
     log_state::LogState,
     read::reader::ColdJob,
-    shared::{LogInner, QueuedFrame, WalShared, WriteQueue, partition_dir},
+    shared_state::{LogInner, QueuedFrame, WalShared, WriteQueue, partition_dir},
     snapshot,
     write::{
         frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
@@ -292,8 +292,12 @@ impl Log {
         for (entry, staged) in entries {
             let batch_header = entry.batch_header();
             let leader_epoch = leader_epoch(&batch_header, state.log_end);
-            let early =
-                early::assign_location(&self.shared, &self.inner, &mut state, &batch_header);
+            let early = early_segments::assign_location(
+                &self.shared,
+                &self.inner,
+                &mut state,
+                &batch_header,
+            );
             let (kind, payload_bytes) = match early {
                 Some(_) => (FrameKind::Early, EARLY_RECORD_BYTES),
                 None => (FrameKind::Append, entry.len()),

@@ -9,9 +9,9 @@ use tidelog_types::{Entry, Offset};
 
 use crate::{
     checkpoint::{PartitionEntry, SnapshotName},
-    early::{ActiveEarlyFile, EarlyFile},
+    early_segments::{ActiveEarlyFile, EarlyFile},
     read::tail_cache::{Tail, TailEntry},
-    write::staging::LogStager,
+    write::direct_io_buffers::LogStager,
 };
 
 /// A truncation or reset that is queued but not yet durable.

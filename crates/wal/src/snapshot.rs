@@ -19,7 +19,7 @@ use tidelog_types::Offset;
 use crate::{
     checkpoint::{SnapshotName, read_file, write_synced},
     log::Snapshot,
-    shared::{LogInner, WalShared, partition_dir},
+    shared_state::{LogInner, WalShared, partition_dir},
 };
 
 const MAGIC: [u8; 8] = *b"TIDESNP1";

@@ -45,13 +45,13 @@ use crate::tests::planted_bugs::{checkpoint_partition, from_checkpoint_on, selec
 use crate::{
     checkpoint::Checkpoint,
     config::Durability,
-    early::EarlyFile,
+    early_segments::EarlyFile,
     files::file_cache::FileCache,
     log::Snapshot,
     log_state::SegmentTruncation,
     read::tail_cache::TailEntry,
     segment::{AdoptOutcome, SegmentError, Segments, SegmentsConfig, UnreadableEnd},
-    shared::{DiskUser, LogInner, WalShared, partition_dir},
+    shared_state::{DiskUser, LogInner, WalShared, partition_dir},
     threads::Step,
 };
 

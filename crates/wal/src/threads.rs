@@ -14,8 +14,8 @@ use tidelog_journal::{
 };
 
 use crate::{
-    doorbell::Doorbell,
-    shared::{Doorbells, WalShared},
+    shared_state::{Doorbells, WalShared},
+    thread_waker::Doorbell,
 };
 
 /// The sleep after [`Step::Backoff`]. It is also how long the write queue must be empty before an

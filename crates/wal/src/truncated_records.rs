@@ -24,7 +24,7 @@ use crate::{
     error::ReadError,
     log::{ColdRead, Log, ReadOutcome},
     segment::ReadRequest,
-    shared::WalShared,
+    shared_state::WalShared,
     wal::Wal,
 };
 

@@ -25,7 +25,7 @@ use crate::{
     metrics::WalMetrics,
     read::reader::ColdReader,
     recovery::{Recovery, recover},
-    shared::{LogInner, WalShared, wal_dir},
+    shared_state::{LogInner, WalShared, wal_dir},
     spill::Spill,
     threads::{spawn, spawn_in_background},
     write::{

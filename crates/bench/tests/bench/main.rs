@@ -2,9 +2,9 @@
 
 mod interrupt;
 mod load_runs;
+mod lossy_proxy;
 mod mock;
 mod progress_output;
-mod proxy;
 mod reports;
 mod verify;
 

@@ -14,8 +14,8 @@ use tidelog_bench::{
 };
 
 use crate::{
+    lossy_proxy::{self, Loss},
     mock::{Fault, Mock, MockConfig},
-    proxy::{self, Loss},
     stretch,
 };
 
@@ -56,9 +56,9 @@ fn run_until_found(fault: Fault, flags: &str, expected: &str) -> Verdict {
 /// Starts a broker whose clients all connect through a proxy.
 fn behind_proxy(fault: Fault, loss: Loss) -> (Arc<Mock>, SocketAddr) {
     let (mock, address) = broker(fault);
-    let proxy = proxy::start(address, loss);
+    let proxy = lossy_proxy::start(address, loss);
     mock.advertise(proxy);
-    mock.advertise_coordinator(proxy::start(mock.coordinator(), loss));
+    mock.advertise_coordinator(lossy_proxy::start(mock.coordinator(), loss));
     (mock, proxy)
 }
 

@@ -23,8 +23,8 @@ use tidelog_types::{BrokerId, Clock, TopicIdPartition, Uuid};
 use tidelog_wal::Wal;
 
 use super::{
-    fetch_sessions::FetchSessions, recompressor::Recompressor, record_walker::RecordWalker,
-    request_context::RequestContext, unsupported_features::UnsupportedFeatureLog,
+    fetch_sessions::FetchSessions, recompressor::Recompressor, request_context::RequestContext,
+    timestamp_scan_thread::RecordWalker, unsupported_features::UnsupportedFeatureLog,
 };
 use crate::{
     config::{NodeSettings, dynamic_config},

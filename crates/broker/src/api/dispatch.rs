@@ -20,9 +20,9 @@ use super::{
         describe_cluster, describe_configs, describe_groups, describe_log_dirs, describe_producers,
         describe_quorum, describe_topic_partitions, elect_leaders, fetch, find_coordinator,
         heartbeat, incremental_alter_configs, init_producer_id, join_group, leave_group,
-        list_config_resources, list_groups, list_offsets, metadata, newer_groups, offset_commit,
-        offset_delete, offset_fetch, offset_for_leader_epoch, produce, raft_voters, reassignments,
-        sync_group, transactions, unregister_broker, update_features,
+        list_config_resources, list_groups, list_offsets, metadata, offset_commit, offset_delete,
+        offset_fetch, offset_for_leader_epoch, produce, raft_voters, reassignments, sync_group,
+        transactions, unregister_broker, unsupported_group_apis, update_features,
     },
     request_context::{ClientConnection, Origin, RequestContext, close_reason},
 };
@@ -188,10 +188,10 @@ fn handler_for(api_key: ApiKey) -> Handler {
         ApiKey::UnregisterBroker => unregister_broker::handle,
         ApiKey::AddRaftVoter => raft_voters::add,
         ApiKey::RemoveRaftVoter => raft_voters::remove,
-        ApiKey::ConsumerGroupDescribe => newer_groups::describe_consumer_groups,
-        ApiKey::ShareGroupDescribe => newer_groups::describe_share_groups,
-        ApiKey::StreamsGroupDescribe => newer_groups::describe_streams_groups,
-        ApiKey::DescribeShareGroupOffsets => newer_groups::describe_share_offsets,
-        ApiKey::DeleteShareGroupOffsets => newer_groups::delete_share_offsets,
+        ApiKey::ConsumerGroupDescribe => unsupported_group_apis::describe_consumer_groups,
+        ApiKey::ShareGroupDescribe => unsupported_group_apis::describe_share_groups,
+        ApiKey::StreamsGroupDescribe => unsupported_group_apis::describe_streams_groups,
+        ApiKey::DescribeShareGroupOffsets => unsupported_group_apis::describe_share_offsets,
+        ApiKey::DeleteShareGroupOffsets => unsupported_group_apis::delete_share_offsets,
     }
 }

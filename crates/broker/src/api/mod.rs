@@ -15,7 +15,7 @@ pub(crate) mod peer_service;
 mod pending_reply;
 mod reachable_brokers;
 pub(crate) mod recompressor;
-pub(crate) mod record_walker;
 mod replica_selector;
 mod request_context;
+pub(crate) mod timestamp_scan_thread;
 pub(crate) mod unsupported_features;

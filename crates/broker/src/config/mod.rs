@@ -2,10 +2,10 @@
 //!
 //! Every key here is used. A setting that isn't implemented yet is not in the table.
 
+pub mod cluster_settings;
 pub mod config_doc;
 pub(crate) mod dynamic_config;
 pub mod listeners;
-pub mod nodes;
 pub mod seeds;
 pub(crate) mod timeouts;
 pub mod topic_config;

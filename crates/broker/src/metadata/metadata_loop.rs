@@ -16,7 +16,7 @@ mod producer_ids;
 mod publisher;
 mod publisher_thread;
 mod raft_tick;
-mod stepped;
+mod simulated_loop;
 
 use std::{collections::VecDeque, process, sync::Arc};
 
@@ -40,7 +40,7 @@ pub(crate) use self::{
     broker_membership::{Members, MembersConfig},
     publisher::{Publisher, PublisherParts},
     publisher_thread::PublishMode,
-    stepped::SteppedLoop,
+    simulated_loop::SteppedLoop,
 };
 use crate::{
     config::{NodeSettings, dynamic_config, topic_config::topic_defaults},

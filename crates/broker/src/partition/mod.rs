@@ -9,6 +9,7 @@ mod consumer_reads;
 pub(crate) mod damaged_partitions;
 mod error;
 pub(crate) mod error_codes;
+mod fetch_watch;
 pub(crate) mod fetcher_assignments;
 mod follower;
 mod leader;
@@ -23,7 +24,6 @@ pub(crate) mod replication_throttle;
 pub(crate) mod retention;
 #[cfg(test)]
 mod tests;
-mod watch;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
@@ -37,9 +37,9 @@ use tidelog_wal::{Log, ReadError, ReadOutcome, Reservation};
 
 pub use self::{
     error::{AppendError, ApplyError, DeleteRecordsError, LeaderError},
+    fetch_watch::Watch,
     follower::ApplyOutcome,
     leader::{FetchPriority, ReplicationStatus},
-    watch::Watch,
 };
 use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use tidelog_protocol::records::KeyedRecord;
 
-use crate::{args::unescape, position::local_time};
+use crate::{args::unescape, offset_argument::local_time};
 
 /// The list of `--format` placeholders, for `--help` and for parse errors.
 pub(crate) const PLACEHOLDERS: &str = "%s value, %k key, %h headers, %t topic, %p partition, %o \

@@ -15,8 +15,8 @@ use crate::{
     cluster::connect,
     failure::{Exit, Failure},
     group::{queries, require_empty},
+    offset_argument::{self, Position},
     offsets::{self, Isolation, OffsetRange, Offsets, Partition},
-    position::{self, Position},
 };
 use format::{Format, PLACEHOLDERS, RecordSource, Token};
 use partition_buffer::PartitionBuffer;
@@ -42,11 +42,12 @@ pub struct ConsumeArgs {
     #[arg(value_name = "TOPIC")]
     pub topic: String,
     /// Where to begin: start, end, an offset, -N for N records before the end, or a time
-    #[arg(long, value_name = "PLACE", default_value = "start", value_parser = position::parse,
+    #[arg(long, value_name = "PLACE", default_value = "start",
+        value_parser = offset_argument::parse,
           allow_hyphen_values = true)]
     pub from: Position,
     /// Stop before this place, given as for --from; end is where a partition ends right now
-    #[arg(long, value_name = "PLACE", default_value = "end", value_parser = position::parse,
+    #[arg(long, value_name = "PLACE", default_value = "end", value_parser = offset_argument::parse,
           allow_hyphen_values = true, conflicts_with = "follow")]
     pub until: Position,
     /// Wait for new records until Ctrl-C

@@ -18,8 +18,8 @@ use crate::{
     args::{BrokerArgs, Output},
     cluster::connect,
     failure::{Exit, Failure},
+    offset_argument::{self, Position},
     output::{self, Align, NONE, count},
-    position::{self, Position},
     prompt::confirm,
 };
 
@@ -88,7 +88,8 @@ pub struct ResetArgs {
     /// start, end, an offset, -N for N records before the end, or a time: -1h, yesterday,
     /// "yesterday 12:00", 2026-12-22T12:00, 2026-12-22T12:00+01:00. Times without a zone are
     /// local
-    #[arg(long, value_name = "PLACE", value_parser = position::parse, allow_hyphen_values = true)]
+    #[arg(long, value_name = "PLACE", value_parser = offset_argument::parse,
+        allow_hyphen_values = true)]
     pub to: Position,
     /// Don't ask for confirmation
     #[arg(long, short)]

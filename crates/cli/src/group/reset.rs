@@ -15,9 +15,9 @@ use crate::{
     cluster::connect,
     consume::select_partitions,
     failure::{Exit, Failure},
+    offset_argument::{Position, show_time},
     offsets::{self, Isolation, Offsets, Partition},
     output::{self, Align, NONE, count, format_table},
-    position::{Position, show_time},
     prompt::confirm,
 };
 

@@ -5,12 +5,12 @@
 
 pub(crate) mod admin;
 pub(crate) mod classic;
+pub(crate) mod in_memory_change;
 pub(crate) mod member;
 pub(crate) mod offset_expiration;
 pub(crate) mod offsets;
 pub(crate) mod plan_builder;
 pub(crate) mod subscription;
-pub(crate) mod volatile_change;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Group;
-use super::volatile_change::GroupChange;
+use super::in_memory_change::GroupChange;
 use crate::event::{Event, ShardChange, Volatile};
 use crate::memory_estimate::MemoryGrowth;
 use crate::record::{GroupMetadataValue, GroupRecord};

@@ -4,16 +4,16 @@
 //! `wal` and `raft` access files only through these traits. That lets a test crash at every call,
 //! and lets the simulator drive every thread by its `step()`.
 
+pub mod disk_reserve;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod fault_injection;
 pub mod heap_trim;
-#[cfg(any(test, feature = "held"))]
-pub mod held;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod mem;
 mod open_file_check;
 mod page_cache;
-pub mod reserve;
+#[cfg(any(test, feature = "held"))]
+pub mod power_loss_fs;
 pub mod std;
 mod sync_capabilities;
 pub mod thread_priority;

@@ -23,8 +23,8 @@ use tidelog_net::{
 };
 use tidelog_protocol::{
     RecordChunks, TopicRef,
+    encoded_response::Outgoing,
     fetch::{FetchPartitionResponse, FetchResponse, FetchTopicResponse},
-    outgoing::Outgoing,
 };
 use tidelog_types::{ErrorCode, FileBytes};
 use tokio::{

@@ -5,5 +5,5 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod connections;
-mod crowd;
 mod limits;
+mod many_connections;

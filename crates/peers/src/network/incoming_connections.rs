@@ -29,8 +29,8 @@ use crate::{
     },
     requests::{
         follower_connection::serve_follower,
-        questions::{SLOTS_MAX, slots_for},
         request::{Request, Response},
+        rpc_client::{SLOTS_MAX, slots_for},
     },
     shared_state::{PeersInner, lock},
     wire::{

@@ -29,7 +29,7 @@ use crate::{
         raft_outbox::{RaftOutbox, raft_outbox},
         snapshot_sender::{SnapshotSender, spawn_snapshot_sender},
     },
-    requests::questions::{RpcClient, rpc_client},
+    requests::rpc_client::{RpcClient, rpc_client},
     shared_state::{PeersInner, lock},
     wire::{ConnectionError, Frame, Lane, Purpose},
 };

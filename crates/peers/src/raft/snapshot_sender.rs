@@ -15,7 +15,7 @@ use tokio::{
 use tracing::{info, warn};
 
 use crate::{
-    requests::{questions::RpcClient, request::Response},
+    requests::{request::Response, rpc_client::RpcClient},
     shared_state::PeersInner,
     wire::{GROUP, RpcRequest, RpcResponse},
 };

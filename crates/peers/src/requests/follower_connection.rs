@@ -20,8 +20,8 @@ use crate::{
         incoming_connections::response_frame,
     },
     requests::{
-        questions::{SLOTS_MAX, slots_for},
         request::{PeerService, Request, Response},
+        rpc_client::{SLOTS_MAX, slots_for},
     },
     wire::{ConnectionError, Frame, FrameKind, RpcRequest, RpcResponse, WriteBuffer},
 };

@@ -8,7 +8,7 @@ use crate::{
     ApiKey,
     error::{Malformed, RequestError},
     header::text,
-    topic_arrays::{SLACK_BYTES, TopicRef, Topics, TopicsLayout},
+    request_topic_arrays::{SLACK_BYTES, TopicRef, Topics, TopicsLayout},
     wire::Reader,
 };
 

@@ -4,9 +4,9 @@ use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Offset, ProducerId};
 
 use crate::{
     ApiKey,
+    encoded_response::{Insert, Outgoing, RecordChunks, begin_frame},
     leader_hint::{CurrentLeader, NodeEndpoint, leader_bytes, put_endpoints, put_tagged_fields},
-    outgoing::{Insert, Outgoing, RecordChunks, begin_frame},
-    topic_arrays::TopicRef,
+    request_topic_arrays::TopicRef,
     wire::Writer,
 };
 

@@ -6,9 +6,9 @@ use tidelog_types::{ErrorCode, Offset};
 
 use crate::{
     ApiKey,
+    encoded_response::{Outgoing, begin_frame},
     leader_hint::{CurrentLeader, NodeEndpoint, leader_bytes, put_endpoints, put_tagged_fields},
-    outgoing::{Outgoing, begin_frame},
-    topic_arrays::TopicRef,
+    request_topic_arrays::TopicRef,
     wire::Writer,
 };
 

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tidelog_journal::env::reserve::ReserveFileSystem;
+use tidelog_journal::env::disk_reserve::ReserveFileSystem;
 use tracing::{debug, info};
 
 /// The interval between attempts to refill the disk reserve.

@@ -128,7 +128,7 @@ pub fn file_system() -> anyhow::Result<Arc<dyn FileSystem>> {
 /// If `TIDELOG_TEST_FILE_SYSTEM` has an unknown value.
 #[cfg(feature = "held")]
 pub fn file_system() -> anyhow::Result<Arc<dyn FileSystem>> {
-    use tidelog_journal::env::held::HeldFileSystem;
+    use tidelog_journal::env::power_loss_fs::HeldFileSystem;
 
     match std::env::var("TIDELOG_TEST_FILE_SYSTEM").as_deref() {
         Ok("held") => {

@@ -13,7 +13,7 @@ use tidelog_broker::{
     ReconfigureCallback, config::BrokerSettings, metadata_events,
 };
 use tidelog_journal::{
-    env::{FileSystem, reserve::ReserveFileSystem},
+    env::{FileSystem, disk_reserve::ReserveFileSystem},
     error::DiskError,
 };
 use tidelog_metadata::record::Endpoint;

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use prometheus::{IntGauge, Opts, Registry, process_collector::ProcessCollector};
 use rustix::fs::statvfs;
 use tidelog_broker::{Broker, BrokerService, NodeSettings, ReconfigureCallback, random_uuid};
-use tidelog_journal::env::{FileSystem, reserve::ReserveFileSystem, std::StdFileSystem};
+use tidelog_journal::env::{FileSystem, disk_reserve::ReserveFileSystem, std::StdFileSystem};
 use tidelog_net::limits::raise_open_files;
 use tidelog_wal::WalConfig;
 use tokio::{

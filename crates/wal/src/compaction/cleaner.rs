@@ -21,7 +21,7 @@ use super::{
 use crate::{
     files::file_cache::FileCache,
     segment::roll_tracker,
-    shared::{LogInner, WalShared, partition_dir},
+    shared_state::{LogInner, WalShared, partition_dir},
     threads::Step,
 };
 

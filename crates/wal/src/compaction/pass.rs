@@ -25,7 +25,7 @@ use crate::{
     files::file_cache::FileCache,
     metrics::WalMetrics,
     segment::{CompactedSegment, CompactedWriter, SegmentReader},
-    shared::{LogInner, SwapJob, SwapOutcome, WalShared, partition_dir},
+    shared_state::{LogInner, SwapJob, SwapOutcome, WalShared, partition_dir},
 };
 
 /// The number of bytes read in one step.

@@ -21,7 +21,7 @@ use crate::{
     checkpoint::{PartitionEntry, write_synced},
     index::{IndexInterval, file_header},
     segment::{CompactedWriter, SegmentReader, Segments, paths_of, remove_if_exists},
-    shared::partition_dir,
+    shared_state::partition_dir,
 };
 
 /// The maximum number of offsets that one batch can span.

@@ -24,7 +24,7 @@ use tidelog_journal::{
 use crate::{
     files::file_cache::FileCache,
     segment::{SegmentError, remove_dir, remove_if_exists, write_error},
-    shared::{LogInner, WalShared, partition_dir},
+    shared_state::{LogInner, WalShared, partition_dir},
     threads::Step,
 };
 

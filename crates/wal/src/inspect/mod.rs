@@ -21,11 +21,11 @@ use tidelog_types::{Offset, TopicIdPartition};
 use self::segments::verify_partition;
 use crate::{
     checkpoint::{Checkpoint, CheckpointCopies, PartitionEntry},
-    early::{self, EarlyReader},
+    early_segments::{self, EarlyReader},
     files::{file_cache::FileCache, file_deletion::is_scheduled_for_delete},
     recovery::{OWNER, batch_of, replay_needs},
     segment::{DamageLocation, Holes, Segment, base_of},
-    shared::partition_dir_in,
+    shared_state::partition_dir_in,
     spill::was_renamed_as_stray,
     write::frame::{FrameHeader, FrameKind},
 };
@@ -148,7 +148,7 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
     let dir = data_dir.join("wal");
     let checkpoint = Checkpoint::read(fs, &dir)?.unwrap_or_default();
     let mut partitions = Vec::new();
-    let early_dir = early::dir_in(data_dir);
+    let early_dir = early_segments::dir_in(data_dir);
     let early_bytes = bytes_in(&**fs, &early_dir, |path| !is_scheduled_for_delete(path))?;
     let mut unneeded_bytes = bytes_in(&**fs, &early_dir, is_scheduled_for_delete)?;
     for (id, entry) in &checkpoint.partitions {

@@ -20,7 +20,7 @@ use crate::{
         FileRegion, MaxTimestampCandidates, ReadRequest, SegmentRead, SegmentReader,
         TimestampCandidates, contains_records,
     },
-    shared::{LogInner, WalShared},
+    shared_state::{LogInner, WalShared},
     threads::Step,
 };
 

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use tidelog_types::{Entry, Offset};
 
-use crate::early::EarlyLocation;
+use crate::early_segments::EarlyLocation;
 
 /// A batch in the tail cache.
 #[derive(Debug, Clone)]

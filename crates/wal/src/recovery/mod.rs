@@ -40,13 +40,13 @@ use crate::{
     checkpoint::{self, Checkpoint, PartitionEntry, write_synced},
     config::{Durability, LogSettings, WalConfig},
     damage_report,
-    early::{self, EarlyReader},
+    early_segments::{self, EarlyReader},
     files::file_cache::FileCache,
     log::{RecoveredPartition, Snapshot},
     log_state::LogState,
     metrics::WalMetrics,
     segment::{Segments, SegmentsConfig, remove_dirs},
-    shared::{LogInner, RecoveredCounters, WalShared, partition_dir, wal_dir},
+    shared_state::{LogInner, RecoveredCounters, WalShared, partition_dir, wal_dir},
     snapshot,
     spill::was_renamed_as_stray,
     topic_names::TopicNames,
@@ -144,7 +144,7 @@ pub(crate) fn recover(
     apply_truncations(&*fs, &mut replay, &mut segments)?;
     remove_unnamed_snapshots(&config, &*fs, &dirs, &replay)?;
     let is_needed = |number| replay.needs_early_file(number);
-    let next_name = early::clean_up(&*fs, &config, files.removals(), is_needed)?;
+    let next_name = early_segments::clean_up(&*fs, &config, files.removals(), is_needed)?;
     let next_early_file = next_early_file.max(next_name);
 
     tracing::debug!(
@@ -498,7 +498,7 @@ fn sync_segments(
     // Create these directories here, so that adding a partition later does not have to sync their
     // entries.
     let topics_dir = config.dir.join("topics");
-    for dir in [&topics_dir, &early::dir_in(&config.dir)] {
+    for dir in [&topics_dir, &early_segments::dir_in(&config.dir)] {
         fs.create_dir_all(dir).map_err(|error| DiskError::of("cannot create", dir, error))?;
     }
     let at_once = checkpoint.partitions.len() > SYNC_EACH_MAX && fs.can_sync_all(&topics_dir);

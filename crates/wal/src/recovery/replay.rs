@@ -9,7 +9,7 @@ use tidelog_types::{Entry, Offset, TopicIdPartition};
 use super::WalItem;
 use crate::{
     checkpoint::{Checkpoint, PartitionEntry},
-    early::RecoveredEarlyBatch,
+    early_segments::RecoveredEarlyBatch,
     log_state::LogState,
     write::frame::{FrameHeader, FrameKind},
 };

@@ -17,12 +17,12 @@ use super::{
     batch_scan::{LogFile, ScanEnd, scan_batches},
     fs_ops::{SegmentError, remove_if_exists, write_error},
     log_segment::{Segment, SegmentExtent, base_of, index_base_of, marker_base_of},
-    swap::recover_swaps,
-    trim::damaged_tail_start,
+    swap_compacted::recover_swaps,
+    trim_unused_tail::damaged_tail_start,
     unreadable_blocks::{is_missing_or_unreadable, set_len},
 };
 use crate::{
-    early::EarlyFile,
+    early_segments::EarlyFile,
     files::{
         file_cache::{FileCache, WriteHandle},
         file_deletion::is_scheduled_for_delete,

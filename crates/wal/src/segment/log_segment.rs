@@ -24,7 +24,7 @@ use super::{
     unreadable_blocks::{BLOCK_BYTES, UnreadableBlocks, is_missing_or_unreadable},
 };
 use crate::{
-    early::EarlyFile,
+    early_segments::EarlyFile,
     files::file_cache::{FileCache, FileId},
     index::{
         ENTRY_BYTES, IndexInterval, entries_in, entry_position, file_header, has_max_timestamps,

@@ -7,7 +7,7 @@
 //! [`Segments::truncate`], [`Segments::reset`] and the removals, which are durable when they
 //! return.
 
-mod adopt_early;
+mod adopt_early_segment;
 mod batch_scan;
 mod cold_reader;
 mod damage_location;
@@ -20,9 +20,9 @@ mod rebuild_index;
 mod roll;
 mod sendfile;
 mod summaries;
-mod swap;
+mod swap_compacted;
 mod timestamp_search;
-mod trim;
+mod trim_unused_tail;
 mod unreadable_blocks;
 mod write;
 
@@ -40,7 +40,7 @@ use std::{
 use tidelog_types::{Entry, Offset};
 
 pub(crate) use self::{
-    adopt_early::AdoptOutcome,
+    adopt_early_segment::AdoptOutcome,
     batch_scan::{Holes, batches_of, contains_records, has_valid_crc, header_at},
     damaged_reads::DamagedInterval,
     fs_ops::{remove_dirs, remove_if_exists, sync_error, write_error},
@@ -57,14 +57,14 @@ pub(crate) use self::{
     read_region::FileRegion,
     roll::{RollTracker, SegmentLimits},
     summaries::roll_tracker,
-    swap::{CompactedSegment, CompactedWriter, swap_range_of},
+    swap_compacted::{CompactedSegment, CompactedWriter, swap_range_of},
     timestamp_search::{MaxTimestampCandidates, TimestampCandidates},
 };
 use self::{
     fs_ops::sync_dir,
     log_segment::SegmentExtent,
     roll::{ActiveSegment, SegmentRun},
-    swap::Swap,
+    swap_compacted::Swap,
     unreadable_blocks::{UnreadableBlocks, is_missing_or_unreadable},
 };
 use tidelog_journal::{env::OpenMode, error::Fatal};

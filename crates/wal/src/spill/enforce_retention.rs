@@ -24,7 +24,7 @@ use super::{Spill, SpillPass, observe_high_watermark};
 use crate::{
     retention::{RetentionLimits, SegmentAge, removable_below},
     segment::{RollTracker, SegmentError, Segments, roll_tracker},
-    shared::{LogInner, partition_dir},
+    shared_state::{LogInner, partition_dir},
 };
 
 /// The maximum number of logs whose segments one pass deletes. Each costs a sync, and nothing is

@@ -5,7 +5,9 @@ use std::sync::{Arc, atomic::Ordering};
 use tidelog_types::Offset;
 
 use super::{Spill, SpillPass};
-use crate::{read::tail_cache::TailEntry, shared::LogInner, write::reservations::MemoryPressure};
+use crate::{
+    read::tail_cache::TailEntry, shared_state::LogInner, write::reservations::MemoryPressure,
+};
 
 /// A run of one log's batches that are already in segments but still cached.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use std::{
 
 use super::Spill;
 use crate::{
-    config::Durability, read::tail_cache::TailEntry, shared::LogInner, threads::Step,
+    config::Durability, read::tail_cache::TailEntry, shared_state::LogInner, threads::Step,
     write::reservations::MemoryPressure,
 };
 

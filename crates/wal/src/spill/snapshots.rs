@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tidelog_journal::error::DiskError;
 
 use super::{Spill, SpillPass};
-use crate::{shared::LogInner, snapshot};
+use crate::{shared_state::LogInner, snapshot};
 
 /// The total bytes that all partitions may write past their snapshots, in multiples of the snapshot
 /// interval. Startup rereads at most that much, or the minimum interval per partition if that is

@@ -16,7 +16,7 @@ use tidelog_types::TopicIdPartition;
 use super::{Spill, SpillPass};
 use crate::{
     checkpoint::PartitionEntry,
-    shared::{LogInner, partition_dir, partition_dir_in},
+    shared_state::{LogInner, partition_dir, partition_dir_in},
 };
 
 /// The maximum number of stray logs renamed in one pass. Each costs a sync, and nothing is spilled

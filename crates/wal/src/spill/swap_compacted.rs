@@ -7,7 +7,7 @@ use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::Offset;
 
 use super::Spill;
-use crate::shared::{LogInner, SwapJob, SwapOutcome};
+use crate::shared_state::{LogInner, SwapJob, SwapOutcome};
 
 impl Spill {
     /// Swaps in the compacted segment that the cleaner has queued, and returns whether there was

@@ -16,7 +16,7 @@ use tidelog_types::Offset;
 
 use super::support::*;
 use crate::{
-    Log, LogSettings, WalConfig, inspect::inspect, segment::base_of, shared::DiskUser,
+    Log, LogSettings, WalConfig, inspect::inspect, segment::base_of, shared_state::DiskUser,
     threads::Step,
 };
 

@@ -1,11 +1,12 @@
 //! Tests of the whole storage engine, on file systems that lose data, tear writes and fail.
 
-mod basic;
+mod append_and_read;
 mod checkpoint;
 mod compaction;
 mod crash_rules;
 mod data_loss;
 mod descriptor_exhaustion;
+mod direct_io_buffers;
 mod disk_full;
 mod early_files;
 mod followers;
@@ -21,11 +22,10 @@ mod restarts;
 mod retention;
 mod segment_recycling;
 mod spill;
-mod staging;
 mod stray_logs;
 pub(crate) mod support;
 mod threads;
-mod trim;
+mod trim_unused_tail;
 mod truncated_records;
 mod unreadable_files;
 mod unsynced_truncation;

@@ -26,7 +26,7 @@ use crate::{
     checkpoint::Checkpoint,
     log_state::LogState,
     recovery::resume,
-    shared::{LogInner, wal_dir},
+    shared_state::{LogInner, wal_dir},
     spill::plan::{
         self, CheckpointContext, LogDisposition, PartitionOutcome, PassStart, SpillEffect,
         SpillSelection, SpilledBatches,

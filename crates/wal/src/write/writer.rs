@@ -21,8 +21,8 @@ use tidelog_types::{BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset, TopicIdPartiti
 
 use crate::{
     config::Durability,
-    early::EarlyWrites,
-    shared::{DiskUser, LogInner, QueuedFrame, WalShared},
+    early_segments::EarlyWrites,
+    shared_state::{DiskUser, LogInner, QueuedFrame, WalShared},
     threads::Step,
     write::{
         frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tidelog_journal::error::{DiskError, Fatal};
 
 use crate::{
-    shared::{DiskUser, WalShared},
+    shared_state::{DiskUser, WalShared},
     threads::Step,
 };
 

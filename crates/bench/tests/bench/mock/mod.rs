@@ -30,8 +30,8 @@ use tidelog_net::{
 };
 use tidelog_protocol::{
     ApiKey, RequestHeader,
+    encoded_response::Outgoing,
     header::decode_request_header,
-    outgoing::Outgoing,
     request::{self, CodecRequest},
     response,
 };

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use tidelog_net::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{
     RecordChunks, RequestHeader, TopicRef,
+    encoded_response::Outgoing,
     fetch::{FetchPartitionResponse, FetchRequest, FetchResponse, FetchTopicResponse},
-    outgoing::Outgoing,
     produce::{ProducePartitionResponse, ProduceRequest, ProduceResponse, ProduceTopicResponse},
 };
 use tidelog_types::{BatchHeader, ErrorCode, Offset};

@@ -7,8 +7,8 @@
 //! Records reserve memory from the reply budget before they are read. A request that is not next on
 //! its connection holds no reservation and never reads from disk.
 
-mod round;
-mod subject;
+mod read_pass;
+mod requested_partitions;
 
 use std::{
     mem,
@@ -26,8 +26,8 @@ use tidelog_protocol::{
 use tidelog_types::ErrorCode;
 
 use self::{
-    round::ReadRound,
-    subject::{FetchScope, WaitRegistration},
+    read_pass::ReadRound,
+    requested_partitions::{FetchScope, WaitRegistration},
 };
 use crate::{
     api::{

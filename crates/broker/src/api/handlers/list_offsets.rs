@@ -4,7 +4,7 @@
 //! Searches start only when the response is next on its connection, and run one partition at a
 //! time. So a connection keeps the reader and record walker threads busy with one search at most.
 
-mod search;
+mod timestamp_search;
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +25,7 @@ use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{Outgoing, RequestError, records::RecordInfo, request};
 use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset};
 
-use self::search::{NewLeaderBound, Search, SearchTarget};
+use self::timestamp_search::{NewLeaderBound, Search, SearchTarget};
 use crate::{
     api::{
         broker::Broker,

@@ -3,7 +3,7 @@
 use tidelog_types::ErrorCode;
 
 use super::check_group_id;
-use crate::group::volatile_change::GroupChange;
+use crate::group::in_memory_change::GroupChange;
 use crate::group::{Group, GroupState};
 use crate::request::{Heartbeat, Now};
 

@@ -10,7 +10,7 @@ mod timeouts;
 use tidelog_types::ErrorCode;
 
 use super::Group;
-use super::volatile_change::GroupChange;
+use super::in_memory_change::GroupChange;
 use crate::record::STRING_BYTES_MAX;
 use crate::request::Now;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::group::in_memory_change::GroupChange;
 use crate::group::plan_builder::PlanBuilder;
-use crate::group::volatile_change::GroupChange;
 use crate::group::{GroupState, InitialDelay, Timer};
 use crate::shard::RebalanceCause;
 

@@ -7,7 +7,7 @@ mod crash;
 mod large_reads;
 mod reads;
 mod sendfile;
-mod swap;
+mod swap_compacted;
 mod timestamp_search;
 mod unreadable_blocks;
 

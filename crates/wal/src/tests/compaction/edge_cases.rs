@@ -4,7 +4,8 @@ use tidelog_types::replication::DamagedReplica;
 
 use super::*;
 use crate::{
-    checkpoint::Checkpoint, data_loss::StoppedLog, files::file_cache::FileCache, shared::wal_dir,
+    checkpoint::Checkpoint, data_loss::StoppedLog, files::file_cache::FileCache,
+    shared_state::wal_dir,
 };
 
 /// A batch has more records than the offset map can hold, so the keys that its tombstones delete

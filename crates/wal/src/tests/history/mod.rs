@@ -43,7 +43,7 @@ use crate::{
     files::file_cache::FileCache,
     recovery::OWNER,
     segment::{Segments, SegmentsConfig},
-    shared::{LogInner, partition_dir},
+    shared_state::{LogInner, partition_dir},
     snapshot,
     write::frame::FrameHeader,
 };

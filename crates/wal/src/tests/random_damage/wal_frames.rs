@@ -17,7 +17,7 @@ use super::inject::{DamageSite, is_wal};
 use crate::{
     checkpoint::Checkpoint,
     recovery::OWNER,
-    shared::wal_dir,
+    shared_state::wal_dir,
     tests::support::small_config,
     write::frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
 };

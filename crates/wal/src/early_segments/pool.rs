@@ -25,7 +25,7 @@ use crate::{
     config::WalConfig,
     files::file_deletion::{DeletionQueue, is_scheduled_for_delete},
     segment::remove_if_exists,
-    shared::wal_dir,
+    shared_state::wal_dir,
 };
 
 /// The number of files kept ready while partitions are requesting them.

@@ -8,7 +8,7 @@ use super::{EarlyFile, EarlyFilePool, EarlyLocation};
 use crate::{
     log_state::LogState,
     segment::SegmentLimits,
-    shared::{LogInner, WalShared, partition_dir},
+    shared_state::{LogInner, WalShared, partition_dir},
 };
 
 /// A growing early file may be ended once it reaches `segment.bytes` divided by this.

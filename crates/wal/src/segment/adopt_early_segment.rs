@@ -13,7 +13,7 @@ use super::{
     fs_ops::{SegmentError, remove_if_exists, write_error},
     log_segment::Segment,
 };
-use crate::early::{EarlyFile, EarlyLocation};
+use crate::early_segments::{EarlyFile, EarlyLocation};
 
 /// The outcome of adding an early file's batches to the segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use super::{
     known_damage::read,
     support::*,
 };
-use crate::{LogSettings, shared::DiskUser};
+use crate::{LogSettings, shared_state::DiskUser};
 
 /// The size of the recycled file, which takes several steps to trim.
 const BYTES: u64 = 20 << 20;

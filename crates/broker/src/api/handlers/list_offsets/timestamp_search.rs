@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::TimestampAndOffset;
 use crate::{
-    api::record_walker::{RecordWalker, WalkerPermit},
+    api::timestamp_scan_thread::{RecordWalker, WalkerPermit},
     common::decompression_limits::DECOMPRESSED_BYTES_MAX,
     partition::{Partition, error_codes},
 };

@@ -19,7 +19,7 @@ use tidelog_replica::{
 };
 use tidelog_types::ErrorCode;
 
-use super::{FetchTarget, round::ReadRound};
+use super::{FetchTarget, read_pass::ReadRound};
 use crate::{
     api::{
         broker::Broker,

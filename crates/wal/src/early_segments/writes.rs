@@ -4,13 +4,13 @@ use std::{ptr, sync::Arc};
 
 use tidelog_journal::{
     buffer_pool::{DiskBuffer, HUGE_PAGE_BYTES},
+    direct_io_memory::Staged,
     error::{DiskError, Fatal},
-    staging::Staged,
 };
 use tidelog_types::Entry;
 
 use super::{EarlyFile, EarlyLocation, PartialBlock};
-use crate::shared::QueuedFrame;
+use crate::shared_state::QueuedFrame;
 
 /// The early-file writes of one group commit.
 #[derive(Debug, Default)]

@@ -17,8 +17,8 @@ use std::sync::{
 use bytes::{Buf as _, Bytes};
 use smallvec::SmallVec;
 use tidelog_journal::{
+    direct_io_memory::{Staged, Stager, StagingArea},
     env::heap_trim,
-    staging::{Staged, Stager, StagingArea},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry};
 

@@ -11,25 +11,27 @@ use std::{
     time::Instant,
 };
 
-use tidelog_journal::{chain::FilePool, env::FileSystem, error::DiskError, lock, staging::Staged};
+use tidelog_journal::{
+    chain::FilePool, direct_io_memory::Staged, env::FileSystem, error::DiskError, lock,
+};
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 
 use crate::{
     compaction::CompactionTime,
     config::{Durability, LogSettings, WalConfig},
-    doorbell::Doorbell,
-    early::{EarlyFilePool, EarlyLocation},
+    early_segments::{EarlyFilePool, EarlyLocation},
     error::StorageError,
     log::LogObserver,
     log_state::LogState,
     metrics::WalMetrics,
     read::reader::ColdJob,
     segment::{CompactedSegment, SegmentReader},
+    thread_waker::Doorbell,
     write::{
+        direct_io_buffers::TailStaging,
         frame::{FrameHeader, FrameKind},
         reservations::MemoryBudget,
-        staging::TailStaging,
-        write_times::WriteTimes,
+        slow_disk_detector::WriteTimes,
     },
 };
 
