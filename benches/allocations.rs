@@ -28,13 +28,13 @@ use crate::{
 #[path = "../crates/broker/tests/broker/harness.rs"]
 #[allow(dead_code, reason = "written for the broker's own tests")]
 mod harness;
-#[path = "../crates/broker/tests/broker/held_syncs.rs"]
-#[allow(dead_code, reason = "written for the broker's own tests")]
-mod held_syncs;
 #[path = "../crates/broker/tests/broker/record_helpers.rs"]
 #[allow(dead_code, reason = "written for the broker's own tests")]
 mod record_helpers;
 mod stepped_log;
+#[path = "../crates/broker/tests/broker/sync_blocking_fs.rs"]
+#[allow(dead_code, reason = "written for the broker's own tests")]
+mod sync_blocking_fs;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;

@@ -9,8 +9,8 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use prometheus::Registry;
 use tempfile::TempDir;
-use tidelog_broker::partition::compaction::Rewriter;
-use tidelog_journal::env::std::StdFileSystem;
+use tidelog_broker::partition::compaction_scheduler::Rewriter;
+use tidelog_journal::env::os_file_system::StdFileSystem;
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::{Compression, LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tidelog_wal::{

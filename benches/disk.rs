@@ -21,7 +21,7 @@ use serde::Serialize;
 use tidelog_journal::{
     buffer_pool::{DiskBuffer, HUGE_PAGE_BYTES},
     chain::block_align,
-    env::{Caching, File, FileSystem, OpenMode, std::StdFileSystem, write_all_at},
+    env::{Caching, File, FileSystem, OpenMode, os_file_system::StdFileSystem, write_all_at},
     error::DiskError,
 };
 

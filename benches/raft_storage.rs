@@ -12,7 +12,7 @@ use criterion::{Criterion, criterion_group, criterion_main};
 use crossbeam::channel::{Receiver, bounded};
 use prometheus::Registry;
 use tempfile::TempDir;
-use tidelog_journal::env::{Caching, FileSystem as _, OpenMode, std::StdFileSystem};
+use tidelog_journal::env::{Caching, FileSystem as _, OpenMode, os_file_system::StdFileSystem};
 use tidelog_raft::{
     NoTransport, RaftConfig, RaftEvent, RaftMetrics, Role, StepOutcome, SteppedNode, eraftpb::Entry,
 };

@@ -5,8 +5,8 @@ use std::hint::black_box;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use tidelog_protocol::{
     batch_builder::BatchBuilder,
-    record_batch::{BatchRules, TimestampType, validate},
-    records::first_at_or_after,
+    batch_validation::{BatchRules, TimestampType, validate},
+    record_iterator::first_at_or_after,
 };
 use tidelog_types::Offset;
 

@@ -304,7 +304,7 @@ impl LoadArgs {
         ensure!(!self.duration.is_zero(), "--duration 0: there is nothing to measure");
         #[cfg(feature = "rdkafka")]
         if !self.client.is_own() {
-            crate::load::rdkafka::check(self, concurrency)?;
+            crate::load::rdkafka_producer::check(self, concurrency)?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use tidelog_client::{Client, ClientConfig, resolve};
 use crate::{
     measure::process_usage,
     report::{Durability, Storage},
-    requests::{
+    request_builders::{
         self, BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, METADATA_VERSION, TOPIC_RESOURCE,
         config_resource,
     },
@@ -28,10 +28,10 @@ pub(crate) async fn probe(client: &Client, topic: &str, pid: Option<u32>) -> Res
     if !client.serves::<DescribeConfigsRequest>().await? {
         return Ok(Storage::default());
     }
-    let metadata = client.call(&requests::metadata(topic), METADATA_VERSION).await?;
+    let metadata = client.call(&request_builders::metadata(topic), METADATA_VERSION).await?;
     let partition = metadata.topics.first().and_then(|topic| topic.partitions.first());
     let leader = partition.map(|partition| partition.leader_id);
-    let server = leader.and_then(|leader| requests::server_of(&metadata, leader));
+    let server = leader.and_then(|leader| request_builders::server_of(&metadata, leader));
     let address = resolve(&server.context("the topic's first partition has no leader")?)?;
     let request = DescribeConfigsRequest::default().with_resources(vec![
         config_resource(TOPIC_RESOURCE, topic, Some(&["flush.messages"])),

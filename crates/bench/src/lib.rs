@@ -20,7 +20,7 @@ mod report_output;
 mod run;
 pub mod verify;
 
-use tidelog_client::{requests, shutdown_signal};
+use tidelog_client::{request_builders, shutdown_signal};
 
 pub use args::{BenchArgs, BrokerArgs, Command, LoadArgs, OutputArgs};
 pub use concurrency_sweep::{SweepArgs, measure as measure_sweep};

@@ -88,7 +88,7 @@ pub(crate) fn measure_steps(
     raise_open_files();
     steps.iter().try_for_each(|concurrency| load.check(*concurrency))?;
     report_output::check(&output.files())?;
-    let features = runtime()?.block_on(load::topic::features(&load.bootstrap_servers))?;
+    let features = runtime()?.block_on(load::topic_admin::features(&load.bootstrap_servers))?;
     let started_ms = now_ms();
     let (mut runs, mut storage) = (Vec::new(), None);
     for &concurrency in steps {

@@ -45,5 +45,5 @@ pub use config::NodeSettings;
 pub use lifecycle::{ClusterParts, startup_signal::MetadataLoopError};
 pub use metadata::metadata_loop::ReconfigureCallback;
 pub use metrics::BrokerMetrics;
-pub use partition::damaged_partitions::{DamagedPartitions, PartitionNames};
+pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames};
 pub use startup::{BrokerParts, StartError, metadata_events, simulated_broker::SteppedBroker};

@@ -13,7 +13,7 @@ use prometheus::{
     Registry,
 };
 use tidelog_journal::{lock, metrics_table};
-use tidelog_net::service::Phase;
+use tidelog_net::request_handler_trait::Phase;
 use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;
 

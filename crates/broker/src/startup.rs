@@ -17,7 +17,7 @@ use tidelog_metadata::{
     control::features::supported_features,
 };
 use tidelog_raft::{RaftEvent, RaftHandle};
-use tidelog_types::{BrokerId, Clock, TopicIdPartition, property::Property};
+use tidelog_types::{BrokerId, Clock, TopicIdPartition, setting_definition::Property};
 use tidelog_wal::{RecoveredPartition, Wal};
 
 use crate::{
@@ -27,10 +27,10 @@ use crate::{
         peer_service::ClusterService,
         recompressor::Recompressor,
         timestamp_scan_thread::RecordWalker,
-        unsupported_features::UnsupportedFeatureLog,
+        unsupported_feature_logging::UnsupportedFeatureLog,
     },
     common::clock::ClusterClock,
-    config::{BrokerSettings, NodeSettings, listeners::Listeners, topic_config::topic_defaults},
+    config::{BrokerSettings, NodeSettings, listeners::Listeners, topic_defaults::topic_defaults},
     coordinator::group::GroupCoordinator,
     lifecycle::{
         self, BrokerRequest, Cluster, ClusterParts, LifecycleManager,
@@ -46,9 +46,9 @@ use crate::{
     },
     metrics::BrokerMetrics,
     partition::{
-        compaction::{self, CompactionTimer},
+        compaction_scheduler::{self, CompactionTimer},
         replica_manager::ReplicaManager,
-        retention::{Retention, RetentionTimer},
+        retention_scheduler::{Retention, RetentionTimer},
     },
     replication::ReplicationContext,
 };
@@ -184,7 +184,7 @@ impl Background {
             metrics,
             cluster,
         )?;
-        let compaction = compaction::start(wal, Arc::clone(&clock), settings)?;
+        let compaction = compaction_scheduler::start(wal, Arc::clone(&clock), settings)?;
         let (wal, metrics) = (wal.clone(), Arc::clone(metrics));
         let retention = Retention { wal, replicas, clock, metrics };
         let retention = retention.start(settings.log_retention_check_interval_ms)?;

@@ -9,24 +9,24 @@
 //!
 //! Never in this crate: code that a broker needs, a data directory, a thread per connection.
 
-mod args;
-mod cluster;
+mod cluster_connection;
+mod command_error;
+mod common_args;
 mod consume;
-mod failure;
+mod finalize_upgrade;
 mod group;
 mod lazy_args;
 mod name_suggestions;
 mod offset_argument;
-mod offsets;
+mod offset_lookup;
 mod output;
 mod produce;
 mod prompt;
-mod quorum;
+mod raft_status;
 #[cfg(test)]
 mod scripted_broker;
 mod status;
 mod topic;
-mod upgrade;
 
 use std::{
     io::{self, Write as _},
@@ -35,9 +35,9 @@ use std::{
 
 use tokio::{runtime::Builder, select, signal::ctrl_c};
 
-pub use args::{BrokerArgs, ClientCommand, Output};
+use command_error::{Exit, Failure};
+pub use common_args::{BrokerArgs, ClientCommand, Output};
 pub use consume::write_batch_json;
-use failure::{Exit, Failure};
 pub use lazy_args::LazyArgs;
 pub use offset_argument::local_time;
 
@@ -48,7 +48,7 @@ pub fn run(command: ClientCommand) -> ExitCode {
 
 /// Prints the metadata quorum of a running cluster, or an error, and returns the exit code.
 pub fn show_quorum(brokers: &BrokerArgs, output: Output) -> ExitCode {
-    run_to_exit_code(interruptible(quorum::run(brokers, output)))
+    run_to_exit_code(interruptible(raft_status::run(brokers, output)))
 }
 
 fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
@@ -85,7 +85,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Consume(args) => consume::run(&args.0).await,
         ClientCommand::Topic(command) => interruptible(topic::run(&command.0)).await,
         ClientCommand::Group(command) => interruptible(group::run(&command.0)).await,
-        ClientCommand::Cluster(command) => interruptible(upgrade::run(&command.0)).await,
+        ClientCommand::Cluster(command) => interruptible(finalize_upgrade::run(&command.0)).await,
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,
     }
 }

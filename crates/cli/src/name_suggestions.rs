@@ -2,7 +2,7 @@
 
 use strsim::normalized_damerau_levenshtein;
 
-use crate::failure::{Exit, Failure};
+use crate::command_error::{Exit, Failure};
 
 /// The maximum number of names suggested.
 const NAMES_MAX: usize = 3;

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets::NOTHING};
 use serde_json::Value;
 
-use crate::failure::Failure;
+use crate::command_error::Failure;
 
 /// A column's header and alignment.
 pub(crate) type Column = (&'static str, Align);

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use dialoguer::{Confirm, Error, console::Term};
 
 use crate::{
-    failure::{Exit, Failure},
+    command_error::{Exit, Failure},
     output::note,
 };
 

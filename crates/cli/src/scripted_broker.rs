@@ -13,7 +13,7 @@ use kafka_protocol::{
     },
     protocol::Encodable,
 };
-use tidelog_client::requests::topic_name;
+use tidelog_client::request_builders::topic_name;
 use tidelog_types::ErrorCode;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -9,25 +9,25 @@
 //! This crate contains no group membership, no record batching and no code that a broker needs.
 
 mod cluster;
-mod connect;
 mod connection;
 mod framed_socket;
-mod lookup;
+mod leader_and_offset_lookup;
 mod partitioner;
-pub mod requests;
+pub mod request_builders;
+mod resolve_and_connect;
 mod retry;
 mod retrying_client;
 pub mod shutdown_signal;
 
 pub use cluster::{Cluster, ClusterError};
-pub use connect::{ConnectError, connect_any};
 pub use connection::{
     Client, ClientConfig, ClientError, ServedVersions, decode_response, encode_request,
 };
 pub use framed_socket::Wire;
-pub use lookup::{
+pub use leader_and_offset_lookup::{
     AttemptError, Leader, check_code, find_leader, find_leaders, list_offsets, resolve,
 };
 pub use partitioner::partition_of_key;
+pub use resolve_and_connect::{ConnectError, connect_any};
 pub use retry::{Retries, RetryPolicy, is_retriable_code};
 pub use retrying_client::{OperationError, RetryingClient};

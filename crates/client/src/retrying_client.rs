@@ -8,8 +8,8 @@ use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 
 use crate::{
     Client, ClientConfig, RetryPolicy,
-    lookup::{AttemptError, check_code, find_leader, list_offsets, resolve},
-    requests::{
+    leader_and_offset_lookup::{AttemptError, check_code, find_leader, list_offsets, resolve},
+    request_builders::{
         self, CREATE_TOPICS_VERSION, CoordinatorType, DELETE_TOPICS_VERSION,
         FIND_COORDINATOR_VERSION, INIT_PRODUCER_ID_VERSION, NewTopic, OffsetSpec,
         ProducerIdAndEpoch,
@@ -53,7 +53,7 @@ impl RetryingClient {
 
     /// Creates a topic. Succeeds if it exists.
     pub async fn create_topic(&self, topic: NewTopic<'_>) -> Result<()> {
-        let request = requests::create_topic(&topic, self.config.timeout_ms());
+        let request = request_builders::create_topic(&topic, self.config.timeout_ms());
         let what = format!("cannot create topic {}", topic.name);
         self.with_retries(&what, async |client| {
             let response = client.call(&request, CREATE_TOPICS_VERSION).await?;
@@ -66,7 +66,7 @@ impl RetryingClient {
 
     /// Deletes a topic. Succeeds if it does not exist.
     pub async fn delete_topic(&self, name: &str) -> Result<()> {
-        let request = requests::delete_topic(name, self.config.timeout_ms());
+        let request = request_builders::delete_topic(name, self.config.timeout_ms());
         self.with_retries(&format!("cannot delete topic {name}"), async |client| {
             let response = client.call(&request, DELETE_TOPICS_VERSION).await?;
             let code = response.responses.first().map_or(-1, |topic| topic.error_code);
@@ -78,7 +78,7 @@ impl RetryingClient {
 
     /// Allocates a new producer id with InitProducerId.
     pub async fn new_identity(&self) -> Result<ProducerIdAndEpoch> {
-        let request = requests::init_producer_id(None, self.config.timeout_ms());
+        let request = request_builders::init_producer_id(None, self.config.timeout_ms());
         self.with_retries("no producer id is given", async |client| {
             let response = client.call(&request, INIT_PRODUCER_ID_VERSION).await?;
             check_code(response.error_code)?;
@@ -121,7 +121,7 @@ impl RetryingClient {
 
     /// Returns the address of the coordinator of a group or a transactional id.
     pub async fn coordinator(&self, kind: CoordinatorType, name: &str) -> Result<SocketAddr> {
-        let request = requests::find_coordinator(kind, name);
+        let request = request_builders::find_coordinator(kind, name);
         self.with_retries(&format!("{name} has no coordinator"), async |client| {
             let found = client.call(&request, FIND_COORDINATOR_VERSION).await?;
             check_code(found.error_code)?;

@@ -11,22 +11,22 @@
 //!   so the cost of a request does not grow with the group's size. A heartbeat needs no copy.
 //! - Every request gets exactly one response, in some plan.
 
-pub mod event;
 pub mod partitioner;
 pub mod record;
 pub mod request;
 pub mod settings;
 pub mod shard;
+pub mod state_change_events;
 
 mod group;
 mod memory_estimate;
 #[cfg(test)]
 mod tests;
 
-pub use event::Event;
 pub use memory_estimate::MemoryGrowth;
 pub use partitioner::partition_for;
 pub use record::{GroupRecord, RecordError};
 pub use request::{GroupRequest, GroupResponse, Now, RequestId};
 pub use settings::GroupSettings;
 pub use shard::{GroupShard, GroupSummary, Planned, Rebalance, RebalanceCause};
+pub use state_change_events::Event;

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use tidelog_types::{ErrorCode, Offset, TopicId};
 
-use crate::event::{Event, ShardChange, Volatile};
-use crate::group::admin::{self, CLASSIC};
 use crate::group::classic::{
     check_group_id, check_join, heartbeat, join_error, leave_unknown_group,
 };
+use crate::group::group_change_planner::{PlanBuilder, volatile};
 use crate::group::in_memory_change::GroupChange;
+use crate::group::list_describe_delete::{self, CLASSIC};
 use crate::group::offsets::{self, Offsets};
-use crate::group::plan_builder::{PlanBuilder, volatile};
 use crate::group::{Group, offset_expiration};
 use crate::memory_estimate::{GROUP_BYTES, MemoryGrowth};
 use crate::record::GroupRecord;
@@ -23,6 +22,7 @@ use crate::request::{
     LeaveGroupResult, Now, RequestId, SyncGroup,
 };
 use crate::settings::GroupSettings;
+use crate::state_change_events::{Event, ShardChange, Volatile};
 
 /// The maximum number of groups whose timers one call of [`GroupShard::plan_due`] processes.
 const DUE_GROUPS_MAX: usize = 100;
@@ -385,8 +385,9 @@ impl GroupShard {
 
     fn plan_delete(&self, id: RequestId, group_id: &str) -> Planned {
         let found = self.groups.get_key_value(group_id).ok_or(ErrorCode::GroupIdNotFound);
-        let deleted = found
-            .and_then(|(group_id, entry)| admin::delete(group_id, &entry.group, &entry.offsets));
+        let deleted = found.and_then(|(group_id, entry)| {
+            list_describe_delete::delete(group_id, &entry.group, &entry.offsets)
+        });
         match deleted {
             Ok(records) => {
                 self.respond(id, GroupResponse::Delete(ErrorCode::None)).with_records(records)

@@ -22,8 +22,8 @@ pub mod direct_io_memory;
 pub mod direct_write;
 pub mod env;
 pub mod error;
-mod lock;
-pub mod metrics;
+pub mod metrics_macro;
+mod mutex_ignore_poison;
 pub mod recovery;
 
-pub use lock::lock;
+pub use mutex_ignore_poison::lock;

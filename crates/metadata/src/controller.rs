@@ -6,8 +6,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use tidelog_types::topic_settings::TopicSettings;
 
 use crate::{
-    control::configs::BrokerSetting, delta::MetadataDelta, image::MetadataImage,
-    reachability::Reachability, record::MetadataRecord,
+    broker_connectivity::Reachability, control::configs::BrokerSetting, delta::MetadataDelta,
+    image::MetadataImage, record::MetadataRecord,
 };
 
 /// The active controller's speculative state: the image as it will be once all planned records are

@@ -11,20 +11,21 @@
 //!   so that each part leaves the metadata valid.
 //! - Images share unchanged data, so an old image is cheap to keep and reading takes no lock.
 
+pub mod broker_connectivity;
 pub mod broker_sessions;
 pub mod control;
 pub mod controller;
 pub mod delta;
 pub mod error;
 pub mod image;
-pub mod placement;
-pub mod reachability;
 pub mod record;
+pub mod replica_placement;
 pub mod snapshot;
 
 #[cfg(test)]
 mod test_controller;
 
+pub use broker_connectivity::Reachability;
 pub use broker_sessions::{BrokerSessions, Death};
 pub use control::{
     broker_registration::RegisterBrokerRequest,
@@ -42,7 +43,6 @@ pub use controller::{Controller, ControllerConfig, ControllerResult};
 pub use delta::{MetadataDelta, TopicDelta};
 pub use error::{ControllerError, DecodeError};
 pub use image::{MetadataImage, QuorumMember};
-pub use reachability::Reachability;
 pub use record::{
     MetadataRecord, decode_records, decode_registration, encode_records, encode_registration,
     split_records,

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tidelog_types::{BrokerEpoch, BrokerId, TopicId, Uuid, replication::LogSummary};
+use tidelog_types::{BrokerEpoch, BrokerId, TopicId, Uuid, replication_messages::LogSummary};
 
 use crate::{
     BEST_LOG_TIMEOUT, BestLogElections, Controller, ControllerError, ControllerResult, CreateTopic,

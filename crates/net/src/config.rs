@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt, net::IpAddr, time::Duration};
 
 use tidelog_types::{
-    property::{Kind, PropertyValue},
+    setting_definition::{Kind, PropertyValue},
     settings,
 };
 

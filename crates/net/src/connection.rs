@@ -16,20 +16,20 @@ use std::{
 
 use bytes::{BufMut, Bytes};
 use tidelog_protocol::{
-    foreign_protocol::ForeignProtocol,
     frame::{FrameDecoder, FrameError, SpareFrame},
+    wrong_protocol_detection::ForeignProtocol,
 };
 
 use crate::{
     config::NetConfig,
     connection_registry::{ConnectionCommand, ConnectionHandle},
-    deadlines::{Activity, Alarm, Deadlines, PROGRESS_BYTES},
-    foreign_protocols,
+    connection_timeouts::{Activity, Alarm, Deadlines, PROGRESS_BYTES},
+    http_tls_rejection,
     limits::{Limits, MemoryAccount},
     listener::ListenerState,
-    reply_budget::ReplyReservation,
+    request_handler_trait::{CloseReason, ConnectionInfo, Handled, Phase, Reply, Service},
+    response_memory_budget::ReplyReservation,
     response_queue::{FrontState, InFlightRequest, PhaseTimer, RecordPhase, ResponseQueue},
-    service::{CloseReason, ConnectionInfo, Handled, Phase, Reply, Service},
     socket::Socket,
 };
 
@@ -357,7 +357,7 @@ impl<S: Service> Connection<S> {
         let now = Instant::now();
         self.listener.rejection_log.log_rejected(&self.info, error, rest, now);
         if *error == FrameError::Foreign(ForeignProtocol::Http) {
-            let response = foreign_protocols::http_error_response(self.service.http_address());
+            let response = http_tls_rejection::http_error_response(self.service.http_address());
             let request =
                 InFlightRequest { timer: PhaseTimer { api_key: NO_API, since: now }, bytes: 0 };
             self.replies.push(Reply::Ready(response), request);

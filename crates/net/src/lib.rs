@@ -12,26 +12,28 @@
 //!
 //! Never in it: opening files (it only sends from open ones), the log, authorization, retries.
 
-pub mod client_log;
+pub mod client_log_throttle;
 pub mod config;
 mod connection;
 mod connection_rate;
 mod connection_registry;
-mod deadlines;
-mod foreign_protocols;
+mod connection_timeouts;
+mod http_tls_rejection;
 pub mod limits;
 pub mod listener;
 pub mod metrics;
-mod rejection_log;
-pub mod reply_budget;
+mod rejection_logging;
+pub mod request_handler_trait;
+pub mod response_memory_budget;
 mod response_queue;
-pub mod service;
 mod socket;
 
-pub use client_log::ClientLog;
+pub use client_log_throttle::ClientLog;
 pub use config::NetConfig;
 pub use limits::Limits;
 pub use listener::{BindError, Drained, Listener};
 pub use metrics::NetMetrics;
-pub use reply_budget::{ReplyBudget, ReplyReservation};
-pub use service::{CloseReason, ConnectionInfo, Handled, PendingReply, Phase, Reply, Service};
+pub use request_handler_trait::{
+    CloseReason, ConnectionInfo, Handled, PendingReply, Phase, Reply, Service,
+};
+pub use response_memory_budget::{ReplyBudget, ReplyReservation};

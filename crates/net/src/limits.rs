@@ -19,9 +19,9 @@ use crate::{
     connection_registry::{
         AdmissionLimits, ConnectionCommand, ConnectionHandle, Connections, lock,
     },
-    deadlines::Timeouts,
+    connection_timeouts::Timeouts,
     metrics::NetMetrics,
-    reply_budget::ReplyBudget,
+    response_memory_budget::ReplyBudget,
 };
 
 /// One waiting connection is woken per this many free bytes, the typical size of a first read.

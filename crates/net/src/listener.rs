@@ -29,8 +29,8 @@ use crate::{
     connection_registry::{ConnectionCommand, ConnectionHandle, Refusal},
     limits::Limits,
     metrics::ListenerMetrics,
-    rejection_log::{LogThrottle, RejectionLog},
-    service::{CloseReason, ConnectionInfo, Service},
+    rejection_logging::{LogThrottle, RejectionLog},
+    request_handler_trait::{CloseReason, ConnectionInfo, Service},
     socket::Socket,
 };
 

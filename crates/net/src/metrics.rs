@@ -4,7 +4,7 @@ use prometheus::{
     Counter, CounterVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-use crate::{connection_registry::Refusal, service::CloseReason};
+use crate::{connection_registry::Refusal, request_handler_trait::CloseReason};
 
 /// All listeners' metrics.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use std::{
 use tidelog_protocol::encoded_response::Outgoing;
 
 use crate::{
-    service::{CloseReason, PendingReply, Phase, Reply},
+    request_handler_trait::{CloseReason, PendingReply, Phase, Reply},
     socket::Socket,
 };
 

@@ -22,9 +22,9 @@ mod requests;
 mod shared_state;
 mod wire;
 
+pub use discovery::backup_restore_detection::{Provenance, StoredState, Survey};
 pub use discovery::cluster_formation::SeedCluster;
 pub use discovery::node_info::{KnownPeer, NodeInfo};
-pub use discovery::restore_survey::{Provenance, StoredState, Survey};
 pub use discovery::stale_directory::{StaleDirectory, incarnation, start_number};
 pub use metrics::PeerMetrics;
 pub use network::simulated_network::SimulatedNetwork;

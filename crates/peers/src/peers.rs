@@ -11,15 +11,15 @@ use std::{
 
 use tidelog_journal::env::thread_priority;
 use tidelog_raft::{RaftHandle, Transport};
-use tidelog_types::{BrokerId, Uuid, replication::BrokenLinks};
+use tidelog_types::{BrokerId, Uuid, replication_messages::BrokenLinks};
 use tokio::runtime::{Builder, Handle};
 
 use crate::{
     discovery::{
+        backup_restore_detection::{Provenance, StoredState, Survey},
         cluster_formation::{FormationDecision, SeedCluster},
         dns::CONCURRENT_LOOKUPS_MAX,
         node_info::{KnownPeer, NodeInfo},
-        restore_survey::{Provenance, StoredState, Survey},
         seed_discovery,
         stale_directory::StaleDirectory,
     },

@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     discovery::{
         address_book::AddressBook,
+        backup_restore_detection::StoredState,
         dns::Resolver,
         node_info::{KnownPeer, NodeInfo},
-        restore_survey::StoredState,
         stale_directory::StaleDirectory,
     },
     metrics::PeerMetrics,

@@ -7,7 +7,7 @@ use tidelog_types::{
     batch_header::{BATCH_OVERHEAD_LEN, TRANSACTIONAL_BIT, field},
 };
 
-use crate::{compression::compress, record_batch::crc, wire::Writer};
+use crate::{batch_validation::crc, compression::compress, primitive_types::Writer};
 
 /// A batch under construction.
 #[derive(Debug, Clone)]

@@ -6,7 +6,7 @@ use std::{collections::VecDeque, io::IoSlice};
 use bytes::Bytes;
 use tidelog_types::{BATCH_HEADER_LEN, Entry, FileBytes};
 
-use crate::{ApiKey, header::encode_response_header, wire::Writer};
+use crate::{ApiKey, header::encode_response_header, primitive_types::Writer};
 
 /// The size of a frame's length prefix. The length doesn't include the prefix itself.
 const LENGTH_PREFIX_LEN: usize = 4;

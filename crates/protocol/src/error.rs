@@ -2,8 +2,8 @@
 
 /// An error for which the broker sends no response.
 ///
-/// For every variant the broker closes the connection, as Kafka does. The variants only differ in
-/// the log message.
+/// For every variant the broker closes the connection, as Kafka does. The variant determines only
+/// the log message and the close reason in the metrics.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The API, or this version of it, is not supported.

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, buf::Limit};
 
-use crate::{api_versions::ApiKey, foreign_protocol::ForeignProtocol};
+use crate::{api_versions::ApiKey, wrong_protocol_detection::ForeignProtocol};
 
 /// The size of a frame's length prefix, alone and together with the API key and version.
 const LENGTH_LEN: usize = 4;

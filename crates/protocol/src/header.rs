@@ -6,7 +6,7 @@ use kafka_protocol::protocol::StrBytes;
 use crate::{
     api_versions::ApiKey,
     error::{Malformed, RequestError},
-    wire::{Reader, Writer},
+    primitive_types::{Reader, Writer},
 };
 
 /// A request's header (version 1, or 2 for flexible requests).

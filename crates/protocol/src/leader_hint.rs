@@ -3,7 +3,7 @@
 
 use tidelog_types::{BrokerId, LeaderEpoch};
 
-use crate::wire::Writer;
+use crate::primitive_types::Writer;
 
 /// A partition's current leader and leader epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

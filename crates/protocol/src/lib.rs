@@ -12,28 +12,28 @@
 
 pub mod api_versions;
 pub mod batch_builder;
-pub mod compaction;
-pub mod compatibility;
+pub mod batch_validation;
+pub mod compaction_batch_rewrite;
+pub mod compatibility_doc_tables;
 pub mod compression;
 pub mod encoded_response;
 pub mod error;
 pub mod fetch;
-pub mod foreign_protocol;
 pub mod frame;
 pub mod header;
 pub mod leader_hint;
-pub mod loss_report;
+pub mod lost_records_tagged_field;
 mod offset_requests_v10;
+mod primitive_types;
 pub mod produce;
 pub mod recompression;
-pub mod record_batch;
-pub mod records;
+pub mod record_iterator;
 pub mod request;
+pub mod request_schema_check;
 mod request_topic_arrays;
 pub mod response;
-pub mod shape;
 pub mod streams_groups;
-mod wire;
+pub mod wrong_protocol_detection;
 
 pub use api_versions::ApiKey;
 pub use encoded_response::{Chunk, Outgoing, RecordChunks};

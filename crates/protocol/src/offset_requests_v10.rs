@@ -15,7 +15,7 @@ use kafka_protocol::{
     protocol::{Decodable, StrBytes},
 };
 
-use crate::{error::Malformed, header::text, wire::Reader};
+use crate::{error::Malformed, header::text, primitive_types::Reader};
 
 /// First version that names topics by id alone.
 const IDS_FROM: i16 = 10;

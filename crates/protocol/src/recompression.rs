@@ -11,12 +11,12 @@ use tidelog_types::{
 };
 
 use crate::{
-    compression::{DecompressError, compress_with_level},
-    record_batch::{
+    batch_validation::{
         BatchError, BatchRules, KeylessRecords, TimestampRange, TimestampType, check_size, crc,
         set_max_timestamp,
     },
-    records::{Records, RecordsError},
+    compression::{DecompressError, compress_with_level},
+    record_iterator::{Records, RecordsError},
 };
 
 /// The bits of a batch's attributes that hold the compression codec.
@@ -126,7 +126,7 @@ mod tests {
     use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 
     use super::*;
-    use crate::{batch_builder::BatchBuilder, record_batch::validate};
+    use crate::{batch_builder::BatchBuilder, batch_validation::validate};
 
     const NOW_MS: i64 = 1_700_000_000_000;
     const BYTES_MAX: usize = 1 << 20;

@@ -31,7 +31,7 @@ use crate::{
     header::decode_request_header,
     offset_requests_v10,
     produce::ProduceRequest,
-    shape, streams_groups,
+    request_schema_check, streams_groups,
 };
 
 /// A request type of the kafka-protocol crate, linked to its API key.
@@ -164,7 +164,7 @@ pub fn cost(frame: &Bytes) -> u64 {
 
 fn codec_cost(frame: Bytes) -> Result<usize, RequestError> {
     let (header, body) = decode_request_header(frame)?;
-    Ok(shape::check(header.api_key, header.api_version, &body)?.bytes_in_memory)
+    Ok(request_schema_check::check(header.api_key, header.api_version, &body)?.bytes_in_memory)
 }
 
 /// Checks a request against its schema, then decodes it. Trailing bytes are ignored, as in Kafka.
@@ -172,7 +172,7 @@ fn codec_cost(frame: Bytes) -> Result<usize, RequestError> {
 /// # Errors
 /// If the request is malformed or too large. The caller must close the connection.
 pub fn decode<R: CodecRequest>(version: i16, body: Bytes) -> Result<R, RequestError> {
-    shape::check(R::API, version, &body)?;
+    request_schema_check::check(R::API, version, &body)?;
     Ok(R::decode_checked(version, body)?)
 }
 

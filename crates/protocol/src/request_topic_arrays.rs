@@ -11,7 +11,7 @@ use crate::{
     ApiKey,
     error::{Malformed, RequestError},
     header::text,
-    wire::{Reader, Writer},
+    primitive_types::{Reader, Writer},
 };
 
 /// The memory that decoded topics may use in addition to the size-based limit: the crate's

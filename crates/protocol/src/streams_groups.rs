@@ -12,8 +12,8 @@ use crate::{
     ApiKey, RequestHeader,
     encoded_response::{Outgoing, begin_frame},
     error::{Malformed, RequestError},
-    shape,
-    wire::Writer,
+    primitive_types::Writer,
+    request_schema_check,
 };
 
 /// The version of ConsumerGroupDescribe whose request has the same fields.
@@ -37,7 +37,7 @@ pub struct GroupError {
 /// # Errors
 /// If the request is malformed or too large. The caller must close the connection.
 pub fn decode(version: i16, mut body: Bytes) -> Result<Vec<GroupId>, RequestError> {
-    shape::check(ApiKey::StreamsGroupDescribe, version, &body)?;
+    request_schema_check::check(ApiKey::StreamsGroupDescribe, version, &body)?;
     let reason = "the codec refuses what its shape allows";
     let request = ConsumerGroupDescribeRequest::decode(&mut body, TWIN_VERSION);
     Ok(request.map_err(|_| Malformed { reason, position: 0 })?.group_ids)

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use raft::{ReadOnlyOption, eraftpb::ConfState};
-use tidelog_types::{property::Kind, settings};
+use tidelog_types::{setting_definition::Kind, settings};
 
 /// The leader's heartbeat interval in milliseconds, unless a tick is longer.
 const HEARTBEAT_MS: u128 = 50;

@@ -17,7 +17,7 @@ use raft::eraftpb::Message;
 
 use crate::{
     error::{ProposeError, RaftError},
-    membership::{DesiredMembership, GroupStatus},
+    membership_planner::{DesiredMembership, GroupStatus},
 };
 
 /// The capacity of the Raft thread's proposal queue.

@@ -8,9 +8,9 @@ use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType};
 use tidelog_journal::{chain::ChainFile, env::FileSystem};
 
 use crate::{
-    entry_cache::EntryCache,
     error::RaftError,
     log::{PositionIndex, Replay, list_files, read_files},
+    recent_entry_cache::EntryCache,
     snapshot_file,
 };
 

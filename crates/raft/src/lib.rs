@@ -16,19 +16,19 @@
 //!   voters is odd.
 //! * Every queue is bounded, and every thread body is a `step()` that a simulator can drive.
 
-mod cold_reads;
+mod background_disk_reads;
 pub mod config;
-mod entry_cache;
 pub mod error;
 mod force_sole_voter;
 pub mod handle;
 pub mod inspect;
 mod log;
-pub mod membership;
+pub mod membership_planner;
 mod message_validation;
 pub mod metrics;
 mod node;
 mod ready_pipeline;
+mod recent_entry_cache;
 mod slog_bridge;
 mod snapshot_file;
 mod startup;
@@ -42,7 +42,7 @@ pub use force_sole_voter::StoppedNode;
 pub use handle::{RaftEvent, RaftHandle, RaftStatus, Role, TransportReport};
 pub use inspect::{Inspection, LogFile};
 pub use log::StepOutcome;
-pub use membership::{DesiredMember, DesiredMembership, GroupStatus, PeerStatus};
+pub use membership_planner::{DesiredMember, DesiredMembership, GroupStatus, PeerStatus};
 pub use metrics::RaftMetrics;
 pub use raft::eraftpb;
 pub use startup::{RaftNode, SteppedNode};

@@ -22,7 +22,7 @@ use tracing::debug;
 
 use crate::{
     Transport,
-    cold_reads::{ColdWorker, RESULTS_MAX, TASKS_MAX, read_ahead_bytes},
+    background_disk_reads::{ColdWorker, RESULTS_MAX, TASKS_MAX, read_ahead_bytes},
     config::RaftConfig,
     error::RaftError,
     handle::{RaftEvent, RaftHandle, RaftStatus, SharedWithHandles, lock},

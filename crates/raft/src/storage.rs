@@ -19,10 +19,10 @@ use raft::{
 use tracing::error;
 
 use crate::{
-    cold_reads::{ColdEntries, ColdResult, ColdTask},
-    entry_cache::EntryCache,
+    background_disk_reads::{ColdEntries, ColdResult, ColdTask},
     log::{LogFiles, LogState, SnapshotMeta},
     metrics::RaftMetrics,
+    recent_entry_cache::EntryCache,
     term_index::TermIndex,
 };
 

@@ -14,11 +14,11 @@
 pub mod delayed_requests;
 pub mod error;
 pub mod fetch_session;
-pub mod follower;
+pub mod follower_fetch_state;
 pub mod isr;
-pub mod leader;
 pub mod leader_epoch_cache;
-pub mod partition_snapshot;
+pub mod leader_isr_tracking;
+pub mod producer_epoch_snapshot;
 pub mod producer_state;
 pub mod purgatory;
 pub mod replica;
@@ -32,11 +32,11 @@ pub use error::{
     SnapshotError,
 };
 pub use fetch_session::{FetchSession, FetchSessionCache, SessionId, SessionRequest};
-pub use follower::FollowerStep;
+pub use follower_fetch_state::FollowerStep;
 pub use isr::Isr;
-pub use leader::{Leader, Leadership};
 pub use leader_epoch_cache::{EpochEnd, LeaderEpochCache};
-pub use partition_snapshot::PartitionSnapshot;
+pub use leader_isr_tracking::{Leader, Leadership};
+pub use producer_epoch_snapshot::PartitionSnapshot;
 pub use producer_state::{ActiveProducer, AppendVerdict, ProducerState};
 pub use purgatory::{OffsetWaits, Purgatory, Ticket, Watchers};
 pub use replica::{FollowerAppendPlan, RecoveredLog, Replica, ScannedBatches};

@@ -14,8 +14,8 @@ use crate::{
     settings::{Diagnostic, Origin, RawSetting},
     tools::{
         accept_loss::AcceptLoss,
+        force_sole_voter::LeadAlone,
         inspect::{Output, RaftCommand, WalCommand},
-        lead_alone::LeadAlone,
         truncated_records::Truncated,
     },
 };

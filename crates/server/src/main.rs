@@ -21,12 +21,12 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use crate::{
     cli::{Cli, Command, ConfigCommand, LogCommand, MetadataCommand, ServeArgs, SettingsArgs},
     monitoring::logging::{self, Format},
-    runtime::wiring,
+    runtime::run_server,
     settings::{LoadedSettings, default_config, report},
     tools::{
-        accept_loss,
+        accept_loss, force_sole_voter,
         inspect::{self, Output},
-        lead_alone, truncated_records,
+        truncated_records,
     },
 };
 
@@ -54,9 +54,8 @@ fn main() -> ExitCode {
             Ok(false) => ExitCode::from(DAMAGED),
             Err(error) => print_error(&with_causes(&error), 1),
         },
-        Some(Command::Raft(MetadataCommand::LeadAlone(args))) => {
-            lead_alone::run(&args).unwrap_or_else(|error| print_error(&with_causes(&error), 1))
-        }
+        Some(Command::Raft(MetadataCommand::LeadAlone(args))) => force_sole_voter::run(&args)
+            .unwrap_or_else(|error| print_error(&with_causes(&error), 1)),
         Some(Command::Raft(MetadataCommand::Look(command))) => match command.brokers() {
             Some((brokers, output)) => tidelog_cli::show_quorum(&brokers, output),
             None => match inspect::raft(&command) {
@@ -100,7 +99,7 @@ fn run(args: &ServeArgs) -> ExitCode {
         Err(error) => return fail(format, &error, USAGE),
     };
     report::warn(&loaded);
-    match wiring::run(settings, level) {
+    match run_server::run(settings, level) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(format, &with_causes(&error), 1),
     }

@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
 
-use tidelog_protocol::{compaction, record_batch};
+use tidelog_protocol::{batch_validation, compaction_batch_rewrite};
 use tidelog_types::{BatchHeader, BrokerId, Entry, Offset, ProducerEpoch, ProducerId};
 
 use crate::{
-    coverage::{Situation, reach},
     libc_overrides,
     records::{BatchId, Key, Record},
-    scenario::{Cleanup, DELETE_RETENTION, RETENTION, RETENTION_BYTES},
+    scenario_config::{Cleanup, DELETE_RETENTION, RETENTION, RETENTION_BYTES},
+    situation_coverage::{Situation, reach},
     violation::{Check, ensure},
 };
 
@@ -178,7 +178,7 @@ impl CommittedLog {
     ) -> Vec<(Offset, Record)> {
         let header = entry.batch_header();
         let (base, end) = (header.base_offset, header.next_offset());
-        let is_intact = header.crc == record_batch::crc(&entry.header, &entry.records);
+        let is_intact = header.crc == batch_validation::crc(&entry.header, &entry.records);
         ensure!(Check::Readable, is_intact, "{self}: node {node} served a damaged batch at {base}");
         ensure!(
             Check::HighWatermark,
@@ -241,8 +241,9 @@ impl CommittedLog {
             return (0..batch_id.count).map(record).collect();
         }
         let mut locations = Vec::new();
-        let decompressed =
-            compaction::scan_records(entry, usize::MAX, |location| locations.push(location));
+        let decompressed = compaction_batch_rewrite::scan_records(entry, usize::MAX, |location| {
+            locations.push(location)
+        });
         ensure!(
             Check::Compaction,
             decompressed.is_ok(),

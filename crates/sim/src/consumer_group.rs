@@ -19,9 +19,9 @@ use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use tracing::debug;
 
 use crate::{
-    clients::node_of_process,
+    consumer::node_of_process,
     node::Node,
-    scenario::TOPIC,
+    scenario_config::TOPIC,
     violation::{Check, ensure},
 };
 

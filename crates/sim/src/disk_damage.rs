@@ -11,8 +11,8 @@ use tidelog_types::{BrokerId, TopicIdPartition};
 use tidelog_wal::ReadError;
 
 use crate::{
-    coverage::{Situation, reach},
     node::Node,
+    situation_coverage::{Situation, reach},
     violation::{Check, ensure},
 };
 

@@ -3,12 +3,12 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use tidelog_protocol::record_batch;
+use tidelog_protocol::batch_validation;
 use tidelog_types::TopicIdPartition;
 use tidelog_wal::ReadError;
 
 use crate::{
-    clients::{local_partition, read},
+    consumer::{local_partition, read},
     disk_damage::{TOPICS_DIRECTORY, partition_directory},
     invariants::ClusterModel,
     node::Node,
@@ -130,7 +130,8 @@ pub fn has_reused_segment(node: &Node) -> bool {
     let segments =
         files.iter().filter(|file| file.starts_with(TOPICS_DIRECTORY) && is_segment(file));
     segments.filter_map(|file| node.disk.contents(file).ok()).any(|bytes| {
-        let own: usize = record_batch::split(bytes.clone().into()).map(|entry| entry.len()).sum();
+        let own: usize =
+            batch_validation::split(bytes.clone().into()).map(|entry| entry.len()).sum();
         bytes[own..].iter().any(|byte| *byte != 0)
     })
 }

@@ -16,10 +16,10 @@ use tidelog_types::{BatchHeader, BrokerId, LeaderEpoch, Offset, TopicId, TopicId
 
 use crate::{
     committed_log::{CommittedLog, TrueTime},
-    coverage::{Situation, reach},
     disk_damage::Damage,
     node::{Node, Running},
-    scenario::Scenario,
+    scenario_config::Scenario,
+    situation_coverage::{Situation, reach},
     violation::{Check, ensure},
 };
 

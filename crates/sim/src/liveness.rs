@@ -8,13 +8,13 @@ use tidelog_raft::Role;
 use tidelog_types::{BrokerId, LeaderEpoch, ProducerId, TopicIdPartition};
 
 use crate::{
-    clients::{leader_partition, local_partition},
-    coverage::{Situation, reach},
+    consumer::{leader_partition, local_partition},
     invariants::ClusterModel,
     network::Network,
     node::Node,
     producer::Producer,
-    scenario::Scenario,
+    scenario_config::Scenario,
+    situation_coverage::{Situation, reach},
     violation::{Check, ensure},
 };
 

@@ -10,12 +10,11 @@
 //! event, `liveness.rs` runs the checks with a time limit, and `final_checks.rs` reads every
 //! replica at the end.
 
-mod clients;
 mod committed_log;
+mod consumer;
 mod consumer_group;
-mod coverage;
 mod disk_damage;
-mod faults;
+mod fault_plan;
 mod final_checks;
 mod invariants;
 mod libc_overrides;
@@ -27,9 +26,10 @@ mod planted_bugs;
 mod producer;
 mod records;
 mod resource_limits;
-mod scenario;
+mod scenario_config;
 mod seed_runner;
 mod simulation;
+mod situation_coverage;
 mod violation;
 
 use std::{process::ExitCode, thread};
@@ -39,7 +39,7 @@ use clap::Parser;
 use crate::{
     logging::Detail,
     planted_bugs::Lapse,
-    scenario::{Mode, Scenario},
+    scenario_config::{Mode, Scenario},
     seed_runner::RunSpec,
     simulation::Simulation,
 };
@@ -119,10 +119,10 @@ fn run_one(arguments: &Arguments) {
     // Use a new thread, whose thread-local random state has not been seeded yet.
     let playing = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
         let scenario = Scenario::new(seed, mode);
-        let faults = faults::plan(&scenario).into_iter().enumerate();
+        let faults = fault_plan::plan(&scenario).into_iter().enumerate();
         let faults = faults.filter(|(number, _)| !without.contains(number));
         Simulation::new(scenario).run(faults.map(|(_, fault)| fault).collect());
     });
     playing.expect("the system gives a thread").join().expect("a panic ends the process");
-    eprintln!("{}", coverage::line());
+    eprintln!("{}", situation_coverage::line());
 }

@@ -21,7 +21,7 @@ use tidelog_raft::{
 use tidelog_types::Uuid;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
 
-use crate::{planted_bugs, scenario::Timings};
+use crate::{planted_bugs, scenario_config::Timings};
 
 /// The silence after which a connection counts as broken, as in `tidelog_peers`.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -504,7 +504,8 @@ impl NetworkState {
         });
     }
 
-    /// Returns whether frames that `from` sends on its connections to `to` are dropped.
+    /// Returns whether frames from `from` to `to` are dropped on connections that `from` opened.
+    /// `is_response_dropped` covers the responses.
     fn is_dropped(&self, from: u64, to: u64) -> bool {
         self.link(from, to).is_some_and(|(from, to)| {
             self.has_any([Block::Packets { from, to }, Block::Connections { from, to }])

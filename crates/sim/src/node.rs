@@ -32,12 +32,12 @@ use tokio::{
 };
 
 use crate::{
-    coverage::{Situation, reach},
-    faults::MILD_SYNC_MAX,
+    fault_plan::MILD_SYNC_MAX,
     libc_overrides,
     network::{Network, NodeEndpoint, SimTransport},
     planted_bugs::{self, Lapse},
-    scenario::{Scenario, Timings},
+    scenario_config::{Scenario, Timings},
+    situation_coverage::{Situation, reach},
 };
 
 /// The cluster that all nodes belong to.

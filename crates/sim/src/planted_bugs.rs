@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::ValueEnum;
-use tidelog_broker::partition::{OffsetSnapshot, compaction::Rewriter};
+use tidelog_broker::partition::{OffsetSnapshot, compaction_scheduler::Rewriter};
 use tidelog_journal::env::{
     FileSystem,
     fault_injection::{Call, Fault, FaultFileSystem},
@@ -25,7 +25,7 @@ use tidelog_raft::{
 use tidelog_replica::{LeaderEpochCache, PartitionSnapshot, ProducerState};
 use tidelog_types::{
     Acks, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
-    replication::{
+    replication_messages::{
         DurableOffsets, FetchOutcome, FetchedPartition, IsrRequest, IsrResponse, IsrState,
     },
 };
@@ -34,7 +34,7 @@ use tidelog_wal::{BatchRewriter, DecompressedBatch, RecoveredPartition, Snapshot
 use crate::{
     disk_damage::TOPICS_DIRECTORY,
     node::{Node, Running},
-    scenario::Mode,
+    scenario_config::Mode,
     violation::Check,
 };
 

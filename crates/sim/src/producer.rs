@@ -16,13 +16,13 @@ use tidelog_types::{
 use tracing::{debug, info};
 
 use crate::{
-    clients::{leader_partition, node_of_process},
+    consumer::{leader_partition, node_of_process},
     invariants::ClusterModel,
     libc_overrides,
     node::Node,
     planted_bugs::{self, Lapse},
     records::BatchId,
-    scenario::Mode,
+    scenario_config::Mode,
     violation::{Check, ensure},
 };
 

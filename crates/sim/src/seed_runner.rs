@@ -11,10 +11,10 @@ use std::{
 use clap::ValueEnum as _;
 
 use crate::{
-    coverage::{self, Situation},
-    faults,
+    fault_plan,
     planted_bugs::Lapse,
-    scenario::{Mode, Scenario},
+    scenario_config::{Mode, Scenario},
+    situation_coverage::{self, Situation},
     violation::{Check, name},
 };
 
@@ -58,7 +58,10 @@ pub fn run_all(template: RunSpec, seeds: Range<u64>, keeps_going: bool) -> ExitC
     for (history, output) in Runs::new(template, seeds) {
         if output.status.success() {
             let line = first_line(&output);
-            let names = line.strip_prefix(coverage::PREFIX).unwrap_or_default().split_whitespace();
+            let names = line
+                .strip_prefix(situation_coverage::PREFIX)
+                .unwrap_or_default()
+                .split_whitespace();
             names.for_each(|name| *reached.entry(name.to_owned()).or_default() += 1);
         } else if keeps_going {
             failures += 1;
@@ -117,7 +120,7 @@ pub fn minimize(mut history: RunSpec) -> ExitCode {
         return ExitCode::FAILURE;
     };
     let broken_at = failure_location(&shortest);
-    let faults = faults::plan(&Scenario::new(history.seed, history.mode));
+    let faults = fault_plan::plan(&Scenario::new(history.seed, history.mode));
     for number in (0..faults.len()).rev() {
         history.without.push(number);
         match play(&history).filter(|output| failure_location(output) == broken_at) {

@@ -12,11 +12,10 @@ use tracing::{info, warn};
 
 use self::fault_injection::Repair;
 use crate::{
-    clients::Consumer,
     committed_log::{CommittedLog, TrueTime},
+    consumer::Consumer,
     consumer_group::Group,
-    coverage::{Situation, has_reached, reach},
-    faults::{FAULT_PERIOD, Fault},
+    fault_plan::{FAULT_PERIOD, Fault},
     final_checks,
     invariants::ClusterModel,
     liveness::{self, Availability, CHECK_INTERVAL, StaleLeaders, Topology, WRITE_WITHIN},
@@ -26,7 +25,8 @@ use crate::{
     planted_bugs::{self, Lapse},
     producer::Producer,
     resource_limits,
-    scenario::{Mode, Scenario, Timings},
+    scenario_config::{Mode, Scenario, Timings},
+    situation_coverage::{Situation, has_reached, reach},
     violation::{Check, ensure},
 };
 

@@ -4,24 +4,24 @@
 //! another Tidelog crate. This crate makes no decisions: it only defines types and their encodings.
 
 pub mod acks;
-pub mod batch_entry;
 pub mod batch_header;
 pub mod clock;
 pub mod error_code;
 pub mod file_region;
 pub mod ids;
-pub mod offset;
-pub mod property;
-pub mod protobuf_groups;
-pub mod replication;
+pub mod offsets_and_epochs;
+pub mod protobuf_nesting_guard;
+pub mod record_batch;
+pub mod replication_messages;
+pub mod setting_definition;
 pub mod topic_settings;
 
 pub use acks::Acks;
-pub use batch_entry::Entry;
 pub use batch_header::{BATCH_HEADER_LEN, BatchHeader, Compression};
 pub use clock::Clock;
 pub use error_code::ErrorCode;
 pub use file_region::FileBytes;
 pub use ids::{BrokerId, ProducerEpoch, ProducerId, TopicId, TopicIdPartition, Uuid};
-pub use offset::{BrokerEpoch, LeaderEpoch, Offset, PartitionEpoch};
+pub use offsets_and_epochs::{BrokerEpoch, LeaderEpoch, Offset, PartitionEpoch};
+pub use record_batch::Entry;
 pub use topic_settings::TopicSettings;

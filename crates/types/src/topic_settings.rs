@@ -3,7 +3,7 @@
 
 use crate::{
     Compression,
-    property::{Kind, Property, PropertyError, nearest},
+    setting_definition::{Kind, Property, PropertyError, nearest},
     settings,
 };
 

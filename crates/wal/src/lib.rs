@@ -13,28 +13,28 @@ mod checkpoint;
 pub mod compaction;
 pub mod config;
 mod damage_report;
-pub mod data_loss;
+pub mod data_loss_repair;
 mod early_segments;
 pub mod error;
 mod files;
 mod index;
 pub mod inspect;
-pub mod log;
 mod log_state;
 pub mod metrics;
+pub mod partition_log;
+mod producer_snapshot;
 mod read;
 mod recovery;
 mod retention;
 pub mod segment;
 mod shared_state;
-mod snapshot;
 mod spill;
-#[cfg(any(test, feature = "test-fs"))]
-mod stepped_wal;
 mod thread_waker;
+#[cfg(any(test, feature = "test-fs"))]
+mod threadless_wal;
 mod threads;
 mod topic_names;
-mod truncated_records;
+mod truncated_record_backup;
 pub mod wal;
 mod write;
 
@@ -45,18 +45,18 @@ pub use compaction::{
 pub use config::{Durability, LogSettings, WalConfig};
 pub use error::{ReadError, StorageError, WalError};
 pub use files::file_cache::SegmentFilesMax;
-pub use log::{
+pub use metrics::WalMetrics;
+pub use partition_log::{
     BatchHeaders, ColdRead, ColdReply, Log, LogDamage, LogObserver, ReadOutcome,
     RecoveredPartition, SendableBatches, Snapshot,
 };
-pub use metrics::WalMetrics;
 pub use segment::{SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport};
 #[cfg(any(test, feature = "test-fs"))]
-pub use stepped_wal::{SteppedCleaner, SteppedWal};
+pub use threadless_wal::{SteppedCleaner, SteppedWal};
 pub use topic_names::TopicNames;
-pub use truncated_records::{SaveTruncatedError, TruncatedRecords};
+pub use truncated_record_backup::{SaveTruncatedError, TruncatedRecords};
 pub use wal::{Recovered, TornTailReport, Wal};
-pub use write::reservations::{Reservation, ReserveTicket};
+pub use write::memory_reservations::{Reservation, ReserveTicket};
 
 // Lets the fuzz targets refer to this crate by its external name.
 #[cfg(test)]

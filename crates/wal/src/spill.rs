@@ -6,13 +6,13 @@
 //! all of it, so no other thread writes segments or checkpoints.
 
 mod enforce_retention;
-mod eviction;
-mod file_cleanup;
+mod partition_selection;
 pub(crate) mod plan;
-mod selection;
-mod snapshots;
-mod stray;
+mod rename_stray_log_dirs;
 mod swap_compacted;
+mod tail_cache_eviction;
+mod unlink_and_trim_files;
+mod write_producer_snapshots;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -29,15 +29,15 @@ use tidelog_types::{Entry, Offset, TopicIdPartition};
 
 #[cfg(not(test))]
 use self::plan::{checkpoint_partition, from_checkpoint_on, select};
-pub(crate) use self::stray::was_renamed_as_stray;
+pub(crate) use self::rename_stray_log_dirs::was_renamed_as_stray;
 use self::{
     enforce_retention::RetentionScan,
-    eviction::Evictable,
+    partition_selection::{IdleDetector, RecentPasses, SpillScope},
     plan::{
         CheckpointContext, FollowUpPass, LogDisposition, NewEntry, PartitionOutcome, PassStart,
         SpillEffect, SpilledBatches, up_to_checkpoint,
     },
-    selection::{IdleDetector, RecentPasses, SpillScope},
+    tail_cache_eviction::Evictable,
 };
 // Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
 #[cfg(test)]
@@ -47,8 +47,8 @@ use crate::{
     config::Durability,
     early_segments::EarlyFile,
     files::file_cache::FileCache,
-    log::Snapshot,
     log_state::SegmentTruncation,
+    partition_log::Snapshot,
     read::tail_cache::TailEntry,
     segment::{AdoptOutcome, SegmentError, Segments, SegmentsConfig, UnreadableEnd},
     shared_state::{DiskUser, LogInner, WalShared, partition_dir},
@@ -112,7 +112,8 @@ struct SpillPass {
     is_reclaim: bool,
 }
 
-/// One partition's part of a spill pass.
+/// One partition's state during a spill pass, which moves durable batches from the WAL to segment
+/// files.
 #[derive(Debug)]
 struct PartitionSpill {
     spilled: SpilledBatches,

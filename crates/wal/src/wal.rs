@@ -12,7 +12,7 @@ use std::{
 };
 
 use tidelog_journal::{env::FileSystem, error::DiskError, lock};
-use tidelog_types::{TopicIdPartition, replication::DamagedReplica};
+use tidelog_types::{TopicIdPartition, replication_messages::DamagedReplica};
 
 use crate::{
     checkpoint::PartitionEntry,
@@ -20,18 +20,18 @@ use crate::{
     config::{Durability, LogSettings, WalConfig},
     error::{StorageError, WalError},
     files::{file_cache::FileCache, file_deletion::Remover},
-    log::{Log, LogObserver, RecoveredPartition},
     log_state::LogState,
     metrics::WalMetrics,
-    read::reader::ColdReader,
+    partition_log::{Log, LogObserver, RecoveredPartition},
+    read::disk_reader_thread::ColdReader,
     recovery::{Recovery, recover},
     shared_state::{LogInner, WalShared, wal_dir},
     spill::Spill,
     threads::{spawn, spawn_in_background},
     write::{
-        reservations::{Reservation, ReserveTicket},
+        file_preallocator::Filler,
+        memory_reservations::{Reservation, ReserveTicket},
         writer::Writer,
-        zero_filler::Filler,
     },
 };
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use rustix::fs::{FallocateFlags, fallocate};
-use tidelog_journal::env::{FileSystem as _, std::StdFileSystem};
+use tidelog_journal::env::{FileSystem as _, os_file_system::StdFileSystem};
 use tidelog_tests::{
     node::{Node, Options},
     small_disk::SmallDisk,

@@ -309,7 +309,7 @@ fn named_in_sources() -> BTreeSet<String> {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
                 folders.push(path);
-            } else if path.ends_with("metrics.rs") || path.ends_with("wiring.rs") {
+            } else if path.ends_with("metrics.rs") || path.ends_with("run_server.rs") {
                 names.extend(metric_names(&fs::read_to_string(path).expect("text")));
             }
         }

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use tidelog_protocol::{
-    record_batch::{self, BatchRules, TimestampType, validate},
-    records::{Records, first_at_or_after, with_max_timestamp},
+    batch_validation::{self, BatchRules, TimestampType, validate},
+    record_iterator::{Records, first_at_or_after, with_max_timestamp},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
 
-use super::{allocation::peak_of, input::Input};
+use super::{counting_allocator::peak_of, input::Input};
 
 /// The maximum decompressed size of a batch's records.
 const OPENED_BYTES_MAX: usize = 1 << 20;
@@ -49,7 +49,7 @@ pub fn run(data: &[u8]) {
     if let Ok(entry) = judged {
         let facts = entry.batch_header();
         assert_eq!(entry.len() as i64, facts.batch_bytes());
-        assert_eq!(record_batch::crc(&entry.header, &entry.records), facts.crc);
+        assert_eq!(batch_validation::crc(&entry.header, &entry.records), facts.crc);
         walk(&entry);
     }
 }
@@ -62,7 +62,7 @@ fn mend(batch: &mut [u8], flags: u8) {
     if flags & 8 != 0 {
         let Entry { header, records } = entry(batch);
         batch[CRC_AT..CRC_AT + 4]
-            .copy_from_slice(&record_batch::crc(&header, &records).to_be_bytes());
+            .copy_from_slice(&batch_validation::crc(&header, &records).to_be_bytes());
     }
 }
 

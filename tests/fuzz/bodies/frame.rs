@@ -7,10 +7,10 @@ use tidelog_protocol::{
     frame::FrameDecoder,
     header::decode_request_header,
     request,
-    shape::{MEMORY_FACTOR, MEMORY_SLACK_BYTES},
+    request_schema_check::{MEMORY_FACTOR, MEMORY_SLACK_BYTES},
 };
 
-use super::{allocation::peak_of, input::Input};
+use super::{counting_allocator::peak_of, input::Input};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
 /// The memory that the Produce and Fetch decoders may use beyond twice the frame size.

@@ -6,10 +6,10 @@ use tidelog_protocol::{
     ApiKey,
     api_versions::TABLE,
     request,
-    shape::{self, MEMORY_FACTOR, MEMORY_SLACK_BYTES},
+    request_schema_check::{self, MEMORY_FACTOR, MEMORY_SLACK_BYTES},
 };
 
-use super::{allocation::peak_of, input::Input};
+use super::{counting_allocator::peak_of, input::Input};
 
 /// The memory that the Produce and Fetch decoders may use beyond twice the frame size.
 const OWN_SLACK_BYTES: usize = 64 << 10;
@@ -36,7 +36,7 @@ fn own_decoder(api: ApiKey, version: i16, body: Bytes) {
 }
 
 fn codec(api: ApiKey, version: i16, body: Bytes) {
-    let (cost, walked) = peak_of(|| shape::check(api, version, &body));
+    let (cost, walked) = peak_of(|| request_schema_check::check(api, version, &body));
     assert_eq!(walked, 0, "a walk allocates nothing");
     let promised = match &cost {
         Ok(cost) => cost.bytes_in_memory + SPLIT_BYTES,

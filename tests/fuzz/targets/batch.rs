@@ -2,8 +2,8 @@
 
 #![no_main]
 
-#[path = "../../../crates/protocol/tests/protocol/common/allocation.rs"]
-mod allocation;
+#[path = "../../../crates/protocol/tests/protocol/common/counting_allocator.rs"]
+mod counting_allocator;
 #[path = "../bodies/batch.rs"]
 mod body;
 #[path = "../bodies/input.rs"]

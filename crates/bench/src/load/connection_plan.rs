@@ -8,20 +8,20 @@ use tidelog_client::encode_request;
 use tidelog_types::ProducerId;
 
 use super::{
-    assignment::{ConnectionAssignment, assign_connections, assign_partitions},
     connection::{ClientLoop, ConnectionOptions},
+    connection_assignment::{ConnectionAssignment, assign_connections, assign_partitions},
     consume::{Consumer, StopCondition},
     load_threads::ConnectionSpec,
-    metadata::MetadataClient,
+    metadata_request_loop::MetadataClient,
     pacer::Pace,
     produce::Producer,
     produce_progress::{ProduceProgress, ProduceTracker},
     produce_template::{ProduceTemplate, templates},
-    topic::{Topic, producer_ids},
+    topic_admin::{Topic, producer_ids},
 };
 use crate::{
     args::{AcksArg, LoadArgs, Mode},
-    requests::{self, METADATA_VERSION},
+    request_builders::{self, METADATA_VERSION},
     run::runtime,
 };
 
@@ -168,7 +168,7 @@ impl LoadPlan<'_> {
         &self,
         assignments: &[ConnectionAssignment],
     ) -> Result<Vec<ConnectionSpec>> {
-        let request = requests::metadata(&self.topic.name);
+        let request = request_builders::metadata(&self.topic.name);
         let frame = encode_request(&request, METADATA_VERSION, 0, "tidelog-bench")?;
         Ok(self.paced(assignments, |_, _| MetadataClient { frame: frame.clone() }))
     }
@@ -195,6 +195,6 @@ impl LoadPlan<'_> {
     }
 
     fn name(&self) -> TopicName {
-        requests::topic_name(&self.topic.name)
+        request_builders::topic_name(&self.topic.name)
     }
 }

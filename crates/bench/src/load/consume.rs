@@ -12,13 +12,13 @@ use super::{
     connection::{ClientLoop, ResponseOutcome, TimedResponse},
     produce_progress::ProduceProgress,
     response_parser::{BatchChecks, FetchedPartition, parse_fetch_response, walk_batches},
-    topic::CATCH_UP_TIMEOUT,
+    topic_admin::CATCH_UP_TIMEOUT,
 };
 use crate::{
     args::LoadArgs,
     measure::thread_stats::{Stats, TimedBatch, Volume},
     report::Operation,
-    requests::{self, FETCH_VERSION, LIST_OFFSETS_VERSION, OffsetSpec},
+    request_builders::{self, FETCH_VERSION, LIST_OFFSETS_VERSION, OffsetSpec},
 };
 
 const CLIENT_ID: &str = "tidelog-bench";
@@ -60,7 +60,7 @@ pub(crate) enum StopCondition {
 impl Consumer {
     fn request(&self) -> FetchRequest {
         let positions = self.positions.iter().map(|(partition, position)| (*partition, *position));
-        requests::fetch(self.topic.clone(), positions, self.args.fetch_bytes)
+        request_builders::fetch(self.topic.clone(), positions, self.args.fetch_bytes)
     }
 
     /// Validates one partition's fetched batches and advances its fetch offset.
@@ -162,7 +162,8 @@ impl ClientLoop for Consumer {
     fn send_request(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64> {
         if !self.out_of_range.is_empty() {
             let lost = self.out_of_range.iter().copied();
-            let request = requests::list_offsets(self.topic.clone(), lost, OffsetSpec::Start);
+            let request =
+                request_builders::list_offsets(self.topic.clone(), lost, OffsetSpec::Start);
             wire.push(encode_request(&request, LIST_OFFSETS_VERSION, correlation_id, CLIENT_ID)?);
             return Ok(LIST_START_OFFSETS);
         }

@@ -1,21 +1,21 @@
 //! Runs a workload: prepares the topic, assigns client loops to connections, and validates the
 //! results.
 
-mod assignment;
 mod connection;
+mod connection_assignment;
 mod connection_plan;
 mod consume;
 mod load_threads;
-mod metadata;
+mod metadata_request_loop;
 mod pacer;
 mod produce;
 mod produce_progress;
 mod produce_template;
 #[cfg(feature = "rdkafka")]
-pub(crate) mod rdkafka;
+pub(crate) mod rdkafka_producer;
 mod record_generator;
 mod response_parser;
-pub(crate) mod topic;
+pub(crate) mod topic_admin;
 
 use std::{
     collections::BTreeMap,
@@ -31,13 +31,13 @@ use crate::{
     measure::{stats_collector::latency, thread_stats::Counts},
     progress_display::Progress,
     report::{Run, Storage},
-    requests::OffsetSpec,
+    request_builders::OffsetSpec,
     run::runtime,
     shutdown_signal,
 };
 use connection_plan::LoadPlan;
 use load_threads::{LoadResult, drive};
-use topic::{CATCH_UP_TIMEOUT, Topic};
+use topic_admin::{CATCH_UP_TIMEOUT, Topic};
 
 /// The interval between ListOffsets polls while waiting for the high watermark to catch up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -56,13 +56,13 @@ pub(crate) fn measure(
     progress: Progress,
 ) -> Result<(Run, Storage)> {
     args.check(concurrency)?;
-    let topic = runtime()?.block_on(topic::open_topic(args, topic))?;
+    let topic = runtime()?.block_on(topic_admin::open_topic(args, topic))?;
     // The durability settings are informational, so a failed lookup does not stop the run.
     let storage = runtime()?.block_on(storage_of(args, &topic.name, broker)).unwrap_or_default();
     let mut measured = measure_on(args, concurrency, &topic, broker, progress);
     if topic.first_produce_ms.is_some()
         && !args.keep_topic
-        && let Err(error) = runtime()?.block_on(topic::delete_topic(args, &topic.name))
+        && let Err(error) = runtime()?.block_on(topic_admin::delete_topic(args, &topic.name))
         && let Ok(run) = &mut measured
     {
         run.problems.push(format!("topic {} is left behind: {error:#}", topic.name));
@@ -71,8 +71,12 @@ pub(crate) fn measure(
 }
 
 async fn storage_of(args: &LoadArgs, topic: &str, broker: &BrokerArgs) -> Result<Storage> {
-    durability_probe::probe(&topic::connect(&args.bootstrap_servers).await?, topic, broker.pid)
-        .await
+    durability_probe::probe(
+        &topic_admin::connect(&args.bootstrap_servers).await?,
+        topic,
+        broker.pid,
+    )
+    .await
 }
 
 fn measure_on(
@@ -82,7 +86,8 @@ fn measure_on(
     broker: &BrokerArgs,
     progress: Progress,
 ) -> Result<Run> {
-    let offsets = |spec| runtime()?.block_on(topic::offsets(&topic.leaders, &topic.name, spec));
+    let offsets =
+        |spec| runtime()?.block_on(topic_admin::offsets(&topic.leaders, &topic.name, spec));
     let (starts, ends) = (offsets(OffsetSpec::Start)?, offsets(OffsetSpec::End)?);
     let empty = args.mode == Mode::Consume && starts == ends;
     ensure!(!empty, "topic {} is empty: there is nothing to read", topic.name);
@@ -189,7 +194,7 @@ fn drive_clients(
 ) -> Result<(usize, LoadResult)> {
     #[cfg(feature = "rdkafka")]
     if !plan.args.client.is_own() {
-        return rdkafka::drive(plan, broker, progress);
+        return rdkafka_producer::drive(plan, broker, progress);
     }
     let specs = plan.connection_specs()?;
     Ok((specs.len(), drive(specs, plan.args, broker, progress)?))

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::TopicName;
 use tidelog_client::{encode_request, partition_of_key};
-use tidelog_protocol::{batch_builder::BatchBuilder, record_batch::crc};
+use tidelog_protocol::{batch_builder::BatchBuilder, batch_validation::crc};
 use tidelog_types::{BATCH_HEADER_LEN, ProducerEpoch, ProducerId, batch_header::field};
 
 use super::{
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     args::{KeyDistribution, LoadArgs},
-    requests::{self, PRODUCE_VERSION},
+    request_builders::{self, PRODUCE_VERSION},
     run::now_ms,
 };
 
@@ -106,8 +106,13 @@ impl ProduceTemplate {
     ) -> Result<ProduceTemplate> {
         // Without keys, the templates of all partitions share these bytes.
         let body = batch.slice(BATCH_HEADER_LEN..);
-        let request =
-            requests::produce(topic.clone(), partition, batch, args.acks.wire(), args.timeout_ms);
+        let request = request_builders::produce(
+            topic.clone(),
+            partition,
+            batch,
+            args.acks.wire(),
+            args.timeout_ms,
+        );
         let frame = encode_request(&request, PRODUCE_VERSION, 0, "tidelog-bench")?;
         let head = frame.len().checked_sub(body.len()).context("records end the frame")?;
         Ok(ProduceTemplate {

@@ -2,12 +2,12 @@
 //! than the broker.
 
 use anyhow::{Context, Result, bail, ensure};
-use tidelog_protocol::record_batch::crc;
+use tidelog_protocol::batch_validation::crc;
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, batch_header::BATCH_OVERHEAD_LEN};
 
 use crate::measure::thread_stats::Volume;
 #[cfg(doc)]
-use crate::requests::{FETCH_VERSION, METADATA_VERSION, PRODUCE_VERSION};
+use crate::request_builders::{FETCH_VERSION, METADATA_VERSION, PRODUCE_VERSION};
 
 /// The position of the correlation id in a request frame, after the length, API key and version.
 pub(crate) const CORRELATION_ID_START: usize = 8;
@@ -184,7 +184,7 @@ mod tests {
     use tidelog_types::{LeaderEpoch, Offset, batch_header::patch_offset_and_epoch};
 
     use super::*;
-    use crate::requests::{FETCH_VERSION, METADATA_VERSION, PRODUCE_VERSION};
+    use crate::request_builders::{FETCH_VERSION, METADATA_VERSION, PRODUCE_VERSION};
 
     fn batch(records: usize) -> Bytes {
         let mut batch = BatchBuilder::new(0);

@@ -12,7 +12,7 @@ use anyhow::{Result, anyhow};
 
 use super::{
     process_usage,
-    prometheus::{Metrics, scrape},
+    prometheus_scraper::{Metrics, scrape},
     thread_stats::Window,
 };
 use crate::{

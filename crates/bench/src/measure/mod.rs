@@ -3,6 +3,6 @@
 pub(crate) mod broker_monitor;
 pub(crate) mod machine_info;
 pub(crate) mod process_usage;
-pub(crate) mod prometheus;
+pub(crate) mod prometheus_scraper;
 pub(crate) mod stats_collector;
 pub(crate) mod thread_stats;

@@ -6,12 +6,12 @@ use anyhow::Result;
 
 use super::{
     Operation, Report, Run, Second,
-    axis::Axis,
+    chart_axis::Axis,
+    chart_time_axis::{Timeline, highest, mean},
     derived_metrics::{StepSummary, measured_fraction},
     latency_histograms::curve,
     line_chart::{Chart, Line, Style},
     number_format::clients,
-    timeline::{Timeline, highest, mean},
 };
 
 /// Returns the charts that show how a broker scales with the number of clients.

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hdrhistogram::{Histogram, serialization::Deserializer};
 
-use super::{Operation, OperationResult, Report, axis::ONE_IN_MAX};
+use super::{Operation, OperationResult, Report, chart_axis::ONE_IN_MAX};
 
 impl OperationResult {
     /// Decodes the latency histogram, in microseconds.

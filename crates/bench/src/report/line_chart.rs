@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use maud::{Markup, html};
 
-use super::{axis::Axis, number_format::measured};
+use super::{chart_axis::Axis, number_format::measured};
 
 /// The number of distinguishable line colours. Further lines reuse them.
 const COLOURS: usize = 8;

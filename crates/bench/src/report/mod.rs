@@ -3,23 +3,23 @@
 //! Measuring code fills in a [`Report`], and rendering and comparison code reads nothing else. It
 //! is stored as JSON, and this file is the only documentation of its fields.
 
-mod axis;
+mod chart_axis;
 mod chart_builders;
+mod chart_time_axis;
 pub mod compare_command;
 mod comparison;
 mod derived_metrics;
-mod durability;
+mod durability_guarantee;
 mod html;
 mod json_reader;
 mod latency_histograms;
 mod line_chart;
 mod number_format;
+mod readme_svg;
 pub mod report_command;
-mod svg;
 mod sweep_analysis;
 mod table_columns;
 mod text;
-mod timeline;
 
 use std::{collections::BTreeMap, fmt};
 
@@ -27,11 +27,11 @@ use serde::{Deserialize, Serialize};
 
 pub use comparison::{Comparison, MetricComparison, Verdict};
 pub(crate) use derived_metrics::measured_fraction;
-pub use durability::{Durability, Storage};
+pub use durability_guarantee::{Durability, Storage};
 pub use html::page;
 pub use json_reader::read_all;
 pub(crate) use number_format::clients;
-pub use svg::picture;
+pub use readme_svg::picture;
 pub use sweep_analysis::{SweepAnalysis, SweepStep, analyze_sweep};
 pub use text::{side_by_side, table};
 

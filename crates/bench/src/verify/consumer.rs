@@ -9,13 +9,13 @@ use tidelog_client::{Client, check_code};
 use tidelog_types::ErrorCode;
 
 use super::{
-    RETRY_BACKOFF, fetched_records,
+    RETRY_BACKOFF, fetch_decoder,
     history::{HighWatermark, ReadHistory, Reader},
     round::RoundContext,
 };
 use crate::{
-    load::topic::CATCH_UP_TIMEOUT,
-    requests::{self, FETCH_VERSION, OffsetSpec, topic_name},
+    load::topic_admin::CATCH_UP_TIMEOUT,
+    request_builders::{self, FETCH_VERSION, OffsetSpec, topic_name},
 };
 
 const FETCH_BYTES: i32 = 4 << 20;
@@ -141,7 +141,7 @@ impl Consumer {
 
     fn request(&self) -> FetchRequest {
         let topic = topic_name(&self.load.topic);
-        requests::fetch(topic, [(self.partition, self.position)], FETCH_BYTES)
+        request_builders::fetch(topic, [(self.partition, self.position)], FETCH_BYTES)
             .with_isolation_level(i8::from(self.load.args.transactions))
     }
 
@@ -158,10 +158,9 @@ impl Consumer {
     fn handle_partition(&mut self, fetched: &PartitionData, requested_ns: u64) {
         self.record_high_watermark(fetched, requested_ns);
         let reading = &mut self.reading;
-        let next =
-            fetched_records::read(self.partition, fetched, self.position, |offset, value| {
-                reading.on_record(offset, value);
-            });
+        let next = fetch_decoder::read(self.partition, fetched, self.position, |offset, value| {
+            reading.on_record(offset, value);
+        });
         if next > self.position {
             (self.position, self.last_progress) = (next, Instant::now());
         }

@@ -7,7 +7,7 @@
 mod args;
 mod checkers;
 mod consumer;
-mod fetched_records;
+mod fetch_decoder;
 mod history;
 mod offset_committer;
 mod producer;

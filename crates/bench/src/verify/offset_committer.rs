@@ -14,7 +14,7 @@ use super::{
     history::{GroupOffsets, OffsetCommit, OffsetFetch, Reader},
     round::RoundContext,
 };
-use crate::requests::{
+use crate::request_builders::{
     self, CoordinatorType, OFFSET_COMMIT_VERSION, OFFSET_FETCH_VERSION, topic_name,
 };
 
@@ -103,7 +103,8 @@ impl Committer {
 
     async fn commit(&mut self, client: &Client) -> Result<()> {
         let (offset, topic) = (self.progress.get(), topic_name(&self.load.topic));
-        let request = requests::offset_commit(&self.group, topic, [(self.partition, offset)]);
+        let request =
+            request_builders::offset_commit(&self.group, topic, [(self.partition, offset)]);
         let start_ns = self.load.nanoseconds(Instant::now());
         let response = client.call(&request, OFFSET_COMMIT_VERSION).await;
         let outcome = response.map_err(anyhow::Error::new).and_then(|response| {
@@ -117,7 +118,7 @@ impl Committer {
 
     async fn fetch(&mut self, client: &Client) -> Result<()> {
         let topic = topic_name(&self.load.topic);
-        let request = requests::offset_fetch(&self.group, topic, self.partition);
+        let request = request_builders::offset_fetch(&self.group, topic, self.partition);
         let start_ns = self.load.nanoseconds(Instant::now());
         let response = client.call(&request, OFFSET_FETCH_VERSION).await?;
         let end_ns = self.load.nanoseconds(Instant::now());

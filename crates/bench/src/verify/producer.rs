@@ -17,7 +17,7 @@ use super::{
     round::RoundContext,
 };
 use crate::{
-    requests::{self, PRODUCE_VERSION, ProducerIdAndEpoch, topic_name},
+    request_builders::{self, PRODUCE_VERSION, ProducerIdAndEpoch, topic_name},
     run::now_ms,
     shutdown_signal,
 };
@@ -294,7 +294,7 @@ impl PendingBatch {
 
 impl LeaderConnection {
     fn send(&mut self, load: &RoundContext, partition: i32, pending: &PendingBatch) -> Result<()> {
-        let request = requests::produce(
+        let request = request_builders::produce(
             topic_name(&load.topic),
             partition,
             pending.batch.clone(),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tidelog_protocol::batch_builder::BatchBuilder;
 
 use super::history::{KEYS, RecordId};
-use crate::requests::ProducerIdAndEpoch;
+use crate::request_builders::ProducerIdAndEpoch;
 
 /// The parameters of a batch to build: its partition, producer and first record.
 #[derive(Debug, Clone, Copy)]
@@ -68,7 +68,7 @@ fn put_value(text: &mut Vec<u8>, partition: i32, value: RecordId) {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::{record_batch::split, records::Records};
+    use tidelog_protocol::{batch_validation::split, record_iterator::Records};
     use tidelog_types::{ProducerEpoch, ProducerId};
 
     use super::*;

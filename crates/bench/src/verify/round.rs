@@ -24,7 +24,7 @@ use super::{
 use crate::{
     durability_probe,
     report::Storage,
-    requests::{self, NewTopic},
+    request_builders::{self, NewTopic},
     shutdown_signal,
 };
 
@@ -37,15 +37,15 @@ const UNLIMITED_RETENTION: &[(&str, &str)] = &[("retention.ms", "-1"), ("retenti
 const RETRIED_ERRORS_MAX: usize = 100;
 /// The APIs and versions with which consumer groups commit offsets.
 const OFFSET_COMMIT_APIS: &[(ApiKey, i16)] = &[
-    (ApiKey::FindCoordinator, requests::FIND_COORDINATOR_VERSION),
-    (ApiKey::OffsetCommit, requests::OFFSET_COMMIT_VERSION),
-    (ApiKey::OffsetFetch, requests::OFFSET_FETCH_VERSION),
+    (ApiKey::FindCoordinator, request_builders::FIND_COORDINATOR_VERSION),
+    (ApiKey::OffsetCommit, request_builders::OFFSET_COMMIT_VERSION),
+    (ApiKey::OffsetFetch, request_builders::OFFSET_FETCH_VERSION),
 ];
 /// The APIs and versions that transactional producers need.
 const TRANSACTION_APIS: &[(ApiKey, i16)] = &[
-    (ApiKey::FindCoordinator, requests::FIND_COORDINATOR_VERSION),
-    (ApiKey::AddPartitionsToTxn, requests::ADD_PARTITIONS_TO_TXN_VERSION),
-    (ApiKey::EndTxn, requests::END_TXN_VERSION),
+    (ApiKey::FindCoordinator, request_builders::FIND_COORDINATOR_VERSION),
+    (ApiKey::AddPartitionsToTxn, request_builders::ADD_PARTITIONS_TO_TXN_VERSION),
+    (ApiKey::EndTxn, request_builders::END_TXN_VERSION),
 ];
 
 /// The state shared by all producers and consumers of a round.

@@ -16,7 +16,7 @@ use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 use tokio::select;
 
 use super::{
-    RETRY_BACKOFF, fetched_records,
+    RETRY_BACKOFF, fetch_decoder,
     history::{
         ReadHistory, Reader, RecordId, SendOutcome, SentBatch, Span, Transaction,
         TransactionOutcome, Write,
@@ -25,7 +25,7 @@ use super::{
     round::RoundContext,
 };
 use crate::{
-    requests::{
+    request_builders::{
         self, ADD_PARTITIONS_TO_TXN_VERSION, CoordinatorType, END_TXN_VERSION, FETCH_VERSION,
         INIT_PRODUCER_ID_VERSION, PRODUCE_VERSION, ProducerIdAndEpoch, topic_name,
     },
@@ -166,7 +166,7 @@ impl TransactionalProducer {
     /// epoch left open.
     async fn new_identity(&mut self) -> Result<ProducerIdAndEpoch> {
         let timeout_ms = self.load.brokers.config.timeout_ms();
-        let request = requests::init_producer_id(Some(&self.transactional_id), timeout_ms);
+        let request = request_builders::init_producer_id(Some(&self.transactional_id), timeout_ms);
         let code = |response: &InitProducerIdResponse| response.error_code;
         let (response, _) = self.call_coordinator(&request, INIT_PRODUCER_ID_VERSION, code).await?;
         let producer_id = ProducerId(response.producer_id.0);
@@ -196,7 +196,7 @@ impl TransactionalProducer {
     ) -> Result<()> {
         let (load, topic) = (Rc::clone(&self.load), topic_name(&self.load.topic));
         let who = (self.transactional_id.as_str(), session.identity);
-        let request = requests::add_partitions_to_txn(who, topic, load.args.partitions);
+        let request = request_builders::add_partitions_to_txn(who, topic, load.args.partitions);
         self.call_coordinator(&request, ADD_PARTITIONS_TO_TXN_VERSION, first_error).await?;
         for partition in 0..load.args.partitions {
             offsets.push(self.write(session, partition).await?);
@@ -223,8 +223,11 @@ impl TransactionalProducer {
             record_format::batch(&spec, load.args.batch_records, load.args.message_size, now_ms());
         load.count_batch();
         let timeout_ms = load.brokers.config.timeout_ms();
-        let request = requests::produce(topic, partition, batch, load.args.acks.wire(), timeout_ms)
-            .with_transactional_id(Some(requests::transactional_id(&self.transactional_id)));
+        let request =
+            request_builders::produce(topic, partition, batch, load.args.acks.wire(), timeout_ms)
+                .with_transactional_id(Some(request_builders::transactional_id(
+                    &self.transactional_id,
+                )));
         let leader = &session.leaders[partition as usize];
         let response = leader.call(&request, PRODUCE_VERSION).await?;
         let response =
@@ -244,7 +247,7 @@ impl TransactionalProducer {
         let (load, topic) = (&self.load, topic_name(&self.load.topic));
         let position = &mut self.positions[partition as usize];
         let before = *position;
-        let request = requests::fetch(topic, [(partition, *position)], FETCH_BYTES)
+        let request = request_builders::fetch(topic, [(partition, *position)], FETCH_BYTES)
             .with_isolation_level(1)
             .with_max_wait_ms(0);
         let response = session.leaders[partition as usize].call(&request, FETCH_VERSION).await?;
@@ -253,7 +256,7 @@ impl TransactionalProducer {
         let known = reading.spans.len();
         for fetched in response.responses.iter().flat_map(|topic| &topic.partitions) {
             check_code(fetched.error_code)?;
-            *position = fetched_records::read(partition, fetched, *position, |offset, value| {
+            *position = fetch_decoder::read(partition, fetched, *position, |offset, value| {
                 reading.on_record(offset, value);
             });
         }
@@ -267,7 +270,7 @@ impl TransactionalProducer {
     async fn end(&mut self, session: &mut EpochSession) -> (TransactionOutcome, Result<()>) {
         let commits = !(self.seen.transactions.len() + 1).is_multiple_of(ABORTED_EVERY);
         let who = (self.transactional_id.as_str(), session.identity);
-        let request = requests::end_txn(who, commits);
+        let request = request_builders::end_txn(who, commits);
         let code = |response: &EndTxnResponse| response.error_code;
         let outcome = self.call_coordinator(&request, END_TXN_VERSION, code).await;
         let outcome = outcome.map(|(_, is_repeated)| session.needs_new_epoch = is_repeated);

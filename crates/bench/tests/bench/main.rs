@@ -1,11 +1,11 @@
 //! The load tool against a mock broker in this process.
 
-mod interrupt;
+mod ctrl_c_cleanup;
 mod load_runs;
 mod lossy_proxy;
 mod mock;
 mod progress_output;
-mod reports;
+mod report_formats;
 mod verify;
 
 /// Calls `run` with a time scale of 1, 2, 4 and so on, until the result `is_enough`.

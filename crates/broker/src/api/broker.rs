@@ -24,7 +24,7 @@ use tidelog_wal::Wal;
 
 use super::{
     fetch_sessions::FetchSessions, recompressor::Recompressor, request_context::RequestContext,
-    timestamp_scan_thread::RecordWalker, unsupported_features::UnsupportedFeatureLog,
+    timestamp_scan_thread::RecordWalker, unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
     config::{NodeSettings, dynamic_config},
@@ -33,8 +33,8 @@ use crate::{
     metadata::controller_handle::ControllerHandle,
     metrics::BrokerMetrics,
     partition::{
-        compaction::CompactionTimer, damaged_partitions::DamagedPartitions,
-        replica_manager::ReplicaManager, retention::RetentionTimer,
+        compaction_scheduler::CompactionTimer, damaged_partition_report::DamagedPartitions,
+        replica_manager::ReplicaManager, retention_scheduler::RetentionTimer,
     },
     replication::Replication,
 };

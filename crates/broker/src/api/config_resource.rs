@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use tidelog_metadata::{AlterConfigs, Alteration, ControllerError, record::ConfigResource};
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_types::{BrokerId, ErrorCode};
 
 use super::{

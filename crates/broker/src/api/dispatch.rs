@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidelog_net::service::{ConnectionInfo, Handled, Phase, Service};
+use tidelog_net::request_handler_trait::{ConnectionInfo, Handled, Phase, Service};
 use tidelog_protocol::{ApiKey, RequestError, header::decode_request_header, request};
 use tracing::debug;
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidelog_net::service::{CloseReason, Handled};
+use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_peers::{Request, Response, RpcError};
 use tidelog_protocol::{ApiKey, Outgoing, RequestError, api_versions::Route};
 use tidelog_types::ErrorCode;

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_metadata::{RegisterBrokerRequest, decode_registration};
-use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
+use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_peers::{NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
 use tidelog_types::ErrorCode;
@@ -19,7 +19,7 @@ use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{broker::Broker, dispatch, forwarding::is_for_next_controller};
 use crate::{
-    coordinator::group::log_offsets::look_up,
+    coordinator::group::lag_offset_lookup::look_up,
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
     replication::{Replication, ReplicationContext},

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
+use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::Outgoing;
 use tidelog_types::ErrorCode;
 use tokio::sync::oneshot;

@@ -4,7 +4,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use kafka_protocol::protocol::{Encodable, StrBytes};
-use tidelog_net::service::{CloseReason, ConnectionInfo, Handled, Reply};
+use tidelog_net::request_handler_trait::{CloseReason, ConnectionInfo, Handled, Reply};
 use tidelog_protocol::{Outgoing, RequestError, RequestHeader, response};
 use tidelog_types::ErrorCode;
 use tracing::error;

@@ -13,7 +13,7 @@ use tidelog_journal::lock;
 use tidelog_types::Clock;
 use tracing::{info, warn};
 
-use crate::common::cluster_time::{ClusterTime, SKEW_MAX_MS, TimeSource, VoterClock};
+use crate::common::safe_deletion_time::{ClusterTime, SKEW_MAX_MS, TimeSource, VoterClock};
 
 /// Longest time for which [`ClusterClock`] uses one reading of the machine's clock as a limit.
 const UPDATE_INTERVAL_MS: i64 = 1000;

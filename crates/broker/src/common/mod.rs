@@ -1,9 +1,9 @@
 //! Helpers that all other folders may use: clocks, blocking work, random ids and shared limits.
 
-pub(crate) mod blocking;
 pub(crate) mod clock;
-mod cluster_time;
 pub(crate) mod decompression_limits;
+mod safe_deletion_time;
+pub(crate) mod spawn_blocking;
 
 use tidelog_types::Uuid;
 

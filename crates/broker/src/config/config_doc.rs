@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 
 use tidelog_types::{
-    property::Property,
+    setting_definition::Property,
     topic_settings::{Support, TopicSettings},
 };
 
-use crate::config::{NodeSettings, topic_config::broker_synonyms};
+use crate::config::{NodeSettings, topic_defaults::broker_synonyms};
 
 /// Returns the node settings and the topic settings as Markdown tables.
 #[must_use]

@@ -2,20 +2,20 @@
 //!
 //! Every key here is used. A setting that isn't implemented yet is not in the table.
 
-pub mod cluster_settings;
+pub mod cluster_validation;
 pub mod config_doc;
 pub(crate) mod dynamic_config;
+pub(crate) mod heartbeat_fencing_timeouts;
 pub mod listeners;
 pub mod seeds;
-pub(crate) mod timeouts;
-pub mod topic_config;
+pub mod topic_defaults;
 
 use std::{collections::BTreeSet, path::PathBuf};
 
 use tidelog_net::config::NetConfig;
 use tidelog_raft::RaftSettings;
 use tidelog_types::{
-    property::{Kind, Property, PropertyError, nearest},
+    setting_definition::{Kind, Property, PropertyError, nearest},
     settings,
 };
 

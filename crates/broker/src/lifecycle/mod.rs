@@ -3,11 +3,11 @@
 //! A standalone node uses none of this.
 
 mod controlled_shutdown;
-pub(crate) mod fenced_brokers;
 mod lease;
+pub(crate) mod recently_fenced_brokers;
 mod registration;
 pub(crate) mod startup_signal;
-mod voter_clocks;
+mod voter_clock_polling;
 
 use std::{
     sync::{
@@ -24,7 +24,7 @@ use tidelog_peers::{Heartbeat, PeerService, Peers, Response, RpcError};
 use tidelog_raft::{RaftHandle, Role};
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode,
-    replication::{IsrRequest, LogConflict},
+    replication_messages::{IsrRequest, LogConflict},
 };
 use tokio::{
     runtime::Handle,
@@ -33,8 +33,9 @@ use tokio::{
 };
 
 use self::{
-    controlled_shutdown::ForwardedRequests, fenced_brokers::RecentlyFenced, lease::BrokerLease,
-    registration::keep_registered, voter_clocks::poll_voter_clocks,
+    controlled_shutdown::ForwardedRequests, lease::BrokerLease,
+    recently_fenced_brokers::RecentlyFenced, registration::keep_registered,
+    voter_clock_polling::poll_voter_clocks,
 };
 pub(crate) use self::{lease::milliseconds, registration::LifecycleManager};
 use crate::common::clock::ClusterClock;

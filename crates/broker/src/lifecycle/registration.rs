@@ -9,15 +9,15 @@ use std::{
 use bytes::Bytes;
 use tidelog_metadata::{RegisterBrokerRequest, encode_registration};
 use tidelog_peers::{Heartbeat, Request, Response, RpcError};
-use tidelog_types::{BrokerEpoch, ErrorCode, replication::BrokenLinks};
+use tidelog_types::{BrokerEpoch, ErrorCode, replication_messages::BrokenLinks};
 use tidelog_wal::{StorageError, Wal};
 use tokio::time::{sleep, sleep_until, timeout};
 use tracing::{error, info, warn};
 
 use super::{Cluster, lease::LeaseGrant};
 use crate::{
-    common::blocking,
-    config::timeouts::HEARTBEATS_PER_TIMEOUT,
+    common::spawn_blocking,
+    config::heartbeat_fencing_timeouts::HEARTBEATS_PER_TIMEOUT,
     lifecycle::startup_signal::{MetadataLoopError, StartupSignal},
 };
 
@@ -110,7 +110,7 @@ impl LifecycleManager {
     fn give_up(&self, message: String) {
         if let Err(error) = self.startup.send(Err(MetadataLoopError::Rejected(message))) {
             error!(%error, "the cluster has given this broker's place away; exiting");
-            blocking::exit();
+            spawn_blocking::exit();
         }
     }
 

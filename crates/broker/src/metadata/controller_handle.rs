@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     common::random_uuid,
-    metadata::queue_limit::{QueueLimiter, QueuePermit},
+    metadata::queue_byte_limit::{QueueLimiter, QueuePermit},
 };
 
 /// Capacity of the metadata thread's command queue. Further requests get a retriable error.

@@ -6,16 +6,16 @@
 
 mod alter_isr;
 mod best_log_election;
+mod broker_lifecycle_requests;
 mod broker_membership;
-mod broker_requests;
 mod controller_handover;
-mod election_log;
 mod failure_detector;
+mod leader_change_logging;
 mod periodic_tasks;
 mod producer_ids;
 mod publisher;
 mod publisher_thread;
-mod raft_tick;
+mod raft_tick_tuner;
 mod simulated_loop;
 
 use std::{collections::VecDeque, process, sync::Arc};
@@ -43,7 +43,7 @@ pub(crate) use self::{
     simulated_loop::SteppedLoop,
 };
 use crate::{
-    config::{NodeSettings, dynamic_config, topic_config::topic_defaults},
+    config::{NodeSettings, dynamic_config, topic_defaults::topic_defaults},
     lifecycle::startup_signal::{MetadataLoopError, StartupSignal},
     metadata::controller_handle::{Command, Completion, PlanFailure, ReplyTo},
     metrics::BrokerMetrics,
@@ -355,7 +355,7 @@ impl RunningLoop {
                 OnCommit::ToClient(complete) => completions.push(complete),
                 OnCommit::ToBroker(complete) => complete(Ok(self.image.index())),
                 OnCommit::ProducerIds(block) => self.producer_ids.refill(block),
-                OnCommit::Elections(changes) => election_log::log_elections(&changes),
+                OnCommit::Elections(changes) => leader_change_logging::log_elections(&changes),
             }
         }
         completions

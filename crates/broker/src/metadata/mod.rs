@@ -4,4 +4,4 @@
 pub(crate) mod controller_handle;
 pub(crate) mod coordinator_mailbox;
 pub(crate) mod metadata_loop;
-mod queue_limit;
+mod queue_byte_limit;

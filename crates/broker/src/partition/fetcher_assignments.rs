@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_types::{BrokerId, TopicIdPartition, replication::DurableOffsets};
+use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::DurableOffsets};
 use tokio::sync::Notify;
 
 use crate::partition::Partition;

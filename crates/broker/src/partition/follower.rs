@@ -3,20 +3,20 @@
 use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
-use tidelog_protocol::record_batch;
+use tidelog_protocol::batch_validation;
 use tidelog_replica::{
     FollowerAppendPlan, FollowerStep, RecoveredLog, Replica, replica::may_truncate,
 };
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset,
-    replication::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition},
+    replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition},
 };
 use tidelog_wal::Reservation;
 use tracing::{info, warn};
 
 use super::{
     ApplyError, LockedReplica, Partition,
-    open::{replay, restore},
+    open_and_recover::{replay, restore},
     wake_all,
 };
 use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
@@ -282,7 +282,7 @@ fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, ApplyError> {
     let mut entries = Vec::new();
     for piece in pieces {
         let before = entries.len();
-        entries.extend(record_batch::split(piece.clone()));
+        entries.extend(batch_validation::split(piece.clone()));
         let bytes: usize = entries[before..].iter().map(Entry::len).sum();
         if bytes != piece.len() {
             return Err(ApplyError::NotABatch { bytes: piece.len() - bytes });
@@ -290,7 +290,7 @@ fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, ApplyError> {
     }
     for entry in &entries {
         let BatchHeader { base_offset, crc: stated, .. } = entry.batch_header();
-        let computed = record_batch::crc(&entry.header, &entry.records);
+        let computed = batch_validation::crc(&entry.header, &entry.records);
         if computed != stated {
             return Err(ApplyError::Crc { base_offset, stated, computed });
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset,
-    replication::{DurableOffsets, FetchOutcome, FetchPosition, IsrRequest, IsrResponse},
+    replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, IsrRequest, IsrResponse},
 };
 use tidelog_wal::{ReadError, ReadOutcome};
 

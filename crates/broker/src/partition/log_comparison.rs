@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidelog_types::{
     LeaderEpoch,
-    replication::{FetchedPartition, LogSummary},
+    replication_messages::{FetchedPartition, LogSummary},
 };
 use tidelog_wal::{SaveTruncatedError, StorageError, TruncatedRecords};
 use tracing::warn;

@@ -4,9 +4,9 @@
 //! afterwards. The lock order is `apply_lock`, `role_lock`, the replica state, the log, and last a
 //! fetch's set of changed partitions.
 
-pub mod compaction;
+pub mod compaction_scheduler;
 mod consumer_reads;
-pub(crate) mod damaged_partitions;
+pub(crate) mod damaged_partition_report;
 mod error;
 pub(crate) mod error_codes;
 mod fetch_watch;
@@ -14,16 +14,16 @@ pub(crate) mod fetcher_assignments;
 mod follower;
 mod leader;
 mod log_comparison;
-pub(crate) mod log_conflicts;
-mod log_observer;
-mod open;
+pub(crate) mod log_conflict_queue;
+mod open_and_recover;
 pub mod purgatory;
 pub mod rejected_batches;
 pub mod replica_manager;
 pub(crate) mod replication_throttle;
-pub(crate) mod retention;
+pub(crate) mod retention_scheduler;
 #[cfg(test)]
 mod tests;
+mod wal_callbacks;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
@@ -31,7 +31,7 @@ pub use tidelog_replica::Leadership;
 use tidelog_replica::{ActiveProducer, AppendVerdict, EpochEnd, Replica, Wakes};
 use tidelog_types::{
     Acks, BatchHeader, BrokerId, Clock, Entry, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
-    replication::DurableOffsets,
+    replication_messages::DurableOffsets,
 };
 use tidelog_wal::{Log, ReadError, ReadOutcome, Reservation};
 

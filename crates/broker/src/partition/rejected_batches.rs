@@ -16,7 +16,7 @@ use std::{
     },
 };
 
-use tidelog_net::service::CloseReason;
+use tidelog_net::request_handler_trait::CloseReason;
 use tidelog_protocol::TopicRef;
 use tidelog_replica::producer_state::BATCHES_PER_PRODUCER;
 use tidelog_types::{BatchHeader, ErrorCode, ProducerEpoch, ProducerId};
@@ -141,7 +141,8 @@ impl Rejections {
         BatchSequence::new(self.partitions.hash_one((topic, partition)), batch)
     }
 
-    /// See [`RejectedBatches::check`].
+    /// If this batch follows a rejected batch of the same producer and partition, returns that
+    /// batch's error code. See [`RejectedBatches::check`] for the exceptions.
     pub(crate) fn check(
         &self,
         sent: &BatchSequence,

@@ -3,7 +3,7 @@
 //! Only the metadata publisher writes. Readers load an immutable, structurally shared map without a
 //! lock.
 
-mod topics;
+mod topic_map;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,19 +15,19 @@ use std::{
 use arc_swap::{ArcSwap, Guard};
 use tidelog_metadata::MetadataImage;
 use tidelog_types::{
-    BrokerId, Clock, TopicId, TopicIdPartition, replication::LogSummary,
+    BrokerId, Clock, TopicId, TopicIdPartition, replication_messages::LogSummary,
     topic_settings::TopicSettings,
 };
 use tidelog_wal::{CompactionConfig, LogSettings, RecoveredPartition, Wal, WalError};
 use tracing::{error, info, warn};
 
-use self::topics::HostedPartition;
-pub use self::topics::{LeaderAndEpoch, LookupError, Topic, Topics};
+use self::topic_map::HostedPartition;
+pub use self::topic_map::{LeaderAndEpoch, LookupError, Topic, Topics};
 use crate::{
     metrics::BrokerMetrics,
     partition::{
-        Leadership, Partition, damaged_partitions::DamagedPartitions,
-        fetcher_assignments::FetcherAssignments, log_conflicts::LogConflicts,
+        Leadership, Partition, damaged_partition_report::DamagedPartitions,
+        fetcher_assignments::FetcherAssignments, log_conflict_queue::LogConflicts,
         replication_throttle::Throttles,
     },
 };
@@ -155,7 +155,8 @@ impl ReplicaManager {
         assert!(self.at_startup.set((topics, deadline)).is_ok(), "a broker starts once");
     }
 
-    /// Returns the queue of partitions that need a best-log election.
+    /// Returns the queue of partitions whose leader may lack acknowledged records. The broker
+    /// reports them to the controller, which compares the replicas' logs to elect a leader.
     pub(crate) fn conflicts(&self) -> &LogConflicts {
         &self.conflicts
     }

@@ -13,7 +13,7 @@ use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::{
     Acks, BrokerEpoch, BrokerId, Clock, Entry, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
     ProducerEpoch, ProducerId, TopicIdPartition,
-    replication::{DurableOffsets, FetchOutcome, FetchedPartition},
+    replication_messages::{DurableOffsets, FetchOutcome, FetchedPartition},
 };
 use tidelog_wal::{LogObserver, LogSettings, ReadOutcome, SteppedWal, WalConfig, WalMetrics};
 

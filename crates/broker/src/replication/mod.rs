@@ -7,9 +7,9 @@
 //! * A task may await the disk or another node, but never blocks.
 
 mod backoff;
-mod conflict_reports;
 mod follower;
 mod leader;
+mod log_conflict_reporter;
 #[cfg(test)]
 mod tests;
 
@@ -78,7 +78,7 @@ impl Replication {
         );
         let mut tasks = JoinSet::new();
         tasks.spawn_on(alter_isr::run_isr_manager(Arc::clone(&context), candidates), runtime);
-        tasks.spawn_on(conflict_reports::run_conflict_reporter(Arc::clone(&context)), runtime);
+        tasks.spawn_on(log_conflict_reporter::run_conflict_reporter(Arc::clone(&context)), runtime);
         tasks.spawn_on(run_fetcher_manager(Arc::clone(&context)), runtime);
         Arc::new(Replication { followers, context, tasks: Mutex::new(tasks) })
     }

@@ -11,7 +11,9 @@ use tidelog_peers::Response;
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::{
     Acks, ErrorCode, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
-    replication::{DurableOffsets, FetchOutcome, FetchPosition, FetchRecords, FetchedPartition},
+    replication_messages::{
+        DurableOffsets, FetchOutcome, FetchPosition, FetchRecords, FetchedPartition,
+    },
     topic_settings::TopicSettings,
 };
 use tidelog_wal::WalConfig;

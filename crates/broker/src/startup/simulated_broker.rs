@@ -17,17 +17,19 @@ use crate::{
         offsets_topic::{self, partition_of},
         peer_service::ClusterService,
     },
-    common::blocking,
+    common::spawn_blocking,
     coordinator::{
         group::coordinator,
         runtime::{
-            commands::{CoordinatorHandle, ReplyTo, ResponseReceiver, ShardRequest},
+            command_queue::{CoordinatorHandle, ReplyTo, ResponseReceiver, ShardRequest},
             event_loop::run_coordinator,
         },
     },
     lifecycle::{Cluster, startup_signal::MetadataLoopError},
     metadata::{controller_handle::ControllerHandle, metadata_loop::SteppedLoop},
-    partition::{compaction, replica_manager::ReplicaManager, retention::Retention},
+    partition::{
+        compaction_scheduler, replica_manager::ReplicaManager, retention_scheduler::Retention,
+    },
     replication::ReplicationContext,
     startup::{BrokerParts, MetadataComponents, assemble},
 };
@@ -53,7 +55,7 @@ impl SteppedBroker {
     /// single-threaded mode. `parts` must include a cluster.
     #[must_use]
     pub fn open(parts: BrokerParts) -> SteppedBroker {
-        blocking::set_single_threaded();
+        spawn_blocking::set_single_threaded();
         let settings = parts.settings.broker.clone();
         let wal = parts.wal.clone();
         let runtime = parts.cluster.as_ref().map(|joining| joining.runtime.clone());
@@ -128,7 +130,7 @@ impl SteppedBroker {
 
     /// Runs one check for logs that need compaction.
     pub fn run_compaction(&self) {
-        compaction::search(&self.retention.wal, &*self.retention.clock);
+        compaction_scheduler::search(&self.retention.wal, &*self.retention.clock);
     }
 
     /// Returns the metadata loop's newest image.

@@ -1,7 +1,7 @@
 //! Tests of admin APIs on one node: partitions, record deletion, producers, log directories and the
 //! quorum.
 
-use tidelog_net::service::{CloseReason, Handled};
+use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{
     batch_builder::BatchBuilder,
     kafka_protocol::messages::{

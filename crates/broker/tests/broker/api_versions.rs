@@ -1,7 +1,7 @@
 //! Tests that every advertised version of every API gets a response in that version's format.
 
 use bytes::Bytes;
-use tidelog_net::service::CloseReason;
+use tidelog_net::request_handler_trait::CloseReason;
 use tidelog_protocol::{
     ApiKey,
     api_versions::TABLE,

@@ -6,10 +6,10 @@ use std::{
 };
 
 use crate::{
+    acks_wait_for_sync::with_held_syncs,
     harness::BrokerTest,
     list_offsets::offset_of,
     record_helpers::{Fetch, batch, batches, idempotent, produce, produce_request, produced},
-    unsynced_acks::with_held_syncs,
 };
 use tidelog_journal::env::mem::MemFileSystem;
 

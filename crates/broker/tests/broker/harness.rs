@@ -42,7 +42,7 @@ use tidelog_raft::{
 use tidelog_types::{BrokerId, Clock, Uuid};
 use tidelog_wal::{Wal, WalConfig, WalMetrics};
 
-use crate::held_syncs::HeldSyncs;
+use crate::sync_blocking_fs::HeldSyncs;
 
 /// The timeout for any wait in a test.
 const TIMEOUT: Duration = Duration::from_secs(45);

@@ -1,28 +1,28 @@
 //! Broker integration tests, which send requests through the dispatcher on a disk that can lose
 //! power.
 
+mod acks_wait_for_sync;
 mod admin_apis;
 mod alter_configs;
 mod api_versions;
-mod cluster;
-mod configuration;
+mod cluster_membership_apis;
+mod compression_and_retention;
+mod config_docs_up_to_date;
 mod disk_failures;
-mod fake_peers;
 mod fetch;
 mod fetch_limits;
 mod fetch_sessions;
 mod groups;
 mod harness;
-mod held_syncs;
 mod list_offsets;
 mod listeners;
+mod peer_failures;
 mod produce;
-mod quorum;
 mod record_helpers;
-mod restart;
-mod timestamps;
-mod topic_settings;
+mod restart_durability;
+mod sync_blocking_fs;
+mod three_broker_cluster;
 mod topics;
+mod unset_max_timestamp;
 mod unsupported_apis;
-mod unsynced_acks;
 mod unsynced_reads;

@@ -3,7 +3,7 @@
 use std::mem;
 
 use bytes::Bytes;
-use tidelog_net::service::CloseReason;
+use tidelog_net::request_handler_trait::CloseReason;
 use tidelog_protocol::kafka_protocol::messages::{InitProducerIdRequest, TransactionalId};
 
 use crate::{

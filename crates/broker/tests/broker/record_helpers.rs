@@ -1,9 +1,10 @@
 //! Test helpers that build batches, produce and fetch in one line each.
 
 use bytes::Bytes;
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     batch_builder::BatchBuilder,
+    batch_validation,
     kafka_protocol::messages::{
         FetchRequest, FetchResponse, ProduceRequest, ProduceResponse, TopicName,
         fetch_request::{FetchPartition, FetchTopic},
@@ -11,7 +12,6 @@ use tidelog_protocol::{
         produce_request::{PartitionProduceData, TopicProduceData},
         produce_response::PartitionProduceResponse,
     },
-    record_batch,
 };
 use tidelog_types::{BatchHeader, ProducerEpoch, ProducerId};
 
@@ -32,7 +32,7 @@ pub fn idempotent(producer_id: i64, epoch: i16, base_sequence: i32, values: &[&s
 pub fn with_max_timestamp(batch: &Bytes, max_timestamp: i64) -> Bytes {
     let (header, records) = batch.split_first_chunk().expect("a batch");
     let decoded = BatchHeader { max_timestamp, ..BatchHeader::decode(header) };
-    let crc = record_batch::crc(&decoded.encode(), records);
+    let crc = batch_validation::crc(&decoded.encode(), records);
     Bytes::from([&BatchHeader { crc, ..decoded }.encode()[..], records].concat())
 }
 

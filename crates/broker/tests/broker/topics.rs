@@ -1,6 +1,6 @@
 //! Tests of creating, auto-creating, describing and deleting topics.
 
-use tidelog_net::service::CloseReason;
+use tidelog_net::request_handler_trait::CloseReason;
 use tidelog_protocol::kafka_protocol::messages::{
     CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, MetadataRequest, TopicName,
     create_topics_request::{CreatableTopic, CreatableTopicConfig},

@@ -6,6 +6,7 @@ use tidelog_protocol::{
 };
 
 use crate::{
+    acks_wait_for_sync::{send_held, with_held_syncs},
     admin_apis::{
         delete_records, deleted, producers_in, producers_request, records_request, size_bytes,
     },
@@ -14,7 +15,6 @@ use crate::{
     record_helpers::{
         Fetch, batch, batches, fetched, idempotent, partition_of, produce_request, produced,
     },
-    unsynced_acks::{send_held, with_held_syncs},
 };
 
 #[test]

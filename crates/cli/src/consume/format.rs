@@ -5,9 +5,9 @@ use std::io::{self, Write};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use tidelog_protocol::records::KeyedRecord;
+use tidelog_protocol::record_iterator::KeyedRecord;
 
-use crate::{args::unescape, offset_argument::local_time};
+use crate::{common_args::unescape, offset_argument::local_time};
 
 /// The list of `--format` placeholders, for `--help` and for parse errors.
 pub(crate) const PLACEHOLDERS: &str = "%s value, %k key, %h headers, %t topic, %p partition, %o \
@@ -187,7 +187,7 @@ fn put_bytes(fields: &mut Map<String, Value>, name: &str, bytes: Option<&Bytes>)
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::{batch_builder::BatchBuilder, records::Records};
+    use tidelog_protocol::{batch_builder::BatchBuilder, record_iterator::Records};
 
     use super::*;
 

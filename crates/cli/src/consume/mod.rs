@@ -11,12 +11,12 @@ use tidelog_client::{Cluster, shutdown_signal};
 use tokio::select;
 
 use crate::{
-    args::BrokerArgs,
-    cluster::connect,
-    failure::{Exit, Failure},
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::BrokerArgs,
     group::{queries, require_empty},
     offset_argument::{self, Position},
-    offsets::{self, Isolation, OffsetRange, Offsets, Partition},
+    offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition},
 };
 use format::{Format, PLACEHOLDERS, RecordSource, Token};
 use partition_buffer::PartitionBuffer;
@@ -63,7 +63,8 @@ pub struct ConsumeArgs {
     #[arg(long, short, value_enum, default_value_t)]
     pub output: ConsumeOutput,
     /// Print the key and this text before each value
-    #[arg(long, short = 'K', value_name = "TEXT", value_parser = crate::args::parse_separator)]
+    #[arg(long, short = 'K', value_name = "TEXT",
+        value_parser = crate::common_args::parse_separator)]
     pub key_separator: Option<String>,
     /// How to print each record, in places of its own
     #[arg(long, short = 'F', value_name = "TEXT", conflicts_with_all = ["key_separator", "output"],
@@ -145,8 +146,8 @@ async fn open(args: &ConsumeArgs) -> Result<(Reader, Offsets), Failure> {
         true => Isolation::ReadUncommitted,
         false => Isolation::ReadCommitted,
     };
-    let ranges = offsets::offset_ranges(&mut cluster, &partitions, isolation).await?;
-    let mut starts = offsets::resolve(&mut cluster, &ranges, args.from).await?;
+    let ranges = offset_lookup::offset_ranges(&mut cluster, &partitions, isolation).await?;
+    let mut starts = offset_lookup::resolve(&mut cluster, &ranges, args.from).await?;
     let committed = match &args.group {
         Some(group) => committed_of_empty_group(&mut cluster, group).await?,
         None => Offsets::new(),
@@ -155,7 +156,7 @@ async fn open(args: &ConsumeArgs) -> Result<(Reader, Offsets), Failure> {
         let OffsetRange { start: first, end } = ranges[partition];
         *start = committed.get(partition).map_or(*start, |offset| *offset.clamp(&first, &end));
     }
-    let ends = offsets::resolve(&mut cluster, &ranges, args.until).await?;
+    let ends = offset_lookup::resolve(&mut cluster, &ranges, args.until).await?;
     let log = |(partition, start): (&Partition, &i64)| {
         let (end, log_end) = (ends[partition], ranges[partition].end);
         PartitionBuffer::new(partition.1, *start, (!args.follow).then_some(end), log_end)

@@ -7,8 +7,8 @@ use std::{
 
 use bytes::{Buf, Bytes};
 use tidelog_protocol::{
-    record_batch::crc,
-    records::{KeyedRecord, Records, RecordsError},
+    batch_validation::crc,
+    record_iterator::{KeyedRecord, Records, RecordsError},
 };
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, batch_header::BATCH_OVERHEAD_LEN};
 

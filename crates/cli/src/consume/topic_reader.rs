@@ -8,18 +8,18 @@ use std::{
 use kafka_protocol::messages::{BrokerId, FetchResponse, fetch_response::PartitionData};
 use tidelog_client::{
     ClientError, Cluster, Retries, is_retriable_code,
-    requests::{FETCH_VERSION, fetch, topic_name},
+    request_builders::{FETCH_VERSION, fetch, topic_name},
 };
-use tidelog_protocol::records::KeyedRecord;
+use tidelog_protocol::record_iterator::KeyedRecord;
 use tidelog_types::ErrorCode;
 use tokio::task::JoinSet;
 
 use super::partition_buffer::PartitionBuffer;
 use crate::{
-    cluster::{STORAGE_ERROR_TIMEOUT, no_leader},
-    failure::{Exit, Failure, STORAGE_ERROR_TEXT, explain},
+    cluster_connection::{STORAGE_ERROR_TIMEOUT, no_leader},
+    command_error::{Exit, Failure, STORAGE_ERROR_TEXT, explain},
     group::commit_offsets,
-    offsets::{self, Isolation, OffsetRange, Offsets},
+    offset_lookup::{self, Isolation, OffsetRange, Offsets},
     output::note,
 };
 
@@ -315,7 +315,8 @@ impl Reader {
     /// start offset.
     async fn skip_to_log_start(&mut self, partition: i32) -> Result<(), Failure> {
         let key = (self.topic.clone(), partition);
-        let ranges = offsets::offset_ranges(&mut self.cluster, &[key], self.isolation).await?;
+        let ranges =
+            offset_lookup::offset_ranges(&mut self.cluster, &[key], self.isolation).await?;
         let (Some(OffsetRange { start, end }), Some(log)) =
             (ranges.into_values().next(), self.logs.get_mut(&partition))
         else {

@@ -10,10 +10,10 @@ use super::{
     queries::{self, Group, Member},
 };
 use crate::{
-    args::Output,
-    cluster::connect,
-    failure::Failure,
-    offsets::{OffsetRange, Offsets, Partition},
+    cluster_connection::connect,
+    command_error::Failure,
+    common_args::Output,
+    offset_lookup::{OffsetRange, Offsets, Partition},
     output::{self, Align, NONE, count, format_table},
 };
 

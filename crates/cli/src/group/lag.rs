@@ -1,6 +1,6 @@
 //! Computes a consumer group's lag from committed offsets and partition offset ranges.
 
-use crate::offsets::OffsetRange;
+use crate::offset_lookup::OffsetRange;
 
 /// The result of looking up the offset range of a partition that a group consumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

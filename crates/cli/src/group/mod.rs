@@ -11,13 +11,13 @@ use clap::{Args, Subcommand};
 use kafka_protocol::messages::DeleteGroupsRequest;
 pub(crate) use reset::commit_offsets;
 use serde_json::{Value, json};
-use tidelog_client::requests::group_id;
+use tidelog_client::request_builders::group_id;
 use tidelog_types::ErrorCode;
 
 use crate::{
-    args::{BrokerArgs, Output},
-    cluster::connect,
-    failure::{Exit, Failure},
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::{BrokerArgs, Output},
     offset_argument::{self, Position},
     output::{self, Align, NONE, count},
     prompt::confirm,
@@ -232,7 +232,7 @@ mod tests {
     use std::{sync::Arc, time::Duration};
 
     use kafka_protocol::messages::{ApiKey, ListGroupsResponse, list_groups_response::ListedGroup};
-    use tidelog_client::requests::METADATA_VERSION;
+    use tidelog_client::request_builders::METADATA_VERSION;
 
     use super::*;
     use crate::scripted_broker::{ScriptedBroker, bind, encoded, metadata, reserve};

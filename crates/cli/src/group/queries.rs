@@ -13,16 +13,16 @@ use kafka_protocol::{
 };
 use tidelog_client::{
     Client, ClientError, Cluster, Retries, RetryPolicy, is_retriable_code,
-    requests::{OFFSET_FETCH_VERSION, OffsetSpec, group_id},
+    request_builders::{OFFSET_FETCH_VERSION, OffsetSpec, group_id},
 };
 use tidelog_types::ErrorCode;
 use tokio::task::JoinSet;
 
 use super::lag::{self, ReportedRange};
 use crate::{
-    failure::{Exit, Failure},
+    command_error::{Exit, Failure},
     name_suggestions,
-    offsets::{self, Isolation, OffsetRange, Offsets, Partition},
+    offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition},
     output::count,
 };
 
@@ -345,8 +345,10 @@ pub(super) async fn offset_ranges(
     let exists = |(topic, partition): &&Partition| !cluster.is_deleted(topic, *partition);
     let existing: Vec<Partition> = partitions.iter().filter(exists).cloned().collect();
     let isolation = Isolation::ReadUncommitted;
-    let starts = offsets::list_once(cluster, &existing, OffsetSpec::Start, isolation).await.offsets;
-    let ends = offsets::list_once(cluster, &existing, OffsetSpec::End, isolation).await.offsets;
+    let starts =
+        offset_lookup::list_once(cluster, &existing, OffsetSpec::Start, isolation).await.offsets;
+    let ends =
+        offset_lookup::list_once(cluster, &existing, OffsetSpec::End, isolation).await.offsets;
     let mut ranges: BTreeMap<Partition, ReportedRange> =
         partitions.iter().map(|partition| (partition.clone(), ReportedRange::Deleted)).collect();
     for partition in existing {
@@ -370,11 +372,11 @@ mod tests {
         messages::{ApiKey, consumer_protocol_assignment::TopicPartition},
         protocol::Encodable as _,
     };
-    use tidelog_client::requests::{METADATA_VERSION, topic_name};
+    use tidelog_client::request_builders::{METADATA_VERSION, topic_name};
 
     use super::*;
     use crate::{
-        args::BrokerArgs,
+        common_args::BrokerArgs,
         scripted_broker::{ScriptedBroker, bind, encoded, metadata},
     };
 
@@ -388,7 +390,7 @@ mod tests {
             bootstrap_servers: vec![format!("127.0.0.1:{port}")],
             timeout: Duration::from_secs(5),
         };
-        let mut cluster = crate::cluster::connect(&brokers).await.expect("a broker");
+        let mut cluster = crate::cluster_connection::connect(&brokers).await.expect("a broker");
         let [existing, gone] = [("t".to_owned(), 0), ("gone".to_owned(), 0)];
         let requested = BTreeSet::from([existing.clone(), gone.clone()]);
         let expected = [(existing, ReportedRange::Unknown), (gone, ReportedRange::Deleted)].into();

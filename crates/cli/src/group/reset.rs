@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use tidelog_client::{
     Cluster,
-    requests::{OFFSET_COMMIT_VERSION, offset_commit, topic_name},
+    request_builders::{OFFSET_COMMIT_VERSION, offset_commit, topic_name},
 };
 use tidelog_types::ErrorCode;
 
 use super::{ResetArgs, queries, require_empty};
 use crate::{
-    args::Output,
-    cluster::connect,
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::Output,
     consume::select_partitions,
-    failure::{Exit, Failure},
     offset_argument::{Position, show_time},
-    offsets::{self, Isolation, Offsets, Partition},
+    offset_lookup::{self, Isolation, Offsets, Partition},
     output::{self, Align, NONE, count, format_table},
     prompt::confirm,
 };
@@ -77,8 +77,9 @@ async fn plan(cluster: &mut Cluster, args: &ResetArgs) -> Result<Vec<OffsetChang
     for topic in &args.topic {
         partitions.extend(select_partitions(cluster, topic, &args.partition)?);
     }
-    let ranges = offsets::offset_ranges(cluster, &partitions, Isolation::ReadUncommitted).await?;
-    let targets = offsets::resolve(cluster, &ranges, args.to).await?;
+    let ranges =
+        offset_lookup::offset_ranges(cluster, &partitions, Isolation::ReadUncommitted).await?;
+    let targets = offset_lookup::resolve(cluster, &ranges, args.to).await?;
     Ok(targets
         .into_iter()
         .map(|(partition, to)| {

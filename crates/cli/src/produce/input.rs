@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use tokio::sync::mpsc;
 
 use super::Input;
-use crate::failure::{Exit, Failure};
+use crate::command_error::{Exit, Failure};
 
 /// The maximum line length. No broker accepts a record this large by default.
 const LINE_BYTES_MAX: usize = 100 << 20;

@@ -3,7 +3,7 @@
 mod input;
 mod partitioner;
 mod report;
-mod writer;
+mod request_sender;
 
 use std::{
     io::{self, IsTerminal as _},
@@ -12,21 +12,21 @@ use std::{
 };
 
 use clap::{Args, ValueEnum};
-use tidelog_client::{requests::NewTopic, shutdown_signal};
+use tidelog_client::{request_builders::NewTopic, shutdown_signal};
 use tidelog_types::Compression;
 use tokio::{select, sync::mpsc::Receiver};
 
 use crate::{
-    args::{BrokerArgs, Output, parse_pair},
-    cluster::connect,
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::{BrokerArgs, Output, parse_pair},
     consume::select_partitions,
-    failure::{Exit, Failure},
     output::{self, note},
     topic::create_one,
 };
 use input::{Chunk, NewRecord, ParseOptions};
 use partitioner::Partitioner;
-use writer::Writer;
+use request_sender::Writer;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,7 +54,8 @@ pub struct ProduceArgs {
     #[arg(long, value_enum, default_value_t)]
     pub input: Input,
     /// Text between key and value in each line, such as : or '\t'
-    #[arg(long, short = 'K', value_name = "TEXT", value_parser = crate::args::parse_separator)]
+    #[arg(long, short = 'K', value_name = "TEXT",
+        value_parser = crate::common_args::parse_separator)]
     pub key_separator: Option<String>,
     /// Key of every record
     #[arg(long, short, value_name = "TEXT", conflicts_with = "key_separator")]

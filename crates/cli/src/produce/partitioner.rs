@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use tidelog_client::{partition_of_key, requests::ProducerIdAndEpoch};
+use tidelog_client::{partition_of_key, request_builders::ProducerIdAndEpoch};
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::Compression;
 

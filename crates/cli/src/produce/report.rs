@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::partitioner::{Batch, Queues};
 use crate::{
-    failure::Failure,
+    command_error::Failure,
     output::{Align, NONE, count, format_table},
 };
 
@@ -175,7 +175,7 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
-    use crate::{failure::Exit, produce::input::NewRecord};
+    use crate::{command_error::Exit, produce::input::NewRecord};
 
     fn batch(lines: &[u64], is_in_doubt: bool) -> Batch {
         let record = |line: &u64| NewRecord { line: *line, ..NewRecord::default() };

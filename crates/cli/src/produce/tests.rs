@@ -7,7 +7,7 @@ use kafka_protocol::messages::{
     ApiKey, ProduceResponse,
     produce_response::{PartitionProduceResponse, TopicProduceResponse},
 };
-use tidelog_client::requests::{METADATA_VERSION, PRODUCE_VERSION};
+use tidelog_client::request_builders::{METADATA_VERSION, PRODUCE_VERSION};
 use tokio::task::yield_now;
 
 use super::*;

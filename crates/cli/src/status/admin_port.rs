@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 use kafka_protocol::messages::DescribeConfigsRequest;
 use tidelog_client::{
     Cluster,
-    requests::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
+    request_builders::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
 };
 
 use super::brokers;
-use crate::failure::Failure;
+use crate::command_error::Failure;
 
 /// The timeout for each admin page. It is short because a status check must be quick.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);

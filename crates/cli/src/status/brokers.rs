@@ -7,7 +7,7 @@ use kafka_protocol::messages::{
 };
 use tidelog_client::Cluster;
 
-use crate::failure::Failure;
+use crate::command_error::Failure;
 
 /// The first DescribeCluster version that can include fenced brokers.
 const DESCRIBE_CLUSTER_VERSION: i16 = 2;

@@ -2,7 +2,7 @@
 
 use kafka_protocol::messages::{BrokerId, DescribeLogDirsRequest};
 use tidelog_client::Cluster;
-use tidelog_protocol::loss_report::LossReport;
+use tidelog_protocol::lost_records_tagged_field::LossReport;
 
 use super::brokers::Broker;
 use crate::output::count;

@@ -3,19 +3,19 @@
 mod admin_port;
 mod brokers;
 mod data_loss;
-mod partitions;
+mod partition_health;
 
 use clap::Args;
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
 
 use crate::{
-    args::{BrokerArgs, Output},
-    cluster::connect,
-    failure::{Exit, Failure},
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::{BrokerArgs, Output},
+    finalize_upgrade::Level,
     group::queries::{self, ListedGroupInfo, Listing},
     output::{self, Align, NONE, abbreviated_list, count, format_table},
-    upgrade::Level,
 };
 use admin_port::AdminPages;
 use brokers::Broker;
@@ -49,7 +49,7 @@ struct Status {
     level: Option<Level>,
     topics: usize,
     partitions: usize,
-    without_leader: Vec<partitions::TopicPartitions>,
+    without_leader: Vec<partition_health::TopicPartitions>,
     /// Topics with a single replica. Shown as a note, not a problem, because it may be intended.
     single_copy: Vec<String>,
     admin: Option<AdminPages>,
@@ -87,10 +87,10 @@ async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
         brokers.iter().filter(|broker| broker.is_responsive).map(|broker| broker.id.into());
     let level = Level::of(&mut cluster, responding.collect()).await;
     problems.extend(data_loss::problems(&mut cluster, &brokers).await);
-    let without_leader = partitions::without_leader(&cluster.metadata.topics);
-    let adding = partitions::adding_replicas(&mut cluster).await;
-    problems.extend(partitions::problems(&cluster.metadata.topics, &without_leader, &adding));
-    let single_copy = partitions::single_copy(&cluster.metadata.topics, brokers.len());
+    let without_leader = partition_health::without_leader(&cluster.metadata.topics);
+    let adding = partition_health::adding_replicas(&mut cluster).await;
+    problems.extend(partition_health::problems(&cluster.metadata.topics, &without_leader, &adding));
+    let single_copy = partition_health::single_copy(&cluster.metadata.topics, brokers.len());
     let own = cluster.metadata.topics.iter().filter(|topic| !topic.is_internal);
     let partitions: Vec<usize> = own.map(|topic| topic.partitions.len()).collect();
     let (topics, partitions) = (partitions.len(), partitions.into_iter().sum());

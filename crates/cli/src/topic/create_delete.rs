@@ -3,7 +3,7 @@
 use kafka_protocol::messages::{CreateTopicsRequest, DeleteTopicsRequest};
 use tidelog_client::{
     ClientError, Cluster,
-    requests::{
+    request_builders::{
         CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, NewTopic, create_topic, delete_topic,
     },
 };
@@ -11,9 +11,9 @@ use tidelog_types::ErrorCode;
 
 use super::{CreateArgs, DeleteArgs};
 use crate::{
-    cluster::connect,
-    failure::Failure,
-    offsets::{Offsets, Partition, available_ranges},
+    cluster_connection::connect,
+    command_error::Failure,
+    offset_lookup::{Offsets, Partition, available_ranges},
     output::{self, count},
     prompt::confirm,
 };
@@ -176,11 +176,11 @@ mod tests {
     use kafka_protocol::messages::{
         ApiKey, CreateTopicsResponse, create_topics_response::CreatableTopicResult,
     };
-    use tidelog_client::requests::METADATA_VERSION;
+    use tidelog_client::request_builders::METADATA_VERSION;
 
     use super::*;
     use crate::{
-        args::BrokerArgs,
+        common_args::BrokerArgs,
         scripted_broker::{ScriptedBroker, bind, encoded, metadata},
     };
 

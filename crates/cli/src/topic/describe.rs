@@ -8,15 +8,15 @@ use kafka_protocol::messages::{
 use serde_json::{Value, json};
 use tidelog_client::{
     Cluster,
-    requests::{DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, config_resource},
+    request_builders::{DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, config_resource},
 };
 
 use super::DescribeArgs;
 use crate::{
-    args::Output,
-    cluster::connect,
-    failure::Failure,
-    offsets::{Offsets, available_ranges},
+    cluster_connection::connect,
+    command_error::Failure,
+    common_args::Output,
+    offset_lookup::{Offsets, available_ranges},
     output::{self, Align, NONE, count, format_table},
 };
 

@@ -8,9 +8,9 @@ pub(crate) use create_delete::create_one;
 use serde_json::{Value, json};
 
 use crate::{
-    args::{BrokerArgs, Output},
-    cluster::connect,
-    failure::Failure,
+    cluster_connection::connect,
+    command_error::Failure,
+    common_args::{BrokerArgs, Output},
     output::{self, Align},
 };
 
@@ -61,7 +61,7 @@ pub struct CreateArgs {
     #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(i16).range(1..))]
     pub replication_factor: Option<i16>,
     /// A setting of the topics, such as cleanup.policy=compact; can be repeated
-    #[arg(long, short, value_name = "KEY=VALUE", value_parser = crate::args::parse_pair)]
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = crate::common_args::parse_pair)]
     pub config: Vec<(String, String)>,
     /// Succeed if a topic exists already, and leave it as it is
     #[arg(long)]

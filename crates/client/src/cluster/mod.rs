@@ -1,6 +1,6 @@
 //! Caches a cluster's metadata and one connection to each broker, for a single owner.
 
-mod broker_check;
+mod cluster_id_check;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,12 +14,12 @@ use kafka_protocol::{
 
 use crate::{
     Client, ClientConfig, ClientError, ConnectError, RetryPolicy, ServedVersions,
-    connect::{connect, handshake_any},
     is_retriable_code,
-    requests::{
+    request_builders::{
         CoordinatorType, FIND_COORDINATOR_VERSION, METADATA_VERSION, find_coordinator, metadata_of,
         server_of,
     },
+    resolve_and_connect::{connect, handshake_any},
 };
 
 const UNKNOWN_TOPIC: i16 = 3;

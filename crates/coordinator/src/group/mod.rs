@@ -3,13 +3,13 @@
 //! The maps are persistent (copies share their nodes), so a plan can work on a cheap copy of a
 //! group of any size.
 
-pub(crate) mod admin;
 pub(crate) mod classic;
+pub(crate) mod group_change_planner;
 pub(crate) mod in_memory_change;
+pub(crate) mod list_describe_delete;
 pub(crate) mod member;
 pub(crate) mod offset_expiration;
 pub(crate) mod offsets;
-pub(crate) mod plan_builder;
 pub(crate) mod subscription;
 
 use std::collections::BTreeMap;

@@ -1,16 +1,16 @@
 //! The test harness for `GroupShard`, which simulates clients, admin tools and time.
 
-mod admin;
 mod arbitrary_records;
 mod arbitrary_requests;
 mod heartbeat;
 mod join;
 mod leave;
-mod memory;
-mod model;
+mod list_describe_delete;
+mod memory_estimate;
 mod offset_expiration;
 mod offsets;
-mod restart;
+mod randomized_invariants;
+mod reload_from_log;
 mod static_members;
 mod sync;
 

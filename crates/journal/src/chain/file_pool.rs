@@ -11,7 +11,7 @@ use std::{
 use super::{
     BLOCK_BYTES, ChainConfig, ChainFile, FileHeader, FreeFile, block_align,
     file_header::STAMP_AT,
-    resume::remove_if_there,
+    recover_and_reopen::remove_if_there,
     zeroing_throttle::{Zeroing, ZeroingThrottle},
 };
 use crate::{

@@ -28,12 +28,12 @@
 //! A reader that still holds a file while it is recycled sees a different epoch, never wrong
 //! records.
 
-mod discovery;
 mod file_header;
-mod file_list;
+mod file_header_backup;
 mod file_pool;
-mod group_header;
-mod resume;
+mod log_file_discovery;
+mod recover_and_reopen;
+mod write_group_header;
 mod writer;
 mod zeroing_throttle;
 
@@ -45,13 +45,13 @@ use std::{
     },
 };
 
-pub use discovery::FoundFiles;
 pub use file_header::COUNT_END;
 pub use file_header::{FileHeader, HEADER_BYTES, HeaderError};
 pub use file_pool::FULL_DISK_FILE_BYTES;
 pub use file_pool::FilePool;
-pub use group_header::{GroupCopy, header_to_copy};
-pub use resume::{RecoveredChain, recover};
+pub use log_file_discovery::FoundFiles;
+pub use recover_and_reopen::{RecoveredChain, recover};
+pub use write_group_header::{GroupCopy, header_to_copy};
 pub use writer::ChainWriter;
 
 use crate::{

@@ -7,8 +7,8 @@ use std::{
 
 use super::{
     BLOCK_BYTES, ChainFile, FilePool, GroupCopy, block_align,
-    discovery::slot_of,
-    file_list::{ListFile, ListedFile},
+    file_header_backup::{ListFile, ListedFile},
+    log_file_discovery::slot_of,
 };
 use crate::{
     buffer_pool::{DiskBuffer, HUGE_PAGE_BYTES},

@@ -269,7 +269,7 @@ mod tests {
     use ::std::cell::Cell;
 
     use super::*;
-    use crate::env::std::StdFileSystem;
+    use crate::env::os_file_system::StdFileSystem;
 
     #[test]
     fn only_essential_writes_use_the_reserve_and_it_is_refilled() {

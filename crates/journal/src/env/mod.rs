@@ -7,15 +7,15 @@
 pub mod disk_reserve;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod fault_injection;
+mod fsync_guarantees;
 pub mod heap_trim;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod mem;
-mod open_file_check;
-mod page_cache;
+pub mod os_file_system;
+mod other_open_handles;
+mod page_cache_residency;
 #[cfg(any(test, feature = "held"))]
 pub mod power_loss_fs;
-pub mod std;
-mod sync_capabilities;
 pub mod thread_priority;
 
 use ::std::{

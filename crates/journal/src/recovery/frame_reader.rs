@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::header_copies::decode_copies;
+use super::frame_header_copies::decode_copies;
 use super::scan::{FRAME_ALIGN, FileEnd, Frame, FrameLocation, ScanItem, frame_bytes};
 use crate::{
     chain::{BLOCK_BYTES, ChainFile, GroupCopy, block_align},

@@ -3,11 +3,11 @@
 //! The WAL and the Raft log both use it. [`scan`] reads the files and makes no decision;
 //! [`split_torn_tail`] decides, and does no I/O.
 
+mod frame_header_copies;
 mod frame_reader;
-mod header_copies;
 mod scan;
 
-pub use header_copies::{HeaderCopies, RestoredHeader};
+pub use frame_header_copies::{HeaderCopies, RestoredHeader};
 pub use scan::{
     FRAME_ALIGN, FileEnd, Frame, FrameLocation, Scan, ScanItem, ScanRange, frame_bytes, scan,
 };

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::{
+    frame_header_copies::{HeaderCopies, RestoredHeader},
     frame_reader::{FileReader, HeaderBytes},
-    header_copies::{HeaderCopies, RestoredHeader},
 };
 use crate::{
     chain::{BLOCK_BYTES, ChainFile},

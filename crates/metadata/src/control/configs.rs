@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_types::{
-    property::{Kind, Property, PropertyError, nearest},
+    setting_definition::{Kind, Property, PropertyError, nearest},
     topic_settings::TopicSettings,
 };
 

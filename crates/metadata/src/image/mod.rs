@@ -4,8 +4,8 @@
 pub mod cluster;
 pub mod configs;
 pub mod features;
-mod forced_recovery;
 pub mod producer_ids;
+mod sole_voter_recovery;
 pub mod topics;
 
 pub use cluster::{BrokerRegistration, ClusterImage, QuorumMember};

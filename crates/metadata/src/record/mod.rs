@@ -4,8 +4,8 @@ mod codec;
 mod decode;
 mod encode;
 mod proto;
-mod registration;
-mod split_plan;
+mod registration_request_codec;
+mod split_into_raft_entries;
 #[cfg(test)]
 mod tests;
 
@@ -17,8 +17,8 @@ use tidelog_types::{
 
 pub use codec::{RECORD_VERSION, decode_records, encode_records};
 pub(crate) use codec::{SnapshotBody, decode_snapshot_body, encode_snapshot_body};
-pub use registration::{decode_registration, encode_registration};
-pub use split_plan::split_records;
+pub use registration_request_codec::{decode_registration, encode_registration};
+pub use split_into_raft_entries::split_records;
 
 /// One change of the cluster's metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Listeners and connections over real sockets.
 //!
-//! `memory.rs` and `open_files.rs` are separate programs: each needs the process for itself.
+//! The tests of connection memory and of descriptor exhaustion each need a process of their own.
 
 #[path = "../common/mod.rs"]
 mod common;

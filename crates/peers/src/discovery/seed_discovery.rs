@@ -8,10 +8,10 @@ use tracing::{info, warn};
 
 use crate::{
     discovery::{
+        backup_restore_detection::Survey,
         cluster_formation::{
             FormationDecision, SeedCluster, SeedError, SeedResponse, WaitReason, decide,
         },
-        restore_survey::Survey,
     },
     network::{
         backoff_and_log_limits::{Backoff, LogThrottle},

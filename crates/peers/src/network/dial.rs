@@ -6,7 +6,7 @@ use tokio::{net::TcpStream, time::timeout};
 
 use crate::{
     discovery::{
-        node_info::NodeInfo, restore_survey::StoredState, stale_directory::StaleDirectory,
+        backup_restore_detection::StoredState, node_info::NodeInfo, stale_directory::StaleDirectory,
     },
     network::connection::{Reader, Writer, split},
     shared_state::PeersInner,

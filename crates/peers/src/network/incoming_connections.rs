@@ -24,8 +24,8 @@ use crate::{
         connection::{
             LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, move_to_current_runtime, split,
         },
-        connection_driver::PING_INTERVAL,
         kafka_client_rejection::{WRONG_LISTENER, is_kafka_client, offer_no_apis},
+        outbound_write_loop::PING_INTERVAL,
     },
     requests::{
         follower_connection::serve_follower,

@@ -21,8 +21,8 @@ use crate::{
     network::{
         backoff_and_log_limits::{Backoff, LogThrottle},
         connection::{LastReceived, Reader, Writer},
-        connection_driver::{self, FrameSource, ResponseHandler},
         dial::dial,
+        outbound_write_loop::{self, FrameSource, ResponseHandler},
         round_trip_times::RoundTrips,
     },
     raft::{
@@ -247,7 +247,7 @@ impl ConnectionTask {
             *lock(&self.link.last_received) = Some(connection.0.last_received());
             self.log.up(&self.shared, self.link.raft_id);
         }
-        let broken = connection_driver::run(connection, queue, handler, close_when_idle).await;
+        let broken = outbound_write_loop::run(connection, queue, handler, close_when_idle).await;
         connections.iter().for_each(IntGauge::dec);
         self.last_up = Instant::now();
         broken

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tracing::error;
 
 use crate::{
-    network::{connection_driver::FrameSource, outgoing_connections::SendQueue},
+    network::{outbound_write_loop::FrameSource, outgoing_connections::SendQueue},
     wire::{ConnectionError, Frame, RAFT_BYTES_MAX, RAFT_MESSAGES_MAX, raft_frame},
 };
 

@@ -5,7 +5,7 @@ use std::{future::Future, net::SocketAddr, pin::Pin};
 use bytes::Bytes;
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, Offset, ProducerId, TopicIdPartition,
-    replication::{
+    replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
         IsrResponse, LogConflict, LogSummary,
     },

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::{
     network::{
-        connection_driver::{FrameSource, ResponseHandler},
+        outbound_write_loop::{FrameSource, ResponseHandler},
         outgoing_connections::SendQueue,
     },
     requests::request::{Request, RpcError},

@@ -12,7 +12,7 @@ use tidelog_types::Uuid;
 
 use super::{
     harness::{NameServer, Node, eventually, listener, member},
-    invalid_input::encode_frames,
+    protocol_violations::encode_frames,
 };
 use crate::{
     FormError, Formed, KnownPeer, NodeInfo, SeedCluster, shared_state::PeersOptions, wire::Welcome,

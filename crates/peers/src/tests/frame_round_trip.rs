@@ -6,14 +6,14 @@ use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
 use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
     ProducerId, TopicIdPartition, Uuid,
-    replication::{
+    replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
         FetchedPartition, IsrRequest, IsrResponse, IsrState,
     },
 };
 use tokio_util::codec::Decoder as _;
 
-use super::invalid_input::{Seed, seeds};
+use super::protocol_violations::{Seed, seeds};
 use crate::{
     Heartbeat, PROTOCOL_VERSION, Request, Response,
     wire::{Frame, FrameCodec, FrameKind, RpcRequest, RpcResponse, WriteBuffer},

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crossbeam::channel::{Receiver, bounded};
 use prometheus::Registry;
 use tempfile::TempDir;
-use tidelog_journal::env::std::StdFileSystem;
+use tidelog_journal::env::os_file_system::StdFileSystem;
 use tidelog_peers::{
     Formed, KnownPeer, NodeInfo, PeerMetrics, PeerService, Peers, Request, Response,
 };

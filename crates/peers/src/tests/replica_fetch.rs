@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use tidelog_raft::eraftpb::MessageType;
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition, Uuid,
-    replication::{DurableOffsets, FetchOutcome, FetchRecords, FetchedPartition},
+    replication_messages::{DurableOffsets, FetchOutcome, FetchRecords, FetchedPartition},
 };
 use tokio::{sync::watch, time::timeout};
 use tokio_util::codec::Decoder as _;
@@ -25,7 +25,7 @@ use super::{
     harness::{
         Node, ProxyMode, TcpProxy, client_runtime, eventually, listener, member, refusing_address,
     },
-    invalid_input::{connect_with_handshake, encode_frames, hello},
+    protocol_violations::{connect_with_handshake, encode_frames, hello},
 };
 use crate::{
     KnownPeer, NodeInfo, PROTOCOL_VERSION, PeerService, Request, Response, RpcError,

@@ -3,7 +3,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use protobuf::Message;
-use tidelog_types::protobuf_groups::{Shape, has_no_groups};
+use tidelog_types::protobuf_nesting_guard::{Shape, has_no_groups};
 use tokio_util::codec::Decoder;
 
 use super::ConnectionError;

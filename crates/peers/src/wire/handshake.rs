@@ -4,13 +4,13 @@
 use bytes::Bytes;
 use tidelog_types::{
     BrokerId, Uuid,
-    protobuf_groups::{FLAT, Shape},
+    protobuf_nesting_guard::{FLAT, Shape},
 };
 
 use super::{ConnectionError, Frame, FrameKind, proto};
 use crate::discovery::{
+    backup_restore_detection::{Provenance, StoredState},
     node_info::{KnownPeer, NodeInfo},
-    restore_survey::{Provenance, StoredState},
 };
 
 /// The newest version of the peer protocol. Raised by every change that an older node would

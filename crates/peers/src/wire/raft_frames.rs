@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use protobuf::{CodedInputStream, Message as _, ProtobufError, wire_format::WireType};
 use tidelog_raft::eraftpb::{EntryType, Message, MessageType};
-use tidelog_types::protobuf_groups::{FLAT, Shape, has_no_groups};
+use tidelog_types::protobuf_nesting_guard::{FLAT, Shape, has_no_groups};
 
 use super::{ConnectionError, Frame, FrameKind, frame_codec::parse, proto};
 

@@ -1,7 +1,7 @@
 //! The wire encoding of RPC requests and responses between nodes.
 
 use bytes::Bytes;
-use tidelog_types::replication::{
+use tidelog_types::replication_messages::{
     BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
     FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
 };

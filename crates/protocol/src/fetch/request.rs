@@ -8,8 +8,8 @@ use crate::{
     ApiKey,
     error::{Malformed, RequestError},
     header::text,
+    primitive_types::Reader,
     request_topic_arrays::{SLACK_BYTES, TopicRef, Topics, TopicsLayout},
-    wire::Reader,
 };
 
 /// The first API version that has each field.

@@ -6,8 +6,8 @@ use crate::{
     ApiKey,
     encoded_response::{Insert, Outgoing, RecordChunks, begin_frame},
     leader_hint::{CurrentLeader, NodeEndpoint, leader_bytes, put_endpoints, put_tagged_fields},
+    primitive_types::Writer,
     request_topic_arrays::TopicRef,
-    wire::Writer,
 };
 
 /// The first API version that has each field.

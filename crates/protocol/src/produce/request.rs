@@ -9,8 +9,8 @@ use crate::{
     ApiKey,
     error::{Malformed, RequestError},
     header::text,
+    primitive_types::Reader,
     request_topic_arrays::{SLACK_BYTES, TopicRef, Topics, TopicsLayout},
-    wire::Reader,
 };
 
 /// First version that names topics by id (KIP-516).

@@ -1,9 +1,9 @@
 //! Integration tests of the protocol crate. They share an allocator that counts bytes per thread.
 
 mod common;
-mod compatibility;
+mod compatibility_doc_tables;
 mod fetch;
-mod fuzz;
-mod hostile;
+mod fuzz_corpus;
+mod malicious_frames;
 mod produce;
-mod shape;
+mod request_schema_check;

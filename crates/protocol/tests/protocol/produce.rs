@@ -25,9 +25,9 @@ use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Offset, Uuid};
 
 use crate::common::{
     Random,
-    allocation::peak_of,
-    mutate::mutate,
-    samples::{tags, text, topic_name, uuid, versions},
+    counting_allocator::peak_of,
+    random_requests::{tags, text, topic_name, uuid, versions},
+    request_corruption::mutate,
 };
 
 const MUTATIONS: usize = 60;

@@ -22,7 +22,7 @@ use super::{
     record::{Record, RecordHeader},
     replay::{Location, Replay},
 };
-use crate::{config::RaftConfig, entry_cache::EntryCache, error::RaftError};
+use crate::{config::RaftConfig, error::RaftError, recent_entry_cache::EntryCache};
 
 /// The tag in file headers that distinguishes Raft log files from WAL files.
 const OWNER: [u8; 4] = *b"RAFT";

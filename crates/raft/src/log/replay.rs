@@ -8,7 +8,7 @@
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 
 use super::{position_index::PositionIndex, record::Record};
-use crate::{entry_cache::EntryCache, term_index::TermIndex};
+use crate::{recent_entry_cache::EntryCache, term_index::TermIndex};
 
 /// The metadata of a durable snapshot, without its data.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -23,7 +23,7 @@ use super::{
     replay::SnapshotMeta,
 };
 use crate::{
-    cold_reads::ColdTask, handle::SharedWithHandles, handle::lock, metrics::RaftMetrics,
+    background_disk_reads::ColdTask, handle::SharedWithHandles, handle::lock, metrics::RaftMetrics,
     snapshot_file,
 };
 

@@ -14,7 +14,7 @@ use super::Node;
 use crate::{
     config::election_ticks,
     handle::lock,
-    membership::{
+    membership_planner::{
         DesiredMembership, GroupStatus, GroupView, MembershipStep, PeerStatus, PeerView, next_step,
     },
 };

@@ -10,7 +10,7 @@ use raft::StateRole;
 use tracing::{info, warn};
 
 use super::Node;
-use crate::{config::election_ticks, membership::successor};
+use crate::{config::election_ticks, membership_planner::successor};
 
 /// Detects a stalled disk from how long the oldest Ready has waited. Times are values of
 /// [`TickClock::uptime`](super::election_timer::TickClock::uptime), so a process pause is not

@@ -6,8 +6,8 @@ mod conf_changes;
 mod disk_stall;
 mod election_timer;
 mod fast_failover;
-mod log_compaction;
 mod proposals;
+mod snapshot_policy;
 
 use std::{
     collections::VecDeque,
@@ -24,11 +24,11 @@ use tracing::{debug, error, info};
 
 use self::{
     conf_changes::MembershipTracker, disk_stall::DiskStallDetector, election_timer::TickClock,
-    fast_failover::FastFailover, log_compaction::SnapshotProgress,
+    fast_failover::FastFailover, snapshot_policy::SnapshotProgress,
 };
 use crate::{
     LogConflict, Transport,
-    cold_reads::{ColdResult, ColdTask, READS_MAX},
+    background_disk_reads::{ColdResult, ColdTask, READS_MAX},
     config::RaftConfig,
     handle::{Inbox, RaftEvent, RaftStatus, Role, SharedWithHandles, TransportReport, lock},
     log::{PositionIndex, SnapshotMeta, WriteRequest, entry_bytes_max, entry_payload_bytes},

@@ -15,7 +15,7 @@ use super::{
     storage_harness::{StoreTest, hard_state},
 };
 use crate::{
-    GroupStatus, Inspection, RaftConfig, Role, log::SnapshotMeta, membership::DesiredMember,
+    GroupStatus, Inspection, RaftConfig, Role, log::SnapshotMeta, membership_planner::DesiredMember,
 };
 
 /// Returns a group of `nodes` members, including the founder.

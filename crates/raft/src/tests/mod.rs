@@ -3,24 +3,24 @@
 
 mod chaos;
 mod cluster_harness;
+mod crash_during_quorum_growth;
 mod crash_recovery;
 mod disk_stall;
 mod fast_failover;
+mod follower_catch_up;
 mod force_sole_voter;
-mod founder_promotion;
 mod fuzz_corpus;
 mod invalid_messages;
 mod invariant_checker;
 mod membership;
 mod membership_chaos;
 mod regressions;
-mod restarts;
+mod restart_disk_usage;
 mod slow_disks;
 mod sole_voter;
-mod storage_conformance;
 mod storage_contract;
 mod storage_harness;
-mod three_voters;
+mod storage_vs_mem_storage;
 
 use prometheus::Registry;
 use raft::eraftpb::Entry;

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use crossbeam::channel::{Receiver, bounded};
 use prometheus::Registry;
-use tidelog_journal::env::std::StdFileSystem;
+use tidelog_journal::env::os_file_system::StdFileSystem;
 
 use crate::{
     Inspection, NoTransport, ProposeError, RaftConfig, RaftEvent, RaftHandle, RaftMetrics, RaftNode,

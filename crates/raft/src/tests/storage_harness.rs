@@ -19,7 +19,7 @@ use tidelog_journal::{
 
 use crate::{
     Bootstrap, NoTransport, RaftConfig, RaftError,
-    cold_reads::ColdResult,
+    background_disk_reads::ColdResult,
     log::{SnapshotMeta, StepOutcome, WriteRequest},
     startup::SteppedNode,
     storage::RaftStorage,

@@ -6,14 +6,14 @@ use std::ops::Range;
 
 use tidelog_types::{
     BatchHeader, LeaderEpoch, Offset, TopicIdPartition,
-    replication::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition},
+    replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition},
 };
 
 use super::{Replica, Role, notify_readable};
 use crate::{
     delayed_requests::FetchWatcher,
     error::FollowerAppendError,
-    follower::{FollowerStep, LocalLog},
+    follower_fetch_state::{FollowerStep, LocalLog},
     leader_epoch_cache::LeaderEpochCache,
     producer_state::ProducerState,
 };

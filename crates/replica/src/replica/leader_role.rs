@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tidelog_types::{
     Acks, BatchHeader, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset,
-    replication::{DurableOffsets, FetchOutcome, FetchPosition, IsrRequest, IsrResponse},
+    replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, IsrRequest, IsrResponse},
 };
 
 use super::{Replica, Role, notify_readable};

@@ -3,26 +3,26 @@
 mod follower_role;
 mod leader_role;
 mod recovery;
-mod startup_check;
-mod tombstones;
+mod startup_log_comparison;
+mod tombstone_retention;
 
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use tidelog_types::{BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset};
 
-use self::startup_check::StartupCheck;
+use self::startup_log_comparison::StartupCheck;
 pub use self::{
     follower_role::{FollowerAppendPlan, may_truncate},
     recovery::{RecoveredLog, ScannedBatches},
 };
 use crate::{
     delayed_requests::{DelayedProduce, FetchWatcher, Wakes, WatchAction},
-    follower::Follower,
+    follower_fetch_state::Follower,
     follower_progress::UncommittedBatch,
-    leader::{Leader, Leadership},
     leader_epoch_cache::LeaderEpochCache,
-    partition_snapshot,
+    leader_isr_tracking::{Leader, Leadership},
+    producer_epoch_snapshot,
     producer_state::ProducerState,
     purgatory::Purgatory,
 };
@@ -331,7 +331,7 @@ impl<P, F> Replica<P, F> {
             return None; // the next start rereads the log and finds the same gap
         }
         self.producers.expire(now_ms);
-        let bytes = partition_snapshot::encode(&self.producers, &self.leader_epochs);
+        let bytes = producer_epoch_snapshot::encode(&self.producers, &self.leader_epochs);
         Some((self.replayed_end_offset, bytes))
     }
 

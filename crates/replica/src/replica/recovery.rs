@@ -3,7 +3,7 @@
 use tidelog_types::{BatchHeader, Offset};
 
 use super::Replica;
-use crate::partition_snapshot::PartitionSnapshot;
+use crate::producer_epoch_snapshot::PartitionSnapshot;
 
 /// The offsets and snapshot of a log that has just been opened.
 #[derive(Debug, Default)]

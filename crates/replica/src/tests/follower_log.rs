@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidelog_types::{
     BatchHeader, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
-    replication::{FetchOutcome, FetchPosition, FetchedPartition},
+    replication_messages::{FetchOutcome, FetchPosition, FetchedPartition},
 };
 
 use super::{batch, leader_metadata};

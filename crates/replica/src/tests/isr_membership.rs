@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidelog_types::{
     Acks, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition,
-    replication::{DurableOffsets, FetchOutcome, FetchPosition, IsrResponse, IsrState},
+    replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, IsrResponse, IsrState},
 };
 
 use super::{batch, leader_metadata};

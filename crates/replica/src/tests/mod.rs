@@ -4,7 +4,7 @@
 mod cluster;
 mod follower_log;
 mod isr_membership;
-mod startup_check;
+mod startup_log_comparison;
 
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, BrokerId, LeaderEpoch, Offset, PartitionEpoch, ProducerEpoch,

@@ -16,7 +16,7 @@ use tracing::info;
 use crate::{
     bootstrap::{
         restore_from_backup::{self, StoredMetadata},
-        single_seed_check,
+        standalone_seed_check,
     },
     data_dir::{
         copy_marker,
@@ -160,7 +160,7 @@ pub fn join_cluster(
     let identity = if data_dir.known.is_some() {
         form()?
     } else {
-        single_seed_check::watch(settings, &peers, form)??
+        standalone_seed_check::watch(settings, &peers, form)??
     };
     Ok((identity, peers))
 }

@@ -3,4 +3,4 @@
 pub mod cluster_formation;
 pub mod foreign_cluster;
 pub mod restore_from_backup;
-pub mod single_seed_check;
+pub mod standalone_seed_check;

@@ -31,7 +31,7 @@ use crate::{
     },
     monitoring::readiness::{LifecycleState, NodeStatus},
     runtime::signals::{StartupSignals, Stopped},
-    tools::{accept_loss::image_of, inspect, lead_alone},
+    tools::{accept_loss::image_of, force_sole_voter, inspect},
 };
 
 /// The metadata's folder in the data directory.
@@ -235,7 +235,7 @@ fn become_controller(
 ) -> anyhow::Result<Identity> {
     let identity = Identity { generation: peers.generation(), ..identity };
     let restored = image.after_restore(identity.node_id, identity.raft_id);
-    let identity = lead_alone::become_sole_voter(
+    let identity = force_sole_voter::become_sole_voter(
         Arc::clone(data_dir.shared_fs),
         data_dir.dir,
         identity,

@@ -169,7 +169,7 @@ fn created_ns(path: &Path) -> Option<String> {
 mod tests {
     use std::process::Command;
 
-    use tidelog_journal::env::std::StdFileSystem;
+    use tidelog_journal::env::os_file_system::StdFileSystem;
 
     use super::*;
 

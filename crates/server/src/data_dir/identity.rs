@@ -381,7 +381,7 @@ fn holds_data(fs: &dyn FileSystem, dir: &Path) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_journal::env::std::StdFileSystem;
+    use tidelog_journal::env::os_file_system::StdFileSystem;
 
     fn counting() -> impl FnMut() -> Uuid {
         let mut count = 0_u128;

@@ -19,7 +19,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use clap::{Args, value_parser};
 use tidelog_broker::random_uuid;
-use tidelog_journal::env::std::StdFileSystem;
+use tidelog_journal::env::os_file_system::StdFileSystem;
 use tokio::{runtime::Builder, time::timeout};
 
 use self::{
@@ -27,7 +27,7 @@ use self::{
     node_layout::{PORT_MAX, Ports},
     node_processes::{NodeEvent, Nodes},
 };
-use crate::runtime::{exclusive_resources::is_in_use, signals::Signals};
+use crate::runtime::{acquire_dir_and_ports::is_in_use, signals::Signals};
 
 /// The startup time after which the user is pointed to the nodes' logs.
 const SLOW_START_AFTER: Duration = Duration::from_secs(15);

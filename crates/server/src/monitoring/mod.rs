@@ -1,6 +1,6 @@
 //! Logging, metrics and health endpoints.
 
-pub mod admin_http;
 pub mod log_throttle;
 pub mod logging;
+pub mod metrics_health_http;
 pub mod readiness;

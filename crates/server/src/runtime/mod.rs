@@ -1,10 +1,10 @@
 //! Startup and shutdown of a node, and the process resources that it holds.
 
+pub mod acquire_dir_and_ports;
 pub mod banner;
 pub mod clock;
-pub mod exclusive_resources;
-pub mod node;
-pub mod open_files;
+pub mod component_lifecycle;
+pub mod file_descriptor_budget;
+pub mod run_server;
 pub mod signals;
 pub mod sockets;
-pub mod wiring;

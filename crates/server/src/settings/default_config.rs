@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use tidelog_broker::NodeSettings;
 use tidelog_types::{
-    property::{Kind, Property},
+    setting_definition::{Kind, Property},
     topic_settings::{Support, TopicSettings},
 };
 

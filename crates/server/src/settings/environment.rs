@@ -8,9 +8,9 @@ use std::{
 };
 
 use tidelog_broker::config::NodeSettings;
-use tidelog_types::property::{Property, nearest};
+use tidelog_types::setting_definition::{Property, nearest};
 
-use super::{Diagnostic, Origin, RawSetting, kafka_keys};
+use super::{Diagnostic, Origin, RawSetting, unimplemented_kafka_keys};
 
 const TIDELOG_PREFIX: &str = "TIDELOG_";
 const KAFKA_PREFIX: &str = "KAFKA_";
@@ -117,7 +117,9 @@ impl Environment {
             |key: String| RawSetting { key, value: value.to_owned(), origin: origin.clone() };
         if let Some(rest) = name.strip_prefix(KAFKA_PREFIX) {
             let key = key(rest);
-            if NodeSettings::property(&key).is_some() || kafka_keys::class(&key).is_some() {
+            if NodeSettings::property(&key).is_some()
+                || unimplemented_kafka_keys::class(&key).is_some()
+            {
                 // As in Kafka's image, `listeners` defaults to the advertised ports on all
                 // interfaces.
                 if key == "advertised.listeners" {
@@ -175,7 +177,7 @@ fn suggest_key(key: &str) -> Option<&'static str> {
 /// stripped.
 fn suggest_kafka_key(key: &str) -> Option<&str> {
     let key = key.strip_prefix("cfg.").unwrap_or(key);
-    if kafka_keys::class(key).is_some() {
+    if unimplemented_kafka_keys::class(key).is_some() {
         return Some(key);
     }
     suggest_key(key).filter(|meant| key.contains('.') || !meant.contains('.'))

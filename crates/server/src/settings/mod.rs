@@ -7,10 +7,10 @@ mod accidental_standalone;
 pub mod default_config;
 mod environment;
 mod file;
-mod kafka_keys;
 mod properties;
 pub mod report;
 mod toml;
+mod unimplemented_kafka_keys;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,12 +24,13 @@ use tidelog_broker::config::{
     ConfigError, NodeSettings,
     listeners::{ListenerConfig, Listeners},
 };
-use tidelog_journal::env::std::StdFileSystem;
-use tidelog_types::property::PropertyError;
+use tidelog_journal::env::os_file_system::StdFileSystem;
+use tidelog_types::setting_definition::PropertyError;
 
-use self::{file::Format, kafka_keys::KeyClass};
+use self::{file::Format, unimplemented_kafka_keys::KeyClass};
 use crate::{
-    cli::ServeArgs, data_dir::identity::Identity, runtime::exclusive_resources::reject_foreign_dir,
+    cli::ServeArgs, data_dir::identity::Identity,
+    runtime::acquire_dir_and_ports::reject_foreign_dir,
 };
 
 /// The source of a setting's value.
@@ -243,7 +244,9 @@ impl LoadedSettings {
         for Layer { given, is_kafka_source } in layers {
             let mut of_layer: BTreeSet<String> = BTreeSet::new();
             // If a source has both a key's old and new name, the new one wins, as in Kafka.
-            let given = given.into_iter().filter(|g| !kafka_keys::means_unset(&g.key, &g.value));
+            let given = given
+                .into_iter()
+                .filter(|g| !unimplemented_kafka_keys::means_unset(&g.key, &g.value));
             let (old, new): (Vec<_>, Vec<_>) = given.partition(|given| new_name(given).is_some());
             for given in old.into_iter().chain(new) {
                 let key = new_name(&given).unwrap_or(&given.key).to_owned();
@@ -251,7 +254,7 @@ impl LoadedSettings {
                 let is_duplicate = !of_layer.insert(key.clone());
                 let found = EffectiveValue { order, is_kafka_source, given: given.clone() };
                 match effective.insert(key.clone(), found) {
-                    Some(earlier) if is_duplicate && key == kafka_keys::SEEDS => {
+                    Some(earlier) if is_duplicate && key == unimplemented_kafka_keys::SEEDS => {
                         self.reject_conflicting_seeds(&earlier.given, &given);
                     }
                     Some(earlier) if is_duplicate => {
@@ -287,7 +290,7 @@ impl LoadedSettings {
     /// wrong cluster.
     fn reject_conflicting_seeds(&mut self, earlier: &RawSetting, given: &RawSetting) {
         if matches!(given.origin, Origin::Flag(_))
-            || kafka_keys::names_same_nodes(&earlier.value, &given.value)
+            || unimplemented_kafka_keys::names_same_nodes(&earlier.value, &given.value)
         {
             return;
         }
@@ -316,7 +319,7 @@ impl LoadedSettings {
         let text = if NodeSettings::property(&key).is_some() && is_quoted(value) {
             format!("{written} = {value}: the quotes are part of the value; remove them")
         } else {
-            match self.settings.set(&key, &kafka_keys::translate(&key, value)) {
+            match self.settings.set(&key, &unimplemented_kafka_keys::translate(&key, value)) {
                 Ok(()) => {
                     self.origins.insert(key, given.origin);
                     return;
@@ -343,7 +346,7 @@ impl LoadedSettings {
         // Many other programs use variables such as KAFKA_PORT, so a removed key in a variable is
         // only a warning.
         let is_variable = matches!(origin, Origin::Variable(_));
-        let (is_problem, text) = match kafka_keys::class(&key) {
+        let (is_problem, text) = match unimplemented_kafka_keys::class(&key) {
             Some(KeyClass::Satisfied | KeyClass::Renamed(_)) => return,
             Some(KeyClass::NoEffect(reason)) => {
                 return self.no_effect.push(NoEffectKey { key, origin, reason });
@@ -353,7 +356,7 @@ impl LoadedSettings {
             Some(KeyClass::Replaced(instead)) => {
                 (!is_variable, format!("{key}: Kafka has given it up; set {instead} instead"))
             }
-            None => match (kafka_keys::explain_topic_setting(&key), nearest) {
+            None => match (unimplemented_kafka_keys::explain_topic_setting(&key), nearest) {
                 (Some(what), _) => (true, format!("{key:?} is {what}")),
                 (None, None) if is_kafka_source => {
                     (false, format!("{key:?} is no setting of Kafka's or Tidelog's"))
@@ -397,7 +400,7 @@ fn is_quoted(value: &str) -> bool {
 
 /// Returns the current name of a key that Kafka has renamed.
 fn new_name(given: &RawSetting) -> Option<&'static str> {
-    match kafka_keys::class(&given.key) {
+    match unimplemented_kafka_keys::class(&given.key) {
         Some(KeyClass::Renamed(name)) => Some(name),
         _ => None,
     }

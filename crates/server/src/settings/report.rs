@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use comfy_table::{ContentArrangement, Table, presets::NOTHING};
 use serde_json::{Value, json};
-use tidelog_broker::{NodeSettings, config::topic_config::broker_synonyms};
+use tidelog_broker::{NodeSettings, config::topic_defaults::broker_synonyms};
 use tidelog_types::topic_settings::TopicSettings;
 use tracing::warn;
 

@@ -3,7 +3,7 @@
 use std::fs;
 
 use tempfile::TempDir;
-use tidelog_types::property::Kind;
+use tidelog_types::setting_definition::Kind;
 
 use super::*;
 

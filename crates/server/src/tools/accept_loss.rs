@@ -15,13 +15,13 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use rustix::process::geteuid;
 use serde_json::{Value, json};
-use tidelog_journal::env::std::StdFileSystem;
+use tidelog_journal::env::os_file_system::StdFileSystem;
 use tidelog_metadata::{MetadataImage, decode_records, snapshot};
 use tidelog_raft::{Inspection, eraftpb::EntryType};
 use tidelog_types::{TopicId, TopicIdPartition};
 use tidelog_wal::{
     WalConfig, WalMetrics,
-    data_loss::{Loss, StoppedLog},
+    data_loss_repair::{Loss, StoppedLog},
 };
 
 use crate::{

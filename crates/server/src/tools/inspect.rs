@@ -16,7 +16,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::{ContentArrangement, Table, presets::ASCII_MARKDOWN};
 use serde_json::{Value, json};
 use tidelog_cli::BrokerArgs;
-use tidelog_journal::env::{FileSystem, std::StdFileSystem};
+use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_metadata::decode_records;
 use tidelog_raft::{
     Inspection,

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use clap::Args;
 use serde_json::{Value, json};
-use tidelog_journal::env::std::StdFileSystem;
+use tidelog_journal::env::os_file_system::StdFileSystem;
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader};
 use tidelog_wal::TruncatedRecords;
 

@@ -1,4 +1,4 @@
 //! Integration tests that run the `tidelog` binary.
 
-mod nodes;
-mod scripts;
+mod cluster_start_script;
+mod dev_and_cluster_formation;

@@ -13,14 +13,14 @@ use tracing::{info, warn};
 
 use super::{RESTARTS_AFTER, Simulation};
 use crate::{
-    coverage::{Situation, reach},
-    faults::{DRIFT_PPM_MAX, FaultKind, MONTH_MS},
+    fault_plan::{DRIFT_PPM_MAX, FaultKind, MONTH_MS},
     logging,
     network::{Block, HEALTHY},
     node::{Node, QUICK_SYNCS},
     planted_bugs::{self, Lapse},
     producer::Producer,
-    scenario::TEMPORARY_TOPIC,
+    scenario_config::TEMPORARY_TOPIC,
+    situation_coverage::{Situation, reach},
 };
 
 /// The time that a node in controlled shutdown gets to hand over its leaderships.

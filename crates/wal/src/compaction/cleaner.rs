@@ -15,7 +15,7 @@ use super::{
     BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime,
     offset_map::OffsetMap,
     pass::{CleanerPass, DirtyLog, PassContext, PassError, PassProgress, WaitingTombstones},
-    plan::{CleanableBounds, SegmentInfo, dirty_range},
+    segment_selection::{CleanableBounds, SegmentInfo, dirty_range},
     throttle::Throttle,
 };
 use crate::{

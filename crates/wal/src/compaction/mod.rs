@@ -13,11 +13,11 @@
 pub(crate) mod cleaner;
 mod offset_map;
 mod pass;
-mod plan;
-mod retain;
+mod record_filter;
+mod segment_selection;
 mod throttle;
 
-pub(crate) use self::{pass::batches_in, plan::SegmentInfo};
+pub(crate) use self::{pass::batches_in, segment_selection::SegmentInfo};
 use bytes::Bytes;
 use tidelog_types::{Entry, Offset};
 

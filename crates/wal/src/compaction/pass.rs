@@ -17,8 +17,8 @@ use tidelog_types::{BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset};
 use super::{
     BatchRewriter, CompactionConfig, CompactionTime, DecompressedBatch, DecompressedRecord,
     offset_map::{KeyHash, OffsetMap},
-    plan::{DirtyRange, SegmentGroup, SegmentInfo, groups},
-    retain::{BatchAction, RecordAction, RecordFilter, RecordInfo, TombstoneRules},
+    record_filter::{BatchAction, RecordAction, RecordFilter, RecordInfo, TombstoneRules},
+    segment_selection::{DirtyRange, SegmentGroup, SegmentInfo, groups},
 };
 use crate::{
     error::ReadError,
@@ -497,7 +497,7 @@ impl CleanerPass {
         assert!(self.removed_below <= self.end, "only tombstones with known keys are removed");
         let mut state = self.log.state();
         if state.truncation_count != self.truncation_count {
-            return false; // the next step ends the pass
+            return false; // the log was truncated, so the next step aborts the pass
         }
         if state.tombstones_removed_below < self.removed_below {
             state.on_tombstones_removed(self.removed_below);

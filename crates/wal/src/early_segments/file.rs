@@ -142,7 +142,9 @@ impl EarlyFile {
         config.early_bytes_min / if self.is_covered() { 2 } else { 1 }
     }
 
-    /// Returns whether the WAL's sync also makes the next batch in this file durable.
+    /// Returns whether the next batch in this future segment file needs no separate sync. A direct
+    /// overwrite of existing blocks changes no metadata, so it becomes durable when the WAL's sync
+    /// flushes the disk's write cache.
     pub(super) fn is_covered(&self) -> bool {
         self.filled() < self.covered_below
     }

@@ -341,7 +341,7 @@ mod tests {
         env::{
             fault_injection::{Call, Fault, FaultFileSystem},
             mem::MemFileSystem,
-            std::StdFileSystem,
+            os_file_system::StdFileSystem,
         },
         error::DiskError,
     };

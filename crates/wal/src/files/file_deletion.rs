@@ -394,7 +394,7 @@ mod tests {
 
     use super::*;
     use tidelog_journal::{
-        env::{mem::MemFileSystem, std::StdFileSystem},
+        env::{mem::MemFileSystem, os_file_system::StdFileSystem},
         error::sync_dir,
     };
 

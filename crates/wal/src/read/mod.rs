@@ -1,5 +1,5 @@
 //! The read path: the tail cache, reads from disk and read-ahead.
 
+pub(crate) mod disk_reader_thread;
 pub(crate) mod read_ahead;
-pub(crate) mod reader;
 pub(crate) mod tail_cache;

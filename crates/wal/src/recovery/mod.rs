@@ -6,7 +6,7 @@
 
 mod initial_checkpoint;
 pub(crate) mod replay;
-pub(crate) mod resume;
+pub(crate) mod resume_wal_writing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,11 +27,11 @@ use tidelog_journal::{
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset, TopicIdPartition, Uuid};
 
 #[cfg(not(test))]
-use self::resume::resume_wal;
+use self::resume_wal_writing::resume_wal;
 use self::{
     initial_checkpoint::{apply_truncations, write_checkpoint},
     replay::Replay,
-    resume::idle_from,
+    resume_wal_writing::idle_from,
 };
 // Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
 #[cfg(test)]
@@ -42,12 +42,12 @@ use crate::{
     damage_report,
     early_segments::{self, EarlyReader},
     files::file_cache::FileCache,
-    log::{RecoveredPartition, Snapshot},
     log_state::LogState,
     metrics::WalMetrics,
+    partition_log::{RecoveredPartition, Snapshot},
+    producer_snapshot,
     segment::{Segments, SegmentsConfig, remove_dirs},
     shared_state::{LogInner, RecoveredCounters, WalShared, partition_dir, wal_dir},
-    snapshot,
     spill::was_renamed_as_stray,
     topic_names::TopicNames,
     wal::{Recovered, TornTailReport},
@@ -476,7 +476,7 @@ fn load_snapshots(
     for (id, state) in &mut replay.partitions {
         let dir = partition_dir(config, *id);
         while let Some(name) = state.snapshots.last().copied() {
-            if let Some(snapshot) = snapshot::read(fs, &dir, name)? {
+            if let Some(snapshot) = producer_snapshot::read(fs, &dir, name)? {
                 loaded.insert(*id, snapshot);
                 break;
             }
@@ -555,7 +555,7 @@ fn remove_unnamed_snapshots(
     replay: &Replay,
 ) -> Result<(), DiskError> {
     for (id, state) in replay.partitions.iter().filter(|(id, _)| dirs.contains(id)) {
-        snapshot::remove_unreferenced(fs, &partition_dir(config, *id), &state.snapshots)?;
+        producer_snapshot::remove_unreferenced(fs, &partition_dir(config, *id), &state.snapshots)?;
     }
     Ok(())
 }

@@ -9,12 +9,11 @@
 
 mod adopt_early_segment;
 mod batch_scan;
-mod cold_reader;
 mod damage_location;
-mod damaged_reads;
 mod fs_ops;
-mod lifecycle;
 mod log_segment;
+mod open_truncate_delete;
+mod raw_reads_for_repair;
 mod read_region;
 mod rebuild_index;
 mod roll;
@@ -24,6 +23,7 @@ mod swap_compacted;
 mod timestamp_search;
 mod trim_unused_tail;
 mod unreadable_blocks;
+mod verified_reader;
 mod write;
 
 #[cfg(test)]
@@ -42,23 +42,14 @@ use tidelog_types::{Entry, Offset};
 pub(crate) use self::{
     adopt_early_segment::AdoptOutcome,
     batch_scan::{Holes, batches_of, contains_records, has_valid_crc, header_at},
-    damaged_reads::DamagedInterval,
     fs_ops::{remove_dirs, remove_if_exists, sync_error, write_error},
     log_segment::{base_of, paths_of},
+    raw_reads_for_repair::DamagedInterval,
 };
 pub use self::{
-    cold_reader::{Headers, SegmentReader},
     damage_location::DamageLocation,
     fs_ops::{SegmentError, remove_dir},
-};
-pub(crate) use self::{
-    cold_reader::{ReadRequest, SegmentRead},
-    log_segment::Segment,
-    read_region::FileRegion,
-    roll::{RollTracker, SegmentLimits},
-    summaries::roll_tracker,
-    swap_compacted::{CompactedSegment, CompactedWriter, swap_range_of},
-    timestamp_search::{MaxTimestampCandidates, TimestampCandidates},
+    verified_reader::{Headers, SegmentReader},
 };
 use self::{
     fs_ops::sync_dir,
@@ -66,6 +57,15 @@ use self::{
     roll::{ActiveSegment, SegmentRun},
     swap_compacted::Swap,
     unreadable_blocks::{UnreadableBlocks, is_missing_or_unreadable},
+};
+pub(crate) use self::{
+    log_segment::Segment,
+    read_region::FileRegion,
+    roll::{RollTracker, SegmentLimits},
+    summaries::roll_tracker,
+    swap_compacted::{CompactedSegment, CompactedWriter, swap_range_of},
+    timestamp_search::{MaxTimestampCandidates, TimestampCandidates},
+    verified_reader::{ReadRequest, SegmentRead},
 };
 use tidelog_journal::{env::OpenMode, error::Fatal};
 

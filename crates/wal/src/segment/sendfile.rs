@@ -10,9 +10,9 @@ use std::ops::Range;
 use tidelog_types::{FileBytes, Offset};
 
 use super::{
-    cold_reader::{ReadRequest, SegmentRead, SegmentReader},
     log_segment::Segment,
     read_region::LARGE_BYTES_MIN,
+    verified_reader::{ReadRequest, SegmentRead, SegmentReader},
 };
 use crate::{error::ReadError, index::IndexInterval};
 

@@ -14,7 +14,7 @@ use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, Offset};
 use super::{
     Segment, SegmentReader,
     batch_scan::{Holes, header_at},
-    cold_reader::{SegmentList, entry_of, io_error},
+    verified_reader::{SegmentList, entry_of, io_error},
 };
 use crate::{error::ReadError, index::IndexInterval};
 

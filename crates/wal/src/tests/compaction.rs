@@ -5,7 +5,7 @@
 //! retained exactly as long as required.
 
 mod edge_cases;
-mod replicas;
+mod tombstone_retention;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

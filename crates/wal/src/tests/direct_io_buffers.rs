@@ -3,7 +3,9 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use tidelog_journal::env::{DIRECT_ALIGN, FileSystem, mem::MemFileSystem, std::StdFileSystem};
+use tidelog_journal::env::{
+    DIRECT_ALIGN, FileSystem, mem::MemFileSystem, os_file_system::StdFileSystem,
+};
 use tidelog_types::{BATCH_HEADER_LEN, Offset};
 
 use super::support::*;

@@ -25,7 +25,7 @@ use crate::{
     Log, StorageError, WalConfig,
     checkpoint::Checkpoint,
     log_state::LogState,
-    recovery::resume,
+    recovery::resume_wal_writing,
     shared_state::{LogInner, wal_dir},
     spill::plan::{
         self, CheckpointContext, LogDisposition, PartitionOutcome, PassStart, SpillEffect,
@@ -282,7 +282,7 @@ pub(crate) fn resume_wal(
     headers: HeaderCopies,
 ) -> Result<(Arc<FilePool>, ChainWriter, u64), DiskError> {
     if !is_off(Rule::FreshFile) {
-        return resume::resume_wal(chain, idle_from, next_sequence, headers);
+        return resume_wal_writing::resume_wal(chain, idle_from, next_sequence, headers);
     }
     let scan = recovery::scan::<FrameHeader, _>(&chain.files, ScanRange::ALL, |_, _| ())?;
     let last = scan.items.iter().rev().find_map(|(item, location)| {

@@ -9,8 +9,8 @@ use tidelog_journal::env::{
 use tidelog_types::Offset;
 
 use super::{
+    damage_report_persistence::read,
     early_files::{Test, config},
-    known_damage::read,
     support::*,
 };
 use crate::{LogSettings, shared_state::DiskUser};

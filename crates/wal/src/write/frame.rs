@@ -59,7 +59,8 @@ pub(crate) enum FrameKind {
 }
 
 impl FrameKind {
-    /// Returns whether the frame appends a batch, either inline or in an early file.
+    /// Returns whether the frame appends a batch. The payload holds either the batch or its
+    /// location in an early file (a future segment file that is written directly).
     pub(crate) fn is_append(self) -> bool {
         matches!(self, FrameKind::Append | FrameKind::Early)
     }

@@ -1,9 +1,9 @@
 //! The write path: memory reservations, frame encoding, group commit and the writer thread.
 
 pub(crate) mod direct_io_buffers;
+pub(crate) mod file_preallocator;
 pub(crate) mod frame;
 pub(crate) mod group_commit;
-pub(crate) mod reservations;
+pub(crate) mod memory_reservations;
 pub(crate) mod slow_disk_detector;
 pub(crate) mod writer;
-pub(crate) mod zero_filler;

@@ -7,11 +7,11 @@ mod ack_gaps;
 mod committed_offsets;
 mod lost_writes;
 mod observed_log;
+mod offset_uniqueness;
 mod ordering;
 #[cfg(test)]
 mod property_tests;
 mod range_set;
-mod record_offsets;
 #[cfg(test)]
 mod tests;
 mod transactions;
@@ -191,7 +191,7 @@ pub(crate) fn check(history: &History) -> Findings {
         let retried = RecordSet::new(retried.map(|send| (send.producer, send.numbers())));
         let mut recorder = AnomalyRecorder { findings: &mut findings, retried, partition };
         lost_writes::check(seen, &log, &mut recorder);
-        record_offsets::check(seen, &log, &mut recorder);
+        offset_uniqueness::check(seen, &log, &mut recorder);
         ordering::check(seen, &log, &mut recorder);
         seen.groups.iter().for_each(|group| committed_offsets::check(group, &mut recorder));
         if seen.readings.iter().any(|reading| reading.reader == Reader::Final) {

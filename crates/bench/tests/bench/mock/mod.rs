@@ -2,7 +2,7 @@
 
 mod groups;
 mod log;
-mod records;
+mod produce_fetch_handlers;
 mod topics;
 mod transactions;
 

@@ -9,7 +9,7 @@ use kafka_protocol::messages::{
     alter_configs_response::AlterConfigsResourceResponse,
 };
 use tidelog_metadata::Alteration;
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 

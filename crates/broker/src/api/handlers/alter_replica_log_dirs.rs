@@ -9,7 +9,7 @@ use kafka_protocol::messages::{
         AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult,
     },
 };
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidelog_metadata::control::features::FEATURES;
-use tidelog_net::service::{CloseReason, Handled, Reply};
+use tidelog_net::request_handler_trait::{CloseReason, Handled, Reply};
 use tidelog_protocol::{
     RequestError,
     api_versions::{self, Feature},

@@ -13,7 +13,7 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_metadata::{CreateTopic, CreateTopicResult, CreatedTopic, ReplicaAssignment};
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{BrokerId, ErrorCode};
 

@@ -7,14 +7,14 @@ use kafka_protocol::messages::{
     DeleteGroupsRequest, DeleteGroupsResponse, delete_groups_response::DeletableGroupResult,
 };
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
-    handlers::groups::{string, unexpected},
+    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+    handlers::group_api_helpers::{string, unexpected},
     request_context::RequestContext,
 };
 

@@ -14,7 +14,7 @@ use kafka_protocol::messages::{
     delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult},
 };
 use tidelog_metadata::is_internal_topic;
-use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
+use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{ErrorCode, Offset};
 

@@ -15,11 +15,11 @@ use kafka_protocol::{
     protocol::{Encodable as _, StrBytes},
 };
 use tidelog_metadata::{MIN_INSYNC, MetadataImage, MinInsync, record::ConfigResource};
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
     ErrorCode,
-    property::{Kind, Property},
+    setting_definition::{Kind, Property},
     topic_settings::TopicSettings,
 };
 
@@ -31,7 +31,7 @@ use crate::{
     },
     config::{
         NodeSettings, dynamic_config,
-        topic_config::{self, topic_defaults},
+        topic_defaults::{self, topic_defaults},
     },
 };
 
@@ -202,7 +202,7 @@ impl TopicDefaults {
 
 /// Returns the broker-level synonyms that a topic setting falls back to.
 fn inherited(broker: &Broker, image: &MetadataImage, property: &'static Property) -> Vec<Synonym> {
-    let of_broker = topic_config::broker_synonyms(property.key).iter();
+    let of_broker = topic_defaults::broker_synonyms(property.key).iter();
     let of_broker = of_broker.filter_map(|synonym| NodeSettings::property(synonym.key));
     let levels = of_broker.map(|of_broker| broker_synonyms(broker, image, of_broker));
     // With several broker keys, only the last key's default is reported, as in Kafka.

@@ -14,8 +14,8 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use tidelog_net::service::Handled;
-use tidelog_protocol::{RequestError, loss_report::LossReport, request};
+use tidelog_net::request_handler_trait::Handled;
+use tidelog_protocol::{RequestError, lost_records_tagged_field::LossReport, request};
 
 use crate::{
     api::{broker::Broker, request_context::RequestContext},

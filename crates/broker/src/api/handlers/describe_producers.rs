@@ -21,7 +21,7 @@ use kafka_protocol::{
 };
 use tidelog_net::{
     ReplyReservation,
-    service::{CloseReason, Handled, PendingReply, Reply},
+    request_handler_trait::{CloseReason, Handled, PendingReply, Reply},
 };
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_replica::ActiveProducer;

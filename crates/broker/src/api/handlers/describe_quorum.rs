@@ -15,7 +15,7 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_metadata::{MetadataImage, image::BrokerRegistration, record::Endpoint};
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_raft::{GroupStatus, RaftStatus, Role};
 use tidelog_types::{BrokerId, ErrorCode, Uuid};

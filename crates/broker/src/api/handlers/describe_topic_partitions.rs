@@ -16,14 +16,14 @@ use kafka_protocol::{
 use tidelog_metadata::{
     MetadataImage, image::TopicImage, is_internal_topic, record::PartitionRegistration,
 };
-use tidelog_net::service::{CloseReason, Handled};
+use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
     handlers::metadata::{TOPIC_OPERATIONS, is_valid_name, uuid},
-    partition_state::{PartitionState, wire_ids},
+    partition_metadata::{PartitionState, wire_ids},
     reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
 };

@@ -13,7 +13,7 @@ use kafka_protocol::{
 };
 use tidelog_coordinator::partition_for;
 use tidelog_metadata::MetadataImage;
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kafka_protocol::messages::{HeartbeatRequest, HeartbeatResponse};
 use tidelog_coordinator::{GroupRequest, GroupResponse, request::Heartbeat};
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
-    handlers::groups::{optional, string, unexpected},
+    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+    handlers::group_api_helpers::{optional, string, unexpected},
     request_context::RequestContext,
 };
 

@@ -9,7 +9,7 @@ use kafka_protocol::messages::{
     incremental_alter_configs_response::AlterConfigsResourceResponse,
 };
 use tidelog_metadata::{Alteration, ConfigOperation};
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 

@@ -11,15 +11,15 @@ use tidelog_coordinator::{
     GroupRequest, GroupResponse,
     request::{JoinGroup, JoinGroupResult, JoinedMember},
 };
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 
 use crate::{
     api::{
         broker::Broker,
-        group_requests::{GroupCall, ShardResult, call_shards},
-        handlers::groups::{duration, optional, string, text, unexpected},
+        group_shard_routing::{GroupCall, ShardResult, call_shards},
+        handlers::group_api_helpers::{duration, optional, string, text, unexpected},
         request_context::RequestContext,
     },
     common::random_uuid,

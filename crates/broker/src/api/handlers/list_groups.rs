@@ -14,14 +14,14 @@ use tidelog_coordinator::{
     GroupRequest, GroupResponse,
     request::{ListGroups, ListedGroup},
 };
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
-    handlers::groups::{string, text, unexpected},
+    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+    handlers::group_api_helpers::{string, text, unexpected},
     offsets_topic,
     request_context::RequestContext,
 };

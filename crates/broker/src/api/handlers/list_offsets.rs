@@ -21,8 +21,8 @@ use kafka_protocol::messages::{
     list_offsets_request::ListOffsetsPartition,
     list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
 };
-use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
-use tidelog_protocol::{Outgoing, RequestError, records::RecordInfo, request};
+use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
+use tidelog_protocol::{Outgoing, RequestError, record_iterator::RecordInfo, request};
 use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset};
 
 use self::timestamp_search::{NewLeaderBound, Search, SearchTarget};

@@ -22,7 +22,7 @@ use tidelog_metadata::{
     is_internal_topic,
     record::{Endpoint, PartitionRegistration},
 };
-use tidelog_net::service::{CloseReason, Handled, Reply};
+use tidelog_net::request_handler_trait::{CloseReason, Handled, Reply};
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{BrokerId, ErrorCode, TopicId, Uuid};
 
@@ -30,7 +30,7 @@ use crate::api::{
     broker::Broker,
     forwarding::forward,
     handlers::describe_cluster::CLUSTER_OPERATIONS,
-    partition_state::PartitionState,
+    partition_metadata::PartitionState,
     pending_reply::{WaitOutcome, park},
     reachable_brokers::ReachableBrokers,
     request_context::RequestContext,

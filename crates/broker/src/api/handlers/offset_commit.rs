@@ -13,14 +13,14 @@ use tidelog_coordinator::{
     request::{CommitOffsets, OffsetToCommit},
 };
 use tidelog_metadata::{MetadataImage, image::TopicImage};
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset};
 
 use crate::api::{
     broker::Broker,
-    group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
-    handlers::groups::{optional, string, topic_id, unexpected},
+    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+    handlers::group_api_helpers::{optional, string, topic_id, unexpected},
     request_context::RequestContext,
 };
 

@@ -16,16 +16,16 @@ use tidelog_coordinator::{
     request::{FetchOffsets, FetchedOffset},
 };
 use tidelog_metadata::MetadataImage;
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{ErrorCode, LeaderEpoch, TopicId};
 
 use crate::{
     api::{
         broker::Broker,
-        group_requests::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+        group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
         handlers::{
-            groups::{optional, string, text, topic_id, unexpected},
+            group_api_helpers::{optional, string, text, topic_id, unexpected},
             metadata::uuid,
         },
         request_context::RequestContext,

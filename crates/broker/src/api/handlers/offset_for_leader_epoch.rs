@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
     offset_for_leader_epoch_request::OffsetForLeaderPartition,
     offset_for_leader_epoch_response::{EpochEndOffset, OffsetForLeaderTopicResult},
 };
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_replica::EpochEnd;
 use tidelog_types::{ErrorCode, LeaderEpoch};

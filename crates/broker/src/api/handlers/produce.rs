@@ -13,17 +13,17 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_metadata::is_internal_topic;
-use tidelog_net::service::{CloseReason, Handled, PendingReply, Reply};
+use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{
     Outgoing, RequestError, TopicRef,
+    batch_validation::{
+        self, BatchError, BatchRules, TimestampType, check_header_timestamps, needs_timestamp_scan,
+    },
     produce::{
         PartitionRecords, ProducePartitionResponse, ProduceRequest, ProduceResponse,
         ProduceTopicResponse, RecordError,
     },
     recompression::{StoredCodec, recompress, validate_compressed},
-    record_batch::{
-        self, BatchError, BatchRules, TimestampType, check_header_timestamps, needs_timestamp_scan,
-    },
 };
 use tidelog_types::{Acks, BatchHeader, Compression, Entry, ErrorCode};
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
@@ -183,7 +183,7 @@ fn plan_partition(
         Err(code) => return PlannedPartition::failed(index, BatchFailure::new(code)),
     };
     let rules = rules(topic, version, now_ms);
-    match record_batch::validate(records.records.clone().unwrap_or_default(), &rules) {
+    match batch_validation::validate(records.records.clone().unwrap_or_default(), &rules) {
         Ok(entry) => {
             let decompression = decompression_for(topic, rules, &entry);
             let batch = Ok((Arc::clone(partition), entry));

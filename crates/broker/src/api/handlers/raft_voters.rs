@@ -14,7 +14,7 @@ use kafka_protocol::{
     protocol::{Encodable, StrBytes},
 };
 use tidelog_metadata::ControllerError;
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{BrokerId, ErrorCode, Uuid};
 

@@ -20,13 +20,13 @@ use kafka_protocol::{
 use tidelog_metadata::{
     ControllerError, Reassignment, image::TopicImage, record::PartitionRegistration,
 };
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{BrokerId, ErrorCode};
 
 use crate::api::{
     broker::Broker,
-    partition_state::wire_ids,
+    partition_metadata::wire_ids,
     pending_reply::{park, timeout},
     request_context::{RequestContext, message},
 };

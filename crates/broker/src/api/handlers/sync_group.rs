@@ -8,14 +8,14 @@ use tidelog_coordinator::{
     GroupRequest, GroupResponse,
     request::{SyncGroup, SyncGroupResult},
 };
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    group_requests::{GroupCall, ShardResult, call_shards},
-    handlers::groups::{optional, string, text, unexpected},
+    group_shard_routing::{GroupCall, ShardResult, call_shards},
+    handlers::group_api_helpers::{optional, string, text, unexpected},
     request_context::RequestContext,
 };
 

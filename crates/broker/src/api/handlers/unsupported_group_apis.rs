@@ -19,7 +19,7 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use tidelog_net::service::{Handled, Reply};
+use tidelog_net::request_handler_trait::{Handled, Reply};
 use tidelog_protocol::{
     RequestError, request,
     streams_groups::{self, GroupError},

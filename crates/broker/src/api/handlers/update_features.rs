@@ -11,7 +11,7 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_metadata::{ControllerError, FeatureUpdate, UpgradeType};
-use tidelog_net::service::Handled;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
 

@@ -16,7 +16,7 @@ use tidelog_peers::{LogOffsets, OffsetsQuery};
 use tidelog_types::{Clock, Offset, TopicIdPartition};
 use tokio::runtime::{Builder, Runtime};
 
-use super::log_offsets;
+use super::lag_offset_lookup;
 use crate::{
     lifecycle::Cluster, metrics::groups::GroupMetrics, partition::replica_manager::ReplicaManager,
 };
@@ -143,7 +143,7 @@ impl LagMeter {
     ) -> Vec<Option<LogOffsets>> {
         let queries = queries.map(|(id, timestamp_at)| OffsetsQuery { id, timestamp_at });
         let queries: Vec<_> = queries.collect();
-        log_offsets::query(&self.replicas, self.cluster.as_ref(), &queries).await
+        lag_offset_lookup::query(&self.replicas, self.cluster.as_ref(), &queries).await
     }
 
     /// Sets the lag gauges. Returns the timestamps to cache for the next measurement.

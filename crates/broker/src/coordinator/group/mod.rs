@@ -1,8 +1,8 @@
 //! The group coordinator: starts its thread and gives handlers access to it.
 
 pub(crate) mod lag;
-pub(crate) mod log_offsets;
-mod shard;
+pub(crate) mod lag_offset_lookup;
+mod runtime_adapter;
 
 use std::{
     io, process,
@@ -20,13 +20,13 @@ use tracing::{info, warn};
 use super::{
     group::lag::{GroupOffset, LagMeter, LagSender, OFFSETS_MAX},
     runtime::{
-        commands::{CoordinatorHandle, commands},
+        command_queue::{CoordinatorHandle, commands},
         event_loop::{Coordinator, StatsReporter, run_coordinator},
     },
 };
 use crate::{
     config::BrokerSettings,
-    coordinator::runtime::shard::Reporter,
+    coordinator::runtime::shard_trait::Reporter,
     lifecycle::Cluster,
     metadata::coordinator_mailbox::CoordinatorMailbox,
     metrics::{

@@ -18,9 +18,9 @@ use tidelog_wal::{Reservation, ReserveTicket, Wal};
 
 use super::{
     batch_accumulator::{BatchAccumulator, fits},
-    commands::ReplyTo,
+    command_queue::ReplyTo,
     memory_limit::MemoryBudget,
-    shard::{Plan, Reporter, Shard},
+    shard_trait::{Plan, Reporter, Shard},
 };
 use crate::{
     metrics::coordinator::CoordinatorMetrics,

@@ -3,7 +3,7 @@
 use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::Entry;
 
-use super::shard::LoggedRecord;
+use super::shard_trait::LoggedRecord;
 
 /// The size at which a batch is full. A larger record gets its own batch.
 const BATCH_BYTES: usize = 512 << 10;
@@ -70,7 +70,7 @@ fn record_bytes_max(record: &LoggedRecord) -> usize {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use tidelog_protocol::records::Records;
+    use tidelog_protocol::record_iterator::Records;
 
     use super::*;
 

@@ -19,10 +19,10 @@ use tracing::{debug, error, info};
 
 use super::{
     active_shard::{ActiveShard, WriteFailure},
-    commands::{ShardRequest, ShardRequests},
+    command_queue::{ShardRequest, ShardRequests},
     memory_limit::MemoryBudget,
-    shard::{Reporter, Shard},
     shard_loader::{LoadError, ShardLoader},
+    shard_trait::{Reporter, Shard},
 };
 use crate::{
     metadata::coordinator_mailbox::CoordinatorMailbox,

@@ -6,8 +6,8 @@
 
 mod active_shard;
 mod batch_accumulator;
-pub(crate) mod commands;
+pub(crate) mod command_queue;
 pub(crate) mod event_loop;
 mod memory_limit;
-pub(crate) mod shard;
 mod shard_loader;
+pub(crate) mod shard_trait;

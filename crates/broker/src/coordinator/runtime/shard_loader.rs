@@ -9,15 +9,15 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_protocol::{
-    record_batch,
-    records::{Records, RecordsError},
+    batch_validation,
+    record_iterator::{Records, RecordsError},
 };
 use tidelog_types::{Entry, Offset};
 use tidelog_wal::{ReadError, ReadOutcome};
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use super::shard::{LoggedRecord, Shard};
+use super::shard_trait::{LoggedRecord, Shard};
 use crate::{metrics::coordinator::CoordinatorMetrics, partition::Partition};
 
 /// The size of one read. It limits how long a load delays the other shards.
@@ -126,7 +126,7 @@ impl<S: Shard> ShardLoader<S> {
         let outcome = ready!(Pin::new(reading).poll(context));
         self.reading = None;
         let chunks = outcome.unwrap_or(Err(ReadError::Closed))?;
-        Poll::Ready(Ok(chunks.into_iter().flat_map(record_batch::split).collect()))
+        Poll::Ready(Ok(chunks.into_iter().flat_map(batch_validation::split).collect()))
     }
 
     fn load_batch(&mut self, entry: &Entry, metrics: &CoordinatorMetrics) {

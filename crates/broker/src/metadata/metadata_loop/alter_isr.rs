@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidelog_metadata::{ControllerResult, ElectionReason, LeaderIsolation, MetadataImage};
 use tidelog_peers::Response;
-use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, replication::IsrRequest};
+use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, replication_messages::IsrRequest};
 use tokio::sync::oneshot;
 
 use super::{Members, OnCommit, RunningLoop};

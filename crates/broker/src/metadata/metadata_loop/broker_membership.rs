@@ -19,7 +19,7 @@ use super::{
     controller_handover::BetterController,
     failure_detector::{Liveness, PendingRegistrations},
     periodic_tasks::LastRebalance,
-    raft_tick::{ELECTION_TICKS, TickTuner},
+    raft_tick_tuner::{ELECTION_TICKS, TickTuner},
 };
 use crate::lifecycle::{BrokerRequest, Cluster};
 

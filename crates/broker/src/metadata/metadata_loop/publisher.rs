@@ -23,7 +23,7 @@ use crate::{
     config::{
         NodeSettings,
         dynamic_config::{self, DynamicOverrides},
-        topic_config::topic_defaults,
+        topic_defaults::topic_defaults,
     },
     lifecycle::{Cluster, startup_signal::StartupSignal},
     metadata::coordinator_mailbox::CoordinatorMailbox,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tidelog_peers::{Request, Response};
-use tidelog_types::{ErrorCode, Offset, replication::DurableOffsets};
+use tidelog_types::{ErrorCode, Offset, replication_messages::DurableOffsets};
 use tokio::time::sleep_until;
 use tracing::debug;
 

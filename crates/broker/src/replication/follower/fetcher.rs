@@ -15,7 +15,7 @@ use std::{
 use tidelog_peers::{Request, Response, RpcError};
 use tidelog_types::{
     BrokerEpoch, ErrorCode, LeaderEpoch, TopicIdPartition,
-    replication::{FetchOutcome, FetchPosition, FetchRecords, FetchedPartition},
+    replication_messages::{FetchOutcome, FetchPosition, FetchRecords, FetchedPartition},
 };
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 use tokio::{
@@ -25,7 +25,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use crate::{
-    common::blocking::spawn_blocking,
+    common::spawn_blocking::spawn_blocking,
     partition::{
         ApplyError, ApplyOutcome, Partition, fetcher_assignments::LeaderAssignment,
         replication_throttle::lists_replica,

@@ -11,7 +11,7 @@ use tidelog_metadata::MetadataImage;
 use tidelog_peers::{Request, Response};
 use tidelog_types::{
     BrokerEpoch, BrokerId, TopicIdPartition,
-    replication::{IsrRequest, IsrResponse},
+    replication_messages::{IsrRequest, IsrResponse},
 };
 use tokio::{
     sync::Notify,
@@ -20,7 +20,7 @@ use tokio::{
 };
 use tracing::{debug, info};
 
-use super::fetch_activity::FetchActivity;
+use super::follower_liveness::FetchActivity;
 use crate::{
     partition::Partition,
     replication::{ReplicationContext, follower::fetcher::MAX_WAIT},

@@ -12,7 +12,9 @@ use tidelog_metadata::MetadataImage;
 use tidelog_peers::Response;
 use tidelog_types::{
     BrokerEpoch, BrokerId, Clock, ErrorCode, Offset, TopicIdPartition,
-    replication::{DurableOffsets, FetchOutcome, FetchPosition, FetchRecords, FetchedPartition},
+    replication_messages::{
+        DurableOffsets, FetchOutcome, FetchPosition, FetchRecords, FetchedPartition,
+    },
 };
 use tokio::time::timeout_at;
 

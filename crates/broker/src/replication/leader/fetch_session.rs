@@ -17,7 +17,7 @@ use std::{
 use tidelog_replica::fetch_session::Slot;
 use tidelog_types::{
     Offset, TopicIdPartition,
-    replication::{DurableOffsets, FetchPosition, FetchedPartition},
+    replication_messages::{DurableOffsets, FetchPosition, FetchedPartition},
 };
 use tokio::sync::watch;
 

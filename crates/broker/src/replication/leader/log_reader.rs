@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, BrokerId, Entry, ErrorCode, Offset,
-    replication::{FetchOutcome, FetchPosition},
+    replication_messages::{FetchOutcome, FetchPosition},
 };
 use tidelog_wal::{ColdRead, ReadError, ReadOutcome};
 use tokio::sync::oneshot;

@@ -2,7 +2,7 @@
 
 pub(super) mod alter_isr;
 mod catch_up_window;
-pub(super) mod fetch_activity;
 pub(super) mod fetch_handler;
 mod fetch_session;
+pub(super) mod follower_liveness;
 mod log_reader;

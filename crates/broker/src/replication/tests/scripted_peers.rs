@@ -14,7 +14,7 @@ use tidelog_metadata::{
 };
 use tidelog_peers::{KnownPeer, NodeInfo, PeerMetrics, Peers, Request, RpcError, SimulatedNetwork};
 use tidelog_raft::{NoTransport, RaftConfig, RaftEvent, RaftMetrics, RaftNode};
-use tidelog_types::replication::{IsrResponse, IsrState};
+use tidelog_types::replication_messages::{IsrResponse, IsrState};
 use tidelog_wal::ReadOutcome;
 use tokio::{sync::oneshot, task::spawn_blocking};
 

@@ -3,7 +3,7 @@
 use tidelog_metadata::MetadataRecord;
 
 use super::{scripted_peers::image_of, *};
-use crate::replication::leader::fetch_activity::FetchActivity;
+use crate::replication::leader::follower_liveness::FetchActivity;
 
 const THIRD: BrokerId = BrokerId(3);
 

@@ -7,9 +7,9 @@ use tidelog_types::{ErrorCode, Uuid};
 
 use super::check_group_id;
 use crate::group::GroupState;
+use crate::group::group_change_planner::PlanBuilder;
 use crate::group::in_memory_change::{GroupChange, Rejoined};
 use crate::group::member::{Member, protocols_of};
-use crate::group::plan_builder::PlanBuilder;
 use crate::record::STRING_BYTES_MAX;
 use crate::request::{GroupResponse, JoinGroup, JoinGroupResult, RequestId};
 use crate::settings::GroupSettings;

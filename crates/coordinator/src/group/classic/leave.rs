@@ -6,8 +6,8 @@ use tidelog_types::ErrorCode;
 
 use super::{join_error, sync_error};
 use crate::group::GroupState;
+use crate::group::group_change_planner::PlanBuilder;
 use crate::group::in_memory_change::GroupChange;
-use crate::group::plan_builder::PlanBuilder;
 use crate::request::{GroupResponse, LeaveGroup, LeaveGroupResult, LeavingMember, RequestId};
 use crate::shard::RebalanceCause;
 

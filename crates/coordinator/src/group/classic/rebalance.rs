@@ -7,9 +7,9 @@ use bytes::Bytes;
 use tidelog_types::ErrorCode;
 
 use super::sync_error;
+use crate::group::group_change_planner::PlanBuilder;
 use crate::group::in_memory_change::{Generation, GroupChange};
 use crate::group::member::Member;
-use crate::group::plan_builder::PlanBuilder;
 use crate::group::{Group, GroupState, InitialDelay};
 use crate::record::GroupMetadataValue;
 use crate::request::{GroupResponse, JoinGroupResult, JoinedMember, RequestId};

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use tidelog_types::ErrorCode;
 
 use super::check_group_id;
+use crate::group::group_change_planner::PlanBuilder;
 use crate::group::in_memory_change::GroupChange;
 use crate::group::member::Member;
-use crate::group::plan_builder::PlanBuilder;
 use crate::group::{Group, GroupState};
 use crate::request::{GroupResponse, RequestId, SyncGroup, SyncGroupResult};
 use crate::shard::RebalanceCause;

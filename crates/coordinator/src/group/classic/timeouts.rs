@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::group::group_change_planner::PlanBuilder;
 use crate::group::in_memory_change::GroupChange;
-use crate::group::plan_builder::PlanBuilder;
 use crate::group::{GroupState, InitialDelay, Timer};
 use crate::shard::RebalanceCause;
 

@@ -5,8 +5,8 @@
 //! blocks.
 
 mod directory;
+mod file_system_state;
 mod inode;
-mod machine_state;
 pub(in crate::env) mod pages;
 mod rng;
 
@@ -21,8 +21,8 @@ use std::{
 
 use self::{
     directory::NodeId,
+    file_system_state::{FileOrDir, Machine},
     inode::Inode,
-    machine_state::{FileOrDir, Machine},
     rng::Rng,
 };
 use super::{Caching, DIRECT_ALIGN, File, FileSystem, OpenMode};

@@ -11,9 +11,8 @@ use std::{
 use crate::env::{
     Caching, File, FileSystem as _, OpenMode,
     mem::pages::{PAGE, Pages, parts},
-    read_exact_at,
-    std::StdFileSystem,
-    write_all_at,
+    os_file_system::StdFileSystem,
+    read_exact_at, write_all_at,
 };
 
 /// The location of a file's synced bytes.

@@ -5,8 +5,8 @@
 //! removals reach it with [`FileSystem::sync_dir`], in order. Directories themselves are created
 //! and removed immediately. Use only one instance per process.
 
+mod fsync_hang_injection;
 mod inode;
-mod sync_gate;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,8 +16,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use self::{inode::Inode, sync_gate::SyncGate};
-use super::{Caching, File, FileSystem, OpenMode, std::StdFileSystem};
+use self::{fsync_hang_injection::SyncGate, inode::Inode};
+use super::{Caching, File, FileSystem, OpenMode, os_file_system::StdFileSystem};
 
 type SharedInode = Arc<Mutex<Inode>>;
 

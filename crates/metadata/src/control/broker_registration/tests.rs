@@ -1,6 +1,6 @@
 //! Tests of broker registration: which brokers are accepted, and the effects on partitions.
 
-use tidelog_types::{ErrorCode, LeaderEpoch, PartitionEpoch, replication::IsrRequest};
+use tidelog_types::{ErrorCode, LeaderEpoch, PartitionEpoch, replication_messages::IsrRequest};
 
 use super::*;
 use crate::{

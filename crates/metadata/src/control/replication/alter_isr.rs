@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, PartitionEpoch,
-    replication::{IsrRequest, IsrResponse, IsrState},
+    replication_messages::{IsrRequest, IsrResponse, IsrState},
 };
 
 use super::{

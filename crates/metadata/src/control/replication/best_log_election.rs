@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition,
-    replication::{LogConflict, LogSummary},
+    replication_messages::{LogConflict, LogSummary},
 };
 
 pub use self::pending_elections::{BEST_LOG_TIMEOUT, BestLogElections};

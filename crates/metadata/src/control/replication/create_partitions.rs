@@ -12,8 +12,8 @@ use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
     image::TopicImage,
-    placement::place_replicas,
     record::MetadataRecord,
+    replica_placement::place_replicas,
 };
 
 /// One topic in a CreatePartitions request.

@@ -12,8 +12,8 @@ use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
     image::topics::collision_key,
-    placement::{Candidate, place_replicas},
     record::{LeaderRecoveryState, MetadataRecord, PartitionRegistration},
+    replica_placement::{Candidate, place_replicas},
 };
 
 /// The maximum number of partitions that one request may create. More would make the Raft entry too

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use tidelog_types::{BrokerId, TopicIdPartition, replication::DamagedReplica};
+use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::DamagedReplica};
 
 use super::{
-    broker_events::remove_from_isr_and_elr,
+    broker_state_changes::remove_from_isr_and_elr,
     partition_change::{diff_partition, next_leader_epoch, update_leader_and_isr},
 };
 use crate::{

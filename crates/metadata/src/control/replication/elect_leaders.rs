@@ -157,7 +157,7 @@ fn preferred(state: &PartitionRegistration) -> Option<BrokerId> {
 mod tests {
     use tidelog_types::{
         BrokerId, ErrorCode, TopicIdPartition,
-        replication::{DamagedReplica, IsrRequest},
+        replication_messages::{DamagedReplica, IsrRequest},
     };
 
     use super::Election;

@@ -5,8 +5,8 @@ use tidelog_types::{BrokerId, LeaderEpoch, PartitionEpoch, TopicId};
 
 use crate::{
     MinInsync,
+    broker_connectivity::Reachability,
     image::ClusterImage,
-    reachability::Reachability,
     record::{LeaderRecoveryState, PartitionChange, PartitionRegistration},
 };
 

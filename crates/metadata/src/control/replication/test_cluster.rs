@@ -9,11 +9,11 @@ use std::{
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, TopicId, TopicIdPartition, TopicSettings,
-    property::Property,
-    replication::{IsrRequest, IsrResponse},
+    replication_messages::{IsrRequest, IsrResponse},
+    setting_definition::Property,
 };
 
-use super::election_settings::MIN_INSYNC;
+use super::election_config_changes::MIN_INSYNC;
 use crate::{
     BrokerSetting, Controller, MetadataImage, record::PartitionRegistration,
     test_controller::ControllerTest,

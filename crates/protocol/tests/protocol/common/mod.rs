@@ -1,10 +1,10 @@
 //! Shared test helpers: seeded sample requests, byte mutations and a counting allocator.
 
-pub mod admin_samples;
-pub mod allocation;
-pub mod group_samples;
-pub mod mutate;
-pub mod samples;
+pub mod counting_allocator;
+pub mod random_admin_requests;
+pub mod random_group_requests;
+pub mod random_requests;
+pub mod request_corruption;
 
 /// Random values from one seed: the same seed gives the same values.
 pub struct Random(u64);

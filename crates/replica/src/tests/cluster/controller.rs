@@ -2,7 +2,7 @@
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, PartitionEpoch,
-    replication::{IsrRequest, IsrState},
+    replication_messages::{IsrRequest, IsrState},
 };
 
 use super::NODES;

@@ -11,7 +11,9 @@ use std::{collections::VecDeque, time::Duration};
 
 use tidelog_types::{
     BatchHeader, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
-    replication::{DurableOffsets, FetchPosition, FetchedPartition, IsrRequest, IsrResponse},
+    replication_messages::{
+        DurableOffsets, FetchPosition, FetchedPartition, IsrRequest, IsrResponse,
+    },
 };
 
 use self::{

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tidelog_types::{
     Acks, BatchHeader, BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition,
-    replication::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition, IsrRequest},
+    replication_messages::{
+        DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition, IsrRequest,
+    },
 };
 
 use super::{

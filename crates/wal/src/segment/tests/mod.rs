@@ -4,7 +4,7 @@
 
 mod corruption;
 mod crash;
-mod large_reads;
+mod direct_io_and_read_ahead;
 mod reads;
 mod sendfile;
 mod swap_compacted;
@@ -200,7 +200,7 @@ fn a_real_disk_holds_the_batches_bytes_and_nothing_else() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join(DIR);
     let config = config(3 << 20, 4096);
-    let fs: Arc<dyn FileSystem> = Arc::new(tidelog_journal::env::std::StdFileSystem);
+    let fs: Arc<dyn FileSystem> = Arc::new(tidelog_journal::env::os_file_system::StdFileSystem);
     let files = FileCache::new(Arc::clone(&fs), 4);
     let open = |end| Segments::open(&files, &dir, Offset(end), Offset(0), config).unwrap();
     let (mut segments, _) = open(0);

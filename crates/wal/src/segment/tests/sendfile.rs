@@ -3,9 +3,9 @@
 use std::{fs, os::unix::fs::FileExt as _};
 
 use proptest::prelude::*;
-use tidelog_journal::env::std::StdFileSystem;
+use tidelog_journal::env::os_file_system::StdFileSystem;
 
-use super::{large_reads::large_batches, *};
+use super::{direct_io_and_read_ahead::large_batches, *};
 use crate::segment::{ReadRequest, SegmentRead};
 
 /// Each index interval holds three batches, so that most reads start inside an interval.

@@ -1,10 +1,10 @@
 //! Tests of compaction edge cases that the random histories do not target.
 
-use tidelog_types::replication::DamagedReplica;
+use tidelog_types::replication_messages::DamagedReplica;
 
 use super::*;
 use crate::{
-    checkpoint::Checkpoint, data_loss::StoppedLog, files::file_cache::FileCache,
+    checkpoint::Checkpoint, data_loss_repair::StoppedLog, files::file_cache::FileCache,
     shared_state::wal_dir,
 };
 

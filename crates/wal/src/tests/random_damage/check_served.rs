@@ -16,8 +16,8 @@ use tidelog_types::{BatchHeader, Entry, Offset};
 
 use super::{
     data_dir_image::{DataDirImage, PARTITIONS, RunningNode, state_at},
+    expected_wal_loss::{PossibleLoss, WalFrames},
     inject::{Damage, DamageSite, is_wal},
-    wal_frames::{PossibleLoss, WalFrames},
 };
 use crate::{
     Log, LogSettings, ReadError, ReadOutcome, Recovered, SteppedWal, WalConfig, inspect,

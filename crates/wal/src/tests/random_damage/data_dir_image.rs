@@ -9,7 +9,7 @@ use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
 
 use super::{
     check_served::{Served, by_partition, open, verified},
-    wal_frames::WalFrames,
+    expected_wal_loss::WalFrames,
 };
 use crate::{
     BatchRewriter, CleanerConfig, CompactionConfig, DecompressedBatch, DecompressedRecord, Log,

@@ -11,8 +11,8 @@
 
 mod check_served;
 mod data_dir_image;
+mod expected_wal_loss;
 mod inject;
-mod wal_frames;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},

@@ -22,7 +22,7 @@ use crate::{
     common::clock::SystemClock,
     coordinator::{
         group::lag::{GroupOffset, LagMeter, TimestampCache},
-        runtime::commands::{ReplyTo, ResponseReceiver},
+        runtime::command_queue::{ReplyTo, ResponseReceiver},
     },
     metrics::{BrokerMetrics, groups::GroupMetrics},
     partition::{

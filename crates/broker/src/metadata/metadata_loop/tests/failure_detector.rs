@@ -9,7 +9,7 @@ use tidelog_metadata::{
 use tidelog_peers::{
     Heartbeat, NodeInfo, PeerMetrics, Peers, Request, Response, RpcError, SimulatedNetwork,
 };
-use tidelog_types::{BrokerEpoch, replication::DamagedReplica};
+use tidelog_types::{BrokerEpoch, replication_messages::DamagedReplica};
 use tokio::runtime::Runtime;
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use tidelog_types::{
     Uuid,
-    replication::{BrokenLinks, IsrState},
+    replication_messages::{BrokenLinks, IsrState},
 };
 
 use super::*;

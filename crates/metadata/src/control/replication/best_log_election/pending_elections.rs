@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tidelog_types::{
-    BrokerEpoch, BrokerId, LeaderEpoch, TopicIdPartition, replication::LogSummary,
+    BrokerEpoch, BrokerId, LeaderEpoch, TopicIdPartition, replication_messages::LogSummary,
 };
 
 use super::{BestLogElected, Logs};

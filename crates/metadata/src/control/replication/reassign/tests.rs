@@ -1,6 +1,6 @@
 //! Tests of partition reassignment and its cancellation.
 
-use tidelog_types::{ErrorCode, TopicIdPartition, replication::IsrRequest};
+use tidelog_types::{ErrorCode, TopicIdPartition, replication_messages::IsrRequest};
 
 use super::*;
 use crate::test_controller::{ControllerTest, topic};

@@ -1,0 +1,175 @@
+//! Looks up the offsets and timestamps for group lag, from each partition's leader.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tidelog_peers::{LogOffsets, OffsetsQuery, Request, Response};
+use tidelog_protocol::batch_validation;
+use tidelog_types::{BatchHeader, BrokerId, LeaderEpoch, Offset};
+use tidelog_wal::ReadOutcome;
+use tokio::{sync::oneshot, task::JoinSet, time::timeout_at};
+
+use crate::{
+    lifecycle::Cluster,
+    partition::{Partition, replica_manager::ReplicaManager},
+};
+
+/// The maximum number of timestamps that one lookup reads from disk. A later measurement reads the
+/// rest.
+const COLD_READS_MAX: usize = 64;
+/// The total timeout for one lookup's disk reads.
+const COLD_READS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a leader may take to respond.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of queries per request. Limited because heartbeats share the connection.
+const QUERIES_MAX: usize = 5_000;
+
+/// Returns one result per query, from the partition's leader. If the leader doesn't respond, or
+/// runs a release without this request, a local replica is used instead.
+pub(super) async fn query(
+    replicas: &ReplicaManager,
+    cluster: Option<&Arc<Cluster>>,
+    queries: &[OffsetsQuery],
+) -> Vec<Option<LogOffsets>> {
+    let mut results = match cluster {
+        Some(cluster) => query_leaders(replicas, cluster, queries).await,
+        None => vec![None; queries.len()],
+    };
+    let unresolved = queries.iter().zip(&mut results).filter(|(_, result)| result.is_none());
+    let (unresolved, slots): (Vec<OffsetsQuery>, Vec<_>) = unresolved.unzip();
+    let local = look_up(replicas, &unresolved).await;
+    slots.into_iter().zip(local).for_each(|(slot, result)| *slot = result);
+    results
+}
+
+/// Queries the partitions that other brokers lead. All leaders get their requests concurrently.
+async fn query_leaders(
+    replicas: &ReplicaManager,
+    cluster: &Arc<Cluster>,
+    queries: &[OffsetsQuery],
+) -> Vec<Option<LogOffsets>> {
+    let (deadline, mut requests) = (Instant::now() + REQUEST_TIMEOUT, JoinSet::new());
+    for (leader, indexes) in by_other_leader(replicas, cluster, queries) {
+        for indexes in indexes.chunks(QUERIES_MAX) {
+            let request =
+                Request::LogOffsets(indexes.iter().map(|index| queries[*index]).collect());
+            let (peers, indexes) = (cluster.peers.clone(), indexes.to_vec());
+            let response = async move { (indexes, peers.send(leader, request, deadline).await) };
+            requests.spawn_on(response, &cluster.peers.runtime());
+        }
+    }
+    let mut results = vec![None; queries.len()];
+    while let Some(response) = requests.join_next().await {
+        if let Ok((indexes, Ok(Response::LogOffsets(offsets)))) = response {
+            indexes.into_iter().zip(offsets).for_each(|(index, offsets)| results[index] = offsets);
+        }
+    }
+    results
+}
+
+/// Groups the indexes of the queries by leader, omitting partitions that this broker leads.
+fn by_other_leader(
+    replicas: &ReplicaManager,
+    cluster: &Cluster,
+    queries: &[OffsetsQuery],
+) -> BTreeMap<BrokerId, Vec<usize>> {
+    let (image, topics) = (cluster.next_image.load(), replicas.topics());
+    let mut indexes: BTreeMap<BrokerId, Vec<usize>> = BTreeMap::new();
+    for (index, OffsetsQuery { id, .. }) in queries.iter().enumerate() {
+        let is_led =
+            topics.with_id(id.topic_id).is_some_and(|it| it.partition(id.partition).is_ok());
+        let leader = image.topics().partition(*id).and_then(|state| state.leader);
+        if let Some(leader) = leader.filter(|_| !is_led) {
+            indexes.entry(leader).or_default().push(index);
+        }
+    }
+    indexes
+}
+
+/// Returns one result per query, from the replicas on this broker.
+pub(crate) async fn look_up(
+    replicas: &ReplicaManager,
+    queries: &[OffsetsQuery],
+) -> Vec<Option<LogOffsets>> {
+    let topics = Arc::clone(&replicas.topics());
+    let deadline = Instant::now() + COLD_READS_TIMEOUT;
+    let mut reader = TimestampReader { cold_reads_left: COLD_READS_MAX, deadline };
+    let mut results = Vec::with_capacity(queries.len());
+    for OffsetsQuery { id, timestamp_at } in queries {
+        let partition = topics.with_id(id.topic_id).and_then(|topic| topic.log(id.partition));
+        let served = partition.and_then(|it| Some((it, it.local_offsets(LeaderEpoch::NONE).ok()?)));
+        let Some((partition, view)) = served else {
+            results.push(None);
+            continue;
+        };
+        let (log_start_offset, high_watermark) = (view.log_start_offset, view.high_watermark);
+        let readable = timestamp_at.filter(|at| (log_start_offset..high_watermark).contains(at));
+        let timestamp_ms = match readable {
+            Some(offset) => reader.timestamp_ms(partition, offset, high_watermark).await,
+            None => None,
+        };
+        results.push(Some(LogOffsets { log_start_offset, high_watermark, timestamp_ms }));
+    }
+    results
+}
+
+/// Reads timestamps within the limits of one lookup.
+struct TimestampReader {
+    cold_reads_left: usize,
+    deadline: Instant,
+}
+
+impl TimestampReader {
+    /// Returns a record's timestamp, approximated by that of its batch. Returns `None` if it can't
+    /// be read now.
+    async fn timestamp_ms(
+        &mut self,
+        partition: &Partition,
+        offset: Offset,
+        high_watermark: Offset,
+    ) -> Option<i64> {
+        let header = match partition.read(offset, high_watermark, 1, true).ok()? {
+            ReadOutcome::Entries(entries) => entries.first()?.batch_header(),
+            ReadOutcome::Cold(_) if Instant::now() >= self.deadline => return None,
+            ReadOutcome::Cold(cold) => {
+                self.cold_reads_left = self.cold_reads_left.checked_sub(1)?;
+                let (sender, receiver) = oneshot::channel();
+                let done = move |pieces| {
+                    let _ = sender.send(pieces); // the lookup may have timed out
+                };
+                partition.log().read_cold(cold, Box::new(done)).ok()?;
+                let pieces = timeout_at(self.deadline.into(), receiver).await.ok()?.ok()?.ok()?;
+                batch_validation::split(pieces.into_iter().next()?).next()?.batch_header()
+            }
+        };
+        Some(time_of(&header))
+    }
+}
+
+/// Returns a batch's timestamp. In a compacted batch with tombstones, the base timestamp holds the
+/// delete horizon, so the maximum timestamp is used.
+fn time_of(header: &BatchHeader) -> i64 {
+    let has_only_newest = header.is_log_append_time() || header.delete_horizon_ms().is_some();
+    if has_only_newest { header.max_timestamp } else { header.base_timestamp }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_protocol::batch_builder::BatchBuilder;
+
+    use super::*;
+
+    #[test]
+    fn a_batch_uses_its_base_timestamp_unless_it_has_a_delete_horizon() {
+        let mut batch = BatchBuilder::new(0);
+        batch.push(0, None, None);
+        let mut header = batch.entry().batch_header();
+        (header.base_timestamp, header.max_timestamp) = (1000, 5000);
+        assert_eq!(time_of(&header), 1000);
+        header.set_delete_horizon(86_400_000);
+        assert_eq!(time_of(&header), 5000);
+    }
+}

@@ -1,0 +1,107 @@
+//! Adapts `GroupShard` to the coordinator runtime.
+
+use std::time::Duration;
+
+use tidelog_coordinator::{
+    Event, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned,
+    Rebalance, RequestId,
+};
+use tidelog_types::{ErrorCode, TopicId};
+
+use crate::{
+    coordinator::runtime::shard_trait::{LoggedRecord, Plan, Shard},
+    partition::replica_manager::Topics,
+};
+
+/// The maximum size of a one-record batch without the record's value: a group id plus headers.
+const FRAME_BYTES_MAX: usize = 34 << 10;
+
+impl Shard for GroupShard {
+    type Settings = GroupSettings;
+    type Request = GroupRequest;
+    type Response = GroupResponse;
+    type Event = Event;
+    type Notice = Rebalance;
+
+    const TOPIC: &'static str = "__consumer_offsets";
+
+    fn new(settings: &GroupSettings) -> GroupShard {
+        GroupShard::new(settings.clone())
+    }
+
+    fn load(&mut self, LoggedRecord { key, value }: LoggedRecord) -> Result<(), String> {
+        let record = GroupRecord::decode(&key, value.as_ref());
+        record.map(|record| GroupShard::load(self, &record)).map_err(|error| error.to_string())
+    }
+
+    fn plan_loaded(&self, now: Now) -> Plan<GroupShard> {
+        GroupShard::plan_loaded(self, now).into()
+    }
+
+    fn plan(&self, id: RequestId, request: &GroupRequest, now: Now) -> Plan<GroupShard> {
+        GroupShard::plan(self, id, request, now).into()
+    }
+
+    fn plan_due(&self, now: Now) -> Plan<GroupShard> {
+        GroupShard::plan_due(self, now).into()
+    }
+
+    fn replay(&mut self, event: &Event) {
+        GroupShard::replay(self, event);
+    }
+
+    fn logged(event: &Event) -> Option<LoggedRecord> {
+        match event {
+            Event::Record(record) => {
+                let (key, value) = record.encode();
+                Some(LoggedRecord { key, value })
+            }
+            Event::Volatile(_) => None,
+        }
+    }
+
+    fn next_deadline(&self) -> Option<Duration> {
+        GroupShard::next_deadline(self)
+    }
+
+    fn memory_bytes(&self) -> usize {
+        GroupShard::memory_bytes(self)
+    }
+
+    fn plan_reconcile(&self, topics: &Topics) -> Plan<GroupShard> {
+        GroupShard::plan_reconcile(self, |name| Some(topics.named(name).ok()?.id)).into()
+    }
+
+    fn set_batch_bytes_max(&mut self, bytes: usize) {
+        self.set_group_record_bytes_max(bytes - FRAME_BYTES_MAX.min(bytes / 2));
+    }
+
+    fn topics(request: &GroupRequest) -> impl Iterator<Item = (&str, TopicId)> {
+        let offsets = match request {
+            GroupRequest::CommitOffsets(commit) => commit.offsets.as_slice(),
+            _ => &[],
+        };
+        offsets.iter().map(|offset| (&*offset.topic, offset.topic_id))
+    }
+
+    fn too_large(request: &GroupRequest) -> ErrorCode {
+        match request {
+            GroupRequest::CommitOffsets(_) => ErrorCode::InvalidCommitOffsetSize,
+            GroupRequest::Join(_)
+            | GroupRequest::Sync(_)
+            | GroupRequest::Heartbeat(_)
+            | GroupRequest::Leave(_)
+            | GroupRequest::FetchOffsets(_)
+            | GroupRequest::DeleteOffsets(_)
+            | GroupRequest::List(_)
+            | GroupRequest::Describe { .. }
+            | GroupRequest::Delete { .. } => ErrorCode::UnknownServerError,
+        }
+    }
+}
+
+impl From<Planned> for Plan<GroupShard> {
+    fn from(Planned { events, replies, rebalances, growth }: Planned) -> Plan<GroupShard> {
+        Plan { events, replies, notices: rebalances, growth }
+    }
+}

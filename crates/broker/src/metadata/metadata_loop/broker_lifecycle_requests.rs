@@ -1,0 +1,294 @@
+//! The active controller's handling of broker requests: registration, heartbeats and controlled
+//! shutdown.
+
+use tidelog_metadata::{
+    ControllerError, ControllerResult, ElectionReason, MetadataImage, RegisterBrokerRequest,
+};
+use tidelog_peers::{Heartbeat, Response};
+use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, replication_messages::DamagedReplica};
+use tokio::sync::oneshot;
+use tracing::{debug, info};
+
+use super::{OnCommit, RunningLoop};
+use crate::lifecycle::{BrokerRequest, milliseconds};
+
+impl RunningLoop {
+    /// Handles a broker's request. If this node isn't the active controller, the reply channel is
+    /// dropped, and the broker gets `NotLeader`.
+    pub(super) fn on_broker_request(&mut self, request: BrokerRequest) {
+        match request {
+            BrokerRequest::OwnProducerIds(block) => {
+                self.inputs.members.as_mut().expect("it asked").on_producer_ids_response();
+                match block {
+                    Ok(block) => self.producer_ids.refill(block),
+                    Err(code) => self.producer_ids.fail_all(code),
+                }
+            }
+            _ if self.active.is_none() => {}
+            BrokerRequest::Died(broker_id) => self.on_death(broker_id),
+            BrokerRequest::Register { registration, reply } => {
+                self.on_register(registration, reply)
+            }
+            BrokerRequest::Heartbeat(heartbeat, reply) => self.on_heartbeat(heartbeat, reply),
+            BrokerRequest::AlterIsr { broker_id, broker_epoch, proposals, silent, reply } => {
+                self.alter_isr((broker_id, broker_epoch), &proposals, silent, reply);
+            }
+            BrokerRequest::ReportLogConflicts { broker_id, broker_epoch, conflicts, reply } => {
+                let active = self.active.as_ref().expect("who does not lead was sorted out");
+                let controller = &active.controller;
+                let planned = controller.report_log_conflicts(broker_id, broker_epoch, &conflicts);
+                self.propose_and_respond(planned, reply, |(), _| Response::LogConflictsReported);
+            }
+            BrokerRequest::LogsDescribed { term, replica, response } => {
+                self.on_logs_described(term, replica, response);
+            }
+            BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
+                let active = self.active.as_ref().expect("who does not lead was sorted out");
+                let planned = active.controller.allocate_producer_ids(broker_id, broker_epoch);
+                self.propose_and_respond(planned, reply, |block, _| Response::ProducerIds {
+                    first: block.first,
+                    count: i32::try_from(block.count).expect("a block is small"),
+                });
+            }
+        }
+    }
+
+    pub(super) fn on_register(
+        &mut self,
+        registration: Box<RegisterBrokerRequest>,
+        reply: oneshot::Sender<Response>,
+    ) {
+        if self.must_wait(&registration) {
+            let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+            members.pending_registrations.insert(registration.broker_id, (registration, reply));
+            return;
+        }
+        let (active, members) = (&self.active, &mut self.inputs.members);
+        let controller = &active.as_ref().expect("only a leader registers others").controller;
+        let members = members.as_mut().expect("it was asked by one of them");
+        let now = members.now();
+        let sessions = members.sessions.as_mut().expect("a leader has sessions");
+        let own = &self.inputs.registration;
+        let planned = sessions.register(controller, &registration, own, now);
+        let broker = registration.broker_id;
+        match (&planned.response, planned.records.is_empty()) {
+            (Ok(_), true) => {}
+            (Ok(broker_epoch), false) => info!(%broker, ?broker_epoch, "a broker registers"),
+            // Logged at DEBUG only: the broker keeps retrying, and logs the rejection itself.
+            (Err(error), _) => debug!(%broker, %error, "a broker is refused"),
+        }
+        self.propose_and_respond(planned, reply, |broker_epoch, index| Response::Registered {
+            broker_epoch,
+            index,
+        });
+    }
+
+    /// Handles a heartbeat. Unfences a broker once it has caught up to its own registration.
+    fn on_heartbeat(&mut self, heartbeat: Heartbeat, reply: oneshot::Sender<Response>) {
+        let Heartbeat { broker_id, broker_epoch, metadata_index, wants_shutdown, .. } = heartbeat;
+        let controller = &self.active.as_ref().expect("only a leader listens").controller;
+        let members = self.inputs.members.as_ref().expect("it was asked by one of them");
+        let is_fenced_in =
+            |image: &MetadataImage| image.cluster().broker(broker_id).is_some_and(|it| it.fenced);
+        let (was_fenced, committed) = (is_fenced_in(controller.image()), is_fenced_in(&self.image));
+        let is_self = broker_id == self.inputs.registration.broker_id;
+        if wants_shutdown && !is_self && !was_fenced {
+            return self.on_shutdown_request(broker_id, broker_epoch, reply);
+        }
+        // The broker must have applied its own fencing, which proves that metadata reaches it.
+        let is_current = committed && members.is_caught_up(broker_id, metadata_index);
+        let is_fenced = was_fenced && (wants_shutdown || !is_current);
+        let planned = controller.set_fenced(broker_id, broker_epoch, is_fenced);
+        if planned.response.is_ok() {
+            self.renew_session(&heartbeat);
+        }
+        if !planned.records.is_empty() {
+            info!(%broker_id, "a broker may lead");
+        }
+        if planned.response.is_ok() && !was_fenced {
+            self.replace_damaged(broker_id, &heartbeat.damaged);
+        }
+        if heartbeat.cannot_write && !was_fenced {
+            self.replace_unwritable_leader(broker_id, broker_epoch);
+        } else if heartbeat.is_disk_slow && !was_fenced && planned.response.is_ok() {
+            self.replace_slow_leader(broker_id);
+        } else {
+            self.inputs.members.as_mut().expect("as above").liveness.cancel_leaving(broker_id);
+        }
+        let response = self.heartbeat_response(is_fenced);
+        if planned.response.is_ok() && !was_fenced && !committed {
+            // Nothing changes for the broker, so its lease doesn't wait for the metadata log.
+            let _ = reply.send(response); // the broker may have disconnected
+            return;
+        }
+        self.propose_and_respond(planned, reply, move |(), _| response);
+    }
+
+    /// Records that a broker is alive, its metadata index, and which of its links are down.
+    fn renew_session(&mut self, heartbeat: &Heartbeat) {
+        let Heartbeat { broker_id, metadata_index, cannot_write, .. } = *heartbeat;
+        let controller = &mut self.active.as_mut().expect("only a leader listens").controller;
+        controller.reachability_mut().report(broker_id, heartbeat.broken_links.clone());
+        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        let now = members.now();
+        let sessions = members.sessions.as_mut().expect("a leader has sessions");
+        sessions.on_heartbeat(broker_id, now);
+        // A broker that can't write hands over what it can and keeps serving the rest, so its lag
+        // doesn't count.
+        let is_behind = metadata_index < self.image.index() && !cannot_write;
+        sessions.on_metadata_lag(broker_id, is_behind.then_some(metadata_index));
+    }
+
+    /// Builds the response to a heartbeat, from which the broker computes its lease.
+    fn heartbeat_response(&mut self, is_fenced: bool) -> Response {
+        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        let now = members.now();
+        let paused = members.sessions.as_mut().expect("a leader has sessions").unconfirmed_for(now);
+        Response::Heartbeat {
+            is_fenced,
+            silence_timeout_ms: milliseconds(members.silence_max(&self.image)),
+            quorum_age_ms: milliseconds(members.quorum_age().max(paused)),
+            index: self.image.index(),
+        }
+    }
+
+    /// Moves leadership away from a broker's damaged replicas, which then replicate from scratch.
+    fn replace_damaged(&mut self, broker_id: BrokerId, damaged: &[DamagedReplica]) {
+        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        members.damaged.report(broker_id, damaged);
+        let controller = &self.active.as_ref().expect("only a leader moves others").controller;
+        let planned = controller.replace_damaged(broker_id, &members.damaged);
+        if !planned.records.is_empty() {
+            let partitions = planned.response;
+            info!(%broker_id, partitions, "others take the place of damaged replicas");
+            self.propose_for(Some(ElectionReason::Damaged), planned.records, Vec::new());
+        }
+    }
+
+    /// Moves leadership away from a broker that can't write to its disk.
+    fn replace_unwritable_leader(&mut self, broker_id: BrokerId, broker_epoch: BrokerEpoch) {
+        if !self.are_successors_alive(broker_id) {
+            return; // the next heartbeat tries again
+        }
+        let controller = &self.active.as_ref().expect("only a leader moves others").controller;
+        let records = controller.hand_over_leaders(broker_id, broker_epoch).records;
+        if !records.is_empty() {
+            info!(%broker_id, "a broker's disk takes nothing: others lead what it led");
+            self.propose_for(Some(ElectionReason::CannotWrite), records, Vec::new());
+        }
+    }
+
+    /// Moves leadership from a broker with a slow disk to brokers that report no disk problem.
+    fn replace_slow_leader(&mut self, broker_id: BrokerId) {
+        if !self.are_successors_alive(broker_id) {
+            return; // the next heartbeat tries again
+        }
+        let signs = &self.inputs.members.as_ref().expect("only a cluster has heartbeats").liveness;
+        let brokers = self.image.cluster().alive().map(|broker| broker.broker_id);
+        let healthy: Vec<_> = brokers.filter(|id| !signs.is_leaving(*id)).collect();
+        let controller = &self.active.as_ref().expect("only the controller plans").controller;
+        let records = controller.replace_slow_leader(broker_id, &healthy);
+        if !records.is_empty() {
+            self.propose_for(Some(ElectionReason::SlowDisk), records, Vec::new());
+        }
+    }
+
+    /// Advances a broker's controlled shutdown. Moves its leaderships until no more can move, and
+    /// then fences it so that it may exit.
+    fn on_shutdown_request(
+        &mut self,
+        broker_id: BrokerId,
+        broker_epoch: BrokerEpoch,
+        reply: oneshot::Sender<Response>,
+    ) {
+        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        let now = members.now();
+        members.sessions.as_mut().expect("a leader has sessions").on_heartbeat(broker_id, now);
+        let (keep_running, may_exit) =
+            (self.heartbeat_response(false), self.heartbeat_response(true));
+        if !self.are_successors_alive(broker_id) {
+            let later = ControllerResult::unchanged(Ok(()));
+            return self.propose_and_respond(later, reply, |(), _| keep_running);
+        }
+        let controller = &self.active.as_ref().expect("only a leader lets others go").controller;
+        let planned = controller.begin_shutdown(broker_id, broker_epoch);
+        if planned.response.is_err() || !planned.records.is_empty() {
+            return self.propose_and_respond(planned, reply, |_, _| keep_running);
+        }
+        info!(%broker_id, "a broker stops");
+        let planned = controller.set_fenced(broker_id, broker_epoch, true);
+        self.propose_and_respond(planned, reply, |(), _| may_exit);
+    }
+
+    /// Runs the active controller's periodic checks.
+    pub(super) fn on_tick(&mut self) {
+        // Handle queued heartbeats first, so that no broker is fenced only because this thread was
+        // busy.
+        while let Some(request) =
+            self.inputs.members.as_ref().and_then(|m| m.requests.try_recv().ok())
+        {
+            self.on_broker_request(request);
+        }
+        if self.active.is_none() {
+            return;
+        }
+        self.fence_dead();
+        self.retry_registrations();
+        self.advance_elections();
+        self.adapt_tick_length();
+        self.run_periodic_tasks();
+        self.hand_over_to_better_controller();
+    }
+
+    /// Adapts the Raft tick length to the round-trip time of the slowest voter.
+    fn adapt_tick_length(&mut self) {
+        let members = self.inputs.members.as_mut().expect("only they are watched");
+        let now = members.now();
+        if !members.tick_tuner.is_due(now) {
+            return;
+        }
+        let Some(slowest) = members.slowest_voter() else { return };
+        let current = members.tick(&self.image);
+        let Some(tick_ms) = members.tick_tuner.better_tick(current, slowest) else { return };
+        let controller = &self.active.as_ref().expect("only a leader sets it").controller;
+        let records = controller.set_tick_length(tick_ms).records;
+        if !records.is_empty() {
+            info!(tick_ms, ?slowest, "elections follow the round trips between the nodes");
+            self.propose(records, Vec::new());
+        }
+    }
+
+    /// Proposes a plan for another broker, and responds once it is committed. `to_response`
+    /// receives the index of the resulting image.
+    fn propose_and_respond<T: Send + 'static>(
+        &mut self,
+        planned: ControllerResult<Result<T, ControllerError>>,
+        reply: oneshot::Sender<Response>,
+        to_response: impl FnOnce(T, u64) -> Response + Send + 'static,
+    ) {
+        let ControllerResult { records, response } = planned;
+        self.propose(records, vec![OnCommit::to_broker(response, reply, to_response)]);
+    }
+}
+
+impl OnCommit {
+    /// Sends a plan's response to the broker that requested it, once the plan is committed.
+    pub(super) fn to_broker<T: Send + 'static>(
+        response: Result<T, ControllerError>,
+        reply: oneshot::Sender<Response>,
+        to_response: impl FnOnce(T, u64) -> Response + Send + 'static,
+    ) -> OnCommit {
+        let complete = move |committed: Result<u64, ErrorCode>| {
+            // If the reply is dropped, the broker retries on the current controller.
+            let Ok(index) = committed else { return };
+            let to_response = match response {
+                Ok(response) => to_response(response, index),
+                Err(error) => {
+                    Response::Rejected { code: error.error_code(), message: error.to_string() }
+                }
+            };
+            let _ = reply.send(to_response); // the broker may have disconnected
+        };
+        OnCommit::ToBroker(Box::new(complete))
+    }
+}

@@ -1,0 +1,172 @@
+//! Tests that a restarted broker has everything that it acknowledged, exactly once and in order.
+
+use std::sync::Arc;
+
+use prometheus::Registry;
+use tidelog_journal::env::mem::MemFileSystem;
+use tidelog_wal::{WalMetrics, data_loss_repair::StoppedLog};
+
+use crate::{
+    harness::{BrokerTest, wal_config},
+    record_helpers::{Fetch, batch, batches, idempotent, produce},
+    topics::delete,
+};
+
+#[test]
+fn a_power_loss_loses_nothing_that_was_acknowledged() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    for offset in 0..20 {
+        assert_eq!(produce(&test, "topic", batch(&["value"])), (0, offset));
+        if offset % 5 == 4 {
+            let after = test.after_power_loss(offset as u64);
+            let found = batches(&Fetch::default().call(&after));
+            let expected: Vec<_> = (0..=offset).map(|base_offset| (base_offset, 1)).collect();
+            assert_eq!(found, expected);
+            assert_eq!(produce(&after, "topic", batch(&["next"])), (0, offset + 1));
+        }
+    }
+}
+
+#[test]
+fn a_duplicate_is_detected_after_a_power_loss_and_after_a_clean_stop() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    for sequence in 0..8 {
+        let sent = idempotent(1000, 0, sequence, &["value"]);
+        assert_eq!(produce(&test, "topic", sent), (0, i64::from(sequence)));
+    }
+    let after = test.after_power_loss(1);
+    assert_eq!(produce(&after, "topic", idempotent(1000, 0, 7, &["value"])), (0, 7));
+    assert_eq!(produce(&after, "topic", idempotent(1000, 0, 9, &["value"])), (45, -1));
+    assert_eq!(produce(&after, "topic", idempotent(1000, 0, 8, &["value"])), (0, 8));
+    let test = test.restart();
+    assert_eq!(produce(&test, "topic", idempotent(1000, 0, 4, &["value"])), (0, 4));
+    assert_eq!(produce(&test, "topic", idempotent(1000, 0, 8, &["value"])), (0, 8));
+}
+
+/// Returns the disk after a power loss, with one bit flipped in the batch that holds this value.
+fn disk_with_damaged(test: &BrokerTest, value: &str) -> MemFileSystem {
+    let fs = test.fs.fork();
+    fs.crash(1);
+    let files = fs.files().into_iter().filter(|path| path.extension().is_some_and(|e| e == "wal"));
+    let mut positions = files.filter_map(|path| {
+        let bytes = fs.contents(&path).expect("a file's bytes");
+        let beginning = bytes.get(..64 << 10)?;
+        let position = beginning.windows(value.len()).position(|part| part == value.as_bytes())?;
+        Some((path, position as u64))
+    });
+    let (path, position) = positions.next().expect("the log has it");
+    fs.flip(path, position, 0).expect("a flip");
+    fs
+}
+
+fn start_with_damaged(test: &BrokerTest, value: &str) -> BrokerTest {
+    BrokerTest::start(disk_with_damaged(test, value), &[])
+}
+
+/// Starts on a damaged disk after accepting the loss, as `tidelog wal accept-loss` does.
+fn start_with_accepted_loss(test: &BrokerTest, value: &str) -> BrokerTest {
+    let disk = disk_with_damaged(test, value);
+    let metrics = WalMetrics::register(&Registry::new()).expect("new names");
+    let log = StoppedLog::open(wal_config(), Arc::new(disk.clone()), metrics, &[]);
+    let mut log = log.expect("a log that was closed");
+    let losses = log.partitions().filter_map(|id| log.find_loss(id).expect("a disk that works"));
+    let losses: Vec<_> = losses.collect();
+    assert_eq!(losses.len(), 1, "one partition has lost something");
+    log.accept(&losses).expect("a disk with room");
+    drop(log);
+    BrokerTest::start(disk, &[])
+}
+
+#[test]
+fn a_producer_with_a_lost_batch_starts_over_and_others_continue() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    let sent = [
+        (1000, 0, "kept"),
+        (1000, 1, "lost"),
+        (2000, 0, "first"),
+        (3000, 0, "kept"),
+        (3000, 1, "kept"),
+    ];
+    for (offset, (producer, sequence, value)) in (0..).zip(sent) {
+        let sent = idempotent(producer, 0, sequence, &[value]);
+        assert_eq!(produce(&test, "topic", sent), (0, offset));
+    }
+    let damaged = start_with_damaged(&test, "lost");
+    for (producer, epoch, sequence, expected) in [
+        (1000, 0, 1, (45, -1)), // the broker can't know whether it is a duplicate
+        (1000, 0, 2, (45, -1)),
+        (1000, 1, 0, (0, 5)), // a new producer epoch starts over
+        (1000, 1, 1, (0, 6)),
+        (3000, 0, 1, (0, 4)),
+        (3000, 0, 2, (0, 7)),
+        (4000, 0, 0, (0, 8)),
+    ] {
+        let sent = idempotent(producer, epoch, sequence, &["kept"]);
+        assert_eq!(produce(&damaged, "topic", sent), expected, "{producer} {epoch} {sequence}");
+    }
+    let damaged = damaged.restart();
+    assert_eq!(produce(&damaged, "topic", idempotent(1000, 1, 2, &["kept"])), (0, 9));
+
+    let damaged = start_with_damaged(&test, "lost");
+    damaged.advance_ms(86_400_000);
+    let next = idempotent(1000, 0, 2, &["kept"]);
+    assert_eq!(produce(&damaged, "topic", next), (0, 5), "after a day it is forgotten");
+    let damaged = start_with_damaged(&test, "first");
+    let first = idempotent(2000, 0, 0, &["first"]);
+    assert_eq!(produce(&damaged, "topic", first), (0, 5), "it looks like a new producer's");
+
+    let repaired = start_with_accepted_loss(&test, "lost");
+    for (sequence, expected) in [(0, (0, 0)), (2, (45, -1)), (1, (0, 5)), (2, (0, 6)), (1, (0, 5))]
+    {
+        let sent = idempotent(1000, 0, sequence, &["kept"]);
+        assert_eq!(
+            produce(&repaired, "topic", sent),
+            expected,
+            "{sequence}: what is lost is wanted"
+        );
+    }
+}
+
+#[test]
+fn every_start_leads_in_a_new_epoch() {
+    let mut test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    let mut epochs = vec![test.leader_epoch("topic")];
+    for _ in 0..3 {
+        test = test.restart();
+        epochs.push(test.leader_epoch("topic"));
+    }
+    assert!(epochs.is_sorted_by(|a, b| a < b), "{epochs:?}");
+}
+
+#[test]
+fn a_deleted_topic_stays_deleted_and_leaves_nothing_behind() {
+    let test = BrokerTest::new();
+    test.create_topic("kept", 1, &[]);
+    test.create_topic("gone", 1, &[]);
+    produce(&test, "kept", batch(&["a"]));
+    produce(&test, "gone", batch(&["b"]));
+    assert_eq!(delete(&test, "gone"), 0);
+    let test = test.after_power_loss(3);
+    let names: Vec<_> = test.metadata(12).topics.into_iter().filter_map(|t| t.name).collect();
+    assert_eq!(names.iter().map(|name| name.to_string()).collect::<Vec<_>>(), ["kept"]);
+    let test = test.restart();
+    assert_eq!(batches(&Fetch { topic: "kept", ..Fetch::default() }.call(&test)), [(0, 1)]);
+}
+
+#[test]
+fn producer_ids_are_never_reused() {
+    use tidelog_protocol::kafka_protocol::messages::InitProducerIdRequest;
+    let request = InitProducerIdRequest::default().with_transactional_id(None);
+    let mut test = BrokerTest::new();
+    let mut given = Vec::new();
+    for seed in 0..3 {
+        given.push(test.call(4, &request).producer_id.0);
+        given.push(test.call(4, &request).producer_id.0);
+        test = test.after_power_loss(seed);
+    }
+    assert!(given.is_sorted_by(|a, b| a < b), "{given:?}");
+}

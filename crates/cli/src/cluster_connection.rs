@@ -1,0 +1,209 @@
+//! Connects a command to its cluster, and words the client's errors for the user.
+
+use std::{io, time::Duration};
+
+use tidelog_client::{ClientConfig, ClientError, Cluster, ClusterError, ConnectError, RetryPolicy};
+
+use crate::{
+    command_error::{Exit, Failure},
+    common_args::BrokerArgs,
+    name_suggestions,
+    output::abbreviated_list,
+};
+
+/// Backoff between retries, such as while a new topic has no leader yet.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// How long a broker's storage error is retried before it is reported. A busy disk recovers within
+/// this time; corruption does not.
+pub(crate) const STORAGE_ERROR_TIMEOUT: Duration = Duration::from_secs(2);
+/// The tip for a server that accepts a connection but never responds.
+const NO_RESPONSE_TIP: &str = "a node answers no client while it starts or waits for its cluster. \
+                           A new cluster forms once all nodes in cluster.seeds run: start the \
+                           others. The node's log says what it waits for, and so does `tidelog \
+                           status --admin HOST:PORT` (port 9644 unless it was set)";
+
+/// Connects with the timeouts and the retry policy of the commands.
+pub(crate) async fn connect(args: &BrokerArgs) -> Result<Cluster, Failure> {
+    let config = ClientConfig {
+        client_id: "tidelog-cli".to_owned(),
+        connect_timeout: args.timeout.min(ClientConfig::default().connect_timeout),
+        request_timeout: args.timeout,
+        ..ClientConfig::default()
+    };
+    let retry =
+        RetryPolicy { timeout: args.timeout, backoff: RETRY_BACKOFF, is_interruptible: true };
+    Ok(Cluster::connect(args.bootstrap_servers.clone(), config, retry).await?)
+}
+
+impl From<ClusterError> for Failure {
+    fn from(error: ClusterError) -> Failure {
+        match error {
+            ClusterError::Bootstrap(errors) => {
+                all_bootstrap_servers_failed(errors.iter().map(bootstrap_failure).collect())
+            }
+            ClusterError::BootstrapRequest {
+                server,
+                source: source @ ClientError::Disconnected(_),
+            } => Failure::from(&source).context(&server).tip(
+                "it may have lost touch with its cluster: ask another broker. Or it wants its \
+                     clients to log in (SASL), which these commands cannot",
+            ),
+            ClusterError::BootstrapRequest { server, source }
+            | ClusterError::Request { server, source } => Failure::from(&source).context(&server),
+            ClusterError::Unreachable { id, server, bootstrap, is_only_broker, source } => {
+                advertised_address_failure(
+                    id.0,
+                    &server,
+                    &bootstrap,
+                    is_only_broker,
+                    &reason(&source),
+                )
+            }
+            ClusterError::Unavailable(why) => Failure::new(Exit::Unavailable, why),
+            ClusterError::UnknownTopic { name, existing } => {
+                name_suggestions::unknown("topic", &name, existing.iter().map(String::as_str))
+            }
+            ClusterError::NoLeader { topic, partitions } => no_leader(&topic, &partitions),
+            ClusterError::Code { code, context, message } => {
+                Failure::from_code(code, context, message.as_deref())
+            }
+        }
+    }
+}
+
+impl Failure {
+    /// Prefixes the message with the server, or other context, that the error concerns.
+    pub fn context(self, server: &str) -> Failure {
+        match self {
+            Failure::Message { exit, message, tip } => {
+                Failure::Message { exit, message: format!("{server}: {message}"), tip }
+            }
+            other => other,
+        }
+    }
+}
+
+/// The message names neither the server nor the request; [`Failure::context`] adds them.
+impl From<&ClientError> for Failure {
+    fn from(error: &ClientError) -> Failure {
+        let (exit, what) = match error {
+            ClientError::Disconnected(cause) => (Exit::Unavailable, describe_io_error(cause)),
+            ClientError::TimedOut(_) => (Exit::Unavailable, error.to_string()),
+            _ => (Exit::Failed, error.to_string()),
+        };
+        Failure::new(exit, what)
+    }
+}
+
+/// Builds the error for partitions that have no leader.
+pub(crate) fn no_leader(topic: &str, partitions: &[i32]) -> Failure {
+    let what = match partitions {
+        [partition] => format!("partition {partition} of topic {topic} has no leader"),
+        _ => format!("partitions {} of topic {topic} have no leader", abbreviated_list(partitions)),
+    };
+    Failure::new(Exit::Unavailable, what).tip("`tidelog status` names the brokers that are missing")
+}
+
+/// Builds the error for a broker that is unreachable at its advertised address.
+fn advertised_address_failure(
+    id: i32,
+    advertised: &str,
+    bootstrap: &str,
+    is_only_broker: bool,
+    reason: &str,
+) -> Failure {
+    if advertised == bootstrap {
+        return Failure::new(Exit::Unavailable, format!("{advertised}: {reason}"));
+    }
+    if !is_only_broker {
+        return Failure::new(
+            Exit::Unavailable,
+            format!("broker {id} should be at {advertised}, but {reason}"),
+        )
+        .tip("if it runs, its advertised.listeners needs an address that works from here");
+    }
+    let what = format!(
+        "the broker at {bootstrap} tells its clients to connect to {advertised}, but {reason}"
+    );
+    Failure::new(Exit::Unavailable, what).tip(format!(
+        "start it with an address that works from here: tidelog --advertise {bootstrap} (in Apache \
+         Kafka advertised.listeners)"
+    ))
+}
+
+/// Explains why one bootstrap server can't be used.
+fn bootstrap_failure(error: &ConnectError) -> Failure {
+    let (failure, source) = match error {
+        ConnectError::Malformed { server } => {
+            return Failure::new(Exit::Usage, format!("{server:?}: {}", reason(error)));
+        }
+        ConnectError::Unresolved { server, .. } | ConnectError::Unreachable { server, .. } => {
+            return Failure::new(Exit::Unavailable, format!("{server}: {}", reason(error))).tip(
+                "if a node ran there, start it again with its own settings; for a first try, \
+                 `tidelog` starts a new one. -b HOST:PORT names another",
+            );
+        }
+        ConnectError::Handshake { server, source } => {
+            (Failure::from(source).context(server), source)
+        }
+    };
+    match source {
+        ClientError::Disconnected(cause) if cause.kind() == io::ErrorKind::InvalidData => {
+            failure.tip("Kafka's clients have a port of their own: 9092 unless it was set")
+        }
+        ClientError::Disconnected(_) => failure.tip(
+            "it may be Tidelog's admin port, or a port for TLS, which these commands do not \
+             speak. Or all connections are in use: `tidelog status --admin HOST:PORT` tells, \
+             and so do tidelog_connections and tidelog_connections_limit in /metrics",
+        ),
+        ClientError::TimedOut(_) => failure.tip(NO_RESPONSE_TIP),
+        _ => failure,
+    }
+}
+
+/// Describes a connection error, as text to follow the server's address.
+fn reason(error: &ConnectError) -> String {
+    match error {
+        ConnectError::Malformed { .. } => "expected HOST:PORT, such as localhost:9092".to_owned(),
+        ConnectError::Unresolved { .. } => "that name has no address here".to_owned(),
+        ConnectError::Unreachable { source: ClientError::Disconnected(cause), .. } => {
+            describe_io_error(cause)
+        }
+        ConnectError::Unreachable { source, .. } | ConnectError::Handshake { source, .. } => {
+            source.to_string()
+        }
+    }
+}
+
+fn describe_io_error(cause: &io::Error) -> String {
+    match cause.kind() {
+        io::ErrorKind::ConnectionRefused => "nothing listens there".to_owned(),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+            "it closed the connection without an answer".to_owned()
+        }
+        io::ErrorKind::NotConnected => "the connection has ended".to_owned(),
+        _ => cause.to_string(),
+    }
+}
+
+/// Combines the errors of all bootstrap servers when none of them responded.
+fn all_bootstrap_servers_failed(mut failures: Vec<Failure>) -> Failure {
+    if failures.len() == 1 {
+        return failures.remove(0);
+    }
+    let messages = failures.iter().filter_map(|failure| match failure {
+        Failure::Message { message, .. } => Some(message.as_str()),
+        _ => None,
+    });
+    let messages: Vec<&str> = messages.collect();
+    let failure =
+        Failure::new(Exit::Unavailable, format!("no broker answers: {}", messages.join("; ")));
+    let is_silent = |failure: &Failure| match failure {
+        Failure::Message { tip: Some(tip), .. } => tip == NO_RESPONSE_TIP,
+        _ => false,
+    };
+    if failures.iter().any(is_silent) { failure.tip(NO_RESPONSE_TIP) } else { failure }
+}
+
+#[cfg(test)]
+mod tests;

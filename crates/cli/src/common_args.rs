@@ -1,0 +1,104 @@
+//! Arguments shared by all commands: the bootstrap servers and the output format.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use crate::{
+    consume::ConsumeArgs, finalize_upgrade::ClusterCommand, group::GroupCommand,
+    lazy_args::LazyArgs, produce::ProduceArgs, status::StatusArgs, topic::TopicCommand,
+};
+
+/// The subcommands that act as a Kafka client.
+#[derive(Debug, Subcommand)]
+pub enum ClientCommand {
+    /// Lists, creates, describes and deletes topics.
+    #[command(subcommand)]
+    Topic(LazyArgs<TopicCommand>),
+    /// Writes lines to a topic, from a file or standard input.
+    Produce(LazyArgs<ProduceArgs>),
+    /// Prints a topic's records, one per line.
+    Consume(LazyArgs<ConsumeArgs>),
+    /// Lists, describes, resets and deletes consumer groups.
+    #[command(subcommand)]
+    Group(LazyArgs<GroupCommand>),
+    /// Checks a broker: problems, free disk space, and groups that lag.
+    Status(LazyArgs<StatusArgs>),
+    /// Finalizes the upgrade of a cluster.
+    #[command(subcommand)]
+    Cluster(LazyArgs<ClusterCommand>),
+}
+
+/// Connection arguments: the bootstrap servers and the request timeout.
+#[derive(Debug, Clone, Args)]
+pub struct BrokerArgs {
+    /// Brokers to connect to first, separated by commas; they know the others
+    #[arg(
+        long,
+        short,
+        alias = "bootstrap-server",
+        value_name = "HOST:PORT",
+        env = "TIDELOG_BOOTSTRAP_SERVERS",
+        hide_env_values = true,
+        default_value = "localhost:9092",
+        value_delimiter = ','
+    )]
+    pub bootstrap_servers: Vec<String>,
+    /// How long to wait for an answer, such as 500ms or 1m
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
+    pub timeout: Duration,
+}
+
+/// The output format.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum Output {
+    /// For people.
+    #[default]
+    Table,
+    /// For programs.
+    Json,
+}
+
+/// Parses a timeout of 1 ms to 24 h. The protocol carries it as 32-bit milliseconds.
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let allowed = Duration::from_millis(1)..=Duration::from_hours(24);
+    allowed.contains(&timeout).then_some(timeout).ok_or("expected 1ms to 24h".to_owned())
+}
+
+/// Parses `KEY=VALUE`. The value may contain further `=` signs.
+pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+    let key = key.trim();
+    if key.is_empty() {
+        Err("the key is empty".to_owned())
+    } else {
+        Ok((key.to_owned(), value.to_owned()))
+    }
+}
+
+/// Parses the separator between a key and its value.
+pub(crate) fn parse_separator(text: &str) -> Result<String, String> {
+    let text = unescape(text).ok_or("expected text with \\t, \\n, \\0 or \\\\")?;
+    if text.is_empty() { Err("expected at least one character".to_owned()) } else { Ok(text) }
+}
+
+/// Expands `\t`, `\n`, `\r`, `\0` and `\\`, which shells pass through unchanged.
+pub(crate) fn unescape(text: &str) -> Option<String> {
+    let mut letters = text.chars();
+    let mut unescaped = String::with_capacity(text.len());
+    while let Some(letter) = letters.next() {
+        unescaped.push(match letter {
+            '\\' => match letters.next()? {
+                'n' => '\n',
+                't' => '\t',
+                'r' => '\r',
+                '0' => '\0',
+                '\\' => '\\',
+                _ => return None,
+            },
+            letter => letter,
+        });
+    }
+    Some(unescaped)
+}

@@ -1,0 +1,131 @@
+//! Single attempts to find leaders and offsets, for callers that cache no metadata.
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    io,
+    net::{SocketAddr, ToSocketAddrs},
+};
+
+use tidelog_types::ErrorCode;
+
+use crate::{
+    Client, ClientConfig, ClientError, is_retriable_code,
+    request_builders::{
+        self, LIST_OFFSETS_VERSION, METADATA_VERSION, OffsetSpec, server_of, topic_name,
+    },
+};
+
+/// Why one attempt failed.
+#[derive(Debug, thiserror::Error)]
+pub enum AttemptError {
+    /// There is no usable response.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The response has this error code.
+    #[error("{}", ErrorCode::from_wire(*.0).map_or(format!("error code {}", .0), ErrorCode::name))]
+    Code(i16),
+    /// The response omits something that was requested.
+    #[error("{0}")]
+    Incomplete(&'static str),
+    /// A broker's name does not resolve.
+    #[error("{0} is no address of a broker (host:port)")]
+    Unresolved(String, #[source] Option<io::Error>),
+}
+
+type Result<T> = std::result::Result<T, AttemptError>;
+
+impl AttemptError {
+    /// A partition has no leader, or the metadata does not list its broker.
+    pub const NO_LEADER: AttemptError = AttemptError::Code(ErrorCode::LeaderNotAvailable as i16);
+
+    /// Returns whether a later attempt may succeed, on a new connection if necessary.
+    pub fn is_retriable(&self) -> bool {
+        match self {
+            AttemptError::Client(error) => {
+                matches!(error, ClientError::Disconnected(_) | ClientError::TimedOut(_))
+            }
+            AttemptError::Code(code) => is_retriable_code(*code),
+            AttemptError::Incomplete(_) | AttemptError::Unresolved(..) => false,
+        }
+    }
+}
+
+/// Converts a nonzero error code to an error, whether or not it is retriable.
+pub fn check_code(code: i16) -> Result<()> {
+    if code == 0 { Ok(()) } else { Err(AttemptError::Code(code)) }
+}
+
+/// One partition's leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Leader {
+    /// The partition's index.
+    pub partition: i32,
+    /// The leader's advertised address.
+    pub address: SocketAddr,
+    /// The partition's replication factor.
+    pub replicas: usize,
+}
+
+/// Finds the leaders of a topic's partitions, or of `only` one. Each of them must have a leader.
+pub async fn find_leaders(client: &Client, topic: &str, only: Option<i32>) -> Result<Vec<Leader>> {
+    let response = client.call(&request_builders::metadata(topic), METADATA_VERSION).await?;
+    let topic = response.topics.first();
+    let topic = topic.ok_or(AttemptError::Incomplete("Metadata answers for no topic"))?;
+    check_code(topic.error_code)?;
+    let (mut leaders, mut addresses) = (Vec::new(), BTreeMap::new());
+    for found in &topic.partitions {
+        let (partition, replicas) = (found.partition_index, found.replica_nodes.len());
+        match only {
+            Some(only) if only != partition => continue,
+            Some(_) => check_code(found.error_code)?,
+            None => check_code(found.error_code).or(Err(AttemptError::NO_LEADER))?,
+        }
+        let server = server_of(&response, found.leader_id).ok_or(AttemptError::NO_LEADER)?;
+        let address = match addresses.entry(server) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(new) => {
+                let address = resolve(new.key())?;
+                *new.insert(address)
+            }
+        };
+        leaders.push(Leader { partition, address, replicas });
+    }
+    leaders.sort_by_key(|leader| leader.partition);
+    Ok(leaders)
+}
+
+/// Finds the leader of one partition.
+pub async fn find_leader(client: &Client, topic: &str, partition: i32) -> Result<Leader> {
+    find_leaders(client, topic, Some(partition)).await?.pop().ok_or(AttemptError::NO_LEADER)
+}
+
+/// Requests the offset at `spec` from each leader. A response may omit partitions.
+pub async fn list_offsets(
+    leaders: &[Leader],
+    topic: &str,
+    spec: OffsetSpec,
+    config: &ClientConfig,
+) -> Result<BTreeMap<i32, i64>> {
+    let mut offsets = BTreeMap::new();
+    let mut by_address: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
+    for leader in leaders {
+        by_address.entry(leader.address).or_default().push(leader.partition);
+    }
+    for (address, partitions) in by_address {
+        let client = Client::connect(address, config.clone()).await?;
+        let request = request_builders::list_offsets(topic_name(topic), partitions, spec);
+        let response = client.call(&request, LIST_OFFSETS_VERSION).await?;
+        for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
+            check_code(partition.error_code)?;
+            offsets.insert(partition.partition_index, partition.offset);
+        }
+    }
+    Ok(offsets)
+}
+
+/// Resolves `host:port` to its first address. Blocks while the resolver runs.
+pub fn resolve(server: &str) -> Result<SocketAddr> {
+    let unresolved = |source| AttemptError::Unresolved(server.to_owned(), source);
+    let mut addresses = server.to_socket_addrs().map_err(|error| unresolved(Some(error)))?;
+    addresses.next().ok_or_else(|| unresolved(None))
+}

@@ -1,0 +1,91 @@
+//! Builds a plan for one group by applying changes to a copy of the group.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Group;
+use super::in_memory_change::GroupChange;
+use crate::memory_estimate::MemoryGrowth;
+use crate::record::{GroupMetadataValue, GroupRecord};
+use crate::request::{GroupResponse, Now, RequestId};
+use crate::settings::GroupSettings;
+use crate::shard::{Planned, Rebalance, RebalanceCause};
+use crate::state_change_events::{Event, ShardChange, Volatile};
+
+/// A plan under construction for one group. Each planned event is applied at once to a copy of the
+/// group.
+pub(crate) struct PlanBuilder<'a> {
+    pub(crate) settings: &'a GroupSettings,
+    pub(crate) now: Now,
+    pub(crate) group_id: Arc<str>,
+    pub(crate) group: Group,
+    before: InitialSize,
+    planned: Planned,
+}
+
+/// The size of the group before planning, used to compute memory growth.
+#[derive(Default)]
+struct InitialSize {
+    memory_bytes: usize,
+    members: usize,
+    pending_members: usize,
+}
+
+impl<'a> PlanBuilder<'a> {
+    pub(crate) fn new(
+        settings: &'a GroupSettings,
+        now: Now,
+        group_id: Arc<str>,
+        group: Group,
+    ) -> PlanBuilder<'a> {
+        let before = InitialSize {
+            memory_bytes: group.memory_bytes(),
+            members: group.members.len(),
+            pending_members: group.pending_members.len(),
+        };
+        PlanBuilder { settings, now, group_id, group, before, planned: Planned::default() }
+    }
+
+    /// Returns the finished plan, to be replayed on the real group.
+    pub(crate) fn into_planned(self) -> Planned {
+        let PlanBuilder { group, before, planned, .. } = self;
+        let growth = MemoryGrowth {
+            bytes: group.memory_bytes().saturating_sub(before.memory_bytes),
+            adds_group_or_member: group.members.len() > before.members
+                || group.pending_members.len() > before.pending_members,
+        };
+        Planned { growth, ..planned }
+    }
+
+    pub(crate) fn change(&mut self, change: GroupChange) {
+        self.group.apply(&change);
+        self.planned.events.push(volatile(&self.group_id, change));
+    }
+
+    pub(crate) fn record(&mut self, value: Option<GroupMetadataValue>) {
+        self.group.replay(value.as_ref());
+        let group_id = self.group_id.clone();
+        self.planned.events.push(Event::Record(GroupRecord::GroupMetadata { group_id, value }));
+    }
+
+    pub(crate) fn reply(&mut self, id: RequestId, response: GroupResponse) {
+        self.planned.replies.push((id, response));
+    }
+
+    /// Adds the cause of a new rebalance to the plan, for metrics and logs.
+    pub(crate) fn note_rebalance(&mut self, cause: RebalanceCause) {
+        let group_id = self.group_id.clone();
+        let generation_id = self.group.generation_id;
+        self.planned.rebalances.push(Rebalance { group_id, generation_id, cause, reason: None });
+    }
+
+    /// Returns the deadline that is `duration` from now.
+    pub(crate) fn after(&self, duration: Duration) -> Duration {
+        self.now.elapsed.saturating_add(duration)
+    }
+}
+
+/// Wraps a group change in a shard event.
+pub(crate) fn volatile(group_id: &Arc<str>, change: GroupChange) -> Event {
+    Event::Volatile(Volatile(ShardChange::Group { group_id: group_id.clone(), change }))
+}

@@ -1,0 +1,105 @@
+//! Adds replicas to internal topics that were created before enough brokers had joined.
+
+use std::collections::BTreeMap;
+
+use tidelog_types::BrokerId;
+
+use super::partition_change::{diff_partition, update_leader_and_isr};
+use crate::{
+    controller::{Controller, ControllerResult},
+    image::TopicImage,
+    record::{MetadataRecord, PartitionChange},
+    replica_placement::Candidate,
+};
+
+/// Each internal topic, with the setting for its replication factor.
+const FACTORS: [(&str, &str); 1] = [("__consumer_offsets", "offsets.topic.replication.factor")];
+
+/// A broker's number of preferred leaderships and replicas in one topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+struct BrokerLoad {
+    preferred: usize,
+    replicas: usize,
+}
+
+impl Controller {
+    /// Plans more replicas for internal topics that are below their configured replication factor,
+    /// as far as brokers are available. Partitions with a reassignment in progress are skipped.
+    pub fn grow_internal_topics(&self) -> ControllerResult<()> {
+        let mut records = Vec::new();
+        for (name, key) in FACTORS {
+            let factor = self.config.broker_settings.iter().find(|it| it.property.key == key);
+            let factor: Option<usize> = factor.and_then(|factor| factor.value.parse().ok());
+            if let (Some(topic), Some(factor)) = (self.image.topics().get(name), factor) {
+                records.extend(self.add_replicas(topic, factor));
+            }
+        }
+        let records = records.into_iter().map(MetadataRecord::PartitionChange).collect();
+        ControllerResult { records, response: () }
+    }
+
+    pub(super) fn add_replicas(&self, topic: &TopicImage, factor: usize) -> Vec<PartitionChange> {
+        let mut load: BTreeMap<BrokerId, BrokerLoad> = BTreeMap::new();
+        for (_, state) in topic.partitions() {
+            load.entry(state.replicas[0]).or_default().preferred += 1;
+            state.replicas.iter().for_each(|id| load.entry(*id).or_default().replicas += 1);
+        }
+        let active: Vec<_> = self.candidates().into_iter().filter(|it| it.active).collect();
+        let rules = self.election_rules(topic.name());
+        let mut changes = Vec::new();
+        for (number, before) in topic.partitions() {
+            if before.is_reassigning() || before.replicas.len() >= factor {
+                continue;
+            }
+            let new_replicas = choose_new_replicas(&active, &before.replicas, factor, &mut load);
+            if new_replicas.is_empty() {
+                continue;
+            }
+            let mut after = before.as_ref().clone();
+            after.replicas.extend(&new_replicas);
+            after.adding_replicas = new_replicas;
+            prefer_least_loaded(&mut after.replicas, &mut load);
+            update_leader_and_isr(&mut after, self.image.cluster(), rules);
+            changes.extend(diff_partition(topic.topic_id(), number, before, &after));
+        }
+        changes
+    }
+}
+
+/// Chooses the brokers for the missing replicas, preferring unused racks and then the brokers with
+/// the fewest replicas.
+fn choose_new_replicas(
+    active: &[Candidate],
+    present: &[BrokerId],
+    factor: usize,
+    load: &mut BTreeMap<BrokerId, BrokerLoad>,
+) -> Vec<BrokerId> {
+    let mut holders = present.to_vec();
+    while holders.len() < factor {
+        let has_rack = |candidate: &Candidate| {
+            let mut there = active.iter().filter(|other| holders.contains(&other.broker_id));
+            there.any(|other| other.rack == candidate.rack)
+        };
+        let free = active.iter().filter(|candidate| !holders.contains(&candidate.broker_id));
+        let next = free.min_by_key(|candidate| {
+            let load = load.get(&candidate.broker_id).copied().unwrap_or_default();
+            (has_rack(candidate), load.replicas, candidate.broker_id)
+        });
+        let Some(next) = next.map(|candidate| candidate.broker_id) else { break };
+        load.entry(next).or_default().replicas += 1;
+        holders.push(next);
+    }
+    holders.split_off(present.len())
+}
+
+/// Makes the replica with the fewest preferred leaderships in the topic the preferred leader.
+fn prefer_least_loaded(replicas: &mut [BrokerId], load: &mut BTreeMap<BrokerId, BrokerLoad>) {
+    load.entry(replicas[0]).or_default().preferred -= 1;
+    let preferred = |id: &BrokerId| load.get(id).copied().unwrap_or_default().preferred;
+    let least_loaded = (0..replicas.len()).min_by_key(|index| preferred(&replicas[*index]));
+    replicas[..=least_loaded.expect("a partition has a replica")].rotate_right(1);
+    load.entry(replicas[0]).or_default().preferred += 1;
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,170 @@
+//! Rate-limited logging of rejected requests and of connections closed at a limit.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use tidelog_protocol::{
+    ApiKey, api_versions::Api, compatibility_doc_tables::not_served_name, frame::FrameError,
+    header::client_id_of, wrong_protocol_detection::ForeignProtocol,
+};
+use tracing::{field, info};
+
+use crate::{
+    client_log_throttle::ClientLog,
+    http_tls_rejection,
+    request_handler_trait::{CloseReason, ConnectionInfo},
+};
+
+/// The minimum interval between log lines about the same limit.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of bytes of a client id to log.
+const NAME_BYTES_MAX: usize = 100;
+
+/// Tracks which rejections were logged recently. Shared by all connections of a listener.
+#[derive(Debug, Default)]
+pub(crate) struct RejectionLog {
+    oversized: Mutex<LogThrottle>,
+    closed: Mutex<BTreeMap<CloseReason, LogThrottle>>,
+    /// Unsupported requests that were already logged, by client and API key.
+    not_served: ClientLog<i16>,
+    foreign_protocols: ClientLog<ForeignProtocol>,
+}
+
+impl RejectionLog {
+    /// Logs why a request was rejected, unless that was logged recently. `rest` is the input that
+    /// follows the start of the frame.
+    pub fn log_rejected(
+        &self,
+        client: &ConnectionInfo,
+        error: &FrameError,
+        rest: &[u8],
+        now: Instant,
+    ) {
+        match *error {
+            FrameError::TooSmall { .. } => {}
+            FrameError::Foreign(stranger) => {
+                http_tls_rejection::log_mismatch(&self.foreign_protocols, client, stranger, now);
+            }
+            FrameError::NotServed { api_key, api_version } => {
+                self.log_not_served(client, api_key, api_version, rest, now);
+            }
+            FrameError::TooLarge { length, bytes_max } => {
+                self.log_oversized(client.peer, i64::from(length), bytes_max, now);
+            }
+            FrameError::TooLargeForApi { length, bytes_max, .. } => {
+                let length = i64::try_from(length).unwrap_or(i64::MAX);
+                self.log_oversized(client.peer, length, bytes_max, now);
+            }
+        }
+    }
+
+    /// Logs that a connection was closed for a timeout or eviction, unless that was logged
+    /// recently.
+    pub fn log_closed(&self, peer: SocketAddr, reason: CloseReason, now: Instant) {
+        let Some(setting) = limit_of(reason) else { return };
+        let mut closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(suppressed) = closed.entry(reason).or_default().should_log(now) else { return };
+        drop(closed);
+        info!(%peer, %reason, setting, suppressed, "closed a connection that reached a limit");
+    }
+
+    /// Logs an unsupported API or version. Ignores API keys unknown to Kafka, since their sender is
+    /// not a Kafka client.
+    fn log_not_served(
+        &self,
+        client: &ConnectionInfo,
+        api_key: i16,
+        version: i16,
+        rest: &[u8],
+        now: Instant,
+    ) {
+        let served = ApiKey::from_wire(api_key).map(ApiKey::api);
+        let name = served.map(|api| api.name).or_else(|| not_served_name(api_key));
+        let Some(api) = name else { return };
+        let peer = client.peer;
+        let Some(suppressed) = self.not_served.should_log(peer.ip(), api_key, now) else { return };
+        // Quoted, because the client id is arbitrary text.
+        let client_id = client_id_of(rest).map(shortened).map(field::debug);
+        let software = client.software.get().map(|name| &**name);
+        let Some(Api { served_min, max, .. }) = served else {
+            info!(
+                %peer, client_id, software, api, api_key, suppressed,
+                "a client asks for an API that is not served yet"
+            );
+            return;
+        };
+        let age = if version < *served_min { "old" } else { "new" };
+        info!(
+            %peer, client_id, software, api, version, served = format!("{served_min}–{max}"),
+            suppressed, "a client is too {age}: its connection is closed"
+        );
+    }
+
+    fn log_oversized(&self, peer: SocketAddr, bytes: i64, bytes_max: usize, now: Instant) {
+        let mut throttle = self.oversized.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(suppressed) = throttle.should_log(now) else { return };
+        drop(throttle);
+        info!(%peer, bytes, bytes_max, suppressed, "refused a request that is too large");
+    }
+}
+
+fn shortened(name: &str) -> &str {
+    &name[..name.floor_char_boundary(NAME_BYTES_MAX)]
+}
+
+/// Returns the setting behind a close reason that is worth logging. Idle closes are routine.
+fn limit_of(reason: CloseReason) -> Option<&'static str> {
+    match reason {
+        CloseReason::NoRequest => Some("connection.first.request.timeout.ms"),
+        CloseReason::SlowReader => Some("connection.write.stall.timeout.ms"),
+        CloseReason::SlowSender => Some("connection.request.timeout.ms"),
+        CloseReason::Evicted => Some("queued.max.request.bytes"),
+        CloseReason::Disconnected
+        | CloseReason::Malformed
+        | CloseReason::Oversized
+        | CloseReason::Unsupported
+        | CloseReason::ProduceFailed
+        | CloseReason::Unauthorized
+        | CloseReason::Internal
+        | CloseReason::Idle
+        | CloseReason::Shutdown => None,
+    }
+}
+
+/// Allows one log line per [`LOG_INTERVAL`] and counts the suppressed ones.
+#[derive(Debug, Default)]
+pub(crate) struct LogThrottle {
+    last_logged: Option<Instant>,
+    suppressed: u64,
+}
+
+impl LogThrottle {
+    /// Decides whether to log now. If so, returns the number of lines suppressed since the last
+    /// one.
+    pub fn should_log(&mut self, now: Instant) -> Option<u64> {
+        let lately = |logged_at: Instant| now.saturating_duration_since(logged_at) < LOG_INTERVAL;
+        if self.last_logged.is_some_and(lately) {
+            self.suppressed += 1;
+            return None;
+        }
+        self.last_logged = Some(now);
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_is_logged_once_a_minute_with_the_suppressed_count() {
+        let (mut pacer, start) = (LogThrottle::default(), Instant::now());
+        let told =
+            [0, 1, 59, 60, 61, 200].map(|s| pacer.should_log(start + Duration::from_secs(s)));
+        assert_eq!(told, [Some(0), None, None, Some(2), None, Some(1)]);
+    }
+}

@@ -1,0 +1,217 @@
+//! The `Service` trait through which connections dispatch requests, and its response types.
+
+use std::{
+    fmt,
+    future::Future,
+    net::SocketAddr,
+    pin::Pin,
+    sync::{Arc, OnceLock},
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use tidelog_protocol::encoded_response::Outgoing;
+
+use crate::response_memory_budget::ReplyBudget;
+
+/// Handles the requests of all connections of a listener.
+pub trait Service: Send + Sync + 'static {
+    /// The service's per-connection state. Pending responses may also hold a reference to it.
+    type ConnectionState: Default + Send + Sync + 'static;
+
+    /// Handles one request frame, which has the header but no length prefix. Called in arrival
+    /// order on the connection's task, so it must not block and should not compute for long.
+    ///
+    /// `frame` has its own allocation, so keeping a slice of it retains no other request. `now` is
+    /// the time of dispatch.
+    fn handle(
+        &self,
+        connection: &Arc<ConnectionInfo>,
+        state: &Arc<Self::ConnectionState>,
+        frame: Bytes,
+        now: Instant,
+    ) -> Handled;
+
+    /// Returns the bytes that handling this request allocates and its response may retain,
+    /// excluding the frame. An expensive request is handled only once that memory is available.
+    fn cost(&self, frame: &Bytes) -> u64 {
+        let _ = frame;
+        0
+    }
+
+    /// Records the time that a request spent in a phase. `api_key` is the raw value from the frame.
+    fn record_phase(&self, api_key: i16, phase: Phase, time: Duration) {
+        let _ = (api_key, phase, time);
+    }
+
+    /// Returns the `host:port` of this process's HTTP server, to which misdirected HTTP clients are
+    /// pointed.
+    fn http_address(&self) -> Option<&str> {
+        None
+    }
+}
+
+/// The phases of a received request, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    /// The request waits for earlier requests to be handled, or for memory.
+    Queue,
+    /// The service is handling the request.
+    Handle,
+    /// The response is pending. Requests that complete immediately skip this phase.
+    Wait,
+    /// The response is complete but not fully written, because of earlier responses or a slow
+    /// client.
+    Write,
+}
+
+impl Phase {
+    /// Every phase, in order.
+    pub const ALL: [Phase; 4] = [Phase::Queue, Phase::Handle, Phase::Wait, Phase::Write];
+
+    /// The phase as metrics name it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Phase::Queue => "queue",
+            Phase::Handle => "handle",
+            Phase::Wait => "wait",
+            Phase::Write => "write",
+        }
+    }
+}
+
+/// One connection, as a service sees it.
+#[derive(Debug, Clone)]
+pub struct ConnectionInfo {
+    /// Unique in this process, never used again.
+    pub id: u64,
+    /// The listener's name.
+    pub listener: Arc<str>,
+    /// The client's address.
+    pub peer: SocketAddr,
+    /// Our address, as the client reached it.
+    pub local: SocketAddr,
+    /// The budget from which a large response reserves memory before it allocates.
+    pub replies: Arc<ReplyBudget>,
+    /// The client library and its version, once the client has named them.
+    pub software: OnceLock<Box<str>>,
+}
+
+/// The outcome of handling one request.
+pub enum Handled {
+    /// The request gets a response, now or later, after the responses to earlier requests.
+    Reply(Reply),
+    /// The request gets no response (a produce request with `acks=0`).
+    NoReply,
+    /// The connection closes after the responses to earlier requests.
+    Close(CloseReason),
+    /// The connection handles and reads nothing more until this resolves. Replies to requests
+    /// before it still go out.
+    Wait(Pin<Box<dyn Future<Output = Handled> + Send>>),
+}
+
+/// A response that is either complete or pending.
+pub enum Reply {
+    /// The encoded response, ready to be written.
+    Ready(Outgoing),
+    /// A delayed response. It is polled only when it is next in the connection's queue.
+    Pending(Box<dyn PendingReply>),
+}
+
+/// A delayed response that waits for an offset, a deadline or another broker.
+///
+/// Dropped without a further call when its connection ends first.
+pub trait PendingReply: Send {
+    /// Polls for the response. Implementations must register the waker before they check their
+    /// condition, so that no event is missed. Called only for the connection's next response.
+    fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>>;
+
+    /// Returns the time at which the wait expires, or `None` for never. May change between polls.
+    fn deadline(&self) -> Option<Instant>;
+
+    /// Called instead of [`PendingReply::poll_reply`] once the deadline has passed and polling
+    /// gave nothing. `Pending` keeps waiting for the waker registered by the last poll.
+    fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>>;
+
+    /// Notifies the response that the process is shutting down. A response that waits only for an
+    /// event that may never occur should move its deadline earlier. May be called repeatedly.
+    fn on_shutdown(&mut self) {}
+}
+
+/// Why a connection ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CloseReason {
+    /// The client closed it, or the network did.
+    Disconnected,
+    /// The input is not a valid request: bad length, or undecodable header or body.
+    Malformed,
+    /// A request longer than `socket.request.max.bytes`.
+    Oversized,
+    /// An API key or version that is not served.
+    Unsupported,
+    /// A produce request with `acks=0` failed. Closing is the only way to notify the client.
+    ProduceFailed,
+    /// The client is not authorized or has not authenticated.
+    Unauthorized,
+    /// The request failed with an internal error, which was logged.
+    Internal,
+    /// No traffic within `connections.max.idle.ms`.
+    Idle,
+    /// No whole request within `connection.first.request.timeout.ms`.
+    NoRequest,
+    /// The client read too little of its responses within `connection.write.stall.timeout.ms`.
+    SlowReader,
+    /// A request took longer to arrive than `connection.request.timeout.ms` allows.
+    SlowSender,
+    /// `queued.max.request.bytes` was exhausted, and this connection's request had stalled longest.
+    Evicted,
+    /// The process is shutting down, or clients must fail over to another broker.
+    Shutdown,
+}
+
+impl CloseReason {
+    /// Every reason, in order of declaration.
+    pub const ALL: [CloseReason; 13] = [
+        CloseReason::Disconnected,
+        CloseReason::Malformed,
+        CloseReason::Oversized,
+        CloseReason::Unsupported,
+        CloseReason::ProduceFailed,
+        CloseReason::Unauthorized,
+        CloseReason::Internal,
+        CloseReason::Idle,
+        CloseReason::NoRequest,
+        CloseReason::SlowReader,
+        CloseReason::SlowSender,
+        CloseReason::Evicted,
+        CloseReason::Shutdown,
+    ];
+
+    /// The reason as metrics and logs name it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            CloseReason::Disconnected => "disconnected",
+            CloseReason::Malformed => "malformed",
+            CloseReason::Oversized => "oversized",
+            CloseReason::Unsupported => "unsupported",
+            CloseReason::ProduceFailed => "produce_failed",
+            CloseReason::Unauthorized => "unauthorized",
+            CloseReason::Internal => "internal",
+            CloseReason::Idle => "idle",
+            CloseReason::NoRequest => "no_request",
+            CloseReason::SlowReader => "slow_reader",
+            CloseReason::SlowSender => "slow_sender",
+            CloseReason::Evicted => "evicted",
+            CloseReason::Shutdown => "shutdown",
+        }
+    }
+}
+
+impl fmt::Display for CloseReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}

@@ -1,0 +1,387 @@
+//! A partition leader's tracking of its followers: the high watermark bound, and ISR shrinks and
+//! expansions.
+
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+
+use tidelog_types::{
+    BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
+    replication_messages::{DurableOffsets, IsrState},
+};
+
+use crate::{
+    error::{EpochError, FollowerError},
+    follower_progress::{FollowerProgress, Uncommitted},
+    isr::Isr,
+};
+
+/// The broker epoch sent for an ISR member that hasn't contacted the leader yet. The controller
+/// skips the epoch check for it, which is safe because a broker that restarts without its records
+/// has already been removed from the ISR.
+const ANY_EPOCH: BrokerEpoch = BrokerEpoch(-1);
+
+/// The metadata of a partition that this broker leads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Leadership {
+    /// The epoch to lead in.
+    pub leader_epoch: LeaderEpoch,
+    /// The partition epoch, which is bumped at every change, even within a leader epoch.
+    pub partition_epoch: PartitionEpoch,
+    /// The in-sync replicas, this broker among them.
+    pub isr: Vec<BrokerId>,
+    /// All replicas.
+    pub replicas: Vec<BrokerId>,
+    /// The topic's effective `min.insync.replicas`.
+    pub min_insync_replicas: usize,
+}
+
+/// The leader of one partition in one leader epoch. Each new epoch gets a new `Leader`.
+///
+/// Invariant: a follower's progress is its reported durable end offset, and counts only after its
+/// log has matched the leader's.
+#[derive(Debug, Clone)]
+pub struct Leader {
+    me: BrokerId,
+    leader_epoch: LeaderEpoch,
+    partition_epoch: PartitionEpoch,
+    start_offset: Offset,
+    isr: Isr,
+    /// Whether the controller rejected the last proposal as stale. No proposal is sent until newer
+    /// metadata arrives.
+    awaits_metadata: bool,
+    /// The progress of all other replicas and of any other ISR member.
+    followers: BTreeMap<BrokerId, FollowerProgress>,
+    min_isr: usize,
+}
+
+impl Leader {
+    /// Creates the leader for a new leader epoch, which starts at the log end offset.
+    #[must_use]
+    pub fn new(
+        me: BrokerId,
+        leadership: &Leadership,
+        log_end_offset: Offset,
+        now: Duration,
+    ) -> Leader {
+        let mut leader = Leader {
+            me,
+            leader_epoch: leadership.leader_epoch,
+            partition_epoch: leadership.partition_epoch,
+            start_offset: log_end_offset,
+            isr: Isr::new(&leadership.isr),
+            awaits_metadata: false,
+            followers: BTreeMap::new(),
+            min_isr: 1,
+        };
+        leader.update_replicas(leadership, log_end_offset, now);
+        leader
+    }
+
+    /// Applies a metadata update within the leader epoch: new settings, replicas or ISR. An update
+    /// with the same partition epoch keeps a pending ISR change, because the controller may be
+    /// about to commit that change.
+    pub fn on_metadata(&mut self, leadership: &Leadership, log_end_offset: Offset, now: Duration) {
+        if leadership.partition_epoch < self.partition_epoch {
+            return;
+        }
+        if leadership.partition_epoch > self.partition_epoch {
+            self.apply_committed_isr(
+                leadership.partition_epoch,
+                &leadership.isr,
+                log_end_offset,
+                now,
+            );
+        }
+        self.update_replicas(leadership, log_end_offset, now);
+    }
+
+    /// Returns the offset up to which the high watermark may advance: the lowest durable end offset
+    /// among the maximal ISR and the followers about to join. Returns `None` while the ISR is below
+    /// `min.insync.replicas` (KIP-966).
+    #[must_use]
+    pub fn high_watermark_bound(&self, durable_end_offset: Offset) -> Option<Offset> {
+        if self.is_under_min_isr() {
+            return None;
+        }
+        let others = self.awaited_followers().map(|(_, follower)| follower.durable_end);
+        Some(others.fold(durable_end_offset, Offset::min))
+    }
+
+    /// Whether the high watermark waits for this follower.
+    #[must_use]
+    pub fn waits_for(&self, follower: BrokerId) -> bool {
+        self.awaited_followers().any(|(id, _)| *id == follower)
+    }
+
+    /// The longest lag among the followers that the high watermark waits for.
+    pub(crate) fn longest_lag(&self, uncommitted: &Uncommitted<'_>, now: Duration) -> Duration {
+        let lags =
+            self.awaited_followers().filter_map(|(_, follower)| follower.lag(uncommitted, now));
+        lags.max().unwrap_or_default()
+    }
+
+    /// Returns the low watermark: the lowest log start offset among the leader and the maximal ISR.
+    #[must_use]
+    pub fn low_watermark(&self, log_start: Offset) -> Offset {
+        let others = self.followers.iter().filter(|(id, _)| self.isr.maximal_contains(**id));
+        others.map(|(_, follower)| follower.log_start).fold(log_start, Offset::min)
+    }
+
+    /// Records that a follower's log matches the leader's up to `fetch_offset`.
+    pub(crate) fn on_match(&mut self, follower: BrokerId, fetch_offset: Offset) {
+        let progress = self.followers.get_mut(&follower).expect("it was registered before");
+        progress.is_matched = true;
+        progress.durable_end = progress.durable_end.min(fetch_offset);
+    }
+
+    /// Records that a follower with an empty log starts to replicate the whole log.
+    pub(crate) fn begin_full_copy(&mut self, follower: BrokerId, log_end: Offset, now: Duration) {
+        let progress = self.followers.get_mut(&follower).expect("it was registered before");
+        progress.begin_full_copy(log_end, now);
+    }
+
+    /// Returns the followers that are replicating the whole log, each with its durable end offset.
+    pub(crate) fn full_copies(&self, now: Duration) -> impl Iterator<Item = (BrokerId, Offset)> {
+        let copying = self.followers.iter().filter(move |(_, it)| it.is_in_full_copy(now));
+        copying.map(|(id, follower)| (*id, follower.durable_end))
+    }
+
+    /// Records the broker epoch of a follower's request, and returns the follower's progress.
+    ///
+    /// # Errors
+    /// If the sender is not a replica, or a newer broker epoch has already been seen for it.
+    pub(crate) fn register(
+        &mut self,
+        follower: BrokerId,
+        broker_epoch: BrokerEpoch,
+        log_end_offset: Offset,
+        now: Duration,
+    ) -> Result<&mut FollowerProgress, FollowerError> {
+        let progress =
+            self.followers.get_mut(&follower).ok_or(FollowerError::NotAFollower { follower })?;
+        match progress.broker_epoch {
+            Some(current) if current > broker_epoch => {
+                return Err(FollowerError::StaleBroker { follower, broker_epoch, current });
+            }
+            Some(current) if current == broker_epoch => {}
+            Some(_) | None => progress.register(broker_epoch, log_end_offset, now),
+        }
+        Ok(progress)
+    }
+
+    /// Applies a follower's report of its durable offsets.
+    ///
+    /// # Errors
+    /// If the report is invalid. It is then ignored.
+    pub(crate) fn on_durable_offsets(
+        &mut self,
+        follower: BrokerId,
+        broker_epoch: BrokerEpoch,
+        held: &DurableOffsets,
+        log_end_offset: Offset,
+        now: Duration,
+    ) -> Result<(), FollowerError> {
+        let DurableOffsets { durable_end_offset: held, log_start_offset, is_damaged, .. } = *held;
+        let progress = self.register(follower, broker_epoch, log_end_offset, now)?;
+        if !progress.is_matched {
+            return Err(FollowerError::NoPosition { follower });
+        }
+        if held > log_end_offset {
+            return Err(FollowerError::BeyondLogEnd { follower, held, log_end_offset });
+        }
+        progress.advance_full_copy(held, now);
+        (progress.durable_end, progress.log_start) = (held, log_start_offset);
+        progress.is_damaged = is_damaged;
+        progress.update_caught_up(log_end_offset, now);
+        Ok(())
+    }
+
+    /// Decides which followers must leave the ISR and which can join it. Returns the ISR to propose
+    /// to the controller, with each member's broker epoch. If the outcome of the last proposal is
+    /// unknown, returns that proposal again.
+    pub(crate) fn propose_isr(
+        &mut self,
+        uncommitted: &Uncommitted<'_>,
+        (now, lag_max): (Duration, Duration),
+        eligible: &dyn Fn(BrokerId) -> Option<BrokerEpoch>,
+    ) -> Option<Vec<(BrokerId, BrokerEpoch)>> {
+        let Uncommitted { start_offset: floor, log_end_offset, .. } = *uncommitted;
+        let (mut joining, mut leaving) = (Vec::new(), Vec::new());
+        for (id, follower) in &mut self.followers {
+            follower.update_caught_up(log_end_offset, now);
+            let is_caught_up = follower.lag(uncommitted, now).is_some_and(|lag| lag <= lag_max);
+            if self.isr.confirmed().contains(id) {
+                follower.is_joining = false;
+                if !is_caught_up {
+                    follower.stalled_at = Some(follower.durable_end);
+                    leaving.push(*id);
+                }
+                continue;
+            }
+            let registered = eligible(*id);
+            let may_join =
+                follower.is_matched && registered.is_some() && registered == follower.broker_epoch;
+            // Being at the high watermark doesn't prove progress: the high watermark may have
+            // stalled waiting for this follower, or because the ISR is below its minimum without
+            // it.
+            let is_stalled = follower.stalled_at == Some(follower.durable_end);
+            let has_stopped = (follower.is_joining || is_stalled) && !is_caught_up;
+            follower.is_joining = may_join && is_caught_up;
+            if may_join && follower.durable_end >= floor && !has_stopped {
+                joining.push(*id);
+            }
+        }
+        if self.isr.propose(&joining, &leaving) {
+            for id in &joining {
+                self.followers.get_mut(id).expect("it was just looked at").on_join(now);
+            }
+        }
+        let proposed = self.isr.proposed().filter(|_| !self.awaits_metadata)?;
+        let registration = |id: &BrokerId| match self.followers.get(id) {
+            Some(follower) => follower.broker_epoch,
+            None => eligible(*id),
+        };
+        Some(proposed.iter().map(|id| (*id, registration(id).unwrap_or(ANY_EPOCH))).collect())
+    }
+
+    /// Returns whether a follower is ready to join the ISR and no ISR change is in flight.
+    #[must_use]
+    pub fn can_expand_isr(&self, high_watermark: Offset) -> bool {
+        let floor = high_watermark.max(self.start_offset);
+        let may_join =
+            |follower: &FollowerProgress| follower.is_matched && follower.durable_end >= floor;
+        self.isr.proposed().is_none()
+            && self.followers.iter().any(|(id, f)| may_join(f) && !self.isr.maximal_contains(*id))
+    }
+
+    /// Handles the controller's response to an ISR change.
+    pub(crate) fn on_isr_response(
+        &mut self,
+        result: &Result<IsrState, ErrorCode>,
+        log_end_offset: Offset,
+        now: Duration,
+    ) {
+        // the metadata update arrived first
+        let Some(proposed) = self.isr.proposed() else { return };
+        match result {
+            Ok(state) if state.leader_epoch != self.leader_epoch => {}
+            Ok(state) if state.partition_epoch > self.partition_epoch => {
+                self.apply_committed_isr(state.partition_epoch, &state.isr, log_end_offset, now);
+            }
+            // The committed ISR already equals the proposal.
+            Ok(state) if Isr::new(&state.isr).confirmed() == proposed => {
+                self.apply_committed_isr(self.partition_epoch, &state.isr, log_end_offset, now);
+            }
+            Ok(_) => self.awaits_metadata = true,
+            // Only these errors prove that no controller has committed the proposal.
+            Err(ErrorCode::IneligibleReplica | ErrorCode::OperationNotAttempted) => {
+                self.isr.withdraw();
+                self.followers.values_mut().for_each(|follower| follower.is_joining = false);
+            }
+            Err(
+                ErrorCode::FencedLeaderEpoch
+                | ErrorCode::InvalidUpdateVersion
+                | ErrorCode::InvalidRequest
+                | ErrorCode::NewLeaderElected
+                | ErrorCode::UnknownTopicId
+                | ErrorCode::UnknownTopicOrPartition,
+            ) => self.awaits_metadata = true,
+            Err(_) => {} // the proposal will be sent again
+        }
+    }
+
+    /// Validates a request's leader epoch against this leader's. [`LeaderEpoch::NONE`] is always
+    /// accepted.
+    ///
+    /// # Errors
+    /// If the epochs differ. The variant shows whether the sender or this broker is behind.
+    pub fn check_leader_epoch(&self, requested: LeaderEpoch) -> Result<(), EpochError> {
+        EpochError::check(requested, self.leader_epoch)
+    }
+
+    /// Whether too few replicas are in sync for `acks=all`: NOT_ENOUGH_REPLICAS.
+    #[must_use]
+    pub fn is_under_min_isr(&self) -> bool {
+        self.isr.confirmed().len() < self.min_isr
+    }
+
+    /// Returns this leader's epoch.
+    #[must_use]
+    pub fn leader_epoch(&self) -> LeaderEpoch {
+        self.leader_epoch
+    }
+
+    /// Returns the latest partition epoch received from the controller.
+    #[must_use]
+    pub fn partition_epoch(&self) -> PartitionEpoch {
+        self.partition_epoch
+    }
+
+    /// Returns the start offset of the leader epoch, which is the log end offset at the election.
+    #[must_use]
+    pub fn start_offset(&self) -> Offset {
+        self.start_offset
+    }
+
+    /// Returns the ISR, including any pending change.
+    #[must_use]
+    pub fn isr(&self) -> &Isr {
+        &self.isr
+    }
+
+    /// Returns the followers, each with its durable end offset.
+    pub fn followers(&self) -> impl Iterator<Item = (BrokerId, Offset)> {
+        self.followers.iter().map(|(id, follower)| (*id, follower.durable_end))
+    }
+
+    /// Returns the undamaged followers, each with the range of offsets that consumers can fetch
+    /// from it.
+    pub fn readable_followers(&self) -> impl Iterator<Item = (BrokerId, RangeInclusive<Offset>)> {
+        let undamaged = self.followers.iter().filter(|(_, follower)| !follower.is_damaged);
+        undamaged.map(|(id, follower)| (*id, follower.log_start..=follower.durable_end))
+    }
+
+    /// Returns the followers that the high watermark waits for: the maximal ISR and those about to
+    /// join.
+    fn awaited_followers(&self) -> impl Iterator<Item = (&BrokerId, &FollowerProgress)> {
+        self.followers
+            .iter()
+            .filter(|(id, follower)| follower.is_joining || self.isr.maximal_contains(**id))
+    }
+
+    fn apply_committed_isr(
+        &mut self,
+        partition_epoch: PartitionEpoch,
+        isr: &[BrokerId],
+        log_end_offset: Offset,
+        now: Duration,
+    ) {
+        assert!(isr.contains(&self.me), "the controller took the leader out of the ISR");
+        self.partition_epoch = partition_epoch;
+        self.isr = Isr::new(isr);
+        self.awaits_metadata = false;
+        for id in isr.iter().filter(|id| **id != self.me) {
+            let new = || FollowerProgress::new(true, log_end_offset, now);
+            self.followers.entry(*id).or_insert_with(new).is_joining = false;
+        }
+    }
+
+    /// Updates the set of followers and the minimum ISR size. As in Kafka, the minimum is capped at
+    /// the number of replicas, so a single-replica topic is always writable.
+    fn update_replicas(&mut self, leadership: &Leadership, log_end_offset: Offset, now: Duration) {
+        assert!(
+            leadership.isr.contains(&self.me),
+            "broker {} leads without being in sync",
+            self.me
+        );
+        self.min_isr = leadership.min_insync_replicas.min(leadership.replicas.len()).max(1);
+        let others = leadership.replicas.iter().chain(&leadership.isr).filter(|id| **id != self.me);
+        let previous = std::mem::take(&mut self.followers);
+        self.followers = others
+            .map(|id| {
+                let new =
+                    || FollowerProgress::new(leadership.isr.contains(id), log_end_offset, now);
+                (*id, previous.get(id).copied().unwrap_or_else(new))
+            })
+            .collect();
+    }
+}

@@ -1,0 +1,354 @@
+//! Starts a node's WAL, metadata log and broker in that order, and stops them again.
+
+use std::{
+    path::Path,
+    sync::{Arc, mpsc::SyncSender},
+    thread,
+    time::Instant,
+};
+
+use prometheus::Registry;
+use tidelog_broker::{
+    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, ClusterParts, NodeSettings,
+    ReconfigureCallback, config::BrokerSettings, metadata_events,
+};
+use tidelog_journal::{
+    env::{FileSystem, disk_reserve::ReserveFileSystem},
+    error::DiskError,
+};
+use tidelog_metadata::record::Endpoint;
+use tidelog_peers::Peers;
+use tidelog_raft::{
+    Bootstrap, RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftNode, Transport,
+};
+use tidelog_types::Uuid;
+use tidelog_wal::{Durability, Recovered, Wal, WalConfig, WalMetrics};
+use tokio::{
+    runtime::Runtime,
+    sync::oneshot,
+    task::{JoinHandle, spawn_blocking},
+};
+use tracing::info;
+
+use crate::{
+    bootstrap::{
+        cluster_formation::{self, NullTransport},
+        foreign_cluster::ForeignClusterCheck,
+    },
+    data_dir::{
+        disk_reserve,
+        identity::{Identity, JoinMode},
+        topic_names,
+    },
+    monitoring::readiness::{Health, LifecycleState, NodeStatus},
+    runtime::{clock::machine_clock, signals::StartupSignals},
+};
+
+/// The free disk space that any startup fits in: a small file for each of the two logs, and
+/// checkpoints.
+const START_BYTES: u64 = 4 << 20;
+/// The not-ready reason for a disk that hangs without returning an error.
+const DISK_HANGS: &str = "a write to the metadata log is overdue: the disk hangs or is full";
+
+/// A node that has recovered and can serve clients.
+pub struct Node {
+    /// The broker that handles client requests.
+    pub broker: Arc<Broker>,
+    wal: Wal,
+    raft: RaftHandle,
+    /// The connections to other nodes; `None` on a standalone node.
+    peers: Option<Peers>,
+    foreign_cluster: Option<ForeignClusterCheck>,
+    /// The disk reserve is refilled until this is dropped.
+    _refilling: Option<SyncSender<()>>,
+}
+
+/// The inputs for starting a node, once it holds its directory and ports.
+pub struct NodeParts<'a> {
+    /// The node's settings.
+    pub settings: &'a NodeSettings,
+    /// The identity of the data directory.
+    pub identity: Identity,
+    /// The id of this run of the process.
+    pub incarnation_id: Uuid,
+    /// The endpoints advertised to clients and other nodes.
+    pub endpoints: Vec<Endpoint>,
+    /// The connections to other nodes; `None` on a standalone node.
+    pub peers: Option<Peers>,
+    /// The file system for the node's files.
+    pub fs: &'a Arc<dyn FileSystem>,
+    /// The same file system, as the handle that manages the disk reserve.
+    pub reserve: ReserveFileSystem,
+    /// The configuration of the WAL.
+    pub wal: WalConfig,
+    /// The registry for the node's metrics.
+    pub registry: &'a Registry,
+    /// The callback that applies dynamic settings outside the broker.
+    pub on_settings: ReconfigureCallback,
+}
+
+impl NodeParts<'_> {
+    /// Opens the WAL, then the metadata log, then starts the broker. In a cluster this blocks until
+    /// the broker is registered.
+    ///
+    /// # Errors
+    /// If a component can't be opened, or a signal interrupted the startup.
+    pub fn start(
+        self,
+        start: &StartupSignals,
+        runtime: &Runtime,
+        stage: &NodeStatus,
+        was_member: bool,
+    ) -> anyhow::Result<Node> {
+        let NodeParts { settings, identity, peers, fs, registry, .. } = self;
+        let dir = self.wal.dir.clone();
+        let (events, raft_events) = metadata_events();
+        let config = RaftConfig {
+            settings: settings.raft.clone(),
+            bootstrap: bootstrap_mode(identity),
+            high_priority: peers.is_some(),
+            ..RaftConfig::sole_voter(identity.raft_id, dir.join("raft").join("group-0"))
+        };
+        let transport: Box<dyn Transport> = match &peers {
+            Some(peers) => peers.transport(),
+            None => Box::new(NullTransport),
+        };
+        let (log_metrics, metrics) =
+            (WalMetrics::register(registry)?, RaftMetrics::register(registry)?);
+        let ((wal, recovered), raft) = recover(
+            || Wal::open(self.wal, Arc::clone(fs), log_metrics),
+            || RaftNode::start(config, Arc::clone(fs), transport, events, metrics),
+            peers.is_none(),
+        )?;
+        self.reserve.end_recovery();
+        let refilling =
+            peers.is_some().then(|| disk_reserve::keep_filled(self.reserve)).transpose()?;
+        if peers.is_some() {
+            stage.set_state(joining(settings, was_member, &wal, &raft));
+        }
+        let parts = BrokerParts {
+            settings: settings.clone(),
+            identity: BrokerIdentity {
+                cluster_id: identity.cluster_id,
+                node_id: identity.node_id,
+                directory_id: identity.directory_id,
+                incarnation_id: self.incarnation_id,
+                endpoints: self.endpoints,
+            },
+            wal: wal.clone(),
+            recovered: recovered.partitions,
+            raft: raft.clone(),
+            raft_events,
+            cluster: peers
+                .clone()
+                .map(|peers| ClusterParts { peers, runtime: runtime.handle().clone() }),
+            clock: machine_clock(),
+            metrics: BrokerMetrics::register(registry)?,
+            on_reconfigure: self.on_settings,
+        };
+        let (ended, ends) = (raft.clone(), peers.clone());
+        let end = move || {
+            // The next call to `shutdown` reports any error.
+            let _ = ended.shutdown();
+            ends.iter().for_each(Peers::stop);
+        };
+        let (lost, mut is_lost) = oneshot::channel();
+        let voter_check =
+            peers.is_none().then(|| runtime.spawn(abort_if_not_sole_voter(raft.clone(), lost)));
+        let broker = start.wait(end, || Broker::start(parts));
+        voter_check.iter().for_each(JoinHandle::abort);
+        match broker {
+            Ok(Err(_)) if is_lost.try_recv().is_ok() => {
+                Err(cluster_formation::missing_seeds_error(&dir))
+            }
+            Ok(broker) => {
+                let broker = broker?;
+                let foreign_cluster = peers
+                    .clone()
+                    .map(|peers| ForeignClusterCheck::new(peers, identity.cluster_id, &dir));
+                if let (Some(peers), Some(foreign_cluster)) = (&peers, foreign_cluster.clone()) {
+                    peers.runtime().spawn(foreign_cluster.log_first());
+                }
+                Ok(Node { broker, wal, raft, peers, foreign_cluster, _refilling: refilling })
+            }
+            Err((stopped, broker)) => {
+                raft.shutdown()?;
+                broker.iter().for_each(|broker| broker.join());
+                wal.flush_and_close()?;
+                Err(stopped.into())
+            }
+        }
+    }
+}
+
+/// Explains why a recovered node has not registered yet. `lead-alone` is suggested only while no
+/// controller is known and the node's own disk is not the cause.
+fn joining(
+    settings: &NodeSettings,
+    was_member: bool,
+    wal: &Wal,
+    raft: &RaftHandle,
+) -> LifecycleState {
+    let (settings, wal, raft) = (settings.clone(), wal.clone(), raft.clone());
+    LifecycleState::Joining(Box::new(move || {
+        let (status, refusal) = (raft.status(), wal.append_error());
+        let may_lack_majority = was_member && status.leader.is_none() && refusal.is_none();
+        let waiting = cluster_formation::waiting_message(&settings, may_lack_majority);
+        match (refusal, status.is_sync_overdue) {
+            (Some(refusal), true) => format!("{refusal}; {DISK_HANGS}"),
+            (Some(refusal), false) => format!("{refusal}; {waiting}"),
+            (None, true) => DISK_HANGS.to_owned(),
+            (None, false) => waiting,
+        }
+    }))
+}
+
+/// Recovers the WAL and the metadata log.
+fn recover(
+    open_log: impl FnOnce() -> Result<(Wal, Recovered), DiskError> + Send,
+    start_raft: impl FnOnce() -> Result<RaftHandle, RaftError>,
+    is_alone: bool,
+) -> anyhow::Result<((Wal, Recovered), RaftHandle)> {
+    let started = Instant::now();
+    let (opened, raft) = match is_alone {
+        true => run_in_parallel(open_log, start_raft),
+        // Recover the WAL first, so that the cluster never waits for a controller that is still
+        // replaying it.
+        false => (Ok(open_log()?), start_raft()),
+    };
+    let (opened, raft) = (opened?, raft?);
+    let (partitions, replayed_bytes) = (opened.1.partitions.len(), opened.1.replayed_bytes);
+    let took_ms = started.elapsed().as_millis() as u64;
+    info!(partitions, replayed_bytes, took_ms, "recovered the data directory");
+    Ok((opened, raft))
+}
+
+/// Runs two closures in parallel, since each mostly waits for the disk.
+fn run_in_parallel<A: Send, B>(
+    one: impl FnOnce() -> A + Send,
+    other: impl FnOnce() -> B,
+) -> (A, B) {
+    thread::scope(|scope| {
+        let one = scope.spawn(one);
+        let other = other();
+        (one.join().expect("a panic ends the process"), other)
+    })
+}
+
+impl Node {
+    /// Returns the health checks for the readiness probe.
+    pub fn health(&self) -> Health {
+        let (raft, broker, problem) = (self.raft.clone(), Arc::clone(&self.broker), self.problem());
+        let hangs = move || raft.status().is_sync_overdue.then(|| DISK_HANGS.to_owned());
+        let probed = Arc::clone(&broker);
+        let waits = move || probed.expired_session_message().or_else(|| probed.catching_up());
+        Health {
+            unready_reason: Box::new(move || problem().or_else(&hangs).or_else(&waits)),
+            damage: Box::new(move || broker.damaged_partitions()),
+        }
+    }
+
+    /// Returns a check for problems that keep the node unready until an operator fixes them.
+    /// Catching up is not included, since it ends by itself.
+    pub fn problem(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
+        let (wal, strangers) = (self.wal.clone(), self.foreign_cluster.clone());
+        move || {
+            let refusal = wal.append_error().map(|refusal| refusal.to_string());
+            refusal.or_else(|| strangers.as_ref()?.problem())
+        }
+    }
+
+    /// Shuts the node down. Notifies the other nodes first, then stops the metadata log so that no
+    /// more partitions are opened, then syncs and closes the WAL.
+    ///
+    /// # Errors
+    /// If the metadata log or the WAL cannot be closed cleanly.
+    pub fn stop(&self) -> anyhow::Result<()> {
+        self.broker.controlled_shutdown();
+        self.raft.shutdown()?;
+        self.broker.join();
+        self.peers.iter().for_each(Peers::stop);
+        self.wal.flush_and_close()?;
+        info!("stopped");
+        Ok(())
+    }
+}
+
+/// Returns Raft's bootstrap mode. A node that joined always waits for the existing membership,
+/// regardless of when it crashed.
+fn bootstrap_mode(identity: Identity) -> Bootstrap {
+    match identity.beginning {
+        JoinMode::Alone | JoinMode::Founded => Bootstrap::Founder,
+        JoinMode::Joined => Bootstrap::Joiner,
+    }
+}
+
+/// Aborts the startup of a standalone node whose metadata has other voters, for which it would wait
+/// forever.
+async fn abort_if_not_sole_voter(raft: RaftHandle, lost: oneshot::Sender<()>) {
+    cluster_formation::find_other_voters(&raft).await;
+    // Send this first: the startup checks this channel for the reason once Raft stops.
+    let _ = lost.send(());
+    spawn_blocking(move || raft.shutdown());
+}
+
+/// Adds advice to a disk-full error at startup: how much space is needed, and which files must not
+/// be deleted.
+pub fn explain_full_disk(error: anyhow::Error, fs: &dyn FileSystem, dir: &Path) -> anyhow::Error {
+    let is_full = |cause: &(dyn std::error::Error + 'static)| {
+        matches!(cause.downcast_ref(), Some(DiskError::DiskFull { .. }))
+    };
+    if !error.chain().any(is_full) {
+        return error;
+    }
+    let free = fs.free_bytes(dir).unwrap_or_default();
+    error.context(format!(
+        "{}: a start needs {START_BYTES} bytes and {free} are free; make room on this file system \
+         without touching the directory's own files",
+        dir.display()
+    ))
+}
+
+/// Builds the WAL's configuration from the broker's settings.
+pub fn wal_config(settings: &BrokerSettings, dir: &Path) -> WalConfig {
+    let bytes = |value: i64| u64::try_from(value).expect("the setting's bounds begin above 0");
+    let count = |value: i32| usize::try_from(value).expect("the setting's bounds begin above 0");
+    WalConfig {
+        tail_bytes_max: bytes(settings.wal_tail_max_bytes),
+        queue_bytes_max: bytes(settings.wal_queue_max_bytes),
+        wal_bytes_max: bytes(settings.wal_max_bytes),
+        file_bytes: bytes(settings.wal_file_bytes),
+        first_file_bytes: bytes(settings.wal_first_file_bytes),
+        commit_bytes_max: bytes(settings.wal_commit_max_bytes),
+        durability: match settings.wal_durability.as_str() {
+            "page-cache" => Durability::PageCache,
+            _ => Durability::Synced,
+        },
+        open_files_max: count(settings.wal_open_files_max).into(),
+        index_interval_bytes: u32::try_from(settings.log_index_interval_bytes)
+            .expect("the setting's bounds begin at 0"),
+        snapshot_interval_bytes: bytes(settings.wal_snapshot_interval_bytes),
+        names: topic_names::for_log(dir.to_owned()),
+        ..WalConfig::new(dir)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_journal::env::os_file_system::StdFileSystem;
+
+    use super::*;
+
+    #[test]
+    fn only_a_disk_full_error_gets_the_needed_bytes_added() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let full = DiskError::DiskFull { path: dir.path().join("wal") };
+        let told = explain_full_disk(full.into(), &StdFileSystem, dir.path());
+        let said = format!("{told:#}");
+        let start = format!("{}: a start needs 4194304 bytes and ", dir.path().display());
+        assert!(said.starts_with(&start) && said.ends_with("/wal"), "{said}");
+        let locked = || DiskError::Locked { path: dir.path().to_owned() };
+        let other = explain_full_disk(locked().into(), &StdFileSystem, dir.path());
+        assert_eq!(format!("{other:#}"), locked().to_string());
+    }
+}

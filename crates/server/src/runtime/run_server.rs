@@ -1,0 +1,252 @@
+//! Assembles a node from its components, serves clients, and shuts the node down.
+
+use std::{io, net::TcpListener as StdListener, path::Path, sync::Arc, thread, time::Duration};
+
+use anyhow::{Context as _, bail};
+use futures_util::future::try_join_all;
+use prometheus::{IntGauge, Opts, Registry, process_collector::ProcessCollector};
+use rustix::fs::statvfs;
+use tidelog_broker::{Broker, BrokerService, NodeSettings, ReconfigureCallback, random_uuid};
+use tidelog_journal::env::{
+    FileSystem, disk_reserve::ReserveFileSystem, os_file_system::StdFileSystem,
+};
+use tidelog_net::limits::raise_open_files;
+use tidelog_wal::WalConfig;
+use tokio::{
+    runtime::{Builder, Runtime},
+    sync::watch,
+    task::spawn_blocking,
+};
+use tracing::{info, warn};
+
+use crate::{
+    bootstrap::{
+        cluster_formation::{self, DataDir},
+        restore_from_backup,
+    },
+    monitoring::{
+        logging::Level,
+        metrics_health_http::{self, AdminState},
+        readiness::{LifecycleState, NodeStatus},
+    },
+    runtime::{
+        acquire_dir_and_ports::{ExclusiveResources, file_system},
+        banner,
+        component_lifecycle::{NodeParts, explain_full_disk, wal_config},
+        file_descriptor_budget::{DescriptorNeeds, OpenFiles},
+        signals::{Signals, StartupSignals, Stopped},
+        sockets::Sockets,
+    },
+};
+
+/// How long the data runtime's tasks are waited for once the listeners have stopped.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs a node until it receives a shutdown signal.
+///
+/// # Errors
+/// If the node cannot start or cannot stop cleanly.
+pub fn run(settings: &NodeSettings, level: Level) -> anyhow::Result<()> {
+    match start_and_serve(settings.clone(), level) {
+        Err(error) if error.is::<Stopped>() => {
+            info!("stopped");
+            Ok(())
+        }
+        ended => ended,
+    }
+}
+
+fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<()> {
+    let registry = Registry::new();
+    let dir = settings.broker.data_dir()?;
+    let reserve = ReserveFileSystem::new(file_system()?, &dir);
+    let fs: Arc<dyn FileSystem> = Arc::new(reserve.clone());
+    let wal = wal_config(&settings.broker, &dir);
+    let open_files = OpenFiles::share(raise_open_files(), DescriptorNeeds::of(&settings, &wal))?;
+    let wal = WalConfig { open_files_max: open_files.segments, ..wal };
+    let ExclusiveResources { lock: _lock, known, mut sockets } =
+        ExclusiveResources::acquire(&settings, &*fs, &dir, &registry, open_files.client_limits())?;
+    log_client_limit(&settings, &open_files);
+    if let Some(risk) = StdFileSystem.sync_risk(&dir) {
+        warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
+    }
+    let limits = Arc::clone(&sockets.limits);
+    let on_settings: ReconfigureCallback = Box::new(move |net, changed_level| {
+        limits.reconfigure(net);
+        level.apply(changed_level);
+    });
+    let runtime = runtime()?;
+    let start = StartupSignals::begin(&runtime)?;
+    let stage = Arc::new(NodeStatus::new("starting"));
+    let admin_address = sockets.admin.as_ref().map(StdListener::local_addr).transpose()?;
+    if let Some(admin) = sockets.admin.take() {
+        let state = admin_state(&registry, &fs, &dir, &stage)?;
+        metrics_health_http::start(admin, open_files.admin, state)?;
+    }
+    let endpoints = sockets.endpoints();
+    let data_dir = DataDir { fs: &*fs, shared_fs: &fs, dir: &dir, known };
+    let (identity, incarnation_id, peers) = match sockets.nodes.take() {
+        None => {
+            (cluster_formation::standalone_identity(&data_dir, &settings)?, random_uuid(), None)
+        }
+        Some(nodes) => {
+            cluster_formation::adjust_raft_tick(&mut settings);
+            stage.set_state(LifecycleState::Starting(cluster_formation::waiting_message(
+                &settings, false,
+            )));
+            let joined = cluster_formation::join_cluster(
+                &data_dir,
+                &settings,
+                nodes,
+                &registry,
+                (&start, &stage),
+            )?;
+            let (identity, peers) = joined;
+            stage.set_state(LifecycleState::Starting(cluster_formation::waiting_message(
+                &settings, false,
+            )));
+            let (fs, stage) = (Arc::clone(&fs), Arc::clone(&stage));
+            runtime.spawn(restore_from_backup::watch(peers.clone(), fs, dir.clone(), stage));
+            let incarnation_id = identity.incarnation_id.expect("it has started");
+            (identity, incarnation_id, Some(peers))
+        }
+    };
+    let parts = NodeParts {
+        settings: &settings,
+        identity,
+        incarnation_id,
+        endpoints,
+        peers,
+        fs: &fs,
+        reserve,
+        wal,
+        registry: &registry,
+        on_settings,
+    };
+    let node = parts.start(&start, &runtime, &stage, known.is_some());
+    let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir))?;
+    let signals = start.end(&runtime)?;
+    let problem = node.problem()();
+    banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_address);
+    stage.set_state(LifecycleState::Serving(node.health()));
+    let (broker, limits) = (Arc::clone(&node.broker), Arc::clone(&sockets.limits));
+    runtime.spawn(async move {
+        let reserve = |brokers| limits.reserve_slots(open_files.reserved_for_peers(brokers));
+        broker.watch_broker_count(reserve).await;
+    });
+    let served = runtime.block_on(serve(sockets, Arc::clone(&node.broker), signals, &stage));
+    // A stuck task must not prevent the WAL from closing.
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    served?;
+    node.stop()
+}
+
+/// Serves clients until a signal arrives, then lets in-flight responses finish.
+async fn serve(
+    sockets: Sockets,
+    broker: Arc<Broker>,
+    mut signals: Signals,
+    stage: &NodeStatus,
+) -> anyhow::Result<()> {
+    let (stop, stopping) = watch::channel(false);
+    let (watched, limits) = (Arc::clone(&broker), Arc::clone(&sockets.limits));
+    let leaving = Arc::clone(&broker);
+    let service = Arc::new(BrokerService(broker));
+    let serving = sockets.clients.into_iter().map(|listener| {
+        let (service, mut stopping) = (Arc::clone(&service), stopping.clone());
+        async move {
+            let name = listener.name().to_owned();
+            let stopped = async move {
+                let _ = stopping.wait_for(|stop| *stop).await;
+            };
+            let drained = listener.serve(service, stopped).await;
+            drained.with_context(|| format!("the listener {name} failed"))
+        }
+    });
+    let second_signal = async {
+        // Await outside of `info!`, whose arguments are evaluated only if INFO is enabled.
+        let signal = signals.next().await;
+        info!(signal, "stopping");
+        stage.set_state(LifecycleState::Stopping);
+        // Keep serving during the controlled shutdown, so that clients learn the new leaders.
+        let left = spawn_blocking(move || leaving.controlled_shutdown());
+        tokio::select! {
+            signal = signals.again() => return signal,
+            _ = left => {}
+        }
+        stop.send_replace(true);
+        signals.again().await
+    };
+    tokio::select! {
+        drained = try_join_all(serving) => drained.map(|_| ()),
+        never = watched.watch_lease(|| limits.abort_all_connections()) => match never {},
+        signal = second_signal => {
+            bail!("{signal} again; what was not written is recovered next time")
+        }
+    }
+}
+
+/// Logs the client connection limit, and warns if the limit on open files can't cover
+/// `max.connections`.
+fn log_client_limit(settings: &NodeSettings, open_files: &OpenFiles) {
+    let OpenFiles { allowed, clients, .. } = *open_files;
+    let configured = settings.net.connections();
+    let clients = usize::try_from(clients).unwrap_or(usize::MAX);
+    info!(
+        clients = configured.min(clients),
+        open_files = allowed,
+        "so many clients can be connected"
+    );
+    // Kafka's default, `i32::MAX`, means no limit.
+    let is_limited = (1..i32::MAX).contains(&settings.net.connections_max);
+    if is_limited && configured > clients {
+        warn!(
+            max_connections = configured,
+            clients,
+            open_files = allowed,
+            "max.connections is more than the open files allowed leave for clients"
+        );
+    }
+}
+
+/// Builds the data runtime, leaving one core for the WAL's thread.
+fn runtime() -> io::Result<Runtime> {
+    let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let workers = cores.saturating_sub(1).max(1);
+    Builder::new_multi_thread()
+        .worker_threads(workers)
+        .max_blocking_threads(2)
+        .thread_name("data")
+        .enable_io()
+        .enable_time()
+        .build()
+}
+
+/// Builds the admin server's state, and registers the build, disk and process metrics.
+fn admin_state(
+    registry: &Registry,
+    fs: &Arc<dyn FileSystem>,
+    dir: &Path,
+    stage: &Arc<NodeStatus>,
+) -> Result<AdminState, prometheus::Error> {
+    let opts = Opts::new("tidelog_build_info", "Always 1. The label names the version.");
+    let info = IntGauge::with_opts(opts.const_label("version", env!("CARGO_PKG_VERSION")))?;
+    info.set(1);
+    registry.register(Box::new(info))?;
+    let help = "Free space on the data directory's disk, in bytes.";
+    let free = IntGauge::new("tidelog_storage_free_bytes", help)?;
+    registry.register(Box::new(free.clone()))?;
+    let help = "Size of the data directory's disk, in bytes.";
+    let total = IntGauge::new("tidelog_storage_total_bytes", help)?;
+    registry.register(Box::new(total.clone()))?;
+    // CPU time, memory and descriptors, under the standard Prometheus names.
+    registry.register(Box::new(ProcessCollector::for_self()))?;
+    let (fs, dir) = (Arc::clone(fs), dir.to_owned());
+    let refresh = move || {
+        let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        free.set(gauge(fs.free_bytes(&dir).unwrap_or(0)));
+        total.set(statvfs(&dir).map_or(0, |disk| gauge(disk.f_blocks * disk.f_frsize)));
+    };
+    let (registry, stage) = (registry.clone(), Arc::clone(stage));
+    Ok(AdminState { registry, stage, refresh: Box::new(refresh) })
+}

@@ -1,0 +1,336 @@
+//! Classifies the Kafka broker settings that Tidelog doesn't have: renamed, satisfied, without
+//! effect, removed or unsupported.
+
+use std::collections::BTreeSet;
+
+use tidelog_broker::config::topic_defaults::broker_synonyms;
+use tidelog_types::topic_settings::{Support, TopicSettings};
+
+/// How Tidelog treats a Kafka setting that it doesn't have.
+#[derive(Clone, Copy)]
+pub enum KeyClass {
+    /// An alias for the given node setting.
+    Renamed(&'static str),
+    /// Tidelog already behaves as the setting requests.
+    Satisfied,
+    /// The setting has no effect, for the given reason.
+    NoEffect(&'static str),
+    /// Kafka has removed the setting, and ignoring it would change behaviour. Holds the
+    /// replacement.
+    Replaced(&'static str),
+    /// Some values request an unsupported feature. Holds the test for those values and the error
+    /// message.
+    Unsupported(fn(&str) -> bool, &'static str),
+}
+
+use KeyClass::{NoEffect, Renamed, Replaced, Satisfied, Unsupported};
+
+const BOTH_ROLES: &str = "a node is broker and controller in one; set broker,controller";
+const COMPACTED: &str = "each topic decides for itself; change its cleanup.policy";
+const ELECTION: &str =
+    "each topic decides for itself; set false here, and the setting of this name on topics";
+const LITERAL: &str = "values are taken as written; put the value itself here";
+const NO_ACLS: &str = "there are no ACLs";
+const NO_AUTHORIZER: &str = "there are no ACLs: whoever can connect may do everything; remove it";
+const NO_CORDON: &str = "there is only one directory, which takes new partitions; remove it";
+const NO_LISTENERS: &str = "listeners have no such settings";
+const NO_PLUGINS: &str = "Java classes cannot be loaded, so nothing would enforce it; remove it";
+const NO_QUOTAS: &str = "there are no quotas";
+const NO_SHARING: &str = "there are no share groups";
+const NO_TIERS: &str = "there is no tiered storage";
+const NO_TIERS_TO_ENABLE: &str = "there is no tiered storage; set false";
+const NO_TLS: &str = "TLS and SASL are not supported";
+const NO_TLS_INSIDE: &str = "TLS and SASL are not supported; set PLAINTEXT";
+const NO_TRANSACTIONS: &str = "there are no transactions";
+const NO_TWO_PHASES: &str = "there are no transactions; set false";
+const NODE_ID: &str = "node.id says which node this is";
+const BETWEEN_NODES: &str = "connections between nodes have no settings";
+const ELECTIONS: &str = "the length of elections follows raft.tick.ms";
+const COMPLETE: &str = "replicas that have every acknowledged record can always be elected";
+const COPYING: &str = "nodes copy records from each other as fast as their disks allow";
+const CLASSIC: &str = "groups use the classic protocol only";
+const CLEANER: &str = "compaction has one thread, which sizes its buffers itself";
+const LIKE_RECORDS: &str = "offsets are stored like any other record";
+const METADATA: &str = "the metadata log has its own settings, which begin with raft.";
+const METRICS: &str = "metrics are served over HTTP, at admin.listener";
+const OLD_FORMATS: &str = "there is only the newest record format";
+const PURGATORY: &str = "requests are forgotten once answered";
+const TIMESTAMPS: &str =
+    "log.message.timestamp.before.max.ms and log.message.timestamp.after.max.ms";
+const THREADS: &str = "the number of threads depends on the number of cores";
+const TO_ADVERTISE: &str = "advertised.listeners = PLAINTEXT://HOST:PORT";
+const TO_LISTEN: &str = "listeners = PLAINTEXT://HOST:PORT";
+const ZOOKEEPER: &str = "a node stores its metadata itself and needs no ZooKeeper";
+
+/// The key for the cluster's seeds, and Kafka's names for the same setting.
+pub const SEEDS: &str = "cluster.seeds";
+const NAMES_OF_SEEDS: [&str; 2] =
+    ["controller.quorum.voters", "controller.quorum.bootstrap.servers"];
+
+/// Kafka's keys and their classes. A trailing `*` matches a prefix, and the first match wins.
+const KEYS: &[(&str, KeyClass)] = &[
+    // The node and its cluster.
+    ("broker.id", Renamed("node.id")),
+    ("process.roles", Unsupported(lacks_a_role, BOTH_ROLES)),
+    ("controller.quorum.voters", Renamed(SEEDS)),
+    ("controller.quorum.bootstrap.servers", Renamed(SEEDS)),
+    ("inter.broker.listener.name", Satisfied),
+    ("security.inter.broker.protocol", Unsupported(is_not_plaintext, NO_TLS_INSIDE)),
+    ("controlled.shutdown.enable", Satisfied),
+    ("unclean.leader.election.enable", Unsupported(is_true, ELECTION)),
+    ("broker.id.generation.enable", NoEffect(NODE_ID)),
+    ("reserved.broker.max.id", NoEffect(NODE_ID)),
+    ("zookeeper.*", NoEffect(ZOOKEEPER)),
+    ("control.plane.listener.name", NoEffect(BETWEEN_NODES)),
+    ("controlled.shutdown.*", NoEffect(BETWEEN_NODES)),
+    ("controller.quorum.*", NoEffect(ELECTIONS)),
+    ("controller.*", NoEffect(BETWEEN_NODES)),
+    ("eligible.leader.replicas.enable", NoEffect(COMPLETE)),
+    ("initial.broker.registration.timeout.ms", NoEffect(BETWEEN_NODES)),
+    ("num.replica.*", NoEffect(COPYING)),
+    ("replica.*", NoEffect(COPYING)),
+    ("request.timeout.ms", NoEffect(BETWEEN_NODES)),
+    ("socket.connection.setup.*", NoEffect(BETWEEN_NODES)),
+    ("unclean.leader.election.interval.ms", NoEffect("elections happen at once")),
+    ("internal.metadata.*", NoEffect(METADATA)),
+    ("metadata.log.dir", NoEffect("all data is in log.dirs")),
+    ("metadata.*", NoEffect(METADATA)),
+    // Listeners.
+    ("host.name", Replaced(TO_LISTEN)),
+    ("port", Replaced(TO_LISTEN)),
+    ("advertised.host.name", Replaced(TO_ADVERTISE)),
+    ("advertised.port", Replaced(TO_ADVERTISE)),
+    ("early.start.listeners", Satisfied),
+    // Authentication and authorization. Keys and certificates have no effect without a TLS or SASL
+    // listener.
+    ("authorizer.class.name", Unsupported(is_set, NO_AUTHORIZER)),
+    ("allow.everyone.if.no.acl.found", NoEffect(NO_ACLS)),
+    ("super.users", NoEffect(NO_ACLS)),
+    ("connection.failed.authentication.delay.ms", NoEffect(NO_TLS)),
+    ("connections.max.reauth.ms", NoEffect(NO_TLS)),
+    ("delegation.token.*", NoEffect(NO_TLS)),
+    ("listener.name.*", NoEffect(NO_LISTENERS)),
+    ("password.encoder.*", NoEffect(NO_TLS)),
+    ("principal.builder.class", NoEffect(NO_TLS)),
+    ("sasl.*", NoEffect(NO_TLS)),
+    ("security.providers", NoEffect(NO_TLS)),
+    ("ssl.*", NoEffect(NO_TLS)),
+    // Java plugins and metrics reporters.
+    ("alter.config.policy.class.name", Unsupported(is_set, NO_PLUGINS)),
+    ("client.quota.callback.class", Unsupported(is_set, NO_PLUGINS)),
+    ("create.topic.policy.class.name", Unsupported(is_set, NO_PLUGINS)),
+    ("config.providers", Unsupported(is_set, LITERAL)),
+    ("config.providers.*", Satisfied),
+    ("auto.include.jmx.reporter", NoEffect(METRICS)),
+    ("kafka.metrics.*", NoEffect(METRICS)),
+    ("metric.reporters", NoEffect(METRICS)),
+    ("metrics.*", NoEffect(METRICS)),
+    ("telemetry.max.bytes", NoEffect(METRICS)),
+    // Logs.
+    ("log.dir", Renamed("log.dirs")),
+    ("cordoned.log.dirs", Unsupported(is_set, NO_CORDON)),
+    ("log.cleaner.enable", Unsupported(is_false, COMPACTED)),
+    ("log.cleaner.*", NoEffect(CLEANER)),
+    ("log.dir.failure.timeout.ms", NoEffect("a node stops when its disk fails")),
+    ("log.flush.*", Satisfied),
+    ("log.index.size.max.bytes", NoEffect("an index grows with its segment")),
+    ("log.initial.task.delay.ms", NoEffect("this work begins with the start")),
+    ("log.local.retention.*", NoEffect(NO_TIERS)),
+    ("log.message.downconversion.enable", NoEffect(OLD_FORMATS)),
+    ("log.message.format.version", NoEffect(OLD_FORMATS)),
+    ("log.message.timestamp.difference.max.ms", Replaced(TIMESTAMPS)),
+    ("log.preallocate", NoEffect("segments are written in large pieces")),
+    ("inter.broker.protocol.version", NoEffect(OLD_FORMATS)),
+    ("remote.log.storage.system.enable", Unsupported(is_true, NO_TIERS_TO_ENABLE)),
+    ("follower.fetch.last.tiered.offset.enable", NoEffect(NO_TIERS)),
+    ("remote.*", NoEffect(NO_TIERS)),
+    // Producers and transactions.
+    ("transaction.two.phase.commit.enable", Unsupported(is_true, NO_TWO_PHASES)),
+    ("transaction.partition.verification.enable", Satisfied),
+    ("transaction.state.log.min.isr", Satisfied),
+    ("transaction.state.log.replication.factor", Satisfied),
+    ("add.partitions.to.txn.*", NoEffect(NO_TRANSACTIONS)),
+    ("transaction.*", NoEffect(NO_TRANSACTIONS)),
+    ("transactional.*", NoEffect(NO_TRANSACTIONS)),
+    ("producer.id.expiration.*", NoEffect("producers are always remembered for 24 hours")),
+    // Groups.
+    ("group.consumer.*", NoEffect(CLASSIC)),
+    ("group.coordinator.*", NoEffect(CLASSIC)),
+    ("group.share.*", NoEffect(NO_SHARING)),
+    ("group.streams.*", NoEffect(CLASSIC)),
+    ("offsets.commit.*", NoEffect(LIKE_RECORDS)),
+    ("offsets.load.buffer.size", NoEffect(LIKE_RECORDS)),
+    ("offsets.topic.compression.codec", NoEffect("offsets are stored uncompressed")),
+    ("share.coordinator.state.topic.min.isr", Satisfied),
+    ("share.coordinator.state.topic.replication.factor", Satisfied),
+    ("share.*", NoEffect(NO_SHARING)),
+    // Threads, queues and quotas.
+    ("background.threads", NoEffect(THREADS)),
+    ("num.io.threads", NoEffect(THREADS)),
+    ("num.network.threads", NoEffect(THREADS)),
+    ("num.recovery.threads.per.data.dir", NoEffect(THREADS)),
+    ("delete.records.purgatory.purge.interval.requests", NoEffect(PURGATORY)),
+    ("fetch.purgatory.purge.interval.requests", NoEffect(PURGATORY)),
+    ("producer.purgatory.purge.interval.requests", NoEffect(PURGATORY)),
+    ("max.request.partition.size.limit", NoEffect("requests are limited by their bytes")),
+    ("alter.log.dirs.replication.quota.*", NoEffect(NO_QUOTAS)),
+    ("quota.*", NoEffect(NO_QUOTAS)),
+    ("replication.quota.*", NoEffect(NO_QUOTAS)),
+    ("server.max.startup.time.ms", NoEffect("a start takes as long as its recovery")),
+    ("unstable.*", NoEffect("unfinished features are never served")),
+];
+
+/// Classifies a key that is not a node setting. Returns `None` if Kafka doesn't have the key
+/// either.
+pub fn class(key: &str) -> Option<KeyClass> {
+    find(key).map(|(_, class)| *class)
+}
+
+fn find(key: &str) -> Option<&'static (&'static str, KeyClass)> {
+    let fits = |pattern: &str| match pattern.strip_suffix('*') {
+        Some(start) => key.starts_with(start),
+        None => key == pattern,
+    };
+    KEYS.iter().find(|(pattern, _)| fits(pattern))
+}
+
+/// Returns the explanation for a topic setting that appears among a node's settings; `None` for any
+/// other key.
+pub fn explain_topic_setting(key: &str) -> Option<String> {
+    let why_not = match TopicSettings::support(key)? {
+        Support::Honoured | Support::Accepted(_) => String::new(),
+        Support::NotYet(reason) => format!(", and only its default is accepted: {reason}"),
+    };
+    let default = broker_synonyms(key).first();
+    let default = default.map(|synonym| format!("; a node's {:?} is its default", synonym.key));
+    let default = default.unwrap_or_default();
+    Some(format!("a topic's setting, given when it is created{why_not}{default}"))
+}
+
+/// Returns whether a value is Kafka's way of leaving a key unset.
+pub fn means_unset(key: &str, value: &str) -> bool {
+    (key, value) == ("broker.id", "-1") || value.is_empty() && NAMES_OF_SEEDS.contains(&key)
+}
+
+/// Returns whether two seed lists have the same addresses, ignoring node ids and order.
+pub fn names_same_nodes(one: &str, other: &str) -> bool {
+    let nodes = |list: &str| -> BTreeSet<String> {
+        let parts = list.split(',').map(str::trim).filter(|part| !part.is_empty());
+        let address = |part: &str| part.split_once('@').map_or(part, |(_, address)| address).into();
+        parts.map(address).collect()
+    };
+    nodes(one) == nodes(other)
+}
+
+/// Converts a Kafka value to Tidelog's form. Only the cleaner's I/O limit differs: Kafka has it as
+/// a double, even when unlimited.
+pub fn translate(key: &str, value: &str) -> String {
+    match value.parse::<f64>() {
+        Ok(number) if key == "log.cleaner.io.max.bytes.per.second" && number >= 1.0 => {
+            (number as i64).to_string()
+        }
+        _ => value.to_owned(),
+    }
+}
+
+fn is_set(value: &str) -> bool {
+    !value.is_empty()
+}
+
+fn is_true(value: &str) -> bool {
+    value.eq_ignore_ascii_case("true")
+}
+
+fn is_false(value: &str) -> bool {
+    value.eq_ignore_ascii_case("false")
+}
+
+fn is_not_plaintext(value: &str) -> bool {
+    is_set(value) && value != "PLAINTEXT"
+}
+
+fn lacks_a_role(value: &str) -> bool {
+    let has = |role| value.split(',').any(|part| part.trim() == role);
+    is_set(value) && !(has("broker") && has("controller"))
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_broker::NodeSettings;
+
+    use super::*;
+
+    /// Keys of Kafka 4.3 with their defaults, and keys that older versions had.
+    fn every_key() -> (Vec<(&'static str, Option<&'static str>)>, Vec<&'static str>) {
+        let (present, old) = include_str!("kafka-4.3.properties").split_once("\n\n").expect("two");
+        let lines = |text: &'static str| text.lines().filter(|line| !line.starts_with('#'));
+        let present = lines(present).map(|line| match line.split_once('=') {
+            Some((key, default)) => (key, Some(default)),
+            None => (line, None),
+        });
+        (present.collect(), lines(old).collect())
+    }
+
+    #[test]
+    fn every_kafka_key_has_a_class_and_its_default_is_accepted() {
+        let (present, old) = every_key();
+        assert_eq!((present.len(), old.len()), (360, 52));
+        for (key, default) in present {
+            let setting = NodeSettings::property(key);
+            let class = class(key);
+            assert!(setting.is_some() || class.is_some(), "{key}");
+            let Some(default) = default else { continue };
+            if let Some(setting) = setting {
+                let value = translate(key, default);
+                assert_eq!(setting.check(&value), Ok(()), "{key}");
+            } else if let Some(Unsupported(is_requested, what)) = class {
+                assert!(!is_requested(default), "{key}={default}: {what}");
+            }
+        }
+        for key in old {
+            assert!(NodeSettings::property(key).is_some() || class(key).is_some(), "{key}");
+        }
+    }
+
+    #[test]
+    fn every_row_of_the_table_is_the_first_match_for_some_key() {
+        let (present, old) = every_key();
+        let of_plugins =
+            ["allow.everyone.if.no.acl.found", "super.users", "config.providers.a.class"];
+        let of_listeners = ["listener.name.a.ssl.keystore.location"];
+        let keys = present.iter().map(|(key, _)| *key).chain(old);
+        let keys = keys.chain(of_plugins).chain(of_listeners);
+        let mut unused: Vec<&str> = KEYS.iter().map(|(pattern, _)| *pattern).collect();
+        for key in keys.filter(|key| NodeSettings::property(key).is_none()) {
+            if let Some((first, _)) = find(key) {
+                unused.retain(|pattern| pattern != first);
+            }
+        }
+        assert_eq!(unused, [""; 0]);
+    }
+
+    #[test]
+    fn whether_a_key_is_unsupported_depends_on_its_value() {
+        for (key, fine, missing) in [
+            ("process.roles", &["broker,controller", "controller, broker"][..], &["broker"][..]),
+            ("authorizer.class.name", &[""], &["org.example.Authorizer"]),
+            ("security.inter.broker.protocol", &["", "PLAINTEXT"], &["SSL"]),
+            ("log.cleaner.enable", &["true", "TRUE"], &["false", "False"]),
+            ("remote.log.storage.system.enable", &["false"], &["true"]),
+        ] {
+            let Some(Unsupported(is_requested, _)) = class(key) else { panic!("{key}") };
+            assert!(!fine.iter().any(|value| is_requested(value)), "{key}");
+            assert!(missing.iter().all(|value| is_requested(value)), "{key}");
+        }
+    }
+
+    #[test]
+    fn a_topics_setting_says_what_its_default_is_called() {
+        let explained = |key| explain_topic_setting(key).unwrap_or_default();
+        let expected = "a topic's setting, given when it is created";
+        assert_eq!(explained("preallocate"), expected);
+        let expected = format!("{expected}; a node's \"log.retention.ms\" is its default");
+        assert_eq!(explained("retention.ms"), expected);
+        assert_eq!(explained("num.partitons"), "");
+    }
+}

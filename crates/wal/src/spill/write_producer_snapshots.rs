@@ -1,0 +1,70 @@
+//! Decides when producer snapshots are due and writes them, so that startup does not have to reread
+//! the log.
+
+use std::sync::Arc;
+
+use tidelog_journal::error::DiskError;
+
+use super::{Spill, SpillPass};
+use crate::{producer_snapshot, shared_state::LogInner};
+
+/// The total bytes that all partitions may write past their snapshots, in multiples of the snapshot
+/// interval. Startup rereads at most that much, or the minimum interval per partition if that is
+/// more.
+const TOTAL_INTERVALS: u64 = 4;
+/// The minimum snapshot interval. Fewer bytes do not justify a file.
+const INTERVAL_BYTES_MIN: u64 = 1 << 20;
+
+impl Spill {
+    /// Returns the bytes since a partition's last snapshot at which the next one is due.
+    pub(super) fn snapshot_interval(&self) -> u64 {
+        let is_behind = |log: &&Arc<LogInner>| log.state().bytes_since_snapshot > 0;
+        let behind = self.shared.all_logs().iter().filter(is_behind).count() as u64;
+        interval(self.shared.config.snapshot_interval_bytes, behind)
+    }
+
+    /// Writes and syncs the pass's snapshots, one by one or with a single file-system-wide sync.
+    pub(super) fn write_snapshots(&self, pass: &mut SpillPass) -> Result<(), DiskError> {
+        let snapshots = pass.parts.values().filter(|part| part.snapshot.is_some()).count();
+        let topics = self.shared.config.dir.join("topics");
+        let at_once = self.files.prefers_sync_all_of(snapshots, &topics);
+        let sequence = pass.pass_start.durable_sequence;
+        for (id, part) in &mut pass.parts {
+            let Some(snapshot) = part.snapshot.take() else { continue };
+            let log = &pass.logs[id];
+            let name = producer_snapshot::save(&self.shared, log, &snapshot, sequence, !at_once)?;
+            part.spilled.snapshot_name = name;
+        }
+        if at_once {
+            // This sync also covers the segments, which were written earlier in the pass.
+            self.files.sync_all(&topics)?;
+        }
+        Ok(())
+    }
+}
+
+fn interval(configured: u64, partitions: u64) -> u64 {
+    let share = configured.saturating_mul(TOTAL_INTERVALS) / partitions.max(1);
+    share.max(INTERVAL_BYTES_MIN).min(configured)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_snapshot_interval_shrinks_as_more_partitions_are_written_to() {
+        let mib = 1 << 20;
+        for (of_one, partitions, expected) in [
+            (64 * mib, 0, 64 * mib),
+            (64 * mib, 4, 64 * mib),
+            (64 * mib, 8, 32 * mib),
+            (64 * mib, 128, 2 * mib),
+            (64 * mib, 10_000, mib),
+            (1, 10_000, 1),
+            (u64::MAX, 2, u64::MAX / 2),
+        ] {
+            assert_eq!(interval(of_one, partitions), expected, "{partitions} of {of_one}");
+        }
+    }
+}
