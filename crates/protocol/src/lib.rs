@@ -5,8 +5,8 @@
 //! - No input causes a panic, or an allocation beyond a bound that is known before decoding. For
 //!   Produce and Fetch, which have their own decoders, the bound is twice the frame size plus 64
 //!   KiB. For requests that the kafka-protocol crate ("the codec") decodes, it is
-//!   [`shape::MEMORY_FACTOR`] times the frame size. The codec only sees bodies that passed
-//!   [`shape::check`].
+//!   [`request_schema_check::MEMORY_FACTOR`] times the frame size. The codec only sees bodies that
+//!   passed [`request_schema_check::check`].
 //! - Record bytes are never copied into a response.
 //! - Served and advertised versions come from one table, [`api_versions::TABLE`].
 

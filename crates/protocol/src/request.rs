@@ -39,7 +39,7 @@ pub trait CodecRequest: Decodable {
     /// The request's API key.
     const API: ApiKey;
 
-    /// Decodes a body that has passed `shape::check`.
+    /// Decodes a body that has passed `request_schema_check::check`.
     ///
     /// # Errors
     /// If the kafka-protocol crate rejects the body, which indicates a bug in the schema check.

@@ -143,8 +143,8 @@ pub enum FetchOutcome {
         /// The leader's log end offset.
         log_end_offset: Offset,
     },
-    /// The partition was removed from the session, because its leader or leader epoch differs or
-    /// its log can't be read.
+    /// The leader removed the partition from the session with this error, for example because the
+    /// leader epoch differs or the log can't be read.
     Rejected(ErrorCode),
 }
 

@@ -20,7 +20,7 @@ pub(super) struct Axis {
 }
 
 impl Axis {
-    /// Creates a linear axis from zero to slightly above the largest value.
+    /// Creates a linear axis from zero to the first tick at or above the largest value.
     pub fn linear(name: &str, values: &mut dyn Iterator<Item = f64>) -> Axis {
         let largest = values.fold(0.0, f64::max);
         let step = round_step(if largest > 0.0 { largest / 4.0 } else { 0.25 });

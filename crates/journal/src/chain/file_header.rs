@@ -3,7 +3,7 @@
 //! The header is in the block's first sector. Another sector holds a *stamp*, written before the
 //! file is put to use: the header of an earlier use, or a blank marker. Writing a new header does
 //! not touch the stamp, so a block with neither was corrupted rather than torn. A second copy of
-//! the header is in the file list ([`super::file_list`]).
+//! the header is in the file list ([`super::file_header_backup`]).
 
 use super::BLOCK_BYTES;
 use crate::checksum::crc32c;

@@ -4,7 +4,8 @@
 use super::scan::{FRAME_ALIGN, Frame};
 use crate::chain::{GroupCopy, header_to_copy};
 
-/// The frame headers that the writer must write when it resumes a recovered log.
+/// The frame headers to write when a recovered log resumes: backup copies of the last group's
+/// headers, and unreadable headers to restore in place from their copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeaderCopies {
     /// The headers of the last group that is kept.

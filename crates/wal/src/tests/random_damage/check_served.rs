@@ -108,7 +108,8 @@ struct AllowedLoss<'a> {
     /// they can be rebuilt.
     in_segments: Vec<Range<i64>>,
     in_wal: PossibleLoss,
-    /// The base offsets of the batches in damaged early files.
+    /// The base offsets of the batches in damaged early files (future segment files to which the
+    /// WAL writer writes large batches directly).
     in_early_files: Vec<i64>,
     is_in_wal: bool,
     /// Whether the newest unspilled batches may have vanished undetectably.
