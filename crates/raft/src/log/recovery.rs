@@ -1,6 +1,6 @@
 //! Recovers the Raft log after a shutdown or crash, and continues it in a fresh file.
 //!
-//! [`split_torn_tail`] distinguishes a torn tail from corruption. Corruption fails the startup, unless a
+//! [`split_torn_tail`] tells a torn tail from damage. Damage fails the startup, unless a
 //! later record truncated the log past it: a log is never shortened silently.
 
 use std::{path::Path, slice, sync::Arc};
