@@ -256,6 +256,7 @@ impl Spill {
             self.release_early_files()?;
             self.evictable.retain(|evictable| {
                 let stays = evictable.log.id != *id;
+                assert!(stays || evictable.bytes <= self.evictable_bytes, "its bytes are counted");
                 self.evictable_bytes -= if stays { 0 } else { evictable.bytes };
                 stays
             });

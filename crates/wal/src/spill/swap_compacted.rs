@@ -62,6 +62,7 @@ impl Spill {
             let evicted = evictable.bytes.min(bytes);
             bytes -= evicted;
             evictable.bytes -= evicted;
+            assert!(evicted <= self.evictable_bytes, "every evictable batch is counted");
             self.evictable_bytes -= evicted;
             evictable.bytes > 0
         });

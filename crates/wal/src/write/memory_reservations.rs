@@ -272,6 +272,7 @@ impl BudgetState {
 
     fn remove(&mut self, index: usize) {
         let waiter = self.waiters.remove(index).expect("a place is within the line");
+        assert!(waiter.bytes <= self.waiting_bytes, "every waiter is counted");
         self.waiting_bytes -= waiter.bytes;
     }
 }
