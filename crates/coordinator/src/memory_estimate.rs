@@ -20,5 +20,5 @@ pub struct MemoryGrowth {
     /// An upper bound on the added bytes.
     pub bytes: usize,
     /// Whether the request creates a new group or member.
-    pub adds_group_or_member: bool,
+    pub adds_entry: bool,
 }

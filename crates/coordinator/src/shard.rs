@@ -465,7 +465,7 @@ impl GroupShard {
     fn with_new_group(&self, mut planned: Planned, group_id: &str) -> Planned {
         if !planned.events.is_empty() && !self.groups.contains_key(group_id) {
             planned.growth.bytes += GROUP_BYTES + group_id.len();
-            planned.growth.adds_group_or_member = true;
+            planned.growth.adds_entry = true;
         }
         planned
     }

@@ -90,7 +90,7 @@ impl ClusterModel {
     }
 
     /// Returns whether every partition has a running in-sync replica on a node other than `node`.
-    pub fn has_other_in_sync_replicas(&self, node: BrokerId, nodes: &[Node]) -> bool {
+    pub fn has_other_isr_members(&self, node: BrokerId, nodes: &[Node]) -> bool {
         let is_up = |id: &BrokerId| {
             *id != node && nodes.iter().any(|node| node.id == *id && node.running.is_some())
         };

@@ -51,7 +51,7 @@ impl<'a> PlanBuilder<'a> {
         let PlanBuilder { group, before, planned, .. } = self;
         let growth = MemoryGrowth {
             bytes: group.memory_bytes().saturating_sub(before.memory_bytes),
-            adds_group_or_member: group.members.len() > before.members
+            adds_entry: group.members.len() > before.members
                 || group.pending_members.len() > before.pending_members,
         };
         Planned { growth, ..planned }

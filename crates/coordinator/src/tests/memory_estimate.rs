@@ -46,13 +46,13 @@ fn growth_counts_only_added_bytes_and_flags_new_groups_and_members() {
     let same = GroupRequest::Join(dynamic(&member_id));
     assert_eq!(test.growth(same), MemoryGrowth::default());
     let more = test.growth(join_with_metadata(&member_id, 5_000));
-    assert!(!more.adds_group_or_member && (4_900..5_100).contains(&more.bytes), "{more:?}");
+    assert!(!more.adds_entry && (4_900..5_100).contains(&more.bytes), "{more:?}");
     let commit = |request| GroupRequest::CommitOffsets(request);
     assert_eq!(test.growth(commit(member_commit(&member_id, 1))), MemoryGrowth::default());
     let elsewhere = non_member_commit(GROUP, "elsewhere", 0, 1);
     let elsewhere = CommitOffsets { generation_id: 1, member_id, ..elsewhere };
     let elsewhere = test.growth(commit(elsewhere));
-    assert!(!elsewhere.adds_group_or_member && elsewhere.bytes > 0, "{elsewhere:?}");
+    assert!(!elsewhere.adds_entry && elsewhere.bytes > 0, "{elsewhere:?}");
     let pending_join = JoinGroup { requires_known_member_id: true, ..dynamic("") };
     for newcomer in [
         join_with_metadata("", 1),
@@ -60,7 +60,7 @@ fn growth_counts_only_added_bytes_and_flags_new_groups_and_members() {
         commit(non_member_commit("another", "topic", 0, 1)),
     ] {
         let growth = test.growth(newcomer);
-        assert!(growth.adds_group_or_member && growth.bytes > 0, "{growth:?}");
+        assert!(growth.adds_entry && growth.bytes > 0, "{growth:?}");
     }
     assert_eq!(test.growth(GroupRequest::Join(dynamic("nobody"))), MemoryGrowth::default());
 }

@@ -362,7 +362,7 @@ fn the_controllers_response_decides_whether_a_proposal_is_withdrawn() {
 }
 
 #[test]
-fn a_deletion_completes_once_all_in_sync_replicas_have_deleted_the_records() {
+fn a_deletion_completes_once_all_isr_members_have_deleted_the_records() {
     let mut fixture = TestLeader::new(&[1, 2, 3], 1);
     fixture.match_at(B, 10);
     fixture.match_at(C, 10);

@@ -210,7 +210,7 @@ impl Simulation {
 
     fn flip(&mut self, index: usize, choice: u64) {
         let id = self.nodes[index].id;
-        if !self.model.has_other_in_sync_replicas(id, &self.nodes) {
+        if !self.model.has_other_isr_members(id, &self.nodes) {
             return info!("it would be the last one");
         }
         let may_damage = |directory: &Path| self.model.damage.can_flip(id, directory);
@@ -226,7 +226,7 @@ impl Simulation {
         let id = self.nodes[index].id;
         let is_dispensable = self.has_quorum_without(id)
             && self.model.damage.can_replace_disk(id)
-            && self.model.has_other_in_sync_replicas(id, &self.nodes);
+            && self.model.has_other_isr_members(id, &self.nodes);
         if !is_dispensable {
             return info!("it would be the last one");
         }

@@ -17,7 +17,7 @@ impl MemoryBudget {
     /// Returns whether the memory that a request adds fits. The last tenth is reserved for existing
     /// groups and members, which must still be able to commit offsets and rebalance.
     pub fn admits(&self, growth: MemoryGrowth) -> bool {
-        let reserved = if growth.adds_group_or_member { self.bytes_max / 10 } else { 0 };
+        let reserved = if growth.adds_entry { self.bytes_max / 10 } else { 0 };
         growth.bytes == 0
             || self.used_bytes.saturating_add(growth.bytes) <= self.bytes_max - reserved
     }
@@ -28,8 +28,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_groups_and_members_are_rejected_before_existing_ones() {
-        for (used_bytes, bytes, adds_group_or_member, admits) in [
+    fn new_entries_are_rejected_before_existing_ones() {
+        for (used_bytes, bytes, adds_entry, admits) in [
             (0, 900, true, true),
             (0, 901, true, false),
             (0, 901, false, true),
@@ -39,7 +39,7 @@ mod tests {
             (5000, 1, false, false),
         ] {
             let memory = MemoryBudget { bytes_max: 1000, used_bytes };
-            let growth = MemoryGrowth { bytes, adds_group_or_member };
+            let growth = MemoryGrowth { bytes, adds_entry };
             assert_eq!(memory.admits(growth), admits, "{memory:?} {growth:?}");
         }
     }
