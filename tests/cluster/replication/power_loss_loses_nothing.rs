@@ -11,7 +11,10 @@ use crate::{
 fn nothing_is_lost_when_all_nodes_lose_power_under_load() {
     let mut random = Random::new("nothing_is_lost_when_all_nodes_lose_power");
     let cluster = Cluster::start(3, options().small_bounds().held());
-    let mut scenario = Scenario::start(cluster, &[]).with_java(&[]);
+    // By default a Java consumer that reaches no node drops its metadata and rejoins the group. It
+    // then reads again from its last offset commit, which this test would count as a fault.
+    let mut scenario =
+        Scenario::start(cluster, &[]).with_java(&["metadata.recovery.strategy=none"]);
     for _ in 0..sized(3, 20) {
         scenario.wait_for_each(1 + random.below(RATE / 4));
         scenario.cluster.kill();
