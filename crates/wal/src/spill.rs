@@ -497,7 +497,14 @@ impl Spill {
             sequence >= self.last_pass,
             "one thread writes checkpoints, each newer than the one before"
         );
-        checkpoint.write(&self.shared.fs, &self.shared.wal_dir())?;
+        let fs = &self.shared.fs;
+        loop {
+            match checkpoint.write(fs, &self.shared.wal_dir()) {
+                // Nothing can be deleted before this checkpoint is written.
+                Err(DiskError::DiskFull { .. }) if pass.is_reclaim && fs.release_reserve() => {}
+                written => break written?,
+            }
+        }
         self.shared.metrics.checkpoints.inc();
         self.fully_spilled_through = pass.covers_all_frames.then_some(sequence);
         if !pass.is_reclaim {

@@ -82,6 +82,11 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     // Fill the disk completely. Otherwise the node may happen to have left a few blocks free.
     disk.fill_last_blocks(&ballast);
     scene.cluster.spawn();
+    wait_until("it starts on a full disk", CLUSTER_TIMEOUT, || {
+        is_full(&scene.cluster[3]) == Some(true)
+    });
+    // The start has released a part of the reserve. Retention must work without that space.
+    disk.fill_last_blocks(&ballast);
     let mut wire = scene.cluster[1].wire();
     assert_eq!(
         alter(&mut wire, ConfigResource::Topic(BULKY), "retention.bytes", Some("4194304")),

@@ -41,6 +41,7 @@ struct Reserve {
     dir: PathBuf,
     /// Whether the WAL is still recovering. Afterwards its checkpoints may not use the reserve,
     /// because the spill would consume the space that each one releases, until none is left.
+    /// A checkpoint that lets files be deleted calls [`FileSystem::release_reserve`] instead.
     is_recovering: AtomicBool,
     /// Held while the file changes its length.
     resizing: Mutex<()>,
@@ -201,6 +202,10 @@ impl FileSystem for ReserveFileSystem {
 
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
         self.inner.total_bytes(path)
+    }
+
+    fn release_reserve(&self) -> bool {
+        self.reserve.release().unwrap_or(false)
     }
 
     fn random(&self) -> io::Result<u64> {

@@ -169,6 +169,12 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         let _ = path;
         Err(io::ErrorKind::Unsupported.into())
     }
+
+    /// Releases a piece of the disk reserve for a write that allows files to be deleted. Returns
+    /// `false` if there is no reserve, or if it is empty.
+    fn release_reserve(&self) -> bool {
+        false
+    }
     /// Returns an unpredictable, unique number for a file's epoch. The in-memory file system has a
     /// deterministic source, so that a test history replays byte for byte.
     ///
