@@ -47,6 +47,8 @@ fn a_replica_that_missed_removed_tombstones_copies_the_log_again() {
     let others = || (1..=3).filter(|node| *node != away);
     others().for_each(|node| cluster[node].spawn());
     others().for_each(|node| cluster[node].wait_until_ready());
+    // The other replica may lead now, and may not have compacted its log yet.
+    write_until_tombstones_are_gone(&cluster);
     assert_deleted_when_it_leads(&mut cluster, away);
     assert_eq!(cluster[away].log_text().matches(DISCARDED).count(), 2, "once for each topic");
 }
