@@ -11,6 +11,7 @@ use std::{
 use tempfile::NamedTempFile;
 use tidelog_tests::{
     external_programs::{java, run, tidelog, tool},
+    full_run::sized,
     node::{Node, Options},
 };
 
@@ -96,7 +97,8 @@ fn node_with_topic() -> Node {
 }
 
 /// Runs two tools alternately and asserts that their results agree. Other load on the machine only
-/// adds latency and lowers rates, so each tool's best round counts.
+/// adds latency and lowers rates, so each tool's best round counts. The comparison needs an idle
+/// machine, so an ordinary run only checks that both tools write and report a rate.
 fn assert_agreement(
     rounded_ms: f64,
     one: impl Fn() -> Measurement,
@@ -109,6 +111,11 @@ fn assert_agreement(
     loop {
         ones.push(one());
         others.push(other());
+        if sized(true, false) {
+            let rates = [ones[0].records_per_second, others[0].records_per_second];
+            assert!(rates.iter().all(|rate| *rate > 0.0), "{rates:?}");
+            return;
+        }
         let [one, other] = [&ones, &others].map(|rounds| {
             let best = |best: Measurement, round: &Measurement| Measurement {
                 records_per_second: best.records_per_second.max(round.records_per_second),
