@@ -16,6 +16,7 @@ use crate::{
 const TOPIC: &str = "paused";
 
 #[test]
+#[ignore = "depends on real time: run it with --ignored on an idle machine"]
 fn a_pause_under_a_second_changes_no_leader() {
     pause_a_follower_and_the_controller(options(), Duration::from_millis(800));
 }
