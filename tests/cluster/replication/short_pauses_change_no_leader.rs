@@ -15,10 +15,15 @@ use crate::{
 
 const TOPIC: &str = "paused";
 
-#[test]
-#[ignore = "depends on real time: run it with --ignored on an idle machine"]
-fn a_pause_under_a_second_changes_no_leader() {
-    pause_a_follower_and_the_controller(options(), Duration::from_millis(800));
+/// A machine that stalls for a second lengthens the pause past the default timeout, and the
+/// controller then rightly fences the node. The simulator checks such pauses in virtual time.
+mod only_full {
+    use super::*;
+
+    #[test]
+    fn a_pause_under_a_second_changes_no_leader() {
+        pause_a_follower_and_the_controller(options(), Duration::from_millis(800));
+    }
 }
 
 #[test]
