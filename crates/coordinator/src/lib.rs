@@ -17,6 +17,7 @@ pub mod request;
 pub mod settings;
 pub mod shard;
 pub mod state_change_events;
+pub mod transaction;
 
 mod group;
 mod memory_estimate;

@@ -4,10 +4,19 @@ use bytes::Bytes;
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, Compression, Entry, LeaderEpoch, Offset, ProducerEpoch,
     ProducerId,
-    batch_header::{BATCH_OVERHEAD_LEN, TRANSACTIONAL_BIT, field},
+    batch_header::{BATCH_OVERHEAD_LEN, CONTROL_BIT, TRANSACTIONAL_BIT, field},
+    transaction_messages::{EndTxnMarker, ProducerIdAndEpoch},
 };
 
 use crate::{batch_validation::crc, compression::compress, primitive_types::Writer};
+
+/// Builds the control batch that ends a producer's transaction in one partition.
+#[must_use]
+pub fn marker_batch(producer: ProducerIdAndEpoch, marker: EndTxnMarker, now_ms: i64) -> Entry {
+    let mut batch = BatchBuilder::new(now_ms).producer(producer.id, producer.epoch, -1);
+    batch.header.attributes |= TRANSACTIONAL_BIT | CONTROL_BIT;
+    batch.record(now_ms, Some(&marker.key()), Some(&marker.value())).entry()
+}
 
 /// A batch under construction.
 #[derive(Debug, Clone)]

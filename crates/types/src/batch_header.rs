@@ -17,6 +17,8 @@ pub const NO_TIMESTAMP: i64 = -1;
 const DELETE_HORIZON_BIT: i16 = 0b100_0000;
 /// Attribute bit that marks the batch as part of a transaction (KIP-98).
 pub const TRANSACTIONAL_BIT: i16 = 0b1_0000;
+/// Attribute bit that marks a control batch, such as a transaction marker.
+pub const CONTROL_BIT: i16 = 0b10_0000;
 
 /// Byte position of each field in the batch header.
 pub mod field {
@@ -227,7 +229,7 @@ impl BatchHeader {
     /// Returns whether this is a control batch, such as a transaction marker.
     #[must_use]
     pub fn is_control(&self) -> bool {
-        self.attributes & 0b10_0000 != 0
+        self.attributes & CONTROL_BIT != 0
     }
 }
 

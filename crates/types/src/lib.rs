@@ -15,6 +15,7 @@ pub mod record_batch;
 pub mod replication_messages;
 pub mod setting_definition;
 pub mod topic_settings;
+pub mod transaction_messages;
 
 pub use acks::Acks;
 pub use batch_header::{BATCH_HEADER_LEN, BatchHeader, Compression};
