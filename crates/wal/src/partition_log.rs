@@ -1,14 +1,17 @@
 //! `Log`, the broker's handle for appending to, reading and truncating one partition's log.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     ops::Range,
     sync::{Arc, MutexGuard, atomic::Ordering},
 };
 
 use bytes::Bytes;
 use tidelog_journal::{chain::BLOCK_BYTES, error::DiskError};
-use tidelog_types::{BatchHeader, Entry, FileBytes, LeaderEpoch, Offset, TopicIdPartition};
+use tidelog_types::{
+    BatchHeader, Entry, FileBytes, LeaderEpoch, Offset, TopicIdPartition,
+    transaction_messages::EndTxnMarker,
+};
 
 use crate::{
     compaction::ReplicaProgress,
@@ -47,6 +50,8 @@ pub struct ColdRead {
 pub struct BatchHeaders {
     /// The headers, in offset order.
     pub headers: Vec<BatchHeader>,
+    /// The transaction markers among the batches, by offset. A header doesn't show the outcome.
+    pub markers: BTreeMap<Offset, EndTxnMarker>,
     /// The offset below which compaction may have left gaps between batches.
     pub holes_below: Offset,
     /// The end of the last damaged range that was skipped, if any.
@@ -89,6 +94,8 @@ pub struct SendableBatches {
     /// The following batches, as a file range that `sendfile` can send from the page cache. If the
     /// file is deleted and shortened in the meantime, the send comes up short.
     pub file: Option<FileBytes>,
+    /// The offset after the last batch.
+    pub next_offset: Offset,
 }
 
 /// A callback that receives the result of a disk read or search.
@@ -502,18 +509,19 @@ impl Log {
     /// # Errors
     /// See [`ReadError`]. Damaged batches are skipped and are not an error.
     pub fn headers_from(&self, from: Offset) -> Result<BatchHeaders, ReadError> {
-        let (tail_start, tail, holes_below): (Offset, Vec<BatchHeader>, Offset) = {
+        let (tail_start, tail, holes_below): (Offset, Vec<_>, Offset) = {
             let state = self.inner.state();
             let from_tail = state.tail.iter().filter(|entry| entry.last >= from);
-            let headers = from_tail.map(|entry| entry.entry.batch_header()).collect();
+            let scan = |entry: &Entry| (entry.batch_header(), EndTxnMarker::in_batch(entry));
+            let headers = from_tail.map(|entry| scan(&entry.entry)).collect();
             (state.tail.start().unwrap_or(state.log_end), headers, state.holes_below)
         };
-        let (mut headers, mut damaged_below) = (Vec::new(), None);
+        let (mut headers, mut markers, mut damaged_below) = (Vec::new(), BTreeMap::new(), None);
         if from < tail_start
             && let Some(reader) = self.inner.reader()
         {
             for header in reader.headers_from(from) {
-                let header = match header {
+                let (header, marker) = match header {
                     Err(ReadError::Damaged { range }) => {
                         damaged_below = Some(range.end);
                         continue;
@@ -524,12 +532,16 @@ impl Log {
                     break;
                 }
                 headers.push(header);
+                markers.extend(marker.map(|marker| (header.base_offset, marker)));
             }
         }
         let bytes: u64 = headers.iter().map(|header| header.batch_bytes() as u64).sum();
         self.inner.state().bytes_since_snapshot += bytes;
-        headers.extend(tail);
-        Ok(BatchHeaders { headers, holes_below, damaged_below })
+        for (header, marker) in tail {
+            headers.push(header);
+            markers.extend(marker.map(|marker| (header.base_offset, marker)));
+        }
+        Ok(BatchHeaders { headers, markers, holes_below, damaged_below })
     }
 
     /// Returns the size of all readable batches. It is too low just after startup, until the

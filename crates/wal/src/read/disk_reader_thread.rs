@@ -116,9 +116,11 @@ impl ColdReader {
             }
             ColdJob::Send { log, read, done } => {
                 let found = self.read(&log, &read, true);
-                done.done(
-                    found.map(|SegmentRead { chunks, file, .. }| SendableBatches { chunks, file }),
-                );
+                done.done(found.map(|SegmentRead { chunks, file, next, .. }| SendableBatches {
+                    chunks,
+                    file,
+                    next_offset: next,
+                }));
             }
             ColdJob::FindByTimestamp { log, timestamp_ms, from, upper, done } => {
                 let truncation_count = log.state().truncation_count;

@@ -15,7 +15,9 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_journal::error::{FsErrorClass, classify};
-use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, FileBytes, Offset};
+use tidelog_types::{
+    BATCH_HEADER_LEN, BatchHeader, Entry, FileBytes, Offset, transaction_messages::EndTxnMarker,
+};
 
 use super::{
     batch_scan::{BatchSpan, batches_of, has_valid_crc},
@@ -400,19 +402,19 @@ impl ReadRequest {
     }
 }
 
-/// An iterator over a partition's batch headers, in offset order.
+/// An iterator over a partition's batch headers in offset order, each with its batch's marker.
 #[derive(Debug)]
 pub struct Headers {
     reader: Arc<SegmentReader>,
     next: Offset,
-    ready: VecDeque<BatchHeader>,
+    ready: VecDeque<(BatchHeader, Option<EndTxnMarker>)>,
     is_done: bool,
 }
 
 impl Iterator for Headers {
-    type Item = Result<BatchHeader, ReadError>;
+    type Item = Result<(BatchHeader, Option<EndTxnMarker>), ReadError>;
 
-    fn next(&mut self) -> Option<Result<BatchHeader, ReadError>> {
+    fn next(&mut self) -> Option<Self::Item> {
         if let Some(header) = self.ready.pop_front() {
             return Some(Ok(header));
         }
@@ -443,9 +445,11 @@ impl Headers {
             let mut rest = &run[..];
             while let Some(header) = rest.first_chunk::<BATCH_HEADER_LEN>() {
                 let batch_header = BatchHeader::decode(header);
-                rest = &rest[batch_header.batch_bytes() as usize..];
+                let (batch, following) = rest.split_at(batch_header.batch_bytes() as usize);
+                let control_record = batch_header.is_control().then(|| &batch[BATCH_HEADER_LEN..]);
+                self.ready.push_back((batch_header, control_record.and_then(EndTxnMarker::parse)));
                 self.next = batch_header.next_offset();
-                self.ready.push_back(batch_header);
+                rest = following;
             }
         }
         Ok(())

@@ -323,7 +323,7 @@ fn header_iteration_reports_damage_once_and_skips_it() {
     mem_fs.flip(log_path(24), 3 * 161 + 100, 0).unwrap();
     let reader = open_at(&mem_fs, 0, 60).0.reader();
     let (good, bad): (Vec<_>, Vec<_>) = reader.headers_from(Offset(0)).partition(Result::is_ok);
-    let good: Vec<_> = good.into_iter().map(Result::unwrap).collect();
+    let good: Vec<_> = good.into_iter().map(|found| found.unwrap().0).collect();
     let batch_header = entries.iter().map(Entry::batch_header);
     assert_eq!(good, batch_header.filter(|f| f.base_offset != Offset(30)).collect::<Vec<_>>());
     let bad: Vec<_> = bad.into_iter().map(Result::unwrap_err).collect();

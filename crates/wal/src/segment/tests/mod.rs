@@ -349,7 +349,7 @@ fn headers_can_be_iterated_from_any_offset() {
     let reader = open_at(&mem_fs, 0, 60).0.reader();
     for from in [0, 1, 25, 59, 60] {
         let found: Vec<BatchHeader> =
-            reader.headers_from(Offset(from)).map(Result::unwrap).collect();
+            reader.headers_from(Offset(from)).map(|found| found.unwrap().0).collect();
         let batch_header = entries.iter().map(Entry::batch_header);
         let expected: Vec<_> = batch_header.filter(|f| f.next_offset() > Offset(from)).collect();
         assert_eq!(found, expected, "from {from}");

@@ -190,8 +190,10 @@ impl Fetch {
     ) {
         let target = &self.targets[round.responses.len()];
         let records = match outcome {
-            Ok(SendableBatches { chunks, file: None }) => RecordChunks::Bytes(chunks),
-            Ok(SendableBatches { chunks, file: Some(file) }) => RecordChunks::File(chunks, file),
+            Ok(SendableBatches { chunks, file: None, .. }) => RecordChunks::Bytes(chunks),
+            Ok(SendableBatches { chunks, file: Some(file), .. }) => {
+                RecordChunks::File(chunks, file)
+            }
             Err(error) => {
                 let code = error_codes::read(&error);
                 let failed = FetchPartitionResponse::failed(target.request.partition, code);
