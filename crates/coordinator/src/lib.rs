@@ -1,5 +1,5 @@
-//! The group coordinator's core: consumer groups and their committed offsets as replayable state
-//! machines.
+//! The coordinators' cores: consumer groups, their committed offsets and transactions as replayable
+//! state machines.
 //!
 //! Architecture invariant: pure. No clock, disk, socket, thread or task; time and random ids are
 //! arguments. Nothing here blocks, knows an API version or reads a partition's log. A request that

@@ -1,4 +1,4 @@
-//! Estimates of the memory that groups use, accurate enough to enforce a limit.
+//! Estimates of the memory that groups and transactions use, accurate enough to enforce a limit.
 //!
 //! Most of it is client-supplied: names, member metadata and offset metadata. The constants cover
 //! the fixed overhead, and a test compares them with the process's resident memory.
@@ -13,12 +13,18 @@ pub(crate) const PENDING_MEMBER_BYTES: usize = 256;
 pub(crate) const TOPIC_BYTES: usize = 512;
 /// The fixed overhead of a committed offset in bytes, excluding its metadata.
 pub(crate) const OFFSET_BYTES: usize = 160;
+/// The fixed overhead of a transactional id in bytes, excluding the id itself.
+pub(crate) const TRANSACTIONAL_ID_BYTES: usize = 384;
+/// The fixed overhead of an unfinished transaction in bytes, excluding its partitions.
+pub(crate) const TRANSACTION_BYTES: usize = 256;
+/// The fixed overhead of a transaction's partition in bytes, excluding its topic's name.
+pub(crate) const TRANSACTION_PARTITION_BYTES: usize = 64;
 
 /// The memory that a request adds to a shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemoryGrowth {
     /// An upper bound on the added bytes.
     pub bytes: usize,
-    /// Whether the request creates a new group or member.
+    /// Whether the request creates a new group, member or transactional id.
     pub adds_entry: bool,
 }

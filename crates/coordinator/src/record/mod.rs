@@ -4,10 +4,10 @@
 //! versions 0 and 1 are offset commits, and 2 is classic group metadata. Higher key versions,
 //! written by newer Kafka releases, are preserved but not interpreted.
 
-mod reader;
+pub(crate) mod reader;
 #[cfg(test)]
 mod tests;
-mod writer;
+pub(crate) mod writer;
 
 use std::sync::Arc;
 
@@ -119,7 +119,7 @@ pub struct MemberMetadata {
     pub assignment: Bytes,
 }
 
-/// A failure to decode a record of the offsets topic.
+/// A failure to decode a coordinator's record.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RecordError {
     /// The bytes end too early, or a length in them leads past their end.

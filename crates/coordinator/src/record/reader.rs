@@ -6,43 +6,47 @@ use super::{RecordError, STRING_BYTES_MAX};
 
 /// A cursor over a record key or value. Byte fields are copied out, so that a few bytes do not keep
 /// a whole log batch in memory.
-pub(super) struct Reader {
+pub(crate) struct Reader {
     rest: Bytes,
     flexible: bool,
 }
 
 impl Reader {
     /// Creates a reader for a key or a non-flexible value.
-    pub(super) fn new(bytes: &Bytes) -> Reader {
+    pub(crate) fn new(bytes: &Bytes) -> Reader {
         Reader::with_flexible(bytes.clone(), false)
     }
 
-    pub(super) fn with_flexible(rest: Bytes, flexible: bool) -> Reader {
+    pub(crate) fn with_flexible(rest: Bytes, flexible: bool) -> Reader {
         Reader { rest, flexible }
     }
 
     /// The bytes that are not read yet.
-    pub(super) fn rest(&self) -> &[u8] {
+    pub(crate) fn rest(&self) -> &[u8] {
         &self.rest
     }
 
-    pub(super) fn i16(&mut self, field: &'static str) -> Result<i16, RecordError> {
+    pub(crate) fn i8(&mut self, field: &'static str) -> Result<i8, RecordError> {
+        self.rest.try_get_i8().map_err(|_| RecordError::Truncated { field })
+    }
+
+    pub(crate) fn i16(&mut self, field: &'static str) -> Result<i16, RecordError> {
         self.rest.try_get_i16().map_err(|_| RecordError::Truncated { field })
     }
 
-    pub(super) fn i32(&mut self, field: &'static str) -> Result<i32, RecordError> {
+    pub(crate) fn i32(&mut self, field: &'static str) -> Result<i32, RecordError> {
         self.rest.try_get_i32().map_err(|_| RecordError::Truncated { field })
     }
 
-    pub(super) fn i64(&mut self, field: &'static str) -> Result<i64, RecordError> {
+    pub(crate) fn i64(&mut self, field: &'static str) -> Result<i64, RecordError> {
         self.rest.try_get_i64().map_err(|_| RecordError::Truncated { field })
     }
 
-    pub(super) fn string(&mut self, field: &'static str) -> Result<String, RecordError> {
+    pub(crate) fn string(&mut self, field: &'static str) -> Result<String, RecordError> {
         self.nullable_string(field)?.ok_or(RecordError::Invalid { field })
     }
 
-    pub(super) fn nullable_string(
+    pub(crate) fn nullable_string(
         &mut self,
         field: &'static str,
     ) -> Result<Option<String>, RecordError> {
@@ -57,7 +61,7 @@ impl Reader {
         Ok(Some(text.to_owned()))
     }
 
-    pub(super) fn bytes(&mut self, field: &'static str) -> Result<Bytes, RecordError> {
+    pub(crate) fn bytes(&mut self, field: &'static str) -> Result<Bytes, RecordError> {
         let length =
             if self.flexible { self.compact_length(field)? } else { i64::from(self.i32(field)?) };
         let bytes = self.take(length, field)?.ok_or(RecordError::Invalid { field })?;
@@ -66,22 +70,34 @@ impl Reader {
 
     /// Reads an array length, and checks that the input can hold that many elements of `bytes_min`
     /// bytes.
-    pub(super) fn count(
+    pub(crate) fn count(
         &mut self,
         field: &'static str,
         bytes_min: usize,
     ) -> Result<usize, RecordError> {
+        self.nullable_count(field, bytes_min)?.ok_or(RecordError::Invalid { field })
+    }
+
+    /// Like [`Reader::count`], but returns `None` for a null array.
+    pub(crate) fn nullable_count(
+        &mut self,
+        field: &'static str,
+        bytes_min: usize,
+    ) -> Result<Option<usize>, RecordError> {
         let count =
             if self.flexible { self.compact_length(field)? } else { i64::from(self.i32(field)?) };
+        if count == -1 {
+            return Ok(None);
+        }
         let count = usize::try_from(count).map_err(|_| RecordError::Invalid { field })?;
         if count > self.rest.len() / bytes_min {
             return Err(RecordError::Truncated { field });
         }
-        Ok(count)
+        Ok(Some(count))
     }
 
     /// Passes each tagged field to `read`. Non-flexible versions have none.
-    pub(super) fn tagged_fields(
+    pub(crate) fn tagged_fields(
         &mut self,
         mut read: impl FnMut(u64, Bytes),
     ) -> Result<(), RecordError> {

@@ -5,22 +5,22 @@ use bytes::{BufMut, BytesMut};
 use super::STRING_BYTES_MAX;
 
 /// Appends to a key or a value.
-pub(super) struct Writer<'a> {
+pub(crate) struct Writer<'a> {
     into: &'a mut BytesMut,
     flexible: bool,
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(into: &'a mut BytesMut, flexible: bool) -> Writer<'a> {
+    pub(crate) fn new(into: &'a mut BytesMut, flexible: bool) -> Writer<'a> {
         Writer { into, flexible }
     }
 
     /// Creates a writer for the versions without compact lengths and tagged fields.
-    pub(super) fn non_flexible(into: &'a mut BytesMut) -> Writer<'a> {
+    pub(crate) fn non_flexible(into: &'a mut BytesMut) -> Writer<'a> {
         Writer::new(into, false)
     }
 
-    pub(super) fn string(&mut self, text: &str) {
+    pub(crate) fn string(&mut self, text: &str) {
         assert!(text.len() <= STRING_BYTES_MAX, "what is planned fits its record");
         if self.flexible {
             self.uvarint(text.len() as u64 + 1);
@@ -30,7 +30,7 @@ impl<'a> Writer<'a> {
         self.into.put_slice(text.as_bytes());
     }
 
-    pub(super) fn nullable_string(&mut self, text: Option<&str>) {
+    pub(crate) fn nullable_string(&mut self, text: Option<&str>) {
         match text {
             Some(text) => self.string(text),
             None if self.flexible => self.uvarint(0),
@@ -38,13 +38,13 @@ impl<'a> Writer<'a> {
         }
     }
 
-    pub(super) fn bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         assert!(!self.flexible, "values with bytes are written in a rigid version");
         self.into.put_i32(i32::try_from(bytes.len()).expect("a frame is below 2 GiB"));
         self.into.put_slice(bytes);
     }
 
-    pub(super) fn uvarint(&mut self, mut value: u64) {
+    pub(crate) fn uvarint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.into.put_u8((value as u8 & 0x7f) | 0x80);
             value >>= 7;

@@ -107,6 +107,12 @@ pub struct AddPartitions {
     pub connection: Option<ConnectionNumber>,
 }
 
+impl AddPartitions {
+    pub(super) fn topic_partitions(&self) -> impl Iterator<Item = &TopicPartition> {
+        self.partitions.iter().map(|(partition, _)| partition)
+    }
+}
+
 /// Commits or aborts a producer's transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndTxn {
@@ -120,7 +126,8 @@ pub struct EndTxn {
     pub version: TransactionVersion,
     /// The producer's connection, or `None` to skip the check for a delayed request.
     pub connection: Option<ConnectionNumber>,
-    /// An unused producer id. Required if [`EndTxn::may_rotate`] holds for the request.
+    /// An unused producer id, if [`EndTxn::may_rotate`] holds for the request. A request that needs
+    /// one and has none gets COORDINATOR_NOT_AVAILABLE.
     pub unused_producer_id: Option<ProducerId>,
 }
 
