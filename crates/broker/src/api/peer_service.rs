@@ -103,6 +103,9 @@ async fn handle_peer_request(
             };
             replication.describe_logs(metadata_index, &partitions).await
         }
+        (Request::WriteMarkers(_) | Request::Verify(_) | Request::FindTransactions { .. }, _) => {
+            rejection(ErrorCode::CoordinatorNotAvailable, "transactions are disabled".to_owned())
+        }
         _ if !cluster.is_active_controller() => cluster.not_leader(),
         (Request::Forward { frame, listener, client }, _) => {
             // Handle the request on the client runtime, because this one also carries Raft
@@ -148,7 +151,10 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::Forward { .. }
         | Request::Time
         | Request::LogOffsets(_)
-        | Request::DescribeLogs { .. } => {
+        | Request::DescribeLogs { .. }
+        | Request::WriteMarkers(_)
+        | Request::Verify(_)
+        | Request::FindTransactions { .. } => {
             unreachable!("the metadata thread isn't asked")
         }
     };

@@ -9,6 +9,7 @@ use tidelog_types::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
         IsrResponse, LogConflict, LogSummary,
     },
+    transaction_messages::{CoordinatorPosition, MarkerRequest, TransactionQuery, VerifyRequest},
 };
 
 use crate::discovery::node_info::NodeInfo;
@@ -76,6 +77,20 @@ pub enum Request {
         broker_epoch: BrokerEpoch,
         /// One conflict per partition.
         conflicts: Vec<LogConflict>,
+    },
+    /// A transaction coordinator sends one transaction's markers to the leader of their partitions.
+    WriteMarkers(Vec<MarkerRequest>),
+    /// A partition leader asks the transaction coordinator to confirm a producer's write.
+    Verify(VerifyRequest),
+    /// A partition leader asks transaction coordinators whether they will end its open
+    /// transactions.
+    FindTransactions {
+        /// The partitions of `__transaction_state` to search. The receiver must serve all of them.
+        shards: Vec<i32>,
+        /// The open transactions.
+        queries: Vec<TransactionQuery>,
+        /// Whether each shard must first commit a write, which proves that it wasn't deposed.
+        after_write: bool,
     },
 }
 
@@ -183,6 +198,13 @@ pub enum Response {
     Logs(Vec<LogSummary>),
     /// The controller has committed what the reported conflicts require.
     LogConflictsReported,
+    /// One code per marker, in request order. `None` means that it is on all in-sync replicas.
+    MarkersWritten(Vec<ErrorCode>),
+    /// For each partition in request order, the position of the transactional id's newest record,
+    /// or the coordinator's error.
+    Verified(Vec<Result<CoordinatorPosition, ErrorCode>>),
+    /// For each query, whether an unfinished transaction in one of the shards may match it.
+    TransactionsFound(Vec<bool>),
     /// The request was not executed, because the node is not the active controller.
     NotLeader {
         /// The Raft id of the active controller, if known.

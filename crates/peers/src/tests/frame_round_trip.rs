@@ -5,10 +5,14 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
 use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
-    ProducerId, TopicIdPartition, Uuid,
+    ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
         FetchedPartition, IsrRequest, IsrResponse, IsrState,
+    },
+    transaction_messages::{
+        CoordinatorPosition, MarkerRequest, ProducerIdAndEpoch, TransactionQuery,
+        TransactionResult, TransactionVersion, VerifyRequest,
     },
 };
 use tokio_util::codec::Decoder as _;
@@ -108,9 +112,34 @@ impl MessageGenerator {
         IsrResponse { id: self.id(), result }
     }
 
+    fn producer(&mut self) -> ProducerIdAndEpoch {
+        let epoch = ProducerEpoch(self.number() as i16);
+        ProducerIdAndEpoch { id: ProducerId(self.number()), epoch }
+    }
+
+    fn version(&mut self) -> TransactionVersion {
+        if self.0.random() { TransactionVersion::V1 } else { TransactionVersion::V2 }
+    }
+
+    fn coordinator_position(&mut self) -> CoordinatorPosition {
+        CoordinatorPosition { coordinator_epoch: self.epoch(), offset: self.offset() }
+    }
+
+    fn marker(&mut self) -> MarkerRequest {
+        let results = [TransactionResult::Abort, TransactionResult::Commit];
+        MarkerRequest {
+            partition: self.id(),
+            leader_epoch: self.epoch(),
+            producer: self.producer(),
+            result: results[self.0.random_range(0..2)],
+            version: self.version(),
+            prepared_at: self.coordinator_position(),
+        }
+    }
+
     fn request(&mut self, kind: u64) -> Request {
         let (broker_id, broker_epoch) = (self.broker_id(), self.broker_epoch());
-        match kind % 7 {
+        match kind % 10 {
             0 => Request::Register(self.bytes()),
             1 => Request::Heartbeat(Heartbeat {
                 broker_id,
@@ -155,6 +184,21 @@ impl MessageGenerator {
                     is_damaged: generator.0.random(),
                 }),
             },
+            6 => Request::WriteMarkers(self.many(MessageGenerator::marker)),
+            7 => Request::Verify(VerifyRequest {
+                transactional_id: "payments".to_owned(),
+                producer: self.producer(),
+                partitions: self.many(MessageGenerator::id),
+                version: self.version(),
+            }),
+            8 => Request::FindTransactions {
+                shards: self.many(|generator| generator.0.random()),
+                queries: self.many(|generator| TransactionQuery {
+                    producer_id: generator.producer().id,
+                    partition: generator.id(),
+                }),
+                after_write: self.0.random(),
+            },
             _ => Request::AlterIsr {
                 broker_id,
                 broker_epoch,
@@ -171,7 +215,7 @@ impl MessageGenerator {
     }
 
     fn rpc_request(&mut self, kind: u64) -> RpcRequest {
-        match kind % 10 {
+        match kind % 13 {
             0 => RpcRequest::SnapshotBegin {
                 group: self.0.random(),
                 message: self.bytes(),
@@ -186,7 +230,7 @@ impl MessageGenerator {
 
     fn rpc_response(&mut self, kind: u64) -> RpcResponse {
         let index = self.0.random();
-        RpcResponse::Response(match kind % 10 {
+        RpcResponse::Response(match kind % 13 {
             0 => return RpcResponse::SnapshotReceived(index),
             1 => Response::Registered { broker_epoch: self.broker_epoch(), index },
             2 => Response::Heartbeat {
@@ -204,6 +248,12 @@ impl MessageGenerator {
                 true => Ok(generator.offset()),
                 false => Err(generator.code()),
             })),
+            9 => Response::MarkersWritten(self.many(MessageGenerator::code)),
+            10 => Response::Verified(self.many(|generator| match generator.0.random() {
+                true => Ok(generator.coordinator_position()),
+                false => Err(generator.code()),
+            })),
+            11 => Response::TransactionsFound(self.many(|generator| generator.0.random())),
             _ => Response::IsrAltered { results: self.many(MessageGenerator::isr_response), index },
         })
     }

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
-    ProducerId, TopicIdPartition, Uuid,
+    ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
 };
 
 /// Byte strings below this size are copied, which is cheaper than a separate buffer.
@@ -179,6 +179,7 @@ structs! {
     LeaderEpoch { 0 }
     Offset { 0 }
     PartitionEpoch { 0 }
+    ProducerEpoch { 0 }
     ProducerId { 0 }
     TopicIdPartition { topic_id, partition }
 }

@@ -1,9 +1,15 @@
 //! The wire encoding of RPC requests and responses between nodes.
 
 use bytes::Bytes;
-use tidelog_types::replication_messages::{
-    BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
-    FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
+use tidelog_types::{
+    replication_messages::{
+        BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
+        FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
+    },
+    transaction_messages::{
+        CoordinatorPosition, MarkerRequest, ProducerIdAndEpoch, TransactionQuery,
+        TransactionResult, TransactionVersion, VerifyRequest,
+    },
 };
 
 use super::{
@@ -118,6 +124,9 @@ enums! {
         25 @ 4 => LogOffsets(queries),
         15 @ 4 => DescribeLogs { metadata_index, partitions },
         16 @ 4 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
+        30 @ 4 => WriteMarkers(markers),
+        31 @ 4 => Verify(request),
+        32 @ 4 => FindTransactions { shards, queries, after_write },
     }
     RpcResponse {
         1 => Response(answer),
@@ -137,12 +146,23 @@ enums! {
         25 @ 4 => LogOffsets(offsets),
         15 @ 4 => Logs(logs),
         16 @ 4 => LogConflictsReported,
+        30 @ 4 => MarkersWritten(codes),
+        31 @ 4 => Verified(results),
+        32 @ 4 => TransactionsFound(found),
     }
     FetchOutcome {
         1 => Records { high_watermark, log_start_offset, batches, min_replica_offset @ 4 },
         2 => Diverging { epoch, end_offset },
         3 => OutOfRange { log_start_offset, log_end_offset },
         4 => Rejected(code),
+    }
+    TransactionResult {
+        0 => Abort,
+        1 => Commit,
+    }
+    TransactionVersion {
+        1 => V1,
+        2 => V2,
     }
 }
 
@@ -164,4 +184,9 @@ structs! {
     LogConflict { id, leader_epoch }
     LogSummary { log_start_offset, log_end_offset, epochs, highest_epoch, is_damaged, is_suspect }
     IsrState { leader_epoch, partition_epoch, isr }
+    ProducerIdAndEpoch { id, epoch }
+    CoordinatorPosition { coordinator_epoch, offset }
+    MarkerRequest { partition, leader_epoch, producer, result, version, prepared_at }
+    VerifyRequest { transactional_id, producer, partitions, version }
+    TransactionQuery { producer_id, partition }
 }
