@@ -15,7 +15,7 @@ use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard
 use tidelog_types::Clock;
 use tidelog_wal::Wal;
 use tokio::runtime::Builder;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{
     group::lag::{GroupOffset, LagMeter, LagSender, OFFSETS_MAX},
@@ -106,6 +106,7 @@ pub(crate) fn coordinator(
         commands,
         report_stats: report,
         reporter: rebalance_reporter(Arc::clone(&metrics.coordinator)),
+        effects: Arc::new(|_, effect| match effect {}),
     };
     (handle, parts)
 }
@@ -127,7 +128,6 @@ fn stats_reporter(
     metrics: Arc<GroupMetrics>,
     measurements: LagSender,
 ) -> StatsReporter<GroupShard> {
-    let mut rejections = RejectionLog::default();
     Box::new(move |shards| {
         let (mut groups, mut members, mut offsets) = ([0; STATES.len()], 0, Vec::new());
         let mut memory_bytes = 0;
@@ -146,32 +146,9 @@ fn stats_reporter(
         metrics.set_groups(&groups);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
-        rejections.update(metrics.runtime.memory_refusals.get(), memory_bytes);
         // If the previous measurement is still running, skip this one.
         let _ = measurements.try_send(offsets);
     })
-}
-
-/// The number of requests rejected for lack of memory, as of the last check.
-#[derive(Debug, Default)]
-struct RejectionLog {
-    count: u64,
-    is_logged: bool,
-}
-
-impl RejectionLog {
-    /// Logs a warning when rejections begin, not for every client retry.
-    fn update(&mut self, count: u64, memory_bytes: usize) {
-        let is_rejecting = count > self.count;
-        if is_rejecting && !self.is_logged {
-            warn!(
-                memory_bytes,
-                "groups use up their memory: new members and offsets are refused; \
-                 delete groups that nobody needs, or raise group.memory.max.bytes"
-            );
-        }
-        *self = RejectionLog { count, is_logged: is_rejecting };
-    }
 }
 
 /// Converts the broker settings into the shards' settings.

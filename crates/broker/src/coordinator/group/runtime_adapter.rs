@@ -1,15 +1,15 @@
 //! Adapts `GroupShard` to the coordinator runtime.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use tidelog_coordinator::{
     Event, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned,
     Rebalance, RequestId,
 };
-use tidelog_types::{ErrorCode, TopicId};
+use tidelog_types::{ErrorCode, Offset, TopicId, transaction_messages::CoordinatorPosition};
 
 use crate::{
-    coordinator::runtime::shard_trait::{LoggedRecord, Plan, Shard},
+    coordinator::runtime::shard_trait::{Logged, LoggedRecord, Plan, Shard},
     partition::replica_manager::Topics,
 };
 
@@ -22,27 +22,36 @@ impl Shard for GroupShard {
     type Response = GroupResponse;
     type Event = Event;
     type Notice = Rebalance;
+    type Effect = Infallible;
 
     const TOPIC: &'static str = "__consumer_offsets";
+    const MEMORY_ADVICE: &'static str = "delete unused groups, or raise group.memory.max.bytes";
 
     fn new(settings: &GroupSettings) -> GroupShard {
         GroupShard::new(settings.clone())
     }
 
-    fn load(&mut self, LoggedRecord { key, value }: LoggedRecord) -> Result<(), String> {
+    fn load(&mut self, logged: Logged, _: Offset) -> Result<(), String> {
+        let Logged::Record(LoggedRecord { key, value, .. }) = logged else { return Ok(()) };
         let record = GroupRecord::decode(&key, value.as_ref());
         record.map(|record| GroupShard::load(self, &record)).map_err(|error| error.to_string())
     }
 
-    fn plan_loaded(&self, now: Now) -> Plan<GroupShard> {
+    fn plan_loaded(&self, now: Now, _: CoordinatorPosition) -> Plan<GroupShard> {
         GroupShard::plan_loaded(self, now).into()
     }
 
-    fn plan(&self, id: RequestId, request: &GroupRequest, now: Now) -> Plan<GroupShard> {
+    fn plan(
+        &self,
+        id: RequestId,
+        request: &GroupRequest,
+        now: Now,
+        _: CoordinatorPosition,
+    ) -> Plan<GroupShard> {
         GroupShard::plan(self, id, request, now).into()
     }
 
-    fn plan_due(&self, now: Now) -> Plan<GroupShard> {
+    fn plan_due(&self, now: Now, _: CoordinatorPosition) -> Plan<GroupShard> {
         GroupShard::plan_due(self, now).into()
     }
 
@@ -50,11 +59,11 @@ impl Shard for GroupShard {
         GroupShard::replay(self, event);
     }
 
-    fn logged(event: &Event) -> Option<LoggedRecord> {
+    fn logged(event: &Event) -> Option<Logged> {
         match event {
             Event::Record(record) => {
                 let (key, value) = record.encode();
-                Some(LoggedRecord { key, value })
+                Some(Logged::Record(LoggedRecord { key, value, producer: None }))
             }
             Event::Volatile(_) => None,
         }
@@ -98,10 +107,14 @@ impl Shard for GroupShard {
             | GroupRequest::Delete { .. } => ErrorCode::UnknownServerError,
         }
     }
+
+    fn finishes_work(_: &GroupRequest) -> bool {
+        false
+    }
 }
 
 impl From<Planned> for Plan<GroupShard> {
     fn from(Planned { events, replies, rebalances, growth }: Planned) -> Plan<GroupShard> {
-        Plan { events, replies, notices: rebalances, growth }
+        Plan { events, replies, effects: Vec::new(), notices: rebalances, growth }
     }
 }

@@ -13,14 +13,16 @@ use std::{
 };
 
 use tidelog_coordinator::{Now, RequestId};
-use tidelog_types::{Acks, Entry, ErrorCode, LeaderEpoch, Offset};
+use tidelog_types::{
+    Acks, Entry, ErrorCode, LeaderEpoch, Offset, transaction_messages::CoordinatorPosition,
+};
 use tidelog_wal::{Reservation, ReserveTicket, Wal};
 
 use super::{
     batch_accumulator::{BatchAccumulator, fits},
     command_queue::ReplyTo,
     memory_limit::MemoryBudget,
-    shard_trait::{Plan, Reporter, Shard},
+    shard_trait::{EffectSink, Plan, Reporter, Shard},
 };
 use crate::{
     metrics::coordinator::CoordinatorMetrics,
@@ -73,18 +75,21 @@ pub(crate) struct ActiveShard<S: Shard> {
     /// them.
     pending: BatchAccumulator,
     pending_replies: Vec<(RequestId, S::Response)>,
+    pending_effects: Vec<S::Effect>,
     /// The append that is not yet committed.
-    in_flight: Option<InFlightAppend<S::Response>>,
+    in_flight: Option<InFlightAppend<S>>,
     /// The shard's position in the queue for WAL memory.
     ticket: ReserveTicket,
     metrics: Arc<CoordinatorMetrics>,
     reporter: Reporter<S>,
+    effects: EffectSink<S>,
 }
 
-struct InFlightAppend<R> {
+struct InFlightAppend<S: Shard> {
     wait: Arc<ProduceWait>,
     batches: usize,
-    replies: Vec<(RequestId, R)>,
+    replies: Vec<(RequestId, S::Response)>,
+    effects: Vec<S::Effect>,
 }
 
 impl<S: Shard> ActiveShard<S> {
@@ -96,7 +101,7 @@ impl<S: Shard> ActiveShard<S> {
         batch_bytes_max: usize,
         end_offset: Offset,
         metrics: Arc<CoordinatorMetrics>,
-        reporter: Reporter<S>,
+        (reporter, effects): (Reporter<S>, EffectSink<S>),
     ) -> ActiveShard<S> {
         shard.set_batch_bytes_max(batch_bytes_max);
         ActiveShard {
@@ -109,10 +114,12 @@ impl<S: Shard> ActiveShard<S> {
             waiting: BTreeMap::new(),
             pending: BatchAccumulator::default(),
             pending_replies: Vec::new(),
+            pending_effects: Vec::new(),
             in_flight: None,
             ticket: ReserveTicket::default(),
             metrics,
             reporter,
+            effects,
         }
     }
 
@@ -155,11 +162,11 @@ impl<S: Shard> ActiveShard<S> {
         memory: &MemoryBudget,
     ) {
         let id = self.next_id();
-        let plan = self.shard.plan(id, request, now);
+        let plan = self.shard.plan(id, request, now, self.position());
         if let Some(code) = self.check_writable(request, &plan, write_error) {
             return reply.respond(Err(code));
         }
-        if !memory.admits(plan.growth) {
+        if !S::finishes_work(request) && !memory.admits(plan.growth) {
             self.metrics.memory_refusals.inc();
             // This is the only error code that all clients retry for JoinGroup, SyncGroup and
             // OffsetCommit alike.
@@ -176,13 +183,14 @@ impl<S: Shard> ActiveShard<S> {
         let wait = ProduceWait::surviving_full_disk(1);
         let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
         self.partition.await_committed(self.leader_epoch, waiter);
-        self.in_flight = Some(InFlightAppend { wait, batches: 1, replies: Vec::new() });
-        self.apply_plan(self.shard.plan_loaded(now), now.wall_ms);
+        self.in_flight =
+            Some(InFlightAppend { wait, batches: 1, replies: Vec::new(), effects: Vec::new() });
+        self.apply_plan(self.shard.plan_loaded(now, self.position()), now.wall_ms);
     }
 
     /// Runs the shard's due timers.
     pub fn advance(&mut self, now: Now) {
-        self.apply_plan(self.shard.plan_due(now), now.wall_ms);
+        self.apply_plan(self.shard.plan_due(now, self.position()), now.wall_ms);
     }
 
     /// Drops the shard's state for topics that are not among `topics`.
@@ -209,6 +217,12 @@ impl<S: Shard> ActiveShard<S> {
     /// Closes the shard, and fails all pending requests with `code`.
     pub fn close(self, code: ErrorCode) {
         self.waiting.into_values().for_each(|reply| reply.respond(Err(code)));
+    }
+
+    /// Returns the position that the next planned record gets.
+    fn position(&self) -> CoordinatorPosition {
+        let offset = self.end_offset.plus(self.pending.records().cast_signed());
+        CoordinatorPosition { coordinator_epoch: self.leader_epoch, offset }
     }
 
     fn next_id(&mut self) -> RequestId {
@@ -247,10 +261,12 @@ impl<S: Shard> ActiveShard<S> {
         plan.notices.iter().for_each(&*self.reporter);
         if !self.pending.is_empty() {
             self.pending_replies.extend(plan.replies);
+            self.pending_effects.extend(plan.effects);
         } else if let Some(in_flight) = &mut self.in_flight {
             in_flight.replies.extend(plan.replies);
+            in_flight.effects.extend(plan.effects);
         } else {
-            self.send_replies(plan.replies);
+            self.release(plan.replies, plan.effects);
         }
     }
 
@@ -260,13 +276,14 @@ impl<S: Shard> ActiveShard<S> {
         let entries = mem::take(&mut self.pending).into_entries();
         self.metrics.batches.inc_by(entries.len() as u64);
         let replies = mem::take(&mut self.pending_replies);
+        let effects = mem::take(&mut self.pending_effects);
         let wait = ProduceWait::surviving_full_disk(entries.len());
         let batches = entries.len();
         for (slot, entry) in entries.into_iter().enumerate() {
             let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot };
             self.append_one(entry, waiter, &mut reservation)?;
         }
-        self.in_flight = Some(InFlightAppend { wait, batches, replies });
+        self.in_flight = Some(InFlightAppend { wait, batches, replies, effects });
         Ok(())
     }
 
@@ -295,17 +312,19 @@ impl<S: Shard> ActiveShard<S> {
     /// Completes the in-flight append: sends its responses if it was committed, else returns the
     /// error.
     fn complete_append(&mut self) -> Result<(), WriteFailure> {
-        let InFlightAppend { wait, batches, replies } =
+        let InFlightAppend { wait, batches, replies, effects } =
             self.in_flight.take().expect("it was polled");
         let mut outcomes = (0..batches).map(|slot| wait.outcome(slot));
         if let Some(code) = outcomes.find(|code| *code != ErrorCode::None) {
             return Err(WriteFailure::NotCommitted(code));
         }
-        self.send_replies(replies);
+        self.release(replies, effects);
         Ok(())
     }
 
-    fn send_replies(&mut self, replies: Vec<(RequestId, S::Response)>) {
+    fn release(&mut self, replies: Vec<(RequestId, S::Response)>, effects: Vec<S::Effect>) {
+        let partition = self.partition.id().partition;
+        effects.into_iter().for_each(|effect| (self.effects)(partition, effect));
         for (id, response) in replies {
             if let Some(reply) = self.waiting.remove(&id) {
                 reply.respond(Ok(response));

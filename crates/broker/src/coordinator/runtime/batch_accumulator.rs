@@ -1,9 +1,9 @@
-//! Accumulates planned records into as few batches as possible, to be appended together.
+//! Accumulates planned records and markers into as few batches as their order allows.
 
-use tidelog_protocol::batch_builder::BatchBuilder;
-use tidelog_types::Entry;
+use tidelog_protocol::batch_builder::{BatchBuilder, marker_batch};
+use tidelog_types::{Entry, transaction_messages::ProducerIdAndEpoch};
 
-use super::shard_trait::LoggedRecord;
+use super::shard_trait::{Logged, LoggedRecord};
 
 /// The size at which a batch is full. A larger record gets its own batch.
 const BATCH_BYTES: usize = 512 << 10;
@@ -11,56 +11,91 @@ const BATCH_BYTES: usize = 512 << 10;
 /// The batches that are being built for the next append.
 #[derive(Debug, Default)]
 pub(crate) struct BatchAccumulator {
-    batches: Vec<BatchBuilder>,
-    bytes: usize,
+    closed: Vec<Entry>,
+    closed_bytes: usize,
+    /// The last batch while it can take more records, and the producer of its transaction.
+    open: Option<(BatchBuilder, Option<ProducerIdAndEpoch>)>,
     records: u64,
 }
 
 impl BatchAccumulator {
     pub fn is_empty(&self) -> bool {
-        self.batches.is_empty()
+        self.records == 0
     }
 
     /// Returns the total size of all batches.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.closed_bytes + self.open.as_ref().map_or(0, |(batch, _)| batch.bytes())
     }
 
     /// Returns the WAL memory to reserve for the batches.
     pub fn memory_bytes(&self) -> u64 {
-        let entry = |batch: &BatchBuilder| Entry::memory_bytes_of(batch.bytes());
-        self.batches.iter().map(entry).sum()
+        let open = self.open.iter().map(|(batch, _)| Entry::memory_bytes_of(batch.bytes()));
+        self.closed.iter().map(Entry::memory_bytes).chain(open).sum()
     }
 
-    /// Returns the number of records.
+    /// Returns the number of records, markers included.
     pub fn records(&self) -> u64 {
         self.records
     }
 
-    /// Adds a record to the last batch if that stays within `batch_bytes`, else to a new batch.
-    pub fn push(&mut self, record: &LoggedRecord, now_ms: i64, batch_bytes: usize) {
-        let (record_bytes, full) = (record_bytes_max(record), batch_bytes.min(BATCH_BYTES));
-        let fits_record = |last: &&mut BatchBuilder| last.bytes() + record_bytes <= full;
-        if self.batches.last_mut().filter(fits_record).is_none() {
-            self.batches.push(BatchBuilder::new(now_ms));
+    /// Adds a record or a marker after all earlier ones. No batch exceeds `batch_bytes_max`.
+    pub fn push(&mut self, logged: &Logged, now_ms: i64, batch_bytes_max: usize) {
+        match logged {
+            Logged::Record(record) => self.push_record(record, now_ms, batch_bytes_max),
+            Logged::Marker { producer, marker } => {
+                self.close_batch();
+                self.push_closed(marker_batch(*producer, *marker, now_ms));
+            }
         }
-        let batch = self.batches.last_mut().expect("one was pushed");
-        let before = batch.bytes();
-        batch.push(now_ms, Some(&record.key), record.value.as_deref());
-        self.bytes += batch.bytes() - before;
         self.records += 1;
     }
 
     /// Returns the finished batches.
-    pub fn into_entries(self) -> Vec<Entry> {
-        self.batches.into_iter().map(BatchBuilder::entry).collect()
+    pub fn into_entries(mut self) -> Vec<Entry> {
+        self.close_batch();
+        self.closed
+    }
+
+    fn push_record(&mut self, record: &LoggedRecord, now_ms: i64, batch_bytes_max: usize) {
+        let continues_batch = self.open.as_ref().is_some_and(|(batch, producer)| {
+            let bytes = batch.bytes() + record_bytes_max(record);
+            *producer == record.producer && bytes <= batch_bytes_max.min(BATCH_BYTES)
+        });
+        if !continues_batch {
+            self.close_batch();
+        }
+        let (batch, _) =
+            self.open.get_or_insert_with(|| (new_batch(record.producer, now_ms), record.producer));
+        batch.push(now_ms, Some(&record.key), record.value.as_deref());
+    }
+
+    fn close_batch(&mut self) {
+        if let Some((batch, _)) = self.open.take() {
+            self.push_closed(batch.entry());
+        }
+    }
+
+    fn push_closed(&mut self, entry: Entry) {
+        self.closed_bytes += entry.len();
+        self.closed.push(entry);
     }
 }
 
-/// Returns whether a batch with only this record stays within `batch_bytes_max`.
-pub(crate) fn fits(record: &LoggedRecord, batch_bytes_max: usize) -> bool {
-    let empty = BatchBuilder::new(0).bytes();
-    empty + record_bytes_max(record) <= batch_bytes_max
+/// Returns whether a batch with only this record stays within `batch_bytes_max`. A marker always
+/// fits: no limit may keep a transaction from ending.
+pub(crate) fn fits(logged: &Logged, batch_bytes_max: usize) -> bool {
+    let Logged::Record(record) = logged else { return true };
+    BatchBuilder::new(0).bytes() + record_bytes_max(record) <= batch_bytes_max
+}
+
+fn new_batch(producer: Option<ProducerIdAndEpoch>, now_ms: i64) -> BatchBuilder {
+    let batch = BatchBuilder::new(now_ms);
+    match producer {
+        // As in Kafka, a coordinator's batches all have sequence 0, and no replica checks it.
+        Some(producer) => batch.producer(producer.id, producer.epoch, 0).transactional(),
+        None => batch,
+    }
 }
 
 fn record_bytes_max(record: &LoggedRecord) -> usize {
@@ -74,9 +109,13 @@ mod tests {
 
     use super::*;
 
-    fn record(number: usize, value_bytes: usize) -> LoggedRecord {
+    fn record(number: usize, value_bytes: usize) -> Logged {
         let key = Bytes::from(number.to_string());
-        LoggedRecord { key, value: Some(Bytes::from(vec![7; value_bytes])) }
+        Logged::Record(LoggedRecord {
+            key,
+            value: Some(vec![7; value_bytes].into()),
+            producer: None,
+        })
     }
 
     #[test]
@@ -92,11 +131,11 @@ mod tests {
             let walked = entries.iter().flat_map(|entry| {
                 Records::open(entry, usize::MAX).expect("open").keyed().map(|r| r.expect("lawful"))
             });
-            assert!(
-                walked
-                    .map(|r| (r.key, r.value))
-                    .eq(records.into_iter().map(|r| (Some(r.key), r.value)))
-            );
+            let read = walked.map(|record| {
+                let (key, value) = (record.key.expect("a key"), record.value);
+                Logged::Record(LoggedRecord { key, value, producer: None })
+            });
+            assert_eq!(read.collect::<Vec<_>>(), records);
         }
     }
 

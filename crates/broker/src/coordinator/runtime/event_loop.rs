@@ -15,14 +15,14 @@ use tidelog_coordinator::Now;
 use tidelog_types::{Clock, ErrorCode, LeaderEpoch};
 use tidelog_wal::Wal;
 use tokio::{sync::mpsc, time::sleep};
-use tracing::{debug, error, info};
+use tracing::{debug, error, info, warn};
 
 use super::{
     active_shard::{ActiveShard, WriteFailure},
     command_queue::{ShardRequest, ShardRequests},
     memory_limit::MemoryBudget,
     shard_loader::{LoadError, ShardLoader},
-    shard_trait::{Reporter, Shard},
+    shard_trait::{EffectSink, Reporter, Shard},
 };
 use crate::{
     metadata::coordinator_mailbox::CoordinatorMailbox,
@@ -55,6 +55,7 @@ pub(crate) struct Coordinator<S: Shard> {
     /// The callback that reports statistics over all shards periodically.
     pub report_stats: StatsReporter<S>,
     pub reporter: Reporter<S>,
+    pub effects: EffectSink<S>,
 }
 
 /// A callback that computes metrics from the serving shards.
@@ -75,10 +76,12 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
         clock: parts.clock,
         metrics: parts.metrics,
         reporter: parts.reporter,
+        effects: parts.effects,
         is_behind: false,
         not_before: Duration::ZERO,
     };
     let mut batch = Vec::new();
+    let mut rejections = RejectionLog::default();
     let mut reported_at = Duration::ZERO;
     loop {
         let now = shards.now();
@@ -108,8 +111,32 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
         shards.update_memory_use();
         if shards.now().elapsed >= next_report {
             reported_at = shards.now().elapsed;
+            rejections.update::<S>(shards.metrics.memory_refusals.get(), &shards.memory);
             report_stats(&mut shards.serving().map(ActiveShard::shard));
         }
+    }
+}
+
+/// The number of requests rejected for lack of memory, as of the last check.
+#[derive(Debug, Default)]
+struct RejectionLog {
+    count: u64,
+    is_logged: bool,
+}
+
+impl RejectionLog {
+    /// Logs a warning when rejections begin, not for every client retry.
+    fn update<S: Shard>(&mut self, count: u64, memory: &MemoryBudget) {
+        let is_rejecting = count > self.count;
+        if is_rejecting && !self.is_logged {
+            warn!(
+                topic = S::TOPIC,
+                memory_bytes = memory.used_bytes,
+                "the coordinator is at its memory limit and rejects requests that need more; {}",
+                S::MEMORY_ADVICE
+            );
+        }
+        *self = RejectionLog { count, is_logged: is_rejecting };
     }
 }
 
@@ -123,6 +150,7 @@ struct Shards<S: Shard> {
     clock: Arc<dyn Clock>,
     metrics: Arc<CoordinatorMetrics>,
     reporter: Reporter<S>,
+    effects: EffectSink<S>,
     /// Whether more requests are queued than the last turn took.
     is_behind: bool,
     /// No timer fires before this time, because requests that arrived earlier may still be unread.
@@ -140,7 +168,7 @@ struct OwnedShard<S: Shard> {
 
 enum Phase<S: Shard> {
     Loading(ShardLoader<S>),
-    Serving(ActiveShard<S>),
+    Serving(Box<ActiveShard<S>>),
     /// The shard's log could not be read. Holds the time of the next attempt.
     Failed(Duration),
 }
@@ -153,7 +181,7 @@ impl<S: Shard> Shards<S> {
 
     fn serving(&self) -> impl Iterator<Item = &ActiveShard<S>> {
         self.owned.values().filter_map(|owned| match &owned.phase {
-            Phase::Serving(serving) => Some(serving),
+            Phase::Serving(serving) => Some(&**serving),
             Phase::Loading(_) | Phase::Failed(_) => None,
         })
     }
@@ -218,7 +246,7 @@ impl<S: Shard> Shards<S> {
             OwnedShard { partition, leader_epoch, batch_bytes_max, is_reconciled: false, phase };
         // An empty log needs no loading, so a cluster's first group gets a response immediately.
         if matches!(&owned.phase, Phase::Loading(loading) if loading.is_complete()) {
-            owned.serve(index, self.now(), &self.metrics, &self.reporter);
+            owned.serve(index, self.now(), &self.metrics, &self.reporter, &self.effects);
         }
         self.owned.insert(index, owned);
     }
@@ -321,7 +349,7 @@ impl<S: Shard> Shards<S> {
                     Poll::Ready(Ok(())) => {
                         has_changed = true;
                         if loading.is_complete() {
-                            owned.serve(*index, now, &self.metrics, &self.reporter);
+                            owned.serve(*index, now, &self.metrics, &self.reporter, &self.effects);
                         }
                         continue;
                     }
@@ -397,6 +425,7 @@ impl<S: Shard> OwnedShard<S> {
         now: Now,
         metrics: &Arc<CoordinatorMetrics>,
         reporter: &Reporter<S>,
+        effects: &EffectSink<S>,
     ) {
         let phase = std::mem::replace(&mut self.phase, Phase::Failed(now.elapsed));
         let Phase::Loading(loading) = phase else { unreachable!("only what was loaded serves") };
@@ -411,11 +440,11 @@ impl<S: Shard> OwnedShard<S> {
             self.batch_bytes_max,
             loaded.end,
             Arc::clone(metrics),
-            Arc::clone(reporter),
+            (Arc::clone(reporter), Arc::clone(effects)),
         );
         serving.on_loaded(now);
         self.is_reconciled = false;
-        self.phase = Phase::Serving(serving);
+        self.phase = Phase::Serving(Box::new(serving));
     }
 
     /// Handles a shard that can't be loaded or whose state no longer matches its log: fails its

@@ -12,12 +12,15 @@ use tidelog_protocol::{
     batch_validation,
     record_iterator::{Records, RecordsError},
 };
-use tidelog_types::{Entry, Offset};
+use tidelog_types::{
+    Entry, Offset,
+    transaction_messages::{EndTxnMarker, ProducerIdAndEpoch},
+};
 use tidelog_wal::{ReadError, ReadOutcome};
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use super::shard_trait::{LoggedRecord, Shard};
+use super::shard_trait::{Logged, LoggedRecord, Shard};
 use crate::{metrics::coordinator::CoordinatorMetrics, partition::Partition};
 
 /// The size of one read. It limits how long a load delays the other shards.
@@ -132,9 +135,15 @@ impl<S: Shard> ShardLoader<S> {
     fn load_batch(&mut self, entry: &Entry, metrics: &CoordinatorMetrics) {
         let header = entry.batch_header();
         self.next = header.next_offset();
+        let producer = ProducerIdAndEpoch { id: header.producer_id, epoch: header.producer_epoch };
         if header.is_control() {
-            return; // a transaction marker, not one of the shard's records
+            let offset = header.base_offset;
+            return match EndTxnMarker::in_batch(entry) {
+                Some(marker) => self.load(Logged::Marker { producer, marker }, offset, metrics),
+                None => self.skip(offset, "it is a control record but not a marker", metrics),
+            };
         }
+        let producer = header.is_transactional().then_some(producer);
         let loaded = Records::open(entry, DECOMPRESSED_BYTES_MAX).map(|records| {
             records.keyed().for_each(|record| match record {
                 Ok(record) => {
@@ -142,11 +151,8 @@ impl<S: Shard> ShardLoader<S> {
                     let Some(key) = record.key else {
                         return self.skip(offset, "it has no key", metrics);
                     };
-                    let logged = LoggedRecord { key, value: record.value };
-                    match self.shard.load(logged) {
-                        Ok(()) => self.records += 1,
-                        Err(why) => self.skip(offset, &why, metrics),
-                    }
+                    let record = LoggedRecord { key, value: record.value, producer };
+                    self.load(Logged::Record(record), offset, metrics);
                 }
                 Err(error) => self.skip(header.base_offset, &error.to_string(), metrics),
             });
@@ -154,6 +160,13 @@ impl<S: Shard> ShardLoader<S> {
         loaded.unwrap_or_else(|error: RecordsError| {
             self.skip(header.base_offset, &error.to_string(), metrics);
         });
+    }
+
+    fn load(&mut self, logged: Logged, offset: Offset, metrics: &CoordinatorMetrics) {
+        match self.shard.load(logged, offset) {
+            Ok(()) => self.records += 1,
+            Err(why) => self.skip(offset, &why, metrics),
+        }
     }
 
     /// Skips an unreadable record, as Kafka does, so that the rest of the log can still be loaded.

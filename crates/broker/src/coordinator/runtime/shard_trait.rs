@@ -4,12 +4,17 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tidelog_coordinator::{MemoryGrowth, Now, RequestId};
-use tidelog_types::{ErrorCode, TopicId};
+use tidelog_types::{
+    ErrorCode, Offset, TopicId,
+    transaction_messages::{CoordinatorPosition, EndTxnMarker, ProducerIdAndEpoch},
+};
 
 use crate::partition::replica_manager::Topics;
 
 /// The state machine of one partition. It is pure: it neither waits nor writes, and planning
 /// changes nothing.
+///
+/// A plan is given the `position` of its first logged event. Each further one gets the next offset.
 pub(crate) trait Shard: Send + 'static {
     /// The shard's configuration.
     type Settings: Clone + Send + 'static;
@@ -21,33 +26,43 @@ pub(crate) trait Shard: Send + 'static {
     type Event;
     /// An event that a plan reports for metrics and the operator's log. It changes no state.
     type Notice;
+    /// Work outside the shard that may start only once its plan is committed.
+    type Effect: Send + 'static;
 
     /// The internal topic whose partitions store the shards' records.
     const TOPIC: &'static str;
+    /// What the operator can do when the memory limit rejects requests. It names the setting.
+    const MEMORY_ADVICE: &'static str;
 
     /// Creates an empty shard, ready to be loaded.
     fn new(settings: &Self::Settings) -> Self;
 
-    /// Replays one record from the log during a load.
+    /// Replays the record or marker at `offset` during a load.
     ///
     /// # Errors
     /// Returns a description if the record can't be decoded. The shard is then unchanged.
-    fn load(&mut self, record: LoggedRecord) -> Result<(), String>;
+    fn load(&mut self, logged: Logged, offset: Offset) -> Result<(), String>;
 
     /// Plans the work that follows a completed load.
-    fn plan_loaded(&self, now: Now) -> Plan<Self>;
+    fn plan_loaded(&self, now: Now, position: CoordinatorPosition) -> Plan<Self>;
 
     /// Plans a request.
-    fn plan(&self, id: RequestId, request: &Self::Request, now: Now) -> Plan<Self>;
+    fn plan(
+        &self,
+        id: RequestId,
+        request: &Self::Request,
+        now: Now,
+        position: CoordinatorPosition,
+    ) -> Plan<Self>;
 
     /// Plans the work of the timers that are due.
-    fn plan_due(&self, now: Now) -> Plan<Self>;
+    fn plan_due(&self, now: Now, position: CoordinatorPosition) -> Plan<Self>;
 
     /// Applies an event to the shard's state.
     fn replay(&mut self, event: &Self::Event);
 
-    /// Returns the log record for an event, or `None` if the event isn't persisted.
-    fn logged(event: &Self::Event) -> Option<LoggedRecord>;
+    /// Returns what the log stores for an event, or `None` if the event isn't persisted.
+    fn logged(event: &Self::Event) -> Option<Logged>;
 
     /// Returns when [`Shard::plan_due`] next has work, on the clock of [`Now::elapsed`].
     fn next_deadline(&self) -> Option<Duration>;
@@ -67,10 +82,27 @@ pub(crate) trait Shard: Send + 'static {
 
     /// Returns the error code for a request whose record exceeds the maximum batch size.
     fn too_large(request: &Self::Request) -> ErrorCode;
+
+    /// Returns whether a request finishes work that was admitted earlier, as a marker does. New
+    /// work must not starve it, so the limits that reject other requests leave room for it.
+    fn finishes_work(request: &Self::Request) -> bool;
 }
 
 /// Counts and logs the notices of applied plans.
 pub(crate) type Reporter<S> = Arc<dyn Fn(&<S as Shard>::Notice) + Send + Sync>;
+
+/// Receives the effects of committed plans in order, each with its shard's partition. It runs on
+/// the coordinator's thread, so it must not block.
+pub(crate) type EffectSink<S> = Arc<dyn Fn(i32, <S as Shard>::Effect) + Send + Sync>;
+
+/// What a shard's log stores at one offset.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Logged {
+    /// One of the shard's records.
+    Record(LoggedRecord),
+    /// The marker that ends a producer's transaction in this log.
+    Marker { producer: ProducerIdAndEpoch, marker: EndTxnMarker },
+}
 
 /// A serialized coordinator record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,6 +111,8 @@ pub(crate) struct LoggedRecord {
     pub key: Bytes,
     /// The record value, or `None` for a tombstone.
     pub value: Option<Bytes>,
+    /// The producer whose transaction includes the record, if any.
+    pub producer: Option<ProducerIdAndEpoch>,
 }
 
 /// The events to replay in order, and the responses to send afterwards.
@@ -87,6 +121,9 @@ pub(crate) struct Plan<S: Shard + ?Sized> {
     pub events: Vec<S::Event>,
     /// Responses to this request or to earlier ones.
     pub replies: Vec<(RequestId, S::Response)>,
+    /// Passed to the [`EffectSink`] when the responses are sent. If an append fails first, they are
+    /// dropped, so [`Shard::plan_loaded`] must plan those that the log still calls for.
+    pub effects: Vec<S::Effect>,
     /// Passed to the [`Reporter`] if the plan is applied.
     pub notices: Vec<S::Notice>,
     /// The memory that the request adds to [`Shard::memory_bytes`].

@@ -73,6 +73,7 @@ impl ShardsTest {
             clock,
             metrics: Arc::clone(&metrics.coordinator.runtime),
             reporter: Arc::new(|_| {}),
+            effects: Arc::new(|_, _| {}),
             is_behind: false,
             not_before: Duration::ZERO,
         };
