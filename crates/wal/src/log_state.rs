@@ -64,6 +64,8 @@ pub(crate) struct LogState {
     pub(crate) snapshots: Vec<SnapshotName>,
     /// The bytes spilled to segments since the last producer snapshot.
     pub(crate) bytes_since_snapshot: u64,
+    /// Whether the next spill should write a producer snapshot, however few bytes were spilled.
+    pub(crate) is_snapshot_wanted: bool,
     pub(crate) damaged: Vec<Range<Offset>>,
     pub(crate) is_suspect: bool,
     /// The offset below which compaction may have left holes; see [`PartitionEntry::holes_below`].
@@ -347,6 +349,11 @@ impl LogState {
     pub(crate) fn on_tombstones_removed(&mut self, end: Offset) {
         assert!(end <= self.holes_below, "holes are recorded first");
         self.tombstones_removed_below = self.tombstones_removed_below.max(end);
+    }
+
+    /// Returns the end offset of the oldest producer snapshot from which a replay could start.
+    pub(crate) fn oldest_snapshot(&self) -> Option<Offset> {
+        self.snapshots.iter().chain(&self.entry.snapshots).map(|name| name.end_offset).min()
     }
 
     /// Records that everything below `end` has been compacted.

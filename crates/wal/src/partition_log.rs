@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tidelog_journal::{chain::BLOCK_BYTES, error::DiskError};
 use tidelog_types::{
     BatchHeader, Entry, FileBytes, LeaderEpoch, Offset, TopicIdPartition,
-    transaction_messages::EndTxnMarker,
+    transaction_messages::{AbortedTransaction, EndTxnMarker},
 };
 
 use crate::{
@@ -150,8 +150,12 @@ pub trait LogObserver: Send + Sync {
     fn stable_offset(&self) -> Offset {
         self.high_watermark()
     }
-    /// Returns the replication progress of the partition's other replicas. Tombstones are retained
-    /// until those replicas have fetched them.
+    /// Returns the partition's aborted transactions, in the order of their markers.
+    fn recent_aborts(&self) -> Vec<AbortedTransaction> {
+        Vec::new()
+    }
+    /// Returns the replication progress of the partition's other replicas. Tombstones and commit
+    /// markers are retained until those replicas have fetched them.
     fn replica_progress(&self) -> ReplicaProgress {
         ReplicaProgress::NO_OTHER_REPLICAS
     }
@@ -220,8 +224,8 @@ impl Log {
         Offset(self.inner.durable_end.load(Ordering::Acquire))
     }
 
-    /// Returns the offset at and above which no tombstone has been removed. It advances before a
-    /// tombstone is removed, so read it after reading the batches that it should cover.
+    /// Returns the offset at and above which no tombstone or commit marker has been removed. It
+    /// advances before the removal, so read it after reading the batches that it should cover.
     #[must_use]
     pub fn tombstones_removed_below(&self) -> Offset {
         self.inner.state().tombstones_removed_below

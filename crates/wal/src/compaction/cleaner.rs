@@ -143,7 +143,7 @@ impl Cleaner {
     fn on_done(&mut self, pass: &CleanerPass) {
         self.shared.metrics.cleaner_passes.inc();
         self.waiting.remove(&pass.log.id);
-        self.waiting.extend(pass.waiting.map(|waiting| (pass.log.id, waiting)));
+        self.waiting.extend(pass.expired.waiting.map(|waiting| (pass.log.id, waiting)));
     }
 
     fn on_failed(&mut self, run: &mut CleanerRun, error: &PassError) -> Result<(), Fatal> {

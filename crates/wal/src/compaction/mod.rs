@@ -5,10 +5,13 @@
 //! * Neither the active segment nor anything at or above the last stable offset is compacted.
 //! * A batch that cannot be decoded is kept unchanged, and so is every tombstone after it.
 //! * A tombstone is removed only after the checkpoint covers its offset.
+//! * An aborted record supersedes no other record, and an abort marker is never removed.
+//! * A commit marker is removed like a tombstone, once no batch or snapshot can open its
+//!   transaction.
 //!
-//! `plan`, `offset_map`, `retain` and `throttle` make the decisions. `cleaner` does the I/O, one
-//! step at a time on its own thread. The spill thread, which owns the segments, swaps in the
-//! result.
+//! `segment_selection`, `offset_map`, `record_filter`, `transactions` and `throttle` make the
+//! decisions. `cleaner` and `pass` do the I/O, one step at a time on the cleaner's thread. The
+//! spill thread, which owns the segments, swaps in the result.
 
 pub(crate) mod cleaner;
 mod offset_map;
@@ -16,6 +19,7 @@ mod pass;
 mod record_filter;
 mod segment_selection;
 mod throttle;
+mod transactions;
 
 pub(crate) use self::{pass::batches_in, segment_selection::SegmentInfo};
 use bytes::Bytes;

@@ -12,13 +12,18 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_journal::error::DiskError;
-use tidelog_types::{BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset};
+use tidelog_types::{
+    BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset, transaction_messages::EndTxnMarker,
+};
 
 use super::{
     BatchRewriter, CompactionConfig, CompactionTime, DecompressedBatch, DecompressedRecord,
     offset_map::{KeyHash, OffsetMap},
-    record_filter::{BatchAction, RecordAction, RecordFilter, RecordInfo, TombstoneRules},
+    record_filter::{
+        BatchAction, MarkerAction, RecordAction, RecordFilter, RecordInfo, TombstoneRules,
+    },
     segment_selection::{DirtyRange, SegmentGroup, SegmentInfo, groups},
+    transactions::{AbortedRanges, UnendedTransactions},
 };
 use crate::{
     error::ReadError,
@@ -51,9 +56,14 @@ pub(super) struct CleanerPass {
     /// The delete horizon that this pass gives to tombstones without one.
     horizon_ms: i64,
     tombstones: TombstoneRules,
-    /// One above the offset of the highest tombstone that this pass has removed.
-    removed_below: Offset,
-    pub(super) waiting: Option<WaitingTombstones>,
+    pub(super) expired: ExpiredTombstones,
+    aborts: AbortedRanges,
+    transactions: UnendedTransactions,
+    /// The end offset of the oldest producer snapshot. Commit markers from there on stay: their
+    /// transactions may be open in that snapshot, and a replay from it would never end them.
+    oldest_snapshot: Offset,
+    /// Whether a commit marker needs a newer snapshot before it can be removed.
+    wants_snapshot: bool,
     segments: Vec<SegmentInfo>,
     upper: Offset,
     keys: OffsetMap,
@@ -71,6 +81,28 @@ pub(super) struct CleanerPass {
     /// Scratch space for the hashes of one chunk of the current batch's keys.
     hashes: Box<[Option<KeyHash>; KEYS_AT_ONCE]>,
     keeps: Vec<bool>,
+}
+
+/// What a pass has done with the tombstones and commit markers that are past their delete horizons.
+#[derive(Debug, Default)]
+pub(super) struct ExpiredTombstones {
+    /// One above the offset of the highest one that the pass has removed.
+    removed_below: Offset,
+    pub(super) waiting: Option<WaitingTombstones>,
+}
+
+impl ExpiredTombstones {
+    fn record(&mut self, offset: Offset, action: RecordAction) {
+        match action {
+            RecordAction::RemoveTombstone => self.removed_below = offset.plus(1),
+            RecordAction::KeepForReplica { horizon_ms } => {
+                let first_horizon_ms =
+                    self.waiting.map_or(horizon_ms, |it| it.first_horizon_ms.min(horizon_ms));
+                self.waiting = Some(WaitingTombstones { last_offset: offset, first_horizon_ms });
+            }
+            RecordAction::Keep | RecordAction::Remove => {}
+        }
+    }
 }
 
 /// The tombstones that a pass kept only because a replica lacks them.
@@ -155,7 +187,8 @@ impl<E: Into<DiskError>> From<E> for PassError {
 }
 
 impl CleanerPass {
-    /// Starts a pass over the log's dirty range. Returns `None` if the log is being removed.
+    /// Starts a pass over the log's dirty range. Returns `None` if the log is being removed, or if
+    /// the range is no longer stable.
     pub(super) fn begin(
         log: Arc<LogInner>,
         limits: CompactionConfig,
@@ -165,6 +198,12 @@ impl CleanerPass {
         keys: OffsetMap,
     ) -> Option<CleanerPass> {
         let (reader, observer) = (log.reader()?, log.observer()?);
+        let aborts = AbortedRanges::new(&observer.recent_aborts());
+        // A truncation since the scan may have removed an abort and reopened its transaction.
+        if observer.stable_offset() < dirty.upper {
+            return None;
+        }
+        let oldest_snapshot = log.state().oldest_snapshot().unwrap_or(Offset(i64::MAX));
         log.is_cleaning.store(true, Ordering::SeqCst);
         let pass = CleanerPass {
             truncation_count,
@@ -178,8 +217,11 @@ impl CleanerPass {
                 replicas: observer.replica_progress(),
                 replica_wait_ms,
             },
-            removed_below: Offset::ZERO,
-            waiting: None,
+            expired: ExpiredTombstones::default(),
+            aborts,
+            transactions: UnendedTransactions::default(),
+            oldest_snapshot,
+            wants_snapshot: false,
             segments,
             upper: dirty.upper,
             keys,
@@ -258,9 +300,8 @@ impl CleanerPass {
     /// Adds a batch's keys to the offset map. Returns false if they do not fit.
     fn map_batch_keys(&mut self, batch: &Entry, context: &PassContext<'_>) -> bool {
         let batch_header = batch.batch_header();
-        if self.retain(self.upper).batch_action(&batch_header) != BatchAction::FilterRecords
-            || !self.decompress(batch, context)
-        {
+        let action = self.retain(self.upper).batch_action(&batch_header, &self.aborts);
+        if action != BatchAction::FilterRecords || !self.decompress(batch, context) {
             return true;
         }
         if self.decompressed.records.len() > self.keys.remaining_capacity() {
@@ -414,16 +455,64 @@ impl CleanerPass {
             self.leader_epoch.replace(batch_header.leader_epoch) != Some(batch_header.leader_epoch);
         let is_needed =
             ends_segment || begins_epoch || self.producers.contains(&batch_header.last_offset());
-        let batch_action = self.retain(self.end).batch_action(&batch_header);
-        match batch_action {
-            BatchAction::Keep => return Some(batch.clone()),
-            BatchAction::KeepUnread => {
-                self.has_unreadable_batch = true;
-                return Some(batch.clone());
+        let retained = match self.retain(self.end).batch_action(&batch_header, &self.aborts) {
+            BatchAction::IsMarker => return self.filter_marker(batch, is_needed, context),
+            BatchAction::Keep => Some(batch.clone()),
+            BatchAction::IsEmpty => is_needed.then(|| batch.clone()),
+            BatchAction::IsAborted => {
+                let records = u64::try_from(batch_header.records_count).unwrap_or(0);
+                metrics(context).cleaner_removed_records.inc_by(records);
+                is_needed.then(|| context.rewriter.empty(batch))
             }
-            BatchAction::IsEmpty => return is_needed.then(|| batch.clone()),
-            BatchAction::FilterRecords => {}
+            BatchAction::FilterRecords => self.filter_records(batch, is_needed, context),
+        };
+        self.transactions.on_batch(&batch_header, retained.is_some());
+        retained
+    }
+
+    /// Returns what compaction retains of a control batch: all of it or nothing, because an empty
+    /// one would not tell the outcome.
+    fn filter_marker(
+        &mut self,
+        batch: &Entry,
+        is_needed: bool,
+        context: &PassContext<'_>,
+    ) -> Option<Entry> {
+        let batch_header = batch.batch_header();
+        let offset = batch_header.base_offset;
+        let Some(marker) = EndTxnMarker::in_batch(batch).filter(|_| offset < self.end) else {
+            return Some(batch.clone());
+        };
+        let batches = self.transactions.on_marker(batch_header.producer_id);
+        let action = MarkerAction::of(marker.result, batches, batch_header.delete_horizon_ms());
+        let is_replayed = offset >= self.oldest_snapshot;
+        self.wants_snapshot |= is_replayed && action != MarkerAction::Keep;
+        match action {
+            MarkerAction::StartHorizon if self.decompress(batch, context) => {
+                let (keeps, horizon_ms) = (&[true], Some(self.horizon_ms));
+                Some(context.rewriter.rewrite(batch, &self.decompressed, keeps, horizon_ms))
+            }
+            MarkerAction::Expire { horizon_ms } if !is_needed && !is_replayed => {
+                let action = self.tombstones.action(offset, horizon_ms);
+                self.expired.record(offset, action);
+                metrics(context).cleaner_removed_records.inc_by(u64::from(!action.keeps()));
+                action.keeps().then(|| batch.clone())
+            }
+            MarkerAction::Keep | MarkerAction::StartHorizon | MarkerAction::Expire { .. } => {
+                Some(batch.clone())
+            }
         }
+    }
+
+    /// Returns the batch with only the records that compaction retains. Returns `None` if there are
+    /// none, unless the batch itself is needed.
+    fn filter_records(
+        &mut self,
+        batch: &Entry,
+        is_needed: bool,
+        context: &PassContext<'_>,
+    ) -> Option<Entry> {
+        let batch_header = batch.batch_header();
         if !self.decompress(batch, context) {
             self.has_unreadable_batch = true;
             metrics(context).cleaner_unread_batches.inc();
@@ -451,7 +540,7 @@ impl CleanerPass {
     /// Decides which records of the decompressed batch to keep. Returns how many are kept, and
     /// whether the batch needs a delete horizon for a tombstone.
     fn select_records(&mut self, base: Offset, delete_horizon_ms: Option<i64>) -> (usize, bool) {
-        let CleanerPass { decompressed, keys, hashes, keeps, removed_below, waiting, .. } = self;
+        let CleanerPass { decompressed, keys, hashes, keeps, expired, .. } = self;
         let (end, tombstones, keeps_tombstones) =
             (self.end, self.tombstones, self.has_unreadable_batch);
         let retain = RecordFilter { keys, end, tombstones, keeps_tombstones };
@@ -466,16 +555,7 @@ impl CleanerPass {
                     has_value: record.has_value,
                 };
                 let action = retain.action(&candidate, delete_horizon_ms);
-                match action {
-                    RecordAction::RemoveTombstone => *removed_below = candidate.offset.plus(1),
-                    RecordAction::KeepForReplica { horizon_ms } => {
-                        let first = waiting.map_or(horizon_ms, |it| it.first_horizon_ms);
-                        let (last_offset, first_horizon_ms) =
-                            (candidate.offset, first.min(horizon_ms));
-                        *waiting = Some(WaitingTombstones { last_offset, first_horizon_ms });
-                    }
-                    RecordAction::Keep | RecordAction::Remove => {}
-                }
+                expired.record(candidate.offset, action);
                 let is_kept = action.keeps();
                 starts_horizon |= is_kept && retain.starts_horizon(&candidate, delete_horizon_ms);
                 keeps.push(is_kept);
@@ -494,16 +574,17 @@ impl CleanerPass {
     /// Returns whether the durable checkpoint covers the removed tombstones, and requests a
     /// checkpoint if it does not.
     fn record_removed_tombstones(&self, context: &PassContext<'_>) -> bool {
-        assert!(self.removed_below <= self.end, "only tombstones with known keys are removed");
+        let removed_below = self.expired.removed_below;
+        assert!(removed_below <= self.end, "only tombstones with known keys are removed");
         let mut state = self.log.state();
         if state.truncation_count != self.truncation_count {
             return false; // the log was truncated, so the next step aborts the pass
         }
-        if state.tombstones_removed_below < self.removed_below {
-            state.on_tombstones_removed(self.removed_below);
+        if state.tombstones_removed_below < removed_below {
+            state.on_tombstones_removed(removed_below);
             context.shared.request_spill_of(&self.log);
         }
-        state.entry.tombstones_removed_below >= self.removed_below
+        state.entry.tombstones_removed_below >= removed_below
     }
 
     fn request_swap(
@@ -538,6 +619,7 @@ impl CleanerPass {
         let mut state = self.log.state();
         if state.truncation_count == self.truncation_count && self.end <= state.holes_below {
             state.on_cleaned(self.end);
+            state.is_snapshot_wanted |= self.wants_snapshot;
             context.shared.request_spill_of(&self.log);
         }
         PassProgress::Done

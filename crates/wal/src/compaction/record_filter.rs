@@ -3,12 +3,15 @@
 //! Architecture invariant: pure. The rules are those of Kafka's cleaner. The newest record of each
 //! key is kept, and a tombstone is kept until its delete horizon. A batch is kept as an empty batch
 //! if the producer state needs it, if it ends a segment, or if it starts a leader epoch.
+//!
+//! Markers differ from Kafka's: an abort marker always stays, and no marker is ever emptied.
 
-use tidelog_types::{BatchHeader, Offset};
+use tidelog_types::{BatchHeader, Offset, transaction_messages::TransactionResult};
 
 use super::{
     ReplicaProgress,
     offset_map::{KeyHash, OffsetMap},
+    transactions::{AbortedRanges, TransactionBatches},
 };
 
 /// The inputs that decide which records compaction retains while it rewrites a log.
@@ -24,7 +27,8 @@ pub(crate) struct RecordFilter<'a> {
     pub(crate) keeps_tombstones: bool,
 }
 
-/// The conditions under which a compaction pass may remove a tombstone, fixed when the pass begins.
+/// The conditions under which a compaction pass may remove a tombstone or a commit marker, fixed
+/// when the pass begins.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TombstoneRules {
     /// The time that delete horizons are compared with, in milliseconds since 1970.
@@ -67,24 +71,64 @@ pub(crate) struct RecordInfo {
 pub(crate) enum BatchAction {
     /// Keeps the batch unchanged.
     Keep,
-    /// Keeps a transactional or control batch unchanged without reading its keys, because only the
-    /// transaction's end marker says whether its records count.
-    KeepUnread,
+    /// The batch is a control batch. Its key is no record key.
+    IsMarker,
+    /// Removes all records without reading their keys, because their transaction was aborted.
+    IsAborted,
     /// The batch has no records left.
     IsEmpty,
     /// Decompresses the batch and filters its records one by one.
     FilterRecords,
 }
 
+/// The decision of a compaction pass about a transaction marker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MarkerAction {
+    Keep,
+    /// Gives a commit marker its delete horizon, because its transaction has no batch left.
+    StartHorizon,
+    /// Treats a commit marker like a tombstone with this delete horizon.
+    Expire {
+        horizon_ms: i64,
+    },
+}
+
+impl MarkerAction {
+    /// An abort marker always stays. Fetches go on listing its transaction, and a client that never
+    /// sees the marker drops the producer's later records too.
+    ///
+    /// A commit marker expires only if its batches were gone before the pass began. Otherwise a
+    /// follower that starts replicating during the pass could fetch a batch and miss the marker.
+    pub(super) fn of(
+        result: TransactionResult,
+        batches: TransactionBatches,
+        delete_horizon_ms: Option<i64>,
+    ) -> MarkerAction {
+        match (result, batches, delete_horizon_ms) {
+            (TransactionResult::Abort, ..) | (_, TransactionBatches::Retained, _) => {
+                MarkerAction::Keep
+            }
+            (_, _, None) => MarkerAction::StartHorizon,
+            // Another replica has set this horizon.
+            (_, TransactionBatches::Removed, Some(_)) => MarkerAction::Keep,
+            (_, TransactionBatches::Absent, Some(horizon_ms)) => {
+                MarkerAction::Expire { horizon_ms }
+            }
+        }
+    }
+}
+
 impl RecordFilter<'_> {
     /// Decides from a batch's header how the batch is handled.
-    pub(crate) fn batch_action(&self, batch: &BatchHeader) -> BatchAction {
-        if batch.is_control() || batch.is_transactional() {
-            BatchAction::KeepUnread
+    pub(super) fn batch_action(&self, batch: &BatchHeader, aborts: &AbortedRanges) -> BatchAction {
+        if batch.is_control() {
+            BatchAction::IsMarker
         } else if batch.records_count == 0 {
             BatchAction::IsEmpty
         } else if batch.base_offset >= self.end {
             BatchAction::Keep
+        } else if aborts.contains(batch) {
+            BatchAction::IsAborted
         } else {
             BatchAction::FilterRecords
         }
@@ -121,7 +165,7 @@ impl RecordFilter<'_> {
 }
 
 impl TombstoneRules {
-    fn action(&self, offset: Offset, horizon_ms: i64) -> RecordAction {
+    pub(super) fn action(&self, offset: Offset, horizon_ms: i64) -> RecordAction {
         if horizon_ms > self.now_ms || offset >= self.clean_below {
             return RecordAction::Keep;
         }
@@ -229,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_are_left_alone() {
+    fn the_header_decides_whether_the_records_are_read() {
         let keys = keys();
         let plain = BatchHeader {
             base_offset: Offset(5),
@@ -240,10 +284,14 @@ mod tests {
             (plain, BatchAction::FilterRecords),
             (BatchHeader { base_offset: Offset(30), ..plain }, BatchAction::Keep),
             (BatchHeader { records_count: 0, ..plain }, BatchAction::IsEmpty),
-            (BatchHeader { attributes: 0x10, ..plain }, BatchAction::KeepUnread),
-            (BatchHeader { attributes: 0x30, ..plain }, BatchAction::KeepUnread),
+            (BatchHeader { attributes: 0x10, ..plain }, BatchAction::FilterRecords),
+            (BatchHeader { attributes: 0x30, ..plain }, BatchAction::IsMarker),
         ] {
-            assert_eq!(retain(&keys, false).batch_action(&batch), expected, "{batch:?}");
+            assert_eq!(
+                retain(&keys, false).batch_action(&batch, &AbortedRanges::default()),
+                expected,
+                "{batch:?}"
+            );
         }
     }
 }

@@ -129,7 +129,8 @@ pub(crate) fn select(
     is_final: bool,
 ) -> Option<SpillSelection> {
     let new_start = state.uncheckpointable_start();
-    let is_due = state.bytes_since_snapshot >= pass_start.snapshot_interval;
+    let is_due =
+        state.is_snapshot_wanted || state.bytes_since_snapshot >= pass_start.snapshot_interval;
     let has_work = state.oldest_needed.is_some() || !is_final && (new_start.is_some() || is_due);
     if state.has_pending_truncation() || state.segment_truncation.is_some() || !has_work {
         return None;
@@ -280,7 +281,7 @@ fn apply_spilled(
     state.on_spilled(spilled.end.max(state.spilled_end), pass_sequence);
     assert!(state.spilled_end <= state.log_end, "segments hold no more than the log");
     if let Some(name) = spilled.snapshot_name.filter(|name| name.end_offset <= state.durable_end) {
-        state.bytes_since_snapshot = 0;
+        (state.bytes_since_snapshot, state.is_snapshot_wanted) = (0, false);
         state.snapshots.push(name);
         let kept = state.snapshots.len().saturating_sub(SNAPSHOTS_KEPT);
         state.snapshots.drain(..kept);

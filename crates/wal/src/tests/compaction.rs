@@ -6,6 +6,7 @@
 
 mod edge_cases;
 mod tombstone_retention;
+mod transactions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +21,10 @@ use tidelog_journal::{
     error::Fatal,
     lock,
 };
-use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, LeaderEpoch, Offset, ProducerId};
+use tidelog_types::{
+    BATCH_HEADER_LEN, BatchHeader, Entry, LeaderEpoch, Offset, ProducerId,
+    transaction_messages::AbortedTransaction,
+};
 
 use super::{model::Random, support::*};
 use crate::{
@@ -102,6 +106,10 @@ struct Partition {
     high_watermark: Mutex<Offset>,
     producers: Mutex<BTreeMap<ProducerId, Offset>>,
     replicas: Mutex<Option<ReplicaProgress>>,
+    /// The first offset of the oldest open transaction.
+    first_unstable: Mutex<Option<Offset>>,
+    aborts: Mutex<Vec<AbortedTransaction>>,
+    takes_snapshots: Mutex<bool>,
 }
 
 impl LogObserver for Partition {
@@ -114,7 +122,16 @@ impl LogObserver for Partition {
     }
 
     fn snapshot(&self) -> Option<Snapshot> {
-        None
+        let snapshot = Snapshot { end_offset: self.high_watermark(), bytes: Bytes::new() };
+        lock(&self.takes_snapshots).then_some(snapshot)
+    }
+
+    fn stable_offset(&self) -> Offset {
+        lock(&self.first_unstable).unwrap_or_else(|| self.high_watermark())
+    }
+
+    fn recent_aborts(&self) -> Vec<AbortedTransaction> {
+        lock(&self.aborts).clone()
     }
 
     fn replica_progress(&self) -> ReplicaProgress {
