@@ -1,7 +1,8 @@
 //! Identifiers, offsets, epochs and other basic types that all Tidelog crates share.
 //!
 //! Architecture invariant: pure. No clock, disk, socket, thread or task, and no dependency on
-//! another Tidelog crate. This crate makes no decisions: it only defines types and their encodings.
+//! another Tidelog crate. It defines types and their encodings; its only rules are those in
+//! [`producer_fence`], which two cores share.
 
 pub mod acks;
 pub mod batch_header;
@@ -10,6 +11,7 @@ pub mod error_code;
 pub mod file_region;
 pub mod ids;
 pub mod offsets_and_epochs;
+pub mod producer_fence;
 pub mod protobuf_nesting_guard;
 pub mod record_batch;
 pub mod replication_messages;
