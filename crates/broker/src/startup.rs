@@ -246,7 +246,8 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
     let clock = Arc::clone(&cluster_clock) as Arc<dyn Clock>;
     let replica_clock = Arc::clone(&clock);
     let replicas =
-        ReplicaManager::new(identity.node_id, wal.clone(), replica_clock, Arc::clone(&metrics));
+        ReplicaManager::new(identity.node_id, wal.clone(), replica_clock, Arc::clone(&metrics))
+            .with_open_transactions_max(settings.broker.transaction_partition_max_open as usize);
     let (replicas, groups_mailbox) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
     let (commands, command_queue) = bounded(COMMANDS_MAX);
     let (startup, registered) = StartupSignal::new();

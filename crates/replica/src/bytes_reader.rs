@@ -37,6 +37,14 @@ impl<'a> BytesReader<'a> {
         self.take().map(i64::from_be_bytes)
     }
 
+    /// Reads a count and that many items. The count is untrusted, so nothing is preallocated.
+    pub(crate) fn list<T>(
+        &mut self,
+        item: impl Fn(&mut Self) -> Result<T, SnapshotError>,
+    ) -> Result<Vec<T>, SnapshotError> {
+        (0..self.u32()?).map(|_| item(self)).collect()
+    }
+
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }

@@ -11,6 +11,8 @@ pub trait DelayedProduce {
 
 /// A delayed fetch or a fetch session, which is notified of every change to a partition.
 pub trait FetchWatcher: Clone {
+    /// Returns whether the fetch reads up to the last stable offset, not the high watermark.
+    fn is_read_committed(&self) -> bool;
     /// Notifies the watcher that `bytes` more bytes can be read.
     fn on_readable(&self, bytes: u64) -> WatchAction;
     /// Notifies the watcher that the partition's leader or log start offset has changed.

@@ -3,6 +3,7 @@
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
+    producer_fence::Fenced,
 };
 
 use crate::fetch_session::{SessionEpoch, SessionId};
@@ -125,6 +126,9 @@ pub enum AppendRejection {
     /// The batch failed the idempotent producer's epoch or sequence check.
     #[error(transparent)]
     Producer(#[from] ProducerError),
+    /// The batch or marker doesn't fit its producer's transaction.
+    #[error(transparent)]
+    Transaction(#[from] TransactionError),
 }
 
 /// The reason why a follower rejects fetched batches. The follower then fetches them again.
@@ -261,6 +265,68 @@ impl ProducerError {
                 ErrorCode::OutOfOrderSequenceNumber
             }
         }
+    }
+}
+
+/// The reason why a leader rejects a transactional write, a verification or a marker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TransactionError {
+    /// No coordinator has confirmed the transaction since the producer's last marker, or in this
+    /// leader epoch.
+    #[error("the transaction of {producer_id:?} must be verified again")]
+    Unverified {
+        /// The producer of the write.
+        producer_id: ProducerId,
+    },
+    /// The batch is not transactional, but its producer has an open transaction.
+    #[error("{producer_id:?} has an open transaction, but its batch is not transactional")]
+    NotTransactional {
+        /// The producer id in the batch.
+        producer_id: ProducerId,
+    },
+    /// The partition is at its limit of open transactions.
+    #[error("the partition already has {open_max} open transactions")]
+    TooManyOpen {
+        /// The limit.
+        open_max: usize,
+    },
+    /// The write or marker is stale.
+    #[error("a later producer epoch, coordinator or transaction has fenced the request")]
+    Fenced(Fenced),
+    /// The transaction to abort has ended meanwhile.
+    #[error("the transaction is no longer open")]
+    NotOpen,
+}
+
+impl TransactionError {
+    /// Returns the Kafka error code to send to the producer or coordinator.
+    #[must_use]
+    pub fn error_code(&self) -> ErrorCode {
+        match self {
+            // Every client retries this code. A repeated marker or a new leader epoch also voids a
+            // verification, so only the coordinator can say that the transaction has ended.
+            TransactionError::Unverified { .. } | TransactionError::TooManyOpen { .. } => {
+                ErrorCode::NotEnoughReplicas
+            }
+            TransactionError::NotTransactional { .. } | TransactionError::NotOpen => {
+                ErrorCode::InvalidTxnState
+            }
+            TransactionError::Fenced(fenced) => fenced.error_code(),
+        }
+    }
+}
+
+/// A `read_committed` request can't be served, because part of the log is unreadable or has not
+/// been replayed since a truncation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the outcome of some transactions is unknown")]
+pub struct UnknownTransactions;
+
+impl UnknownTransactions {
+    /// Returns the Kafka error code to send to the consumer, which then retries.
+    #[must_use]
+    pub fn error_code(&self) -> ErrorCode {
+        ErrorCode::KafkaStorageError
     }
 }
 

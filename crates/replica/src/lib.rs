@@ -8,8 +8,9 @@
 //! - A follower truncates below its high watermark only after [`Replica::accept_loss`].
 //! - Leader epochs and their start offsets increase together.
 //! - A client with a fetch session sees the same partition state as it would with full fetches.
-//! - Producer state changes only by replaying batches that have been assigned offsets, so the
-//!   leader, its followers and a restarted broker all reach the same state.
+//! - Producer state and transactions change only by replaying batches that have been assigned
+//!   offsets, so the leader, its followers and a restarted broker all reach the same state.
+//! - A client opens a transaction only if its coordinator has confirmed it since the last marker.
 
 pub mod delayed_requests;
 pub mod error;
@@ -22,14 +23,16 @@ pub mod producer_epoch_snapshot;
 pub mod producer_state;
 pub mod purgatory;
 pub mod replica;
+pub mod transactions;
 
 mod bytes_reader;
 mod follower_progress;
+mod verification;
 
 pub use delayed_requests::{Wakes, WatchAction};
 pub use error::{
     AppendRejection, EpochError, FollowerAppendError, FollowerError, ProducerError, SessionError,
-    SnapshotError,
+    SnapshotError, TransactionError, UnknownTransactions,
 };
 pub use fetch_session::{FetchSession, FetchSessionCache, SessionId, SessionRequest};
 pub use follower_fetch_state::FollowerStep;
@@ -40,6 +43,8 @@ pub use producer_epoch_snapshot::PartitionSnapshot;
 pub use producer_state::{ActiveProducer, AppendVerdict, ProducerState};
 pub use purgatory::{OffsetWaits, Purgatory, Ticket, Watchers};
 pub use replica::{FollowerAppendPlan, RecoveredLog, Replica, ScannedBatches};
+pub use transactions::{StableRange, Transactions};
+pub use verification::VerificationGuard;
 
 #[cfg(test)]
 mod tests;

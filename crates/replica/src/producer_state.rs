@@ -1,11 +1,14 @@
 //! The state of a partition's idempotent producers, used to detect duplicate and out-of-order
 //! batches (KIP-98, KIP-360).
 
-use std::collections::{BTreeMap, btree_map};
+use std::collections::BTreeMap;
 
-use tidelog_types::{BatchHeader, Offset, ProducerEpoch, ProducerId};
+use tidelog_types::{
+    BatchHeader, LeaderEpoch, Offset, ProducerEpoch, ProducerId, batch_header::NO_TIMESTAMP,
+    transaction_messages::EndTxnMarker,
+};
 
-use crate::error::ProducerError;
+use crate::{error::ProducerError, transactions::Transactions};
 
 /// The number of batches retained for each producer, which equals the maximum that a client may
 /// have in flight.
@@ -15,7 +18,7 @@ pub const BATCHES_PER_PRODUCER: usize = 5;
 pub const EXPIRATION_MS: i64 = 86_400_000;
 /// The maximum number of producers tracked per partition. At the limit, the least recently active
 /// are evicted. An evicted producer is treated as new if it returns, so its retries may be stored
-/// twice.
+/// twice. A producer with an open transaction is never evicted, and never expires.
 pub const PRODUCERS_MAX: usize = 10_000;
 
 /// The state of the idempotent producers of one partition.
@@ -41,14 +44,25 @@ struct LostBatches {
     until_ms: i64,
 }
 
-/// The state of one producer. It has at least one batch; its batches are consecutive, in one epoch,
-/// and ordered oldest first.
+/// The state of one producer. Its batches are consecutive, in one epoch, and ordered oldest first.
+/// It has none if a marker began the epoch, or if a coordinator writes for it without sequences.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ProducerEntry {
     pub(crate) epoch: ProducerEpoch,
     pub(crate) last_write_ms: i64,
     batches: [BatchMetadata; BATCHES_PER_PRODUCER],
     len: u8,
+    pub(crate) last_marker: Option<MarkerMetadata>,
+    /// Whether the producer has an open transaction.
+    is_pinned: bool,
+}
+
+/// The metadata of a producer's last marker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MarkerMetadata {
+    pub(crate) coordinator_epoch: LeaderEpoch,
+    pub(crate) offset: Offset,
+    pub(crate) timestamp: i64,
 }
 
 /// The metadata of one batch that is retained for duplicate detection.
@@ -67,10 +81,14 @@ pub struct ActiveProducer {
     pub producer_id: ProducerId,
     /// The producer's current epoch.
     pub producer_epoch: ProducerEpoch,
-    /// The sequence number of the producer's last record.
+    /// The sequence number of the producer's last record in this epoch, or -1.
     pub last_sequence: i32,
-    /// The max timestamp of the producer's last batch, in milliseconds since 1970.
+    /// The max timestamp of the producer's last batch or marker, in milliseconds since 1970.
     pub last_timestamp: i64,
+    /// The coordinator epoch of the producer's last marker, or [`LeaderEpoch::NONE`].
+    pub coordinator_epoch: LeaderEpoch,
+    /// The first offset of the producer's open transaction.
+    pub transaction_start: Option<Offset>,
 }
 
 /// The result of the idempotence check for a valid batch.
@@ -114,8 +132,7 @@ impl ProducerState {
             return Ok(AppendVerdict::Append);
         }
         check_well_formed(batch)?;
-        let known = self.producers.get(&batch.producer_id);
-        let known = known.filter(|producer| !producer.is_expired(now_ms));
+        let known = self.get(batch.producer_id, now_ms);
         self.check_lost(known, batch, now_ms)?;
         match known {
             Some(producer) => producer.check(batch),
@@ -130,7 +147,7 @@ impl ProducerState {
     #[must_use]
     pub fn has_no_sequence_gap(&self, batch: &BatchHeader) -> bool {
         self.producers.get(&batch.producer_id).is_some_and(|producer| {
-            let next = next_sequence(producer.last().last_sequence());
+            let next = producer.next_sequence();
             let is_next = producer.epoch == batch.producer_epoch && batch.base_sequence == next;
             is_next || producer.original_of(batch).is_some()
         })
@@ -154,20 +171,20 @@ impl ProducerState {
     /// Updates the state with a batch that has been assigned offsets. This also runs during
     /// recovery, so it does no validation.
     ///
-    /// `now_ms` is the time of the append, or of the recovery that reads the batch.
-    pub fn replay(&mut self, batch: &BatchHeader, now_ms: i64) {
-        if batch.producer_id.0 < 0 {
+    /// `marker` is the batch's control record, if it has one. `now_ms` is the time of the append,
+    /// or of the recovery that reads the batch.
+    pub fn replay(&mut self, batch: &BatchHeader, marker: Option<EndTxnMarker>, now_ms: i64) {
+        if batch.producer_id.0 < 0 || (batch.is_control() && marker.is_none()) {
             return;
         }
-        if let btree_map::Entry::Occupied(mut entry) = self.producers.entry(batch.producer_id) {
-            entry.get_mut().append(batch, now_ms);
-            return;
-        }
-        if self.producers.len() >= self.producers_max {
+        if self.producers.len() >= self.producers_max
+            && !self.producers.contains_key(&batch.producer_id)
+        {
             self.evict_oldest();
         }
-        self.producers.insert(batch.producer_id, ProducerEntry::new(batch, now_ms));
-        assert!(self.producers.len() <= self.producers_max, "more producers than the bound");
+        let producer = self.producers.entry(batch.producer_id);
+        let producer = producer.or_insert_with(|| ProducerEntry::new(batch.producer_epoch, now_ms));
+        producer.replay(batch, marker, now_ms);
     }
 
     /// Removes producers that have not written for [`EXPIRATION_MS`], and returns how many were
@@ -178,34 +195,41 @@ impl ProducerState {
         before - self.producers.len()
     }
 
-    /// Removes the batches at or after the new log end offset. Returns the number of producers left
-    /// without any batch. If it is not zero, their earlier batches are only in the log, and the
-    /// state must be rebuilt from a snapshot and the batches after it.
+    /// Removes the batches at or after the new log end offset. Returns the number of producers that
+    /// lose all their batches. If it is not zero, their earlier batches are only in the log, and
+    /// the state must be rebuilt from a snapshot and the batches after it. The same holds if a
+    /// marker is truncated, which [`Transactions`] detects.
     #[must_use]
     pub fn truncate_from_end(&mut self, log_end_offset: Offset) -> usize {
         let before = self.producers.len();
         self.producers.retain(|_, producer| {
+            let had_batches = producer.len > 0;
             producer.truncate_from_end(log_end_offset);
-            producer.len > 0
+            producer.len > 0 || !had_batches
         });
         before - self.producers.len()
     }
 
-    /// The producers that have not expired, by id.
-    pub fn active(&self, now_ms: i64) -> impl Iterator<Item = ActiveProducer> {
+    /// The producers that have not expired, by id, without their open transactions.
+    pub(crate) fn active(&self, now_ms: i64) -> impl Iterator<Item = ActiveProducer> {
         let active = self.producers.iter().filter(move |(_, known)| !known.is_expired(now_ms));
         active.map(|(producer_id, known)| ActiveProducer {
             producer_id: *producer_id,
             producer_epoch: known.epoch,
-            last_sequence: known.last().last_sequence(),
-            last_timestamp: known.last().timestamp,
+            last_sequence: known.batches().last().map_or(-1, BatchMetadata::last_sequence),
+            last_timestamp: known.last_timestamp(),
+            coordinator_epoch: known.coordinator_epoch(),
+            transaction_start: None,
         })
     }
 
-    /// Returns the last offsets of all tracked batches. These batches must stay in the log, or a
-    /// state rebuilt from the log would miss a producer or a duplicate.
+    /// Returns the last offsets of all tracked batches and markers. These must stay in the log, or
+    /// a state rebuilt from the log would miss a producer, an epoch or a duplicate.
     pub fn last_offsets(&self) -> impl Iterator<Item = Offset> {
-        self.producers.values().flat_map(ProducerEntry::batches).map(BatchMetadata::last_offset)
+        self.producers.values().flat_map(|producer| {
+            let batches = producer.batches().iter().map(BatchMetadata::last_offset);
+            batches.chain(producer.last_marker.map(|marker| marker.offset))
+        })
     }
 
     /// Returns the number of tracked producers.
@@ -224,12 +248,21 @@ impl ProducerState {
         self.producers.iter()
     }
 
-    /// Adds a producer from a snapshot. Returns false if it already exists or the limit is reached.
+    /// Returns a producer, unless it is unknown or has expired.
+    pub(crate) fn get(&self, producer_id: ProducerId, now_ms: i64) -> Option<&ProducerEntry> {
+        self.producers.get(&producer_id).filter(|producer| !producer.is_expired(now_ms))
+    }
+
+    /// Adds a producer from a snapshot. Returns false if it already exists.
     pub(crate) fn restore(&mut self, producer_id: ProducerId, producer: ProducerEntry) -> bool {
-        if self.producers.len() >= self.producers_max {
-            return false;
-        }
         self.producers.insert(producer_id, producer).is_none()
+    }
+
+    /// Exempts exactly the producers of these open transactions from expiry and eviction.
+    pub(crate) fn pin(&mut self, transactions: &Transactions) {
+        for (producer_id, producer) in &mut self.producers {
+            producer.is_pinned = transactions.open_of(*producer_id).is_some();
+        }
     }
 
     fn check_lost(
@@ -243,7 +276,8 @@ impl ProducerState {
         let is_certain = match known {
             None => base_sequence == 0,
             Some(producer) => {
-                producer.last().last_offset() >= lost.below
+                let last = producer.batches().last();
+                last.map_or(base_sequence == 0, |last| last.last_offset() >= lost.below)
                     || producer.original_of(batch).is_some()
                     || epoch > producer.epoch
             }
@@ -258,10 +292,13 @@ impl ProducerState {
     /// Evicts the least recently active producers, an eighth of the limit at once, to amortize the
     /// cost.
     fn evict_oldest(&mut self) {
-        let mut writes: Vec<_> =
-            self.producers.iter().map(|(id, producer)| (producer.last_write_ms, *id)).collect();
-        let count = (self.producers_max / 8).clamp(1, writes.len());
-        writes.select_nth_unstable(count - 1);
+        let evictable = self.producers.iter().filter(|(_, producer)| !producer.is_pinned);
+        let mut writes: Vec<_> = evictable.map(|(id, it)| (it.last_write_ms, *id)).collect();
+        let excess = self.producers.len() - self.producers_max;
+        let count = (excess + (self.producers_max / 8).max(1)).min(writes.len());
+        if count < writes.len() {
+            writes.select_nth_unstable(count);
+        }
         for (_, id) in &writes[..count] {
             self.producers.remove(id);
         }
@@ -269,10 +306,9 @@ impl ProducerState {
 }
 
 impl ProducerEntry {
-    fn new(batch: &BatchHeader, now_ms: i64) -> ProducerEntry {
-        let mut batches = [BatchMetadata::default(); BATCHES_PER_PRODUCER];
-        batches[0] = BatchMetadata::of(batch);
-        ProducerEntry { epoch: batch.producer_epoch, last_write_ms: now_ms, batches, len: 1 }
+    fn new(epoch: ProducerEpoch, last_write_ms: i64) -> ProducerEntry {
+        let batches = [BatchMetadata::default(); BATCHES_PER_PRODUCER];
+        ProducerEntry { epoch, last_write_ms, batches, len: 0, last_marker: None, is_pinned: false }
     }
 
     /// Builds a producer entry from snapshot fields. Returns `None` if they violate an invariant.
@@ -284,27 +320,37 @@ impl ProducerEntry {
         let follows = |a: &BatchMetadata, b: &BatchMetadata| {
             a.last_offset() < b.base_offset && next_sequence(a.last_sequence()) == b.base_sequence
         };
-        let is_valid = (1..=BATCHES_PER_PRODUCER).contains(&stored.len())
+        let is_valid = stored.len() <= BATCHES_PER_PRODUCER
             && stored.iter().all(BatchMetadata::is_valid)
             && stored.is_sorted_by(follows);
         if epoch.0 < 0 || !is_valid {
             return None;
         }
-        let mut batches = [BatchMetadata::default(); BATCHES_PER_PRODUCER];
-        batches[..stored.len()].copy_from_slice(stored);
-        Some(ProducerEntry { epoch, last_write_ms, batches, len: stored.len() as u8 })
+        let mut producer = ProducerEntry::new(epoch, last_write_ms);
+        stored.iter().for_each(|batch| producer.push(*batch));
+        Some(producer)
     }
 
     pub(crate) fn batches(&self) -> &[BatchMetadata] {
         &self.batches[..usize::from(self.len)]
     }
 
-    fn last(&self) -> &BatchMetadata {
-        self.batches().last().expect("a producer is remembered by its batches")
+    pub(crate) fn coordinator_epoch(&self) -> LeaderEpoch {
+        self.last_marker.map_or(LeaderEpoch::NONE, |marker| marker.coordinator_epoch)
+    }
+
+    fn next_sequence(&self) -> i32 {
+        self.batches().last().map_or(0, |last| next_sequence(last.last_sequence()))
+    }
+
+    fn last_timestamp(&self) -> i64 {
+        let batch = self.batches().last().map(|batch| (batch.base_offset, batch.timestamp));
+        let marker = self.last_marker.map(|marker| (marker.offset, marker.timestamp));
+        batch.max(marker).map_or(NO_TIMESTAMP, |(_, timestamp)| timestamp)
     }
 
     fn is_expired(&self, now_ms: i64) -> bool {
-        now_ms.saturating_sub(self.last_write_ms) >= EXPIRATION_MS
+        !self.is_pinned && now_ms.saturating_sub(self.last_write_ms) >= EXPIRATION_MS
     }
 
     fn check(&self, batch: &BatchHeader) -> Result<AppendVerdict, ProducerError> {
@@ -315,8 +361,7 @@ impl ProducerEntry {
         if epoch < self.epoch {
             return Err(ProducerError::InvalidEpoch { producer_id, epoch, current: self.epoch });
         }
-        let expected =
-            if epoch > self.epoch { 0 } else { next_sequence(self.last().last_sequence()) };
+        let expected = if epoch > self.epoch { 0 } else { self.next_sequence() };
         if base_sequence != expected {
             return Err(ProducerError::OutOfOrderSequence { producer_id, base_sequence, expected });
         }
@@ -333,22 +378,37 @@ impl ProducerEntry {
         })
     }
 
-    fn append(&mut self, batch: &BatchHeader, now_ms: i64) {
-        assert!(batch.base_offset > self.last().last_offset(), "batches are replayed in order");
+    fn replay(&mut self, batch: &BatchHeader, marker: Option<EndTxnMarker>, now_ms: i64) {
+        let is_in_order = |last: &BatchMetadata| batch.base_offset > last.last_offset();
+        assert!(self.batches().last().is_none_or(is_in_order), "batches are replayed in order");
         let continues = batch.producer_epoch == self.epoch
-            && batch.base_sequence == next_sequence(self.last().last_sequence());
+            && (marker.is_some() || batch.base_sequence == self.next_sequence());
         if !continues {
             // a newer epoch, or the old state had expired
-            *self = ProducerEntry::new(batch, now_ms);
+            let ProducerEntry { last_marker, is_pinned, .. } = *self;
+            let restarted = ProducerEntry::new(batch.producer_epoch, now_ms);
+            *self = ProducerEntry { last_marker, is_pinned, ..restarted };
+        }
+        self.last_write_ms = self.last_write_ms.max(now_ms);
+        if let Some(EndTxnMarker { coordinator_epoch, .. }) = marker {
+            let (offset, timestamp) = (batch.base_offset, batch.max_timestamp);
+            self.last_marker = Some(MarkerMetadata { coordinator_epoch, offset, timestamp });
+            self.is_pinned = false;
             return;
         }
+        self.is_pinned |= batch.is_transactional();
+        if batch.base_sequence >= 0 {
+            self.push(BatchMetadata::of(batch));
+        }
+    }
+
+    fn push(&mut self, batch: BatchMetadata) {
         if usize::from(self.len) == BATCHES_PER_PRODUCER {
             self.batches.rotate_left(1);
             self.len -= 1;
         }
-        self.batches[usize::from(self.len)] = BatchMetadata::of(batch);
+        self.batches[usize::from(self.len)] = batch;
         self.len += 1;
-        self.last_write_ms = self.last_write_ms.max(now_ms);
     }
 
     fn truncate_from_end(&mut self, log_end_offset: Offset) {

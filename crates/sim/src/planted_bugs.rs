@@ -22,7 +22,7 @@ use tidelog_raft::{
     RaftEvent,
     eraftpb::{Message, MessageType},
 };
-use tidelog_replica::{LeaderEpochCache, PartitionSnapshot, ProducerState};
+use tidelog_replica::{LeaderEpochCache, PartitionSnapshot};
 use tidelog_types::{
     Acks, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
     replication_messages::{
@@ -306,7 +306,7 @@ pub fn recovered(id: BrokerId, mut partitions: Vec<RecoveredPartition>) -> Vec<R
             continue;
         };
         leader_epochs.truncate_from_end(found.log_end_offset);
-        let forgotten = PartitionSnapshot { producers: ProducerState::default(), leader_epochs };
+        let forgotten = PartitionSnapshot { leader_epochs, ..PartitionSnapshot::default() };
         found.snapshot =
             Some(Snapshot { end_offset: found.log_end_offset, bytes: forgotten.encode() });
     }

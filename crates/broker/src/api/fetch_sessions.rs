@@ -155,6 +155,7 @@ impl FetchSessions {
         let mut state = session.state();
         let begun = state.core.begin(id, epoch, uses_topic_ids)?;
         state.update(request);
+        session.wait.set_read_committed(request.read_committed);
         let partitions = state.core.len();
         drop(state);
         // Wake any earlier request that still waits in this session: it is now superseded.

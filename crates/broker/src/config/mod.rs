@@ -123,6 +123,10 @@ settings! {
         /// it if producers get MESSAGE_TOO_LARGE.
         message_max_bytes: i32 = "message.max.bytes",
             Kind::Int { min: 0, max: INT_MAX }, "1048588", dynamic;
+        /// Transactions that may be open in one partition. Beyond that, new ones get a retriable
+        /// error until others end.
+        transaction_partition_max_open: i32 = "transaction.partition.max.open",
+            Kind::Int { min: 1, max: 1_000_000 }, "5000";
         /// Replicas that must be in sync for a write with `acks=all`. A number above a topic's
         /// replicas counts as all of them. In a cluster the first node's value holds for all:
         /// change it with `kafka-configs --entity-type brokers --entity-default`. In a cluster that

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use tidelog_replica::EpochError;
+use tidelog_replica::{EpochError, StableRange, UnknownTransactions};
 use tidelog_types::{BrokerId, LeaderEpoch, Offset};
 
 use super::{LeaderError, OffsetSnapshot, Partition};
@@ -39,13 +39,31 @@ impl Partition {
         let replica = &state.replica;
         let leader_epoch = replica.serving_epoch().ok_or(LeaderError::NotLeader)?;
         EpochError::check(client_epoch, leader_epoch)?;
-        Ok(OffsetSnapshot {
-            leader_epoch,
-            log_start_offset: self.log.log_start_offset(),
-            high_watermark: replica.high_watermark(),
-            last_stable_offset: replica.last_stable_offset(),
-            log_end_offset: replica.log_end_offset(),
-            is_high_watermark_current: replica.is_high_watermark_current(),
-        })
+        Ok(self.offset_snapshot(replica))
+    }
+
+    /// Returns how far a `read_committed` fetch from `from` may read, and which transactions the
+    /// consumer must skip. `upper` is the last stable offset that the response reports.
+    ///
+    /// Call this before reading the records: an abort is forgotten when its marker is deleted, and
+    /// the read then fails.
+    ///
+    /// # Errors
+    /// If the outcome of some records from `from` on is unknown.
+    pub fn stable_range(
+        &self,
+        from: Offset,
+        upper: Offset,
+    ) -> Result<StableRange, UnknownTransactions> {
+        self.shared.lock().replica.stable_range(from, upper)
+    }
+
+    /// Checks that a last stable offset of this partition may be reported to a consumer.
+    ///
+    /// # Errors
+    /// If a transaction may be open below it.
+    pub fn check_stable(&self, view: &OffsetSnapshot) -> Result<(), UnknownTransactions> {
+        let is_known = self.shared.lock().replica.transactions().is_known_from(view.log_end_offset);
+        if is_known { Ok(()) } else { Err(UnknownTransactions) }
     }
 }

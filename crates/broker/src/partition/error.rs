@@ -1,6 +1,8 @@
 //! The errors of partition operations.
 
-use tidelog_replica::{AppendRejection, EpochError, FollowerAppendError, ProducerError};
+use tidelog_replica::{
+    AppendRejection, EpochError, FollowerAppendError, ProducerError, TransactionError,
+};
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset};
 use tidelog_wal::StorageError;
 
@@ -19,6 +21,9 @@ pub enum AppendError {
     /// The batch's sequence or epoch doesn't follow the producer's previous batch.
     #[error(transparent)]
     Producer(#[from] ProducerError),
+    /// The batch, verification or marker doesn't fit its producer's transaction.
+    #[error(transparent)]
+    Transaction(#[from] TransactionError),
     /// The log rejected the batch.
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -30,6 +35,7 @@ impl From<AppendRejection> for AppendError {
             AppendRejection::NotLeader => AppendError::NotLeader,
             AppendRejection::NotEnoughReplicas => AppendError::NotEnoughReplicas,
             AppendRejection::Producer(error) => AppendError::Producer(error),
+            AppendRejection::Transaction(error) => AppendError::Transaction(error),
         }
     }
 }

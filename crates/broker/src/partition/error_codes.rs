@@ -15,6 +15,7 @@ impl AppendError {
                 ErrorCode::NotEnoughReplicas
             }
             AppendError::Producer(error) => error.error_code(),
+            AppendError::Transaction(error) => error.error_code(),
             AppendError::Storage(error) => storage(error),
         }
     }
@@ -73,9 +74,10 @@ pub(crate) fn coordinator(error: &AppendError) -> ErrorCode {
             | StorageError::Damaged
             | StorageError::Busy,
         ) => ErrorCode::CoordinatorNotAvailable,
-        // These indicate a bug: coordinator records have no producer id and always fit their
-        // batches.
+        // These indicate a bug: a coordinator's batches skip the producer checks, and its records
+        // always fit.
         AppendError::Producer(_)
+        | AppendError::Transaction(_)
         | AppendError::Storage(StorageError::TooLarge { .. } | StorageError::OutOfOrder { .. }) => {
             ErrorCode::UnknownServerError
         }

@@ -1,6 +1,9 @@
 //! A partition's follower side: appends the leader's records and truncates where the logs diverge.
 
-use std::sync::{Arc, MutexGuard};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, MutexGuard},
+};
 
 use bytes::Bytes;
 use tidelog_protocol::batch_validation;
@@ -10,6 +13,7 @@ use tidelog_replica::{
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset,
     replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition},
+    transaction_messages::EndTxnMarker,
 };
 use tidelog_wal::Reservation;
 use tracing::{info, warn};
@@ -190,12 +194,17 @@ impl Partition {
         if let Some(offset) = restart_at {
             self.truncate_fully(&mut state, fetched.leader_epoch, offset)?;
         }
+        let marker_of = |(index, entry)| Some((index, EndTxnMarker::in_batch(entry)?));
+        let markers: BTreeMap<usize, _> =
+            entries.iter().enumerate().filter_map(marker_of).collect();
         if skip < entries.len() {
             self.log.append_as_follower(entries.split_off(skip), reservation)?;
         }
         let replica = &mut state.replica;
         let now_ms = self.shared.clock.wall_ms();
-        headers[skip..].iter().for_each(|batch| replica.on_follower_append(batch, now_ms));
+        for (index, batch) in headers.iter().enumerate().skip(skip) {
+            replica.on_follower_append(batch, markers.get(&index).copied(), now_ms);
+        }
         let must_report = replica.on_fetch_applied(high_watermark);
         let readers = replica.wake_consumer_fetches();
         let offsets = replica.durable_offsets(self.id()).filter(|_| must_report);
@@ -230,7 +239,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Truncates the log to `to`. Returns whether the producer state must be rebuilt from the log.
+    /// Truncates the log to `to`. Returns whether the replica state must be rebuilt from the log.
     fn truncate(&self, leader_epoch: LeaderEpoch, to: Offset) -> Result<bool, ApplyError> {
         let before = self.log.log_end_offset();
         self.log.truncate(leader_epoch, to)?;
@@ -256,9 +265,9 @@ impl Partition {
         self.rebuild_state();
     }
 
-    /// Rebuilds the producer state from the log, after a truncation has removed some producers'
-    /// latest batches. The log can't change meanwhile: the apply lock excludes fetch responses and
-    /// becoming the leader.
+    /// Rebuilds producer state and transactions from the log, after a truncation has removed
+    /// batches that they reflect. The log can't change meanwhile: the apply lock excludes fetch
+    /// responses and becoming the leader.
     fn rebuild_state(&self) {
         let (now_ms, expiry_ms) = (self.shared.clock.wall_ms(), self.shared.clock.expiry_ms());
         let mut found: Replica<ProduceWaiter, FetchWaiter> = match self.log.describe() {

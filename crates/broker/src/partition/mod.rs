@@ -4,6 +4,7 @@
 //! afterwards. The lock order is `apply_lock`, `role_lock`, the replica state, the log, and last a
 //! fetch's set of changed partitions.
 
+mod append;
 pub mod compaction_scheduler;
 mod consumer_reads;
 pub(crate) mod damaged_partition_report;
@@ -25,17 +26,21 @@ pub(crate) mod retention_scheduler;
 mod tests;
 mod wal_callbacks;
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-
-pub use tidelog_replica::Leadership;
-use tidelog_replica::{ActiveProducer, AppendVerdict, EpochEnd, Replica, Wakes};
-use tidelog_types::{
-    Acks, BatchHeader, BrokerId, Clock, Entry, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
-    replication_messages::DurableOffsets,
+use std::{
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    time::Duration,
 };
-use tidelog_wal::{Log, ReadError, ReadOutcome, Reservation};
+
+use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Wakes};
+pub use tidelog_replica::{Leadership, TransactionError, VerificationGuard};
+use tidelog_types::{
+    Acks, BatchHeader, BrokerId, Clock, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
+    replication_messages::DurableOffsets, transaction_messages::OpenTransaction,
+};
+use tidelog_wal::{Log, ReadError, ReadOutcome};
 
 pub use self::{
+    append::AppendInfo,
     error::{AppendError, ApplyError, DeleteRecordsError, LeaderError},
     fetch_watch::Watch,
     follower::ApplyOutcome,
@@ -47,19 +52,6 @@ use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
 pub struct Partition {
     log: Arc<Log>,
     shared: Arc<PartitionInner>,
-}
-
-/// The result of appending a batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AppendInfo {
-    /// The offset of the batch's first record.
-    pub base_offset: Offset,
-    /// The broker's timestamp if the topic is LogAppendTime, else -1.
-    pub log_append_time_ms: i64,
-    /// The partition's log start offset.
-    pub log_start_offset: Offset,
-    /// Whether the batch is a duplicate of one that was already appended.
-    pub duplicate: bool,
 }
 
 /// A snapshot of a partition's offsets.
@@ -102,6 +94,8 @@ struct LockedReplica {
     replica: Replica<ProduceWaiter, FetchWaiter>,
     /// Set while this broker is a follower.
     on_durable: Option<OnDurable>,
+    /// The time from which the limit on open transactions may be logged again.
+    next_limit_warning: Duration,
 }
 
 impl Partition {
@@ -131,70 +125,6 @@ impl Partition {
         wake_all(failed);
     }
 
-    /// Appends one validated batch, unless it is a duplicate. Completes the waiter once `acks` is
-    /// satisfied. On an error, the waiter is dropped without being completed.
-    ///
-    /// # Errors
-    /// See [`AppendError`]. The partition is then unchanged.
-    pub fn append(
-        &self,
-        entry: Entry,
-        acks: Acks,
-        waiter: Option<ProduceWaiter>,
-        reservation: &mut Reservation,
-    ) -> Result<AppendInfo, AppendError> {
-        self.append_in_epoch(LeaderEpoch::NONE, entry, acks, waiter, reservation)
-    }
-
-    /// As [`Partition::append`], but only while this broker leads in `expected_epoch`.
-    /// [`LeaderEpoch::NONE`] accepts any epoch.
-    ///
-    /// # Errors
-    /// As [`Partition::append`]; [`AppendError::NotLeader`] in another epoch.
-    pub fn append_in_epoch(
-        &self,
-        expected_epoch: LeaderEpoch,
-        mut entry: Entry,
-        acks: Acks,
-        waiter: Option<ProduceWaiter>,
-        reservation: &mut Reservation,
-    ) -> Result<AppendInfo, AppendError> {
-        let (now_ms, expiry_ms) = (self.shared.clock.wall_ms(), self.shared.clock.expiry_ms());
-        let now = self.shared.clock.elapsed();
-        let mut batch = entry.batch_header();
-        let bytes = entry.len() as u64;
-        let mut state = self.shared.lock();
-        if !state.leads_in(expected_epoch) {
-            return Err(AppendError::NotLeader);
-        }
-        let replica = &mut state.replica;
-        if replica.is_checking_log(|| self.shared.clock.elapsed()) {
-            return Err(AppendError::CheckingLog);
-        }
-        let (leader_epoch, verdict) = replica.check_append(&batch, acks, expiry_ms)?;
-        let mut followers = Vec::new();
-        let base_offset = match verdict {
-            AppendVerdict::Append => replica.log_end_offset(),
-            AppendVerdict::Duplicate { base_offset, .. } => base_offset,
-        };
-        if verdict == AppendVerdict::Append {
-            entry.assign_offset_and_epoch(base_offset, leader_epoch);
-            batch.base_offset = base_offset;
-            batch.leader_epoch = leader_epoch;
-            self.log.append(leader_epoch, [entry], reservation)?;
-            followers = replica.on_append(&batch, bytes, now_ms, now);
-        }
-        let info = append_info(verdict, &batch, self.log.log_start_offset());
-        let end_offset = base_offset.plus(i64::from(batch.last_offset_delta) + 1);
-        let done = waiter.and_then(|waiter| replica.wait(acks, end_offset, waiter));
-        drop(state);
-        if let Some(waiter) = done {
-            waiter.complete(ErrorCode::None);
-        }
-        followers.iter().for_each(FetchWaiter::wake);
-        Ok(info)
-    }
-
     /// Completes the waiter once all records now in the log are on all in-sync replicas, or once
     /// this broker no longer leads in `expected_epoch`. [`LeaderEpoch::NONE`] accepts any epoch.
     pub fn await_committed(&self, expected_epoch: LeaderEpoch, waiter: ProduceWaiter) {
@@ -217,14 +147,7 @@ impl Partition {
         let replica = &state.replica;
         let leader = replica.leader().ok_or(LeaderError::NotLeader)?;
         leader.check_leader_epoch(client_epoch)?;
-        Ok(OffsetSnapshot {
-            leader_epoch: leader.leader_epoch(),
-            log_start_offset: self.log.log_start_offset(),
-            high_watermark: replica.high_watermark(),
-            last_stable_offset: replica.last_stable_offset(),
-            log_end_offset: replica.log_end_offset(),
-            is_high_watermark_current: replica.is_high_watermark_current(),
-        })
+        Ok(self.offset_snapshot(replica))
     }
 
     /// Deletes the records below `before`, or below the high watermark if it is `None` (KIP-107).
@@ -261,7 +184,13 @@ impl Partition {
     #[must_use]
     pub fn producers(&self) -> Vec<ActiveProducer> {
         let expiry_ms = self.shared.clock.expiry_ms();
-        self.shared.lock().replica.producers().active(expiry_ms).collect()
+        self.shared.lock().replica.active_producers(expiry_ms).collect()
+    }
+
+    /// Returns the transactions without a marker, ordered by producer id.
+    #[must_use]
+    pub fn open_transactions(&self) -> Vec<OpenTransaction> {
+        self.shared.lock().replica.transactions().open().collect()
     }
 
     /// Returns whether a batch can be handled regardless of earlier rejections: no sequence is
@@ -314,6 +243,21 @@ impl Partition {
     pub fn log(&self) -> &Log {
         &self.log
     }
+
+    fn offset_snapshot(&self, replica: &Replica<ProduceWaiter, FetchWaiter>) -> OffsetSnapshot {
+        let (log_start_offset, high_watermark) =
+            (self.log.log_start_offset(), replica.high_watermark());
+        // Retention and DeleteRecords may pass the start of an open transaction.
+        let stable_min = log_start_offset.min(high_watermark);
+        OffsetSnapshot {
+            leader_epoch: replica.leader_epoch(),
+            log_start_offset,
+            high_watermark,
+            last_stable_offset: replica.last_stable_offset().max(stable_min),
+            log_end_offset: replica.log_end_offset(),
+            is_high_watermark_current: replica.is_high_watermark_current(),
+        }
+    }
 }
 
 impl LockedReplica {
@@ -348,18 +292,4 @@ fn wake_all(wakes: Wakes<ProduceWaiter, FetchWaiter>) {
     let Wakes { outcome, produces, fetches } = wakes;
     produces.into_iter().for_each(|waiter| waiter.complete(outcome));
     fetches.iter().for_each(FetchWaiter::wake);
-}
-
-fn append_info(
-    verdict: AppendVerdict,
-    batch: &BatchHeader,
-    log_start_offset: Offset,
-) -> AppendInfo {
-    let is_log_append_time = batch.is_log_append_time();
-    let (base_offset, timestamp, duplicate) = match verdict {
-        AppendVerdict::Append => (batch.base_offset, batch.max_timestamp, false),
-        AppendVerdict::Duplicate { base_offset, timestamp, .. } => (base_offset, timestamp, true),
-    };
-    let log_append_time_ms = if is_log_append_time { timestamp } else { -1 };
-    AppendInfo { base_offset, log_append_time_ms, log_start_offset, duplicate }
 }

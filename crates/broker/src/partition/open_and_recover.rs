@@ -30,7 +30,7 @@ impl Partition {
             log: OnceLock::new(),
             apply_lock: Mutex::default(),
             role_lock: Mutex::default(),
-            state: Mutex::new(LockedReplica { replica, on_durable: None }),
+            state: Mutex::new(LockedReplica { replica, ..LockedReplica::default() }),
         });
         let observer: Arc<dyn LogObserver> = Arc::clone(&shared) as Arc<dyn LogObserver>;
         let log = Arc::new(wal.open_log(id, settings, observer)?);
@@ -77,6 +77,7 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
             debug!(id = %log.id(), batches, "read batches behind a snapshot");
             let found = ScannedBatches {
                 batches: &found.headers,
+                markers: &found.markers,
                 holes_below: found.holes_below,
                 damaged_below: found.damaged_below,
             };

@@ -148,6 +148,8 @@ pub struct FetchWait {
     enough_bytes: AtomicU64,
     /// Whether a change other than new records requires an immediate read.
     is_urgent: AtomicBool,
+    /// Whether only the bytes below the last stable offset count as readable.
+    is_read_committed: AtomicBool,
     /// The slots of the partitions that changed since the last read.
     changed: Mutex<BTreeSet<Slot>>,
     waker: AtomicWaker,
@@ -164,6 +166,7 @@ impl Default for FetchWait {
             readable_bytes: AtomicU64::new(0),
             enough_bytes: AtomicU64::new(READING),
             is_urgent: AtomicBool::new(false),
+            is_read_committed: AtomicBool::new(false),
             changed: Mutex::default(),
             waker: AtomicWaker::new(),
         }
@@ -171,6 +174,12 @@ impl Default for FetchWait {
 }
 
 impl FetchWait {
+    /// Sets the isolation level of the request that reads next. It may differ between the requests
+    /// of a session.
+    pub fn set_read_committed(&self, is_read_committed: bool) {
+        self.is_read_committed.store(is_read_committed, Ordering::SeqCst);
+    }
+
     /// Starts a read, and returns the partitions that changed since the last one. Later changes
     /// count towards the wait that may follow.
     pub fn begin_read(&self) -> BTreeSet<Slot> {
@@ -261,6 +270,10 @@ impl delayed_requests::DelayedProduce for ProduceWaiter {
 }
 
 impl delayed_requests::FetchWatcher for FetchWaiter {
+    fn is_read_committed(&self) -> bool {
+        self.wait.is_read_committed.load(Ordering::SeqCst)
+    }
+
     fn on_readable(&self, bytes: u64) -> WatchAction {
         FetchWaiter::on_readable(self, bytes)
     }

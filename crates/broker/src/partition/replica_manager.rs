@@ -14,6 +14,7 @@ use std::{
 
 use arc_swap::{ArcSwap, Guard};
 use tidelog_metadata::MetadataImage;
+use tidelog_replica::replica::OPEN_TRANSACTIONS_MAX;
 use tidelog_types::{
     BrokerId, Clock, TopicId, TopicIdPartition, replication_messages::LogSummary,
     topic_settings::TopicSettings,
@@ -111,6 +112,7 @@ pub struct ReplicaManager {
     /// disk can lack such a topic's log altogether.
     at_startup: OnceLock<(BTreeSet<TopicId>, Duration)>,
     started_at: Duration,
+    open_transactions_max: usize,
 }
 
 impl ReplicaManager {
@@ -135,7 +137,14 @@ impl ReplicaManager {
             pending_reopen: Mutex::default(),
             conflicts: LogConflicts::default(),
             at_startup: OnceLock::new(),
+            open_transactions_max: OPEN_TRANSACTIONS_MAX,
         }
+    }
+
+    /// Sets the number of open transactions at which a partition rejects new ones.
+    #[must_use]
+    pub fn with_open_transactions_max(self, open_transactions_max: usize) -> ReplicaManager {
+        ReplicaManager { open_transactions_max, ..self }
     }
 
     /// Returns a snapshot of all topics.
@@ -381,6 +390,7 @@ impl ReplicaManager {
         }
         let (recovered, clock) = (recovered.as_ref(), Arc::clone(&self.clock));
         let partition = Partition::open(&self.wal, change.id, recovered, change.settings, clock)?;
+        partition.limit_open_transactions(self.open_transactions_max);
         if let Some((topics, deadline)) = self.at_startup.get()
             && topics.contains(&change.id.topic_id)
         {

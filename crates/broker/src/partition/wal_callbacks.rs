@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_types::{ErrorCode, Offset};
+use tidelog_types::{ErrorCode, Offset, transaction_messages::AbortedTransaction};
 use tidelog_wal::{LogObserver, ReplicaProgress, Snapshot};
 
 use super::{PartitionInner, wake_all};
@@ -49,7 +49,11 @@ impl LogObserver for PartitionInner {
     }
 
     fn stable_offset(&self) -> Offset {
-        self.lock().replica.last_stable_offset()
+        self.lock().replica.compactable_end_offset()
+    }
+
+    fn recent_aborts(&self) -> Vec<AbortedTransaction> {
+        self.lock().replica.transactions().aborts().collect()
     }
 
     fn replica_progress(&self) -> ReplicaProgress {

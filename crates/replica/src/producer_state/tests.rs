@@ -28,7 +28,7 @@ pub(crate) fn batch(
 
 fn replayed(batches: &[BatchHeader]) -> ProducerState {
     let mut state = ProducerState::default();
-    batches.iter().for_each(|batch| state.replay(batch, 0));
+    batches.iter().for_each(|batch| state.replay(batch, None, 0));
     state
 }
 
@@ -45,6 +45,8 @@ fn a_producer_is_active_until_it_expires() {
         producer_epoch: ProducerEpoch(epoch),
         last_sequence,
         last_timestamp,
+        coordinator_epoch: LeaderEpoch::NONE,
+        transaction_start: None,
     };
     let all = [active(7, 3, 9, 1101), active(9, 0, 0, 1100)];
     for (now_ms, expected) in [(EXPIRATION_MS - 1, &all[..]), (EXPIRATION_MS, &[])] {
@@ -117,7 +119,7 @@ fn a_producer_that_is_idle_for_a_day_expires() {
 fn at_the_limit_the_least_recently_active_producers_are_evicted() {
     let mut state = ProducerState::with_producers_max(16);
     for id in 0..1000 {
-        state.replay(&batch(id, 0, 0, 1, id), id);
+        state.replay(&batch(id, 0, 0, 1, id), None, id);
         assert!(state.len() <= 16);
     }
     let kept: Vec<_> = state.producers().map(|(id, _)| id.0).collect();
@@ -169,8 +171,8 @@ fn model_check(log: &[BatchHeader], sent: &BatchHeader) -> Result<AppendVerdict,
 #[test]
 fn a_batch_whose_original_may_be_lost_is_rejected() {
     let mut state = ProducerState::default();
-    state.replay(&batch(1, 0, 0, 10, 0), 0); // the last batch before the damage
-    state.replay(&batch(2, 0, 5, 5, 30), 0); // a batch after the damage
+    state.replay(&batch(1, 0, 0, 10, 0), None, 0); // the last batch before the damage
+    state.replay(&batch(2, 0, 5, 5, 30), None, 0); // a batch after the damage
     state.mark_batches_lost(Offset(30), 0);
     let lost = Err(ErrorCode::OutOfOrderSequenceNumber);
     for (producer_id, epoch, base_sequence, expected) in [
@@ -189,7 +191,7 @@ fn a_batch_whose_original_may_be_lost_is_rejected() {
     }
     assert!(state.is_incomplete(EXPIRATION_MS - 1) && !state.is_incomplete(EXPIRATION_MS));
     assert_eq!(state.check(&batch(3, 0, 7, 1, 0), EXPIRATION_MS), Ok(AppendVerdict::Append));
-    state.replay(&batch(1, 1, 0, 10, 40), 1);
+    state.replay(&batch(1, 1, 0, 10, 40), None, 1);
     assert_eq!(state.check(&batch(1, 1, 10, 10, 0), 1), Ok(AppendVerdict::Append));
 }
 
@@ -209,7 +211,7 @@ proptest! {
             let actual = state.check(&sent, 0).map_err(|error| error.error_code());
             prop_assert_eq!(actual, model_check(&log, &sent), "{:?}", sent);
             if actual == Ok(AppendVerdict::Append) {
-                state.replay(&sent, 0);
+                state.replay(&sent, None, 0);
                 log.push(sent);
                 end = sent.next_offset().0;
             }

@@ -7,15 +7,17 @@ use std::ops::Range;
 use tidelog_types::{
     BatchHeader, LeaderEpoch, Offset, TopicIdPartition,
     replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition},
+    transaction_messages::EndTxnMarker,
 };
 
-use super::{Replica, Role, notify_readable};
+use super::{ReadableBytes, Replica, Role, notify_readable};
 use crate::{
     delayed_requests::FetchWatcher,
     error::FollowerAppendError,
     follower_fetch_state::{FollowerStep, LocalLog},
     leader_epoch_cache::LeaderEpochCache,
     producer_state::ProducerState,
+    transactions::Transactions,
 };
 
 /// A byte count above any fetch's `min_bytes`. A follower doesn't track how many bytes became
@@ -161,8 +163,13 @@ impl<P, F> Replica<P, F> {
     }
 
     /// Records a replicated batch that was appended with the leader's offsets. There may be an
-    /// offset gap before it.
-    pub fn on_follower_append(&mut self, batch: &BatchHeader, now_ms: i64) {
+    /// offset gap before it. `marker` is the batch's control record, if it has one.
+    pub fn on_follower_append(
+        &mut self,
+        batch: &BatchHeader,
+        marker: Option<EndTxnMarker>,
+        now_ms: i64,
+    ) {
         assert!(matches!(self.role, Role::Follower(_)), "only a follower copies");
         assert!(batch.base_offset >= self.log_end_offset, "a copy lies behind the log's end");
         // Drop a trailing epoch without records (never written to, or fully deleted). The next
@@ -170,7 +177,7 @@ impl<P, F> Replica<P, F> {
         self.leader_epochs.truncate_from_end(self.log_end_offset);
         // An epoch never starts in a gap, because compaction keeps the first batch of each epoch.
         self.leader_epochs.assign(batch.leader_epoch, batch.base_offset);
-        self.track_appended_batch(batch, now_ms);
+        self.track_appended_batch(batch, marker, now_ms);
     }
 
     /// Records that a fetch response was applied, which confirms that the log is a prefix of the
@@ -186,8 +193,9 @@ impl<P, F> Replica<P, F> {
         is_newly_matched
     }
 
-    /// Updates the state after a truncation to `log_end_offset`. Returns whether producer state
-    /// must be rebuilt from the log, because a producer lost all of its tracked batches.
+    /// Updates the state after a truncation to `log_end_offset`. Returns whether it must be rebuilt
+    /// from the log, because a producer lost all of its tracked batches, or a transactional batch
+    /// or marker was truncated.
     #[must_use]
     pub fn on_truncated(&mut self, log_end_offset: Offset, durable_end_offset: Offset) -> bool {
         if !self.is_suspect() {
@@ -196,25 +204,30 @@ impl<P, F> Replica<P, F> {
         self.set_end_offsets(log_end_offset, durable_end_offset);
         self.leader_epochs.truncate_from_end(log_end_offset);
         self.needs_state_rebuild |= self.producers.truncate_from_end(log_end_offset) > 0;
+        if self.transactions.extends_beyond(log_end_offset) {
+            self.invalidate_transactions();
+        }
         self.needs_state_rebuild
     }
 
-    /// Clears producer state and leader epochs after the log was fully truncated and restarted at
-    /// `start`.
+    /// Clears producer state, transactions and leader epochs after the log was fully truncated and
+    /// restarted at `start`.
     pub fn on_reset(&mut self, start: Offset, durable_end_offset: Offset) {
         self.set_end_offsets(start, durable_end_offset);
         self.durable_log_start = start;
         self.leader_epochs = LeaderEpochCache::default();
         self.producers = ProducerState::default();
+        self.transactions = Transactions::default();
         self.needs_state_rebuild = false;
         self.damaged_below = None;
     }
 
-    /// Replaces producer state and leader epochs with those rebuilt by reading the log up to its
-    /// current end.
+    /// Replaces producer state, transactions and leader epochs with those rebuilt by reading the
+    /// log up to its current end.
     pub fn adopt_rebuilt_state(&mut self, rebuilt: Replica<P, F>) {
         assert_eq!(rebuilt.log_end_offset, self.log_end_offset, "the log was changed meanwhile");
         self.producers = rebuilt.producers;
+        self.transactions = rebuilt.transactions;
         self.leader_epochs = rebuilt.leader_epochs;
         self.needs_state_rebuild = rebuilt.needs_state_rebuild;
         self.damaged_below = rebuilt.damaged_below;
@@ -249,6 +262,7 @@ impl<P, F> Replica<P, F> {
     pub(super) fn update_follower_high_watermark(&mut self) {
         if let Role::Follower(follower) = &self.role {
             self.high_watermark = follower.leader_high_watermark.min(self.durable_end_offset);
+            self.transactions.on_high_watermark(self.high_watermark);
         }
     }
 
@@ -277,7 +291,7 @@ impl<P, F: FetchWatcher> Replica<P, F> {
         if notified == self.high_watermark {
             return Vec::new();
         }
-        notify_readable(&mut self.purgatory.fetches, ENOUGH_BYTES)
+        notify_readable(&mut self.purgatory.fetches, ReadableBytes::both(ENOUGH_BYTES))
     }
 }
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 use tidelog_types::{
     Acks, BatchHeader, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset,
     replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, IsrRequest, IsrResponse},
+    transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionVersion},
 };
 
-use super::{Replica, Role, notify_readable};
+use super::{ReadableBytes, Replica, Role, notify_readable, push_or_merge};
 use crate::{
     delayed_requests::{DelayedProduce, FetchWatcher, Wakes},
     error::{AppendRejection, FollowerError},
@@ -17,12 +18,23 @@ use crate::{
     producer_state::AppendVerdict,
 };
 
-/// The maximum number of uncommitted batches that are tracked individually. While the high
-/// watermark is stalled, further batches are merged into the last entry, and fetches are notified
-/// of them together.
-const UNCOMMITTED_MAX: usize = 4096;
 /// Produces have no deadline in the purgatory, because each connection runs its own timer.
 const NO_DEADLINE: Duration = Duration::MAX;
+
+impl<P, F> Replica<P, F> {
+    /// Checks that this replica accepts writes with these `acks`. Returns the leader epoch to write
+    /// in.
+    ///
+    /// # Errors
+    /// If it is not the leader, or its ISR is too small.
+    pub fn check_writable(&self, acks: Acks) -> Result<LeaderEpoch, AppendRejection> {
+        let leader = self.leader().ok_or(AppendRejection::NotLeader)?;
+        if acks == Acks::All && leader.is_under_min_isr() {
+            return Err(AppendRejection::NotEnoughReplicas);
+        }
+        Ok(leader.leader_epoch())
+    }
+}
 
 impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// Validates a produced batch. Returns the leader epoch to write it in, and whether it is a
@@ -36,11 +48,12 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         acks: Acks,
         now_ms: i64,
     ) -> Result<(LeaderEpoch, AppendVerdict), AppendRejection> {
-        let leader = self.leader().ok_or(AppendRejection::NotLeader)?;
-        if acks == Acks::All && leader.is_under_min_isr() {
-            return Err(AppendRejection::NotEnoughReplicas);
+        let leader_epoch = self.check_writable(acks)?;
+        let verdict = self.producers.check(batch, now_ms)?;
+        if verdict == AppendVerdict::Append {
+            self.check_transaction(batch, now_ms)?;
         }
-        Ok((leader.leader_epoch(), self.producers.check(batch, now_ms)?))
+        Ok((leader_epoch, verdict))
     }
 
     /// Records a batch that was appended with its offsets assigned. Returns the follower fetches to
@@ -54,20 +67,40 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         now_ms: i64,
         now: Duration,
     ) -> Vec<F> {
+        assert!(!batch.is_control(), "a marker is appended with its outcome");
+        self.track_leader_append(batch, None, bytes, (now_ms, now))
+    }
+
+    /// Like [`Replica::on_append`], for a marker that ends a transaction of this version.
+    #[must_use]
+    pub fn on_marker_append(
+        &mut self,
+        batch: &BatchHeader,
+        (marker, version): (EndTxnMarker, TransactionVersion),
+        bytes: u64,
+        now_ms: i64,
+        now: Duration,
+    ) -> Vec<F> {
+        let producer = ProducerIdAndEpoch { id: batch.producer_id, epoch: batch.producer_epoch };
+        self.verifications.on_marker(producer, version);
+        self.track_leader_append(batch, Some(marker), bytes, (now_ms, now))
+    }
+
+    fn track_leader_append(
+        &mut self,
+        batch: &BatchHeader,
+        marker: Option<EndTxnMarker>,
+        bytes: u64,
+        (now_ms, now): (i64, Duration),
+    ) -> Vec<F> {
         assert!(self.leader().is_some(), "only a leader appends");
         assert_eq!(batch.base_offset, self.log_end_offset, "a batch was not placed at the end");
-        self.track_appended_batch(batch, now_ms);
+        self.track_appended_batch(batch, marker, now_ms);
         self.startup_check = None;
-        let is_at_limit = self.uncommitted.len() >= UNCOMMITTED_MAX;
         let appended =
             UncommittedBatch { end_offset: self.log_end_offset, bytes, appended_at: now };
-        match self.uncommitted.back_mut() {
-            Some(last) if is_at_limit => {
-                *last = UncommittedBatch { bytes: last.bytes + bytes, ..appended };
-            }
-            Some(_) | None => self.uncommitted.push_back(appended),
-        }
-        notify_readable(&mut self.purgatory.follower_fetches, bytes)
+        push_or_merge(&mut self.uncommitted, appended);
+        notify_readable(&mut self.purgatory.follower_fetches, ReadableBytes::both(bytes))
     }
 
     /// Parks a produce until the log is acknowledged up to `end_offset`, as `acks` requires.
@@ -250,7 +283,10 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{batch, leader_metadata};
+    use crate::{
+        replica::UNCOMMITTED_MAX,
+        tests::{batch, leader_metadata},
+    };
 
     #[test]
     fn uncommitted_batches_are_tracked_in_a_bounded_list() {
@@ -266,7 +302,7 @@ mod tests {
             (UNCOMMITTED_MAX, 30_000)
         );
         for (readable, left) in [(4095, 17_715), (9_999, 17_715), (10_000, 0)] {
-            replica.pop_committed(Offset(readable));
+            replica.pop_readable(Offset(readable), Offset(readable));
             assert_eq!(replica.uncommitted_bytes(), left);
         }
     }

@@ -5,16 +5,20 @@ mod leader_role;
 mod recovery;
 mod startup_log_comparison;
 mod tombstone_retention;
+mod transaction_rules;
 
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
-use tidelog_types::{BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset};
+use tidelog_types::{
+    BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset, transaction_messages::EndTxnMarker,
+};
 
 use self::startup_log_comparison::StartupCheck;
 pub use self::{
     follower_role::{FollowerAppendPlan, may_truncate},
     recovery::{RecoveredLog, ScannedBatches},
+    transaction_rules::OPEN_TRANSACTIONS_MAX,
 };
 use crate::{
     delayed_requests::{DelayedProduce, FetchWatcher, Wakes, WatchAction},
@@ -25,7 +29,13 @@ use crate::{
     producer_epoch_snapshot,
     producer_state::ProducerState,
     purgatory::Purgatory,
+    transactions::Transactions,
+    verification::Verifications,
 };
+
+/// The maximum number of batches that are tracked individually while a watermark is stalled.
+/// Further batches are merged into the last entry, and fetches are notified of them together.
+const UNCOMMITTED_MAX: usize = 4096;
 
 /// The state of one partition on one broker. `P` and `F` are the types of its delayed produces and
 /// fetches.
@@ -42,13 +52,17 @@ pub struct Replica<P, F> {
     high_watermark: Offset,
     /// The offset below which all records are durably deleted.
     durable_log_start: Offset,
-    /// The offset up to which producer state and leader epochs reflect the log. Equals the log end
-    /// offset, except during recovery.
+    /// The offset up to which producer state, transactions and leader epochs reflect the log.
+    /// Equals the log end offset, except during recovery.
     replayed_end_offset: Offset,
     producers: ProducerState,
+    transactions: Transactions,
+    verifications: Verifications,
+    /// The number of open transactions at which a leader rejects new ones.
+    open_transactions_max: usize,
     leader_epochs: LeaderEpochCache,
-    /// Whether producer state and leader epochs miss some batches of the log, and must be rebuilt
-    /// by reading it.
+    /// Whether producer state, transactions or leader epochs miss some batches of the log, and must
+    /// be rebuilt by reading it.
     needs_state_rebuild: bool,
     /// The offset below which batches, and with them whole leader epochs, may be lost. A value
     /// above the log end offset marks the replica as suspect: any batch may be lost, and the true
@@ -58,6 +72,8 @@ pub struct Replica<P, F> {
     /// The batches above the high watermark. If there are many, the newest are merged into one
     /// entry.
     uncommitted: VecDeque<UncommittedBatch>,
+    /// The batches between the last stable offset and the high watermark, merged in the same way.
+    unstable: VecDeque<UncommittedBatch>,
     /// The leader epoch of the ISR change request in flight. Its response is ignored in any later
     /// epoch.
     isr_request_epoch: Option<LeaderEpoch>,
@@ -85,11 +101,15 @@ impl<P, F> Default for Replica<P, F> {
             durable_log_start: Offset::ZERO,
             replayed_end_offset: Offset::ZERO,
             producers: ProducerState::default(),
+            transactions: Transactions::default(),
+            verifications: Verifications::default(),
+            open_transactions_max: OPEN_TRANSACTIONS_MAX,
             leader_epochs: LeaderEpochCache::default(),
             needs_state_rebuild: false,
             damaged_below: None,
             purgatory: Purgatory::default(),
             uncommitted: VecDeque::new(),
+            unstable: VecDeque::new(),
             isr_request_epoch: None,
             startup_check: None,
         }
@@ -138,6 +158,8 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     pub fn resign(&mut self) -> Wakes<P, F> {
         self.role = Role::Inactive;
         self.uncommitted.clear();
+        self.unstable.clear();
+        self.verifications.clear();
         let (produces, fetches) = self.purgatory.take_all();
         fetches.iter().for_each(F::on_change);
         Wakes { outcome: ErrorCode::NotLeaderOrFollower, produces, fetches }
@@ -170,6 +192,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// Handles an increase of the log start offset, and wakes the waiting fetches.
     pub fn on_log_start(&mut self, log_start_offset: Offset) -> Wakes<P, F> {
         self.leader_epochs.truncate_from_start(log_start_offset);
+        self.transactions.truncate_from_start(log_start_offset);
         self.damaged_below = self.damaged_below.filter(|below| *below > log_start_offset);
         let watching = self.purgatory.fetches.iter().chain(self.purgatory.follower_fetches.iter());
         let fetches: Vec<F> = watching.cloned().collect();
@@ -209,23 +232,44 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         let Some(high_watermark) = bound.filter(|bound| *bound > self.high_watermark) else {
             return Wakes { produces, ..Wakes::NONE };
         };
+        let stable_before = self.last_stable_offset();
         self.high_watermark = high_watermark;
+        self.transactions.on_high_watermark(high_watermark);
+        let stable = self.last_stable_offset();
+        assert!(stable >= stable_before, "a leader's last stable offset never decreases");
         produces.append(&mut self.purgatory.replicated.complete_up_to(high_watermark));
+        let passed = self.pop_readable(high_watermark, stable);
         // Batches from an earlier leader epoch have no recorded size, so report at least one byte.
-        let bytes = self.pop_committed(high_watermark).max(1);
-        let fetches = notify_readable(&mut self.purgatory.fetches, bytes);
+        let readable = ReadableBytes {
+            committed: passed.committed.max(1),
+            stable: passed.stable.max(u64::from(stable > stable_before)),
+        };
+        let fetches = notify_readable(&mut self.purgatory.fetches, readable);
         Wakes { produces, fetches, ..Wakes::NONE }
     }
 
-    /// Removes the batches below the high watermark from the uncommitted list, and returns their
-    /// total size.
-    fn pop_committed(&mut self, high_watermark: Offset) -> u64 {
-        let mut bytes = 0;
+    /// Removes the batches that the two offsets have passed from their lists, and returns their
+    /// total sizes.
+    fn pop_readable(
+        &mut self,
+        high_watermark: Offset,
+        last_stable_offset: Offset,
+    ) -> ReadableBytes {
+        let mut passed = ReadableBytes::both(0);
+        while let Some(batch) = self.unstable.pop_front_if(|it| it.end_offset <= last_stable_offset)
+        {
+            passed.stable += batch.bytes;
+        }
         while let Some(batch) = self.uncommitted.pop_front_if(|it| it.end_offset <= high_watermark)
         {
-            bytes += batch.bytes;
+            passed.committed += batch.bytes;
+            if batch.end_offset <= last_stable_offset {
+                passed.stable += batch.bytes;
+            } else {
+                push_or_merge(&mut self.unstable, batch);
+            }
         }
-        bytes
+        passed
     }
 }
 
@@ -267,16 +311,6 @@ impl<P, F> Replica<P, F> {
     #[must_use]
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
-    }
-
-    /// Returns the first offset that a read_committed fetch must not see. Without transaction
-    /// support this is the high watermark, or zero if this replica is neither leader nor follower.
-    #[must_use]
-    pub fn last_stable_offset(&self) -> Offset {
-        match &self.role {
-            Role::Inactive => Offset::ZERO,
-            Role::Leader(_) | Role::Follower(_) => self.high_watermark,
-        }
     }
 
     /// Returns whether the leader may report its latest offset. After an election the high
@@ -323,23 +357,61 @@ impl<P, F> Replica<P, F> {
         &mut self.purgatory
     }
 
-    /// Encodes a snapshot of producer state and leader epochs, which saves a restart from reading
-    /// the whole log. Returns it with the offset that it covers, or `None` if the state is
-    /// incomplete because part of the log is unreadable.
+    /// Encodes a snapshot of producer state, transactions and leader epochs, which saves a restart
+    /// from reading the whole log. Returns it with the offset that it covers, or `None` if the
+    /// state is incomplete because part of the log is unreadable.
     pub fn snapshot(&mut self, now_ms: i64) -> Option<(Offset, Bytes)> {
-        if self.needs_state_rebuild || self.producers.is_incomplete(now_ms) {
+        if self.needs_state_rebuild
+            || self.producers.is_incomplete(now_ms)
+            || !self.transactions.is_complete()
+        {
             return None; // the next start rereads the log and finds the same gap
         }
         self.producers.expire(now_ms);
-        let bytes = producer_epoch_snapshot::encode(&self.producers, &self.leader_epochs);
+        let bytes = producer_epoch_snapshot::encode(
+            &self.producers,
+            &self.leader_epochs,
+            &self.transactions,
+        );
         Some((self.replayed_end_offset, bytes))
     }
 
-    /// Advances the log end offset and the producer state past an appended batch.
-    fn track_appended_batch(&mut self, batch: &BatchHeader, now_ms: i64) {
+    /// Advances the log end offset, the producer state and the transactions past an appended batch.
+    fn track_appended_batch(
+        &mut self,
+        batch: &BatchHeader,
+        marker: Option<EndTxnMarker>,
+        now_ms: i64,
+    ) {
         self.log_end_offset = batch.next_offset();
         self.replayed_end_offset = self.log_end_offset;
-        self.producers.replay(batch, now_ms);
+        self.producers.replay(batch, marker, now_ms);
+        self.transactions.replay(batch, marker);
+    }
+}
+
+/// The bytes that have just become readable.
+#[derive(Debug, Clone, Copy)]
+struct ReadableBytes {
+    /// For followers and `read_uncommitted` consumers.
+    committed: u64,
+    /// For `read_committed` consumers.
+    stable: u64,
+}
+
+impl ReadableBytes {
+    fn both(bytes: u64) -> ReadableBytes {
+        ReadableBytes { committed: bytes, stable: bytes }
+    }
+}
+
+fn push_or_merge(batches: &mut VecDeque<UncommittedBatch>, batch: UncommittedBatch) {
+    let is_at_limit = batches.len() >= UNCOMMITTED_MAX;
+    match batches.back_mut() {
+        Some(last) if is_at_limit => {
+            *last = UncommittedBatch { bytes: last.bytes + batch.bytes, ..batch };
+        }
+        Some(_) | None => batches.push_back(batch),
     }
 }
 
@@ -347,10 +419,11 @@ impl<P, F> Replica<P, F> {
 /// must be notified before any client can learn of the batches in another way.
 fn notify_readable<F: FetchWatcher>(
     watchers: &mut crate::purgatory::Watchers<F>,
-    bytes: u64,
+    readable: ReadableBytes,
 ) -> Vec<F> {
     let mut woken = Vec::new();
     watchers.notify(|fetch| {
+        let bytes = if fetch.is_read_committed() { readable.stable } else { readable.committed };
         let action = fetch.on_readable(bytes);
         if action == WatchAction::Wake {
             woken.push(fetch.clone());

@@ -1,6 +1,8 @@
 //! Recovery of a replica's state at startup, from a snapshot and the batches after it.
 
-use tidelog_types::{BatchHeader, Offset};
+use std::collections::BTreeMap;
+
+use tidelog_types::{BatchHeader, Offset, transaction_messages::EndTxnMarker};
 
 use super::Replica;
 use crate::producer_epoch_snapshot::PartitionSnapshot;
@@ -23,6 +25,8 @@ pub struct RecoveredLog {
 pub struct ScannedBatches<'a> {
     /// The batch headers, in offset order.
     pub batches: &'a [BatchHeader],
+    /// The markers among the batches, by offset.
+    pub markers: &'a BTreeMap<Offset, EndTxnMarker>,
     /// An offset gap before a batch that starts below this offset may be from compaction, and is
     /// not treated as loss.
     pub holes_below: Offset,
@@ -39,7 +43,12 @@ impl<P, F> Replica<P, F> {
         let (snapshot_offset, snapshot) =
             snapshot.unwrap_or_else(|| (log_start_offset, PartitionSnapshot::default()));
         assert!(snapshot_offset <= log_end_offset, "a snapshot is no newer than the log");
-        let PartitionSnapshot { mut producers, mut leader_epochs } = snapshot;
+        let PartitionSnapshot { mut producers, mut leader_epochs, mut transactions } = snapshot;
+        if snapshot_offset < log_start_offset {
+            transactions.clear_open();
+            producers.pin(&transactions);
+        }
+        transactions.truncate_from_start(log_start_offset);
         producers.expire(now_ms);
         leader_epochs.truncate_from_start(log_start_offset);
         // Drop a trailing epoch without records, because the batches after the snapshot may have an
@@ -52,12 +61,13 @@ impl<P, F> Replica<P, F> {
             durable_log_start: log_start_offset,
             replayed_end_offset: snapshot_offset,
             producers,
+            transactions,
             leader_epochs,
             ..Replica::default()
         }
     }
 
-    /// Returns the offset up to which producer state and leader epochs reflect the log.
+    /// Returns the offset up to which producer state, transactions and leader epochs reflect the log.
     #[must_use]
     pub fn replayed_end_offset(&self) -> Offset {
         self.replayed_end_offset
@@ -81,11 +91,18 @@ impl<P, F> Replica<P, F> {
             // contrast, keeps each epoch's first batch.
             let is_damaged = scanned.damaged_below.is_some_and(|below| expected < below);
             let begins_at = if is_damaged { expected } else { batch.base_offset.max(from) };
-            self.replay(batch, begins_at, now_ms);
+            if is_damaged && batch.base_offset > expected {
+                self.transactions.mark_batches_lost(batch.base_offset);
+            }
+            let marker = scanned.markers.get(&batch.base_offset).copied();
+            self.replay(batch, marker, begins_at, now_ms);
             expected = batch.next_offset();
         }
         if expected < self.log_end_offset {
             lost = Some(self.log_end_offset);
+        }
+        if let Some(below) = scanned.damaged_below.filter(|below| expected < *below) {
+            self.transactions.mark_batches_lost(below);
         }
         self.replayed_end_offset = self.log_end_offset;
         self.mark_damaged_below(lost);
@@ -100,12 +117,12 @@ impl<P, F> Replica<P, F> {
     /// Records that the batches after the snapshot could not be read. The read is retried before
     /// this broker becomes leader.
     pub fn on_replay_failed(&mut self) {
-        self.needs_state_rebuild = true;
+        self.invalidate_transactions();
         self.mark_damaged_below(Some(self.log_end_offset));
     }
 
-    /// Returns whether producer state and leader epochs miss some batches of the log, and must be
-    /// rebuilt.
+    /// Returns whether producer state, transactions or leader epochs miss some batches of the log,
+    /// and must be rebuilt.
     #[must_use]
     pub fn needs_state_rebuild(&self) -> bool {
         self.needs_state_rebuild
@@ -119,8 +136,15 @@ impl<P, F> Replica<P, F> {
     }
 
     /// Replays one batch. If it has a new leader epoch, that epoch starts at `begins_at`.
-    fn replay(&mut self, batch: &BatchHeader, begins_at: Offset, now_ms: i64) {
-        self.producers.replay(batch, now_ms);
+    fn replay(
+        &mut self,
+        batch: &BatchHeader,
+        marker: Option<EndTxnMarker>,
+        begins_at: Offset,
+        now_ms: i64,
+    ) {
+        self.producers.replay(batch, marker, now_ms);
+        self.transactions.replay(batch, marker);
         if self.leader_epochs.latest().is_none_or(|latest| latest < batch.leader_epoch) {
             self.leader_epochs.assign(batch.leader_epoch, begins_at);
         }
@@ -132,6 +156,7 @@ mod tests {
     use tidelog_types::{BATCH_HEADER_LEN, LeaderEpoch};
 
     use super::*;
+    use crate::tests::NO_MARKERS;
 
     fn batch(base_offset: i64, count: i32) -> BatchHeader {
         BatchHeader {
@@ -148,7 +173,12 @@ mod tests {
         damaged_below: Option<i64>,
     ) -> ScannedBatches<'_> {
         let damaged_below = damaged_below.map(Offset);
-        ScannedBatches { batches, holes_below: Offset(holes_below), damaged_below }
+        ScannedBatches {
+            batches,
+            markers: &NO_MARKERS,
+            holes_below: Offset(holes_below),
+            damaged_below,
+        }
     }
 
     fn replica(log_end_offset: i64) -> Replica<(), ()> {

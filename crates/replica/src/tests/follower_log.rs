@@ -21,7 +21,7 @@ pub(super) fn follower(leader_epoch: i32, batches: &[(i64, i32, i32)]) -> Replic
     let mut replica = Replica::default();
     let _ = replica.follow(LeaderEpoch(leader_epoch));
     for (base, count, epoch) in batches {
-        replica.on_follower_append(&batch(Offset(*base), *count, LeaderEpoch(*epoch)), 0);
+        replica.on_follower_append(&batch(Offset(*base), *count, LeaderEpoch(*epoch)), None, 0);
     }
     let _ = replica.on_durable(replica.log_end_offset());
     replica
@@ -54,7 +54,7 @@ fn a_follower_reports_no_offsets_until_its_log_matches_the_leaders() {
 #[test]
 fn a_followers_high_watermark_is_the_leaders_capped_at_its_durable_end() {
     let mut replica = follower(3, &[(0, 10, 1)]);
-    replica.on_follower_append(&batch(Offset(10), 10, LeaderEpoch(2)), 0);
+    replica.on_follower_append(&batch(Offset(10), 10, LeaderEpoch(2)), None, 0);
     let _ = replica.on_fetch_applied(Offset(15));
     assert_eq!(replica.high_watermark(), Offset(10));
     let _ = replica.on_durable(Offset(20));
@@ -104,7 +104,7 @@ fn a_leader_epoch_begins_with_its_first_batch_and_a_hole_belongs_to_the_one_befo
 fn an_emptied_log_accepts_an_older_leader_epoch() {
     let mut replica = follower(8, &[(0, 10, 7)]);
     let _ = replica.on_log_start(Offset(10));
-    replica.on_follower_append(&batch(Offset(10), 1, LeaderEpoch(6)), 0);
+    replica.on_follower_append(&batch(Offset(10), 1, LeaderEpoch(6)), None, 0);
     assert_eq!(replica.leader_epochs().epoch_of(Offset(10)), Some(LeaderEpoch(6)));
 }
 
@@ -152,7 +152,12 @@ fn damaged_leader() -> Replica<u64, ()> {
     let batches =
         [(0, 1), (20, 4)].map(|(base, epoch)| batch(Offset(base), 10, LeaderEpoch(epoch)));
     let damaged_below = Some(Offset(20));
-    let found = ScannedBatches { batches: &batches, holes_below: Offset::ZERO, damaged_below };
+    let found = ScannedBatches {
+        batches: &batches,
+        markers: &super::NO_MARKERS,
+        holes_below: Offset::ZERO,
+        damaged_below,
+    };
     assert_eq!(replica.replay_all(found, Offset::ZERO, 0), damaged_below);
     let _ =
         replica.lead(BrokerId(1), &leader_metadata((5, 0), &[1, 2], &[1, 2], 1), Duration::ZERO);
@@ -210,7 +215,7 @@ fn a_fully_truncated_log_keeps_no_leader_epochs() {
     replica.on_reset(Offset(40), Offset(10));
     assert_eq!(replica.leader_epochs().entries(), []);
     // An unclean election may have ended the epochs of the old log.
-    replica.on_follower_append(&batch(Offset(40), 1, LeaderEpoch(6)), 0);
+    replica.on_follower_append(&batch(Offset(40), 1, LeaderEpoch(6)), None, 0);
     assert_eq!(replica.leader_epochs().epoch_of(Offset(40)), Some(LeaderEpoch(6)));
 }
 

@@ -6,12 +6,16 @@ mod follower_log;
 mod isr_membership;
 mod startup_log_comparison;
 
+use std::collections::BTreeMap;
+
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, BrokerId, LeaderEpoch, Offset, PartitionEpoch, ProducerEpoch,
-    ProducerId,
+    ProducerId, transaction_messages::EndTxnMarker,
 };
 
 use crate::{Leadership, WatchAction, delayed_requests};
+
+pub(crate) static NO_MARKERS: BTreeMap<Offset, EndTxnMarker> = BTreeMap::new();
 
 /// In tests, a delayed produce is a number that identifies the write.
 impl delayed_requests::DelayedProduce for u64 {
@@ -22,6 +26,10 @@ impl delayed_requests::DelayedProduce for u64 {
 
 /// In tests, a fetch watcher ignores all notifications.
 impl delayed_requests::FetchWatcher for () {
+    fn is_read_committed(&self) -> bool {
+        false
+    }
+
     fn on_readable(&self, _: u64) -> WatchAction {
         WatchAction::KeepWaiting
     }

@@ -42,8 +42,7 @@ use crate::{
 /// The maximum number of producers in a response, at 37 bytes each. Partitions beyond it get an
 /// error.
 const PRODUCERS_MAX: usize = 500_000;
-/// Transactions are unsupported, so no producer has a coordinator epoch or an open transaction.
-const NO_COORDINATOR_EPOCH: i32 = -1;
+/// The start offset of a producer without an open transaction.
 const NO_TRANSACTION: i64 = -1;
 
 pub(crate) fn handle(
@@ -220,6 +219,8 @@ fn to_wire(producer: ActiveProducer) -> ProducerState {
         .with_producer_epoch(i32::from(producer.producer_epoch.0))
         .with_last_sequence(producer.last_sequence)
         .with_last_timestamp(producer.last_timestamp)
-        .with_coordinator_epoch(NO_COORDINATOR_EPOCH)
-        .with_current_txn_start_offset(NO_TRANSACTION)
+        .with_coordinator_epoch(producer.coordinator_epoch.0)
+        .with_current_txn_start_offset(
+            producer.transaction_start.map_or(NO_TRANSACTION, |offset| offset.0),
+        )
 }

@@ -156,6 +156,9 @@ fn start_lookup(
         _ => replica_selector::leader_offsets(broker, partition, client_epoch),
     };
     let view = view.map_err(|error| error.error_code())?;
+    if isolation == Isolation::ReadCommitted && target != OffsetSpec::Earliest {
+        partition.check_stable(&view).map_err(|error| error.error_code())?;
+    }
     let upper = match isolation {
         Isolation::ReadCommitted => view.last_stable_offset,
         Isolation::ReadUncommitted => view.high_watermark,

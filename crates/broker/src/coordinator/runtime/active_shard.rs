@@ -294,7 +294,7 @@ impl<S: Shard> ActiveShard<S> {
         reservation: &mut Reservation,
     ) -> Result<(), WriteFailure> {
         let next = i64::from(entry.batch_header().last_offset_delta) + 1;
-        let appended = self.partition.append_in_epoch(
+        let appended = self.partition.append_from_coordinator(
             self.leader_epoch,
             entry,
             Acks::All,

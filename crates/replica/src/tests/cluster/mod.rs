@@ -159,6 +159,7 @@ impl World {
                 done.into_iter().for_each(|token| self.acknowledge(token));
             }
             Err(AppendRejection::NotLeader | AppendRejection::NotEnoughReplicas) => {}
+            Err(AppendRejection::Transaction(error)) => panic!("no transactions here: {error}"),
             Err(AppendRejection::Producer(error)) => {
                 assert!(self.controller.is_unclean, "a lawful producer is refused: {error}");
                 let Producer { acknowledged, epoch, .. } = *producer;

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     AppendRejection, AppendVerdict, FollowerAppendPlan, FollowerStep, PartitionSnapshot,
-    RecoveredLog, Replica, ScannedBatches, Wakes,
+    RecoveredLog, Replica, ScannedBatches, Wakes, tests::NO_MARKERS,
 };
 
 /// The wall clock is fixed, so no producer expires.
@@ -205,7 +205,7 @@ impl Node {
         }
         for written in &written[skip..] {
             self.disk.append(*written);
-            self.replica.on_follower_append(&written.batch, NOW_MS);
+            self.replica.on_follower_append(&written.batch, None, NOW_MS);
         }
         let is_newly_matched = self.replica.on_fetch_applied(*high_watermark);
         if *log_start_offset > self.disk.log.start {
@@ -236,7 +236,12 @@ impl Node {
         let from = replica.replayed_end_offset().max(*start);
         let later = batches.iter().map(|written| written.batch);
         let later: Vec<_> = later.filter(|batch| batch.next_offset() > from).collect();
-        let found = ScannedBatches { batches: &later, holes_below: *end, damaged_below: None };
+        let found = ScannedBatches {
+            batches: &later,
+            markers: &NO_MARKERS,
+            holes_below: *end,
+            damaged_below: None,
+        };
         let lost = replica.replay_all(found, from, NOW_MS);
         assert!(lost.is_none() || later.is_empty(), "only compaction makes holes");
         replica

@@ -11,9 +11,9 @@ use std::{
 use tidelog_net::{ReplyBudget, ReplyReservation};
 use tidelog_protocol::{
     RecordChunks, TopicRef,
-    fetch::{EpochEndOffset, FetchPartition, FetchPartitionResponse},
+    fetch::{AbortedTransaction, EpochEndOffset, FetchPartition, FetchPartitionResponse},
 };
-use tidelog_replica::EpochEnd;
+use tidelog_replica::{EpochEnd, StableRange};
 use tidelog_types::{Compression, ErrorCode, LeaderEpoch, Offset};
 use tidelog_wal::{ColdRead, ColdReply, ReadError, ReadOutcome, SendableBatches};
 use tokio::sync::oneshot;
@@ -46,6 +46,7 @@ struct ColdReadReply(oneshot::Sender<Result<SendableBatches, ReadError>>);
 /// A partition whose disk read is in flight.
 struct PendingDiskRead {
     view: OffsetSnapshot,
+    range: StableRange,
     receiver: oneshot::Receiver<Result<SendableBatches, ReadError>>,
 }
 
@@ -67,9 +68,8 @@ impl Fetch {
                 let Poll::Ready(outcome) = Pin::new(&mut cold.receiver).poll(context) else {
                     return Poll::Pending;
                 };
-                let view = cold.view;
-                round.cold = None;
-                self.finish_cold(round, view, outcome.unwrap_or(Err(ReadError::Closed)));
+                let cold = round.cold.take().expect("it was just polled");
+                self.finish_cold(round, &cold, outcome.unwrap_or(Err(ReadError::Closed)));
             }
             let Some(target) = self.targets.get(round.responses.len()) else {
                 return Poll::Ready(());
@@ -151,7 +151,11 @@ impl Fetch {
         view: &OffsetSnapshot,
         request: &FetchPartition,
     ) -> PartitionRead {
-        let upper = self.limits.readable_end(view);
+        let range = match self.limits.readable_range(partition, view, request.fetch_offset) {
+            Ok(range) => range,
+            Err(code) => return PartitionRead::failed(request, code),
+        };
+        let upper = range.end_offset;
         let is_first = round.bytes == 0;
         let budget = self.limits.max_bytes.saturating_sub(round.bytes);
         let budget = budget.min(usize::try_from(request.partition_max_bytes).unwrap_or(0));
@@ -170,14 +174,14 @@ impl Fetch {
         };
         match partition.read(request.fetch_offset, upper, budget, is_first) {
             Ok(ReadOutcome::Entries(entries)) => {
+                let end_offset = entries.last().map(|last| last.batch_header().next_offset());
                 let records = RecordChunks::Entries(entries);
-                PartitionRead::Ready(
-                    partition_response(view, request, self.limits, records),
-                    Some(view.leader_epoch),
-                )
+                let mut response = partition_response(view, request, self.limits, records);
+                list_aborts(&mut response, &range, end_offset.unwrap_or_default());
+                PartitionRead::Ready(response, Some(view.leader_epoch))
             }
             Ok(ReadOutcome::Cold(_)) if !self.is_next => PartitionRead::Deferred,
-            Ok(ReadOutcome::Cold(read)) => start_disk_read(partition, *view, read, request),
+            Ok(ReadOutcome::Cold(read)) => start_disk_read(partition, *view, range, read, request),
             Err(error) => PartitionRead::failed(request, error_codes::read(&error)),
         }
     }
@@ -185,23 +189,25 @@ impl Fetch {
     fn finish_cold(
         &self,
         round: &mut ReadRound,
-        view: OffsetSnapshot,
+        cold: &PendingDiskRead,
         outcome: Result<SendableBatches, ReadError>,
     ) {
         let target = &self.targets[round.responses.len()];
-        let records = match outcome {
-            Ok(SendableBatches { chunks, file: None, .. }) => RecordChunks::Bytes(chunks),
-            Ok(SendableBatches { chunks, file: Some(file), .. }) => {
-                RecordChunks::File(chunks, file)
-            }
+        let SendableBatches { chunks, file, next_offset } = match outcome {
+            Ok(batches) => batches,
             Err(error) => {
                 let code = error_codes::read(&error);
                 let failed = FetchPartitionResponse::failed(target.request.partition, code);
                 return round.add_response(target, failed, None);
             }
         };
-        let response = partition_response(&view, &target.request, self.limits, records);
-        round.add_response(target, response, Some(view.leader_epoch));
+        let records = match file {
+            Some(file) => RecordChunks::File(chunks, file),
+            None => RecordChunks::Bytes(chunks),
+        };
+        let mut response = partition_response(&cold.view, &target.request, self.limits, records);
+        list_aborts(&mut response, &cold.range, next_offset);
+        round.add_response(target, response, Some(cold.view.leader_epoch));
     }
 }
 
@@ -283,8 +289,18 @@ impl ColdReply<SendableBatches> for ColdReadReply {
 }
 
 impl FetchLimits {
-    fn readable_end(self, view: &OffsetSnapshot) -> Offset {
-        if self.read_committed { view.last_stable_offset } else { view.high_watermark }
+    /// Returns how far the fetch may read, and which transactions its client must skip.
+    fn readable_range(
+        self,
+        partition: &Partition,
+        view: &OffsetSnapshot,
+        from: Offset,
+    ) -> Result<StableRange, ErrorCode> {
+        if self.read_committed {
+            partition.stable_range(from, view.last_stable_offset).map_err(|it| it.error_code())
+        } else {
+            Ok(StableRange { end_offset: view.high_watermark, aborts: Vec::new() })
+        }
     }
 }
 
@@ -309,14 +325,27 @@ fn diverging(
 fn start_disk_read(
     partition: &Partition,
     view: OffsetSnapshot,
+    range: StableRange,
     read: ColdRead,
     request: &FetchPartition,
 ) -> PartitionRead {
     let (sender, receiver) = oneshot::channel();
     match partition.log().send_cold(read, Box::new(ColdReadReply(sender))) {
-        Ok(()) => PartitionRead::Cold(PendingDiskRead { view, receiver }),
+        Ok(()) => PartitionRead::Cold(PendingDiskRead { view, range, receiver }),
         Err(error) => PartitionRead::failed(request, error_codes::read(&error)),
     }
+}
+
+/// Adds the aborts that overlap the response's records, which end at `end_offset`.
+fn list_aborts(response: &mut FetchPartitionResponse, range: &StableRange, end_offset: Offset) {
+    let Some(listed) = &mut response.aborted_transactions else { return };
+    let overlapping = range.aborts.iter().filter(|abort| abort.first_offset < end_offset);
+    listed.extend(overlapping.map(|abort| AbortedTransaction {
+        producer_id: abort.producer_id,
+        first_offset: abort.first_offset,
+    }));
+    // Some clients rely on this order.
+    listed.sort_unstable_by_key(|abort| abort.first_offset);
 }
 
 fn partition_response(

@@ -48,6 +48,7 @@ pub(super) enum FetchScope {
 pub(super) struct FullFetch {
     topics: Vec<(TopicRef, usize)>,
     new_session: Option<SessionParams>,
+    read_committed: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -102,7 +103,8 @@ impl FetchScope {
             }
         };
         let topics = request.topics().map(|(topic, partitions)| (topic.clone(), partitions.len()));
-        let full = FullFetch { topics: topics.collect(), new_session };
+        let read_committed = request.read_committed;
+        let full = FullFetch { topics: topics.collect(), new_session, read_committed };
         Ok((FetchScope::Full(full), find_all(&broker.replicas.topics(), request)))
     }
 
@@ -143,8 +145,9 @@ impl FetchScope {
         missing: u64,
     ) -> Option<WaitRegistration> {
         match self {
-            FetchScope::Full(_) => {
+            FetchScope::Full(full) => {
                 let wait = Arc::new(FetchWait::default());
+                wait.set_read_committed(full.read_committed);
                 let watches = watch_all(wanted, round, &wait)?;
                 wait.wait_for(missing);
                 Some(WaitRegistration::Request(wait, watches))

@@ -1,0 +1,301 @@
+//! A leader's appends: the batches of clients and coordinators, and transaction markers.
+
+use std::time::Duration;
+
+use tidelog_protocol::batch_builder::marker_batch;
+use tidelog_replica::{AppendVerdict, Replica, TransactionError, VerificationGuard};
+use tidelog_types::{
+    Acks, BatchHeader, Entry, ErrorCode, LeaderEpoch, Offset,
+    transaction_messages::{
+        CoordinatorPosition, EndTxnMarker, MarkerRequest, OpenTransaction, ProducerIdAndEpoch,
+        TransactionResult, TransactionVersion,
+    },
+};
+use tidelog_wal::{Log, Reservation};
+use tracing::warn;
+
+use super::{
+    AppendError, Partition,
+    purgatory::{FetchWaiter, ProduceWaiter},
+};
+
+/// The minimum time between two warnings that a partition has too many open transactions.
+const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The result of appending a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AppendInfo {
+    /// The offset of the batch's first record.
+    pub base_offset: Offset,
+    /// The broker's timestamp if the topic is LogAppendTime, else -1.
+    pub log_append_time_ms: i64,
+    /// The partition's log start offset.
+    pub log_start_offset: Offset,
+    /// Whether the batch is a duplicate of one that was already appended.
+    pub duplicate: bool,
+}
+
+/// A leader's log and replica state, while it holds the partition's lock for one append.
+struct Appender<'a> {
+    log: &'a Log,
+    replica: &'a mut Replica<ProduceWaiter, FetchWaiter>,
+    reservation: &'a mut Reservation,
+    now_ms: i64,
+    /// The time by which producers expire.
+    expiry_ms: i64,
+    now: Duration,
+    /// The follower fetches to wake once the lock is released.
+    followers: Vec<FetchWaiter>,
+}
+
+/// The batch that an append waits for: the one that it wrote, or the original of a duplicate.
+struct AppendedBatch {
+    header: BatchHeader,
+    is_duplicate: bool,
+}
+
+impl Partition {
+    /// Appends a client's validated batch, unless it is a duplicate. Completes the waiter once
+    /// `acks` is satisfied. On an error, the waiter is dropped without being completed.
+    ///
+    /// A transactional batch is accepted only if its transaction is open or verified here.
+    ///
+    /// # Errors
+    /// See [`AppendError`]. The batch is then not appended.
+    pub fn append(
+        &self,
+        entry: Entry,
+        acks: Acks,
+        waiter: Option<ProduceWaiter>,
+        reservation: &mut Reservation,
+    ) -> Result<AppendInfo, AppendError> {
+        let batch = entry.batch_header();
+        let mut superseded = None;
+        let appended = self.append_with(LeaderEpoch::NONE, acks, waiter, reservation, |appender| {
+            let (_, verdict) = appender.replica.check_append(&batch, acks, appender.expiry_ms)?;
+            if let AppendVerdict::Duplicate { base_offset, timestamp, .. } = verdict {
+                let header = BatchHeader { base_offset, max_timestamp: timestamp, ..batch };
+                return Ok(AppendedBatch { header, is_duplicate: true });
+            }
+            if let Some(open) = appender.replica.superseded_by(&batch) {
+                appender.abort(open)?;
+                superseded = Some(open);
+            }
+            appender.write(entry, None)
+        });
+        if let Some(OpenTransaction { producer, first_offset }) = superseded {
+            warn!(
+                partition = self.log.name(), producer_id = producer.id.0, %first_offset,
+                "aborted a transaction that an earlier epoch of its producer left open"
+            );
+        }
+        appended.inspect_err(|error| self.warn_of_limit(error))
+    }
+
+    /// Appends a coordinator's batch or marker to its own partition, if this broker leads in
+    /// `expected_epoch`. The coordinator has checked the producer, so sequences and verifications
+    /// don't apply. The waiter is handled as in [`Partition::append`].
+    ///
+    /// # Errors
+    /// See [`AppendError`]; [`AppendError::NotLeader`] in another epoch.
+    pub fn append_from_coordinator(
+        &self,
+        expected_epoch: LeaderEpoch,
+        entry: Entry,
+        acks: Acks,
+        waiter: Option<ProduceWaiter>,
+        reservation: &mut Reservation,
+    ) -> Result<AppendInfo, AppendError> {
+        // The version only decides which guards survive, and such a partition has none.
+        let marker = EndTxnMarker::in_batch(&entry).map(|it| (it, TransactionVersion::V1));
+        self.append_with(expected_epoch, acks, waiter, reservation, |appender| {
+            appender.replica.check_writable(acks)?;
+            appender.write(entry, marker)
+        })
+    }
+
+    /// Appends a transaction coordinator's marker, and completes the waiter once all in-sync
+    /// replicas have it. On an error, the waiter is dropped without being completed.
+    ///
+    /// # Errors
+    /// See [`AppendError`]; [`AppendError::NotLeader`] in another epoch than the request's.
+    pub fn append_marker(
+        &self,
+        request: &MarkerRequest,
+        waiter: ProduceWaiter,
+        reservation: &mut Reservation,
+    ) -> Result<(), AppendError> {
+        let MarkerRequest { leader_epoch, producer, result, version, prepared_at, .. } = *request;
+        let marker = EndTxnMarker { result, coordinator_epoch: prepared_at.coordinator_epoch };
+        self.append_with(leader_epoch, Acks::All, Some(waiter), reservation, |appender| {
+            appender.replica.check_marker(request, appender.expiry_ms)?;
+            appender.write(marker_batch(producer, marker, appender.now_ms), Some((marker, version)))
+        })?;
+        Ok(())
+    }
+
+    /// Aborts a transaction that no coordinator will end. The waiter is handled as in
+    /// [`Partition::append_marker`].
+    ///
+    /// # Errors
+    /// As [`Partition::append_marker`]; [`TransactionError::NotOpen`] if the transaction has ended.
+    pub fn abort_hanging(
+        &self,
+        open: OpenTransaction,
+        leader_epoch: LeaderEpoch,
+        waiter: ProduceWaiter,
+        reservation: &mut Reservation,
+    ) -> Result<(), AppendError> {
+        self.append_with(leader_epoch, Acks::All, Some(waiter), reservation, |appender| {
+            appender.replica.check_writable(Acks::All)?;
+            if appender.replica.transactions().open_of(open.producer.id) != Some(open) {
+                return Err(TransactionError::NotOpen.into());
+            }
+            appender.abort(open)
+        })?;
+        Ok(())
+    }
+
+    /// Returns whether the producer's transaction is neither open nor verified here in this epoch.
+    #[must_use]
+    pub fn needs_verification(&self, producer: ProducerIdAndEpoch) -> bool {
+        self.shared.lock().replica.needs_verification(producer)
+    }
+
+    /// Returns whether a transaction is open or verified here.
+    #[must_use]
+    pub fn has_transactions(&self) -> bool {
+        self.shared.lock().replica.has_transactions()
+    }
+
+    /// Returns the guard with which to ask the coordinator about a transactional write, or `None`
+    /// if the producer's transaction is already open or verified here in this producer epoch.
+    ///
+    /// # Errors
+    /// If the write would be rejected whatever the coordinator responds.
+    pub fn begin_verification(
+        &self,
+        producer: ProducerIdAndEpoch,
+        version: TransactionVersion,
+    ) -> Result<Option<VerificationGuard>, AppendError> {
+        let expiry_ms = self.shared.clock.expiry_ms();
+        let begun = self.shared.lock().replica.begin_verification(producer, version, expiry_ms);
+        begun.map_err(AppendError::from).inspect_err(|error| self.warn_of_limit(error))
+    }
+
+    /// Records that the coordinator has confirmed the guard's transaction at `position`.
+    ///
+    /// # Errors
+    /// If a marker or a new leader epoch has voided the guard, or if a later coordinator has
+    /// written a marker for the producer. The producer can retry.
+    pub fn complete_verification(
+        &self,
+        guard: VerificationGuard,
+        position: CoordinatorPosition,
+    ) -> Result<(), AppendError> {
+        let expiry_ms = self.shared.clock.expiry_ms();
+        Ok(self.shared.lock().replica.complete_verification(guard, position, expiry_ms)?)
+    }
+
+    /// Sets the number of open transactions at which this partition rejects new ones.
+    pub fn limit_open_transactions(&self, open_max: usize) {
+        self.shared.lock().replica.limit_open_transactions(open_max);
+    }
+
+    /// Runs `write` under the partition's lock if this broker leads in `expected_epoch`, and parks
+    /// the waiter for the batch that it returns. [`LeaderEpoch::NONE`] accepts any epoch.
+    fn append_with(
+        &self,
+        expected_epoch: LeaderEpoch,
+        acks: Acks,
+        waiter: Option<ProduceWaiter>,
+        reservation: &mut Reservation,
+        write: impl FnOnce(&mut Appender<'_>) -> Result<AppendedBatch, AppendError>,
+    ) -> Result<AppendInfo, AppendError> {
+        let clock = &self.shared.clock;
+        let (now_ms, expiry_ms, now) = (clock.wall_ms(), clock.expiry_ms(), clock.elapsed());
+        let mut state = self.shared.lock();
+        if !state.leads_in(expected_epoch) {
+            return Err(AppendError::NotLeader);
+        }
+        if state.replica.is_checking_log(|| now) {
+            return Err(AppendError::CheckingLog);
+        }
+        let (log, replica, followers) = (&*self.log, &mut state.replica, Vec::new());
+        let mut appender =
+            Appender { log, replica, reservation, now_ms, expiry_ms, now, followers };
+        let written = write(&mut appender);
+        let Appender { replica, followers, .. } = appender;
+        let info = written.map(|batch| {
+            let end_offset = batch.header.next_offset();
+            let done = waiter.and_then(|waiter| replica.wait(acks, end_offset, waiter));
+            (batch.info(log.log_start_offset()), done)
+        });
+        drop(state);
+        followers.iter().for_each(FetchWaiter::wake);
+        let (info, done) = info?;
+        done.into_iter().for_each(|waiter| waiter.complete(ErrorCode::None));
+        Ok(info)
+    }
+
+    fn warn_of_limit(&self, error: &AppendError) {
+        let AppendError::Transaction(TransactionError::TooManyOpen { open_max }) = *error else {
+            return;
+        };
+        let now = self.shared.clock.elapsed();
+        let mut state = self.shared.lock();
+        if now < state.next_limit_warning {
+            return;
+        }
+        state.next_limit_warning = now + LIMIT_WARNING_INTERVAL;
+        drop(state);
+        warn!(
+            partition = self.log.name(),
+            open = open_max,
+            "new transactions must wait until others end; raise transaction.partition.max.open"
+        );
+    }
+}
+
+impl Appender<'_> {
+    /// Assigns offsets to a batch and queues it. A marker comes with its transaction's version.
+    fn write(
+        &mut self,
+        mut entry: Entry,
+        marker: Option<(EndTxnMarker, TransactionVersion)>,
+    ) -> Result<AppendedBatch, AppendError> {
+        let Appender { now_ms, now, .. } = *self;
+        let leader_epoch = self.replica.leader_epoch();
+        entry.assign_offset_and_epoch(self.replica.log_end_offset(), leader_epoch);
+        let (header, bytes) = (entry.batch_header(), entry.len() as u64);
+        self.log.append(leader_epoch, [entry], self.reservation)?;
+        // After a second write, the list has the fetches of the first one too.
+        self.followers = match marker {
+            Some(marker) => self.replica.on_marker_append(&header, marker, bytes, now_ms, now),
+            None => self.replica.on_append(&header, bytes, now_ms, now),
+        };
+        Ok(AppendedBatch { header, is_duplicate: false })
+    }
+
+    /// Writes the leader's own abort marker. Like a version 1 marker it has the transaction's
+    /// epoch, so it fences neither the producer nor a coordinator.
+    fn abort(&mut self, open: OpenTransaction) -> Result<AppendedBatch, AppendError> {
+        let coordinator_epoch = self.replica.coordinator_epoch(open.producer.id, self.expiry_ms);
+        let marker = EndTxnMarker { result: TransactionResult::Abort, coordinator_epoch };
+        let entry = marker_batch(open.producer, marker, self.now_ms);
+        self.write(entry, Some((marker, TransactionVersion::V1)))
+    }
+}
+
+impl AppendedBatch {
+    fn info(&self, log_start_offset: Offset) -> AppendInfo {
+        let BatchHeader { base_offset, max_timestamp, .. } = self.header;
+        let log_append_time_ms = if self.header.is_log_append_time() { max_timestamp } else { -1 };
+        AppendInfo {
+            base_offset,
+            log_append_time_ms,
+            log_start_offset,
+            duplicate: self.is_duplicate,
+        }
+    }
+}

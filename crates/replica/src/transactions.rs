@@ -1,0 +1,225 @@
+//! The transactions of one partition, which determine what `read_committed` consumers see.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use tidelog_types::{
+    BatchHeader, Offset, ProducerId,
+    transaction_messages::{
+        AbortedTransaction, EndTxnMarker, OpenTransaction, ProducerIdAndEpoch, TransactionResult,
+    },
+};
+
+/// The open, recently ended and aborted transactions of one partition.
+///
+/// Invariant: it equals the result of replaying the partition's batches in order, minus the ended
+/// transactions whose markers are committed and the aborts whose markers are deleted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Transactions {
+    open: BTreeMap<ProducerId, OpenTransaction>,
+    /// The first offsets of `open`, in order.
+    first_offsets: BTreeSet<Offset>,
+    /// The transactions whose markers may be above the high watermark. First offsets and marker
+    /// offsets both increase: a transaction that lies within another one holds back no reader.
+    ended: VecDeque<EndedTransaction>,
+    /// The aborted transactions, in the order of their markers.
+    aborts: VecDeque<AbortedTransaction>,
+    /// The offset after the last transactional batch or marker, or zero if there was none.
+    end_offset: Offset,
+    /// Records below this offset may belong to a transaction whose marker was not replayed. Not
+    /// stored in snapshots, because recovery detects it again.
+    unknown_below: Option<Offset>,
+}
+
+/// A transaction with a marker. A new leader may still lack the marker, unless it is committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct EndedTransaction {
+    pub(crate) first_offset: Offset,
+    pub(crate) marker_offset: Offset,
+}
+
+/// The records that one `read_committed` fetch may return.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StableRange {
+    /// The offset at which the fetch must stop.
+    pub end_offset: Offset,
+    /// The aborted transactions that overlap the range, in the order of their markers.
+    pub aborts: Vec<AbortedTransaction>,
+}
+
+impl Transactions {
+    /// Builds the state from snapshot fields. Returns `None` if they violate an invariant.
+    pub(crate) fn from_parts(
+        end_offset: Offset,
+        open: &[OpenTransaction],
+        ended: Vec<EndedTransaction>,
+        aborts: Vec<AbortedTransaction>,
+    ) -> Option<Transactions> {
+        let state = Transactions {
+            open: open.iter().map(|open| (open.producer.id, *open)).collect(),
+            first_offsets: open.iter().map(|open| open.first_offset).collect(),
+            ended: ended.into(),
+            aborts: aborts.into(),
+            end_offset,
+            unknown_below: None,
+        };
+        let is_in_log = |first, last| Offset::ZERO <= first && first <= last && last < end_offset;
+        let is_valid = end_offset > Offset::ZERO
+            && state.open.len() == open.len()
+            && state.first_offsets.len() == open.len()
+            && state.first_offsets.iter().all(|first| is_in_log(*first, *first))
+            && state.ended().all(|it| is_in_log(it.first_offset, it.marker_offset))
+            && state.ended().is_sorted_by_key(|it| it.first_offset)
+            && state.ended().is_sorted_by_key(|it| it.marker_offset)
+            && state.aborts().all(|it| is_in_log(it.first_offset, it.marker_offset))
+            && state.aborts().is_sorted_by_key(|it| it.marker_offset);
+        is_valid.then_some(state)
+    }
+
+    /// Updates the state with a batch that has been assigned offsets. `marker` is the batch's
+    /// control record, if it has one.
+    pub fn replay(&mut self, batch: &BatchHeader, marker: Option<EndTxnMarker>) {
+        if !batch.is_transactional() || batch.producer_id.0 < 0 {
+            return;
+        }
+        assert!(batch.base_offset >= self.end_offset, "batches are replayed in order");
+        self.end_offset = batch.next_offset();
+        if let Some(marker) = marker {
+            self.end(batch.producer_id, batch.base_offset, marker.result);
+        } else if !batch.is_control() {
+            let producer =
+                ProducerIdAndEpoch { id: batch.producer_id, epoch: batch.producer_epoch };
+            let new = OpenTransaction { producer, first_offset: batch.base_offset };
+            let open = self.open.entry(producer.id).or_insert(new);
+            open.producer = producer;
+            self.first_offsets.insert(open.first_offset);
+        }
+    }
+
+    /// Returns the first offset of the oldest transaction without a committed marker, or the high
+    /// watermark if that is lower.
+    #[must_use]
+    pub fn last_stable_offset(&self, high_watermark: Offset) -> Offset {
+        let committed = self.ended.partition_point(|ended| ended.marker_offset < high_watermark);
+        let ended = self.ended.get(committed).map(|ended| ended.first_offset);
+        let open = self.first_offsets.first().copied();
+        ended.into_iter().chain(open).fold(high_watermark, Offset::min)
+    }
+
+    /// Lists the aborts that overlap `from..end_offset`, which must be below the last stable
+    /// offset. The range is shortened so that at most `aborts_max` of them end within it.
+    #[must_use]
+    pub fn stable_range(&self, from: Offset, end_offset: Offset, aborts_max: usize) -> StableRange {
+        assert!(aborts_max > 0, "a fetch must get past an abort");
+        let mut range = StableRange { end_offset, aborts: Vec::new() };
+        if from >= end_offset {
+            return range;
+        }
+        let first = self.aborts.partition_point(|abort| abort.marker_offset < from);
+        if let Some(last) = self.aborts.get(first + aborts_max - 1) {
+            range.end_offset = end_offset.min(last.marker_offset.plus(1));
+        }
+        for abort in self.aborts.range(first..) {
+            if abort.first_offset < range.end_offset {
+                range.aborts.push(*abort);
+            }
+            if abort.last_stable_offset >= range.end_offset {
+                break;
+            }
+        }
+        range
+    }
+
+    /// Returns whether the transactions of all records from this offset on are known.
+    #[must_use]
+    pub fn is_known_from(&self, offset: Offset) -> bool {
+        self.unknown_below.is_none_or(|below| offset >= below)
+    }
+
+    /// Returns whether the transactions of all records are known.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.unknown_below.is_none()
+    }
+
+    /// Returns the producer's open transaction.
+    #[must_use]
+    pub fn open_of(&self, producer_id: ProducerId) -> Option<OpenTransaction> {
+        self.open.get(&producer_id).copied()
+    }
+
+    /// Returns the open transactions, by producer id.
+    pub fn open(&self) -> impl ExactSizeIterator<Item = OpenTransaction> {
+        self.open.values().copied()
+    }
+
+    /// Returns the aborted transactions, in the order of their markers.
+    pub fn aborts(&self) -> impl ExactSizeIterator<Item = AbortedTransaction> {
+        self.aborts.iter().copied()
+    }
+
+    /// Removes the aborts whose markers are below the new log start offset. Open transactions stay,
+    /// even if all their records are deleted.
+    pub fn truncate_from_start(&mut self, log_start_offset: Offset) {
+        let deleted = self.aborts.partition_point(|abort| abort.marker_offset < log_start_offset);
+        self.aborts.drain(..deleted);
+        self.unknown_below = self.unknown_below.filter(|below| *below > log_start_offset);
+    }
+
+    /// Removes all open transactions, after their markers may have been deleted unseen. Any that
+    /// still has records is opened again when those are replayed.
+    pub fn clear_open(&mut self) {
+        self.open.clear();
+        self.first_offsets.clear();
+    }
+
+    /// Removes the ended transactions whose markers are below the high watermark.
+    pub(crate) fn on_high_watermark(&mut self, high_watermark: Offset) {
+        while self.ended.pop_front_if(|ended| ended.marker_offset < high_watermark).is_some() {}
+    }
+
+    /// Records that some batches just below this offset are unreadable. They may have ended the
+    /// transactions that are open, with either outcome.
+    pub(crate) fn mark_batches_lost(&mut self, below: Offset) {
+        if !self.open.is_empty() {
+            self.unknown_below = self.unknown_below.max(Some(below));
+        }
+    }
+
+    /// Discards the state, which must then be rebuilt from the log.
+    pub(crate) fn invalidate(&mut self) {
+        *self = Transactions { unknown_below: Some(Offset(i64::MAX)), ..Transactions::default() };
+    }
+
+    /// Returns whether a truncation to this offset removes batches that the state reflects.
+    pub(crate) fn extends_beyond(&self, offset: Offset) -> bool {
+        self.end_offset > offset || !self.is_known_from(offset)
+    }
+
+    pub(crate) fn end_offset(&self) -> Offset {
+        self.end_offset
+    }
+
+    pub(crate) fn ended(&self) -> impl ExactSizeIterator<Item = EndedTransaction> {
+        self.ended.iter().copied()
+    }
+
+    /// Ends the producer's open transaction. It has none if the marker is a repetition, or if the
+    /// producer added this partition and wrote nothing to it.
+    fn end(&mut self, producer_id: ProducerId, marker_offset: Offset, result: TransactionResult) {
+        let Some(OpenTransaction { first_offset, .. }) = self.open.remove(&producer_id) else {
+            return;
+        };
+        assert!(self.first_offsets.remove(&first_offset), "an open transaction is indexed");
+        while self.ended.pop_back_if(|ended| ended.first_offset > first_offset).is_some() {}
+        self.ended.push_back(EndedTransaction { first_offset, marker_offset });
+        if result == TransactionResult::Abort {
+            let last_stable_offset = self.first_offsets.first().copied().unwrap_or(self.end_offset);
+            self.aborts.push_back(AbortedTransaction {
+                producer_id,
+                first_offset,
+                marker_offset,
+                last_stable_offset,
+            });
+        }
+    }
+}
