@@ -7,7 +7,9 @@ use tidelog_coordinator::{
     Event, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, RequestId,
     request::{CommitOffsets, OffsetToCommit},
 };
-use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId};
+use tidelog_types::{
+    ErrorCode, LeaderEpoch, Offset, TopicId, transaction_messages::CoordinatorPosition,
+};
 
 const NOW: Now = Now { elapsed: Duration::from_secs(1), wall_ms: 1_700_000_000_000, expiry_ms: 0 };
 /// The number of groups in the shard. Only one of them commits during the benchmark.
@@ -36,7 +38,7 @@ fn commit(group: usize, partitions: i32) -> GroupRequest {
 
 /// Plans and replays a request as the coordinator's loop does, without writing to the log.
 fn process(shard: &mut GroupShard, request: &GroupRequest) -> Vec<(RequestId, GroupResponse)> {
-    let planned = shard.plan(RequestId(0), request, NOW);
+    let planned = shard.plan(RequestId(0), request, NOW, CoordinatorPosition::default());
     for event in &planned.events {
         if let Event::Record(record) = event {
             black_box(record.encode());

@@ -19,6 +19,13 @@ pub(crate) const TRANSACTIONAL_ID_BYTES: usize = 384;
 pub(crate) const TRANSACTION_BYTES: usize = 256;
 /// The fixed overhead of a transaction's partition in bytes, excluding its topic's name.
 pub(crate) const TRANSACTION_PARTITION_BYTES: usize = 64;
+/// The fixed overhead of a pending offset in bytes, excluding its topic and metadata. It covers the
+/// committed offset that replaces it, so a marker never adds memory.
+pub(crate) const PENDING_OFFSET_BYTES: usize = TOPIC_BYTES + OFFSET_BYTES;
+/// The fixed overhead in bytes of a transaction with pending offsets.
+pub(crate) const OPEN_TRANSACTION_BYTES: usize = 1_024;
+/// The fixed overhead in bytes of each offset in such a transaction, excluding group id and topic.
+pub(crate) const OFFSET_KEY_BYTES: usize = 128;
 
 /// The memory that a request adds to a shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

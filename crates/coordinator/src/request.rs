@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidelog_types::transaction_messages::{
+    CoordinatorPosition, MarkerRequest, OpenTransaction, ProducerIdAndEpoch, TransactionVersion,
+};
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, Uuid};
 
 /// Identifies a request to a shard. The caller uses it to route the response to the client.
@@ -34,6 +37,15 @@ pub enum GroupRequest {
     Leave(LeaveGroup),
     /// OffsetCommit.
     CommitOffsets(CommitOffsets),
+    /// TxnOffsetCommit. Gets [`GroupResponse::CommitOffsets`] or
+    /// [`GroupResponse::VerificationRequired`].
+    CommitTxnOffsets(CommitTxnOffsets),
+    /// A transaction coordinator's marker for this shard's partition. Gets
+    /// [`GroupResponse::Marker`].
+    WriteMarker(MarkerRequest),
+    /// Aborts a transaction that no coordinator will end. Gets [`GroupResponse::Marker`], with
+    /// INVALID_TXN_STATE if that transaction is no longer open.
+    AbortHanging(OpenTransaction),
     /// OffsetFetch.
     FetchOffsets(FetchOffsets),
     /// OffsetDelete.
@@ -52,7 +64,7 @@ pub enum GroupRequest {
     },
 }
 
-/// The response to a [`GroupRequest`], with one variant per request type.
+/// The response to a [`GroupRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupResponse {
     /// The JoinGroup response.
@@ -65,6 +77,11 @@ pub enum GroupResponse {
     Leave(LeaveGroupResult),
     /// The OffsetCommit response: an error code per offset, in request order.
     CommitOffsets(Vec<ErrorCode>),
+    /// Nothing was written. The caller must verify the transaction with its coordinator, and then
+    /// repeat the TxnOffsetCommit with this guard.
+    VerificationRequired(VerificationGuard),
+    /// NONE if the marker is in the log, or the reason why it was rejected.
+    Marker(ErrorCode),
     /// The OffsetFetch response.
     FetchOffsets(Result<Vec<FetchedOffset>, ErrorCode>),
     /// The OffsetDelete response: an error code per partition, in request order.
@@ -235,6 +252,33 @@ pub struct CommitOffsets {
     /// The offsets to commit.
     pub offsets: Vec<OffsetToCommit>,
 }
+
+/// A TxnOffsetCommit request. The offsets are pending until the transaction's marker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommitTxnOffsets {
+    /// The group, the member and the offsets.
+    pub commit: CommitOffsets,
+    /// The transaction's producer.
+    pub producer: ProducerIdAndEpoch,
+    /// Required unless the transaction already has offsets in this shard.
+    pub verification: Option<Verification>,
+}
+
+/// A transaction coordinator's confirmation that a transaction includes the shard's partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Verification {
+    /// The guard that the shard issued before the coordinator was called.
+    pub guard: VerificationGuard,
+    /// The position in the coordinator's response.
+    pub at: CoordinatorPosition,
+    /// The producer's protocol.
+    pub version: TransactionVersion,
+}
+
+/// The end of a shard's log when a verification began. With it the shard detects a marker that
+/// arrived during the verification, without storing anything per guard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VerificationGuard(pub(crate) CoordinatorPosition);
 
 /// The offset to commit for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]

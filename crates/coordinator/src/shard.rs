@@ -1,10 +1,14 @@
 //! The groups of one partition of the offsets topic.
 
+pub(crate) mod transactional_producers;
+mod transactions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidelog_types::transaction_messages::CoordinatorPosition;
 use tidelog_types::{ErrorCode, Offset, TopicId};
 
 use crate::group::classic::{
@@ -23,6 +27,7 @@ use crate::request::{
 };
 use crate::settings::GroupSettings;
 use crate::state_change_events::{Event, ShardChange, Volatile};
+use transactional_producers::TransactionalProducers;
 
 /// The maximum number of groups whose timers one call of [`GroupShard::plan_due`] processes.
 const DUE_GROUPS_MAX: usize = 100;
@@ -40,6 +45,7 @@ const REASON_BYTES_MAX: usize = 255;
 pub struct GroupShard {
     settings: GroupSettings,
     groups: BTreeMap<Arc<str>, GroupEntry>,
+    producers: TransactionalProducers,
     /// The earliest deadline of each group that has a timer.
     due: BTreeSet<(Duration, Arc<str>)>,
     /// The time of the next scan for expired offsets, and the group to resume after. `None` until
@@ -167,7 +173,8 @@ impl GroupShard {
     #[must_use]
     pub fn new(settings: GroupSettings) -> GroupShard {
         let (groups, due) = (BTreeMap::new(), BTreeSet::new());
-        GroupShard { settings, groups, due, sweep: None, memory_bytes: 0 }
+        let producers = TransactionalProducers::default();
+        GroupShard { settings, groups, producers, due, sweep: None, memory_bytes: 0 }
     }
 
     /// Updates the size limit for group metadata records. Existing groups are not affected.
@@ -175,9 +182,16 @@ impl GroupShard {
         self.settings.group_record_bytes_max = bytes;
     }
 
-    /// Plans a request without changing the shard.
+    /// Plans a request without changing the shard. `position` is the leader epoch in which the
+    /// shard serves, and the offset that the plan's first record will get.
     #[must_use]
-    pub fn plan(&self, id: RequestId, request: &GroupRequest, now: Now) -> Planned {
+    pub fn plan(
+        &self,
+        id: RequestId,
+        request: &GroupRequest,
+        now: Now,
+        position: CoordinatorPosition,
+    ) -> Planned {
         match request {
             GroupRequest::Join(request) => self.plan_join(id, request, now),
             GroupRequest::Sync(request) => self.plan_sync(id, request, now),
@@ -189,6 +203,11 @@ impl GroupShard {
             }
             GroupRequest::Leave(request) => self.plan_leave(id, request, now),
             GroupRequest::CommitOffsets(request) => self.plan_commit(id, request, now),
+            GroupRequest::CommitTxnOffsets(request) => {
+                self.plan_txn_commit(id, request, now, position)
+            }
+            GroupRequest::WriteMarker(request) => self.plan_marker(id, request, position),
+            GroupRequest::AbortHanging(hanging) => self.plan_abort_hanging(id, *hanging, position),
             GroupRequest::FetchOffsets(request) => {
                 let entry = self.groups.get(request.group_id.as_str());
                 let fetched = offsets::fetch(entry.map(|entry| &entry.offsets), request);
@@ -208,10 +227,19 @@ impl GroupShard {
         }
     }
 
-    /// Applies one event of a plan.
+    /// Applies one event of a plan, or a transactional record or marker during loading.
     pub fn replay(&mut self, event: &Event) {
         match event {
             Event::Record(record) => self.load(record),
+            Event::TxnRecord { producer, record, offset } => {
+                self.replay_txn_record(*producer, record, *offset);
+            }
+            Event::Marker { producer, marker, offset } => {
+                self.replay_marker(*producer, *marker, *offset);
+            }
+            Event::Volatile(Volatile(ShardChange::Verified { producer_id, at })) => {
+                self.producers.replay_verification(*producer_id, *at);
+            }
             Event::Volatile(Volatile(ShardChange::Group { group_id, change })) => {
                 self.with_group(group_id, |entry| entry.group.apply(change));
             }
@@ -221,7 +249,7 @@ impl GroupShard {
         }
     }
 
-    /// Applies a log record, either during loading or as part of a plan.
+    /// Applies a record outside a transaction, either during loading or as part of a plan.
     pub fn load(&mut self, record: &GroupRecord) {
         match record {
             GroupRecord::OffsetCommit { group_id, topic, partition, value } => {
@@ -297,10 +325,10 @@ impl GroupShard {
         members.flat_map(|member| member.join.into_iter().chain(member.sync))
     }
 
-    /// Returns the estimated memory used by all groups.
+    /// Returns the estimated memory used by all groups and open transactions.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.memory_bytes
+        self.memory_bytes + self.producers.memory_bytes()
     }
 
     /// All groups, for metrics.

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidelog_types::transaction_messages::{CoordinatorPosition, EndTxnMarker, ProducerIdAndEpoch};
+use tidelog_types::{Offset, ProducerId};
+
 use crate::group::in_memory_change::GroupChange;
 use crate::record::GroupRecord;
 
@@ -11,6 +14,24 @@ use crate::record::GroupRecord;
 pub enum Event {
     /// A record to append to the log, in plan order.
     Record(GroupRecord),
+    /// A record to append in a transactional batch. It takes effect at the producer's next marker.
+    TxnRecord {
+        /// The transaction's producer.
+        producer: ProducerIdAndEpoch,
+        /// The record.
+        record: GroupRecord,
+        /// The record's offset in the log.
+        offset: Offset,
+    },
+    /// A marker to append, which ends the producer's transaction.
+    Marker {
+        /// The producer id and epoch of the marker's batch.
+        producer: ProducerIdAndEpoch,
+        /// The control record.
+        marker: EndTxnMarker,
+        /// The marker's offset in the log.
+        offset: Offset,
+    },
     /// An in-memory change, such as a pending request or a renewed session. It is lost when the
     /// shard moves to another broker.
     Volatile(Volatile),
@@ -29,6 +50,13 @@ pub(crate) enum ShardChange {
         group_id: Arc<str>,
         /// The change to apply to the group.
         change: GroupChange,
+    },
+    /// A transaction coordinator confirmed the transaction that a producer has just opened.
+    Verified {
+        /// The transaction's producer.
+        producer_id: ProducerId,
+        /// The position in the transaction coordinator's log.
+        at: CoordinatorPosition,
     },
     /// Progress of the scan for expired offsets.
     Swept {

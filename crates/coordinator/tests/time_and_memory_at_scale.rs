@@ -11,6 +11,7 @@ use tidelog_coordinator::request::{
 use tidelog_coordinator::{
     Event, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned, RequestId,
 };
+use tidelog_types::transaction_messages::CoordinatorPosition;
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, Uuid};
 
 const MEMBERS: usize = 1_000;
@@ -33,7 +34,12 @@ impl ShardTest {
 
     fn send(&mut self, request: &GroupRequest) {
         self.request_count += 1;
-        let planned = self.shard.plan(RequestId(self.request_count), request, self.now);
+        let planned = self.shard.plan(
+            RequestId(self.request_count),
+            request,
+            self.now,
+            CoordinatorPosition::default(),
+        );
         self.apply_plan(planned);
     }
 

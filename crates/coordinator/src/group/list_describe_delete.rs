@@ -59,8 +59,8 @@ impl Member {
     }
 }
 
-/// Returns the tombstones that delete an empty group and its offsets. The group's tombstone comes
-/// last, so a crash midway still leaves a valid group.
+/// Returns the tombstones that delete an empty group and its offsets, pending ones included. The
+/// group's tombstone comes last, so a crash midway still leaves a valid group.
 pub(crate) fn delete(
     group_id: &Arc<str>,
     group: &Group,
@@ -69,9 +69,9 @@ pub(crate) fn delete(
     if group.state != GroupState::Empty {
         return Err(ErrorCode::NonEmptyGroup);
     }
-    let offsets = offsets.iter();
+    let offsets = offsets.partitions();
     let mut records: Vec<GroupRecord> =
-        offsets.map(|(topic, partition, _)| tombstone(group_id, topic, partition)).collect();
+        offsets.map(|(topic, partition)| tombstone(group_id, topic, partition)).collect();
     let group_id = group_id.clone();
     records.push(GroupRecord::GroupMetadata { group_id, value: None });
     Ok(records)

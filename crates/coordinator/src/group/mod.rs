@@ -10,6 +10,7 @@ pub(crate) mod list_describe_delete;
 pub(crate) mod member;
 pub(crate) mod offset_expiration;
 pub(crate) mod offsets;
+pub(crate) mod pending_offsets;
 pub(crate) mod subscription;
 
 use std::collections::BTreeMap;

@@ -20,7 +20,7 @@ enum RetentionStart {
 }
 
 /// Returns tombstones for a group's expired offsets, and for the group itself if nothing else
-/// remains.
+/// remains. A tombstone would delete a pending offset too, so such a partition doesn't expire.
 pub(crate) fn expire(
     settings: &GroupSettings,
     group_id: &Arc<str>,
@@ -36,12 +36,14 @@ pub(crate) fn expire(
             RetentionStart::SinceCommit => value.commit_timestamp_ms,
             RetentionStart::Never => break,
         };
-        if !subscription.has(topic) && has_expired(settings, value, since, now) {
+        let is_in_use = subscription.has(topic) || offsets.pending.contains(topic, partition);
+        if !is_in_use && has_expired(settings, value, since, now) {
             records.push(tombstone(group_id, topic, partition));
         }
     }
     let is_over = group.state == GroupState::Empty && group.pending_members.is_empty();
-    if is_over && group.is_recorded && records.len() == offsets.len() {
+    let has_no_offsets = records.len() == offsets.len() && offsets.pending.is_empty();
+    if is_over && group.is_recorded && has_no_offsets {
         let group_id = group_id.clone();
         records.push(GroupRecord::GroupMetadata { group_id, value: None });
     }

@@ -1,10 +1,12 @@
-//! A group's committed offsets, and the OffsetCommit, OffsetFetch and OffsetDelete APIs.
+//! A group's offsets, and the OffsetCommit, OffsetFetch and OffsetDelete APIs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidelog_types::{ErrorCode, LeaderEpoch, TopicId};
+use tidelog_types::transaction_messages::TransactionResult;
+use tidelog_types::{ErrorCode, LeaderEpoch, ProducerId, TopicId};
 
+use super::pending_offsets::PendingOffsets;
 use super::{Group, GroupState};
 use crate::memory_estimate::{OFFSET_BYTES, TOPIC_BYTES};
 use crate::record::{GroupRecord, OffsetCommitValue, STRING_BYTES_MAX};
@@ -14,17 +16,49 @@ use crate::request::{
 use crate::settings::GroupSettings;
 
 /// A group's offsets, by topic and partition.
-///
-/// Pending transactional offsets will be stored next to the committed ones, by producer id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Offsets {
     committed: BTreeMap<Arc<str>, BTreeMap<i32, OffsetCommitValue>>,
+    pub(crate) pending: PendingOffsets,
+    /// The estimated memory of the committed offsets.
     memory_bytes: usize,
 }
 
 impl Offsets {
-    /// Applies an offset commit record or its tombstone.
+    /// Applies an offset commit record outside a transaction, or a tombstone. A tombstone deletes
+    /// pending offsets too, as compaction will.
     pub(crate) fn replay(
+        &mut self,
+        topic: &Arc<str>,
+        partition: i32,
+        value: Option<&OffsetCommitValue>,
+    ) {
+        match value {
+            Some(_) => self.pending.supersede(topic, partition),
+            None => self.pending.delete(topic, partition),
+        }
+        self.set_committed(topic, partition, value);
+    }
+
+    /// Commits or drops a producer's pending offset for one partition.
+    pub(crate) fn end_transaction(
+        &mut self,
+        producer_id: ProducerId,
+        result: TransactionResult,
+        topic: &Arc<str>,
+        partition: i32,
+    ) {
+        match result {
+            TransactionResult::Abort => self.pending.abort(producer_id, topic, partition),
+            TransactionResult::Commit => {
+                if let Some(value) = self.pending.commit(producer_id, topic, partition) {
+                    self.set_committed(topic, partition, Some(&value));
+                }
+            }
+        }
+    }
+
+    fn set_committed(
         &mut self,
         topic: &Arc<str>,
         partition: i32,
@@ -53,7 +87,7 @@ impl Offsets {
 
     /// Returns the estimated memory used by the offsets.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.memory_bytes
+        self.memory_bytes + self.pending.memory_bytes()
     }
 
     /// Returns the additional memory needed to store or replace one offset.
@@ -65,10 +99,12 @@ impl Offsets {
         offset_bytes(value).saturating_sub(before)
     }
 
+    /// Returns whether there are neither committed nor pending offsets.
     pub(crate) fn is_empty(&self) -> bool {
-        self.committed.is_empty()
+        self.committed.is_empty() && self.pending.is_empty()
     }
 
+    /// Returns the number of committed offsets.
     pub(crate) fn len(&self) -> usize {
         self.committed.values().map(BTreeMap::len).sum()
     }
@@ -77,11 +113,20 @@ impl Offsets {
         self.committed.get(topic)?.get(&partition)
     }
 
-    /// Iterates over all offsets, ordered by topic and partition.
+    /// Iterates over the committed offsets, ordered by topic and partition.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, i32, &OffsetCommitValue)> {
         self.committed.iter().flat_map(|(topic, partitions)| {
             partitions.iter().map(move |(partition, value)| (topic, *partition, value))
         })
+    }
+
+    /// Iterates over the partitions that have a committed or a pending offset.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = (&Arc<str>, i32)> {
+        self.iter().chain(self.only_pending()).map(|(topic, partition, _)| (topic, partition))
+    }
+
+    fn only_pending(&self) -> impl Iterator<Item = (&Arc<str>, i32, &OffsetCommitValue)> {
+        self.pending.iter().filter(|(topic, partition, _)| self.get(topic, *partition).is_none())
     }
 
     /// Returns the records that delete the offsets of deleted topics and fill in missing topic ids.
@@ -106,6 +151,12 @@ impl Offsets {
                 }
             }));
         }
+        // The shard is reconciled before it accepts a request, so a partition's pending offsets have
+        // the topic id of its committed offset, and the tombstones above delete them too.
+        let deleted = self.only_pending();
+        let deleted =
+            deleted.filter(|(topic, _, value)| topic_id_of(topic) != Some(value.topic_id));
+        records.extend(deleted.map(|(topic, partition, _)| tombstone(group_id, topic, partition)));
         records
     }
 }
@@ -147,6 +198,23 @@ pub(crate) fn check_commit(
         return Err(ErrorCode::RebalanceInProgress);
     }
     Ok(())
+}
+
+/// Checks whether a transaction may commit offsets to a group. Producers from before KIP-447 name no
+/// member, and any group accepts them. A rebalance rejects nothing: the next owner of a partition
+/// waits for its pending offset.
+pub(crate) fn check_txn_commit(
+    group: Option<&Group>,
+    request: &CommitOffsets,
+) -> Result<(), ErrorCode> {
+    let names_no_member = request.generation_id < 0
+        && request.member_id.is_empty()
+        && request.group_instance_id.is_none();
+    match check_commit(group, request) {
+        Err(ErrorCode::UnknownMemberId) if names_no_member => Ok(()),
+        Err(ErrorCode::RebalanceInProgress) => Ok(()),
+        checked => checked,
+    }
 }
 
 /// Returns the records for a validated commit, and an error code for each offset.
@@ -215,6 +283,11 @@ fn to_record(request: &CommitOffsets, offset: &OffsetToCommit, now: Now) -> Offs
 /// Returns a group's committed offsets. An unknown group has none.
 pub(crate) fn fetch(offsets: Option<&Offsets>, request: &FetchOffsets) -> Vec<FetchedOffset> {
     let fetched = |topic: &str, partition| {
+        let is_pending = |offsets: &Offsets| offsets.pending.contains(topic, partition);
+        if request.require_stable && offsets.is_some_and(is_pending) {
+            let error_code = ErrorCode::UnstableOffsetCommit;
+            return FetchedOffset { error_code, ..fetched(topic, partition, None) };
+        }
         let value = offsets.and_then(|offsets| offsets.get(topic, partition));
         fetched(topic, partition, value)
     };
@@ -264,7 +337,7 @@ pub(crate) fn delete(
             codes.push(ErrorCode::GroupSubscribedToTopic);
             continue;
         }
-        if offsets.get(topic, *partition).is_some() {
+        if offsets.get(topic, *partition).is_some() || offsets.pending.contains(topic, *partition) {
             records.push(tombstone(group_id, &topic.as_str().into(), *partition));
         }
         codes.push(ErrorCode::None);

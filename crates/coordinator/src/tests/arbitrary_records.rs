@@ -93,7 +93,7 @@ proptest! {
             let (key, value) = record.encode();
             // The loader skips records that do not decode.
             if GroupRecord::decode(&key, value.as_ref()).is_ok() {
-                test.log.push((key, value));
+                test.log.push(Event::Record(record));
             }
         }
         test.restart();

@@ -115,7 +115,8 @@ fn ids_of_clients_that_never_join_are_bounded() {
     let first = || JoinGroup { requires_known_member_id: true, ..dynamic("") };
     let mut shard = test.shard.clone();
     for id in 0..PENDING_MEMBERS_MAX as u64 {
-        let planned = shard.plan(RequestId(id), &GroupRequest::Join(first()), test.now);
+        let planned =
+            shard.plan(RequestId(id), &GroupRequest::Join(first()), test.now, test.position());
         planned.events.iter().for_each(|event| shard.replay(event));
     }
     test.shard = shard;

@@ -121,6 +121,6 @@ fn a_rebalance_reports_the_reason_of_the_triggering_client() {
     ] {
         let reason = Some(reason.to_owned());
         let expected = Rebalance { group_id: GROUP.into(), generation_id: 1, cause, reason };
-        assert_eq!(test.shard.plan(RequestId(0), &request, test.now).rebalances, [expected]);
+        assert_eq!(test.plan(&request).rebalances, [expected]);
     }
 }

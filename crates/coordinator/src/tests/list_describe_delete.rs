@@ -103,10 +103,7 @@ fn a_crash_during_deletion_leaves_a_valid_group() {
     test.call(delete(GROUP));
     assert_eq!(test.log.len(), before + 2);
     for (records, groups, offsets) in [(0, 1, 1), (1, 1, 0), (2, 0, 0)] {
-        let mut shard = GroupShard::new(GroupSettings::default());
-        for (key, value) in &test.log[..before + records] {
-            shard.load(&GroupRecord::decode(key, value.as_ref()).unwrap());
-        }
+        let shard = test.loaded_from(&test.log[..before + records]);
         assert_eq!(shard.groups().count(), groups, "after {records} records");
         let found: usize = shard.groups().map(|group| group.offsets_len()).sum();
         assert_eq!(found, offsets, "after {records} records");

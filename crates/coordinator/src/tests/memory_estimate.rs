@@ -9,7 +9,7 @@ use crate::MemoryGrowth;
 impl GroupTest {
     /// Returns the memory that a request would add, without applying it.
     fn growth(&self, request: GroupRequest) -> MemoryGrowth {
-        self.shard.plan(RequestId(0), &request, self.now).growth
+        self.plan(&request).growth
     }
 }
 

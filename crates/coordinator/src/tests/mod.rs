@@ -13,11 +13,13 @@ mod randomized_invariants;
 mod reload_from_log;
 mod static_members;
 mod sync;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidelog_types::transaction_messages::CoordinatorPosition;
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, Uuid};
 
 use crate::request::{
@@ -42,7 +44,9 @@ const INITIAL_DELAY: Duration = Duration::from_secs(3);
 struct GroupTest {
     settings: GroupSettings,
     shard: GroupShard,
-    log: Vec<(Bytes, Option<Bytes>)>,
+    /// The events that are records or markers. An event's index is its offset.
+    log: Vec<Event>,
+    leader_epoch: LeaderEpoch,
     now: Now,
     request_count: u64,
     responses: BTreeMap<RequestId, GroupResponse>,
@@ -63,6 +67,7 @@ impl GroupTest {
             shard: GroupShard::new(settings.clone()),
             settings,
             log: Vec::new(),
+            leader_epoch: LeaderEpoch(0),
             now,
             request_count: 0,
             responses: BTreeMap::new(),
@@ -78,22 +83,36 @@ impl GroupTest {
     fn send(&mut self, request: GroupRequest) -> RequestId {
         self.request_count += 1;
         let id = RequestId(self.request_count);
-        let planned = self.shard.plan(id, &request, self.now);
+        let planned = self.shard.plan(id, &request, self.now, self.position());
         self.apply_plan(planned);
         id
+    }
+
+    fn position(&self) -> CoordinatorPosition {
+        let offset = Offset(self.log.len() as i64);
+        CoordinatorPosition { coordinator_epoch: self.leader_epoch, offset }
+    }
+
+    /// Plans a request without applying the plan.
+    fn plan(&self, request: &GroupRequest) -> Planned {
+        self.shard.plan(RequestId(0), request, self.now, self.position())
     }
 
     fn apply_plan(&mut self, planned: Planned) {
         let before = self.shard.memory_bytes();
         for event in &planned.events {
-            if let Event::Record(record) = event {
-                self.log.push(record.encode());
+            if let Event::TxnRecord { offset, .. } | Event::Marker { offset, .. } = event {
+                assert_eq!(*offset, self.position().offset);
+            }
+            if !matches!(event, Event::Volatile(_)) {
+                self.log.push(event.clone());
             }
             self.shard.replay(event);
         }
         let after = self.shard.memory_bytes();
         assert!(after <= before + planned.growth.bytes, "{before} to {after}: {planned:?}");
-        assert!(after == 0 || self.shard.groups().next().is_some(), "{after} bytes of nothing");
+        let is_empty = self.shard.groups().next().is_none() && !self.has_open_transaction();
+        assert!(after == 0 || !is_empty, "{after} bytes of nothing");
         for (id, response) in planned.replies {
             self.response_count += 1;
             let before = self.responses.insert(id, response);
@@ -125,15 +144,24 @@ impl GroupTest {
 
     /// Returns the shard as another broker would load it from the log.
     fn reloaded(&self) -> GroupShard {
+        self.loaded_from(&self.log)
+    }
+
+    fn loaded_from(&self, log: &[Event]) -> GroupShard {
         let mut shard = GroupShard::new(self.settings.clone());
-        for (key, value) in &self.log {
-            shard.load(&GroupRecord::decode(key, value.as_ref()).unwrap());
+        for mut event in log.iter().cloned() {
+            if let Event::Record(record) | Event::TxnRecord { record, .. } = &mut event {
+                let (key, value) = record.encode();
+                *record = GroupRecord::decode(&key, value.as_ref()).unwrap();
+            }
+            shard.replay(&event);
         }
         shard
     }
 
-    /// Abandons the pending requests and reloads the shard from its log.
+    /// Abandons the pending requests and reloads the shard from its log, in a new leader epoch.
     fn restart(&mut self) {
+        self.leader_epoch.0 += 1;
         self.abandoned.extend(self.shard.waiting());
         self.shard = self.reloaded();
         self.apply_plan(self.shard.plan_loaded(self.now));

@@ -3,14 +3,20 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
+use tidelog_types::transaction_messages::TransactionResult;
 
+use super::transactions::{fetch_partitions, producer};
 use super::*;
 use crate::request::DeleteOffsets;
 
 const GROUPS: [&str; 2] = ["one", "two"];
 const CLIENTS: usize = 5;
+const PRODUCERS: i64 = 3;
 /// Clients with this index or higher are static members.
 const FIRST_STATIC: usize = 3;
+
+/// A group id and a partition index.
+type GroupPartition = (&'static str, i32);
 
 /// An action of one client, or an event that affects the whole shard.
 #[derive(Debug, Clone)]
@@ -44,6 +50,16 @@ enum Step {
         partition: i32,
         offset: i64,
     },
+    CommitInTransaction {
+        producer_id: i64,
+        group: usize,
+        partition: i32,
+        offset: i64,
+    },
+    EndTransaction {
+        producer_id: i64,
+        is_commit: bool,
+    },
     DeleteOffsets {
         group: usize,
         partition: i32,
@@ -74,6 +90,16 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     );
     let outsider = (group.clone(), 0..3, 0..1_000_i64)
         .prop_map(|(group, partition, offset)| Step::CommitAsOutsider { group, partition, offset });
+    let transactional = (0..PRODUCERS, group.clone(), 0..3, 0..1_000_i64).prop_map(
+        |(producer_id, group, partition, offset)| Step::CommitInTransaction {
+            producer_id,
+            group,
+            partition,
+            offset,
+        },
+    );
+    let end = (0..PRODUCERS, prop::bool::weighted(0.7))
+        .prop_map(|(producer_id, is_commit)| Step::EndTransaction { producer_id, is_commit });
     let delete_offsets = (group.clone(), 0..3)
         .prop_map(|(group, partition)| Step::DeleteOffsets { group, partition });
     let pass = prop_oneof![4 => 0..5_000_u64, 2 => 5_000..70_000_u64, 1 => 70_000..2_000_000_u64];
@@ -85,6 +111,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => client.prop_map(|client| Step::Restart { client }),
         6 => commit,
         2 => outsider,
+        8 => transactional,
+        4 => end,
         1 => delete_offsets,
         1 => group.prop_map(|group| Step::DeleteGroup { group }),
         1 => Just(Step::ForgetTopics),
@@ -110,7 +138,11 @@ struct Model {
     clients: Vec<Client>,
     /// By group and partition: the committed offset, and its expiry time if the commit set a
     /// retention.
-    offsets: BTreeMap<(&'static str, i32), (i64, Option<i64>)>,
+    offsets: BTreeMap<GroupPartition, (i64, Option<i64>)>,
+    /// By group and partition: the log offset of the newest committed record.
+    decided_at: BTreeMap<GroupPartition, Offset>,
+    /// By producer id, group and partition: the pending offset, and the log offset of its record.
+    pending: BTreeMap<(i64, GroupPartition), (i64, Offset)>,
     assignments: u64,
 }
 
@@ -126,6 +158,8 @@ impl Model {
             test: GroupTest::with(settings),
             clients: vec![Client::default(); CLIENTS],
             offsets: BTreeMap::new(),
+            decided_at: BTreeMap::new(),
+            pending: BTreeMap::new(),
             assignments: 0,
         }
     }
@@ -160,6 +194,15 @@ impl Model {
                     non_member_commit(GROUPS[group], "topic", partition, offset),
                 );
             }
+            Step::CommitInTransaction { producer_id, group, partition, offset } => {
+                let (group, written_at) = (GROUPS[group], self.test.position().offset);
+                let commit = non_member_commit(group, "topic", partition, offset);
+                assert_eq!(self.test.txn_commit(producer(producer_id, 0), commit), ErrorCode::None);
+                self.pending.insert((producer_id, (group, partition)), (offset, written_at));
+            }
+            Step::EndTransaction { producer_id, is_commit } => {
+                self.end_transaction(producer_id, is_commit);
+            }
             Step::DeleteOffsets { group, partition } => {
                 self.delete_offsets(GROUPS[group], partition)
             }
@@ -167,6 +210,7 @@ impl Model {
             Step::ForgetTopics => {
                 self.test.apply_plan(self.test.shard.plan_reconcile(|_| None));
                 self.offsets.clear();
+                self.pending.clear();
             }
             Step::Pass { ms } => self.test.advance(Duration::from_millis(ms)),
             Step::Reload => self.test.restart(),
@@ -247,8 +291,22 @@ impl Model {
         let expires = request
             .retention
             .map(|retention| self.test.now.wall_ms + i64::try_from(retention.as_millis()).unwrap());
+        let written_at = self.test.position().offset;
         if self.test.commit(request) == [ErrorCode::None] {
             self.offsets.insert(at, (offset, expires));
+            self.decided_at.insert(at, written_at);
+        }
+    }
+
+    fn end_transaction(&mut self, producer_id: i64, is_commit: bool) {
+        let result = if is_commit { TransactionResult::Commit } else { TransactionResult::Abort };
+        self.test.end(producer(producer_id, 0), result);
+        let ended = self.pending.extract_if(.., |(id, _), _| *id == producer_id);
+        for ((_, at), (offset, written_at)) in ended {
+            if is_commit && self.decided_at.get(&at) < Some(&written_at) {
+                self.offsets.insert(at, (offset, None));
+                self.decided_at.insert(at, written_at);
+            }
         }
     }
 
@@ -258,6 +316,7 @@ impl Model {
         let response = self.test.call(GroupRequest::DeleteOffsets(request));
         if response == GroupResponse::DeleteOffsets(Ok(vec![ErrorCode::None])) {
             self.offsets.remove(&(group, partition));
+            self.pending.retain(|(_, at), _| *at != (group, partition));
         }
     }
 
@@ -265,6 +324,7 @@ impl Model {
         let response = self.test.call(GroupRequest::Delete { group_id: group.into() });
         if response == GroupResponse::Delete(ErrorCode::None) {
             self.offsets.retain(|(of, _), _| *of != group);
+            self.pending.retain(|(_, (of, _)), _| *of != group);
         }
     }
 
@@ -287,6 +347,7 @@ impl Model {
     fn check(&mut self) {
         self.check_time();
         self.check_offsets();
+        self.check_pending();
         self.check_owners();
         self.check_reloaded();
     }
@@ -321,6 +382,16 @@ impl Model {
         }
     }
 
+    /// Checks that exactly the partitions with a pending offset are unstable.
+    fn check_pending(&mut self) {
+        for group in GROUPS {
+            for (partition, stable) in (0..).zip(self.test.stable_offsets(group)) {
+                let is_pending = self.pending.keys().any(|(_, at)| *at == (group, partition));
+                assert_eq!(stable.is_err(), is_pending, "{group} {partition}");
+            }
+        }
+    }
+
     /// Checks that all accepted members of a group are in one generation, and that their
     /// assignments come from one leader and do not overlap.
     fn check_owners(&mut self) {
@@ -330,7 +401,7 @@ impl Model {
             let mut owned = BTreeSet::new();
             for client in clients.collect::<Vec<_>>() {
                 let request = GroupRequest::Heartbeat(self.heartbeat_of(client));
-                let planned = self.test.shard.plan(RequestId(0), &request, self.test.now);
+                let planned = self.test.plan(&request);
                 let code = planned.replies[0].1.clone();
                 if code != GroupResponse::Heartbeat(ErrorCode::None) {
                     continue;
@@ -348,15 +419,20 @@ impl Model {
         }
     }
 
-    /// Checks that a shard loaded from the log has all durable state.
+    /// Checks that a shard loaded from the log has all durable state, also after compaction.
     fn check_reloaded(&self) {
         let loaded = self.test.reloaded();
+        let compacted = self.test.loaded_from(&self.test.compacted_log());
         for group in GROUPS {
             let ask = |shard: &GroupShard, request: &GroupRequest| {
-                shard.plan(RequestId(0), request, self.test.now).replies.remove(0).1
+                let position = self.test.position();
+                shard.plan(RequestId(0), request, self.test.now, position).replies.remove(0).1
             };
-            let fetch = GroupRequest::FetchOffsets(fetch_all(group));
-            assert_eq!(ask(&loaded, &fetch), ask(&self.test.shard, &fetch));
+            for require_stable in [false, true] {
+                let fetch = GroupRequest::FetchOffsets(fetch_partitions(group, require_stable));
+                assert_eq!(ask(&loaded, &fetch), ask(&self.test.shard, &fetch));
+                assert_eq!(ask(&compacted, &fetch), ask(&self.test.shard, &fetch));
+            }
             let describe = GroupRequest::Describe { group_id: group.into() };
             let GroupResponse::Describe(live) = ask(&self.test.shard, &describe) else { panic!() };
             let GroupResponse::Describe(loaded) = ask(&loaded, &describe) else { panic!() };

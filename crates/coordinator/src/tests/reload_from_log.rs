@@ -121,7 +121,7 @@ fn inconsistent_group_records_are_tolerated() {
     for (value, members) in records {
         let group_id = GROUP.into();
         let record = GroupRecord::GroupMetadata { group_id, value: Some(value) };
-        test.log.push(record.encode());
+        test.log.push(Event::Record(record));
         test.shard = test.reloaded();
         assert_eq!(test.describe().unwrap().members.len(), members);
         let mut going_on = GroupTest::new();

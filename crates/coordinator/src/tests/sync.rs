@@ -74,8 +74,7 @@ fn followers_wait_for_the_leader_and_its_assignment_is_recorded() {
     assert_eq!(test.sync_now(request), assigned(&members[0]));
     assert_eq!(test.synced(follower), assigned(&members[1]));
     assert_eq!(test.sync_now(super::follower(&members[2], 1)), assigned(""));
-    let [(key, value)] = &test.log[..] else { panic!("one record: {:?}", test.log) };
-    let record = GroupRecord::decode(key, value.as_ref()).unwrap();
+    let [Event::Record(record)] = &test.log[..] else { panic!("one record: {:?}", test.log) };
     let GroupRecord::GroupMetadata { value: Some(value), .. } = record else {
         panic!("{record:?}")
     };

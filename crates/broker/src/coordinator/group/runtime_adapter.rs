@@ -31,10 +31,20 @@ impl Shard for GroupShard {
         GroupShard::new(settings.clone())
     }
 
-    fn load(&mut self, logged: Logged, _: Offset) -> Result<(), String> {
-        let Logged::Record(LoggedRecord { key, value, .. }) = logged else { return Ok(()) };
-        let record = GroupRecord::decode(&key, value.as_ref());
-        record.map(|record| GroupShard::load(self, &record)).map_err(|error| error.to_string())
+    fn load(&mut self, logged: Logged, offset: Offset) -> Result<(), String> {
+        let event = match logged {
+            Logged::Record(LoggedRecord { key, value, producer }) => {
+                let record = GroupRecord::decode(&key, value.as_ref());
+                let record = record.map_err(|error| error.to_string())?;
+                match producer {
+                    Some(producer) => Event::TxnRecord { producer, record, offset },
+                    None => Event::Record(record),
+                }
+            }
+            Logged::Marker { producer, marker } => Event::Marker { producer, marker, offset },
+        };
+        GroupShard::replay(self, &event);
+        Ok(())
     }
 
     fn plan_loaded(&self, now: Now, _: CoordinatorPosition) -> Plan<GroupShard> {
@@ -46,9 +56,9 @@ impl Shard for GroupShard {
         id: RequestId,
         request: &GroupRequest,
         now: Now,
-        _: CoordinatorPosition,
+        position: CoordinatorPosition,
     ) -> Plan<GroupShard> {
-        GroupShard::plan(self, id, request, now).into()
+        GroupShard::plan(self, id, request, now, position).into()
     }
 
     fn plan_due(&self, now: Now, _: CoordinatorPosition) -> Plan<GroupShard> {
@@ -60,13 +70,16 @@ impl Shard for GroupShard {
     }
 
     fn logged(event: &Event) -> Option<Logged> {
-        match event {
-            Event::Record(record) => {
-                let (key, value) = record.encode();
-                Some(Logged::Record(LoggedRecord { key, value, producer: None }))
+        let (record, producer) = match *event {
+            Event::Record(ref record) => (record, None),
+            Event::TxnRecord { producer, ref record, .. } => (record, Some(producer)),
+            Event::Marker { producer, marker, .. } => {
+                return Some(Logged::Marker { producer, marker });
             }
-            Event::Volatile(_) => None,
-        }
+            Event::Volatile(_) => return None,
+        };
+        let (key, value) = record.encode();
+        Some(Logged::Record(LoggedRecord { key, value, producer }))
     }
 
     fn next_deadline(&self) -> Option<Duration> {
@@ -88,6 +101,7 @@ impl Shard for GroupShard {
     fn topics(request: &GroupRequest) -> impl Iterator<Item = (&str, TopicId)> {
         let offsets = match request {
             GroupRequest::CommitOffsets(commit) => commit.offsets.as_slice(),
+            GroupRequest::CommitTxnOffsets(request) => request.commit.offsets.as_slice(),
             _ => &[],
         };
         offsets.iter().map(|offset| (&*offset.topic, offset.topic_id))
@@ -95,11 +109,15 @@ impl Shard for GroupShard {
 
     fn too_large(request: &GroupRequest) -> ErrorCode {
         match request {
-            GroupRequest::CommitOffsets(_) => ErrorCode::InvalidCommitOffsetSize,
+            GroupRequest::CommitOffsets(_) | GroupRequest::CommitTxnOffsets(_) => {
+                ErrorCode::InvalidCommitOffsetSize
+            }
             GroupRequest::Join(_)
             | GroupRequest::Sync(_)
             | GroupRequest::Heartbeat(_)
             | GroupRequest::Leave(_)
+            | GroupRequest::WriteMarker(_)
+            | GroupRequest::AbortHanging(_)
             | GroupRequest::FetchOffsets(_)
             | GroupRequest::DeleteOffsets(_)
             | GroupRequest::List(_)
@@ -108,8 +126,8 @@ impl Shard for GroupShard {
         }
     }
 
-    fn finishes_work(_: &GroupRequest) -> bool {
-        false
+    fn finishes_work(request: &GroupRequest) -> bool {
+        matches!(request, GroupRequest::WriteMarker(_) | GroupRequest::AbortHanging(_))
     }
 }
 
