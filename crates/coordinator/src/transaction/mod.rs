@@ -16,6 +16,8 @@ mod plan;
 mod planner;
 mod record;
 mod shard;
+#[cfg(test)]
+mod tests;
 
 pub use metadata::TransactionMetadata;
 pub use plan::{TransactionEvent, TransactionNotice, TransactionPlan};

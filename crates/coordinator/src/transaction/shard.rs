@@ -43,8 +43,8 @@ pub struct TransactionShard {
     settings: TransactionSettings,
     record_bytes_max: usize,
     ids: BTreeMap<Arc<str>, IdEntry>,
-    /// The ids that have an unfinished transaction, by producer id.
-    unfinished: BTreeMap<ProducerId, Arc<str>>,
+    /// The ids that have an unfinished transaction, each with its producer id.
+    unfinished: BTreeSet<(ProducerId, Arc<str>)>,
     /// The deadline of each ongoing transaction.
     deadlines: BTreeSet<(Duration, Arc<str>)>,
     /// The requests that wait for markers, in the order of their arrival and their deadlines.
@@ -74,7 +74,7 @@ impl TransactionShard {
             settings,
             record_bytes_max: DEFAULT_RECORD_BYTES_MAX,
             ids: BTreeMap::new(),
-            unfinished: BTreeMap::new(),
+            unfinished: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             held: VecDeque::new(),
             sweep: None,
@@ -172,7 +172,7 @@ impl TransactionShard {
     #[must_use]
     pub fn plan_loaded(&self, now: Now, position: CoordinatorPosition) -> TransactionPlan {
         let mut builder = PlanBuilder::new(now, position);
-        for transactional_id in self.unfinished.values() {
+        for (_, transactional_id) in &self.unfinished {
             self.planner(&mut builder, transactional_id).expect("an indexed id exists").resume();
         }
         let next = now.elapsed + self.settings.id_expiration_check_interval;
@@ -217,7 +217,7 @@ impl TransactionShard {
     /// Returns the shard's totals. The cost grows with the open transactions, not with the ids.
     #[must_use]
     pub fn summary(&self, now: Now) -> TransactionSummary {
-        let tracked = self.unfinished.values().filter_map(|id| self.ids[id].tracking);
+        let tracked = self.unfinished.iter().filter_map(|(_, id)| self.ids[id].tracking);
         TransactionSummary {
             ids: self.ids.len(),
             open: self.unfinished.len(),
@@ -301,8 +301,9 @@ impl TransactionShard {
 
     /// Returns whether the producer has an unfinished transaction that includes the partition.
     fn will_mark(&self, producer_id: ProducerId, partition: &TopicPartition) -> bool {
-        let transactional_id = self.unfinished.get(&producer_id);
-        transactional_id.is_some_and(|id| self.ids[id].metadata.contains(partition))
+        let from_producer = self.unfinished.range((producer_id, Arc::default())..);
+        let mut of_producer = from_producer.take_while(|(owner, _)| *owner == producer_id);
+        of_producer.any(|(_, id)| self.ids[id].metadata.contains(partition))
     }
 
     fn describe(&self, transactional_id: &str) -> Result<TransactionDescription, ErrorCode> {
@@ -358,7 +359,7 @@ impl TransactionShard {
     /// Adds an id to the map, the indexes and the memory estimate.
     fn insert(&mut self, transactional_id: Arc<str>, entry: IdEntry) {
         if entry.metadata.is_unfinished() {
-            self.unfinished.insert(entry.metadata.producer.id, transactional_id.clone());
+            self.unfinished.insert((entry.metadata.producer.id, transactional_id.clone()));
         }
         if let Some(deadline) = entry.deadline() {
             self.deadlines.insert((deadline, transactional_id.clone()));
@@ -373,7 +374,7 @@ impl TransactionShard {
         let (transactional_id, entry) = self.ids.remove_entry(transactional_id)?;
         self.memory_bytes -= id_bytes(&transactional_id) + entry.metadata.transaction_bytes();
         if entry.metadata.is_unfinished() {
-            self.unfinished.remove(&entry.metadata.producer.id);
+            self.unfinished.remove(&(entry.metadata.producer.id, transactional_id.clone()));
         }
         if let Some(deadline) = entry.deadline() {
             self.deadlines.remove(&(deadline, transactional_id));
