@@ -229,7 +229,7 @@ impl IdPlanner<'_> {
         match (metadata.result_that_bumped(request.producer), request.result, request.version) {
             // A restored process may repeat a version 2 commit in version 1 (FLINK-40689).
             (Some(Commit), Commit, _) => {
-                return self.check_not_prepared().map(|()| metadata.producer_after_markers());
+                return self.check_not_prepared().map(|()| metadata.producer);
             }
             (Some(Abort), Abort, V2) => return self.repeat_abort(request),
             // The coordinator aborted the transaction after its timeout (KAFKA-20785).
@@ -296,10 +296,11 @@ impl IdPlanner<'_> {
 
     fn write_markers(&mut self) {
         let metadata = &self.entry.metadata;
+        assert!(metadata.is_prepared(), "markers follow a Prepare record");
         let markers = WriteMarkers {
             transactional_id: self.transactional_id.clone(),
             producer: metadata.producer,
-            result: metadata.result().expect("markers follow a decision"),
+            result: metadata.result().expect("a Prepare state has a result"),
             version: metadata.version,
             prepared_at: self.position(),
             partitions: metadata.partitions.to_vec(),
@@ -308,6 +309,12 @@ impl IdPlanner<'_> {
     }
 
     fn write(&mut self, metadata: TransactionMetadata) {
+        let (old, new) = (self.entry.metadata.producer, metadata.producer);
+        assert!(new.id != old.id || new.epoch >= old.epoch, "a producer's epoch never falls");
+        assert!(
+            !self.entry.metadata.is_prepared() || self.entry.metadata.result() == metadata.result(),
+            "a decision is final"
+        );
         let offset = self.builder.write(self.transactional_id.clone(), Some(metadata.clone()));
         self.entry = IdEntry::after(Some(&self.entry), metadata, offset);
     }
@@ -341,6 +348,7 @@ impl IdPlanner<'_> {
 }
 
 fn continue_with(producer: ProducerIdAndEpoch) -> TransactionResponse {
+    assert!(!is_exhausted(producer), "a marker must be able to fence every producer");
     TransactionResponse::Producer(Ok(producer))
 }
 

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use tidelog_types::transaction_messages::{ProducerIdAndEpoch, TransactionVersion};
+use tidelog_types::transaction_messages::{
+    ProducerIdAndEpoch, TransactionResult, TransactionVersion,
+};
 use tidelog_types::{ProducerEpoch, ProducerId};
 
-use super::metadata::{TransactionMetadata, sorted_distinct};
+use super::metadata::{TransactionMetadata, is_exhausted, sorted_distinct};
 use super::request::{TopicPartition, TransactionState};
 use crate::record::RecordError;
 use crate::record::reader::Reader;
@@ -75,7 +77,9 @@ fn by_topic(partitions: &[TopicPartition]) -> impl Iterator<Item = &[TopicPartit
 }
 
 fn encode_value(metadata: &TransactionMetadata) -> Bytes {
-    let mut value = BytesMut::with_capacity(encoded_len_max("", &metadata.partitions));
+    assert!(metadata.partitions.is_sorted(), "each topic's partitions are adjacent");
+    let len_max = encoded_len_max("", &metadata.partitions);
+    let mut value = BytesMut::with_capacity(len_max);
     value.put_i16(VALUE_VERSION);
     value.put_i64(metadata.producer.id.0);
     value.put_i16(metadata.producer.epoch.0);
@@ -89,6 +93,7 @@ fn encode_value(metadata: &TransactionMetadata) -> Bytes {
     value.put_i64(metadata.update_time_ms);
     value.put_i64(metadata.start_time_ms);
     encode_tagged_fields(&mut value, metadata);
+    assert!(value.len() <= len_max, "the size limit for records relies on this bound");
     value.freeze()
 }
 
@@ -146,13 +151,29 @@ fn decode_value(value: &Bytes) -> Result<TransactionMetadata, RecordError> {
         version: TransactionVersion::V1,
     };
     decode_tagged_fields(&mut reader, &mut metadata)?;
-    if id.0 < 0 || epoch.0 < 0 {
-        return Err(RecordError::Invalid { field: "a transaction's producer" });
-    }
-    if !metadata.is_unfinished() && !metadata.partitions.is_empty() {
-        return Err(RecordError::Invalid { field: "a finished transaction with partitions" });
-    }
+    check_consistent(&metadata).map_err(|field| RecordError::Invalid { field })?;
     Ok(metadata)
+}
+
+/// Rejects a state that no coordinator writes, and names the field at fault.
+fn check_consistent(metadata: &TransactionMetadata) -> Result<(), &'static str> {
+    let producer = metadata.producer;
+    let rotates = metadata.next_producer_id.is_some();
+    if producer.id.0 < 0 || producer.epoch.0 < 0 {
+        Err("a transaction's producer")
+    } else if !metadata.is_unfinished() && !metadata.partitions.is_empty() {
+        Err("a finished transaction with partitions")
+    } else if rotates && !(metadata.is_prepared() && is_exhausted(producer)) {
+        Err("the next producer id")
+    } else if is_exhausted(producer)
+        && !rotates
+        && metadata.result() != Some(TransactionResult::Abort)
+    {
+        // Only an abort by the coordinator exhausts the epochs without a next producer id.
+        Err("a producer epoch")
+    } else {
+        Ok(())
+    }
 }
 
 fn decode_state(reader: &mut Reader) -> Result<TransactionState, RecordError> {

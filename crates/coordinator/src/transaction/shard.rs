@@ -146,6 +146,8 @@ impl TransactionShard {
             }
             ShardChange::Held(held) => {
                 assert!(self.held.len() < HELD_MAX, "held requests are bounded");
+                let previous = self.held.back().map(|previous| previous.deadline);
+                assert!(previous <= Some(held.deadline), "the monotonic clock never goes back");
                 self.memory_bytes += held.reserved_bytes();
                 self.held.push_back(held.clone());
             }

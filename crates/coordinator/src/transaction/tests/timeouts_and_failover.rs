@@ -74,7 +74,7 @@ fn a_new_coordinator_requests_the_same_markers_in_its_own_epoch() {
     }
 }
 
-/// Redpanda's issue 6018.
+/// Redpanda 6018.
 #[test]
 fn a_failover_between_two_adds_never_commits_half_a_transaction() {
     for (version, marker_epoch) in [(V1, 5), (V2, 6)] {
