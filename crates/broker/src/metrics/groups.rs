@@ -137,8 +137,8 @@ fn register_lag(registry: &Registry) -> Result<(IntGaugeVec, GaugeVec), promethe
         |name, help| Opts::new(name, format!("{help} At most group.lag.metrics.max series."));
     let records = opts(
         "tidelog_group_lag_records",
-        "Records that a group has not read yet in a partition. If it keeps rising, the group is \
-         too slow.",
+        "Records that a group has not read yet in a partition; 0 if only transaction markers and \
+         aborted records are left. If it keeps rising, the group is too slow.",
     );
     let seconds = opts(
         "tidelog_group_lag_seconds",

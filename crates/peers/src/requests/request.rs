@@ -121,8 +121,8 @@ pub struct Heartbeat {
 pub struct OffsetsQuery {
     /// The partition to query.
     pub id: TopicIdPartition,
-    /// The offset of a record whose timestamp should be returned as well.
-    pub timestamp_at: Option<Offset>,
+    /// The offset from which to search for the next record, if that should be returned as well.
+    pub search_from: Option<Offset>,
 }
 
 /// The result of an [`OffsetsQuery`].
@@ -132,9 +132,20 @@ pub struct LogOffsets {
     pub log_start_offset: Offset,
     /// First offset that consumers can't read yet.
     pub high_watermark: Offset,
-    /// The timestamp of the requested record, if it could be read in time. Negative if the record
-    /// has none.
+    /// The result of the requested search.
+    pub next_record: Option<NextRecord>,
+}
+
+/// The first record at or after some offset that is neither a marker nor aborted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NextRecord {
+    /// The offset at which the search ended. There is no such record before it.
+    pub offset: Offset,
+    /// The record's timestamp, which is negative if it has none. `None` if the search reached the
+    /// high watermark or its limits first.
     pub timestamp_ms: Option<i64>,
+    /// Whether the record is below the last stable offset, so that it can't be aborted any more.
+    pub is_stable: bool,
 }
 
 /// The response to a [`Request`]. `index` is the responder's metadata index when it produced the

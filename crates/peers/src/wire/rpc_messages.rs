@@ -16,7 +16,9 @@ use super::{
     ConnectionError, Frame, FrameKind, PROTOCOL_VERSION,
     field_codec::{Field, FieldReader, FieldWriter, enums, structs},
 };
-use crate::requests::request::{Heartbeat, LogOffsets, OffsetsQuery, Request, Response};
+use crate::requests::request::{
+    Heartbeat, LogOffsets, NextRecord, OffsetsQuery, Request, Response,
+};
 
 /// The payload of a request frame: a service request, part of a snapshot, or a cancellation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,8 +181,9 @@ structs! {
     FetchedPartition { id, leader_epoch, outcome }
     IsrRequest { id, leader_epoch, partition_epoch, isr }
     IsrResponse { id, result }
-    OffsetsQuery { id, timestamp_at }
-    LogOffsets { log_start_offset, high_watermark, timestamp_ms }
+    OffsetsQuery { id, search_from }
+    LogOffsets { log_start_offset, high_watermark, next_record }
+    NextRecord { offset, timestamp_ms, is_stable }
     LogConflict { id, leader_epoch }
     LogSummary { log_start_offset, log_end_offset, epochs, highest_epoch, is_damaged, is_suspect }
     IsrState { leader_epoch, partition_epoch, isr }

@@ -2,6 +2,9 @@
 //!
 //! A separate thread measures periodically, never on an offset commit. A setting limits the number
 //! of series; those with the largest lag are exported.
+//!
+//! Many consumers commit the offset after their last record, so they never pass the markers and
+//! aborted records that follow it. A group that has only those left has no lag.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +15,7 @@ use std::{
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 use prometheus::{GaugeVec, IntGaugeVec};
-use tidelog_peers::{LogOffsets, OffsetsQuery};
+use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery};
 use tidelog_types::{Clock, Offset, TopicIdPartition};
 use tokio::runtime::{Builder, Runtime};
 
@@ -55,15 +58,14 @@ pub(crate) struct LagMeter {
 /// The labels of a lag series: group id, topic and partition.
 type Series = (Arc<str>, String, i32);
 
-/// The offset and timestamp of each series' first unread record, cached while that offset is
-/// unchanged.
-pub(crate) type TimestampCache = BTreeMap<Series, (Offset, i64)>;
+/// Each series' first unread record, with the offset from which it was searched. It is cached while
+/// that offset is unchanged.
+pub(crate) type UnreadCache = BTreeMap<Series, (Offset, NextRecord)>;
 
 /// The measured lag of one series.
 pub(crate) struct Lag {
     series: Series,
-    /// The offset of the first unread record. Never below the log start offset: deleted records
-    /// can't be consumed.
+    /// The first unread offset. Never below the log start offset: deleted records can't be consumed.
     next: Offset,
     /// The lag from the committed offset, as Kafka's tools count it.
     records: i64,
@@ -85,7 +87,7 @@ impl LagMeter {
     }
 
     fn run(&self, runtime: &Runtime, queue: &Receiver<Vec<GroupOffset>>) {
-        let (mut exported, mut cache) = (BTreeSet::new(), TimestampCache::new());
+        let (mut exported, mut cache) = (BTreeSet::new(), UnreadCache::new());
         for progress in queue {
             let lags = runtime.block_on(self.lags(progress));
             cache = runtime.block_on(self.export(&lags, &cache));
@@ -121,48 +123,56 @@ impl LagMeter {
         lags
     }
 
-    /// Returns the timestamp of each lag's first unread record, where it can be looked up now.
-    async fn timestamps(&self, lags: &[Lag], cache: &TimestampCache) -> TimestampCache {
-        let (mut timestamps, mut missing) = (TimestampCache::new(), Vec::new());
-        for lag in lags.iter().filter(|lag| !lag.is_caught_up()) {
-            match cache.get(&lag.series).filter(|(next, _)| *next == lag.next) {
-                Some(timestamp) => _ = timestamps.insert(lag.series.clone(), *timestamp),
-                None => missing.push(lag),
+    /// Returns each lag's first unread record, where it can be looked up now.
+    async fn first_unread(&self, lags: &[Lag], cache: &UnreadCache) -> UnreadCache {
+        let (mut found, mut searches) = (UnreadCache::new(), Vec::new());
+        for lag in lags.iter().filter(|lag| lag.next < lag.high_watermark) {
+            let cached = cache
+                .get(&lag.series)
+                .filter(|(next, record)| *next == lag.next && record.offset <= lag.high_watermark);
+            found.extend(cached.map(|cached| (lag.series.clone(), *cached)));
+            match cached {
+                Some((_, record)) if record.is_stable || record.offset == lag.high_watermark => {}
+                Some((_, record)) => searches.push((lag, record.offset)),
+                None => searches.push((lag, lag.next)),
             }
         }
-        let results = self.query(missing.iter().map(|lag| (lag.id, Some(lag.next)))).await;
-        timestamps.extend(missing.into_iter().zip(results).filter_map(|(lag, offsets)| {
-            Some((lag.series.clone(), (lag.next, offsets?.timestamp_ms?)))
+        let results = self.query(searches.iter().map(|(lag, from)| (lag.id, Some(*from)))).await;
+        found.extend(searches.into_iter().zip(results).filter_map(|((lag, _), offsets)| {
+            Some((lag.series.clone(), (lag.next, offsets?.next_record?)))
         }));
-        timestamps
+        found
     }
 
     async fn query(
         &self,
         queries: impl Iterator<Item = (TopicIdPartition, Option<Offset>)>,
     ) -> Vec<Option<LogOffsets>> {
-        let queries = queries.map(|(id, timestamp_at)| OffsetsQuery { id, timestamp_at });
+        let queries = queries.map(|(id, search_from)| OffsetsQuery { id, search_from });
         let queries: Vec<_> = queries.collect();
         lag_offset_lookup::query(&self.replicas, self.cluster.as_ref(), &queries).await
     }
 
-    /// Sets the lag gauges. Returns the timestamps to cache for the next measurement.
-    pub(crate) async fn export(&self, lags: &[Lag], cache: &TimestampCache) -> TimestampCache {
-        let cache = self.timestamps(lags, cache).await;
+    /// Sets the lag gauges. Returns the records to cache for the next measurement.
+    pub(crate) async fn export(&self, lags: &[Lag], cache: &UnreadCache) -> UnreadCache {
+        let cache = self.first_unread(lags, cache).await;
         let now_ms = self.clock.wall_ms();
         for lag in lags {
-            let written_ms = cache.get(&lag.series).map(|(_, written_ms)| *written_ms);
+            let unread = cache.get(&lag.series).map(|(_, record)| record);
+            let is_caught_up = unread.is_some_and(|record| record.offset >= lag.high_watermark);
             let (records, lag_seconds) = self.gauges();
             let partition = lag.series.2.to_string();
             let labels = [&*lag.series.0, lag.series.1.as_str(), partition.as_str()];
-            records.with_label_values(&labels).set(lag.records);
+            records.with_label_values(&labels).set(if is_caught_up { 0 } else { lag.records });
             let seconds = |ms: i64| now_ms.saturating_sub(ms).max(0) as f64 / 1000.0;
-            match written_ms {
+            match unread.and_then(|record| record.timestamp_ms) {
                 // A record without a timestamp has no age. Any exported value belongs to an earlier
                 // record.
                 Some(..0) => _ = lag_seconds.remove_label_values(&labels),
                 Some(ms) => lag_seconds.with_label_values(&labels).set(seconds(ms)),
-                None if lag.is_caught_up() => lag_seconds.with_label_values(&labels).set(0.0),
+                None if is_caught_up || lag.next >= lag.high_watermark => {
+                    lag_seconds.with_label_values(&labels).set(0.0);
+                }
                 None => {}
             }
         }
@@ -180,12 +190,5 @@ impl LagMeter {
 
     fn gauges(&self) -> (&IntGaugeVec, &GaugeVec) {
         (&self.metrics.lag_records, &self.metrics.lag_seconds)
-    }
-}
-
-impl Lag {
-    /// Returns whether nothing is left to consume.
-    fn is_caught_up(&self) -> bool {
-        self.next >= self.high_watermark
     }
 }

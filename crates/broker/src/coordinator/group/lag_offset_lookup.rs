@@ -1,24 +1,29 @@
-//! Looks up the offsets and timestamps for group lag, from each partition's leader.
+//! Looks up the log offsets and first unread records for group lag, from each partition's leader.
 
 use std::{
     collections::BTreeMap,
+    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use tidelog_peers::{LogOffsets, OffsetsQuery, Request, Response};
+use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery, Request, Response};
 use tidelog_protocol::batch_validation;
-use tidelog_types::{BatchHeader, BrokerId, LeaderEpoch, Offset};
+use tidelog_types::{
+    BatchHeader, BrokerId, Entry, LeaderEpoch, Offset, transaction_messages::AbortedTransaction,
+};
 use tidelog_wal::ReadOutcome;
 use tokio::{sync::oneshot, task::JoinSet, time::timeout_at};
 
 use crate::{
     lifecycle::Cluster,
-    partition::{Partition, replica_manager::ReplicaManager},
+    partition::{OffsetSnapshot, Partition, replica_manager::ReplicaManager},
 };
 
-/// The maximum number of timestamps that one lookup reads from disk. A later measurement reads the
-/// rest.
+/// The sizes of one search's reads. Most searches end at their first or second batch. A later
+/// measurement continues one that is still among aborted records after the last read.
+const SEARCH_READ_BYTES: [usize; 4] = [1 << 10, 64 << 10, 1 << 20, 4 << 20];
+/// The maximum number of disk reads in one lookup. A later measurement reads the rest.
 const COLD_READS_MAX: usize = 64;
 /// The total timeout for one lookup's disk reads.
 const COLD_READS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,9 +101,9 @@ pub(crate) async fn look_up(
 ) -> Vec<Option<LogOffsets>> {
     let topics = Arc::clone(&replicas.topics());
     let deadline = Instant::now() + COLD_READS_TIMEOUT;
-    let mut reader = TimestampReader { cold_reads_left: COLD_READS_MAX, deadline };
+    let mut search = RecordSearch { cold_reads_left: COLD_READS_MAX, deadline };
     let mut results = Vec::with_capacity(queries.len());
-    for OffsetsQuery { id, timestamp_at } in queries {
+    for OffsetsQuery { id, search_from } in queries {
         let partition = topics.with_id(id.topic_id).and_then(|topic| topic.log(id.partition));
         let served = partition.and_then(|it| Some((it, it.local_offsets(LeaderEpoch::NONE).ok()?)));
         let Some((partition, view)) = served else {
@@ -106,34 +111,60 @@ pub(crate) async fn look_up(
             continue;
         };
         let (log_start_offset, high_watermark) = (view.log_start_offset, view.high_watermark);
-        let readable = timestamp_at.filter(|at| (log_start_offset..high_watermark).contains(at));
-        let timestamp_ms = match readable {
-            Some(offset) => reader.timestamp_ms(partition, offset, high_watermark).await,
+        let next_record = match search_from.filter(|from| *from >= log_start_offset) {
+            Some(from) => Some(search.next_record(partition, &view, from).await),
             None => None,
         };
-        results.push(Some(LogOffsets { log_start_offset, high_watermark, timestamp_ms }));
+        results.push(Some(LogOffsets { log_start_offset, high_watermark, next_record }));
     }
     results
 }
 
-/// Reads timestamps within the limits of one lookup.
-struct TimestampReader {
+/// Searches for records within the limits of one lookup.
+struct RecordSearch {
     cold_reads_left: usize,
     deadline: Instant,
 }
 
-impl TimestampReader {
-    /// Returns a record's timestamp, approximated by that of its batch. Returns `None` if it can't
-    /// be read now.
-    async fn timestamp_ms(
+impl RecordSearch {
+    /// Skips markers and aborted records from `offset` on. A record's timestamp is approximated by
+    /// that of its batch.
+    async fn next_record(
         &mut self,
         partition: &Partition,
-        offset: Offset,
-        high_watermark: Offset,
-    ) -> Option<i64> {
-        let header = match partition.read(offset, high_watermark, 1, true).ok()? {
-            ReadOutcome::Entries(entries) => entries.first()?.batch_header(),
-            ReadOutcome::Cold(_) if Instant::now() >= self.deadline => return None,
+        view: &OffsetSnapshot,
+        mut offset: Offset,
+    ) -> NextRecord {
+        for bytes_max in SEARCH_READ_BYTES {
+            let stable = partition.stable_range(offset, view.last_stable_offset).ok();
+            let stable = stable.filter(|stable| offset < stable.end_offset);
+            let upper = stable.as_ref().map_or(view.high_watermark, |stable| stable.end_offset);
+            let aborts = stable.as_ref().map_or(&[][..], |stable| &stable.aborts);
+            let Some(batches) = self.read(partition, offset..upper, bytes_max).await else { break };
+            for batch in batches.iter().map(Entry::batch_header) {
+                if has_records_to_consume(&batch, aborts) {
+                    let timestamp_ms = Some(time_of(&batch));
+                    return NextRecord { offset, timestamp_ms, is_stable: stable.is_some() };
+                }
+                offset = batch.next_offset();
+            }
+        }
+        NextRecord { offset, timestamp_ms: None, is_stable: false }
+    }
+
+    /// Reads the first batches of a range. Returns `None` if it is empty or can't be read now.
+    async fn read(
+        &mut self,
+        partition: &Partition,
+        range: Range<Offset>,
+        bytes_max: usize,
+    ) -> Option<Vec<Entry>> {
+        if range.is_empty() {
+            return None;
+        }
+        match partition.read(range.start, range.end, bytes_max, true).ok()? {
+            ReadOutcome::Entries(entries) => Some(entries),
+            ReadOutcome::Cold(_) if Instant::now() >= self.deadline => None,
             ReadOutcome::Cold(cold) => {
                 self.cold_reads_left = self.cold_reads_left.checked_sub(1)?;
                 let (sender, receiver) = oneshot::channel();
@@ -142,11 +173,19 @@ impl TimestampReader {
                 };
                 partition.log().read_cold(cold, Box::new(done)).ok()?;
                 let pieces = timeout_at(self.deadline.into(), receiver).await.ok()?.ok()?.ok()?;
-                batch_validation::split(pieces.into_iter().next()?).next()?.batch_header()
+                Some(pieces.into_iter().flat_map(batch_validation::split).collect())
             }
-        };
-        Some(time_of(&header))
+        }
     }
+}
+
+/// Returns whether a batch has records for a `read_committed` consumer.
+fn has_records_to_consume(batch: &BatchHeader, aborts: &[AbortedTransaction]) -> bool {
+    let is_in = |abort: &AbortedTransaction| {
+        abort.producer_id == batch.producer_id
+            && (abort.first_offset..abort.marker_offset).contains(&batch.base_offset)
+    };
+    batch.records_count > 0 && !batch.is_control() && !aborts.iter().any(is_in)
 }
 
 /// Returns a batch's timestamp. In a compacted batch with tombstones, the base timestamp holds the

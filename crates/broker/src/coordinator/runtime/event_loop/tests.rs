@@ -9,9 +9,11 @@ use tidelog_coordinator::{
     request::{CommitOffsets, JoinGroup, OffsetToCommit},
 };
 use tidelog_journal::env::mem::MemFileSystem;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch_builder::{BatchBuilder, marker_batch};
 use tidelog_types::{
-    Acks, BrokerId, Offset, PartitionEpoch, TopicId, Uuid, topic_settings::TopicSettings,
+    Acks, BrokerId, Offset, PartitionEpoch, TopicId, Uuid,
+    topic_settings::TopicSettings,
+    transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},
 };
 use tidelog_wal::{WalConfig, WalMetrics};
 use tokio::sync::oneshot;
@@ -21,7 +23,7 @@ use super::*;
 use crate::{
     common::clock::SystemClock,
     coordinator::{
-        group::lag::{GroupOffset, LagMeter, TimestampCache},
+        group::lag::{GroupOffset, LagMeter, UnreadCache},
         runtime::command_queue::{ReplyTo, ResponseReceiver},
     },
     metrics::{BrokerMetrics, groups::GroupMetrics},
@@ -359,8 +361,7 @@ async fn a_group_has_no_time_lag_if_all_its_unread_records_were_deleted() {
         let labels = ["group", OFFSETS, "0"];
         test.metrics.lag_seconds.with_label_values(&labels).get()
     };
-    let cache =
-        meter.export(&meter.lags(vec![progress.clone()]).await, &TimestampCache::new()).await;
+    let cache = meter.export(&meter.lags(vec![progress.clone()]).await, &UnreadCache::new()).await;
     assert!(seconds() >= 3_600.0, "{}", seconds());
     let waiter = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
     test.partition.delete_records(None, waiter).expect("a leader");
@@ -385,13 +386,63 @@ async fn a_record_without_a_timestamp_has_no_age() {
     let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.metrics));
     let clock = Arc::new(SystemClock::default());
     let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 1 };
-    let mut cache = TimestampCache::new();
+    let mut cache = UnreadCache::new();
     for (offset, has_age) in [(Offset(0), true), (before, false)] {
         let group_id: Arc<str> = "group".into();
         let progress = GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset };
         cache = meter.export(&meter.lags(vec![progress]).await, &cache).await;
         let shown = test.metrics.lag_seconds.collect()[0].get_metric().len();
         assert_eq!(shown, usize::from(has_age), "{offset}");
+    }
+}
+
+#[tokio::test]
+async fn markers_and_aborted_records_are_no_lag() {
+    let test = ShardsTest::new();
+    let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.metrics));
+    let clock = Arc::new(SystemClock::default());
+    let now_ms = clock.wall_ms();
+    let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 1 };
+    let producer = ProducerIdAndEpoch::default();
+    let hours_ago = |hours: i64| now_ms - hours * 3_600_000;
+    let record = |hours, bytes| {
+        let batch = BatchBuilder::new(hours_ago(hours)).producer(producer.id, producer.epoch, -1);
+        batch.transactional().record(hours_ago(hours), None, Some(&vec![7; bytes])).entry()
+    };
+    let marker = |hours, result| {
+        let marker = EndTxnMarker { result, coordinator_epoch: LeaderEpoch(0) };
+        marker_batch(producer, marker, hours_ago(hours))
+    };
+    let mut cache = UnreadCache::new();
+    // The group has read the first record and commits the offset after it.
+    for (batch, expected_records, expected_hours) in [
+        (record(9, 1), 0, 0),
+        (marker(8, TransactionResult::Commit), 0, 0),
+        (record(7, 100_000), 2, 7),
+        (marker(6, TransactionResult::Abort), 0, 0),
+        (record(5, 1), 4, 5),
+        (marker(4, TransactionResult::Commit), 5, 5),
+    ] {
+        let reserved = test.shards.wal.try_reserve(batch.memory_bytes()).expect("an open log");
+        let mut reservation = reserved.expect("there is room");
+        let wait = ProduceWait::new(1);
+        let waiter = Some(ProduceWaiter { wait: Arc::clone(&wait), slot: 0 });
+        let (partition, epoch) = (&test.partition, LeaderEpoch(0));
+        let appended =
+            partition.append_from_coordinator(epoch, batch, Acks::All, waiter, &mut reservation);
+        let offset = appended.expect("a leader").base_offset;
+        poll_fn(|context| wait.poll(context)).await;
+        let group_id = "group".into();
+        let progress =
+            GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset: Offset(1) };
+        let lags = meter.lags(vec![progress]).await;
+        for known in [UnreadCache::new(), cache.clone()] {
+            cache = meter.export(&lags, &known).await;
+            let labels = ["group", OFFSETS, "0"];
+            let records = test.metrics.lag_records.with_label_values(&labels).get();
+            let hours = test.metrics.lag_seconds.with_label_values(&labels).get() as i64 / 3_600;
+            assert_eq!((records, hours), (expected_records, expected_hours), "after {offset}");
+        }
     }
 }
 
@@ -408,7 +459,7 @@ async fn lag_is_reported_for_any_committed_offset() {
         partition: 0,
         offset: Offset(offset),
     });
-    meter.export(&meter.lags(progress.to_vec()).await, &TimestampCache::new()).await;
+    meter.export(&meter.lags(progress.to_vec()).await, &UnreadCache::new()).await;
     let records = |group: i64| {
         let labels = [&*group.to_string(), OFFSETS, "0"];
         test.metrics.lag_records.with_label_values(&labels).get()
