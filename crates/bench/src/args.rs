@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::{Serialize, Serializer};
-use tidelog_types::Compression;
+use tidelog_types::{Compression, transaction_messages::TransactionVersion};
 
 use crate::{
     concurrency_sweep::SweepArgs,
@@ -102,6 +102,9 @@ pub struct LoadArgs {
     /// Use idempotent producers, as Kafka's clients do by default: the broker drops duplicates.
     #[arg(long)]
     pub idempotent: bool,
+    /// The protocol of --mode transactions; the newest that the broker has if not given.
+    #[arg(long, value_enum, value_name = "VERSION")]
+    pub transaction_version: Option<TransactionVersionArg>,
     /// How often each key is used. A key always goes to the same partition; records without keys go
     /// to the partitions in turn.
     #[arg(long, value_enum, default_value_t = KeyDistribution::None)]
@@ -189,12 +192,36 @@ pub enum Mode {
     RoundTrip,
     /// Ask for the topic's leaders.
     Metadata,
+    /// Commit transactions, each with one batch for every partition; also measure EndTxn.
+    Transactions,
+}
+
+/// The protocol that a transactional producer follows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+pub enum TransactionVersionArg {
+    /// The producer adds partitions itself, as librdkafka and Java clients before 4.0 do.
+    #[value(name = "1")]
+    #[serde(rename = "1")]
+    V1,
+    /// Leaders add partitions, and every transaction has its own epoch (KIP-890).
+    #[value(name = "2")]
+    #[serde(rename = "2")]
+    V2,
+}
+
+impl From<TransactionVersionArg> for TransactionVersion {
+    fn from(version: TransactionVersionArg) -> TransactionVersion {
+        match version {
+            TransactionVersionArg::V1 => TransactionVersion::V1,
+            TransactionVersionArg::V2 => TransactionVersion::V2,
+        }
+    }
 }
 
 impl Mode {
     /// Returns whether this mode produces records.
     pub(crate) fn writes(self) -> bool {
-        matches!(self, Mode::Produce | Mode::ProduceConsume | Mode::RoundTrip)
+        matches!(self, Mode::Produce | Mode::ProduceConsume | Mode::RoundTrip | Mode::Transactions)
     }
 
     /// Returns whether consumers tail the topic while producers write to it.
@@ -302,6 +329,7 @@ impl LoadArgs {
             "--acks 0 with --mode round-trip: records are known by their acknowledged offsets",
         );
         ensure!(!self.duration.is_zero(), "--duration 0: there is nothing to measure");
+        crate::load::transactions::check(self)?;
         #[cfg(feature = "rdkafka")]
         if !self.client.is_own() {
             crate::load::rdkafka_producer::check(self, concurrency)?;

@@ -18,6 +18,7 @@ mod progress_display;
 pub mod report;
 mod report_output;
 mod run;
+mod transactional_client;
 pub mod verify;
 
 use tidelog_client::{request_builders, shutdown_signal};

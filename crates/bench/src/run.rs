@@ -15,7 +15,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::{
     args::{BenchArgs, BrokerArgs, Command, LoadArgs, OutputArgs, PARTITIONS},
-    concurrency_sweep, load,
+    concurrency_sweep,
+    load::{self, topic_admin},
     measure::machine_info,
     progress_display::Progress,
     report::{Report, Run, SCHEMA, compare_command, report_command},
@@ -88,7 +89,10 @@ pub(crate) fn measure_steps(
     raise_open_files();
     steps.iter().try_for_each(|concurrency| load.check(*concurrency))?;
     report_output::check(&output.files())?;
-    let features = runtime()?.block_on(load::topic_admin::features(&load.bootstrap_servers))?;
+    let features = runtime()?.block_on(async {
+        let client = topic_admin::connect(&load.bootstrap_servers).await?;
+        anyhow::Ok(topic_admin::features(&client).await?)
+    })?;
     let started_ms = now_ms();
     let (mut runs, mut storage) = (Vec::new(), None);
     for &concurrency in steps {

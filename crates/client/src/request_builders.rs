@@ -4,11 +4,9 @@
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
-        AddPartitionsToTxnRequest, BrokerId, CreateTopicsRequest, DeleteTopicsRequest,
-        EndTxnRequest, FetchRequest, FindCoordinatorRequest, GroupId, InitProducerIdRequest,
-        ListOffsetsRequest, MetadataRequest, MetadataResponse, OffsetCommitRequest,
-        OffsetFetchRequest, ProduceRequest, TopicName, TransactionalId,
-        add_partitions_to_txn_request::AddPartitionsToTxnTopic,
+        BrokerId, CreateTopicsRequest, DeleteTopicsRequest, FetchRequest, FindCoordinatorRequest,
+        GroupId, InitProducerIdRequest, ListOffsetsRequest, MetadataRequest, MetadataResponse,
+        OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, TopicName, TransactionalId,
         create_topics_request::{CreatableTopic, CreatableTopicConfig},
         describe_configs_request::DescribeConfigsResource,
         fetch_request::{FetchPartition, FetchTopic},
@@ -20,8 +18,6 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-
-use tidelog_types::{ProducerEpoch, ProducerId};
 
 /// The CreateTopics version. It accepts -1 for the broker's default partition and replica counts.
 pub const CREATE_TOPICS_VERSION: i16 = 4;
@@ -43,10 +39,6 @@ pub const FIND_COORDINATOR_VERSION: i16 = 1;
 pub const OFFSET_COMMIT_VERSION: i16 = 6;
 /// The last OffsetFetch version before flexible encoding (KIP-482).
 pub const OFFSET_FETCH_VERSION: i16 = 5;
-/// The AddPartitionsToTxn version that the tools send.
-pub const ADD_PARTITIONS_TO_TXN_VERSION: i16 = 1;
-/// The EndTxn version that the tools send.
-pub const END_TXN_VERSION: i16 = 1;
 /// The DescribeConfigs version that the tools send to read topic and broker configs.
 pub const DESCRIBE_CONFIGS_VERSION: i16 = 1;
 /// The resource type of a topic in DescribeConfigs.
@@ -55,21 +47,6 @@ pub const TOPIC_RESOURCE: i8 = 2;
 pub const BROKER_RESOURCE: i8 = 4;
 /// The time for which the broker may delay a fetch that finds no records.
 const MAX_WAIT_MS: i32 = 100;
-
-/// The producer id and epoch, by which the broker detects retried batches.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProducerIdAndEpoch {
-    /// The id that InitProducerId assigned.
-    pub producer_id: ProducerId,
-    /// The producer's current epoch.
-    pub epoch: ProducerEpoch,
-}
-
-impl ProducerIdAndEpoch {
-    /// A non-idempotent producer, whose retries the broker cannot detect.
-    pub const NONE: ProducerIdAndEpoch =
-        ProducerIdAndEpoch { producer_id: ProducerId::NONE, epoch: ProducerEpoch::NONE };
-}
 
 /// A topic to create.
 #[derive(Debug, Clone, Copy)]
@@ -272,33 +249,6 @@ pub fn init_producer_id(id: Option<&str>, timeout_ms: i32) -> InitProducerIdRequ
     InitProducerIdRequest::default()
         .with_transactional_id(id.map(transactional_id))
         .with_transaction_timeout_ms(timeout_ms)
-}
-
-/// Builds a request that adds all partitions of a topic to the open or next transaction.
-#[must_use]
-pub fn add_partitions_to_txn(
-    (id, identity): (&str, ProducerIdAndEpoch),
-    topic: TopicName,
-    partitions: i32,
-) -> AddPartitionsToTxnRequest {
-    let topic = AddPartitionsToTxnTopic::default()
-        .with_name(topic)
-        .with_partitions((0..partitions).collect());
-    AddPartitionsToTxnRequest::default()
-        .with_v3_and_below_transactional_id(transactional_id(id))
-        .with_v3_and_below_producer_id(identity.producer_id.0.into())
-        .with_v3_and_below_producer_epoch(identity.epoch.0)
-        .with_v3_and_below_topics(vec![topic])
-}
-
-/// Builds an EndTxn request that commits or aborts the transaction.
-#[must_use]
-pub fn end_txn((id, identity): (&str, ProducerIdAndEpoch), commits: bool) -> EndTxnRequest {
-    EndTxnRequest::default()
-        .with_transactional_id(transactional_id(id))
-        .with_producer_id(identity.producer_id.0.into())
-        .with_producer_epoch(identity.epoch.0)
-        .with_committed(commits)
 }
 
 /// Converts a transactional id to its protocol type.

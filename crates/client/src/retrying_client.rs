@@ -4,7 +4,9 @@
 use std::{cell::Cell, net::SocketAddr, rc::Rc};
 
 use kafka_protocol::messages::ApiKey;
-use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
+use tidelog_types::{
+    ErrorCode, ProducerEpoch, ProducerId, transaction_messages::ProducerIdAndEpoch,
+};
 
 use crate::{
     Client, ClientConfig, RetryPolicy,
@@ -12,7 +14,6 @@ use crate::{
     request_builders::{
         self, CREATE_TOPICS_VERSION, CoordinatorType, DELETE_TOPICS_VERSION,
         FIND_COORDINATOR_VERSION, INIT_PRODUCER_ID_VERSION, NewTopic, OffsetSpec,
-        ProducerIdAndEpoch,
     },
 };
 
@@ -26,7 +27,8 @@ pub struct RetryingClient {
     preferred: Rc<Cell<usize>>,
     /// The configuration of every connection.
     pub config: ClientConfig,
-    retry: RetryPolicy,
+    /// The retry policy for lookups and for the caller's own requests.
+    pub retry: RetryPolicy,
 }
 
 /// A permanent failure of a [`RetryingClient`] operation, with the error of its last attempt.
@@ -82,8 +84,8 @@ impl RetryingClient {
         self.with_retries("no producer id is given", async |client| {
             let response = client.call(&request, INIT_PRODUCER_ID_VERSION).await?;
             check_code(response.error_code)?;
-            let producer_id = ProducerId(response.producer_id.0);
-            Ok(ProducerIdAndEpoch { producer_id, epoch: ProducerEpoch(response.producer_epoch) })
+            let id = ProducerId(response.producer_id.0);
+            Ok(ProducerIdAndEpoch { id, epoch: ProducerEpoch(response.producer_epoch) })
         })
         .await
     }
@@ -119,13 +121,14 @@ impl RetryingClient {
         .await
     }
 
-    /// Returns the address of the coordinator of a group or a transactional id.
-    pub async fn coordinator(&self, kind: CoordinatorType, name: &str) -> Result<SocketAddr> {
+    /// Connects to the coordinator of a group or a transactional id.
+    pub async fn coordinator(&self, kind: CoordinatorType, name: &str) -> Result<Client> {
         let request = request_builders::find_coordinator(kind, name);
         self.with_retries(&format!("{name} has no coordinator"), async |client| {
             let found = client.call(&request, FIND_COORDINATOR_VERSION).await?;
             check_code(found.error_code)?;
-            resolve(&format!("{}:{}", found.host, found.port))
+            let address = resolve(&format!("{}:{}", found.host, found.port))?;
+            Ok(Client::connect(address, self.config.clone()).await?)
         })
         .await
     }

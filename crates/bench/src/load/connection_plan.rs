@@ -65,6 +65,7 @@ impl LoadPlan<'_> {
                 specs.extend(self.tailing_consumers(&writing.progress()));
                 Ok(specs)
             }
+            Mode::Transactions => unreachable!("transactional clients open their own connections"),
         }
     }
 

@@ -251,7 +251,7 @@ async fn run_connections(
 
 /// Sends the statistics to the collector at the end of each interval, even if the connections are
 /// idle.
-async fn report_intervals(stats: Rc<RefCell<Stats>>) {
+pub(super) async fn report_intervals(stats: Rc<RefCell<Stats>>) {
     loop {
         let Some(end) = stats.borrow().interval_end() else { return };
         sleep_until(end.into()).await;

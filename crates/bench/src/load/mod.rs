@@ -16,6 +16,7 @@ pub(crate) mod rdkafka_producer;
 mod record_generator;
 mod response_parser;
 pub(crate) mod topic_admin;
+pub(crate) mod transactions;
 
 use std::{
     collections::BTreeMap,
@@ -195,6 +196,9 @@ fn drive_clients(
     #[cfg(feature = "rdkafka")]
     if !plan.args.client.is_own() {
         return rdkafka_producer::drive(plan, broker, progress);
+    }
+    if plan.args.mode == Mode::Transactions {
+        return transactions::drive(plan, broker, progress);
     }
     let specs = plan.connection_specs()?;
     Ok((specs.len(), drive(specs, plan.args, broker, progress)?))

@@ -36,7 +36,7 @@ const UNKNOWN_TOPIC: i16 = 3;
 const TOPIC_TIMEOUT_MS: i32 = 30_000;
 /// The maximum time to wait for a new topic to become writable.
 const TOPIC_READY_TIMEOUT: Duration = Duration::from_secs(20);
-const RETRY: RetryPolicy = RetryPolicy {
+pub(super) const RETRY: RetryPolicy = RetryPolicy {
     timeout: TOPIC_READY_TIMEOUT,
     backoff: Duration::from_millis(50),
     is_interruptible: false,
@@ -71,8 +71,7 @@ pub(crate) async fn connect(servers: &[String]) -> Result<Client> {
 
 /// Returns the cluster's finalized feature levels, or an empty map if the broker does not report
 /// them.
-pub(crate) async fn features(servers: &[String]) -> Result<BTreeMap<String, i16>> {
-    let client = connect(servers).await?;
+pub(crate) async fn features(client: &Client) -> Result<BTreeMap<String, i16>, ClientError> {
     let request = ApiVersionsRequest::default()
         .with_client_software_name(StrBytes::from_static_str("tidelog-bench"))
         .with_client_software_version(StrBytes::from_static_str(env!("CARGO_PKG_VERSION")));
@@ -80,7 +79,7 @@ pub(crate) async fn features(servers: &[String]) -> Result<BTreeMap<String, i16>
         Ok(response) => response.finalized_features,
         // the broker has only an older ApiVersions
         Err(ClientError::Undecodable { .. }) => Vec::new(),
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(error),
     };
     Ok(features.iter().map(|of| (of.name.to_string(), of.max_version_level)).collect())
 }

@@ -87,9 +87,11 @@ struct Metric {
 fn metrics(operation: Operation) -> &'static [&'static Metric] {
     match operation {
         Operation::Fetch => &[&MEBIBYTES, &CPU_BY_MEBIBYTE],
-        Operation::Produce | Operation::RoundTrip | Operation::Metadata => {
-            &[&REQUESTS, &P50, &P99, &CPU_BY_REQUEST]
-        }
+        Operation::Produce
+        | Operation::RoundTrip
+        | Operation::Metadata
+        | Operation::Transaction
+        | Operation::EndTxn => &[&REQUESTS, &P50, &P99, &CPU_BY_REQUEST],
     }
 }
 

@@ -64,9 +64,10 @@ impl Report {
 
 impl Run {
     /// Returns the number of successful requests. Round trips are excluded, because their Produce
-    /// and Fetch requests are already counted.
+    /// and Fetch requests are already counted. A transaction counts once, including its EndTxn.
     pub(super) fn requests(&self) -> u64 {
-        let counted = self.operations.iter().filter(|(kind, _)| **kind != Operation::RoundTrip);
+        let is_counted = |kind| !matches!(kind, Operation::RoundTrip | Operation::EndTxn);
+        let counted = self.operations.iter().filter(|(kind, _)| is_counted(**kind));
         counted.map(|(_, measured)| measured.requests).sum()
     }
 

@@ -139,6 +139,10 @@ pub enum Operation {
     RoundTrip,
     /// From the scheduled time of a Metadata request to its response.
     Metadata,
+    /// From a transaction's first request until its commit is acknowledged.
+    Transaction,
+    /// From sending the EndTxn request that commits a transaction to its acknowledgement.
+    EndTxn,
 }
 
 /// The throughput and latency of one operation within the measurement window.
@@ -227,6 +231,8 @@ impl fmt::Display for Operation {
             Operation::Fetch => "fetch",
             Operation::RoundTrip => "round trip",
             Operation::Metadata => "metadata",
+            Operation::Transaction => "transaction",
+            Operation::EndTxn => "EndTxn",
         })
     }
 }

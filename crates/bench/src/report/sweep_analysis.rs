@@ -50,8 +50,13 @@ impl Report {
 }
 
 /// The operations in priority order. The first one that a workload performed is its main operation.
-const OPERATION_PRIORITY: [Operation; 4] =
-    [Operation::RoundTrip, Operation::Produce, Operation::Fetch, Operation::Metadata];
+const OPERATION_PRIORITY: [Operation; 5] = [
+    Operation::RoundTrip,
+    Operation::Produce,
+    Operation::Fetch,
+    Operation::Metadata,
+    Operation::Transaction,
+];
 
 /// Analyzes runs at increasing concurrency by their main operation. Returns `None` if no request
 /// succeeded. A run that completed no such operation, or failed to start, has zero throughput and

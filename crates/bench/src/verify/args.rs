@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use anyhow::{Result, ensure};
 use clap::Args;
 
-use crate::args::{AcksArg, parse_duration};
+use crate::args::{AcksArg, TransactionVersionArg, parse_duration};
 
 /// Produces and consumes while a broker fails, and checks that each acknowledged record is there,
 /// once and in order.
@@ -59,10 +59,14 @@ pub struct VerifyArgs {
     /// counted and is no failure.
     #[arg(long)]
     pub no_idempotence: bool,
-    /// Write in transactions: each producer writes a batch to every partition, reads what others
-    /// committed, and commits, or aborts one time in five. `--rate` then counts transactions.
+    /// Write in transactions, each with a batch for every partition and a group's offset. Most are
+    /// committed; the others are aborted, fenced or abandoned. `--rate` then counts transactions.
     #[arg(long, conflicts_with_all = ["no_idempotence", "inflight"])]
     pub transactions: bool,
+    /// The protocol of all transactions. Without it, the producers take turns among those that the
+    /// broker has.
+    #[arg(long, value_enum, value_name = "VERSION", requires = "transactions")]
+    pub transaction_version: Option<TransactionVersionArg>,
     /// How long the broker may fail to respond before the test fails.
     #[arg(long, default_value = "1m", value_parser = parse_duration)]
     pub patience: Duration,
@@ -118,10 +122,10 @@ impl VerifyArgs {
         Ok(())
     }
 
-    /// Returns the total number of producer connections.
+    /// Returns the minimum number of producer connections.
     pub(super) fn connections(&self) -> u32 {
-        // A transactional producer has one connection per partition, and one to its coordinator.
-        let each = if self.transactions { self.partitions.unsigned_abs() + 1 } else { 1 };
+        // A transactional producer connects to two coordinators, and to at least one leader.
+        let each = if self.transactions { 3 } else { 1 };
         self.concurrency * each
     }
 

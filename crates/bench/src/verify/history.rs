@@ -311,9 +311,22 @@ impl Write {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Transaction {
     pub end: TransactionOutcome,
+    /// Whether a newer producer had taken over the transactional id before the commit was sent.
+    pub is_fenced: bool,
     pub writes: Vec<Write>,
     /// The spans that the transaction read, each with its partition.
     pub reads: Vec<(i32, Span)>,
+}
+
+/// The offset that a transactional producer's group had between two of its transactions. Each
+/// transaction commits the number of the record after its last, as if it had copied its records
+/// from an input topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StableOffset {
+    /// The first record of the producer's next transaction.
+    pub before: RecordId,
+    /// The result of OffsetFetch with `require_stable`, or `None` if the group has no offset.
+    pub offset: Option<i64>,
 }
 
 /// Everything that happened to one topic, from its creation on.
@@ -324,6 +337,7 @@ pub(crate) struct History {
     pub idempotent: bool,
     pub partitions: BTreeMap<i32, PartitionHistory>,
     pub transactions: Vec<Transaction>,
+    pub stable_offsets: Vec<StableOffset>,
 }
 
 /// Everything that happened to one partition, in no particular order.

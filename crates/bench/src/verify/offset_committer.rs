@@ -84,8 +84,7 @@ impl Committer {
     /// been fetched back.
     async fn connect_and_commit(&mut self) -> Result<()> {
         let load = Rc::clone(&self.load);
-        let coordinator = load.brokers.coordinator(CoordinatorType::Group, &self.group).await?;
-        let client = Client::connect(coordinator, load.brokers.config.clone()).await?;
+        let client = load.brokers.coordinator(CoordinatorType::Group, &self.group).await?;
         self.fetch(&client).await?;
         for number in 1.. {
             let is_last = load.is_over();

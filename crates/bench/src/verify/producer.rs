@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use kafka_protocol::messages::ProduceRequest;
 use tidelog_client::{Wire, decode_response, encode_request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, transaction_messages::ProducerIdAndEpoch};
 use tokio::{select, time::timeout_at};
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
     round::RoundContext,
 };
 use crate::{
-    request_builders::{self, PRODUCE_VERSION, ProducerIdAndEpoch, topic_name},
+    request_builders::{self, PRODUCE_VERSION, topic_name},
     run::now_ms,
     shutdown_signal,
 };

@@ -5,9 +5,9 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_types::transaction_messages::ProducerIdAndEpoch;
 
 use super::history::{KEYS, RecordId};
-use crate::request_builders::ProducerIdAndEpoch;
 
 /// The parameters of a batch to build: its partition, producer and first record.
 #[derive(Debug, Clone, Copy)]
@@ -23,8 +23,8 @@ pub(super) struct BatchSpec {
 
 /// A batch of `count` records, their values at least `value_bytes` long.
 pub(super) fn batch(spec: &BatchSpec, count: u32, value_bytes: usize, now_ms: i64) -> Bytes {
-    let ProducerIdAndEpoch { producer_id, epoch } = spec.identity;
-    let mut batch = BatchBuilder::new(now_ms).producer(producer_id, epoch, spec.sequence);
+    let ProducerIdAndEpoch { id, epoch } = spec.identity;
+    let mut batch = BatchBuilder::new(now_ms).producer(id, epoch, spec.sequence);
     if spec.is_transactional {
         batch = batch.transactional();
     }
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn own_records_are_recognized_and_foreign_ones_rejected() {
-        let identity = ProducerIdAndEpoch { producer_id: ProducerId(9), epoch: ProducerEpoch(0) };
+        let identity = ProducerIdAndEpoch { id: ProducerId(9), epoch: ProducerEpoch(0) };
         let first = RecordId { producer: 3, number: 14 };
         let is_transactional = false;
         let place = BatchSpec { partition: 2, identity, sequence: 14, first, is_transactional };

@@ -8,9 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use kafka_protocol::messages::ApiKey;
 use tidelog_client::{AttemptError, RetryingClient};
+use tidelog_types::transaction_messages::TransactionVersion;
 use tokio::task::{JoinSet, LocalSet};
 
 use super::{
@@ -25,7 +26,7 @@ use crate::{
     durability_probe,
     report::Storage,
     request_builders::{self, NewTopic},
-    shutdown_signal,
+    shutdown_signal, transactional_client,
 };
 
 /// The number of batches at which a round ends early, because its history then takes about a
@@ -40,12 +41,6 @@ const OFFSET_COMMIT_APIS: &[(ApiKey, i16)] = &[
     (ApiKey::FindCoordinator, request_builders::FIND_COORDINATOR_VERSION),
     (ApiKey::OffsetCommit, request_builders::OFFSET_COMMIT_VERSION),
     (ApiKey::OffsetFetch, request_builders::OFFSET_FETCH_VERSION),
-];
-/// The APIs and versions that transactional producers need.
-const TRANSACTION_APIS: &[(ApiKey, i16)] = &[
-    (ApiKey::FindCoordinator, request_builders::FIND_COORDINATOR_VERSION),
-    (ApiKey::AddPartitionsToTxn, request_builders::ADD_PARTITIONS_TO_TXN_VERSION),
-    (ApiKey::EndTxn, request_builders::END_TXN_VERSION),
 ];
 
 /// The state shared by all producers and consumers of a round.
@@ -77,6 +72,8 @@ pub(super) struct Round {
     pub storage: Storage,
     /// Whether the broker supports the offset commit APIs.
     pub serves_offset_commits: bool,
+    /// The protocols that the transactional producers followed.
+    pub transaction_versions: Vec<TransactionVersion>,
     /// The errors that were retried, counted by message.
     pub retried_errors: BTreeMap<String, u64>,
     /// The errors that kept the round from completing.
@@ -94,10 +91,13 @@ pub(super) async fn run_round(
     duration: Duration,
 ) -> Result<Round> {
     let VerifyArgs { partitions, replication_factor, transactions, .. } = **args;
-    if transactions {
-        let served = brokers.serves(TRANSACTION_APIS).await?;
-        ensure!(served, "--transactions: this broker has none (no AddPartitionsToTxn, no EndTxn)");
-    }
+    let mut transaction_versions = match transactions {
+        true => transactional_client::versions(brokers, args.transaction_version)
+            .await
+            .context("--transactions")?,
+        false => Vec::new(),
+    };
+    transaction_versions.truncate(args.concurrency as usize);
     let configs = UNLIMITED_RETENTION;
     let new = NewTopic { name: &topic, partitions, replication_factor, configs };
     brokers.create_topic(new).await?;
@@ -111,10 +111,19 @@ pub(super) async fn run_round(
     let mut load = RoundContext::new(args, brokers.clone(), topic, duration);
     load.serves_offset_commits = serves_offset_commits;
     let load = Rc::new(load);
-    let history = LocalSet::new().run_until(produce_and_consume(Rc::clone(&load))).await?;
+    let running = produce_and_consume(Rc::clone(&load), &transaction_versions);
+    let history = LocalSet::new().run_until(running).await?;
     let RoundErrors { retried_errors, problems } = load.errors.take();
     let topic = load.topic.clone();
-    Ok(Round { topic, history, storage, serves_offset_commits, retried_errors, problems })
+    Ok(Round {
+        topic,
+        history,
+        storage,
+        serves_offset_commits,
+        transaction_versions,
+        retried_errors,
+        problems,
+    })
 }
 
 impl RoundContext {
@@ -186,7 +195,10 @@ impl RoundContext {
     }
 }
 
-async fn produce_and_consume(load: Rc<RoundContext>) -> Result<History> {
+async fn produce_and_consume(
+    load: Rc<RoundContext>,
+    versions: &[TransactionVersion],
+) -> Result<History> {
     let (mut consumers, mut committers) = (JoinSet::new(), JoinSet::new());
     for partition in 0..load.args.partitions {
         for number in 0..load.args.consumers {
@@ -202,7 +214,7 @@ async fn produce_and_consume(load: Rc<RoundContext>) -> Result<History> {
     let idempotent = !load.args.no_idempotence;
     let mut history = History { idempotent, ..History::default() };
     match load.args.transactions {
-        true => transact(&load, &mut history).await?,
+        true => transact(&load, versions, &mut history).await?,
         false => produce(&load, &mut history).await?,
     }
     load.is_over.set(true);
@@ -230,10 +242,14 @@ async fn produce(load: &Rc<RoundContext>, history: &mut History) -> Result<()> {
     Ok(())
 }
 
-async fn transact(load: &Rc<RoundContext>, history: &mut History) -> Result<()> {
+async fn transact(
+    load: &Rc<RoundContext>,
+    versions: &[TransactionVersion],
+    history: &mut History,
+) -> Result<()> {
     let mut producers = JoinSet::new();
-    for number in 0..load.args.concurrency {
-        producers.spawn_local(TransactionalProducer::new(Rc::clone(load), number).run());
+    for (number, version) in (0..load.args.concurrency).zip(versions.iter().cycle()) {
+        producers.spawn_local(TransactionalProducer::new(Rc::clone(load), number, *version).run());
     }
     while let Some(ended) = producers.join_next().await {
         let mut seen = ended.context("a producer failed")?;
@@ -244,6 +260,7 @@ async fn transact(load: &Rc<RoundContext>, history: &mut History) -> Result<()> 
             history.partitions.entry(partition).or_default().readings.push(reading);
         }
         history.transactions.append(&mut seen.transactions);
+        history.stable_offsets.append(&mut seen.stable_offsets);
     }
     Ok(())
 }

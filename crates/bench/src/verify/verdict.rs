@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use tidelog_types::transaction_messages::TransactionVersion;
 
 use super::{
     args::VerifyArgs,
@@ -39,6 +40,8 @@ pub struct Verdict {
     left_behind: Vec<String>,
     /// Whether groups could commit offsets in every round.
     serves_offset_commits: bool,
+    /// The protocols that the transactional producers followed.
+    transaction_versions: BTreeSet<TransactionVersion>,
     /// The partitions to which at least one batch was sent.
     tried: BTreeSet<i32>,
     longest_gap: AckGap,
@@ -67,6 +70,10 @@ struct TransactionCounts {
     committed: u64,
     aborted: u64,
     unknown: u64,
+    /// The transactions whose producer was fenced. They are also counted by their outcome.
+    fenced: u64,
+    /// The number of times that a group's offset was compared with the committed records.
+    stable_offsets: u64,
 }
 
 impl Verdict {
@@ -82,6 +89,7 @@ impl Verdict {
             retried_errors: BTreeMap::new(),
             left_behind: Vec::new(),
             serves_offset_commits: true,
+            transaction_versions: BTreeSet::new(),
             tried: BTreeSet::new(),
             longest_gap: AckGap::default(),
             longest_lag: Duration::ZERO,
@@ -97,6 +105,7 @@ impl Verdict {
         let anomalies = findings.anomalies.len() + round.problems.len() + silent.len();
         self.problems.extend(silent);
         self.serves_offset_commits &= round.serves_offset_commits;
+        self.transaction_versions.extend(&round.transaction_versions);
         self.storage.get_or_insert_with(|| round.storage.clone());
         self.sending += sending_time(round);
         self.counts.merge(counts);
@@ -200,6 +209,23 @@ impl Verdict {
         problems
     }
 
+    /// Summarizes the transactions' outcomes and protocols.
+    fn transactions(&self) -> String {
+        let TransactionCounts { committed, aborted, unknown, fenced, stable_offsets } =
+            self.counts.transactions;
+        let versions = self.transaction_versions.iter().map(|version| match version {
+            TransactionVersion::V1 => "1",
+            TransactionVersion::V2 => "2",
+        });
+        format!(
+            "{committed} transactions committed, {aborted} aborted, {unknown} without a final \
+             answer; the records of those that were aborted count as refused\n\
+             transaction version {}: {fenced} producers fenced, {stable_offsets} offsets compared \
+             with the committed records",
+            versions.collect::<Vec<_>>().join(" and ")
+        )
+    }
+
     /// Summarizes the offset commit checks, or explains why none were made.
     fn offset_commits(&self) -> String {
         let Counts { offset_commits, offset_fetches, .. } = self.counts;
@@ -260,7 +286,6 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Counts { acknowledged_records, refused_records, unknown_records, .. } = self.counts;
-        let TransactionCounts { committed, aborted, unknown } = self.counts.transactions;
         if let Some(storage) = &self.storage {
             writeln!(f, "{storage}.")?;
         }
@@ -270,11 +295,7 @@ impl fmt::Display for Verdict {
              {unknown_records} without a final answer"
         )?;
         if self.args.transactions {
-            writeln!(
-                f,
-                "{committed} transactions committed, {aborted} aborted, {unknown} without a final \
-                 answer; the records of those that were aborted count as refused"
-            )?;
+            writeln!(f, "{}", self.transactions())?;
         }
         for (trouble, count) in &self.retried_errors {
             writeln!(f, "overcome {count} times: {trouble}")?;
@@ -308,13 +329,16 @@ impl Counts {
     fn of(round: &Round) -> Counts {
         let mut counts = Counts::default();
         for transaction in &round.history.transactions {
-            let TransactionCounts { committed, aborted, unknown } = &mut counts.transactions;
+            let TransactionCounts { committed, aborted, unknown, fenced, .. } =
+                &mut counts.transactions;
+            *fenced += u64::from(transaction.is_fenced);
             *match transaction.end {
                 TransactionOutcome::Committed => committed,
                 TransactionOutcome::Aborted => aborted,
                 TransactionOutcome::Unknown => unknown,
             } += 1;
         }
+        counts.transactions.stable_offsets = round.history.stable_offsets.len() as u64;
         for partition in round.history.partitions.values() {
             partition.sends.iter().for_each(|send| counts.add(send));
             for group in &partition.groups {
@@ -348,6 +372,8 @@ impl Counts {
         self.transactions.committed += other.transactions.committed;
         self.transactions.aborted += other.transactions.aborted;
         self.transactions.unknown += other.transactions.unknown;
+        self.transactions.fenced += other.transactions.fenced;
+        self.transactions.stable_offsets += other.transactions.stable_offsets;
     }
 }
 

@@ -528,3 +528,31 @@ fn librdkafkas_mock_cluster_can_be_loaded_by_one_client() {
     let created = run(&format!("{broker} {load} --topic fresh"));
     assert!(created.is_clean() && created.first_produce_ms.is_some(), "{created:?}");
 }
+
+#[test]
+fn a_transaction_has_a_batch_for_every_partition_and_its_commit_is_timed() {
+    let load = "--mode transactions --concurrency 3 --threads 2 --batch-records 10 --warmup 0s";
+    let attempt =
+        |scale| run(&format!("{} {load} --duration {}ms", broker(Fault::None), 300 * scale));
+    let run = stretch(attempt, |run| run.operations[&Operation::Transaction].requests > 6);
+    assert!(run.is_clean(), "{run:?}");
+    let transactions = &run.operations[&Operation::Transaction];
+    let (count, commits) = (transactions.requests, &run.operations[&Operation::EndTxn]);
+    assert_eq!((transactions.records, transactions.bytes), (40 * count, 4000 * count));
+    assert_eq!(commits.requests, count);
+    // The mock rejects the first attempt of each later transaction with CONCURRENT_TRANSACTIONS.
+    assert!(transactions.latency_ms.max >= 20.0, "{transactions:?}");
+}
+
+#[test]
+fn a_transactional_load_that_cannot_run_as_requested_is_refused() {
+    for (fault, flags, expected) in [
+        (Fault::None, "--transaction-version 1", "--transaction-version needs --mode transactions"),
+        (Fault::None, "--mode transactions --rate 5", "--rate with --mode transactions"),
+        (Fault::None, "--mode transactions --transaction-version 2", "transaction.version is 0"),
+        (Fault::NoTransactions, "--mode transactions", "transactions: this broker has none"),
+    ] {
+        let error = try_run(&format!("{} {flags}", broker(fault))).expect_err("no load");
+        assert!(format!("{error:#}").contains(expected), "{flags}: {error:#}");
+    }
+}

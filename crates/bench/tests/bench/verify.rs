@@ -110,7 +110,10 @@ fn correct_transactions_pass() {
     assert!(verdict.is_clean() && verdict.interruptions() == 0, "{verdict}");
     assert!(verdict.acknowledged_records() > 1_000, "{verdict}");
     let text = verdict.to_string();
-    assert!(!text.contains(" 0 aborted") && text.contains(", 0 without a final answer;"), "{text}");
+    for none in [" 0 aborted", " 0 without a final answer;", " 0 producers fenced", " 0 offsets"] {
+        assert!(!text.contains(none), "{text}");
+    }
+    assert!(text.contains("transaction version 1: "), "{text}");
     let attempt = |scale| {
         let (mock, address) = broker(Fault::None);
         let (rate, ms) = (50.0 / f64::from(scale), 500 * scale);
@@ -129,6 +132,10 @@ fn broken_transaction_guarantees_are_found() {
         (Fault::ServesUncommitted, "transactions that read one another"),
         (Fault::CommitsAborted, "refused or aborted, and yet read"),
         (Fault::CommitsInPart, "lost"),
+        (Fault::CommitsInPart, "committed in part"),
+        (Fault::DropsTransactionalOffsets, "offset disagrees with the committed records"),
+        (Fault::CommitsAbortedOffsets, "offset disagrees with the committed records"),
+        (Fault::NoFencing, "committed by a fenced producer"),
     ] {
         let verdict = run_until_found(fault, "--transactions", expected);
         let problems = verdict.problems();

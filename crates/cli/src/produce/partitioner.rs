@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use tidelog_client::{partition_of_key, request_builders::ProducerIdAndEpoch};
+use tidelog_client::partition_of_key;
 use tidelog_protocol::batch_builder::BatchBuilder;
-use tidelog_types::Compression;
+use tidelog_types::{Compression, transaction_messages::ProducerIdAndEpoch};
 
 use super::input::NewRecord;
 
@@ -114,12 +114,12 @@ impl Batch {
     pub fn encode(
         &self,
         compression: Compression,
-        ProducerIdAndEpoch { producer_id, epoch }: ProducerIdAndEpoch,
+        ProducerIdAndEpoch { id, epoch }: ProducerIdAndEpoch,
         sequence: i32,
     ) -> Bytes {
         let time = |record: &NewRecord| record.timestamp_ms.unwrap_or_default();
         let batch = BatchBuilder::new(self.records.first().map_or(0, time)).compressed(compression);
-        let mut batch = batch.producer(producer_id, epoch, sequence);
+        let mut batch = batch.producer(id, epoch, sequence);
         for record in &self.records {
             let headers: Vec<(&str, Option<&[u8]>)> = record
                 .headers

@@ -8,11 +8,12 @@ use kafka_protocol::messages::{
 use tidelog_client::{
     ClientError, Cluster, Retries, is_retriable_code,
     request_builders::{
-        INIT_PRODUCER_ID_VERSION, PRODUCE_VERSION, ProducerIdAndEpoch, init_producer_id, produce,
-        topic_name,
+        INIT_PRODUCER_ID_VERSION, PRODUCE_VERSION, init_producer_id, produce, topic_name,
     },
 };
-use tidelog_types::{Compression, ErrorCode, ProducerEpoch, ProducerId};
+use tidelog_types::{
+    Compression, ErrorCode, ProducerEpoch, ProducerId, transaction_messages::ProducerIdAndEpoch,
+};
 use tokio::task::JoinSet;
 
 use super::{
@@ -233,9 +234,9 @@ async fn identity(cluster: &Cluster) -> Result<ProducerIdAndEpoch, Failure> {
         let response = cluster.send(&init_producer_id(None, i32::MAX), version).await?;
         match response.error_code {
             0 => {
-                let producer_id = ProducerId(response.producer_id.0);
+                let id = ProducerId(response.producer_id.0);
                 return Ok(ProducerIdAndEpoch {
-                    producer_id,
+                    id,
                     epoch: ProducerEpoch(response.producer_epoch),
                 });
             }

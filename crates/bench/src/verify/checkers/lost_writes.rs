@@ -54,7 +54,7 @@ fn check_failed(send: &SentBatch, log: &ObservedLog, recorder: &mut AnomalyRecor
         let value = RecordId { producer: send.producer, number: read.start };
         let count = read.end - read.start;
         recorder.add(AnomalyKind::FailedWriteRead, count, || {
-            format!("{} refused by the broker and yet read", describe_records(value, count))
+            format!("{} refused or aborted, and yet read", describe_records(value, count))
         });
     }
 }

@@ -49,6 +49,10 @@ pub(crate) enum AnomalyKind {
     FailedWriteRead,
     /// Only part of a transaction was committed.
     CommittedInPart,
+    /// A producer committed a transaction after a newer producer had fenced it.
+    FencedCommit,
+    /// A group's offset is not the one of the last transaction whose records are committed.
+    OffsetDisagrees,
     /// A transaction read its own records before it was committed.
     PrecommittedRead,
     /// Transactions read each other's records in a cycle, so at least one was read before it was
@@ -71,7 +75,7 @@ pub(crate) enum AnomalyKind {
 
 impl AnomalyKind {
     #[cfg(test)]
-    const ALL: [AnomalyKind; 17] = [
+    const ALL: [AnomalyKind; 19] = [
         AnomalyKind::LostWrite,
         AnomalyKind::LostTail,
         AnomalyKind::Vanished,
@@ -81,6 +85,8 @@ impl AnomalyKind {
         AnomalyKind::Reordered,
         AnomalyKind::FailedWriteRead,
         AnomalyKind::CommittedInPart,
+        AnomalyKind::FencedCommit,
+        AnomalyKind::OffsetDisagrees,
         AnomalyKind::PrecommittedRead,
         AnomalyKind::CircularRead,
         AnomalyKind::Unwritten,
@@ -103,6 +109,8 @@ impl AnomalyKind {
             AnomalyKind::Reordered => "out of order",
             AnomalyKind::FailedWriteRead => "refused or aborted, and yet read",
             AnomalyKind::CommittedInPart => "committed in part",
+            AnomalyKind::FencedCommit => "committed by a fenced producer",
+            AnomalyKind::OffsetDisagrees => "offset disagrees with the committed records",
             AnomalyKind::PrecommittedRead => "read by its own transaction",
             AnomalyKind::CircularRead => "transactions that read one another",
             AnomalyKind::Unwritten => "read and never written",
@@ -198,7 +206,7 @@ pub(crate) fn check(history: &History) -> Findings {
             last.insert(partition, log.last);
         }
     }
-    transactions::check(&history.transactions, &last, &mut findings);
+    transactions::check(history, &last, &mut findings);
     findings
 }
 

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 use super::{AckGap, AnomalyKind, Findings, check, longest_ack_gap, longest_lag};
 use crate::verify::history::{
     GroupOffsets, HighWatermark, History, OffsetCommit, OffsetFetch, PartitionHistory, ReadHistory,
-    Reader, RecordId, SendOutcome, SentBatch, Span, Transaction, TransactionOutcome, Write,
+    Reader, RecordId, SendOutcome, SentBatch, Span, StableOffset, Transaction, TransactionOutcome,
+    Write,
 };
 
 const ALONG: Reader = Reader::Tailing(0);
@@ -325,9 +326,47 @@ fn transactional(specs: &[TransactionSpec], extra_reads: &[(i32, u32, i64)]) -> 
         let read = |place: &(i32, u32, i64)| (place.0, spans[place]);
         let (writes, reads) = (writes.iter().map(write), reads.iter().map(read));
         let (end, writes, reads) = (*end, writes.collect(), reads.collect());
-        history.transactions.push(Transaction { end, writes, reads });
+        history.transactions.push(Transaction { end, is_fenced: false, writes, reads });
     }
     history
+}
+
+#[test]
+fn a_fenced_producer_must_not_commit() {
+    use TransactionOutcome::{Aborted, Committed};
+    for (end, expected) in [(Aborted, &[][..]), (Committed, &[(AnomalyKind::FencedCommit, 1)])] {
+        let mut history = transactional(&[(1, end, &[(0, 0), (1, 0)], &[])], &[]);
+        history.transactions[0].is_fenced = true;
+        assert_eq!(counts(&check(&history)), expected, "{end:?}");
+    }
+}
+
+#[test]
+fn a_stable_offset_is_that_of_the_last_transaction_whose_records_are_committed() {
+    use TransactionOutcome::{Aborted, Committed, Unknown};
+    // Each case: the outcome of producer 1's second transaction, whether its records are visible
+    // although no commit was acknowledged, and the only valid offset after it.
+    for (end, is_visible, valid) in
+        [(Committed, false, 4), (Aborted, false, 2), (Unknown, true, 4), (Unknown, false, 2)]
+    {
+        let specs: [TransactionSpec; 4] = [
+            (0, Committed, &[(0, 6)], &[]),
+            (1, Committed, &[(0, 0)], &[]),
+            (1, end, &[(0, 2)], &[]),
+            (1, Committed, &[(0, 4)], &[]),
+        ];
+        let visible: &[_] = if is_visible { &[(0, 1, 2)] } else { &[] };
+        let mut history = transactional(&specs, visible);
+        for (number, valid) in [(0, None), (4, Some(valid)), (6, Some(6))] {
+            for offset in [None, Some(2), Some(4), Some(6), Some(8)] {
+                let before = RecordId { producer: 1, number };
+                history.stable_offsets = vec![StableOffset { before, offset }];
+                let expected = (offset != valid).then_some((AnomalyKind::OffsetDisagrees, 1));
+                let found = counts(&check(&history));
+                assert_eq!(found, expected.as_slice(), "{end:?}, {offset:?} before {number}");
+            }
+        }
+    }
 }
 
 #[test]
@@ -346,7 +385,7 @@ fn a_long_chain_of_transactions_is_not_a_cycle() {
         let first = RecordId { producer: 1, number };
         let reads = if number > 0 { vec![read(number - 1)] } else { Vec::new() };
         let writes = vec![Write { partition: 0, first, count: 1 }];
-        Transaction { end: TransactionOutcome::Committed, writes, reads }
+        Transaction { end: TransactionOutcome::Committed, is_fenced: false, writes, reads }
     };
     let transactions = (0..200_000).map(transaction).collect();
     assert_eq!(check(&History { transactions, ..History::default() }), Findings::default());
@@ -358,7 +397,9 @@ fn every_kind_of_anomaly_is_planted() {
     let of_transactions = TRANSACTION_CASES.iter().flat_map(|(.., found)| *found);
     let of_logs = cases().into_iter().flat_map(|case| case.0).map(|found| found.0);
     let of_transactions = of_transactions.map(|found| found.0);
-    let planted: Vec<AnomalyKind> = of_logs.chain(of_groups).chain(of_transactions).collect();
+    let with_own_tests = [AnomalyKind::FencedCommit, AnomalyKind::OffsetDisagrees];
+    let planted: Vec<AnomalyKind> =
+        of_logs.chain(of_groups).chain(of_transactions).chain(with_own_tests).collect();
     for kind in AnomalyKind::ALL {
         assert!(planted.contains(&kind), "{kind:?}");
     }

@@ -1,22 +1,76 @@
-//! Checks that transactions commit atomically and read only committed records.
+//! Checks that transactions commit their records and offsets atomically, respect fencing, and
+//! read only committed records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use petgraph::{algo::kosaraju_scc, graph::DiGraph};
 
 use super::{AnomalyKind, AnomalyRecorder, Findings, describe_records, observed_log::RecordSet};
-use crate::verify::history::{RecordId, Span, Transaction, TransactionOutcome, Write};
+use crate::{
+    transactional_client::OFFSET_PARTITION,
+    verify::history::{
+        History, RecordId, Span, StableOffset, Transaction, TransactionOutcome, Write,
+    },
+};
 
 /// Checks all transactions. `last` holds the records that the final reader received, by partition.
-pub(super) fn check(
-    transactions: &[Transaction],
-    last: &BTreeMap<i32, RecordSet>,
-    findings: &mut Findings,
-) {
-    for transaction in transactions.iter().filter(|of| of.end == TransactionOutcome::Unknown) {
-        check_atomicity(transaction, last, findings);
+pub(super) fn check(history: &History, last: &BTreeMap<i32, RecordSet>, findings: &mut Findings) {
+    for transaction in &history.transactions {
+        match transaction.end {
+            TransactionOutcome::Unknown => check_atomicity(transaction, last, findings),
+            TransactionOutcome::Committed => check_fencing(transaction, findings),
+            TransactionOutcome::Aborted => {}
+        }
     }
-    check_reads(transactions, findings);
+    check_offsets(history, last, findings);
+    check_reads(&history.transactions, findings);
+}
+
+/// Checks that a committed transaction's producer was not fenced.
+fn check_fencing(transaction: &Transaction, findings: &mut Findings) {
+    if let Some(write) = transaction.writes.first().filter(|_| transaction.is_fenced) {
+        record_anomaly(findings, write.partition, AnomalyKind::FencedCommit, 1, || {
+            format!("{} committed after its transactional id was initialized again", write.first)
+        });
+    }
+}
+
+/// Checks that each stable offset is that of its producer's last committed transaction. A lower
+/// offset would make an application write records twice, and a higher one would make it skip some.
+fn check_offsets(history: &History, last: &BTreeMap<i32, RecordSet>, findings: &mut Findings) {
+    // The offset of each committed transaction, as the record after its last.
+    let mut committed = BTreeSet::new();
+    for transaction in &history.transactions {
+        let Some(write) = transaction.writes.first() else { continue };
+        let is_committed = match transaction.end {
+            TransactionOutcome::Committed => true,
+            TransactionOutcome::Aborted => false,
+            TransactionOutcome::Unknown => {
+                // Only the final reader knows the outcome. The verdict reports that it failed.
+                let Some(read) = last.get(&write.partition) else { return };
+                !read.common(write.first.producer, write.numbers()).is_empty()
+            }
+        };
+        if is_committed {
+            committed.insert(RecordId { number: write.numbers().end, ..write.first });
+        }
+    }
+    for &StableOffset { before, offset } in &history.stable_offsets {
+        let newest = committed.range(RecordId { number: 0, ..before }..=before).next_back();
+        let expected = newest.map(|record| record.number);
+        if offset != expected {
+            record_anomaly(findings, OFFSET_PARTITION, AnomalyKind::OffsetDisagrees, 1, || {
+                let [offset, expected] = [offset, expected].map(|offset| {
+                    offset.map_or("no offset".to_owned(), |offset| format!("offset {offset}"))
+                });
+                format!(
+                    "{offset}: fetched by transactional producer {}, whose committed transactions \
+                     left {expected}",
+                    before.producer
+                )
+            });
+        }
+    }
 }
 
 /// Checks the atomicity of a transaction whose outcome is unknown: if any of its records is

@@ -54,6 +54,12 @@ impl Groups {
         Some(OffsetCommitResponse::default().with_topics(vec![topic]))
     }
 
+    /// Stores the offset of a transaction that has ended.
+    pub fn store(&self, group: &str, partition: i32, offset: i64) {
+        let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        groups.entry((group.to_owned(), partition)).or_default().push(offset);
+    }
+
     pub fn fetch(&self, request: &OffsetFetchRequest) -> OffsetFetchResponse {
         let groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let topic = &request.topics.as_ref().expect("a topic")[0];

@@ -42,6 +42,8 @@ pub(super) struct LogState {
     pub rejected: Option<Bytes>,
     /// The first offset of each open transaction, by producer id.
     pub open: BTreeMap<i64, i64>,
+    /// The epoch of each producer's last marker, by producer id.
+    pub epochs: BTreeMap<i64, i16>,
     /// Aborted transactions as (producer id, first offset, marker offset).
     pub aborted: Vec<(i64, i64, i64)>,
     pub queued: bool,

@@ -71,7 +71,7 @@ pub enum Fault {
     NoDeduplication,
     /// Fetches never return records.
     ServesNothing,
-    /// Fetches return the tenth batch of each log twice.
+    /// Fetches return every tenth batch twice.
     ServesTwice,
     /// Every fetch is delayed.
     ServesSlowly,
@@ -108,10 +108,16 @@ pub enum Fault {
     LosesEndTxnResponses,
     /// A committed transaction is aborted in partition 1.
     CommitsInPart,
+    /// A committed transaction's offset is dropped.
+    DropsTransactionalOffsets,
+    /// An aborted transaction's offset is committed.
+    CommitsAbortedOffsets,
+    /// EndTxn succeeds for a fenced producer.
+    NoFencing,
 }
 
 /// The supported APIs, each with its newest version.
-const SERVED: [(ApiKey, i16); 12] = [
+const SERVED: [(ApiKey, i16); 13] = [
     (ApiKey::Produce, 8),
     (ApiKey::Fetch, 11),
     (ApiKey::ListOffsets, 1),
@@ -123,7 +129,8 @@ const SERVED: [(ApiKey, i16); 12] = [
     (ApiKey::DescribeConfigs, 1),
     (ApiKey::FindCoordinator, 1),
     (ApiKey::OffsetCommit, 6),
-    (ApiKey::OffsetFetch, 5),
+    (ApiKey::OffsetFetch, 7),
+    (ApiKey::TxnOffsetCommit, 1),
 ];
 
 const GROUP_APIS: [ApiKey; 2] = [ApiKey::OffsetCommit, ApiKey::OffsetFetch];
@@ -315,6 +322,7 @@ impl Mock {
                 let committed = self.groups.commit(self.config.fault, &decode(header, body));
                 encode(header, &committed.ok_or(CloseReason::Shutdown)?)
             }
+            ApiKey::TxnOffsetCommit => encode(header, &self.commit_offset(&decode(header, body))),
             ApiKey::OffsetFetch => encode(header, &self.groups.fetch(&decode(header, body))),
             _ => return Err(CloseReason::Unsupported),
         })

@@ -33,30 +33,29 @@ impl Mock {
     pub(super) fn produce(&self, header: &RequestHeader, body: Bytes) -> Handled {
         let request = ProduceRequest::decode(header.api_version, body).expect("a good request");
         let (topic, partitions) = request.topics().next().expect("a topic");
-        let [partition] = partitions else { panic!("one partition") };
-        let index = partition.index;
-        let (log, records) = (&self.logs[index as usize], partition.records.clone());
-        if self.config.fault == Fault::RejectsOnePartition && index == 1 {
-            let partition = ProducePartitionResponse::failed(index, ErrorCode::MessageTooLarge);
-            let topic = ProduceTopicResponse { topic: topic.clone(), partitions: vec![partition] };
-            let response = ProduceResponse { topics: vec![topic], ..ProduceResponse::default() };
-            let response = response.encode(header.api_version, header.correlation_id);
-            return Handled::Reply(Reply::Ready(response));
+        let mut pending = Vec::new();
+        for partition in partitions {
+            let (index, batch) = (partition.index, partition.records.as_ref().expect("a batch"));
+            let log = Arc::clone(&self.logs[index as usize]);
+            let appended = match self.config.fault {
+                Fault::RejectsOnePartition if index == 1 => {
+                    Some((Err(ErrorCode::MessageTooLarge), 0))
+                }
+                _ => self.append(&log, batch),
+            };
+            let Some((outcome, end)) = appended else {
+                return Handled::Close(CloseReason::Shutdown);
+            };
+            pending.push(PendingPartition { log, end, index, outcome });
         }
-        let Some((outcome, end)) = self.append(log, &records.expect("a batch")) else {
-            return Handled::Close(CloseReason::Shutdown);
-        };
         if request.acks == 0 {
             return Handled::NoReply;
         }
         let wait = PendingProduce {
-            log: Arc::clone(log),
-            end,
             topic: topic.clone(),
             version: header.api_version,
             correlation_id: header.correlation_id,
-            index,
-            outcome,
+            partitions: pending,
         };
         Handled::Reply(Reply::Pending(Box::new(wait)))
     }
@@ -66,6 +65,9 @@ impl Mock {
         let header = BatchHeader::decode(batch.first_chunk().expect("a header"));
         let count = i64::from(header.records_count);
         let mut state = lock(&log.state);
+        if state.epochs.get(&header.producer_id.0) > Some(&header.producer_epoch.0) {
+            return Some((Err(ErrorCode::InvalidProducerEpoch), 0));
+        }
         if self.config.fault != Fault::NoDeduplication
             && let Some(base) = state.duplicate_offset(&header)
         {
@@ -212,7 +214,7 @@ impl Mock {
             }
             *bytes_left = bytes_left.saturating_sub(batch.len());
             batches.push(batch.clone());
-            if self.config.fault == Fault::ServesTwice && index == 9 {
+            if self.config.fault == Fault::ServesTwice && index % 10 == 9 {
                 batches.push(batch.clone());
             }
         }
@@ -221,33 +223,40 @@ impl Mock {
 }
 
 struct PendingProduce {
-    log: Arc<Log>,
-    end: i64,
     topic: TopicRef,
     version: i16,
     correlation_id: i32,
+    partitions: Vec<PendingPartition>,
+}
+
+struct PendingPartition {
+    log: Arc<Log>,
+    end: i64,
     index: i32,
     outcome: Result<i64, ErrorCode>,
 }
 
 impl PendingReply for PendingProduce {
     fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
-        if self.log.durable_end.load(Ordering::SeqCst) < self.end {
-            let mut state = lock(&self.log.state);
-            if self.log.durable_end.load(Ordering::SeqCst) < self.end {
-                state.wakers.push(cx.waker().clone());
-                return Poll::Pending;
+        let mut partitions = Vec::new();
+        for &PendingPartition { ref log, end, index, outcome } in &self.partitions {
+            if log.durable_end.load(Ordering::SeqCst) < end {
+                let mut state = lock(&log.state);
+                if log.durable_end.load(Ordering::SeqCst) < end {
+                    state.wakers.push(cx.waker().clone());
+                    return Poll::Pending;
+                }
             }
+            partitions.push(match outcome {
+                Ok(base) => {
+                    let mut partition = ProducePartitionResponse::failed(index, ErrorCode::None);
+                    partition.base_offset = Offset(base);
+                    partition
+                }
+                Err(code) => ProducePartitionResponse::failed(index, code),
+            });
         }
-        let partition = match self.outcome {
-            Ok(base) => {
-                let mut partition = ProducePartitionResponse::failed(self.index, ErrorCode::None);
-                partition.base_offset = Offset(base);
-                partition
-            }
-            Err(code) => ProducePartitionResponse::failed(self.index, code),
-        };
-        let topic = ProduceTopicResponse { topic: self.topic.clone(), partitions: vec![partition] };
+        let topic = ProduceTopicResponse { topic: self.topic.clone(), partitions };
         let response = ProduceResponse { topics: vec![topic], ..ProduceResponse::default() };
         Poll::Ready(Ok(response.encode(self.version, self.correlation_id)))
     }

@@ -12,8 +12,9 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::{
     messages::{
-        AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse,
-        InitProducerIdRequest, InitProducerIdResponse, RequestHeader,
+        AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest,
+        AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,
+        InitProducerIdResponse, RequestHeader, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
         add_partitions_to_txn_response::{
             AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
         },
@@ -21,8 +22,11 @@ use kafka_protocol::{
     },
     protocol::{Decodable, Encodable, Request as _},
 };
-use tidelog_protocol::{batch_builder::BatchBuilder, fetch::AbortedTransaction};
-use tidelog_types::{ErrorCode, Offset, ProducerEpoch, ProducerId, batch_header::field};
+use tidelog_protocol::{batch_builder::marker_batch, fetch::AbortedTransaction};
+use tidelog_types::{
+    ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
+    transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},
+};
 
 use super::{
     Fault, Mock,
@@ -43,17 +47,18 @@ struct Owner {
     /// Whether an EndTxn request was retried. The original may still arrive, and would end any
     /// transaction then open in this epoch.
     is_spent: bool,
+    /// The group, partition and offset that the open transaction commits.
+    pending_offset: Option<(String, i32, i64)>,
 }
 
-/// Returns the mock's transaction APIs, none of which Tidelog serves yet.
+/// Returns the mock's transaction APIs. It has only transaction version 1.
 pub(super) fn served(fault: Fault) -> impl Iterator<Item = ApiVersion> {
     let keys = [AddPartitionsToTxnRequest::KEY, EndTxnRequest::KEY];
     let served = keys.into_iter().filter(move |_| fault != Fault::NoTransactions);
     served.map(|key| ApiVersion::default().with_api_key(key).with_max_version(VERSION))
 }
 
-/// Starts the transaction coordinator on its own port, because the broker's listener accepts only
-/// the APIs that Tidelog serves.
+/// Starts the transaction coordinator on its own port, so that a client must look it up.
 pub(super) fn start(mock: &Arc<Mock>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     mock.advertise_coordinator(listener.local_addr().expect("an address"));
@@ -85,6 +90,9 @@ impl Mock {
                 AddPartitionsToTxnRequest::KEY => {
                     encode(&self.add_partitions(&decode(frame)), &mut response);
                 }
+                AddOffsetsToTxnRequest::KEY => {
+                    encode(&AddOffsetsToTxnResponse::default(), &mut response);
+                }
                 EndTxnRequest::KEY => {
                     encode(&self.end_transaction(&decode(frame)), &mut response);
                     let fifth = self.ends.fetch_add(1, Ordering::SeqCst) % 5 == 4;
@@ -107,11 +115,17 @@ impl Mock {
         let mut owners = lock(&self.transactions.0);
         let owner = owners.entry(id).or_insert_with(|| {
             let producer_id = self.new_producer().producer_id.0;
-            Owner { producer_id, epoch: -1, is_ending: false, is_spent: false }
+            Owner {
+                producer_id,
+                epoch: -1,
+                is_ending: false,
+                is_spent: false,
+                pending_offset: None,
+            }
         });
         owner.epoch += 1;
-        owner.is_spent = false;
-        self.write_markers(owner.producer_id, false);
+        (owner.is_ending, owner.is_spent) = (false, false);
+        self.write_markers(owner, false);
         InitProducerIdResponse::default()
             .with_producer_id(owner.producer_id.into())
             .with_producer_epoch(owner.epoch)
@@ -140,23 +154,52 @@ impl Mock {
         AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(topics.collect())
     }
 
+    /// Handles TxnOffsetCommit for one partition, and ignores a fenced producer's.
+    pub(super) fn commit_offset(
+        &self,
+        request: &TxnOffsetCommitRequest,
+    ) -> TxnOffsetCommitResponse {
+        let mut owners = lock(&self.transactions.0);
+        let owner = owners.get_mut(request.transactional_id.as_str()).expect("a producer");
+        let partition = &request.topics[0].partitions[0];
+        if owner.epoch == request.producer_epoch {
+            let (index, offset) = (partition.partition_index, partition.committed_offset);
+            owner.pending_offset = Some((request.group_id.to_string(), index, offset));
+        }
+        TxnOffsetCommitResponse::default()
+    }
+
     /// Handles EndTxn. A retry finds no open transaction and succeeds.
     fn end_transaction(&self, request: &EndTxnRequest) -> EndTxnResponse {
         let mut owners = lock(&self.transactions.0);
         let owner = owners.get_mut(request.transactional_id.as_str()).expect("a producer");
         if (owner.producer_id, owner.epoch) != (request.producer_id.0, request.producer_epoch) {
-            let code = ErrorCode::InvalidProducerEpoch.code();
-            return EndTxnResponse::default().with_error_code(code);
+            let code = match self.config.fault {
+                Fault::NoFencing => ErrorCode::None,
+                _ => ErrorCode::InvalidProducerEpoch,
+            };
+            return EndTxnResponse::default().with_error_code(code.code());
         }
         owner.is_spent |= owner.is_ending;
         owner.is_ending = true;
-        self.write_markers(request.producer_id.0, request.committed);
+        self.write_markers(owner, request.committed);
         EndTxnResponse::default()
     }
 
-    fn write_markers(&self, producer: i64, is_committed: bool) {
+    fn write_markers(&self, owner: &mut Owner, is_committed: bool) {
+        let commits_offset = match self.config.fault {
+            Fault::DropsTransactionalOffsets => false,
+            Fault::CommitsAbortedOffsets => true,
+            _ => is_committed,
+        };
+        let pending_offset = owner.pending_offset.take();
+        if let Some((group, partition, offset)) = pending_offset.filter(|_| commits_offset) {
+            self.groups.store(&group, partition, offset);
+        }
+        let producer = owner.producer_id;
         for (index, log) in self.logs.iter().enumerate() {
             let mut state = lock(&log.state);
+            state.epochs.insert(producer, owner.epoch);
             let Some(first) = state.open.remove(&producer) else { continue };
             let is_committed = match self.config.fault {
                 Fault::CommitsAborted => true,
@@ -167,7 +210,7 @@ impl Mock {
             if !is_committed {
                 state.aborted.push((producer, first, marker));
             }
-            self.store(&mut state, &control_batch(producer, is_committed), marker);
+            self.store(&mut state, &control_batch(owner, is_committed), marker);
             state.open.remove(&producer);
             self.sync(log, &mut state);
         }
@@ -183,16 +226,12 @@ fn encode(response: &impl Encodable, buffer: &mut BytesMut) {
 }
 
 /// Builds a commit or abort marker for one partition.
-fn control_batch(producer: i64, is_committed: bool) -> Bytes {
-    // Version 0, then 0 for an abort or 1 for a commit (KIP-98).
-    let batch = BatchBuilder::new(0)
-        .producer(ProducerId(producer), ProducerEpoch(0), -1)
-        .transactional()
-        .record(0, Some(&[0, 0, 0, u8::from(is_committed)]), Some(&[0; 6]));
-    let mut batch = batch.build().to_vec();
-    // Set the control bit. The CRC is left stale, because no test checks a marker's CRC.
-    batch[field::ATTRIBUTES + 1] |= 0b10_0000;
-    batch.into()
+fn control_batch(owner: &Owner, is_committed: bool) -> Bytes {
+    let (id, epoch) = (ProducerId(owner.producer_id), ProducerEpoch(owner.epoch));
+    let result = if is_committed { TransactionResult::Commit } else { TransactionResult::Abort };
+    let marker = EndTxnMarker { result, coordinator_epoch: LeaderEpoch(0) };
+    let batch = marker_batch(ProducerIdAndEpoch { id, epoch }, marker, 0);
+    [&batch.header[..], &batch.records].concat().into()
 }
 
 impl LogState {
