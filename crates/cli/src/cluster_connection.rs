@@ -2,7 +2,10 @@
 
 use std::{io, time::Duration};
 
-use tidelog_client::{ClientConfig, ClientError, Cluster, ClusterError, ConnectError, RetryPolicy};
+use tidelog_client::{
+    ClientConfig, ClientError, Cluster, ClusterError, ConnectError, Retries, RetryPolicy,
+    is_retriable_code,
+};
 
 use crate::{
     command_error::{Exit, Failure},
@@ -33,6 +36,16 @@ pub(crate) async fn connect(args: &BrokerArgs) -> Result<Cluster, Failure> {
     let retry =
         RetryPolicy { timeout: args.timeout, backoff: RETRY_BACKOFF, is_interruptible: true };
     Ok(Cluster::connect(args.bootstrap_servers.clone(), config, retry).await?)
+}
+
+/// Sleeps before the next attempt if `code` is retriable and time remains. Fails otherwise.
+pub(crate) async fn backoff_or_fail(
+    retries: Retries,
+    code: i16,
+    what: &str,
+) -> Result<(), Failure> {
+    let failure = Failure::from_code(code, what, None);
+    if is_retriable_code(code) { retries.backoff(failure).await } else { Err(failure) }
 }
 
 impl From<ClusterError> for Failure {

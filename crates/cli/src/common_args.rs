@@ -7,6 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use crate::{
     consume::ConsumeArgs, finalize_upgrade::ClusterCommand, group::GroupCommand,
     lazy_args::LazyArgs, produce::ProduceArgs, status::StatusArgs, topic::TopicCommand,
+    transaction::TransactionCommand,
 };
 
 /// The subcommands that act as a Kafka client.
@@ -22,6 +23,9 @@ pub enum ClientCommand {
     /// Lists, describes, resets and deletes consumer groups.
     #[command(subcommand)]
     Group(LazyArgs<GroupCommand>),
+    /// Lists, describes and aborts transactions.
+    #[command(subcommand)]
+    Transaction(LazyArgs<TransactionCommand>),
     /// Checks a broker: problems, free disk space, and groups that lag.
     Status(LazyArgs<StatusArgs>),
     /// Finalizes the upgrade of a cluster.

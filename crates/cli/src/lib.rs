@@ -1,4 +1,5 @@
-//! Command-line client for the topics, records and groups of any Kafka-compatible broker.
+//! Command-line client for the topics, records, groups and transactions of any Kafka-compatible
+//! broker.
 //!
 //! Architecture invariant: the crate speaks only Kafka's protocol, so every command also works
 //! against Apache Kafka. Only `status` also queries Tidelog's admin port, and it works without one.
@@ -27,6 +28,7 @@ mod raft_status;
 mod scripted_broker;
 mod status;
 mod topic;
+mod transaction;
 
 use std::{
     io::{self, Write as _},
@@ -85,6 +87,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Consume(args) => consume::run(&args.0).await,
         ClientCommand::Topic(command) => interruptible(topic::run(&command.0)).await,
         ClientCommand::Group(command) => interruptible(group::run(&command.0)).await,
+        ClientCommand::Transaction(command) => interruptible(transaction::run(&command.0)).await,
         ClientCommand::Cluster(command) => interruptible(finalize_upgrade::run(&command.0)).await,
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,
     }

@@ -191,19 +191,13 @@ pub(crate) async fn list_once(
     isolation: Isolation,
 ) -> OffsetLookup {
     let mut lookup = OffsetLookup::default();
-    let mut by_leader: BTreeMap<BrokerId, BTreeMap<&str, Vec<i32>>> = BTreeMap::new();
-    let mut leaderless: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
-    for (topic, partition) in partitions {
-        let topics = match cluster.leader(topic, *partition) {
-            Some(leader) => by_leader.entry(leader).or_default(),
-            None => &mut leaderless,
+    for (leader, topics) in by_leader(cluster, partitions) {
+        let Some(leader) = leader else {
+            for (topic, partitions) in topics {
+                lookup.set_error(no_leader(topic, &partitions), Duration::MAX);
+            }
+            continue;
         };
-        topics.entry(topic).or_default().push(*partition);
-    }
-    for (topic, partitions) in leaderless {
-        lookup.set_error(no_leader(topic, &partitions), Duration::MAX);
-    }
-    for (leader, topics) in by_leader {
         let topics = topics.into_iter().flat_map(|(topic, partitions)| {
             list_offsets(topic_name(topic), partitions, spec).topics
         });
@@ -223,6 +217,33 @@ pub(crate) async fn list_once(
         }
     }
     lookup
+}
+
+/// Returns the partitions whose last stable offset is below the high watermark.
+pub(crate) async fn blocked_partitions(
+    cluster: &mut Cluster,
+    partitions: &[Partition],
+) -> Vec<Partition> {
+    // In this order, records that arrive in between don't look like an open transaction.
+    let ends = list_once(cluster, partitions, OffsetSpec::End, Isolation::ReadUncommitted).await;
+    let stable = list_once(cluster, partitions, OffsetSpec::End, Isolation::ReadCommitted).await;
+    let blocked =
+        stable.offsets.into_iter().filter(|(of, stable)| ends.offsets.get(of) > Some(stable));
+    blocked.map(|(partition, _)| partition).collect()
+}
+
+/// Groups partitions by their leader and then by topic. Those without a leader come first.
+pub(crate) fn by_leader<'a>(
+    cluster: &Cluster,
+    partitions: impl IntoIterator<Item = &'a Partition>,
+) -> BTreeMap<Option<BrokerId>, BTreeMap<&'a str, Vec<i32>>> {
+    let mut by_leader: BTreeMap<_, BTreeMap<&str, Vec<i32>>> = BTreeMap::new();
+    let leaders = cluster.leaders();
+    for (topic, partition) in partitions {
+        let leader = leaders.get(&(topic.as_str(), *partition)).copied();
+        by_leader.entry(leader).or_default().entry(topic).or_default().push(*partition);
+    }
+    by_leader
 }
 
 #[cfg(test)]

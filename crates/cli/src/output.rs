@@ -77,6 +77,32 @@ pub(crate) fn count(number: impl Into<i128>, thing: &str) -> String {
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }
 
+/// Escapes the control characters in a name that a client chose, so that it stays on its line and
+/// cannot control the terminal.
+pub(crate) fn printable(name: &str) -> String {
+    let escape = |letter: char| match letter.is_control() {
+        true => letter.escape_default().to_string(),
+        false => letter.to_string(),
+    };
+    name.chars().map(escape).collect()
+}
+
+/// Quotes a name so that a shell passes it on as one unchanged argument.
+pub(crate) fn shell_word(name: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/@".contains(&byte);
+    if !name.is_empty() && name.bytes().all(is_plain) {
+        return name.to_owned();
+    }
+    if !name.contains(char::is_control) {
+        return format!("'{}'", name.replace('\'', r"'\''"));
+    }
+    let escape = |byte: u8| match is_plain(byte) {
+        true => char::from(byte).to_string(),
+        false => format!("\\{byte:03o}"),
+    };
+    format!("$'{}'", name.bytes().map(escape).collect::<String>())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -86,5 +112,17 @@ mod tests {
         let rows = [["orders", "12"], ["a", "3"]].map(|row| row.map(str::to_owned).to_vec());
         let text = format_table(&[("topic", Align::Left), ("lag", Align::Right)], rows);
         assert_eq!(text, "TOPIC   LAG\norders   12\na         3\n");
+    }
+
+    #[test]
+    fn a_name_is_text_for_the_terminal_and_for_the_shell() {
+        for (name, shown, word) in [
+            ("billing-7", "billing-7", "billing-7"),
+            ("", "", "''"),
+            ("it's $(é)", "it's $(é)", r"'it'\''s $(é)'"),
+            ("a\n\x1b'1", r"a\n\u{1b}'1", r"$'a\012\033\0471'"),
+        ] {
+            assert_eq!([printable(name), shell_word(name)], [shown, word]);
+        }
     }
 }

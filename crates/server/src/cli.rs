@@ -40,7 +40,7 @@ pub struct Cli {
 pub enum Command {
     /// Starts a node.
     Serve(ServeArgs),
-    /// Commands for topics, records and groups.
+    /// Commands for topics, records, groups and transactions.
     #[command(flatten)]
     Client(ClientCommand),
     /// Prints every setting, as a configuration file with the defaults.

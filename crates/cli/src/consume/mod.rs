@@ -17,6 +17,8 @@ use crate::{
     group::{queries, require_empty},
     offset_argument::{self, Position},
     offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition},
+    output::note,
+    transaction::show_partitions,
 };
 use format::{Format, PLACEHOLDERS, RecordSource, Token};
 use partition_buffer::PartitionBuffer;
@@ -157,12 +159,26 @@ async fn open(args: &ConsumeArgs) -> Result<(Reader, Offsets), Failure> {
         *start = committed.get(partition).map_or(*start, |offset| *offset.clamp(&first, &end));
     }
     let ends = offset_lookup::resolve(&mut cluster, &ranges, args.until).await?;
+    if !args.read_uncommitted && !args.follow && args.until == Position::End {
+        note_open_transactions(&mut cluster, &partitions).await;
+    }
     let log = |(partition, start): (&Partition, &i64)| {
         let (end, log_end) = (ends[partition], ranges[partition].end);
         PartitionBuffer::new(partition.1, *start, (!args.follow).then_some(end), log_end)
     };
     let logs: Vec<PartitionBuffer> = starts.iter().map(log).collect();
     Ok((Reader::new(cluster, args.topic.clone(), isolation, logs), committed))
+}
+
+/// Explains why the command will stop before the newest records of some partitions.
+async fn note_open_transactions(cluster: &mut Cluster, partitions: &[Partition]) {
+    let blocked = offset_lookup::blocked_partitions(cluster, partitions).await;
+    if !blocked.is_empty() {
+        note(&format!(
+            "reading stops at an open transaction in {}; --read-uncommitted reads past it",
+            show_partitions(&blocked)
+        ));
+    }
 }
 
 /// Fetches a group's committed offsets. Fails if the group has active members.

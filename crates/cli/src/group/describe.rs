@@ -34,7 +34,8 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
         let committed = queries::committed(&mut cluster, name).await?;
         let owned = group.members.iter().flat_map(|member| member.partitions.iter().cloned());
         let partitions: BTreeSet<Partition> = committed.keys().cloned().chain(owned).collect();
-        let ranges = queries::offset_ranges(&mut cluster, &partitions).await?;
+        let offsets = committed.iter().map(|(partition, offset)| (partition, *offset));
+        let ranges = queries::offset_ranges(&mut cluster, &partitions, offsets).await?;
         all.push(GroupProgress { group, committed, ranges });
     }
     match args.output {

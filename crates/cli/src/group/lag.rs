@@ -6,6 +6,11 @@ use crate::offset_lookup::OffsetRange;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReportedRange {
     Known(OffsetRange),
+    /// The partition has only transaction markers from `first_marker` on.
+    EndsInMarkers {
+        range: OffsetRange,
+        first_marker: i64,
+    },
     /// The partition has no leader, or its leader is unreachable.
     Unknown,
     /// The partition's topic was deleted, so there is nothing left to read.
@@ -15,17 +20,21 @@ pub(super) enum ReportedRange {
 impl ReportedRange {
     pub fn known(self) -> Option<OffsetRange> {
         match self {
-            ReportedRange::Known(range) => Some(range),
+            ReportedRange::Known(range) | ReportedRange::EndsInMarkers { range, .. } => Some(range),
             ReportedRange::Unknown | ReportedRange::Deleted => None,
         }
     }
 }
 
 /// Returns the lag in one partition, or `None` before the first commit. Deleted records don't
-/// count, because they can't be read.
+/// count, because they can't be read. A group that has only markers left has no lag.
 pub(super) fn of_partition(committed: Option<i64>, range: ReportedRange) -> Option<i64> {
     let OffsetRange { start, end } = range.known()?;
-    Some((end - committed?.max(start)).max(0))
+    let position = committed?.max(start);
+    match range {
+        ReportedRange::EndsInMarkers { first_marker, .. } if position >= first_marker => Some(0),
+        _ => Some((end - position).max(0)),
+    }
 }
 
 /// Returns a group's total lag from the committed offset and offset range of each partition.
@@ -37,7 +46,9 @@ pub(super) fn of_group(
     let mut lag = None;
     for (committed, range) in partitions {
         let is_unknown = match range {
-            ReportedRange::Known(range) => committed.is_none() && range.has_records(),
+            ReportedRange::Known(range) | ReportedRange::EndsInMarkers { range, .. } => {
+                committed.is_none() && range.has_records()
+            }
             ReportedRange::Unknown => true,
             ReportedRange::Deleted => false,
         };
@@ -56,6 +67,10 @@ mod tests {
     #[test]
     fn lag_counts_readable_records_and_is_unknown_without_offsets() {
         let range = |start, end| ReportedRange::Known(OffsetRange { start, end });
+        let two_markers = ReportedRange::EndsInMarkers {
+            range: OffsetRange { start: 0, end: 10 },
+            first_marker: 8,
+        };
         for (partitions, expected) in [
             (&[][..], None),
             (&[(Some(10), range(0, 100))], Some(90)),
@@ -63,6 +78,8 @@ mod tests {
             (&[(Some(100), range(100, 100)), (Some(1), range(0, 2))], Some(1)),
             (&[(None, range(0, 500))], None),
             (&[(Some(1), range(0, 2)), (None, range(0, 500))], None),
+            (&[(Some(8), two_markers), (Some(9), two_markers)], Some(0)),
+            (&[(Some(7), two_markers)], Some(3)),
             // Empty partitions: nothing was written, or everything was deleted.
             (&[(None, range(0, 0)), (None, range(7, 7))], Some(0)),
             (&[(Some(3), ReportedRange::Deleted), (Some(1), range(0, 2))], Some(1)),

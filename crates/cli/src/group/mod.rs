@@ -4,6 +4,7 @@ mod describe;
 mod lag;
 pub(crate) mod queries;
 mod reset;
+mod trailing_markers;
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use clap::{Args, Subcommand};
 use kafka_protocol::messages::DeleteGroupsRequest;
 pub(crate) use reset::commit_offsets;
 use serde_json::{Value, json};
-use tidelog_client::request_builders::group_id;
+use tidelog_client::request_builders::{CoordinatorType, group_id};
 use tidelog_types::ErrorCode;
 
 use crate::{
@@ -192,7 +193,7 @@ async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         cluster = connect(&args.brokers).await?;
     }
     for name in &args.groups {
-        let client = cluster.coordinator(name).await?;
+        let client = cluster.coordinator(CoordinatorType::Group, name).await?;
         let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id(name)]);
         let context = format!("cannot delete group {name}");
         let response = client.call(&request, DELETE_GROUPS_VERSION).await;

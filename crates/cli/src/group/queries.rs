@@ -12,18 +12,23 @@ use kafka_protocol::{
     protocol::Decodable as _,
 };
 use tidelog_client::{
-    Client, ClientError, Cluster, Retries, RetryPolicy, is_retriable_code,
-    request_builders::{OFFSET_FETCH_VERSION, OffsetSpec, group_id},
+    Client, ClientError, Cluster, Retries, RetryPolicy,
+    request_builders::{CoordinatorType, OFFSET_FETCH_VERSION, OffsetSpec, group_id},
 };
 use tidelog_types::ErrorCode;
 use tokio::task::JoinSet;
 
-use super::lag::{self, ReportedRange};
+use super::{
+    lag::{self, ReportedRange},
+    trailing_markers::{self, MARKERS_MAX},
+};
 use crate::{
+    cluster_connection::backoff_or_fail,
     command_error::{Exit, Failure},
     name_suggestions,
     offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition},
     output::count,
+    transaction::queries::STATE_TOPIC,
 };
 
 /// The DescribeGroups version used; every broker since Kafka 2.1 supports it.
@@ -137,7 +142,7 @@ async fn list_on_broker(
 /// Describes a group of either the classic or the consumer protocol. Returns `None` if the group
 /// doesn't exist.
 pub(crate) async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option<Group>, Failure> {
-    let client = cluster.coordinator(name).await?;
+    let client = cluster.coordinator(CoordinatorType::Group, name).await?;
     let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
     describe_at(&client, version, name, cluster.retry.start()).await
 }
@@ -242,7 +247,7 @@ fn assigned(member: &DescribedGroupMember) -> Option<BTreeSet<Partition>> {
 
 /// Fetches a group's committed offsets.
 pub(crate) async fn committed(cluster: &mut Cluster, group: &str) -> Result<Offsets, Failure> {
-    let client = cluster.coordinator(group).await?;
+    let client = cluster.coordinator(CoordinatorType::Group, group).await?;
     let deadline = cluster.retry.start();
     let what = format!("cannot read the offsets of group {group}");
     loop {
@@ -253,12 +258,6 @@ pub(crate) async fn committed(cluster: &mut Cluster, group: &str) -> Result<Offs
             code => backoff_or_fail(deadline, code, &what).await?,
         }
     }
-}
-
-/// Sleeps before the next attempt if `code` is retriable and time remains. Fails otherwise.
-async fn backoff_or_fail(retries: Retries, code: i16, what: &str) -> Result<(), Failure> {
-    let failure = Failure::from_code(code, what, None);
-    if is_retriable_code(code) { retries.backoff(failure).await } else { Err(failure) }
 }
 
 async fn fetch_offsets(client: &Client, group: &str) -> Result<OffsetFetchResponse, ClientError> {
@@ -304,7 +303,8 @@ pub(crate) async fn lags(
     }
     let partitions: BTreeSet<Partition> =
         positions.values().flat_map(|positions| positions.keys().cloned()).collect();
-    let ranges = offset_ranges(cluster, &partitions).await?;
+    let committed = positions.values().flatten().filter_map(|(of, offset)| Some((of, (*offset)?)));
+    let ranges = offset_ranges(cluster, &partitions, committed).await?;
     let lag = |(name, positions): (String, GroupPositions)| {
         let partitions =
             positions.iter().map(|(partition, committed)| (*committed, ranges[partition]));
@@ -335,12 +335,15 @@ async fn fetch_positions(
     Some(positions)
 }
 
-/// Fetches the offset range of each partition in one attempt, without waiting for leaders.
-pub(super) async fn offset_ranges(
+/// Fetches the offset range of each partition in one attempt, without waiting for leaders. Looks
+/// for trailing markers where one of the `committed` offsets is just before the end.
+pub(super) async fn offset_ranges<'a>(
     cluster: &mut Cluster,
     partitions: &BTreeSet<Partition>,
+    committed: impl Iterator<Item = (&'a Partition, i64)>,
 ) -> Result<BTreeMap<Partition, ReportedRange>, Failure> {
-    let topics: BTreeSet<String> = partitions.iter().map(|(topic, _)| topic.clone()).collect();
+    let topics = partitions.iter().map(|(topic, _)| topic.clone());
+    let topics: BTreeSet<String> = topics.chain([STATE_TOPIC.to_owned()]).collect();
     cluster.refresh(Some(&topics.into_iter().collect::<Vec<_>>())).await?;
     let exists = |(topic, partition): &&Partition| !cluster.is_deleted(topic, *partition);
     let existing: Vec<Partition> = partitions.iter().filter(exists).cloned().collect();
@@ -349,12 +352,22 @@ pub(super) async fn offset_ranges(
         offset_lookup::list_once(cluster, &existing, OffsetSpec::Start, isolation).await.offsets;
     let ends =
         offset_lookup::list_once(cluster, &existing, OffsetSpec::End, isolation).await.offsets;
+    let has_transactions = !cluster.is_deleted(STATE_TOPIC, 0);
+    let nearly_read = committed.filter(|_| has_transactions).filter_map(|(partition, offset)| {
+        let end = *ends.get(partition)?;
+        (1..=MARKERS_MAX).contains(&(end - offset)).then(|| (partition.clone(), end))
+    });
+    let first_markers = trailing_markers::find(cluster, nearly_read.collect()).await;
     let mut ranges: BTreeMap<Partition, ReportedRange> =
         partitions.iter().map(|partition| (partition.clone(), ReportedRange::Deleted)).collect();
     for partition in existing {
         let range = match (starts.get(&partition), ends.get(&partition)) {
             (Some(&start), Some(&end)) => {
-                ReportedRange::Known(OffsetRange { start, end: start.max(end) })
+                let range = OffsetRange { start, end: start.max(end) };
+                match first_markers.get(&partition) {
+                    Some(&first_marker) => ReportedRange::EndsInMarkers { range, first_marker },
+                    None => ReportedRange::Known(range),
+                }
             }
             _ => ReportedRange::Unknown,
         };
@@ -394,7 +407,8 @@ mod tests {
         let [existing, gone] = [("t".to_owned(), 0), ("gone".to_owned(), 0)];
         let requested = BTreeSet::from([existing.clone(), gone.clone()]);
         let expected = [(existing, ReportedRange::Unknown), (gone, ReportedRange::Deleted)].into();
-        assert_eq!(offset_ranges(&mut cluster, &requested).await.expect("an answer"), expected);
+        let ranges = offset_ranges(&mut cluster, &requested, std::iter::empty()).await;
+        assert_eq!(ranges.expect("an answer"), expected);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use tidelog_client::{
     Cluster,
-    request_builders::{OFFSET_COMMIT_VERSION, offset_commit, topic_name},
+    request_builders::{CoordinatorType, OFFSET_COMMIT_VERSION, offset_commit, topic_name},
 };
 use tidelog_types::ErrorCode;
 
@@ -99,7 +99,7 @@ pub(crate) async fn commit_offsets(
     for ((topic, partition), offset) in offsets {
         topics.entry(topic).or_default().push((*partition, *offset));
     }
-    let client = cluster.coordinator(group).await?;
+    let client = cluster.coordinator(CoordinatorType::Group, group).await?;
     for (topic, offsets) in topics {
         let request = offset_commit(group, topic_name(topic), offsets);
         let what = format!("group {group} keeps its offsets in {topic}");

@@ -1,6 +1,7 @@
-//! `tidelog status`: a one-screen summary of broker health and consumer group lag.
+//! `tidelog status`: a one-screen summary of broker health, blocking transactions and group lag.
 
 mod admin_port;
+mod blocking_transactions;
 mod brokers;
 mod data_loss;
 mod partition_health;
@@ -18,12 +19,15 @@ use crate::{
     output::{self, Align, NONE, abbreviated_list, count, format_table},
 };
 use admin_port::AdminPages;
+use blocking_transactions::BlockingTransaction;
 use brokers::Broker;
 
 const EXIT_CODES: &str = "Exits with 0 if all is well, 5 if there are problems, and 4 if no broker \
                           answers.";
 /// The maximum number of groups shown; those with the highest lag come first.
 const GROUPS_MAX: usize = 10;
+/// The maximum number of blocking transactions shown as problems, and as notes.
+const TRANSACTIONS_MAX: usize = 5;
 /// The text in `/readyz` of a node that has not joined its cluster yet.
 const WAITS_FOR_CLUSTER: &str = "waiting for the cluster of ";
 
@@ -53,6 +57,7 @@ struct Status {
     /// Topics with a single replica. Shown as a note, not a problem, because it may be intended.
     single_copy: Vec<String>,
     admin: Option<AdminPages>,
+    blocking_transactions: Vec<BlockingTransaction>,
     /// Groups with their lag, highest first and unknown last.
     groups: Vec<(ListedGroupInfo, Option<i64>)>,
     problems: Vec<String>,
@@ -117,6 +122,7 @@ async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
             }
         }
     };
+    let blocking_transactions = blocking_transactions(&mut cluster, &mut problems).await?;
     let groups = match groups(&mut cluster, &mut problems).await {
         Ok(groups) => groups,
         Err(Failure::Message { message, .. }) => {
@@ -135,6 +141,7 @@ async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
         without_leader,
         single_copy,
         admin,
+        blocking_transactions,
         groups,
         problems,
     })
@@ -168,6 +175,36 @@ async fn explain_unavailable(failure: Failure, admin: Option<&str>) -> Failure {
         }
         (other, _) => other,
     }
+}
+
+async fn blocking_transactions(
+    cluster: &mut Cluster,
+    problems: &mut Vec<String>,
+) -> Result<Vec<BlockingTransaction>, Failure> {
+    match blocking_transactions::find(cluster).await {
+        Ok(found) => {
+            problems.extend(transaction_lines(found.iter().filter(|of| of.is_problem())));
+            Ok(found)
+        }
+        Err(Failure::Message { message, .. }) => {
+            problems.push(format!("cannot check the open transactions: {message}"));
+            Ok(Vec::new())
+        }
+        Err(other) => Err(other),
+    }
+}
+
+/// Describes the first few transactions, and counts the rest.
+fn transaction_lines<'a>(mut all: impl Iterator<Item = &'a BlockingTransaction>) -> Vec<String> {
+    let shown = all.by_ref().take(TRANSACTIONS_MAX);
+    let mut lines: Vec<String> = shown.map(BlockingTransaction::to_text).collect();
+    if let more @ 1.. = all.count() {
+        lines.push(format!(
+            "{} like these; -o json has all",
+            count(more as u64, "more transaction")
+        ));
+    }
+    lines
 }
 
 async fn groups(
@@ -227,6 +264,8 @@ impl Status {
                 self.without_leader.iter().map(|topic| topic.to_json()).collect::<Vec<_>>(),
             "single_copy": self.single_copy,
             "admin": admin,
+            "blocking_transactions":
+                self.blocking_transactions.iter().map(|of| of.to_json()).collect::<Vec<_>>(),
             "groups": self.groups.iter().map(group).collect::<Vec<_>>(),
         })
     }
@@ -250,6 +289,11 @@ impl Status {
             let topics = count(self.single_copy.len() as u64, "topic");
             let names = abbreviated_list(&self.single_copy);
             text += &format!("note     {topics} with a single copy: {names}\n");
+        }
+        for line in
+            transaction_lines(self.blocking_transactions.iter().filter(|of| !of.is_problem()))
+        {
+            text += &format!("note     {line}\n");
         }
         if let Some(admin) = &self.admin
             && let (Some(free), Some(total)) = (admin.free_bytes, admin.total_bytes)

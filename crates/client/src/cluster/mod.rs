@@ -252,6 +252,18 @@ impl Cluster {
         self.metadata.brokers.iter().find(|b| b.node_id == found.leader_id).map(|b| b.node_id)
     }
 
+    /// Returns [`Cluster::leader`] of every partition that has one, without a search for each.
+    pub fn leaders(&self) -> BTreeMap<(&str, i32), BrokerId> {
+        let brokers: BTreeSet<BrokerId> = self.metadata.brokers.iter().map(|b| b.node_id).collect();
+        let mut leaders = BTreeMap::new();
+        for topic in &self.metadata.topics {
+            let Some(name) = &topic.name else { continue };
+            let led = topic.partitions.iter().filter(|of| brokers.contains(&of.leader_id));
+            leaders.extend(led.map(|of| ((name.as_str(), of.partition_index), of.leader_id)));
+        }
+        leaders
+    }
+
     /// Returns the given partitions whose leaders are reachable; at least one. Waits while no
     /// partition has a leader, and waits briefly for unreachable leaders to be replaced.
     ///
@@ -316,16 +328,21 @@ impl Cluster {
         self.broker(self.metadata.controller_id).await
     }
 
-    /// Returns a connection to a group's coordinator.
-    pub async fn coordinator(&mut self, group: &str) -> Result<Client> {
-        let (retry, request) = (self.retry, find_coordinator(CoordinatorType::Group, group));
+    /// Returns a connection to the coordinator of a group or a transactional id.
+    pub async fn coordinator(&mut self, kind: CoordinatorType, name: &str) -> Result<Client> {
+        let (retry, request) = (self.retry, find_coordinator(kind, name));
         let attempt = async || {
             self.refresh(Some(&[])).await?;
             let response = self.send(&request, FIND_COORDINATOR_VERSION).await?;
             if response.error_code == 0 {
                 return self.broker(response.node_id).await;
             }
-            let context = format!("group {group} has no coordinator");
+            let context = match kind {
+                CoordinatorType::Group => format!("group {name} has no coordinator"),
+                CoordinatorType::TransactionalId => {
+                    format!("transactional id {} has no coordinator", name.escape_debug())
+                }
+            };
             let message = response.error_message.map(|message| message.to_string());
             Err(ClusterError::Code { code: response.error_code, context, message })
         };

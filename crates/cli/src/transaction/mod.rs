@@ -1,0 +1,193 @@
+//! `tidelog transaction`: lists, describes and aborts transactions.
+
+mod abort;
+pub(crate) mod open_in_partitions;
+pub(crate) mod queries;
+
+use std::time::Duration;
+
+pub(crate) use abort::abort_command;
+use clap::{Args, Subcommand};
+use serde_json::Value;
+
+use crate::{
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::{BrokerArgs, Output},
+    offset_argument::local_time,
+    offset_lookup::Partition,
+    output::{self, Align, NONE, abbreviated_list, printable},
+};
+use queries::{Filter, Listing, Transaction};
+
+const ABORT_EXAMPLES: &str = "\
+The producer gets a fatal error, and its application must create a new producer. Without --yes, the
+command asks first.
+
+Examples:
+  tidelog transaction abort billing-7
+  tidelog transaction abort --topic orders --partition 3   if no coordinator knows the transaction";
+
+/// The subcommands of `tidelog transaction`.
+#[derive(Debug, Subcommand)]
+pub enum TransactionCommand {
+    /// Lists the open transactions, oldest first
+    List(ListArgs),
+    /// Shows the state, producer, timeout and partitions of a transactional id
+    Describe(DescribeArgs),
+    /// Aborts an open transaction, so that read_committed consumers can go on
+    #[command(after_help = ABORT_EXAMPLES)]
+    Abort(AbortArgs),
+}
+
+/// Arguments of `tidelog transaction list`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Also list the transactional ids that have no open transaction
+    #[arg(long, short)]
+    pub all: bool,
+    /// How to print
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog transaction describe`.
+#[derive(Debug, Args)]
+pub struct DescribeArgs {
+    /// The transactional ids
+    #[arg(value_name = "ID", required = true)]
+    pub ids: Vec<String>,
+    /// How to print
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog transaction abort`.
+#[derive(Debug, Args)]
+pub struct AbortArgs {
+    /// The transactional id, whose producer is fenced
+    #[arg(value_name = "ID", required_unless_present = "topic", conflicts_with = "topic")]
+    pub id: Option<String>,
+    /// Instead of an id: abort the transactions that no coordinator knows in a partition of this
+    /// topic
+    #[arg(long, short, value_name = "TOPIC", requires = "partition")]
+    pub topic: Option<String>,
+    /// The partition of --topic
+    #[arg(long, short, value_name = "NUMBER", requires = "topic", conflicts_with = "id")]
+    pub partition: Option<i32>,
+    /// Don't ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+pub(crate) async fn run(command: &TransactionCommand) -> Result<(), Failure> {
+    match command {
+        TransactionCommand::List(args) => list(args).await,
+        TransactionCommand::Describe(args) => describe(args).await,
+        TransactionCommand::Abort(args) => abort::run(args).await,
+    }
+}
+
+/// Lists the transactions of all reachable brokers. The exit code shows whether the list is
+/// complete.
+async fn list(args: &ListArgs) -> Result<(), Failure> {
+    let mut cluster = connect(&args.brokers).await?;
+    let filter = if args.all { Filter::All } else { Filter::Open };
+    let Listing { transactions, gaps } = queries::list(&mut cluster, filter).await?;
+    gaps.iter().for_each(|gap| output::note(&format!("some transactions may be missing: {gap}")));
+    match args.output {
+        Output::Json => output::json(&to_json(&transactions))?,
+        Output::Table if !transactions.is_empty() => print_table(&transactions)?,
+        Output::Table if !gaps.is_empty() => {}
+        Output::Table if args.all => {
+            output::note("no transactional id yet: one appears when its first producer starts");
+        }
+        Output::Table => output::note("no open transaction; --all also lists idle ids"),
+    }
+    match gaps.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::Silent(Exit::Unavailable)),
+    }
+}
+
+async fn describe(args: &DescribeArgs) -> Result<(), Failure> {
+    let mut cluster = connect(&args.brokers).await?;
+    let mut transactions = Vec::new();
+    for id in &args.ids {
+        transactions.push(queries::describe(&mut cluster, id).await?);
+    }
+    match args.output {
+        Output::Json => output::json(&to_json(&transactions)),
+        Output::Table => {
+            output::text(&transactions.iter().map(to_text).collect::<Vec<_>>().join("\n"))
+        }
+    }
+}
+
+fn to_json(transactions: &[Transaction]) -> Value {
+    transactions.iter().map(Transaction::to_json).collect()
+}
+
+fn print_table(transactions: &[Transaction]) -> Result<(), Failure> {
+    let columns = [
+        ("id", Align::Left),
+        ("state", Align::Left),
+        ("age", Align::Right),
+        ("producer", Align::Right),
+        ("partitions", Align::Left),
+    ];
+    let row = |transaction: &Transaction| {
+        vec![
+            printable(&transaction.id),
+            transaction.state.clone(),
+            transaction.age.map_or(NONE.to_owned(), show_age),
+            transaction.producer_id.to_string(),
+            show_partitions(&transaction.partitions),
+        ]
+    };
+    output::table(&columns, transactions.iter().map(row))
+}
+
+fn to_text(transaction: &Transaction) -> String {
+    let Transaction { id, state, producer_id, producer_epoch, partitions, .. } = transaction;
+    let mut text = match transaction.age {
+        Some(age) => format!("{}: open for {}, {state}\n", printable(id), show_age(age)),
+        None => format!("{}: no open transaction, {state}\n", printable(id)),
+    };
+    text += &format!("producer    {producer_id}, epoch {producer_epoch}\n");
+    text += &format!("timeout     {}\n", humantime::format_duration(transaction.timeout));
+    if let Some(start_ms) = transaction.start_ms {
+        text += &format!("started     {}\n", local_time(start_ms));
+    }
+    if !partitions.is_empty() {
+        text += &format!("partitions  {}\n", partition_names(partitions).join(", "));
+    }
+    text
+}
+
+/// Formats an age in whole seconds, such as `3m 20s`.
+pub(crate) fn show_age(age: Duration) -> String {
+    humantime::format_duration(Duration::from_secs(age.as_secs())).to_string()
+}
+
+/// Formats the first few partitions.
+pub(crate) fn show_partitions(partitions: &[Partition]) -> String {
+    match partitions {
+        [] => NONE.to_owned(),
+        _ => abbreviated_list(&partition_names(partitions)),
+    }
+}
+
+/// Returns the partitions' names in Kafka's notation, such as `orders-0`.
+fn partition_names(partitions: &[Partition]) -> Vec<String> {
+    partitions.iter().map(|(topic, partition)| format!("{topic}-{partition}")).collect()
+}
