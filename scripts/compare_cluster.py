@@ -120,7 +120,7 @@ def check_publishing(parser: argparse.ArgumentParser, arguments: argparse.Namesp
     """Refuses, before anything is measured, a run whose figures can't be published."""
     for document in arguments.into:
         if rounds < ROUNDS_MIN:
-            parser.error(f"--into needs at least {ROUNDS_MIN} rounds for each cluster")
+            parser.error(f"--into needs at least {ROUNDS_MIN} rounds")
         if arguments.allow_disturbed:
             parser.error("--into can't be used with --allow-disturbed")
         if part not in parts_of(document):

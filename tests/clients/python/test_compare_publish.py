@@ -19,6 +19,7 @@ sys.path.insert(0, str(ROOT / "scripts"))
 import compare
 import compare_cluster
 import compare_failover
+import compare_transactions
 from compare_documents import markers, part_in
 from compare_rounds import ATTEMPTS_MAX, TooBusy
 from compare_tables import Results
@@ -92,6 +93,8 @@ class Publishing(InDirectory):
             ("compare.py", "--rounds=2", "at least 3 rounds"),
             ("compare.py", "--allow-disturbed", "can't be used with"),
             ("compare_cluster.py", "--rounds=2", "at least 3 rounds"),
+            ("compare_transactions.py", "--rounds=2", "at least 3 rounds"),
+            ("compare_transactions.py", "--rounds=3", "transactions: begin"),
             ("compare_failover.py", "--kafka-kills=1", "at least 3 rounds"),
             ("compare_failover.py", "--partitions=3", "failover-all: begin"),
         ]:
@@ -110,6 +113,26 @@ class Publishing(InDirectory):
                   for rate in [1, 2, 3]]
         table = compare_cluster.table({("1x1", name): rounds for name in compare_cluster.STARTS})
         self.assertIn("| 2.00 (1.00–3.00) | 1.00 (1.00–1.00) | – |", table)
+
+    def test_transactions_are_compared_with_both_kafkas_unless_a_run_had_errors(self) -> None:
+        load = compare_transactions.Load(64, 2)
+
+        def figures(commits: int, *problems: str) -> dict[str, float]:
+            measured = {"requests": commits, "latency_ms": {"p50": 1.0, "p99": 4.0}}
+            run = {"seconds": 2, "errors": {}, "problems": problems,
+                   "operations": {"end-txn": measured}}
+            return compare_transactions.figures_of({"runs": [run]}, load)
+
+        commits = {"Tidelog": [400, 600, 800], "Kafka": [400] * 3, "Kafka, synced": [100, 100, 98]}
+        rows = compare_transactions.figures_table(
+            {load: {name: [*map(figures, rounds)] for name, rounds in commits.items()}})
+        self.assertEqual(rows.splitlines()[2::2], [
+            "| 64 producers, version 2: transactions/s | 300 (200–400) | 200 (200–200) | **1.50×** "
+            "| 50.0 (49.0–50.0) | **6.00×** |",
+            "| 64 producers, version 2: EndTxn, 99th percentile, ms | 4.00 (4.00–4.00) "
+            "| 4.00 (4.00–4.00) | **1.00×** | – | – |"])
+        with self.assertRaisesRegex(SystemExit, "a marker is missing"):
+            figures(400, "a marker is missing")
 
 
 class Repeating(InDirectory):
