@@ -20,7 +20,7 @@ use crate::{
 };
 
 const LOAD: &str = "bench verify --concurrency 6 --partitions 3 --replication-factor 3 \
-                    --consumers 2 --rate 500 --round 4s --request-timeout 2s --duration";
+                    --consumers 2 --round 4s --request-timeout 2s";
 
 /// A fault injected into one node or the whole cluster.
 #[derive(Debug, Clone, Copy)]
@@ -49,13 +49,27 @@ const FAULTS: [Fault; 7] = [
 
 #[test]
 fn bench_verify_finds_all_records_under_every_fault() {
-    let mut random = Random::new("bench_verify_finds_everything_there_whatever_befalls");
+    let random = Random::new("bench_verify_finds_everything_there_whatever_befalls");
+    verify_under_faults(random, "--rate 500", 200);
+}
+
+/// The producers use both transaction versions, and commit offsets in their transactions.
+#[test]
+fn bench_verify_finds_all_transactions_atomic_under_every_fault() {
+    let random = Random::new("bench_verify_finds_all_transactions_atomic_under_every_fault");
+    let verdicts = verify_under_faults(random, "--transactions --rate 100", sized(20, 200));
+    assert!(verdicts.contains("transaction version 1 and 2"), "{verdicts}");
+}
+
+/// Injects faults while the load runs with these flags, and returns its verdicts. Between two
+/// faults, the cluster handles up to `requests_max` produce requests.
+fn verify_under_faults(mut random: Random, flags: &'static str, requests_max: u64) -> String {
     let options = short_sessions().small_bounds().held();
     let options = WIPED_NODE_LOGS.iter().fold(options, |options, line| options.expect_log(line));
     let mut cluster = Cluster::start_linked(3, options.clone());
     let (more_load, is_wanted) = mpsc::sync_channel(0);
     let bootstrap = cluster.bootstrap();
-    let load = thread::spawn(move || verify_while(&is_wanted, &bootstrap));
+    let load = thread::spawn(move || verify_while(&is_wanted, &bootstrap, flags));
     let round = &FAULTS[..sized(1, FAULTS.len())];
     // Churn happens once. Every other fault is injected both before and after it.
     let faults = round.iter().chain(&[Fault::Churn]).chain(round.iter().cycle());
@@ -66,7 +80,7 @@ fn bench_verify_finds_all_records_under_every_fault() {
         let mut await_progress = |cluster: &Cluster| {
             let requests =
                 || others.iter().map(|node| produce_requests(cluster, *node)).sum::<f64>();
-            let wanted = requests() + 1.0 + random.below(200) as f64;
+            let wanted = requests() + 1.0 + random.below(requests_max) as f64;
             wait_until("more produce requests, or the end", CLUSTER_TIMEOUT, || {
                 load.is_finished() || requests() >= wanted
             });
@@ -94,23 +108,27 @@ fn bench_verify_finds_all_records_under_every_fault() {
         count += 1;
         more_load.take_if(|_| count > 2 * round.len());
     }
-    load.join().expect("it finds nothing wrong");
-    eprintln!("{count} troubles");
+    eprintln!("{count} faults");
+    load.join().expect("it finds nothing wrong")
 }
 
 /// Runs the load repeatedly until the sender is dropped. One full-size run outlasts the required
 /// faults, but a short run may not.
-fn verify_while(is_wanted: &Receiver<()>, bootstrap: &str) {
+fn verify_while(is_wanted: &Receiver<()>, bootstrap: &str, flags: &str) -> String {
     let mut command = Command::new(tidelog());
-    command.args(LOAD.split_whitespace()).arg(sized("4s", "10m"));
+    command.args(LOAD.split_whitespace()).args(flags.split_whitespace());
+    command.args(["--duration", sized("4s", "10m")]);
     // Inherit stderr, so that the tool's errors appear in the output of a failed test.
     command.args(["--bootstrap-servers", bootstrap]).stderr(Stdio::inherit());
+    let mut verdicts = String::new();
     while is_wanted.try_recv() == Err(TryRecvError::Empty) {
         let output = command.output().expect("it runs");
         let output_text = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && output_text.contains("PASSED"), "{output_text}");
         eprintln!("{output_text}");
+        verdicts += &output_text;
     }
+    verdicts
 }
 
 fn replace_first(cluster: &mut Cluster, options: Options) {

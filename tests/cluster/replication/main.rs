@@ -28,6 +28,7 @@ mod a_wrong_clock_deletes_nothing;
 mod absent_nodes_catch_up;
 mod admin_calls_survive_controller_shutdown;
 mod bench_verify_passes_under_faults;
+mod commands_show_and_abort_transactions;
 mod committed_offsets_belong_to_a_topic_id;
 mod committed_offsets_survive_the_first_node;
 mod consumers_read_in_their_rack;
