@@ -2,6 +2,7 @@
 
 pub(crate) mod coordinator;
 pub(crate) mod groups;
+pub(crate) mod transaction_coordinator;
 
 use std::{
     sync::{Arc, Mutex, OnceLock},
@@ -17,7 +18,7 @@ use tidelog_net::request_handler_trait::Phase;
 use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;
 
-use self::groups::GroupMetrics;
+use self::{groups::GroupMetrics, transaction_coordinator::TransactionCoordinatorMetrics};
 
 /// Histogram buckets for request durations, in seconds.
 const SECONDS: &[f64] = &[
@@ -47,6 +48,8 @@ pub struct BrokerMetrics {
     pub clock_skew_seconds: IntGauge,
     /// The metrics of the group coordinator.
     pub coordinator: Arc<GroupMetrics>,
+    /// The metrics of the transaction coordinator.
+    pub transaction_coordinator: Arc<TransactionCoordinatorMetrics>,
 }
 
 metrics_table! {
@@ -157,6 +160,7 @@ impl BrokerMetrics {
             is_controller: gauge(registry, "tidelog_controller_active", help)?,
             clock_skew_seconds: gauge(registry, "tidelog_clock_skew_seconds", skew_help)?,
             coordinator: Arc::new(GroupMetrics::register(registry)?),
+            transaction_coordinator: Arc::new(TransactionCoordinatorMetrics::register(registry)?),
         })
     }
 

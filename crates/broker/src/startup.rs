@@ -31,7 +31,7 @@ use crate::{
     },
     common::clock::ClusterClock,
     config::{BrokerSettings, NodeSettings, listeners::Listeners, topic_defaults::topic_defaults},
-    coordinator::group::GroupCoordinator,
+    coordinator::group::{self, GroupCoordinator},
     lifecycle::{
         self, BrokerRequest, Cluster, ClusterParts, LifecycleManager,
         startup_signal::{MetadataLoopError, StartupSignal},
@@ -175,15 +175,7 @@ impl Background {
     ) -> io::Result<Background> {
         let (replicas, clock) = (Arc::clone(replicas), Arc::clone(clock));
         let hosted = (Arc::clone(&replicas), wal.clone(), Arc::clone(&clock));
-        let groups = GroupCoordinator::start(
-            settings,
-            groups_mailbox,
-            hosted.0,
-            hosted.1,
-            hosted.2,
-            metrics,
-            cluster,
-        )?;
+        let groups = group::start(settings, &groups_mailbox, hosted, metrics, cluster)?;
         let compaction = compaction_scheduler::start(wal, Arc::clone(&clock), settings)?;
         let (wal, metrics) = (wal.clone(), Arc::clone(metrics));
         let retention = Retention { wal, replicas, clock, metrics };

@@ -131,6 +131,7 @@ fn limit_of(reason: CloseReason) -> Option<&'static str> {
         | CloseReason::Unauthorized
         | CloseReason::Internal
         | CloseReason::Idle
+        | CloseReason::Superseded
         | CloseReason::Shutdown => None,
     }
 }

@@ -85,7 +85,7 @@ impl Phase {
 /// One connection, as a service sees it.
 #[derive(Debug, Clone)]
 pub struct ConnectionInfo {
-    /// Unique in this process, never used again.
+    /// Unique in this process. A newer connection has a higher id.
     pub id: u64,
     /// The listener's name.
     pub listener: Arc<str>,
@@ -167,13 +167,15 @@ pub enum CloseReason {
     SlowSender,
     /// `queued.max.request.bytes` was exhausted, and this connection's request had stalled longest.
     Evicted,
+    /// A request may have been delayed on this connection, since its client has used a newer one.
+    Superseded,
     /// The process is shutting down, or clients must fail over to another broker.
     Shutdown,
 }
 
 impl CloseReason {
     /// Every reason, in order of declaration.
-    pub const ALL: [CloseReason; 13] = [
+    pub const ALL: [CloseReason; 14] = [
         CloseReason::Disconnected,
         CloseReason::Malformed,
         CloseReason::Oversized,
@@ -186,6 +188,7 @@ impl CloseReason {
         CloseReason::SlowReader,
         CloseReason::SlowSender,
         CloseReason::Evicted,
+        CloseReason::Superseded,
         CloseReason::Shutdown,
     ];
 
@@ -205,6 +208,7 @@ impl CloseReason {
             CloseReason::SlowReader => "slow_reader",
             CloseReason::SlowSender => "slow_sender",
             CloseReason::Evicted => "evicted",
+            CloseReason::Superseded => "superseded",
             CloseReason::Shutdown => "shutdown",
         }
     }

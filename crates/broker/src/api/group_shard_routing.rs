@@ -1,25 +1,17 @@
-//! Sends a client's request to one or more group shards, and builds the response from their
-//! results.
+//! Finds the group shards that a client's request addresses, and sends it to them.
 
-use std::{
-    future::Future as _,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
+use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::Outgoing;
 use tidelog_types::{ErrorCode, TopicIdPartition};
-use tokio::sync::oneshot;
 
 use super::{
     broker::Broker,
     offsets_topic::{self, partition_of},
+    shard_routing::call_coordinator,
 };
-use crate::coordinator::runtime::command_queue::{ReplyTo, ResponseReceiver, ShardRequest};
 
 /// The timeout for a request's records to be committed. JoinGroup and SyncGroup also wait for other
 /// members, so the shard's own timers end them instead.
@@ -52,101 +44,15 @@ where
     // This image is at least as new as the one that FindCoordinator responded from.
     let image = broker.image.load();
     let topic_id = offsets_topic::find(&image);
-    let mut requests = Vec::with_capacity(calls.len());
-    let results = calls.into_iter().map(|call| {
+    let calls = calls.into_iter().map(|call| {
         let (partition, request) = match call {
-            GroupCall::Failed(code) => return PendingResult::Ready(Err(code)),
-            GroupCall::ForPartition(partition, request) => (partition, request),
-            GroupCall::ForGroup(group_id, request) => match partition_of(&image, &group_id) {
-                Some(partition) => (partition, request),
-                // The client then sends FindCoordinator, which creates the topic.
-                None => return PendingResult::Ready(Err(ErrorCode::NotCoordinator)),
-            },
+            GroupCall::Failed(code) => return Err(code),
+            GroupCall::ForPartition(partition, request) => (Some(partition), request),
+            GroupCall::ForGroup(group_id, request) => (partition_of(&image, &group_id), request),
         };
-        // Another coordinator may have newer offsets and generations.
-        let shard = topic_id.map(|topic_id| TopicIdPartition { topic_id, partition });
-        if shard.is_some_and(|shard| broker.may_be_deposed(shard)) {
-            return PendingResult::Ready(Err(ErrorCode::NotCoordinator));
-        }
-        let (sender, receiver) = oneshot::channel();
-        requests.push(ShardRequest { partition, request, reply: ReplyTo(sender) });
-        PendingResult::Waiting(receiver)
+        // Without the topic, the client sends FindCoordinator, which creates it.
+        let (topic_id, partition) = topic_id.zip(partition).ok_or(ErrorCode::NotCoordinator)?;
+        Ok((TopicIdPartition { topic_id, partition }, request))
     });
-    let results = results.collect();
-    let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-    let reply = GroupReply { results, ready_count: 0, deadline, finish: Some(finish) };
-    let pending = |reply| Handled::Reply(Reply::Pending(Box::new(reply)));
-    if requests.is_empty() {
-        return pending(reply);
-    }
-    match broker.groups.handle.try_send(requests) {
-        Ok(()) => pending(reply),
-        Err(requests) => {
-            let handle = broker.groups.handle.clone();
-            Handled::Wait(Box::pin(async move {
-                handle.send(requests).await;
-                pending(reply)
-            }))
-        }
-    }
-}
-
-enum PendingResult {
-    Ready(ShardResult),
-    Waiting(ResponseReceiver<GroupResponse>),
-}
-
-struct GroupReply<F> {
-    results: Vec<PendingResult>,
-    /// The number of leading results that are ready.
-    ready_count: usize,
-    deadline: Option<Instant>,
-    finish: Option<F>,
-}
-
-impl<F> GroupReply<F>
-where
-    F: FnOnce(Vec<ShardResult>) -> Result<Outgoing, CloseReason>,
-{
-    /// Builds the response. Results that are still pending get the error code `pending_code`.
-    fn finish(&mut self, pending_code: ErrorCode) -> Poll<Result<Outgoing, CloseReason>> {
-        let result = self.results.drain(..).map(|slot| match slot {
-            PendingResult::Ready(result) => result,
-            PendingResult::Waiting(_) => Err(pending_code),
-        });
-        let finish = self.finish.take().expect("a reply is polled until it is ready, once");
-        Poll::Ready(finish(result.collect()))
-    }
-}
-
-impl<F> PendingReply for GroupReply<F>
-where
-    F: FnOnce(Vec<ShardResult>) -> Result<Outgoing, CloseReason> + Send + Unpin,
-{
-    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
-        while let Some(slot) = self.results.get_mut(self.ready_count) {
-            if let PendingResult::Waiting(receiver) = slot {
-                let Poll::Ready(result) = Pin::new(receiver).poll(context) else {
-                    return Poll::Pending;
-                };
-                // A closed channel means that the loop stopped with the broker.
-                *slot = PendingResult::Ready(result.unwrap_or(Err(ErrorCode::NotCoordinator)));
-            }
-            self.ready_count += 1;
-        }
-        self.finish(ErrorCode::NotCoordinator)
-    }
-
-    fn deadline(&self) -> Option<Instant> {
-        self.deadline
-    }
-
-    fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>> {
-        self.finish(ErrorCode::CoordinatorNotAvailable)
-    }
-
-    /// A member that is waiting for a rebalance must not delay shutdown.
-    fn on_shutdown(&mut self) {
-        self.deadline = Some(Instant::now());
-    }
+    call_coordinator(broker, &broker.groups.handle, calls, timeout, finish)
 }

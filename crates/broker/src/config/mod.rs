@@ -303,6 +303,38 @@ settings! {
         /// How many partitions of groups have lag metrics, those with the greatest lag first.
         group_lag_metrics_max: i32 = "group.lag.metrics.max",
             Kind::Int { min: 0, max: 100_000 }, "1000";
+        /// Partitions of `__transaction_state`, which holds the state of transactional ids. Counts
+        /// only when that topic is created.
+        transaction_state_log_num_partitions: i32 = "transaction.state.log.num.partitions",
+            Kind::Int { min: 1, max: 10_000 }, "50";
+        /// Replicas of `__transaction_state`. If there are fewer brokers, it has one on each, and
+        /// gets the others when more join.
+        transaction_state_log_replication_factor: i32 = "transaction.state.log.replication.factor",
+            Kind::Int { min: 1, max: 32767 }, "3";
+        /// `min.insync.replicas` of `__transaction_state`; a partition with fewer replicas needs
+        /// all of them. Counts only when that topic is created.
+        transaction_state_log_min_isr: i32 = "transaction.state.log.min.isr",
+            Kind::Int { min: 1, max: 32767 }, "2";
+        /// Size of a segment file of `__transaction_state`, in bytes. Counts only when that topic
+        /// is created.
+        transaction_state_log_segment_bytes: i32 = "transaction.state.log.segment.bytes",
+            Kind::Int { min: 1024, max: INT_MAX }, "104857600";
+        /// Longest `transaction.timeout.ms` that a producer may ask for, in milliseconds. A stuck
+        /// producer can block `read_committed` consumers for that long. Flink asks for an hour.
+        transaction_max_timeout_ms: i32 = "transaction.max.timeout.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "900000";
+        /// How long an idle transactional id is kept, in milliseconds. Afterwards its producer must
+        /// start over.
+        transactional_id_expiration_ms: i32 = "transactional.id.expiration.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "604800000";
+        /// Time between two searches for expired transactional ids, in milliseconds.
+        transaction_remove_expired_transaction_cleanup_interval_ms: i32 =
+            "transaction.remove.expired.transaction.cleanup.interval.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "3600000";
+        /// Memory for all transactional ids and their transactions, in bytes. New ones are refused
+        /// when it is almost full; raise it if `tidelog_transaction_memory_refusals_total` rises.
+        transaction_memory_max_bytes: i64 = "transaction.memory.max.bytes",
+            Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456";
         /// When a record is acknowledged: `synced` once it is on disk, `page-cache` before. With
         /// `page-cache` a power loss takes acknowledged records; it is meant for comparisons.
         wal_durability: String = "wal.durability", Kind::Choice(&["synced", "page-cache"]),

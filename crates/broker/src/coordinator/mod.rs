@@ -9,3 +9,4 @@
 
 pub(crate) mod group;
 pub(crate) mod runtime;
+pub(crate) mod transaction;

@@ -1,6 +1,9 @@
 //! The metrics that the coordinator runtime updates. Each coordinator registers its own set.
 
-use prometheus::{Histogram, IntCounter, IntGauge};
+use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Registry};
+
+/// Histogram buckets for the time to load a shard, in seconds.
+const LOAD_SECONDS: &[f64] = &[0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 30.0, 120.0];
 
 /// Metrics of one coordinator's shards and their logs.
 #[derive(Debug)]
@@ -23,4 +26,71 @@ pub struct CoordinatorMetrics {
     pub lost: IntCounter,
     /// The number of requests rejected for lack of memory.
     pub memory_refusals: IntCounter,
+}
+
+impl CoordinatorMetrics {
+    /// Registers the metrics of the `kind` coordinator, whose shards are stored in `topic`.
+    pub(super) fn register(
+        registry: &Registry,
+        kind: &str,
+        topic: &str,
+    ) -> Result<CoordinatorMetrics, prometheus::Error> {
+        let name = |suffix| format!("tidelog_{kind}_{suffix}");
+        let counter = |suffix, help| register(registry, IntCounter::new(name(suffix), help)?);
+        let gauge = |suffix, help| register(registry, IntGauge::new(name(suffix), help)?);
+        let load_help = format!("Time to load a partition of {topic}, in seconds.");
+        let load_opts = HistogramOpts::new(name("coordinator_load_seconds"), load_help);
+        let load_seconds = Histogram::with_opts(load_opts.buckets(LOAD_SECONDS.to_vec()))?;
+        Ok(CoordinatorMetrics {
+            shards: gauge(
+                "coordinator_partitions",
+                format!("Partitions of {topic} whose {kind}s this node manages."),
+            )?,
+            shards_loading: gauge(
+                "coordinator_partitions_loading",
+                format!(
+                    "Partitions of {topic} that are loading or failed to. Their {kind}s get no \
+                     response, so this should soon be 0."
+                ),
+            )?,
+            loads: counter(
+                "coordinator_loads_total",
+                format!("Partitions of {topic} that were loaded."),
+            )?,
+            load_seconds: register(registry, load_seconds)?,
+            unreadable_records: counter(
+                "coordinator_unreadable_records_total",
+                format!(
+                    "Records of {topic} that were skipped because they can't be read. Should be 0."
+                ),
+            )?,
+            records: counter("coordinator_records_total", format!("Records written to {topic}."))?,
+            batches: counter(
+                "coordinator_batches_total",
+                format!("Batches written to {topic}. Each can hold records of many requests."),
+            )?,
+            lost: counter(
+                "coordinator_lost_total",
+                format!(
+                    "Times that a partition of {topic} was loaded again because it refused a write."
+                ),
+            )?,
+            memory_refusals: counter(
+                "memory_refusals_total",
+                format!(
+                    "Requests refused because {kind}s use up their memory. If it rises, raise \
+                     {kind}.memory.max.bytes."
+                ),
+            )?,
+        })
+    }
+}
+
+/// Registers a metric and returns it.
+pub(super) fn register<M>(registry: &Registry, metric: M) -> Result<M, prometheus::Error>
+where
+    M: prometheus::core::Collector + Clone + 'static,
+{
+    registry.register(Box::new(metric.clone()))?;
+    Ok(metric)
 }

@@ -2,16 +2,12 @@
 
 use std::sync::Arc;
 
-use prometheus::{
-    GaugeVec, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
-    Registry,
-};
+use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 use tidelog_coordinator::RebalanceCause;
 
-use super::coordinator::CoordinatorMetrics;
+use super::coordinator::{CoordinatorMetrics, register};
 
-/// Histogram buckets for the time to load a shard, in seconds.
-const LOAD_SECONDS: &[f64] = &[0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 30.0, 120.0];
+const TOPIC: &str = "__consumer_offsets";
 
 /// Metrics of groups, their members and their offsets.
 #[derive(Debug)]
@@ -48,7 +44,7 @@ impl GroupMetrics {
         let gauge = |name, help| register(registry, IntGauge::new(name, help)?);
         let (lag_records, lag_seconds) = register_lag(registry)?;
         Ok(GroupMetrics {
-            runtime: Arc::new(register_runtime(registry)?),
+            runtime: Arc::new(CoordinatorMetrics::register(registry, "group", TOPIC)?),
             memory_bytes: gauge(
                 "tidelog_group_memory_bytes",
                 "Memory for groups, members and offsets, in bytes, estimated every few seconds. At \
@@ -79,56 +75,6 @@ impl GroupMetrics {
         let index = RebalanceCause::ALL.iter().position(|known| *known == cause);
         self.rebalances[index.expect("all causes are in the list")].inc();
     }
-}
-
-fn register_runtime(registry: &Registry) -> Result<CoordinatorMetrics, prometheus::Error> {
-    let counter = |name, help| register(registry, IntCounter::new(name, help)?);
-    let gauge = |name, help| register(registry, IntGauge::new(name, help)?);
-    Ok(CoordinatorMetrics {
-        shards: gauge(
-            "tidelog_group_coordinator_partitions",
-            "Partitions of __consumer_offsets whose groups this node manages.",
-        )?,
-        shards_loading: gauge(
-            "tidelog_group_coordinator_partitions_loading",
-            "Partitions of __consumer_offsets that are loading or failed to. Their groups get \
-             no answer, so this should soon be 0.",
-        )?,
-        loads: counter(
-            "tidelog_group_coordinator_loads_total",
-            "Partitions of __consumer_offsets that were loaded.",
-        )?,
-        load_seconds: register_load_seconds(registry)?,
-        unreadable_records: counter(
-            "tidelog_group_coordinator_unreadable_records_total",
-            "Records of __consumer_offsets that were skipped because they can't be read. \
-             Should be 0.",
-        )?,
-        records: counter(
-            "tidelog_group_coordinator_records_total",
-            "Records written to __consumer_offsets.",
-        )?,
-        batches: counter(
-            "tidelog_group_coordinator_batches_total",
-            "Batches written to __consumer_offsets. Each can hold records of many requests.",
-        )?,
-        lost: counter(
-            "tidelog_group_coordinator_lost_total",
-            "Times that a partition of __consumer_offsets was loaded again because it refused \
-             a write.",
-        )?,
-        memory_refusals: counter(
-            "tidelog_group_memory_refusals_total",
-            "Requests refused because groups use up their memory. If it rises, raise \
-             group.memory.max.bytes.",
-        )?,
-    })
-}
-
-fn register_load_seconds(registry: &Registry) -> Result<Histogram, prometheus::Error> {
-    let help = "Time to load a partition of __consumer_offsets, in seconds.";
-    let opts = HistogramOpts::new("tidelog_group_coordinator_load_seconds", help);
-    register(registry, Histogram::with_opts(opts.buckets(LOAD_SECONDS.to_vec()))?)
 }
 
 fn register_lag(registry: &Registry) -> Result<(IntGaugeVec, GaugeVec), prometheus::Error> {
@@ -164,12 +110,4 @@ fn register_rebalances(registry: &Registry) -> Result<Vec<IntCounter>, prometheu
     let rebalances = register(registry, IntCounterVec::new(opts, &["cause"])?)?;
     let causes = RebalanceCause::ALL.iter();
     Ok(causes.map(|cause| rebalances.with_label_values(&[cause.name()])).collect())
-}
-
-fn register<M>(registry: &Registry, metric: M) -> Result<M, prometheus::Error>
-where
-    M: prometheus::core::Collector + Clone + 'static,
-{
-    registry.register(Box::new(metric.clone()))?;
-    Ok(metric)
 }

@@ -4,7 +4,7 @@ use std::{
     future::{Future, poll_fn},
     pin::pin,
     sync::{
-        Arc, OnceLock,
+        Arc, LazyLock, OnceLock,
         atomic::{AtomicI64, Ordering},
     },
     task::{Context, Poll, Wake, Waker},
@@ -41,6 +41,7 @@ use tidelog_raft::{
 };
 use tidelog_types::{BrokerId, Clock, Uuid};
 use tidelog_wal::{Wal, WalConfig, WalMetrics};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::sync_blocking_fs::HeldSyncs;
 
@@ -338,6 +339,11 @@ fn block_on<F: Future>(future: F, deadline: Option<Instant>) -> Option<F::Output
             self.0.unpark();
         }
     }
+    /// Drives the timers of handlers, as the clients' runtime would.
+    static TIMERS: LazyLock<Runtime> = LazyLock::new(|| {
+        Builder::new_multi_thread().worker_threads(1).enable_time().build().unwrap()
+    });
+    let _timers = TIMERS.enter();
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut future = pin!(future);
     let started = Instant::now();

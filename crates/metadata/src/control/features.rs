@@ -35,14 +35,28 @@ pub const CLUSTER_LEVEL: i16 = 2;
 /// level, so that nodes can be downgraded, until an operator finalizes the upgrade.
 pub const NEWEST_LEVEL: i16 = 3;
 
-/// All features that this release supports. `transaction.version` is omitted until transactions are
-/// implemented, because clients choose their protocol by it.
-pub const FEATURES: &[Feature] = &[Feature {
-    name: METADATA_FEATURE,
-    min_level: 1,
-    max_level: NEWEST_LEVEL,
-    bootstrap_level: NEWEST_LEVEL,
-}];
+/// The feature that switches transactions on. At level 0 nothing of them is stored or sent. At
+/// level 2, clients that can use transaction version 2 do so (KIP-890).
+pub const TRANSACTION_FEATURE: &str = "transaction.version";
+
+/// The transaction level of new clusters. An upgraded cluster rises to it at its first transaction.
+pub const TRANSACTION_LEVEL: i16 = 2;
+
+/// All features that this release supports.
+pub const FEATURES: &[Feature] = &[
+    Feature {
+        name: METADATA_FEATURE,
+        min_level: 1,
+        max_level: NEWEST_LEVEL,
+        bootstrap_level: NEWEST_LEVEL,
+    },
+    Feature {
+        name: TRANSACTION_FEATURE,
+        min_level: 0,
+        max_level: TRANSACTION_LEVEL,
+        bootstrap_level: TRANSACTION_LEVEL,
+    },
+];
 
 /// A request to change the finalized level of one feature.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -164,7 +178,7 @@ impl Controller {
             (Ordering::Greater, UpgradeType::SafeDowngrade | UpgradeType::UnsafeDowngrade) => {
                 Err("Can't downgrade to a newer version.".to_owned())
             }
-            (Ordering::Less, _) if name == METADATA_FEATURE => Err(format!(
+            (Ordering::Less, _) if name == METADATA_FEATURE || *level == 0 => Err(format!(
                 "Level {current} can't be lowered: nodes may have stored data in its formats."
             )),
             (Ordering::Greater, _) if name == METADATA_FEATURE && *level == CLUSTER_LEVEL => {
@@ -194,13 +208,28 @@ mod tests {
     fn a_new_cluster_begins_with_its_feature_levels_once() {
         let mut test = ControllerTest::empty();
         let planned = test.controller.bootstrap(CLUSTER);
-        let level = MetadataRecord::FeatureLevel { name: METADATA_FEATURE.to_owned(), level: 3 };
+        let levels = [(METADATA_FEATURE, 3), (TRANSACTION_FEATURE, 2)];
+        let [metadata, transaction] =
+            levels.map(|(name, level)| MetadataRecord::FeatureLevel { name: name.into(), level });
         let cluster = MetadataRecord::Cluster { cluster_id: CLUSTER };
-        assert_eq!(planned.records, [level, cluster]);
+        assert_eq!(planned.records, [metadata, transaction, cluster]);
         test.play(planned);
-        assert_eq!(test.image.features().iter().collect::<Vec<_>>(), [(METADATA_FEATURE, 3)]);
-        assert_eq!(test.image.features().level("transaction.version"), 0);
+        assert_eq!(test.image.features().iter().collect::<Vec<_>>(), levels);
         assert_eq!(test.controller.bootstrap(CLUSTER).records, vec![]);
+    }
+
+    #[test]
+    fn transactions_can_be_switched_on_but_never_off() {
+        let mut test = ControllerTest::at_level_1(1);
+        use UpgradeType::{UnsafeDowngrade, Upgrade};
+        for (level, upgrade_type, after) in
+            [(2, Upgrade, 2), (0, UnsafeDowngrade, 2), (1, UnsafeDowngrade, 1), (2, Upgrade, 2)]
+        {
+            let update = FeatureUpdate { name: TRANSACTION_FEATURE.into(), level, upgrade_type };
+            let planned = test.controller.update_features(&[update], false);
+            assert_eq!(test.play(planned).is_ok(), level == after, "to {level}");
+            assert_eq!(test.image.features().level(TRANSACTION_FEATURE), after);
+        }
     }
 
     #[test]
@@ -220,7 +249,7 @@ mod tests {
             (METADATA_FEATURE, 0, UnsafeDowngrade, Some(range)),
             (METADATA_FEATURE, -1, UnsafeDowngrade, Some(negative)),
             ("metadata.version", 29, Upgrade, Some(unknown)),
-            ("transaction.version", 2, Upgrade, Some(unknown)),
+            (TRANSACTION_FEATURE, 3, Upgrade, Some("The controller only supports versions 0-2")),
         ] {
             let update = FeatureUpdate { name: name.to_owned(), level, upgrade_type };
             let planned = test.controller.update_features(&[update], false);

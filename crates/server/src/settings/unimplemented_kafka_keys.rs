@@ -41,8 +41,7 @@ const NO_TIERS: &str = "there is no tiered storage";
 const NO_TIERS_TO_ENABLE: &str = "there is no tiered storage; set false";
 const NO_TLS: &str = "TLS and SASL are not supported";
 const NO_TLS_INSIDE: &str = "TLS and SASL are not supported; set PLAINTEXT";
-const NO_TRANSACTIONS: &str = "there are no transactions";
-const NO_TWO_PHASES: &str = "there are no transactions; set false";
+const NO_TWO_PHASES: &str = "two-phase commit is not supported; set false";
 const NODE_ID: &str = "node.id says which node this is";
 const BETWEEN_NODES: &str = "connections between nodes have no settings";
 const ELECTIONS: &str = "the length of elections follows raft.tick.ms";
@@ -147,11 +146,9 @@ const KEYS: &[(&str, KeyClass)] = &[
     // Producers and transactions.
     ("transaction.two.phase.commit.enable", Unsupported(is_true, NO_TWO_PHASES)),
     ("transaction.partition.verification.enable", Satisfied),
-    ("transaction.state.log.min.isr", Satisfied),
-    ("transaction.state.log.replication.factor", Satisfied),
-    ("add.partitions.to.txn.*", NoEffect(NO_TRANSACTIONS)),
-    ("transaction.*", NoEffect(NO_TRANSACTIONS)),
-    ("transactional.*", NoEffect(NO_TRANSACTIONS)),
+    ("transaction.abort.timed.out.*", NoEffect("a transaction is aborted as soon as it times out")),
+    ("transaction.state.log.load.buffer.size", NoEffect("the log is loaded in chunks of 1 MiB")),
+    ("add.partitions.to.txn.*", NoEffect("the coordinator holds a request that comes too early")),
     ("producer.id.expiration.*", NoEffect("producers are always remembered for 24 hours")),
     // Groups.
     ("group.consumer.*", NoEffect(CLASSIC)),

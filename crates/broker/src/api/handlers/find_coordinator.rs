@@ -1,5 +1,4 @@
-//! Handles FindCoordinator, which locates a group's coordinator. For a transactional id it names an
-//! arbitrary broker, because all of them reject transactions.
+//! Handles FindCoordinator, which locates the coordinator of a group or a transactional id.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,14 +15,18 @@ use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::ErrorCode;
+use tokio::time::timeout;
 
-use crate::api::{
-    broker::Broker,
-    forwarding::forward,
-    offsets_topic::{self, OFFSETS_TOPIC},
-    pending_reply::park,
-    reachable_brokers::ReachableBrokers,
-    request_context::RequestContext,
+use crate::{
+    api::{
+        broker::Broker,
+        forwarding::forward,
+        internal_topic_creation::{self, CoordinatorKind},
+        pending_reply::park,
+        reachable_brokers::ReachableBrokers,
+        request_context::RequestContext,
+    },
+    coordinator::transaction::outdated_broker,
 };
 
 /// The wire values of the coordinator key type.
@@ -34,7 +37,7 @@ const SHARE: i8 = 2;
 const BATCHED_FROM: i16 = 4;
 /// The first version that supports share group keys.
 const SHARE_FROM: i16 = 6;
-/// The timeout for creating the offsets topic. After it, the client gets a retriable error.
+/// The timeout for creating the internal topics. After it, the client gets a retriable error.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A broker's id and its address on the client's listener.
@@ -54,52 +57,74 @@ pub(crate) fn handle(
     if context.version() < BATCHED_FROM {
         request.coordinator_keys = vec![request.key.clone()];
     }
-    if request.key_type == TRANSACTION {
-        broker.unsupported.on_transactional_request(context.client_address());
-    }
-    if request.key_type == GROUP && broker.may_have_stale_leaders([OFFSETS_TOPIC]) {
+    let image = broker.image.load();
+    let kind = match (request.key_type, outdated_broker(&image)) {
+        (GROUP, _) => CoordinatorKind::Group,
+        (TRANSACTION, None) => CoordinatorKind::Transaction,
+        // Any broker rejects the client's next request, with an error that the client reports.
+        (TRANSACTION, Some(_)) => {
+            let response = respond(broker, &context, &request, |_| any_broker(&image, &context));
+            return Ok(context.respond(&broker.metrics, &response));
+        }
+        (other, _) => {
+            let code = unsupported_key_error(other, context.version());
+            let response = respond(broker, &context, &request, |_| Err(code));
+            return Ok(context.respond(&broker.metrics, &response));
+        }
+    };
+    if broker.may_have_stale_leaders([kind.topic()]) {
         return Ok(match context.note_cut_off() {
-            Ok(()) => context.respond(&broker.metrics, &respond(broker, &context, &request)),
+            Ok(()) => context.respond(&broker.metrics, &locate(broker, &context, &request, kind)),
             Err(reason) => Handled::Close(reason),
         });
     }
-    let topic = offsets_topic::find(&broker.image.load());
-    if request.key_type != GROUP || topic.is_some() {
+    if kind.missing(&image).next().is_none() {
         // Wait for a failover: if librdkafka can't reach the coordinator that it is given, it
         // retries only after a minute.
-        let topic = topic.filter(|_| request.key_type == GROUP);
+        let topic = image.topics().get(kind.topic()).map(|topic| topic.topic_id());
         let Some(elected) = broker.await_new_leaders(|| topic.into_iter().collect()) else {
-            return Ok(context.respond(&broker.metrics, &respond(broker, &context, &request)));
+            return Ok(context.respond(&broker.metrics, &locate(broker, &context, &request, kind)));
         };
         let broker = Arc::clone(broker);
         return Ok(park(elected, None, move |_| {
-            context.encode(&broker.metrics, &respond(&broker, &context, &request))
+            context.encode(&broker.metrics, &locate(&broker, &context, &request, kind))
         }));
     }
     if let Some(original) = context.raw_request.take() {
         return Ok(forward(broker, context, original));
     }
-    let created = offsets_topic::create(broker, &broker.controller_for(&context));
     let broker = Arc::clone(broker);
-    Ok(park(created, Some(CREATE_TIMEOUT), move |_| {
-        // Whether or not the creation succeeded, respond from the current image.
-        context.encode(&broker.metrics, &respond(&broker, &context, &request))
-    }))
+    Ok(Handled::Wait(Box::pin(async move {
+        let controller = broker.controller_for(&context);
+        let creation = internal_topic_creation::create(&broker, &controller, kind);
+        // Whether or not the creation succeeds, respond from the current image.
+        let _ = timeout(CREATE_TIMEOUT, creation).await;
+        context.respond(&broker.metrics, &locate(&broker, &context, &request, kind))
+    })))
+}
+
+/// Builds the response from the current metadata.
+fn locate(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &FindCoordinatorRequest,
+    kind: CoordinatorKind,
+) -> FindCoordinatorResponse {
+    let image = broker.image.load();
+    let is_stale = broker.may_have_stale_leaders([kind.topic()]);
+    respond(broker, context, request, |key| {
+        let leader = leader_for(&image, context.listener(), kind.topic(), key);
+        leader.filter(|_| !is_stale).ok_or(ErrorCode::CoordinatorNotAvailable)
+    })
 }
 
 fn respond(
     broker: &Broker,
     context: &RequestContext,
     request: &FindCoordinatorRequest,
+    find: impl Fn(&str) -> Result<CoordinatorAddress, ErrorCode>,
 ) -> FindCoordinatorResponse {
-    let image = broker.image.load();
-    let is_stale = broker.may_have_stale_leaders([OFFSETS_TOPIC]);
-    let found = request.coordinator_keys.iter().map(|key| match request.key_type {
-        GROUP if is_stale => Err(ErrorCode::CoordinatorNotAvailable),
-        GROUP => find(&image, context.listener(), key),
-        TRANSACTION => any_broker(&image, context.listener()),
-        other => Err(unsupported_key_error(other, context.version())),
-    });
+    let found = request.coordinator_keys.iter().map(|key| find(key));
     let coordinators = found.zip(&request.coordinator_keys).map(|(found, key)| {
         let code = found.as_ref().err().copied().unwrap_or(ErrorCode::None);
         let error_code = context.error(&broker.metrics, code);
@@ -118,24 +143,26 @@ fn respond(
         .with_port(single.port)
 }
 
-/// Returns the broker that leads the group's partition of the offsets topic.
-fn find(
+/// Returns the broker that leads the key's partition of an internal topic.
+fn leader_for(
     image: &MetadataImage,
     listener: &str,
-    group_id: &str,
-) -> Result<CoordinatorAddress, ErrorCode> {
-    let topic = image.topics().get(OFFSETS_TOPIC).ok_or(ErrorCode::CoordinatorNotAvailable)?;
-    let partition = topic.partition(partition_for(group_id, topic.partition_count()));
-    let registration = partition.expect("partitions are numbered without gaps");
-    let leader = registration.leader.ok_or(ErrorCode::CoordinatorNotAvailable)?;
-    let endpoint = image.cluster().endpoint(leader, listener);
-    let endpoint = endpoint.ok_or(ErrorCode::CoordinatorNotAvailable)?;
-    Ok(CoordinatorAddress { node_id: leader.0, host: endpoint.host.clone(), port: endpoint.port })
+    topic: &str,
+    key: &str,
+) -> Option<CoordinatorAddress> {
+    let topic = image.topics().get(topic)?;
+    let partition = topic.partition(partition_for(key, topic.partition_count()));
+    let leader = partition.expect("partitions are numbered without gaps").leader?;
+    let endpoint = image.cluster().endpoint(leader, listener)?;
+    Some(CoordinatorAddress { node_id: leader.0, host: endpoint.host.clone(), port: endpoint.port })
 }
 
-/// Returns an arbitrary broker as the coordinator of a transactional id, which no broker knows.
-fn any_broker(image: &MetadataImage, listener: &str) -> Result<CoordinatorAddress, ErrorCode> {
-    let reachable = ReachableBrokers::of(image, listener);
+/// Returns an arbitrary broker, for a cluster in which all brokers reject transactions.
+fn any_broker(
+    image: &MetadataImage,
+    context: &RequestContext,
+) -> Result<CoordinatorAddress, ErrorCode> {
+    let reachable = ReachableBrokers::of(image, context.listener());
     let (broker, endpoint) = reachable.iter().next().ok_or(ErrorCode::CoordinatorNotAvailable)?;
     let (host, port) = (endpoint.host.clone(), endpoint.port);
     Ok(CoordinatorAddress { node_id: broker.broker_id.0, host, port })

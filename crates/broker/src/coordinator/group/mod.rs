@@ -4,24 +4,19 @@ pub(crate) mod lag;
 pub(crate) mod lag_offset_lookup;
 mod runtime_adapter;
 
-use std::{
-    io, process,
-    sync::{Arc, Mutex, PoisonError},
-    thread::{self, JoinHandle},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard, Rebalance};
 use tidelog_types::Clock;
 use tidelog_wal::Wal;
-use tokio::runtime::Builder;
 use tracing::info;
 
 use super::{
     group::lag::{GroupOffset, LagMeter, LagSender, OFFSETS_MAX},
     runtime::{
         command_queue::{CoordinatorHandle, commands},
-        event_loop::{Coordinator, StatsReporter, run_coordinator},
+        coordinator_thread::CoordinatorThread,
+        event_loop::{Coordinator, StatsReporter},
     },
 };
 use crate::{
@@ -40,50 +35,29 @@ use crate::{
 const LOGGED_ID_BYTES_MAX: usize = 255;
 
 /// The coordinator of all groups that this broker manages.
-pub(crate) struct GroupCoordinator {
-    pub handle: CoordinatorHandle<GroupRequest, GroupResponse>,
-    shared: Arc<CoordinatorMailbox>,
-    thread: Mutex<Option<JoinHandle<()>>>,
-}
+pub(crate) type GroupCoordinator = CoordinatorThread<GroupShard>;
 
-impl GroupCoordinator {
-    /// Starts the coordinator thread, which receives metadata changes through `shared`.
-    ///
-    /// # Errors
-    /// Fails if a thread can't be spawned.
-    pub fn start(
-        settings: &BrokerSettings,
-        shared: Arc<CoordinatorMailbox>,
-        replicas: Arc<ReplicaManager>,
-        wal: Wal,
-        clock: Arc<dyn Clock>,
-        metrics: &BrokerMetrics,
-        cluster: Option<Arc<Cluster>>,
-    ) -> io::Result<GroupCoordinator> {
-        let meter = LagMeter {
-            replicas: Arc::clone(&replicas),
-            cluster,
-            clock: Arc::clone(&clock),
-            metrics: Arc::clone(&metrics.coordinator),
-            series_max: usize::try_from(settings.group_lag_metrics_max).unwrap_or(0),
-        };
-        let report = stats_reporter(Arc::clone(&metrics.coordinator), meter.start()?);
-        let runtime = Builder::new_current_thread().enable_time().build()?;
-        let hosted = (replicas, wal, clock);
-        let (handle, runtime_parts) = coordinator(settings, &shared, hosted, metrics, report);
-        let run = move || runtime.block_on(run_coordinator(runtime_parts));
-        let thread = thread::Builder::new().name("groups".to_owned()).spawn(run)?;
-        Ok(GroupCoordinator { handle, shared, thread: Mutex::new(Some(thread)) })
-    }
-
-    /// Stops the coordinator thread. Pending requests fail with `NOT_COORDINATOR`.
-    pub fn stop(&self) {
-        self.shared.stop();
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if thread.is_some_and(|thread| thread.join().is_err()) {
-            process::abort(); // the thread panicked, so its state is lost
-        }
-    }
+/// Starts the coordinator thread, which receives metadata changes through `shared`.
+///
+/// # Errors
+/// Fails if a thread can't be spawned.
+pub(crate) fn start(
+    settings: &BrokerSettings,
+    shared: &Arc<CoordinatorMailbox>,
+    (replicas, wal, clock): (Arc<ReplicaManager>, Wal, Arc<dyn Clock>),
+    metrics: &BrokerMetrics,
+    cluster: Option<Arc<Cluster>>,
+) -> io::Result<GroupCoordinator> {
+    let meter = LagMeter {
+        replicas: Arc::clone(&replicas),
+        cluster,
+        clock: Arc::clone(&clock),
+        metrics: Arc::clone(&metrics.coordinator),
+        series_max: usize::try_from(settings.group_lag_metrics_max).unwrap_or(0),
+    };
+    let report = stats_reporter(Arc::clone(&metrics.coordinator), meter.start()?);
+    let (handle, parts) = coordinator(settings, shared, (replicas, wal, clock), metrics, report);
+    CoordinatorThread::start("groups", handle, parts)
 }
 
 /// Builds the group coordinator loop and its handle, without running the loop.

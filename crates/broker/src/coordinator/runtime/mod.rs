@@ -7,6 +7,7 @@
 mod active_shard;
 mod batch_accumulator;
 pub(crate) mod command_queue;
+pub(crate) mod coordinator_thread;
 pub(crate) mod event_loop;
 mod memory_limit;
 mod shard_loader;

@@ -10,7 +10,7 @@ use std::{
 use arc_swap::ArcSwap;
 use tidelog_metadata::{
     MetadataDelta, MetadataImage, MinInsync, RegisterBrokerRequest, TopicDelta,
-    control::features::METADATA_FEATURE,
+    control::features::{METADATA_FEATURE, TRANSACTION_FEATURE},
     image::{BrokerRegistration, TopicImage},
     record::{ConfigResource, PartitionRegistration},
 };
@@ -151,6 +151,10 @@ impl Publisher {
                 to,
                 "the metadata level was raised: no node can be downgraded to a release without it"
             );
+        }
+        let [from, to] = [before, &self.image].map(|of| of.features().level(TRANSACTION_FEATURE));
+        if from == 0 && to > 0 {
+            info!("transactions are on: no node can be downgraded to a release without them");
         }
     }
 

@@ -13,7 +13,10 @@ use crate::{
 };
 
 /// Each internal topic, with the setting for its replication factor.
-const FACTORS: [(&str, &str); 1] = [("__consumer_offsets", "offsets.topic.replication.factor")];
+const FACTORS: [(&str, &str); 2] = [
+    ("__consumer_offsets", "offsets.topic.replication.factor"),
+    ("__transaction_state", "transaction.state.log.replication.factor"),
+];
 
 /// A broker's number of preferred leaderships and replicas in one topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
