@@ -31,7 +31,11 @@ use crate::{
     },
     common::clock::ClusterClock,
     config::{BrokerSettings, NodeSettings, listeners::Listeners, topic_defaults::topic_defaults},
-    coordinator::group::{self, GroupCoordinator},
+    coordinator::{
+        group::{self, GroupCoordinator},
+        runtime::coordinator_thread::CoordinatorThread,
+        transaction,
+    },
     lifecycle::{
         self, BrokerRequest, Cluster, ClusterParts, LifecycleManager,
         startup_signal::{MetadataLoopError, StartupSignal},
@@ -105,8 +109,22 @@ impl Broker {
         let (settings, identity) = (settings.clone(), identity.clone());
         let (wal, raft) = (wal.clone(), raft.clone());
         let (shared, service, thread) = start_metadata_thread(parts)?;
-        let SharedState { image, replicas, metrics, groups_mailbox, controller, clock, cluster } =
-            shared;
+        let hosted = (Arc::clone(&shared.replicas), wal.clone(), Arc::clone(&shared.clock));
+        let (mailbox, effects) = (&shared.transactions_mailbox, Arc::new(|_, _| {}));
+        let (handle, coordinator) =
+            transaction::coordinator(&settings.broker, mailbox, hosted, &shared.metrics, effects);
+        let transaction_coordinator = CoordinatorThread::start("transactions", handle, coordinator)
+            .map_err(StartError::Thread)?;
+        let SharedState {
+            image,
+            replicas,
+            metrics,
+            groups_mailbox,
+            controller,
+            clock,
+            cluster,
+            ..
+        } = shared;
         let background = Background::start(
             &settings.broker,
             &wal,
@@ -137,6 +155,7 @@ impl Broker {
             fetch_sessions,
             recompressor,
             groups,
+            transaction_coordinator,
             _retention: retention,
             _compaction: compaction,
             has_caught_up: AtomicBool::new(false),
@@ -190,6 +209,7 @@ pub(crate) struct SharedState {
     pub replicas: Arc<ReplicaManager>,
     pub metrics: Arc<BrokerMetrics>,
     pub groups_mailbox: Arc<CoordinatorMailbox>,
+    pub transactions_mailbox: Arc<CoordinatorMailbox>,
     pub controller: ControllerHandle,
     pub clock: Arc<dyn Clock>,
     cluster: Option<Arc<Cluster>>,
@@ -241,6 +261,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
         ReplicaManager::new(identity.node_id, wal.clone(), replica_clock, Arc::clone(&metrics))
             .with_open_transactions_max(settings.broker.transaction_partition_max_open as usize);
     let (replicas, groups_mailbox) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
+    let transactions_mailbox = Arc::new(CoordinatorMailbox::default());
     let (commands, command_queue) = bounded(COMMANDS_MAX);
     let (startup, registered) = StartupSignal::new();
     let (startup, settings) = (Arc::new(startup), Arc::new(settings));
@@ -275,7 +296,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
         published: Arc::clone(&image),
         settings: Arc::clone(&settings),
         recovered,
-        coordinators: vec![Arc::clone(&groups_mailbox)],
+        coordinators: vec![Arc::clone(&groups_mailbox), Arc::clone(&transactions_mailbox)],
         on_reconfigure: parts.on_reconfigure,
         startup: Arc::clone(&startup),
         cluster: cluster.clone(),
@@ -297,8 +318,16 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
         (lifecycle_manager(&settings, cluster, registration, startup, wal), context)
     });
     let controller = ControllerHandle::new(commands);
-    let shared =
-        SharedState { image, replicas, metrics, groups_mailbox, controller, clock, cluster };
+    let shared = SharedState {
+        image,
+        replicas,
+        metrics,
+        groups_mailbox,
+        transactions_mailbox,
+        controller,
+        clock,
+        cluster,
+    };
     MetadataComponents { shared, metadata_loop, publisher, joining, registered }
 }
 

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     config::{NodeSettings, dynamic_config},
-    coordinator::group::GroupCoordinator,
+    coordinator::{group::GroupCoordinator, transaction::TransactionCoordinator},
     lifecycle::Cluster,
     metadata::controller_handle::ControllerHandle,
     metrics::BrokerMetrics,
@@ -59,6 +59,7 @@ pub struct Broker {
     pub(crate) fetch_sessions: FetchSessions,
     pub(crate) recompressor: Recompressor,
     pub(crate) groups: GroupCoordinator,
+    pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) _retention: RetentionTimer,
     pub(crate) _compaction: CompactionTimer,
     /// Whether all local replicas have been in sync at some point since startup.
@@ -157,16 +158,17 @@ impl Broker {
         self.replicas.damaged_partitions()
     }
 
-    /// Stops the group coordinator. Clients with pending requests get an error that makes them find
+    /// Stops the coordinators. Clients with pending requests get an error that makes them find
     /// a new coordinator.
-    pub fn stop_groups(&self) {
+    pub fn stop_coordinators(&self) {
         self.groups.stop();
+        self.transaction_coordinator.stop();
     }
 
-    /// Joins the coordinator thread and the metadata thread. The metadata thread exits once the
+    /// Joins the coordinator threads and the metadata thread. The metadata thread exits once the
     /// Raft node has stopped.
     pub fn join(&self) {
-        self.stop_groups();
+        self.stop_coordinators();
         if let Some(replication) = &self.replication {
             replication.stop();
         }

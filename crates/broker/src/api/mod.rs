@@ -20,4 +20,5 @@ mod replica_selector;
 mod request_context;
 mod shard_routing;
 pub(crate) mod timestamp_scan_thread;
+mod transaction_shard_routing;
 pub(crate) mod unsupported_feature_logging;

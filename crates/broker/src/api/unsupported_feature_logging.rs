@@ -1,4 +1,4 @@
-//! Logs when clients use features that Tidelog doesn't support: transactions and SASL.
+//! Logs when clients use what the cluster doesn't support: SASL, or transactions during an upgrade.
 
 use std::{
     net::SocketAddr,
@@ -7,7 +7,8 @@ use std::{
 };
 
 use tidelog_net::ClientLog;
-use tracing::{field, info};
+use tidelog_types::BrokerId;
+use tracing::{field, info, warn};
 
 use super::request_context::{RequestContext, message};
 
@@ -20,9 +21,13 @@ pub(crate) struct UnsupportedFeatureLog {
 
 impl UnsupportedFeatureLog {
     /// Logs the first rejected transactional request.
-    pub fn on_transactional_request(&self, peer: SocketAddr) {
+    pub fn on_transactional_request(&self, peer: SocketAddr, outdated: BrokerId) {
         if is_first(&self.transactions) {
-            info!(%peer, "refused a client that asks for transactions: there are none");
+            warn!(
+                %peer,
+                "refused a transactional producer: broker {outdated} runs a release without \
+                 transactions. Upgrade it, or unregister it"
+            );
         }
     }
 

@@ -453,7 +453,7 @@ fn stopping_the_coordinator_fails_pending_requests_with_not_coordinator() {
     let test = with_groups();
     stable(&test);
     let waiting = test.send(3, &join(""));
-    test.broker.stop_groups();
+    test.broker.stop_coordinators();
     let answer = resolve(waiting).expect("the connection stays").expect("an answer");
     let answer = decode::<JoinGroupRequest>(3, answer);
     assert_eq!(answer.error_code, NOT_COORDINATOR);

@@ -341,7 +341,7 @@ fn block_on<F: Future>(future: F, deadline: Option<Instant>) -> Option<F::Output
     }
     /// Drives the timers of handlers, as the clients' runtime would.
     static TIMERS: LazyLock<Runtime> = LazyLock::new(|| {
-        Builder::new_multi_thread().worker_threads(1).enable_time().build().unwrap()
+        Builder::new_multi_thread().worker_threads(1).enable_time().build().expect("a runtime")
     });
     let _timers = TIMERS.enter();
     let waker = Waker::from(Arc::new(Unpark(thread::current())));

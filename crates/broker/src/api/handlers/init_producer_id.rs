@@ -1,23 +1,39 @@
-//! Handles InitProducerId for idempotent producers (KIP-98). Transactions are not supported.
+//! Handles InitProducerId. An idempotent producer gets a new id. A transactional producer gets the
+//! next epoch of its transactional id, which fences its predecessor (KIP-98).
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kafka_protocol::messages::{
-    InitProducerIdRequest, InitProducerIdResponse, ProducerId as WireProducerId,
+use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse};
+use tidelog_coordinator::transaction::{
+    TransactionRequest, TransactionResponse, request::InitProducerId,
 };
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::{ErrorCode, ProducerId};
+use tidelog_types::{
+    ErrorCode, ProducerEpoch, ProducerId, TopicIdPartition,
+    transaction_messages::ProducerIdAndEpoch,
+};
+use tokio::time::timeout;
 
-use crate::api::{
-    broker::Broker,
-    pending_reply::{WaitOutcome, park},
-    request_context::RequestContext,
+use crate::{
+    api::{
+        broker::Broker,
+        pending_reply::{WaitOutcome, park},
+        request_context::RequestContext,
+        transaction_shard_routing::{call_shard, producer, unexpected, wire_error},
+    },
+    coordinator::transaction::{outdated_broker, shard_of},
 };
 
 /// The timeout for allocating a new block of producer ids. After it, the client retries.
 const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The error for every failed allocation, all of which are transient. It is the only code that all
+/// clients retry. Other codes make the Java producer fail, or look for a transaction coordinator
+/// although it has no transaction.
+const NOT_ALLOCATED: ErrorCode = ErrorCode::CoordinatorLoadInProgress;
+/// The first version that knows `PRODUCER_FENCED`.
+const FENCED_FROM: i16 = 4;
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -25,57 +41,92 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: InitProducerIdRequest = request::decode(context.version(), body)?;
-    if request.transactional_id.is_some() {
-        broker.unsupported.on_transactional_request(context.client_address());
+    let reject = |code| context.respond(&broker.metrics, &to_wire(broker, &context, Err(code)));
+    let expected = match producer(request.producer_id, request.producer_epoch) {
+        ProducerIdAndEpoch::NONE => None,
+        given if given.id.0 >= 0 && given.epoch.0 >= 0 => Some(given),
+        _ => return Ok(reject(ErrorCode::InvalidRequest)),
+    };
+    let Some(transactional_id) = request.transactional_id.map(|id| id.to_string()) else {
+        return Ok(init_idempotent(broker, context));
+    };
+    let shard = match find_shard(broker, &context, &transactional_id) {
+        Ok(shard) => shard,
+        Err(code) => return Ok(reject(code)),
+    };
+    let (broker, timeout_ms) = (Arc::clone(broker), request.transaction_timeout_ms);
+    Ok(Handled::Wait(Box::pin(async move {
+        let call = allocate_producer_id(&broker).await.map(|unused_producer_id| {
+            let init =
+                InitProducerId { transactional_id, timeout_ms, expected, unused_producer_id };
+            (shard, TransactionRequest::InitProducerId(init))
+        });
+        call_shard(&Arc::clone(&broker), call, move |result| {
+            let initialized = result.and_then(|response| match response {
+                TransactionResponse::Producer(initialized) => initialized,
+                other => Err(unexpected(&other)),
+            });
+            context.encode(&broker.metrics, &to_wire(&broker, &context, initialized))
+        })
+    })))
+}
+
+/// Returns a producer id that no producer has had, or a retriable error.
+pub(crate) async fn allocate_producer_id(broker: &Broker) -> Result<ProducerId, ErrorCode> {
+    match timeout(ALLOCATE_TIMEOUT, broker.controller.next_producer_id()).await {
+        Ok(Ok(Ok(id))) => Ok(id),
+        _ => Err(NOT_ALLOCATED),
     }
-    if !is_valid(&request) {
-        let response = to_response(broker, &context, Err(ErrorCode::InvalidRequest));
-        return Ok(context.respond(&broker.metrics, &response));
-    }
+}
+
+fn init_idempotent(broker: &Arc<Broker>, context: RequestContext) -> Handled {
     let receiver = broker.controller.next_producer_id();
     let broker = Arc::clone(broker);
-    Ok(park(receiver, Some(ALLOCATE_TIMEOUT), move |allocated| {
-        let allocated = outcome(allocated);
+    park(receiver, Some(ALLOCATE_TIMEOUT), move |allocated| {
+        let allocated = first_epoch(allocated);
         // librdkafka retries on any broker that it is connected to, which may be only this one.
         if allocated.is_err() && broker.expired_session_message().is_some() {
             context.note_cut_off()?;
         }
-        context.encode(&broker.metrics, &to_response(&broker, &context, allocated))
-    }))
+        context.encode(&broker.metrics, &to_wire(&broker, &context, allocated))
+    })
 }
 
-/// Maps every allocation failure, all of which are transient, to `COORDINATOR_LOAD_IN_PROGRESS`.
-/// That is the only code that all clients retry. Other codes make the Java producer fail, or look
-/// for a transaction coordinator although it has no transaction.
-fn outcome(allocated: WaitOutcome<Result<ProducerId, ErrorCode>>) -> Result<ProducerId, ErrorCode> {
-    match allocated {
-        WaitOutcome::Received(Ok(id)) => Ok(id),
-        WaitOutcome::Received(Err(_)) | WaitOutcome::TimedOut | WaitOutcome::Dropped => {
-            Err(ErrorCode::CoordinatorLoadInProgress)
-        }
-    }
+fn first_epoch(
+    allocated: WaitOutcome<Result<ProducerId, ErrorCode>>,
+) -> Result<ProducerIdAndEpoch, ErrorCode> {
+    let id = allocated.into_result().map_err(|_| NOT_ALLOCATED)?;
+    Ok(ProducerIdAndEpoch { id, epoch: ProducerEpoch(0) })
 }
 
-/// Returns whether the request has no transactional id, and has either both a producer id and an
-/// epoch or neither.
-fn is_valid(request: &InitProducerIdRequest) -> bool {
-    let (id, epoch) = (request.producer_id.0, request.producer_epoch);
-    request.transactional_id.is_none() && ((id == -1 && epoch == -1) || (id >= 0 && epoch >= 0))
-}
-
-fn to_response(
+fn find_shard(
     broker: &Broker,
     context: &RequestContext,
-    allocated: Result<ProducerId, ErrorCode>,
-) -> InitProducerIdResponse {
-    let response = InitProducerIdResponse::default();
-    match allocated {
-        Ok(id) => response.with_producer_id(WireProducerId(id.0)).with_producer_epoch(0),
-        Err(code) => response
-            .with_error_code(context.error(&broker.metrics, code))
-            .with_producer_id(WireProducerId(ProducerId::NONE.0))
-            .with_producer_epoch(-1),
+    transactional_id: &str,
+) -> Result<TopicIdPartition, ErrorCode> {
+    let image = broker.image.load();
+    if let Some(outdated) = outdated_broker(&image) {
+        broker.unsupported.on_transactional_request(context.client_address(), outdated);
+        return Err(ErrorCode::InvalidRequest);
     }
+    if transactional_id.is_empty() {
+        return Err(ErrorCode::InvalidRequest);
+    }
+    // Without the topic, the client sends FindCoordinator, which creates it.
+    shard_of(&image, transactional_id).ok_or(ErrorCode::NotCoordinator)
+}
+
+fn to_wire(
+    broker: &Broker,
+    context: &RequestContext,
+    initialized: Result<ProducerIdAndEpoch, ErrorCode>,
+) -> InitProducerIdResponse {
+    let producer = initialized.unwrap_or(ProducerIdAndEpoch::NONE);
+    let error_code = initialized.err().map(|code| wire_error(broker, context, code, FENCED_FROM));
+    InitProducerIdResponse::default()
+        .with_error_code(error_code.unwrap_or_default())
+        .with_producer_id(producer.id.0.into())
+        .with_producer_epoch(producer.epoch.0)
 }
 
 #[cfg(test)]
@@ -86,8 +137,9 @@ mod tests {
     fn a_failed_allocation_returns_a_retriable_error() {
         let not_controller = WaitOutcome::Received(Err(ErrorCode::NotController));
         for allocated in [not_controller, WaitOutcome::TimedOut, WaitOutcome::Dropped] {
-            assert_eq!(outcome(allocated), Err(ErrorCode::CoordinatorLoadInProgress));
+            assert_eq!(first_epoch(allocated), Err(ErrorCode::CoordinatorLoadInProgress));
         }
-        assert_eq!(outcome(WaitOutcome::Received(Ok(ProducerId(7)))), Ok(ProducerId(7)));
+        let expected = ProducerIdAndEpoch { id: ProducerId(7), epoch: ProducerEpoch(0) };
+        assert_eq!(first_epoch(WaitOutcome::Received(Ok(ProducerId(7)))), Ok(expected));
     }
 }

@@ -1,0 +1,199 @@
+//! Handles AddPartitionsToTxn and AddOffsetsToTxn, with which a producer extends its transaction.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kafka_protocol::messages::{
+    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest,
+    AddPartitionsToTxnResponse,
+    add_partitions_to_txn_request::AddPartitionsToTxnTransaction,
+    add_partitions_to_txn_response::{
+        AddPartitionsToTxnPartitionResult, AddPartitionsToTxnResult, AddPartitionsToTxnTopicResult,
+    },
+};
+use tidelog_coordinator::{
+    partition_for,
+    transaction::{
+        TransactionRequest, TransactionResponse,
+        request::{AddPartitions, TopicPartition},
+    },
+};
+use tidelog_metadata::{MetadataImage, is_internal_topic};
+use tidelog_net::request_handler_trait::Handled;
+use tidelog_protocol::{RequestError, request};
+use tidelog_types::{ErrorCode, TopicId, transaction_messages::TransactionVersion};
+
+use crate::api::{
+    broker::Broker,
+    offsets_topic::OFFSETS_TOPIC,
+    request_context::RequestContext,
+    transaction_shard_routing::{
+        ShardResult, TransactionCall, call_shard, call_shards, connection_number, producer,
+        producers_shard, unexpected, wire_error,
+    },
+};
+
+/// The first version of both APIs that knows `PRODUCER_FENCED`.
+const FENCED_FROM: i16 = 2;
+/// The first version of AddPartitionsToTxn that batches several transactions. Kafka's partition
+/// leaders send it (KIP-890).
+const BATCHED_FROM: i16 = 4;
+
+/// A partition with its topic's id, or the reason why it can't be in a transaction.
+type Resolved = Result<(TopicPartition, TopicId), ErrorCode>;
+
+pub(crate) fn add_partitions(
+    broker: &Arc<Broker>,
+    context: RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let transactions = transactions_of(request::decode(context.version(), body)?, &context);
+    let topics = transactions.iter().flat_map(|transaction| &transaction.topics);
+    let items: usize = topics.map(|topic| 1 + topic.partitions.len()).sum();
+    context.check_items(transactions.len() + items)?;
+    let image = broker.image.load();
+    let resolved: Vec<_> = transactions.iter().map(|each| resolve_all(&image, each)).collect();
+    let calls = transactions.iter().zip(&resolved);
+    let calls = calls.map(|(transaction, resolved)| call(broker, &context, transaction, resolved));
+    let (calls, owner) = (calls.collect(), Arc::clone(broker));
+    Ok(call_shards(broker, calls, move |results| {
+        let results = transactions.into_iter().zip(resolved).zip(results);
+        let mut results: Vec<_> = results
+            .map(|((transaction, resolved), result)| {
+                to_wire(&owner, &context, transaction, error_codes(&resolved, result))
+            })
+            .collect();
+        let response = AddPartitionsToTxnResponse::default();
+        let response = match context.version() < BATCHED_FROM {
+            true => response.with_results_by_topic_v3_and_below(results.remove(0).topic_results),
+            false => response.with_results_by_transaction(results),
+        };
+        context.encode(&owner.metrics, &response)
+    }))
+}
+
+pub(crate) fn add_offsets(
+    broker: &Arc<Broker>,
+    context: RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: AddOffsetsToTxnRequest = request::decode(context.version(), body)?;
+    let call = producers_shard(broker, &request.transactional_id).and_then(|shard| {
+        let image = broker.image.load();
+        // The client then sends FindCoordinator, which creates the topic.
+        let topic = image.topics().get(OFFSETS_TOPIC).ok_or(ErrorCode::CoordinatorNotAvailable)?;
+        let partition = partition_for(&request.group_id, topic.partition_count());
+        let partition = TopicPartition { topic: topic.shared_name(), partition };
+        let add = AddPartitions {
+            transactional_id: request.transactional_id.to_string(),
+            producer: producer(request.producer_id, request.producer_epoch),
+            partitions: vec![(partition, topic.topic_id())],
+            version: TransactionVersion::V1,
+            verify_only: false,
+            connection: Some(connection_number(&context)),
+        };
+        Ok((shard, TransactionRequest::AddPartitions(add)))
+    });
+    let owner = Arc::clone(broker);
+    Ok(call_shard(broker, call, move |result| {
+        let code = wire_error(&owner, &context, shard_codes(1, result)[0], FENCED_FROM);
+        context.encode(&owner.metrics, &AddOffsetsToTxnResponse::default().with_error_code(code))
+    }))
+}
+
+/// Returns a request's transactions in the form of the batched versions.
+fn transactions_of(
+    request: AddPartitionsToTxnRequest,
+    context: &RequestContext,
+) -> Vec<AddPartitionsToTxnTransaction> {
+    if context.version() >= BATCHED_FROM {
+        return request.transactions;
+    }
+    let transaction = AddPartitionsToTxnTransaction::default()
+        .with_transactional_id(request.v3_and_below_transactional_id)
+        .with_producer_id(request.v3_and_below_producer_id)
+        .with_producer_epoch(request.v3_and_below_producer_epoch)
+        .with_topics(request.v3_and_below_topics);
+    vec![transaction]
+}
+
+fn resolve_all(
+    image: &MetadataImage,
+    transaction: &AddPartitionsToTxnTransaction,
+) -> Vec<Resolved> {
+    let topics = transaction.topics.iter();
+    let resolved = topics.flat_map(|topic| {
+        topic.partitions.iter().map(|partition| resolve(image, &topic.name, *partition))
+    });
+    resolved.collect()
+}
+
+fn resolve(image: &MetadataImage, name: &str, partition: i32) -> Resolved {
+    if is_internal_topic(name) {
+        return Err(ErrorCode::TopicAuthorizationFailed); // Kafka's code for this
+    }
+    let topic = image.topics().get(name).filter(|topic| topic.partition(partition).is_some());
+    let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    Ok((TopicPartition { topic: topic.shared_name(), partition }, topic.topic_id()))
+}
+
+/// Builds the shard's request. One invalid partition keeps all others from being added.
+fn call(
+    broker: &Broker,
+    context: &RequestContext,
+    transaction: &AddPartitionsToTxnTransaction,
+    resolved: &[Resolved],
+) -> TransactionCall {
+    let partitions: Result<Vec<_>, _> = resolved.iter().cloned().collect();
+    let is_from_producer = context.version() < BATCHED_FROM;
+    let add = AddPartitions {
+        transactional_id: transaction.transactional_id.to_string(),
+        producer: producer(transaction.producer_id, transaction.producer_epoch),
+        partitions: partitions.map_err(|_| ErrorCode::OperationNotAttempted)?,
+        version: match is_from_producer || transaction.verify_only {
+            true => TransactionVersion::V1,
+            false => TransactionVersion::V2,
+        },
+        verify_only: transaction.verify_only,
+        connection: is_from_producer.then(|| connection_number(context)),
+    };
+    Ok((producers_shard(broker, &add.transactional_id)?, TransactionRequest::AddPartitions(add)))
+}
+
+/// Returns the error code of each partition of a transaction, in request order.
+fn error_codes(resolved: &[Resolved], result: ShardResult) -> Vec<ErrorCode> {
+    let codes = resolved.iter().zip(shard_codes(resolved.len(), result));
+    codes.map(|(resolved, code)| resolved.as_ref().err().copied().unwrap_or(code)).collect()
+}
+
+fn shard_codes(partitions: usize, result: ShardResult) -> Vec<ErrorCode> {
+    match result {
+        Ok(TransactionResponse::Added(results)) => {
+            results.into_iter().map(|result| result.err().unwrap_or(ErrorCode::None)).collect()
+        }
+        Ok(other) => vec![unexpected(&other); partitions],
+        Err(code) => vec![code; partitions],
+    }
+}
+
+fn to_wire(
+    broker: &Broker,
+    context: &RequestContext,
+    transaction: AddPartitionsToTxnTransaction,
+    codes: Vec<ErrorCode>,
+) -> AddPartitionsToTxnResult {
+    let mut codes = codes.into_iter();
+    let topics = transaction.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().zip(&mut codes).map(|(index, code)| {
+            AddPartitionsToTxnPartitionResult::default()
+                .with_partition_index(index)
+                .with_partition_error_code(wire_error(broker, context, code, FENCED_FROM))
+        });
+        AddPartitionsToTxnTopicResult::default()
+            .with_name(topic.name)
+            .with_results_by_partition(partitions.collect())
+    });
+    AddPartitionsToTxnResult::default()
+        .with_transactional_id(transaction.transactional_id)
+        .with_topic_results(topics.collect())
+}
