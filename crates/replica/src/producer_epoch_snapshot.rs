@@ -4,7 +4,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use tidelog_types::{
     LeaderEpoch, Offset, ProducerEpoch, ProducerId,
-    transaction_messages::{AbortedTransaction, OpenTransaction, ProducerIdAndEpoch},
+    transaction_messages::{AbortFile, AbortedTransaction, OpenTransaction, ProducerIdAndEpoch},
 };
 
 use crate::{
@@ -48,6 +48,8 @@ const HEADER_LEN: usize = 10;
 /// | 4 | number of ended transactions, then each: first offset (8), marker offset (8) |
 /// | 4 | number of aborts, then each: |
 /// | 8, 8, 8, 8 | producer id, first offset, marker offset, last stable offset |
+/// | 4 | number of files with older aborts, then each: |
+/// | 8, 8, 8 | first marker offset, last marker offset, lowest first offset |
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PartitionSnapshot {
     /// Idempotent producers.
@@ -161,6 +163,12 @@ fn encode_transactions(body: &mut BytesMut, transactions: &Transactions) {
         body.put_i64(abort.marker_offset.0);
         body.put_i64(abort.last_stable_offset.0);
     }
+    body.put_u32(transactions.abort_files().len() as u32);
+    for file in transactions.abort_files() {
+        body.put_i64(file.first_marker.0);
+        body.put_i64(file.last_marker.0);
+        body.put_i64(file.first_offset.0);
+    }
 }
 
 /// Validates the header, and returns the version.
@@ -246,8 +254,15 @@ fn decode_transactions(reader: &mut BytesReader<'_>) -> Result<Transactions, Sna
             last_stable_offset: Offset(reader.i64()?),
         })
     })?;
+    let abort_files = reader.list(|reader| {
+        Ok(AbortFile {
+            first_marker: Offset(reader.i64()?),
+            last_marker: Offset(reader.i64()?),
+            first_offset: Offset(reader.i64()?),
+        })
+    })?;
     let what = "transactions are repeated or out of order";
-    Transactions::from_parts(end_offset, &open, ended, aborts)
+    Transactions::from_parts(end_offset, &open, ended, aborts, abort_files)
         .ok_or(SnapshotError::Malformed { what })
 }
 

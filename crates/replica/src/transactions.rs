@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::{
     BatchHeader, Offset, ProducerId,
     transaction_messages::{
-        AbortedTransaction, EndTxnMarker, OpenTransaction, ProducerIdAndEpoch, TransactionResult,
+        AbortFile, AbortedTransaction, EndTxnMarker, OpenTransaction, ProducerIdAndEpoch,
+        TransactionResult,
     },
 };
 
@@ -21,7 +22,9 @@ pub struct Transactions {
     /// The transactions whose markers may be above the high watermark. First offsets and marker
     /// offsets both increase: a transaction that lies within another one holds back no reader.
     ended: VecDeque<EndedTransaction>,
-    /// The aborted transactions, in the order of their markers.
+    /// The files with the older aborted transactions, in the order of their markers.
+    abort_files: VecDeque<AbortFile>,
+    /// The aborted transactions that are in no file yet, in the order of their markers.
     aborts: VecDeque<AbortedTransaction>,
     /// The offset after the last transactional batch or marker, or zero if there was none.
     end_offset: Offset,
@@ -38,12 +41,14 @@ pub(crate) struct EndedTransaction {
 }
 
 /// The records that one `read_committed` fetch may return.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StableRange {
     /// The offset at which the fetch must stop.
     pub end_offset: Offset,
     /// The aborted transactions that overlap the range, in the order of their markers.
     pub aborts: Vec<AbortedTransaction>,
+    /// The files that hold more of them.
+    pub abort_files: Vec<AbortFile>,
 }
 
 impl Transactions {
@@ -53,11 +58,13 @@ impl Transactions {
         open: &[OpenTransaction],
         ended: Vec<EndedTransaction>,
         aborts: Vec<AbortedTransaction>,
+        abort_files: Vec<AbortFile>,
     ) -> Option<Transactions> {
         let state = Transactions {
             open: open.iter().map(|open| (open.producer.id, *open)).collect(),
             first_offsets: open.iter().map(|open| open.first_offset).collect(),
             ended: ended.into(),
+            abort_files: abort_files.into(),
             aborts: aborts.into(),
             end_offset,
             unknown_below: None,
@@ -71,7 +78,11 @@ impl Transactions {
             && state.ended().is_sorted_by_key(|it| it.first_offset)
             && state.ended().is_sorted_by_key(|it| it.marker_offset)
             && state.aborts().all(|it| is_in_log(it.first_offset, it.marker_offset))
-            && state.aborts().is_sorted_by_key(|it| it.marker_offset);
+            && state.abort_files().all(|it| is_in_log(it.first_offset, it.first_marker))
+            && state.abort_files().all(|it| is_in_log(it.first_marker, it.last_marker))
+            && (state.abort_files().flat_map(|it| [it.first_marker, it.last_marker]))
+                .chain(state.aborts().map(|it| it.marker_offset))
+                .is_sorted();
         is_valid.then_some(state)
     }
 
@@ -106,17 +117,24 @@ impl Transactions {
     }
 
     /// Lists the aborts that overlap `from..end_offset`, which must be below the last stable
-    /// offset. The range is shortened so that at most `aborts_max` of them end within it.
+    /// offset. The range is shortened so that at most `aborts_max` of them end within it, or
+    /// those of one file.
     #[must_use]
     pub fn stable_range(&self, from: Offset, end_offset: Offset, aborts_max: usize) -> StableRange {
         assert!(aborts_max > 0, "a fetch must get past an abort");
-        let mut range = StableRange { end_offset, aborts: Vec::new() };
+        let mut range = StableRange { end_offset, ..StableRange::default() };
         if from >= end_offset {
             return range;
         }
         let first = self.aborts.partition_point(|abort| abort.marker_offset < from);
         if let Some(last) = self.aborts.get(first + aborts_max - 1) {
             range.end_offset = end_offset.min(last.marker_offset.plus(1));
+        }
+        let first_file = self.abort_files.partition_point(|file| file.last_marker < from);
+        if let Some(file) = self.abort_files.get(first_file) {
+            range.end_offset = range.end_offset.min(file.last_marker.plus(1));
+            let (files, offsets) = (self.abort_files.range(first_file..), from..range.end_offset);
+            range.abort_files.extend(files.filter(|file| file.overlaps(&offsets)));
         }
         for abort in self.aborts.range(first..) {
             if abort.first_offset < range.end_offset {
@@ -152,14 +170,43 @@ impl Transactions {
         self.open.values().copied()
     }
 
-    /// Returns the aborted transactions, in the order of their markers.
+    /// Returns the aborted transactions that are in memory, in the order of their markers.
     pub fn aborts(&self) -> impl ExactSizeIterator<Item = AbortedTransaction> {
         self.aborts.iter().copied()
     }
 
-    /// Removes the aborts whose markers are below the new log start offset. Open transactions stay,
-    /// even if all their records are deleted.
+    /// Returns the files with the older aborted transactions, in the order of their markers.
+    pub fn abort_files(&self) -> impl ExactSizeIterator<Item = AbortFile> {
+        self.abort_files.iter().copied()
+    }
+
+    /// Returns the oldest `count` aborts in memory, if all their markers are below `below`.
+    #[must_use]
+    pub fn oldest_aborts(&self, count: usize, below: Offset) -> Option<Vec<AbortedTransaction>> {
+        assert!(count > 0, "a file has at least one transaction");
+        let last = self.aborts.get(count - 1)?;
+        (last.marker_offset < below).then(|| self.aborts().take(count).collect())
+    }
+
+    /// Replaces the oldest aborts with their file. Does nothing if a truncation has changed them
+    /// since [`Transactions::oldest_aborts`].
+    pub(crate) fn on_aborts_stored(&mut self, stored: &[AbortedTransaction]) {
+        if self.aborts.iter().take(stored.len()).eq(stored) {
+            self.aborts.drain(..stored.len());
+            // Free the memory of a burst, but not once for each of its files.
+            if self.aborts.len() < stored.len() {
+                self.aborts.shrink_to_fit();
+            }
+            self.abort_files.push_back(AbortFile::of(stored));
+        }
+    }
+
+    /// Removes the aborts whose markers are below the new log start offset. That offset must be
+    /// durable, or a snapshot could lack aborts whose records return after a crash. Open
+    /// transactions stay, even if all their records are deleted.
     pub fn truncate_from_start(&mut self, log_start_offset: Offset) {
+        let deleted = self.abort_files.partition_point(|file| file.last_marker < log_start_offset);
+        self.abort_files.drain(..deleted);
         let deleted = self.aborts.partition_point(|abort| abort.marker_offset < log_start_offset);
         self.aborts.drain(..deleted);
         self.unknown_below = self.unknown_below.filter(|below| *below > log_start_offset);

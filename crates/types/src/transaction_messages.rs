@@ -1,5 +1,7 @@
 //! Transaction markers, and the messages between transaction coordinators and partition leaders.
 
+use std::ops::Range;
+
 use crate::{Entry, LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicIdPartition};
 
 /// One incarnation of a producer.
@@ -100,6 +102,44 @@ pub struct AbortedTransaction {
     /// Every transaction with a later marker starts at or after this offset, so a search for the
     /// aborts of earlier records can stop here.
     pub last_stable_offset: Offset,
+}
+
+impl AbortedTransaction {
+    /// Returns whether a reader of these offsets must know of this transaction.
+    #[must_use]
+    pub fn overlaps(&self, offsets: &Range<Offset>) -> bool {
+        self.first_offset < offsets.end && self.marker_offset >= offsets.start
+    }
+}
+
+/// A file with all of a partition's aborted transactions whose markers lie in one offset range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AbortFile {
+    /// The offset of the first abort marker.
+    pub first_marker: Offset,
+    /// The offset of the last abort marker.
+    pub last_marker: Offset,
+    /// The lowest first offset of the transactions.
+    pub first_offset: Offset,
+}
+
+impl AbortFile {
+    /// Returns the file for these transactions, which must be in the order of their markers.
+    #[must_use]
+    pub fn of(aborts: &[AbortedTransaction]) -> AbortFile {
+        let first_offset = aborts.iter().map(|abort| abort.first_offset).min();
+        AbortFile {
+            first_offset: first_offset.expect("a file has at least one transaction"),
+            first_marker: aborts[0].marker_offset,
+            last_marker: aborts[aborts.len() - 1].marker_offset,
+        }
+    }
+
+    /// Returns whether one of the file's transactions may overlap these offsets.
+    #[must_use]
+    pub fn overlaps(&self, offsets: &Range<Offset>) -> bool {
+        self.first_offset < offsets.end && self.last_marker >= offsets.start
+    }
 }
 
 /// A transaction without a marker in one partition.

@@ -48,6 +48,8 @@ pub struct WalConfig {
     /// The bytes that a partition writes between two producer snapshots. The interval shrinks when
     /// many partitions are written to.
     pub snapshot_interval_bytes: u64,
+    /// The number of aborted transactions that a partition moves from memory to one file.
+    pub aborts_per_file: usize,
     /// The bytes freed per step when deleting files; more if the backlog is large. A multiple of
     /// the largest page size.
     pub removal_bytes: u64,
@@ -81,6 +83,7 @@ impl WalConfig {
             open_files_max: 512.into(),
             index_interval_bytes: 4096,
             snapshot_interval_bytes: 64 << 20,
+            aborts_per_file: 4096,
             removal_bytes: 4 << 20,
             reused_bytes_min: 4 << 20,
             early_bytes_min: 256 << 10,

@@ -9,6 +9,7 @@
 //! * A record is not reported as durable until the sync that covers it has returned.
 //! * A failed sync ends the process, as does a failed write unless the disk is merely full.
 
+mod abort_files;
 mod checkpoint;
 pub mod compaction;
 pub mod config;
@@ -48,7 +49,7 @@ pub use files::file_cache::SegmentFilesMax;
 pub use metrics::WalMetrics;
 pub use partition_log::{
     BatchHeaders, ColdRead, ColdReply, Log, LogDamage, LogObserver, ReadOutcome,
-    RecoveredPartition, SendableBatches, Snapshot,
+    RecoveredPartition, SendableBatches, Snapshot, StableAborts,
 };
 pub use segment::{SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport};
 #[cfg(any(test, feature = "test-fs"))]

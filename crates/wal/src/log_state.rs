@@ -3,11 +3,16 @@
 //! Architecture invariant: pure. Callers report what was queued, synced and spilled; this module
 //! does no I/O and wakes no thread. The same operations run live and during replay.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Range,
+    sync::Arc,
+};
 
-use tidelog_types::{Entry, Offset};
+use tidelog_types::{Entry, Offset, transaction_messages::AbortFile};
 
 use crate::{
+    abort_files::RebuiltAbortFile,
     checkpoint::{PartitionEntry, SnapshotName},
     early_segments::{ActiveEarlyFile, EarlyFile},
     read::tail_cache::{Tail, TailEntry},
@@ -66,6 +71,9 @@ pub(crate) struct LogState {
     pub(crate) bytes_since_snapshot: u64,
     /// Whether the next spill should write a producer snapshot, however few bytes were spilled.
     pub(crate) is_snapshot_wanted: bool,
+    /// The files of aborted transactions on disk, whether or not the partition lists them.
+    pub(crate) abort_files: BTreeSet<AbortFile>,
+    pub(crate) rebuilt_abort_file: Option<RebuiltAbortFile>,
     pub(crate) damaged: Vec<Range<Offset>>,
     pub(crate) is_suspect: bool,
     /// The offset below which compaction may have left holes; see [`PartitionEntry::holes_below`].
@@ -188,6 +196,7 @@ impl LogState {
         }
         self.high_watermark = self.high_watermark.min(to);
         self.snapshots.retain(|snapshot| snapshot.end_offset <= to);
+        self.rebuilt_abort_file = None;
         for range in &mut self.damaged {
             range.end = range.end.min(to);
         }
@@ -229,6 +238,7 @@ impl LogState {
         self.spilled_end = start;
         self.high_watermark = start;
         self.snapshots.clear();
+        self.rebuilt_abort_file = None;
         self.damaged.clear();
         self.holes_below = Offset::ZERO;
         self.clean_below = Offset::ZERO;

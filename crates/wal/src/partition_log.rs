@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tidelog_journal::{chain::BLOCK_BYTES, error::DiskError};
 use tidelog_types::{
     BatchHeader, Entry, FileBytes, LeaderEpoch, Offset, TopicIdPartition,
-    transaction_messages::{AbortedTransaction, EndTxnMarker},
+    transaction_messages::{AbortFile, AbortedTransaction, EndTxnMarker},
 };
 
 use crate::{
@@ -43,6 +43,8 @@ pub struct ColdRead {
     pub(crate) upper: Offset,
     pub(crate) max_bytes: usize,
     pub(crate) at_least_one: bool,
+    /// The files whose aborted transactions [`Log::send_cold`] returns with the batches.
+    pub(crate) abort_files: Vec<AbortFile>,
 }
 
 /// The batch headers returned by [`Log::headers_from`].
@@ -94,6 +96,9 @@ pub struct SendableBatches {
     /// The following batches, as a file range that `sendfile` can send from the page cache. If the
     /// file is deleted and shortened in the meantime, the send comes up short.
     pub file: Option<FileBytes>,
+    /// The aborted transactions that overlap the batches, from the files that were passed to
+    /// [`Log::read_with_aborts`].
+    pub aborts: Vec<AbortedTransaction>,
     /// The offset after the last batch.
     pub next_offset: Offset,
 }
@@ -150,9 +155,25 @@ pub trait LogObserver: Send + Sync {
     fn stable_offset(&self) -> Offset {
         self.high_watermark()
     }
-    /// Returns the partition's aborted transactions, in the order of their markers.
-    fn recent_aborts(&self) -> Vec<AbortedTransaction> {
-        Vec::new()
+    /// Returns the aborted transactions for a compaction pass.
+    fn stable_aborts(&self) -> StableAborts {
+        StableAborts { stable_offset: self.stable_offset(), recent: Vec::new(), files: Vec::new() }
+    }
+    /// Returns the files that hold the older aborted transactions, or `None` if they are unknown.
+    /// The log deletes the files that are not listed.
+    fn abort_files(&self) -> Option<Vec<AbortFile>> {
+        None
+    }
+    /// Returns the oldest `count` aborted transactions in memory, if there are that many whose
+    /// markers are below both `below` and the high watermark.
+    fn aborts_to_store(&self, count: usize, below: Offset) -> Option<Vec<AbortedTransaction>> {
+        let _ = (count, below);
+        None
+    }
+    /// Reports that the result of [`LogObserver::aborts_to_store`] is in a durable file, which
+    /// snapshots may list from now on.
+    fn on_aborts_stored(&self, aborts: &[AbortedTransaction]) {
+        let _ = aborts;
     }
     /// Returns the replication progress of the partition's other replicas. Tombstones and commit
     /// markers are retained until those replicas have fetched them.
@@ -169,6 +190,18 @@ pub trait LogObserver: Send + Sync {
     fn on_log_start(&self, log_start: Offset) {
         let _ = log_start;
     }
+}
+
+/// A partition's aborted transactions at one instant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StableAborts {
+    /// The last stable offset. Every transactional record below it is committed, unless one of
+    /// these transactions has it.
+    pub stable_offset: Offset,
+    /// The aborted transactions that are in memory.
+    pub recent: Vec<AbortedTransaction>,
+    /// The files that hold the older ones.
+    pub files: Vec<AbortFile>,
 }
 
 /// A snapshot of a partition's producer state and leader epochs, which saves rebuilding them from
@@ -435,11 +468,14 @@ impl Log {
             return Err(ReadError::Closed);
         }
         let state = self.inner.state();
+        let cold = |upper: Offset| {
+            let (upper, abort_files) = (upper.min(state.spilled_end), Vec::new());
+            ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one, abort_files })
+        };
         let upper = match readable_end(&state, from, upper) {
             // Retry known damage on disk, because the I/O fault may have been transient.
             Err(ReadError::Damaged { range }) if range.end <= state.spilled_end && from < upper => {
-                let upper = upper.min(state.spilled_end);
-                return Ok(ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one }));
+                return Ok(cold(upper));
             }
             readable => readable?,
         };
@@ -449,8 +485,7 @@ impl Log {
         let metrics = &self.shared.metrics;
         let Some(entries) = state.tail.iter_from(from, state.spilled_end) else {
             metrics.tail_misses.inc();
-            let upper = upper.min(state.spilled_end);
-            return Ok(ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one }));
+            return Ok(cold(upper));
         };
         metrics.tail_hits.inc();
         let mut read = Vec::new();
@@ -465,11 +500,41 @@ impl Log {
         Ok(ReadOutcome::Entries(read))
     }
 
+    /// Like [`Log::read`], for a reader that also needs the aborted transactions in `abort_files`.
+    /// If a file overlaps the batches, the result is a read for [`Log::send_cold`].
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn read_with_aborts(
+        &self,
+        offsets: Range<Offset>,
+        max_bytes: usize,
+        at_least_one: bool,
+        abort_files: &[AbortFile],
+    ) -> Result<ReadOutcome, ReadError> {
+        let from = offsets.start;
+        let outcome = self.read(from, offsets.end, max_bytes, at_least_one)?;
+        let upper = match &outcome {
+            ReadOutcome::Cold(read) => read.upper,
+            ReadOutcome::Entries(entries) => match entries.last() {
+                Some(last) => last.batch_header().next_offset(),
+                None => return Ok(outcome),
+            },
+        };
+        let needed = abort_files.iter().filter(|file| file.overlaps(&(from..upper)));
+        let abort_files: Vec<AbortFile> = needed.copied().collect();
+        // The segments have all batches up to a file's last marker, even if those are still cached.
+        let Some(last) = abort_files.last() else { return Ok(outcome) };
+        let upper = upper.min(last.last_marker.plus(1));
+        Ok(ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one, abort_files }))
+    }
+
     /// Queues a read that [`Log::read`] could not serve from memory for the reader thread.
     ///
     /// # Errors
     /// [`ReadError::Busy`] if the reader's queue is full; `done` is then not called.
     pub fn read_cold(&self, read: ColdRead, done: ReadDone) -> Result<(), ReadError> {
+        assert!(read.abort_files.is_empty(), "only `send_cold` returns aborted transactions");
         let job = ColdJob::Read { log: Arc::clone(&self.inner), read, done };
         self.shared.queue_cold(job).map_err(|_| ReadError::Busy)
     }

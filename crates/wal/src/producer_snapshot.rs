@@ -105,7 +105,8 @@ pub(crate) fn read(
     Ok(snapshot)
 }
 
-/// Deletes every snapshot file in `dir` that is not listed in `named`.
+/// Deletes every snapshot file in `dir` that is not listed in `named`. Returns the paths that `dir`
+/// had before.
 ///
 /// # Errors
 /// If a file system operation fails.
@@ -113,18 +114,18 @@ pub(crate) fn remove_unreferenced(
     fs: &dyn FileSystem,
     dir: &Path,
     named: &[SnapshotName],
-) -> Result<(), DiskError> {
+) -> Result<Vec<PathBuf>, DiskError> {
     let names = match fs.list(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed.map_err(|error| DiskError::of("cannot list", dir, error))?,
     };
-    for found in names {
+    for found in &names {
         let is_snapshot = found.extension().is_some_and(|extension| extension == EXTENSION);
-        if is_snapshot && !named.iter().any(|name| path(dir, *name) == found) {
-            fs.remove_file(&found).map_err(|e| DiskError::of("cannot remove", &found, e))?;
+        if is_snapshot && !named.iter().any(|name| path(dir, *name) == *found) {
+            fs.remove_file(found).map_err(|e| DiskError::of("cannot remove", found, e))?;
         }
     }
-    Ok(())
+    Ok(names)
 }
 
 fn path(dir: &Path, name: SnapshotName) -> PathBuf {

@@ -9,6 +9,7 @@ mod enforce_retention;
 mod partition_selection;
 pub(crate) mod plan;
 mod rename_stray_log_dirs;
+mod store_aborts;
 mod swap_compacted;
 mod tail_cache_eviction;
 mod unlink_and_trim_files;
@@ -262,6 +263,7 @@ impl Spill {
                 Ok(())
             }
             SpillEffect::RecycleFiles { oldest_needed } => self.recycle(oldest_needed, pass),
+            SpillEffect::StoreAborts => self.store_aborts(pass),
             SpillEffect::RenameStrayLogs => self.rename_stray_logs(pass),
         }
     }

@@ -24,13 +24,18 @@ pub struct SteppedWal {
 pub struct SteppedCleaner(Cleaner);
 
 impl SteppedCleaner {
-    /// Runs compaction until the cleaner is idle or waits for another thread.
+    /// Runs compaction until the cleaner is idle or must wait. Returns whether it waits, for
+    /// another thread or for its throttle.
     ///
     /// # Errors
     /// A fatal disk error, which would end a real process.
-    pub fn run(&mut self) -> Result<(), Fatal> {
-        while self.0.step()? == Step::Worked {}
-        Ok(())
+    pub fn run(&mut self) -> Result<bool, Fatal> {
+        loop {
+            match self.0.step()? {
+                Step::Worked => {}
+                step => return Ok(step == Step::Backoff),
+            }
+        }
     }
 }
 

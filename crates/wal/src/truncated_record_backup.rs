@@ -206,7 +206,7 @@ impl Log {
                 let parts = entries.iter().flat_map(|entry| [&entry.header[..], &entry.records]);
                 Ok((vec![parts.collect::<Vec<_>>().concat().into()], next))
             }
-            ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one }) => {
+            ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one, .. }) => {
                 let reader = self.inner.reader().ok_or(ReadError::Closed)?;
                 let request =
                     ReadRequest { from, upper, max_bytes, at_least_one, allows_sendfile: false };

@@ -1,5 +1,7 @@
 //! Tests of a leader and a follower partition on real logs whose threads are stepped by hand.
 
+mod transaction_storage;
+
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;

@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_types::{ErrorCode, Offset, transaction_messages::AbortedTransaction};
-use tidelog_wal::{LogObserver, ReplicaProgress, Snapshot};
+use tidelog_types::{
+    ErrorCode, Offset,
+    transaction_messages::{AbortFile, AbortedTransaction},
+};
+use tidelog_wal::{LogObserver, ReplicaProgress, Snapshot, StableAborts};
 
 use super::{PartitionInner, wake_all};
 use crate::partition::purgatory::FetchWaiter;
@@ -52,8 +55,29 @@ impl LogObserver for PartitionInner {
         self.lock().replica.compactable_end_offset()
     }
 
-    fn recent_aborts(&self) -> Vec<AbortedTransaction> {
-        self.lock().replica.transactions().aborts().collect()
+    fn stable_aborts(&self) -> StableAborts {
+        let state = self.lock();
+        let transactions = state.replica.transactions();
+        StableAborts {
+            stable_offset: state.replica.compactable_end_offset(),
+            recent: transactions.aborts().collect(),
+            files: transactions.abort_files().collect(),
+        }
+    }
+
+    fn abort_files(&self) -> Option<Vec<AbortFile>> {
+        let state = self.lock();
+        let is_known = !state.replica.needs_state_rebuild();
+        is_known.then(|| state.replica.transactions().abort_files().collect())
+    }
+
+    fn aborts_to_store(&self, count: usize, below: Offset) -> Option<Vec<AbortedTransaction>> {
+        let state = self.lock();
+        state.replica.transactions().oldest_aborts(count, below.min(state.replica.high_watermark()))
+    }
+
+    fn on_aborts_stored(&self, aborts: &[AbortedTransaction]) {
+        self.lock().replica.on_aborts_stored(aborts);
     }
 
     fn replica_progress(&self) -> ReplicaProgress {

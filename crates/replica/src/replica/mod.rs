@@ -192,7 +192,6 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// Handles an increase of the log start offset, and wakes the waiting fetches.
     pub fn on_log_start(&mut self, log_start_offset: Offset) -> Wakes<P, F> {
         self.leader_epochs.truncate_from_start(log_start_offset);
-        self.transactions.truncate_from_start(log_start_offset);
         self.damaged_below = self.damaged_below.filter(|below| *below > log_start_offset);
         let watching = self.purgatory.fetches.iter().chain(self.purgatory.follower_fetches.iter());
         let fetches: Vec<F> = watching.cloned().collect();
@@ -203,6 +202,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// Records that the log start offset is durable, which may complete delayed deletions.
     pub fn on_durable_log_start(&mut self, log_start_offset: Offset) -> Wakes<P, F> {
         self.durable_log_start = log_start_offset.max(self.durable_log_start);
+        self.transactions.truncate_from_start(log_start_offset);
         self.advance_watermarks()
     }
 

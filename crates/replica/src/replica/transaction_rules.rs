@@ -5,7 +5,8 @@ use tidelog_types::{
     Acks, BatchHeader, LeaderEpoch, Offset, ProducerId,
     producer_fence::ProducerFence,
     transaction_messages::{
-        CoordinatorPosition, MarkerRequest, OpenTransaction, ProducerIdAndEpoch, TransactionVersion,
+        AbortedTransaction, CoordinatorPosition, MarkerRequest, OpenTransaction,
+        ProducerIdAndEpoch, TransactionVersion,
     },
 };
 
@@ -19,7 +20,8 @@ use crate::{
 
 /// The default limit on a partition's open transactions.
 pub const OPEN_TRANSACTIONS_MAX: usize = 5_000;
-/// The most abort markers in the records of one fetch. Their list takes 17 bytes for each.
+/// The most abort markers in the records of one fetch, unless their aborts are in one file. Their
+/// list takes 17 bytes for each.
 const FETCH_ABORTS_MAX: usize = 1_000;
 
 impl<P, F> Replica<P, F> {
@@ -154,6 +156,11 @@ impl<P, F> Replica<P, F> {
     #[must_use]
     pub fn transactions(&self) -> &Transactions {
         &self.transactions
+    }
+
+    /// Records that the oldest aborts are in a durable file, and drops them from memory.
+    pub fn on_aborts_stored(&mut self, aborts: &[AbortedTransaction]) {
+        self.transactions.on_aborts_stored(aborts);
     }
 
     /// Returns the producers that have not expired, by id.

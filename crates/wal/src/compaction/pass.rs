@@ -26,9 +26,11 @@ use super::{
     transactions::{AbortedRanges, UnendedTransactions},
 };
 use crate::{
+    abort_files,
     error::ReadError,
     files::file_cache::FileCache,
     metrics::WalMetrics,
+    partition_log::StableAborts,
     segment::{CompactedSegment, CompactedWriter, SegmentReader},
     shared_state::{LogInner, SwapJob, SwapOutcome, WalShared, partition_dir},
 };
@@ -57,6 +59,8 @@ pub(super) struct CleanerPass {
     horizon_ms: i64,
     tombstones: TombstoneRules,
     pub(super) expired: ExpiredTombstones,
+    all_aborts: StableAborts,
+    /// The aborted transactions that overlap the batches of the current step.
     aborts: AbortedRanges,
     transactions: UnendedTransactions,
     /// The end offset of the oldest producer snapshot. Commit markers from there on stay: their
@@ -198,9 +202,9 @@ impl CleanerPass {
         keys: OffsetMap,
     ) -> Option<CleanerPass> {
         let (reader, observer) = (log.reader()?, log.observer()?);
-        let aborts = AbortedRanges::new(&observer.recent_aborts());
+        let all_aborts = observer.stable_aborts();
         // A truncation since the scan may have removed an abort and reopened its transaction.
-        if observer.stable_offset() < dirty.upper {
+        if all_aborts.stable_offset < dirty.upper {
             return None;
         }
         let oldest_snapshot = log.state().oldest_snapshot().unwrap_or(Offset(i64::MAX));
@@ -218,7 +222,8 @@ impl CleanerPass {
                 replica_wait_ms,
             },
             expired: ExpiredTombstones::default(),
-            aborts,
+            all_aborts,
+            aborts: AbortedRanges::default(),
             transactions: UnendedTransactions::default(),
             oldest_snapshot,
             wants_snapshot: false,
@@ -268,6 +273,26 @@ impl CleanerPass {
         }
     }
 
+    /// Reads the batches of one step, and loads the aborted transactions that overlap them.
+    fn read_step(
+        &mut self,
+        from: Offset,
+        upper: Offset,
+        context: &PassContext<'_>,
+    ) -> Result<(Vec<Entry>, u64), PassError> {
+        let (batches, bytes) = read(&self.reader, from, upper)?;
+        let end = batches.last().map_or(from, |last| last.batch_header().next_offset());
+        let StableAborts { recent, files, .. } = &self.all_aborts;
+        let mut aborts = abort_files::read(context.shared, &self.log, files, &(from..end))?;
+        aborts.extend(recent.iter().filter(|abort| abort.overlaps(&(from..end))));
+        // A file that was rebuilt after retention deleted these batches lacks their transactions.
+        if from < self.reader.start_offset() {
+            return Err(PassError::Changed);
+        }
+        self.aborts = AbortedRanges::new(&aborts);
+        Ok((batches, bytes))
+    }
+
     // ---- stage 1: build the offset map
 
     /// Fails early if the disk has no space for the first rewritten segment, because building a
@@ -286,7 +311,7 @@ impl CleanerPass {
         if self.end >= self.upper {
             return self.request_checkpoint(context);
         }
-        let (batches, bytes) = read(&self.reader, self.end, self.upper)?;
+        let (batches, bytes) = self.read_step(self.end, self.upper, context)?;
         metrics(context).cleaner_read_bytes.inc_by(bytes);
         for batch in batches {
             if !self.map_batch_keys(&batch, context) {
@@ -423,7 +448,7 @@ impl CleanerPass {
         context: &PassContext<'_>,
     ) -> Result<u64, PassError> {
         let end = writing.group.end;
-        let (batches, bytes) = read(&self.reader, writing.next, end)?;
+        let (batches, bytes) = self.read_step(writing.next, end, context)?;
         for batch in batches {
             let batch_header = batch.batch_header();
             let ends_segment = batch_header.next_offset() == end;

@@ -10,6 +10,7 @@ use tidelog_journal::error::Fatal;
 use tidelog_types::{Entry, Offset};
 
 use crate::{
+    abort_files,
     damage_report::clear_damage,
     error::ReadError,
     files::file_cache::FileCache,
@@ -114,14 +115,7 @@ impl ColdReader {
             ColdJob::Read { log, read, done } => {
                 done.done(self.read(&log, &read, false).map(|found| found.chunks));
             }
-            ColdJob::Send { log, read, done } => {
-                let found = self.read(&log, &read, true);
-                done.done(found.map(|SegmentRead { chunks, file, next, .. }| SendableBatches {
-                    chunks,
-                    file,
-                    next_offset: next,
-                }));
-            }
+            ColdJob::Send { log, read, done } => done.done(self.read_sendable(&log, &read)),
             ColdJob::FindByTimestamp { log, timestamp_ms, from, upper, done } => {
                 let truncation_count = log.state().truncation_count;
                 let found = find_by_timestamp(&log, timestamp_ms, from, upper);
@@ -138,6 +132,20 @@ impl ColdReader {
             }
         }
         Ok(Step::Worked)
+    }
+
+    fn read_sendable(
+        &mut self,
+        log: &LogInner,
+        read: &ColdRead,
+    ) -> Result<SendableBatches, ReadError> {
+        let truncation_count = log.state().truncation_count;
+        let offsets = read.from..read.upper;
+        let mut aborts = abort_files::read(&self.shared, log, &read.abort_files, &offsets)
+            .inspect_err(|error| self.shared.report_read_error(log, truncation_count, error))?;
+        let SegmentRead { chunks, file, next, .. } = self.read(log, read, true)?;
+        aborts.retain(|abort| abort.first_offset < next);
+        Ok(SendableBatches { chunks, file, next_offset: next, aborts })
     }
 
     fn read(
@@ -184,7 +192,7 @@ impl ColdReader {
         // Batches may have been evicted from the tail cache since the read was queued, but they
         // never move back, so the segments still have them.
         let reader = log.reader().ok_or_else(|| out_of_range(log, read.from))?;
-        let ColdRead { from, upper, max_bytes, at_least_one } = *read;
+        let ColdRead { from, upper, max_bytes, at_least_one, .. } = *read;
         let (is_sequential, ahead) = self.streams.begin(log.id, from);
         let request = ReadRequest { from, upper, max_bytes, at_least_one, allows_sendfile };
         let mut result = reader.read_stream(&request, ahead.as_ref())?;

@@ -37,6 +37,7 @@ use self::{
 #[cfg(test)]
 use crate::tests::planted_bugs::{resume_wal, scan, split_torn_tail};
 use crate::{
+    abort_files,
     checkpoint::{self, Checkpoint, PartitionEntry, write_synced},
     config::{Durability, LogSettings, WalConfig},
     damage_report,
@@ -142,7 +143,7 @@ pub(crate) fn recover(
     };
     let written = write_checkpoint(&mut replay, head, &mut chain, &fs, &dir)?;
     apply_truncations(&*fs, &mut replay, &mut segments)?;
-    remove_unnamed_snapshots(&config, &*fs, &dirs, &replay)?;
+    check_state_files(&config, &*fs, &dirs, &mut replay)?;
     let is_needed = |number| replay.needs_early_file(number);
     let next_name = early_segments::clean_up(&*fs, &config, files.removals(), is_needed)?;
     let next_early_file = next_early_file.max(next_name);
@@ -548,14 +549,18 @@ fn sync_parent_dirs<'a>(
     }
 }
 
-fn remove_unnamed_snapshots(
+/// Deletes the snapshot files that the checkpoint does not name, and finds the files of aborted
+/// transactions.
+fn check_state_files(
     config: &WalConfig,
     fs: &dyn FileSystem,
     dirs: &BTreeSet<TopicIdPartition>,
-    replay: &Replay,
+    replay: &mut Replay,
 ) -> Result<(), DiskError> {
-    for (id, state) in replay.partitions.iter().filter(|(id, _)| dirs.contains(id)) {
-        producer_snapshot::remove_unreferenced(fs, &partition_dir(config, *id), &state.snapshots)?;
+    for (id, state) in replay.partitions.iter_mut().filter(|(id, _)| dirs.contains(id)) {
+        let dir = partition_dir(config, *id);
+        let paths = producer_snapshot::remove_unreferenced(fs, &dir, &state.snapshots)?;
+        state.abort_files = paths.iter().filter_map(|path| abort_files::file_at(path)).collect();
     }
     Ok(())
 }

@@ -45,6 +45,8 @@ pub(crate) enum SpillEffect {
         /// The first sequence that recovery would read.
         oldest_needed: u64,
     },
+    /// Writes and deletes files of aborted transactions.
+    StoreAborts,
     /// Renames the directories of stray logs, which the metadata does not know.
     RenameStrayLogs,
 }
@@ -92,6 +94,8 @@ pub(crate) fn from_checkpoint_on(
         SpillEffect::RemovePartitions(removed.collect(), durable_sequence),
         // Recovery now starts after the WAL files being recycled (crash rule 12).
         SpillEffect::RecycleFiles { oldest_needed },
+        // Only later snapshots list the new files, so a crash here leaves files that are unused.
+        SpillEffect::StoreAborts,
         // Rename stray logs last: it can fail on a full disk, and the earlier effects free space.
         SpillEffect::RenameStrayLogs,
     ]
@@ -459,6 +463,7 @@ mod tests {
             SpillEffect::DropSegments(vec![(id(0), Offset(4))]),
             SpillEffect::RemovePartitions(vec![id(1)], 9),
             SpillEffect::RecycleFiles { oldest_needed: 7 },
+            SpillEffect::StoreAborts,
             SpillEffect::RenameStrayLogs,
         ];
         assert_eq!(effects, expected);

@@ -5,6 +5,7 @@
 //! retained exactly as long as required.
 
 mod edge_cases;
+mod stored_aborts;
 mod tombstone_retention;
 mod transactions;
 
@@ -17,21 +18,21 @@ use std::{
 use bytes::Bytes;
 use tidelog_journal::{
     checksum::crc32c,
-    env::{FileSystem, mem::MemFileSystem},
+    env::{FileSystem, fault_injection::FaultFileSystem, mem::MemFileSystem},
     error::Fatal,
     lock,
 };
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, Entry, LeaderEpoch, Offset, ProducerId,
-    transaction_messages::AbortedTransaction,
+    transaction_messages::{AbortFile, AbortedTransaction},
 };
 
 use super::{model::Random, support::*};
 use crate::{
     BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime, DecompressedBatch,
     DecompressedRecord, Log, LogObserver, LogSettings, ReadOutcome, ReplicaProgress, Snapshot,
-    WalConfig, compaction::cleaner::Cleaner, metrics::WalMetrics, segment::contains_records,
-    threads::Step,
+    StableAborts, WalConfig, compaction::cleaner::Cleaner, metrics::WalMetrics,
+    segment::contains_records, threads::Step,
 };
 
 /// The size of a test record. It holds the offset delta, a one-byte key (255 for none), a flag for
@@ -41,6 +42,7 @@ const NO_KEY: u8 = 255;
 /// A batch whose first record has this key fails to decompress.
 const UNDECODABLE: u8 = 254;
 const DELETE_RETENTION_MS: i64 = 1000;
+const ABORTS_PER_FILE: usize = 4;
 
 /// A record as it was appended, for comparison after compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,6 +111,7 @@ struct Partition {
     /// The first offset of the oldest open transaction.
     first_unstable: Mutex<Option<Offset>>,
     aborts: Mutex<Vec<AbortedTransaction>>,
+    abort_files: Mutex<Vec<AbortFile>>,
     takes_snapshots: Mutex<bool>,
 }
 
@@ -130,8 +133,23 @@ impl LogObserver for Partition {
         lock(&self.first_unstable).unwrap_or_else(|| self.high_watermark())
     }
 
-    fn recent_aborts(&self) -> Vec<AbortedTransaction> {
-        lock(&self.aborts).clone()
+    fn stable_aborts(&self) -> StableAborts {
+        let (recent, files) = (lock(&self.aborts).clone(), lock(&self.abort_files).clone());
+        StableAborts { stable_offset: self.stable_offset(), recent, files }
+    }
+
+    fn abort_files(&self) -> Option<Vec<AbortFile>> {
+        Some(lock(&self.abort_files).clone())
+    }
+
+    fn aborts_to_store(&self, count: usize, below: Offset) -> Option<Vec<AbortedTransaction>> {
+        let oldest = lock(&self.aborts).get(..count)?.to_vec();
+        (oldest[count - 1].marker_offset < below).then_some(oldest)
+    }
+
+    fn on_aborts_stored(&self, aborts: &[AbortedTransaction]) {
+        lock(&self.aborts).drain(..aborts.len());
+        lock(&self.abort_files).push(AbortFile::of(aborts));
     }
 
     fn replica_progress(&self) -> ReplicaProgress {
@@ -156,6 +174,8 @@ const ALWAYS: CompactionConfig = CompactionConfig {
 
 struct World {
     mem: MemFileSystem,
+    /// The view of `mem` that the node uses.
+    faults: Arc<FaultFileSystem>,
     random: Random,
     node: Option<(Node, Log, Arc<Partition>, Cleaner)>,
     dedupe_bytes: u64,
@@ -198,8 +218,10 @@ impl World {
     fn new(seed: u64) -> World {
         let mut random = Random::new(seed);
         let dedupe_bytes = if random.percent(50) { 0 } else { 1 << 20 };
+        let mem = MemFileSystem::new();
         World {
-            mem: MemFileSystem::new(),
+            faults: Arc::new(FaultFileSystem::new(Arc::new(mem.clone()))),
+            mem,
             random,
             node: None,
             dedupe_bytes,
@@ -219,8 +241,12 @@ impl World {
     }
 
     fn open(&mut self) -> CheckResult {
-        let fs: Arc<dyn FileSystem> = Arc::new(self.mem.clone());
-        let config = WalConfig { snapshot_interval_bytes: u64::MAX, ..small_config() };
+        let fs: Arc<dyn FileSystem> = self.faults.clone();
+        let config = WalConfig {
+            snapshot_interval_bytes: u64::MAX,
+            aborts_per_file: ABORTS_PER_FILE,
+            ..small_config()
+        };
         let Ok(node) = Node::open(&fs, config) else { return Ok(()) };
         if let Some(found) = node.recovered.partitions.first()
             && (!found.damaged.is_empty() || found.suspect)

@@ -291,7 +291,13 @@ fn abandoned_reads_and_searches_are_skipped() {
     let (log, _) = node.log(0);
     node.append(&log, 1, 100, 1);
     node.write().unwrap();
-    let read = ColdRead { from: Offset(0), upper: Offset(1), max_bytes: 100, at_least_one: true };
+    let read = ColdRead {
+        from: Offset(0),
+        upper: Offset(1),
+        max_bytes: 100,
+        at_least_one: true,
+        abort_files: Vec::new(),
+    };
     log.read_cold(read, Box::new(AbandonedReply)).unwrap();
     log.find_by_timestamp(0, Offset(0), Offset(1), Box::new(AbandonedReply));
     log.find_max_timestamp(Offset(0), Offset(1), Box::new(AbandonedReply));

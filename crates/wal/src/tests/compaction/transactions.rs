@@ -10,6 +10,7 @@ use tidelog_types::{
 };
 
 use super::*;
+use crate::{ReadError, SendableBatches, abort_files, compaction::batches_in};
 
 /// The key of the records that only make the log dirty.
 const FILLER: u8 = 200;
@@ -17,8 +18,8 @@ const FILLER: u8 = 200;
 const MARKER_KEY: u8 = 8;
 
 /// A log with transactions, and everything that was ever written to it.
-struct History {
-    world: World,
+pub(super) struct History {
+    pub(super) world: World,
     records: BTreeMap<i64, WrittenRecord>,
     transactions: Vec<Transaction>,
     replicated_below: i64,
@@ -41,7 +42,7 @@ struct Transaction {
 }
 
 impl History {
-    fn new(world: World) -> History {
+    pub(super) fn new(world: World) -> History {
         let mut history = History {
             world: World { is_finalized: true, ..world },
             records: BTreeMap::new(),
@@ -53,16 +54,16 @@ impl History {
         history
     }
 
-    fn log(&self) -> &Log {
+    pub(super) fn log(&self) -> &Log {
         &self.world.node.as_ref().unwrap().1
     }
 
-    fn partition(&self) -> &Partition {
+    pub(super) fn partition(&self) -> &Partition {
         &self.world.node.as_ref().unwrap().2
     }
 
     /// Appends one record, in the transaction of `producer` if there is one. Returns its offset.
-    fn write(&mut self, producer: Option<i64>, key: u8, has_value: bool) -> i64 {
+    pub(super) fn write(&mut self, producer: Option<i64>, key: u8, has_value: bool) -> i64 {
         let transaction = producer.map(|producer| self.open_transaction(producer));
         let mut record = [0; RECORD_BYTES];
         record[4..6].copy_from_slice(&[key, u8::from(has_value)]);
@@ -73,7 +74,7 @@ impl History {
     }
 
     /// Appends a marker, and returns its offset.
-    fn end(&mut self, producer: i64, result: TransactionResult) -> i64 {
+    pub(super) fn end(&mut self, producer: i64, result: TransactionResult) -> i64 {
         let transaction = self.open_transaction(producer);
         let offset = self.append(producer, TRANSACTIONAL_BIT | CONTROL_BIT, marker_record(result));
         self.transactions[transaction].marker = Some((offset, result));
@@ -112,6 +113,8 @@ impl History {
         };
         let mut aborts: Vec<_> = self.transactions.iter().filter_map(abort).collect();
         aborts.sort_by_key(|abort| abort.marker_offset);
+        let last_stored = lock(&self.partition().abort_files).last().map(|file| file.last_marker);
+        aborts.retain(|abort| Some(abort.marker_offset) > last_stored);
         *lock(&self.partition().aborts) = aborts;
         let replicated_below = Offset(self.replicated_below);
         *lock(&self.partition().replicas) =
@@ -120,7 +123,7 @@ impl History {
     }
 
     /// Closes the active segment, and runs the cleaner `later_ms` from now.
-    fn compact_after(&mut self, later_ms: i64) {
+    pub(super) fn compact_after(&mut self, later_ms: i64) {
         self.world.now_ms += later_ms;
         (0..12).for_each(|_| _ = self.write(None, FILLER, true));
         self.publish();
@@ -133,9 +136,69 @@ impl History {
     }
 
     fn take_snapshot(&mut self) {
-        self.publish();
         self.log().inner.state().is_snapshot_wanted = true;
+        self.spill();
+    }
+
+    pub(super) fn spill(&mut self) {
+        self.publish();
         self.world.node.as_mut().unwrap().0.spill().unwrap();
+    }
+
+    /// Restarts after a power loss, as from a snapshot that lists every file reported as durable.
+    fn crash(&mut self) {
+        let listed = self.partition().abort_files().unwrap();
+        self.world.crash().unwrap();
+        *lock(&self.partition().abort_files) = listed;
+        self.publish();
+    }
+
+    /// Returns the offsets of the records that a `read_committed` consumer gets from `from` on.
+    pub(super) fn consume(&mut self, from: i64) -> Result<Vec<i64>, ReadError> {
+        let (mut next, end) = (Offset(from), self.partition().stable_offset());
+        let mut consumed = Vec::new();
+        while next < end {
+            let (batches, mut aborts) = self.fetch(next..end)?;
+            aborts.extend(self.partition().stable_aborts().recent);
+            assert!(!batches.is_empty(), "no progress at {next}");
+            for header in batches.iter().map(Entry::batch_header) {
+                let offsets = header.base_offset..header.next_offset();
+                let aborts_it = |abort: &AbortedTransaction| {
+                    abort.producer_id == header.producer_id && abort.overlaps(&offsets)
+                };
+                if !header.is_control() && header.records_count > 0 && !aborts.iter().any(aborts_it)
+                {
+                    consumed.push(offsets.start.0);
+                }
+                next = offsets.end;
+            }
+        }
+        Ok(consumed)
+    }
+
+    /// Returns some batches, and their aborts as far as those are in files.
+    fn fetch(
+        &mut self,
+        offsets: std::ops::Range<Offset>,
+    ) -> Result<(Vec<Entry>, Vec<AbortedTransaction>), ReadError> {
+        let (node, log, partition, _) = self.world.node.as_mut().unwrap();
+        let files = partition.abort_files().unwrap();
+        let read = match log.read_with_aborts(offsets, 500, true, &files)? {
+            ReadOutcome::Entries(batches) => return Ok((batches, Vec::new())),
+            ReadOutcome::Cold(read) => read,
+        };
+        let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+        log.send_cold(read, Box::new(move |read| sender.send(read).unwrap()))?;
+        node.steppers.reader.step().unwrap();
+        let SendableBatches { chunks, file, aborts, .. } = receiver.try_recv().unwrap()?;
+        assert_eq!(file, None, "the read is too small for `sendfile`");
+        Ok((chunks.iter().flat_map(batches_in).collect(), aborts))
+    }
+
+    /// Returns the offsets of all committed records that were written from `from` on.
+    pub(super) fn committed_from(&self, from: i64) -> Vec<i64> {
+        let records = self.records.range(from..);
+        records.filter(|(_, it)| self.outcome(it) == Some(Commit)).map(|(at, _)| *at).collect()
     }
 
     /// Returns which of these offsets still have their record or marker.
@@ -163,7 +226,7 @@ impl History {
     }
 
     /// Compares the log with everything that was written to it.
-    fn check(&mut self, seed: u64) {
+    pub(super) fn check(&mut self, seed: u64) {
         let (mut batches, mut markers) = (BTreeMap::new(), BTreeMap::new());
         for batch in self.world.read() {
             let header = batch.batch_header();
@@ -174,6 +237,10 @@ impl History {
         }
         let records = || batches.iter().filter(|(_, count)| **count > 0).map(|(offset, _)| *offset);
         assert_eq!(self.table(records()), self.table(self.records.keys().copied()), "seed {seed}");
+        let stable = self.partition().stable_offset().0;
+        let mut committed = self.committed_from(0);
+        committed.retain(|offset| *offset < stable && batches.get(offset) > Some(&0));
+        assert_eq!(self.consume(0).unwrap(), committed, "seed {seed}");
         let state = self.log().inner.state().clone();
         for offset in records().take_while(|offset| *offset < state.clean_below.0) {
             assert_eq!(self.outcome(&self.records[&offset]), Some(Commit), "seed {seed}: {offset}");
@@ -385,10 +452,20 @@ fn random_transactions_keep_their_outcomes_through_compaction_and_crashes() {
                         mem.crash_at(mem.calls() + 1 + random.below(400));
                     }
                     if history.world.compact().is_err() || mem.is_off() {
-                        history.world.crash().unwrap();
+                        history.crash();
                     }
                     mem.crash_at(u64::MAX);
                     history.check(seed);
+                    let rebuilt = history.log().inner.state().rebuilt_abort_file.clone();
+                    assert!(rebuilt.is_none(), "seed {seed}: a crash damaged {rebuilt:?}");
+                    // Lose a file, and let the next check and spill restore it.
+                    let mut files = mem.files();
+                    files.retain(|path| abort_files::file_at(path).is_some());
+                    if !files.is_empty() && random.percent(30) {
+                        mem.remove_file(&files[random.below(files.len() as u64) as usize]).unwrap();
+                        history.check(seed);
+                        history.spill();
+                    }
                 }
             }
         }

@@ -14,7 +14,7 @@ use tidelog_protocol::{
     fetch::{AbortedTransaction, EpochEndOffset, FetchPartition, FetchPartitionResponse},
 };
 use tidelog_replica::{EpochEnd, StableRange};
-use tidelog_types::{Compression, ErrorCode, LeaderEpoch, Offset};
+use tidelog_types::{Compression, ErrorCode, LeaderEpoch, Offset, transaction_messages};
 use tidelog_wal::{ColdRead, ColdReply, ReadError, ReadOutcome, SendableBatches};
 use tokio::sync::oneshot;
 
@@ -172,12 +172,13 @@ impl Fetch {
             let may_wait = self.deadline.or(self.memory_deadline).is_some();
             return if is_first && may_wait { PartitionRead::Deferred } else { nothing() };
         };
-        match partition.read(request.fetch_offset, upper, budget, is_first) {
+        let offsets = request.fetch_offset..upper;
+        match partition.log().read_with_aborts(offsets, budget, is_first, &range.abort_files) {
             Ok(ReadOutcome::Entries(entries)) => {
                 let end_offset = entries.last().map(|last| last.batch_header().next_offset());
                 let records = RecordChunks::Entries(entries);
                 let mut response = partition_response(view, request, self.limits, records);
-                list_aborts(&mut response, &range, end_offset.unwrap_or_default());
+                list_aborts(&mut response, range.aborts.iter(), end_offset.unwrap_or_default());
                 PartitionRead::Ready(response, Some(view.leader_epoch))
             }
             Ok(ReadOutcome::Cold(_)) if !self.is_next => PartitionRead::Deferred,
@@ -193,7 +194,7 @@ impl Fetch {
         outcome: Result<SendableBatches, ReadError>,
     ) {
         let target = &self.targets[round.responses.len()];
-        let SendableBatches { chunks, file, next_offset } = match outcome {
+        let SendableBatches { chunks, file, next_offset, aborts } = match outcome {
             Ok(batches) => batches,
             Err(error) => {
                 let code = error_codes::read(&error);
@@ -206,7 +207,7 @@ impl Fetch {
             None => RecordChunks::Bytes(chunks),
         };
         let mut response = partition_response(&cold.view, &target.request, self.limits, records);
-        list_aborts(&mut response, &cold.range, next_offset);
+        list_aborts(&mut response, aborts.iter().chain(&cold.range.aborts), next_offset);
         round.add_response(target, response, Some(cold.view.leader_epoch));
     }
 }
@@ -299,7 +300,7 @@ impl FetchLimits {
         if self.read_committed {
             partition.stable_range(from, view.last_stable_offset).map_err(|it| it.error_code())
         } else {
-            Ok(StableRange { end_offset: view.high_watermark, aborts: Vec::new() })
+            Ok(StableRange { end_offset: view.high_watermark, ..StableRange::default() })
         }
     }
 }
@@ -337,9 +338,13 @@ fn start_disk_read(
 }
 
 /// Adds the aborts that overlap the response's records, which end at `end_offset`.
-fn list_aborts(response: &mut FetchPartitionResponse, range: &StableRange, end_offset: Offset) {
+fn list_aborts<'a>(
+    response: &mut FetchPartitionResponse,
+    aborts: impl Iterator<Item = &'a transaction_messages::AbortedTransaction>,
+    end_offset: Offset,
+) {
     let Some(listed) = &mut response.aborted_transactions else { return };
-    let overlapping = range.aborts.iter().filter(|abort| abort.first_offset < end_offset);
+    let overlapping = aborts.filter(|abort| abort.first_offset < end_offset);
     listed.extend(overlapping.map(|abort| AbortedTransaction {
         producer_id: abort.producer_id,
         first_offset: abort.first_offset,
