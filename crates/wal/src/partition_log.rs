@@ -264,6 +264,12 @@ impl Log {
         self.inner.state().tombstones_removed_below
     }
 
+    /// Returns how often the log was truncated or reset since it was opened.
+    #[must_use]
+    pub fn truncation_count(&self) -> u64 {
+        self.inner.state().truncation_count
+    }
+
     /// Returns the log's known damage, or `None` if all of the log can be served.
     #[must_use]
     pub fn damage(&self) -> Option<LogDamage> {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidelog_replica::Leader;
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset,
     replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, IsrRequest, IsrResponse},
@@ -163,6 +164,12 @@ impl Partition {
         let state = self.shared.lock();
         let is_under_min_isr = state.replica.leader()?.is_under_min_isr();
         Some(IsrStatus { lag: state.replica.isr_lag(now)?, is_under_min_isr })
+    }
+
+    /// Returns whether this broker is the leader and its ISR is too small for `acks=all`.
+    #[must_use]
+    pub fn is_under_min_isr(&self) -> bool {
+        self.shared.lock().replica.leader().is_some_and(Leader::is_under_min_isr)
     }
 
     /// Returns whether a follower has caught up and could join the ISR now.

@@ -1,11 +1,11 @@
 //! A loaded coordinator shard that plans requests, appends their records and sends responses.
 //!
-//! Requests are planned immediately. Their records accumulate until the previous append is
-//! committed. A response waits until every record that its plan could have seen is on all in-sync
-//! replicas.
+//! Requests are planned immediately, and their records are appended without waiting for earlier
+//! appends. Responses and effects wait until every record that their plan could have seen is on all
+//! in-sync replicas.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     mem,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -14,29 +14,35 @@ use std::{
 
 use tidelog_coordinator::{Now, RequestId};
 use tidelog_types::{
-    Acks, Entry, ErrorCode, LeaderEpoch, Offset, transaction_messages::CoordinatorPosition,
+    Acks, ErrorCode, LeaderEpoch, Offset, transaction_messages::CoordinatorPosition,
 };
-use tidelog_wal::{Reservation, ReserveTicket, Wal};
+use tidelog_wal::{Reservation, ReserveTicket};
 
 use super::{
     batch_accumulator::{BatchAccumulator, fits},
     command_queue::ReplyTo,
     memory_limit::MemoryBudget,
-    shard_trait::{EffectSink, Plan, Reporter, Shard},
+    shard_context::ShardContext,
+    shard_trait::{Plan, Shard},
 };
-use crate::{
-    metrics::coordinator::CoordinatorMetrics,
-    partition::{
-        AppendError, Partition, error_codes,
-        purgatory::{ProduceWait, ProduceWaiter},
-        replica_manager::Topics,
-    },
+use crate::partition::{
+    AppendError, Partition, error_codes,
+    purgatory::{ProduceWait, ProduceWaiter},
 };
 
-/// The maximum size of the records that are planned but not yet appended.
+/// The maximum number of uncommitted appends. At the limit, records accumulate into larger batches.
+pub(super) const APPENDS_IN_FLIGHT_MAX: usize = 16;
+/// The size of planned but not yet appended records at which a shard is full.
 const PENDING_BYTES_MAX: usize = 4 << 20;
-/// The maximum number of responses that wait for their records to be committed.
-const PARKED_MAX: usize = 16_384;
+/// The number of parked responses and effects at which a shard is full.
+pub(super) const PARKED_MAX: usize = 16_384;
+/// The factor by which requests that finish work may exceed those two limits.
+const FINISHING_FACTOR: usize = 2;
+/// The interval at which a shard checks whether its log accepts appends again.
+const APPEND_BACKOFF: Duration = Duration::from_millis(100);
+/// How long unplanned requests may postpone a due timer. One of them may be the heartbeat that
+/// cancels the timer.
+pub(super) const OVERDUE_MAX: Duration = Duration::from_secs(2);
 
 /// A failed write, after which the shard's state no longer matches its log. The shard is reloaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,6 +65,7 @@ pub(crate) enum WriteFailure {
 
 /// A loaded shard, with its pending records and waiting clients.
 pub(crate) struct ActiveShard<S: Shard> {
+    context: Arc<ShardContext<S>>,
     shard: S,
     partition: Arc<Partition>,
     /// The leader epoch in which the shard was loaded. In any other epoch, the log may hold records
@@ -66,45 +73,57 @@ pub(crate) struct ActiveShard<S: Shard> {
     leader_epoch: LeaderEpoch,
     /// The maximum batch size. `max.message.bytes`
     batch_bytes_max: usize,
-    /// The offset of the next record, provided that only this shard appends.
+    /// The log end offset, provided that only this shard appends.
     end_offset: Offset,
     next_request: u64,
-    /// Clients that have no answer yet, some of them until a later plan responds.
+    /// Clients that have no response yet, some of them until a later plan responds.
     waiting: BTreeMap<RequestId, ReplyTo<S::Response>>,
-    /// Records that are planned and replayed but not yet appended, and the responses that wait for
-    /// them.
+    /// Records that are planned and replayed but not yet appended.
     pending: BatchAccumulator,
-    pending_replies: Vec<(RequestId, S::Response)>,
-    pending_effects: Vec<S::Effect>,
-    /// The append that is not yet committed.
-    in_flight: Option<InFlightAppend<S>>,
+    /// The responses and effects that wait for the pending records.
+    pending_outputs: Outputs<S>,
+    /// The appends that are not yet committed, oldest first.
+    in_flight: VecDeque<InFlightAppend<S>>,
     /// The shard's position in the queue for WAL memory.
     ticket: ReserveTicket,
-    metrics: Arc<CoordinatorMetrics>,
-    reporter: Reporter<S>,
-    effects: EffectSink<S>,
+    /// Set while the log rejects the pending records: the time of the next attempt.
+    retry_append_at: Option<Duration>,
+    /// No timer fires before this time.
+    timers_paused_until: Duration,
+    /// Whether the shard was checked for deleted topics since its load and since the last deletion.
+    is_reconciled: bool,
 }
 
 struct InFlightAppend<S: Shard> {
     wait: Arc<ProduceWait>,
     batches: usize,
+    outputs: Outputs<S>,
+}
+
+/// The responses and effects that are parked until an append is committed.
+struct Outputs<S: Shard> {
     replies: Vec<(RequestId, S::Response)>,
     effects: Vec<S::Effect>,
 }
 
 impl<S: Shard> ActiveShard<S> {
-    /// Wraps a shard that has replayed its log up to `end_offset`.
-    pub fn new(
+    /// Starts serving a shard that has replayed its log up to `end_offset`. The last records may
+    /// not be committed yet, so all responses and effects wait until they are.
+    pub fn start(
+        context: Arc<ShardContext<S>>,
         mut shard: S,
         partition: Arc<Partition>,
         leader_epoch: LeaderEpoch,
         batch_bytes_max: usize,
         end_offset: Offset,
-        metrics: Arc<CoordinatorMetrics>,
-        (reporter, effects): (Reporter<S>, EffectSink<S>),
     ) -> ActiveShard<S> {
         shard.set_batch_bytes_max(batch_bytes_max);
-        ActiveShard {
+        let wait = ProduceWait::surviving_full_disk(1);
+        partition.await_committed(leader_epoch, ProduceWaiter { wait: Arc::clone(&wait), slot: 0 });
+        let loaded = InFlightAppend { wait, batches: 1, outputs: Outputs::default() };
+        let now = context.now();
+        let mut active = ActiveShard {
+            context,
             shard,
             partition,
             leader_epoch,
@@ -113,14 +132,15 @@ impl<S: Shard> ActiveShard<S> {
             next_request: 0,
             waiting: BTreeMap::new(),
             pending: BatchAccumulator::default(),
-            pending_replies: Vec::new(),
-            pending_effects: Vec::new(),
-            in_flight: None,
+            pending_outputs: Outputs::default(),
+            in_flight: VecDeque::from([loaded]),
             ticket: ReserveTicket::default(),
-            metrics,
-            reporter,
-            effects,
-        }
+            retry_append_at: None,
+            timers_paused_until: Duration::ZERO,
+            is_reconciled: false,
+        };
+        active.apply_plan(active.shard.plan_loaded(now, active.position()), now);
+        active
     }
 
     /// Applies a change of `max.message.bytes`.
@@ -134,89 +154,116 @@ impl<S: Shard> ActiveShard<S> {
         &self.shard
     }
 
-    /// Returns the time at which the shard's next timer is due.
+    /// Returns the time of the shard's next timer, or of its next attempt to append.
     pub fn next_deadline(&self) -> Option<Duration> {
-        self.shard.next_deadline()
+        self.next_timer().into_iter().chain(self.retry_append_at).min()
     }
 
-    /// Returns whether the shard accepts more requests before its pending records are committed.
-    pub fn has_capacity(&self) -> bool {
-        let parked = self.in_flight.as_ref().map_or(0, |in_flight| in_flight.replies.len());
-        self.pending.bytes() < PENDING_BYTES_MAX && parked + self.pending_replies.len() < PARKED_MAX
+    /// Returns whether the shard rejects new work until its log has caught up.
+    pub fn is_full(&self) -> bool {
+        self.exceeds_limits(1)
     }
 
-    /// Returns whether any records are pending or in flight.
-    pub fn is_busy(&self) -> bool {
-        self.in_flight.is_some() || !self.pending.is_empty()
+    /// Returns whether the shard's state includes records that are not committed yet.
+    pub fn has_uncommitted_records(&self) -> bool {
+        let newest = self.in_flight.back();
+        !self.pending.is_empty() || newest.is_some_and(|append| !append.wait.is_complete())
     }
 
-    /// Handles a request. `write_error` is set while the WAL rejects writes; requests that need to
-    /// write then fail with it. Requests that exceed the `memory` budget fail too. All others
-    /// proceed.
+    /// Plans a request, or rejects it and leaves the shard's state unchanged.
     pub fn handle(
         &mut self,
         request: &S::Request,
         reply: ReplyTo<S::Response>,
         now: Now,
-        write_error: Option<ErrorCode>,
         memory: &MemoryBudget,
     ) {
-        let id = self.next_id();
-        let plan = self.shard.plan(id, request, now, self.position());
-        if let Some(code) = self.check_writable(request, &plan, write_error) {
+        // Clients retry this code in every coordinator API.
+        const RETRY: ErrorCode = ErrorCode::CoordinatorNotAvailable;
+        let finishes_work = S::finishes_work(request);
+        let is_full = self.exceeds_limits(if finishes_work { FINISHING_FACTOR } else { 1 });
+        let append_error = self.append_error().map(|error| error_codes::coordinator(&error));
+        // Even a read would wait for the uncommitted records, for as long as the log is blocked.
+        let blocked = append_error.filter(|_| self.has_uncommitted_records());
+        if let Some(code) = blocked.or(is_full.then_some(RETRY)) {
+            self.timers_paused_until = now.elapsed + OVERDUE_MAX;
             return reply.respond(Err(code));
         }
-        if !S::finishes_work(request) && !memory.admits(plan.growth) {
-            self.metrics.memory_refusals.inc();
-            // This is the only error code that all clients retry for JoinGroup, SyncGroup and
-            // OffsetCommit alike.
-            return reply.respond(Err(ErrorCode::CoordinatorNotAvailable));
+        if !self.is_reconciled && append_error.is_none() {
+            self.reconcile(now);
+        }
+        let id = RequestId(self.next_request);
+        self.next_request += 1;
+        let plan = self.shard.plan(id, request, now, self.position());
+        if let Some(code) = self.check_writable(request, &plan, append_error) {
+            return reply.respond(Err(code));
+        }
+        if !finishes_work && !memory.admits(plan.growth) {
+            self.context.metrics.memory_refusals.inc();
+            return reply.respond(Err(RETRY));
         }
         self.waiting.insert(id, reply);
-        self.apply_plan(plan, now.wall_ms);
+        self.apply_plan(plan, now);
     }
 
-    /// Runs the shard's post-load plan. Records that this same process appended may not be
-    /// committed yet, so all responses wait until the loaded log is.
-    pub fn on_loaded(&mut self, now: Now) {
-        assert!(self.in_flight.is_none(), "a shard begins once");
-        let wait = ProduceWait::surviving_full_disk(1);
-        let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
-        self.partition.await_committed(self.leader_epoch, waiter);
-        self.in_flight =
-            Some(InFlightAppend { wait, batches: 1, replies: Vec::new(), effects: Vec::new() });
-        self.apply_plan(self.shard.plan_loaded(now, self.position()), now.wall_ms);
+    /// Drops the state of deleted topics, and runs the timers that are overdue by `grace`. Both
+    /// wait while their records could not be appended.
+    pub fn advance(&mut self, now: Now, grace: Duration) {
+        if !self.is_reconciled && self.append_error().is_none() {
+            self.reconcile(now);
+        }
+        if self.next_timer().is_none_or(|deadline| deadline + grace > now.elapsed) {
+            return;
+        }
+        if self.is_full() || self.append_error().is_some() {
+            self.timers_paused_until = now.elapsed + APPEND_BACKOFF;
+            return;
+        }
+        self.apply_plan(self.shard.plan_due(now, self.position()), now);
     }
 
-    /// Runs the shard's due timers.
-    pub fn advance(&mut self, now: Now) {
-        self.apply_plan(self.shard.plan_due(now, self.position()), now.wall_ms);
+    /// Records that topics were deleted, so that their state is dropped before the next plan.
+    pub fn on_topics_deleted(&mut self) {
+        self.is_reconciled = false;
     }
 
-    /// Drops the shard's state for topics that are not among `topics`.
-    pub fn reconcile(&mut self, topics: &Topics, now: Now) {
-        self.apply_plan(self.shard.plan_reconcile(topics), now.wall_ms);
-    }
-
-    /// Makes one step of progress when the log allows: completes the in-flight append, or appends
-    /// the pending records.
-    pub fn poll(&mut self, wal: &Wal, context: &mut Context<'_>) -> Poll<Result<(), WriteFailure>> {
-        assert!(self.is_busy(), "a shard is polled while it waits for the log");
-        if let Some(in_flight) = &self.in_flight {
-            ready!(in_flight.wait.poll(context));
-            return Poll::Ready(self.complete_append());
+    /// Makes one step of progress when the log allows: completes the oldest append, or appends the
+    /// pending records.
+    pub fn poll(&mut self, now: Now, task: &mut Context<'_>) -> Poll<Result<(), WriteFailure>> {
+        if let Some(append) = self.in_flight.pop_front_if(|it| it.wait.poll(task).is_ready()) {
+            return Poll::Ready(self.complete(append));
+        }
+        let backs_off = self.retry_append_at.is_some_and(|retry_at| now.elapsed < retry_at);
+        if self.pending.is_empty() || self.in_flight.len() >= APPENDS_IN_FLIGHT_MAX || backs_off {
+            return Poll::Pending;
+        }
+        // A rejected append would cost a reload, so the records wait until the log accepts them.
+        self.retry_append_at = self.append_error().map(|_| now.elapsed + APPEND_BACKOFF);
+        if self.retry_append_at.is_some() {
+            self.ticket = ReserveTicket::default();
+            return Poll::Ready(Ok(()));
         }
         let bytes = self.pending.memory_bytes();
-        let reserved = ready!(wal.poll_reserve(&mut self.ticket, bytes, context.waker()));
+        let reserved = ready!(self.context.wal.poll_reserve(&mut self.ticket, bytes, task.waker()));
         Poll::Ready(match reserved {
             Ok(reservation) => self.append(reservation),
             Err(error) => Err(AppendError::Storage(error).into()),
         })
     }
 
-    /// Closes the shard, and fails all pending requests with `code`.
+    /// Closes the shard: fails all waiting requests with `code`, and drops the parked effects.
     pub fn close(self, code: ErrorCode) {
         self.waiting.into_values().for_each(|reply| reply.respond(Err(code)));
+    }
+
+    /// Drops the shard's state for deleted topics. Call this only while the log accepts appends.
+    ///
+    /// A topic that this broker doesn't know has been deleted; it can't be too new. The metadata
+    /// that made this broker the leader is newer than any with which earlier leaders wrote. If
+    /// there was a later leader, the append fails on its leader epoch.
+    fn reconcile(&mut self, now: Now) {
+        self.apply_plan(self.shard.plan_reconcile(&self.context.replicas.topics()), now);
+        self.is_reconciled = true;
     }
 
     /// Returns the position that the next planned record gets.
@@ -225,22 +272,34 @@ impl<S: Shard> ActiveShard<S> {
         CoordinatorPosition { coordinator_epoch: self.leader_epoch, offset }
     }
 
-    fn next_id(&mut self) -> RequestId {
-        let id = RequestId(self.next_request);
-        self.next_request += 1;
-        id
+    fn next_timer(&self) -> Option<Duration> {
+        self.shard.next_deadline().map(|deadline| deadline.max(self.timers_paused_until))
     }
 
-    /// Returns the error for a plan that can't be written: the WAL rejects writes, or a record is
+    fn exceeds_limits(&self, factor: usize) -> bool {
+        let in_flight: usize = self.in_flight.iter().map(|append| append.outputs.len()).sum();
+        self.pending.bytes() >= factor * PENDING_BYTES_MAX
+            || in_flight + self.pending_outputs.len() >= factor * PARKED_MAX
+    }
+
+    /// Returns the error with which the log would reject any append now.
+    fn append_error(&self) -> Option<AppendError> {
+        let storage = self.context.wal.append_error().map(AppendError::Storage);
+        storage
+            .or_else(|| self.partition.is_checking_log().then_some(AppendError::CheckingLog))
+            .or_else(|| self.partition.is_under_min_isr().then_some(AppendError::NotEnoughReplicas))
+    }
+
+    /// Returns the error for a plan that can't be written: the log rejects appends, or a record is
     /// too large.
     fn check_writable(
         &self,
         request: &S::Request,
         plan: &Plan<S>,
-        refusal: Option<ErrorCode>,
+        append_error: Option<ErrorCode>,
     ) -> Option<ErrorCode> {
         let mut records = plan.events.iter().filter_map(S::logged);
-        match refusal {
+        match append_error {
             Some(code) => records.next().map(|_| code),
             None => {
                 let too_large = records.any(|record| !fits(&record, self.batch_bytes_max));
@@ -249,82 +308,69 @@ impl<S: Shard> ActiveShard<S> {
         }
     }
 
-    /// Replays a plan, and parks its responses until all records that it could have seen are
-    /// committed.
-    fn apply_plan(&mut self, plan: Plan<S>, now_ms: i64) {
-        for event in &plan.events {
-            if let Some(record) = S::logged(event) {
-                self.pending.push(&record, now_ms, self.batch_bytes_max);
+    /// Replays a plan, and parks its responses and effects until all records that it could have
+    /// seen are committed.
+    fn apply_plan(&mut self, plan: Plan<S>, now: Now) {
+        let Plan { events, replies, effects, notices, .. } = plan;
+        for event in &events {
+            if let Some(logged) = S::logged(event) {
+                self.pending.push(&logged, now.wall_ms, self.batch_bytes_max);
             }
             self.shard.replay(event);
         }
-        plan.notices.iter().for_each(&*self.reporter);
-        if !self.pending.is_empty() {
-            self.pending_replies.extend(plan.replies);
-            self.pending_effects.extend(plan.effects);
-        } else if let Some(in_flight) = &mut self.in_flight {
-            in_flight.replies.extend(plan.replies);
-            in_flight.effects.extend(plan.effects);
-        } else {
-            self.release(plan.replies, plan.effects);
-        }
+        notices.iter().for_each(&*self.context.reporter);
+        let parked = match self.in_flight.back_mut() {
+            _ if !self.pending.is_empty() => &mut self.pending_outputs,
+            Some(newest) => &mut newest.outputs,
+            None => return self.release(Outputs { replies, effects }),
+        };
+        parked.replies.extend(replies);
+        parked.effects.extend(effects);
     }
 
     fn append(&mut self, mut reservation: Reservation) -> Result<(), WriteFailure> {
-        assert!(self.in_flight.is_none(), "one append after the other");
-        self.metrics.records.inc_by(self.pending.records());
+        let planned_end = self.position().offset;
+        self.context.metrics.records.inc_by(self.pending.records());
         let entries = mem::take(&mut self.pending).into_entries();
-        self.metrics.batches.inc_by(entries.len() as u64);
-        let replies = mem::take(&mut self.pending_replies);
-        let effects = mem::take(&mut self.pending_effects);
-        let wait = ProduceWait::surviving_full_disk(entries.len());
         let batches = entries.len();
+        self.context.metrics.batches.inc_by(batches as u64);
+        let wait = ProduceWait::surviving_full_disk(batches);
         for (slot, entry) in entries.into_iter().enumerate() {
             let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot };
-            self.append_one(entry, waiter, &mut reservation)?;
+            let records = i64::from(entry.batch_header().records_count);
+            let appended = self.partition.append_from_coordinator(
+                self.leader_epoch,
+                entry,
+                Acks::All,
+                Some(waiter),
+                &mut reservation,
+            )?;
+            let (expected, found) = (self.end_offset, appended.base_offset);
+            if expected != found {
+                return Err(WriteFailure::UnexpectedOffset { expected, found });
+            }
+            self.end_offset = found.plus(records);
         }
-        self.in_flight = Some(InFlightAppend { wait, batches, replies, effects });
+        assert_eq!(self.end_offset, planned_end, "records get the offsets that their plans saw");
+        let outputs = mem::take(&mut self.pending_outputs);
+        self.in_flight.push_back(InFlightAppend { wait, batches, outputs });
         Ok(())
     }
 
-    fn append_one(
-        &mut self,
-        entry: Entry,
-        waiter: ProduceWaiter,
-        reservation: &mut Reservation,
-    ) -> Result<(), WriteFailure> {
-        let next = i64::from(entry.batch_header().last_offset_delta) + 1;
-        let appended = self.partition.append_from_coordinator(
-            self.leader_epoch,
-            entry,
-            Acks::All,
-            Some(waiter),
-            reservation,
-        )?;
-        let (expected, found) = (self.end_offset, appended.base_offset);
-        if expected != found {
-            return Err(WriteFailure::UnexpectedOffset { expected, found });
-        }
-        self.end_offset = found.plus(next);
-        Ok(())
-    }
-
-    /// Completes the in-flight append: sends its responses if it was committed, else returns the
-    /// error.
-    fn complete_append(&mut self) -> Result<(), WriteFailure> {
-        let InFlightAppend { wait, batches, replies, effects } =
-            self.in_flight.take().expect("it was polled");
-        let mut outcomes = (0..batches).map(|slot| wait.outcome(slot));
+    /// Releases the outputs of a finished append if it was committed, else returns the error.
+    fn complete(&mut self, append: InFlightAppend<S>) -> Result<(), WriteFailure> {
+        let mut outcomes = (0..append.batches).map(|slot| append.wait.outcome(slot));
         if let Some(code) = outcomes.find(|code| *code != ErrorCode::None) {
             return Err(WriteFailure::NotCommitted(code));
         }
-        self.release(replies, effects);
+        self.release(append.outputs);
         Ok(())
     }
 
-    fn release(&mut self, replies: Vec<(RequestId, S::Response)>, effects: Vec<S::Effect>) {
-        let partition = self.partition.id().partition;
-        effects.into_iter().for_each(|effect| (self.effects)(partition, effect));
+    fn release(&mut self, Outputs { replies, effects }: Outputs<S>) {
+        for effect in effects {
+            (self.context.effects)(self.partition.id().partition, effect);
+        }
         for (id, response) in replies {
             if let Some(reply) = self.waiting.remove(&id) {
                 reply.respond(Ok(response));
@@ -333,8 +379,20 @@ impl<S: Shard> ActiveShard<S> {
     }
 }
 
+impl<S: Shard> Outputs<S> {
+    fn len(&self) -> usize {
+        self.replies.len() + self.effects.len()
+    }
+}
+
+impl<S: Shard> Default for Outputs<S> {
+    fn default() -> Outputs<S> {
+        Outputs { replies: Vec::new(), effects: Vec::new() }
+    }
+}
+
 impl WriteFailure {
-    /// Returns the error code for the pending requests. Clients retry on it.
+    /// Returns the error code for the waiting requests. Clients retry on it.
     pub fn error_code(&self) -> ErrorCode {
         match self {
             WriteFailure::Append(error) => error_codes::coordinator(error),

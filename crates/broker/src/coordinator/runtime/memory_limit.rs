@@ -1,21 +1,21 @@
-//! How much the shards of one coordinator may hold in memory, and who is let in while they do.
+//! The memory limit of one coordinator, and the requests that it admits.
 //!
 //! Architecture invariant: pure.
 
 use tidelog_coordinator::MemoryGrowth;
 
-/// The memory that groups use, and its limit.
+/// The memory that a coordinator's shards use, and its limit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MemoryBudget {
     /// The coordinator's limit, such as `group.memory.max.bytes`.
     pub bytes_max: usize,
-    /// The estimated memory use of all shards.
+    /// The estimated memory use of all shards that this broker leads.
     pub used_bytes: usize,
 }
 
 impl MemoryBudget {
     /// Returns whether the memory that a request adds fits. The last tenth is reserved for existing
-    /// groups and members, which must still be able to commit offsets and rebalance.
+    /// entries, whose clients must still be able to finish their work.
     pub fn admits(&self, growth: MemoryGrowth) -> bool {
         let reserved = if growth.adds_entry { self.bytes_max / 10 } else { 0 };
         growth.bytes == 0

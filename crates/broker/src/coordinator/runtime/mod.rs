@@ -10,5 +10,8 @@ pub(crate) mod command_queue;
 pub(crate) mod coordinator_thread;
 pub(crate) mod event_loop;
 mod memory_limit;
+mod owned_shard;
+mod shard_context;
 mod shard_loader;
 pub(crate) mod shard_trait;
+mod standby_shards;

@@ -1,10 +1,9 @@
-//! Loads a coordinator shard by replaying its partition's log in chunks.
+//! Loads a coordinator shard by replaying its partition's log in chunks, on a leader or a follower.
 
 use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
-    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -13,18 +12,19 @@ use tidelog_protocol::{
     record_iterator::{Records, RecordsError},
 };
 use tidelog_types::{
-    Entry, Offset,
+    Entry, LeaderEpoch, Offset,
     transaction_messages::{EndTxnMarker, ProducerIdAndEpoch},
 };
-use tidelog_wal::{ReadError, ReadOutcome};
+use tidelog_wal::{Log, ReadError, ReadOutcome};
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use super::shard_trait::{Logged, LoggedRecord, Shard};
-use crate::{metrics::coordinator::CoordinatorMetrics, partition::Partition};
+use super::{
+    shard_context::ShardContext,
+    shard_trait::{Logged, LoggedRecord, Shard},
+};
+use crate::partition::Partition;
 
-/// The size of one read. It limits how long a load delays the other shards.
-const CHUNK_BYTES: usize = 1 << 20;
 /// The maximum decompressed size of a batch. The coordinator's own batches are not compressed.
 const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
 
@@ -39,81 +39,147 @@ pub(crate) enum LoadError {
     MissingRecords {
         /// The offset of the read.
         from: Offset,
-        /// The log end offset.
+        /// The offset up to which the log must be replayed.
         end: Offset,
     },
 }
 
-/// A shard that is still replaying its log.
-pub(crate) struct ShardLoader<S> {
-    shard: S,
-    partition: Arc<Partition>,
-    next: Offset,
-    /// The log end offset when loading began. This broker is the leader, so only the coordinator
-    /// appends.
-    end: Offset,
-    reading: Option<oneshot::Receiver<Result<Vec<Bytes>, ReadError>>>,
-    started: Instant,
-    records: u64,
+/// How far a loader replays its log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LoadTarget {
+    /// For a standby shard. Records above the high watermark may still be truncated.
+    HighWatermark,
+    /// For the leader. Only the coordinator appends, so the log doesn't grow during the load.
+    LogEnd,
 }
 
-/// A shard that has replayed its whole log.
-pub(crate) struct LoadedShard<S> {
-    /// The shard's state machine.
-    pub shard: S,
-    /// The log end offset.
-    pub end: Offset,
-    /// The number of records replayed.
-    pub records: u64,
-    /// The duration of the load.
-    pub took: Duration,
+/// A shard that replays its log.
+pub(crate) struct ShardLoader<S: Shard> {
+    context: Arc<ShardContext<S>>,
+    partition: Arc<Partition>,
+    target: LoadTarget,
+    shard: S,
+    /// The offset of the next batch to replay.
+    next: Offset,
+    /// The offset of the target when it was last set.
+    end: Offset,
+    /// The log's removals when the shard was last known to match the log.
+    removals: LogRemovals,
+    reading: Option<oneshot::Receiver<Result<Vec<Bytes>, ReadError>>>,
+}
+
+/// The removals from a log after which a replayed prefix may differ from a new replay.
+#[derive(Debug, Clone, Copy)]
+struct LogRemovals {
+    truncations: u64,
+    log_start_offset: Offset,
+    tombstones_removed_below: Offset,
 }
 
 impl<S: Shard> ShardLoader<S> {
-    /// Starts loading at the log start offset.
-    pub fn new(shard: S, partition: Arc<Partition>) -> ShardLoader<S> {
-        let (next, end) = (partition.log().log_start_offset(), partition.log().log_end_offset());
-        assert!(next <= end, "a log starts before it ends");
-        let started = Instant::now();
-        ShardLoader { shard, partition, next, end, reading: None, started, records: 0 }
+    /// Starts with an empty shard at the log start offset.
+    pub fn new(
+        context: Arc<ShardContext<S>>,
+        partition: Arc<Partition>,
+        target: LoadTarget,
+    ) -> ShardLoader<S> {
+        // Read before the target's offset, so that a truncation in between is noticed.
+        let removals = LogRemovals::of(partition.log());
+        let (shard, next) = (S::new(&context.settings), removals.log_start_offset);
+        let mut loader = ShardLoader {
+            context,
+            partition,
+            target,
+            shard,
+            next,
+            end: next,
+            removals,
+            reading: None,
+        };
+        loader.end = loader.target_offset();
+        loader
     }
 
-    /// Reads and replays one chunk. Returns `Ready` after each chunk, so that other shards get a
-    /// turn.
+    /// Continues to where `target` is now. Restarts if the shard no longer matches the log.
+    pub fn set_target(&mut self, target: LoadTarget) {
+        self.target = target;
+        if !self.restart_if_stale() {
+            self.end = self.target_offset();
+        }
+    }
+
+    /// Reads and replays about `chunk_bytes`. Returns `Ready` after each chunk, so that other work
+    /// gets a turn.
     pub fn poll(
         &mut self,
-        metrics: &CoordinatorMetrics,
-        context: &mut Context<'_>,
+        chunk_bytes: usize,
+        task: &mut Context<'_>,
     ) -> Poll<Result<(), LoadError>> {
         if self.is_complete() {
-            return Poll::Ready(Ok(())); // an empty log
+            return Poll::Ready(Ok(()));
         }
-        let entries = ready!(self.poll_chunk(context))?;
+        let chunk = ready!(self.poll_chunk(chunk_bytes, task));
+        if self.restart_if_stale() {
+            return Poll::Ready(Ok(()));
+        }
+        let entries = chunk?;
         if entries.is_empty() {
             // Continuing would silently lose the missing records.
             return Poll::Ready(Err(LoadError::MissingRecords { from: self.next, end: self.end }));
         }
         for entry in &entries {
-            self.load_batch(entry, metrics);
+            self.load_batch(entry);
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Returns whether the whole log was read.
+    /// Returns whether the log was replayed up to the target.
     pub fn is_complete(&self) -> bool {
         self.next >= self.end
     }
 
-    /// Returns the loaded shard. The whole log must have been read.
-    pub fn finish(self) -> LoadedShard<S> {
-        assert!(self.is_complete(), "a shard that does not know everything must not serve");
-        let took = self.started.elapsed();
-        LoadedShard { shard: self.shard, end: self.end, records: self.records, took }
+    /// Returns the estimated memory use of the shard.
+    pub fn memory_bytes(&self) -> usize {
+        self.shard.memory_bytes()
     }
 
-    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Entry>, ReadError>> {
+    /// Returns the shard and the log end offset. The whole log must have been replayed.
+    pub fn finish(self) -> (S, Offset) {
+        assert!(self.target == LoadTarget::LogEnd && self.is_complete(), "the load is incomplete");
+        (self.shard, self.end)
+    }
+
+    fn target_offset(&self) -> Offset {
+        match self.target {
+            LoadTarget::LogEnd => self.partition.log().log_end_offset(),
+            LoadTarget::HighWatermark => {
+                let offsets = self.partition.local_offsets(LeaderEpoch::NONE);
+                offsets.map_or(self.next, |offsets| offsets.high_watermark)
+            }
+        }
+    }
+
+    /// Restarts the load if the log has lost a record that was replayed, or a tombstone that wasn't
+    /// yet. Returns whether it did. Other compaction is harmless: it keeps each key's last record.
+    fn restart_if_stale(&mut self) -> bool {
+        let (before, now) = (self.removals, LogRemovals::of(self.partition.log()));
+        let is_stale = now.truncations != before.truncations
+            || now.log_start_offset != before.log_start_offset
+            || now.tombstones_removed_below > before.tombstones_removed_below.max(self.next);
+        if is_stale {
+            let (context, partition) = (Arc::clone(&self.context), Arc::clone(&self.partition));
+            *self = ShardLoader::new(context, partition, self.target);
+        }
+        is_stale
+    }
+
+    fn poll_chunk(
+        &mut self,
+        chunk_bytes: usize,
+        task: &mut Context<'_>,
+    ) -> Poll<Result<Vec<Entry>, ReadError>> {
         if self.reading.is_none() {
-            match self.partition.read(self.next, self.end, CHUNK_BYTES, true)? {
+            match self.partition.read(self.next, self.end, chunk_bytes, true)? {
                 ReadOutcome::Entries(entries) => return Poll::Ready(Ok(entries)),
                 ReadOutcome::Cold(cold) => {
                     let (sender, receiver) = oneshot::channel();
@@ -126,21 +192,20 @@ impl<S: Shard> ShardLoader<S> {
             }
         }
         let reading = self.reading.as_mut().expect("a read was begun");
-        let outcome = ready!(Pin::new(reading).poll(context));
+        let outcome = ready!(Pin::new(reading).poll(task));
         self.reading = None;
         let chunks = outcome.unwrap_or(Err(ReadError::Closed))?;
         Poll::Ready(Ok(chunks.into_iter().flat_map(batch_validation::split).collect()))
     }
 
-    fn load_batch(&mut self, entry: &Entry, metrics: &CoordinatorMetrics) {
+    fn load_batch(&mut self, entry: &Entry) {
         let header = entry.batch_header();
         self.next = header.next_offset();
         let producer = ProducerIdAndEpoch { id: header.producer_id, epoch: header.producer_epoch };
         if header.is_control() {
-            let offset = header.base_offset;
             return match EndTxnMarker::in_batch(entry) {
-                Some(marker) => self.load(Logged::Marker { producer, marker }, offset, metrics),
-                None => self.skip(offset, "it is a control record but not a marker", metrics),
+                Some(marker) => self.load(Logged::Marker { producer, marker }, header.base_offset),
+                None => self.skip(header.base_offset, "it is a control record but not a marker"),
             };
         }
         let producer = header.is_transactional().then_some(producer);
@@ -148,31 +213,38 @@ impl<S: Shard> ShardLoader<S> {
             records.keyed().for_each(|record| match record {
                 Ok(record) => {
                     let offset = record.info.offset;
-                    let Some(key) = record.key else {
-                        return self.skip(offset, "it has no key", metrics);
-                    };
+                    let Some(key) = record.key else { return self.skip(offset, "it has no key") };
                     let record = LoggedRecord { key, value: record.value, producer };
-                    self.load(Logged::Record(record), offset, metrics);
+                    self.load(Logged::Record(record), offset);
                 }
-                Err(error) => self.skip(header.base_offset, &error.to_string(), metrics),
+                Err(error) => self.skip(header.base_offset, &error.to_string()),
             });
         });
         loaded.unwrap_or_else(|error: RecordsError| {
-            self.skip(header.base_offset, &error.to_string(), metrics);
+            self.skip(header.base_offset, &error.to_string());
         });
     }
 
-    fn load(&mut self, logged: Logged, offset: Offset, metrics: &CoordinatorMetrics) {
-        match self.shard.load(logged, offset) {
-            Ok(()) => self.records += 1,
-            Err(why) => self.skip(offset, &why, metrics),
+    fn load(&mut self, logged: Logged, offset: Offset) {
+        if let Err(why) = self.shard.load(logged, offset) {
+            self.skip(offset, &why);
         }
     }
 
     /// Skips an unreadable record, as Kafka does, so that the rest of the log can still be loaded.
-    fn skip(&self, offset: Offset, why: &str, metrics: &CoordinatorMetrics) {
-        metrics.unreadable_records.inc();
+    fn skip(&self, offset: Offset, why: &str) {
+        self.context.metrics.unreadable_records.inc();
         let (topic, partition) = (S::TOPIC, self.partition.id().partition);
         warn!(topic, partition, %offset, why, "skipped a record that cannot be read");
+    }
+}
+
+impl LogRemovals {
+    fn of(log: &Log) -> LogRemovals {
+        LogRemovals {
+            truncations: log.truncation_count(),
+            log_start_offset: log.log_start_offset(),
+            tombstones_removed_below: log.tombstones_removed_below(),
+        }
     }
 }

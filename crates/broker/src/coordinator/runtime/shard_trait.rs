@@ -17,7 +17,7 @@ use crate::partition::replica_manager::Topics;
 /// A plan is given the `position` of its first logged event. Each further one gets the next offset.
 pub(crate) trait Shard: Send + 'static {
     /// The shard's configuration.
-    type Settings: Clone + Send + 'static;
+    type Settings: Send + Sync + 'static;
     /// The shard's request type.
     type Request: Send + 'static;
     /// The shard's response type.
@@ -37,7 +37,8 @@ pub(crate) trait Shard: Send + 'static {
     /// Creates an empty shard, ready to be loaded.
     fn new(settings: &Self::Settings) -> Self;
 
-    /// Replays the record or marker at `offset` during a load.
+    /// Replays the record or marker at `offset` during a load. A standby shard is only loaded, for
+    /// as long as its broker follows the partition, so this must not accumulate history.
     ///
     /// # Errors
     /// Returns a description if the record can't be decoded. The shard is then unchanged.

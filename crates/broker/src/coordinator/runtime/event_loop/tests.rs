@@ -11,7 +11,7 @@ use tidelog_coordinator::{
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_protocol::batch_builder::{BatchBuilder, marker_batch};
 use tidelog_types::{
-    Acks, BrokerId, Offset, PartitionEpoch, TopicId, Uuid,
+    Acks, BrokerId, LeaderEpoch, Offset, PartitionEpoch, TopicId, Uuid,
     topic_settings::TopicSettings,
     transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},
 };
@@ -28,7 +28,7 @@ use crate::{
     },
     metrics::{BrokerMetrics, groups::GroupMetrics},
     partition::{
-        Leadership,
+        Leadership, Partition,
         purgatory::{ProduceWait, ProduceWaiter},
         replica_manager::{Role, TopicSpec},
     },
@@ -66,19 +66,16 @@ impl ShardsTest {
         let partition =
             replicas.topics().named(OFFSETS).and_then(|topic| topic.partition(0).cloned());
         let replicas = Arc::new(replicas);
-        let shards = Shards {
-            owned: BTreeMap::new(),
+        let context = ShardContext {
             settings: GroupSettings::default(),
-            memory: MemoryBudget { bytes_max: 1 << 20, used_bytes: 0 },
             replicas: Arc::clone(&replicas),
             wal,
             clock,
             metrics: Arc::clone(&metrics.coordinator.runtime),
             reporter: Arc::new(|_| {}),
             effects: Arc::new(|_, _| {}),
-            is_behind: false,
-            not_before: Duration::ZERO,
         };
+        let shards = Shards::new(Arc::new(context), 1 << 20);
         let partition = partition.expect("led here");
         let shared = CoordinatorMailbox::default();
         let metrics = Arc::clone(&metrics.coordinator);
@@ -126,9 +123,9 @@ impl ShardsTest {
 
     /// Makes the log reject the planned records, so that the shard is reloaded.
     fn force_reload(&mut self) {
-        let lost = self.shards.metrics.lost.get();
+        let lost = self.shards.context.metrics.lost.get();
         self.partition.resign();
-        self.step_until("the shard is lost", |shards| shards.metrics.lost.get() > lost);
+        self.step_until("the shard is lost", |shards| shards.context.metrics.lost.get() > lost);
         self.lead_in(1);
         self.apply_metadata();
     }
@@ -142,17 +139,23 @@ impl ShardsTest {
 
     /// Steps the loop until all planned records are committed.
     fn run_until_idle(&mut self) {
-        let is_quiet = |serving: &ActiveShard<_>| !serving.is_busy();
+        let is_quiet = |serving: &ActiveShard<_>| !serving.has_uncommitted_records();
         self.step_until("all is safe", |shards| shards.serving().any(is_quiet));
+        self.step();
     }
 
     fn step_until(&mut self, what: &str, condition: impl Fn(&Shards<GroupShard>) -> bool) {
-        let deadline = self.shards.now().elapsed + TIMEOUT;
+        let deadline = self.shards.context.now().elapsed + TIMEOUT;
         while !condition(&self.shards) {
-            assert!(self.shards.now().elapsed < deadline, "not in {TIMEOUT:?}: {what}");
-            let _ = self.shards.poll(&mut Context::from_waker(Waker::noop()));
-            self.shards.advance();
+            assert!(self.shards.context.now().elapsed < deadline, "not in {TIMEOUT:?}: {what}");
+            self.step();
         }
+    }
+
+    fn step(&mut self) {
+        let Shards { owned, context, .. } = &mut self.shards;
+        let _ = poll_owned(owned, context, &mut Context::from_waker(Waker::noop()));
+        self.shards.advance(&self.shared);
     }
 
     fn offsets(&self) -> Vec<(&str, i64)> {
@@ -224,11 +227,12 @@ fn a_log_removed_during_a_load_is_an_error_only_if_this_broker_still_leads() {
         if !is_led {
             test.partition.resign();
         }
-        test.shards.wal.remove_log(test.partition.id()).expect("an open log");
+        test.shards.context.wal.remove_log(test.partition.id()).expect("an open log");
         let output = tempfile::NamedTempFile::new().expect("a file");
         let writer = output.reopen().expect("a file");
         let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(writer)).finish();
-        let has_failed = |shards: &Shards<_>| matches!(shards.owned[&0].phase, Phase::Failed(_));
+        // While no request waits for a load, the only deadline is that of a retry.
+        let has_failed = |shards: &Shards<_>| shards.owned[&0].next_deadline().is_some();
         with_default(subscriber, || test.step_until("the load fails", has_failed));
         let output = std::fs::read_to_string(output.path()).expect("text");
         assert_eq!(output.contains("cannot read this partition"), is_led, "{output}");
@@ -243,7 +247,7 @@ fn offsets_of_a_deleted_topic_are_removed_even_if_the_first_append_fails() {
     test.run_until_idle();
     test.delete("gone", None);
     test.shards.apply_metadata(&test.shared);
-    test.shards.advance();
+    test.shards.advance(&test.shared);
     assert_eq!(test.offsets(), [("topic", 8)], "planned");
     test.force_reload();
     assert_eq!(test.offsets(), [("topic", 8)], "planned again");
@@ -318,7 +322,7 @@ fn a_broker_with_old_metadata_keeps_the_offsets_of_a_topic_that_it_does_not_know
     test.partition.lead(ME, &led_in(2));
     test.shared.published(true);
     test.shards.apply_metadata(&test.shared);
-    test.step_until("the shard is lost", |shards| shards.metrics.lost.get() > 0);
+    test.step_until("the shard is lost", |shards| shards.context.metrics.lost.get() > 0);
     test.replicas.apply(vec![topic("topic", 9)], &[], &mut |_| None);
     test.lead_in(2);
     test.apply_metadata();
@@ -330,7 +334,9 @@ fn a_record_that_was_planned_in_an_earlier_leader_epoch_does_not_reach_the_log()
     let mut test = ShardsTest::new();
     let mut response = test.commit_to("topic", Uuid([2; 16]), 7);
     test.lead_in(2);
-    test.step_until("it has a response", |shards| !shards.serving().any(ActiveShard::is_busy));
+    test.step_until("it has a response", |shards| {
+        !shards.serving().any(ActiveShard::has_uncommitted_records)
+    });
     assert_eq!(response.try_recv(), Ok(Err(ErrorCode::NotCoordinator)));
     assert_eq!(test.partition.log().log_end_offset(), Offset(0));
 }
@@ -376,7 +382,8 @@ async fn a_record_without_a_timestamp_has_no_age() {
     test.run_until_idle();
     let end = || test.partition.offsets(LeaderEpoch::NONE).expect("a leader").high_watermark;
     let (timeless, before) = (BatchBuilder::new(-1).record(-1, None, None).entry(), end());
-    let reserved = test.shards.wal.try_reserve(timeless.memory_bytes()).expect("an open log");
+    let reserved =
+        test.shards.context.wal.try_reserve(timeless.memory_bytes()).expect("an open log");
     let mut reservation = reserved.expect("there is room");
     let placed = test.partition.append(timeless, Acks::Leader, None, &mut reservation);
     assert_eq!(placed.expect("a leader").base_offset, before);
@@ -423,7 +430,8 @@ async fn markers_and_aborted_records_are_no_lag() {
         (record(5, 1), 4, 5),
         (marker(4, TransactionResult::Commit), 5, 5),
     ] {
-        let reserved = test.shards.wal.try_reserve(batch.memory_bytes()).expect("an open log");
+        let reserved =
+            test.shards.context.wal.try_reserve(batch.memory_bytes()).expect("an open log");
         let mut reservation = reserved.expect("there is room");
         let wait = ProduceWait::new(1);
         let waiter = Some(ProduceWaiter { wait: Arc::clone(&wait), slot: 0 });

@@ -1,0 +1,153 @@
+//! Standby shards: a follower replays its log in the background, so that it loads only the newest
+//! records when it becomes the coordinator.
+//!
+//! A standby shard only saves time. It never plans or responds, and it can be dropped at any time.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use tracing::{debug, info};
+
+use super::{
+    shard_context::ShardContext,
+    shard_loader::{LoadTarget, ShardLoader},
+    shard_trait::Shard,
+};
+use crate::partition::Partition;
+
+/// The interval at which standby shards catch up. Replication doesn't notify them.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(1);
+/// The size of one read. It limits how long a standby shard delays a request.
+const CHUNK_BYTES: usize = 128 << 10;
+/// Backoff before replaying a log again after a failed read.
+const READ_BACKOFF: Duration = Duration::from_secs(10);
+/// Backoff before replaying a log again whose shard didn't fit into memory.
+const EVICTION_BACKOFF: Duration = Duration::from_mins(10);
+
+/// The shards of the partitions that this broker replicates but doesn't lead.
+pub(crate) struct StandbyShards<S: Shard> {
+    context: Arc<ShardContext<S>>,
+    shards: BTreeMap<i32, StandbyShard<S>>,
+    catch_up_at: Duration,
+}
+
+struct StandbyShard<S: Shard> {
+    partition: Arc<Partition>,
+    /// `None` before the first replay, and after a failed read or an eviction.
+    loader: Option<ShardLoader<S>>,
+    /// The earliest time at which a missing loader is created.
+    start_at: Duration,
+}
+
+impl<S: Shard> StandbyShards<S> {
+    pub fn new(context: Arc<ShardContext<S>>) -> StandbyShards<S> {
+        StandbyShards { context, shards: BTreeMap::new(), catch_up_at: Duration::ZERO }
+    }
+
+    /// Keeps a standby shard for each of these partitions, and drops all others.
+    pub fn set_partitions<'a>(&mut self, partitions: impl Iterator<Item = &'a Arc<Partition>>) {
+        let shards = partitions.map(|partition| {
+            let standby = self.remove(partition).unwrap_or_else(|| StandbyShard {
+                partition: Arc::clone(partition),
+                loader: None,
+                start_at: Duration::ZERO,
+            });
+            (partition.id().partition, standby)
+        });
+        self.shards = shards.collect();
+    }
+
+    /// Returns the loader for a partition that this broker now leads. It continues where the
+    /// standby shard is, if there is one.
+    pub fn promote(&mut self, partition: &Arc<Partition>) -> ShardLoader<S> {
+        let Some(mut loader) = self.remove(partition).and_then(|standby| standby.loader) else {
+            let context = Arc::clone(&self.context);
+            return ShardLoader::new(context, Arc::clone(partition), LoadTarget::LogEnd);
+        };
+        loader.set_target(LoadTarget::LogEnd);
+        loader
+    }
+
+    /// Returns the time at which [`StandbyShards::advance`] next has work.
+    pub fn next_deadline(&self) -> Option<Duration> {
+        (!self.shards.is_empty()).then_some(self.catch_up_at)
+    }
+
+    /// Once in each interval, moves every shard's target to the current high watermark.
+    pub fn advance(&mut self, now: Duration) {
+        if now < self.catch_up_at {
+            return;
+        }
+        self.catch_up_at = now + CATCH_UP_INTERVAL;
+        for StandbyShard { partition, loader, start_at } in self.shards.values_mut() {
+            match loader {
+                Some(loader) => loader.set_target(LoadTarget::HighWatermark),
+                None if now < *start_at => {}
+                None => {
+                    let (context, partition) = (Arc::clone(&self.context), Arc::clone(partition));
+                    *loader = Some(ShardLoader::new(context, partition, LoadTarget::HighWatermark));
+                }
+            }
+        }
+    }
+
+    /// Replays one chunk of the first shard that is behind its target.
+    pub fn poll(&mut self, task: &mut Context<'_>) -> Poll<()> {
+        for (partition, standby) in &mut self.shards {
+            let Some(loader) = standby.loader.as_mut().filter(|it| !it.is_complete()) else {
+                continue;
+            };
+            if let Err(error) = ready!(loader.poll(CHUNK_BYTES, task)) {
+                // The WAL reports damage itself, and a log may be removed at any time.
+                debug!(topic = S::TOPIC, partition, %error, "a standby shard cannot read its log");
+                standby.stop_until(self.context.clock.elapsed() + READ_BACKOFF);
+            }
+            return Poll::Ready(());
+        }
+        Poll::Pending
+    }
+
+    /// Drops the largest shards until the rest use at most `bytes_max`.
+    pub fn evict_down_to(&mut self, bytes_max: usize) {
+        while self.memory_bytes() > bytes_max {
+            let largest = self.shards.iter_mut().max_by_key(|(_, standby)| standby.memory_bytes());
+            let (partition, standby) = largest.expect("a shard uses the memory");
+            info!(
+                topic = S::TOPIC,
+                partition,
+                "dropped a standby shard at the memory limit, which makes a failover slower; {}",
+                S::MEMORY_ADVICE
+            );
+            standby.stop_until(self.context.clock.elapsed() + EVICTION_BACKOFF);
+        }
+    }
+
+    /// Returns the estimated memory use of all standby shards.
+    pub fn memory_bytes(&self) -> usize {
+        self.loaders().map(ShardLoader::memory_bytes).sum()
+    }
+
+    fn loaders(&self) -> impl Iterator<Item = &ShardLoader<S>> {
+        self.shards.values().filter_map(|standby| standby.loader.as_ref())
+    }
+
+    /// Removes a partition's shard. Returns it unless it belongs to an earlier log of that index.
+    fn remove(&mut self, partition: &Arc<Partition>) -> Option<StandbyShard<S>> {
+        let standby = self.shards.remove(&partition.id().partition)?;
+        Arc::ptr_eq(&standby.partition, partition).then_some(standby)
+    }
+}
+
+impl<S: Shard> StandbyShard<S> {
+    fn memory_bytes(&self) -> usize {
+        self.loader.as_ref().map_or(0, ShardLoader::memory_bytes)
+    }
+
+    fn stop_until(&mut self, start_at: Duration) {
+        (self.loader, self.start_at) = (None, start_at);
+    }
+}
