@@ -199,6 +199,18 @@ groups:
           description: "One in a hundred reads of entries that are no longer in memory takes over {{ $value | humanizeDuration }}."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftwalfallbackslow"
 
+  - name: tidelog-transactions
+    rules:
+      # Twice the default of transaction.max.timeout.ms, after which a coordinator aborts.
+      - alert: OldestOpenTransaction
+        expr: tidelog_partition_transaction_oldest_seconds{job="tidelog"} > 1800
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A transaction blocks consumers on {{ $labels.instance }}"
+          description: "It has been open for {{ $value | humanizeDuration }}. Consumers with read_committed read nothing after its first record."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#oldestopentransaction"
+
   - name: tidelog-watchdog
     rules:
       - alert: Watchdog

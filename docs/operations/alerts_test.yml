@@ -508,3 +508,20 @@ tests:
               summary: Always fires
               description: "Route this alert to a service that notifies you when it stops: Prometheus or Alertmanager is down then."
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#watchdog
+
+  - name: OldestOpenTransaction ignores transactions that time out, and ends with the transaction
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_partition_transaction_oldest_seconds{job="tidelog",instance="a"}', values: '0+60x44 0x10'}
+      - {series: 'tidelog_partition_transaction_oldest_seconds{job="tidelog",instance="b"}', values: '0+60x15 0+60x15 0+60x15 0x7'}
+    alert_rule_test:
+      - {alertname: OldestOpenTransaction, eval_time: 35m, exp_alerts: []}
+      - alertname: OldestOpenTransaction
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: A transaction blocks consumers on a
+              description: It has been open for 40m 0s. Consumers with read_committed read nothing after its first record.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#oldestopentransaction
+      - {alertname: OldestOpenTransaction, eval_time: 46m, exp_alerts: []}
