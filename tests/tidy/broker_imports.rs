@@ -17,6 +17,7 @@ const FOLDERS: &[&str] = &[
     "replication",
     "metadata",
     "coordinator",
+    "transactions",
     "api",
     "startup",
 ];

@@ -3,7 +3,8 @@
 //! Architecture invariants:
 //! * This crate decides no rule of replication, metadata or the protocol. The cores decide, and
 //!   this crate carries out their decisions.
-//! * This crate opens no file and no socket. No task blocks, and none is spawned per request.
+//! * This crate opens no file and no socket. No task blocks, and none is spawned per client
+//!   request, except to end a transaction.
 //! * A produce request costs one counter, and no channel or timer. No task is woken under a lock.
 //! * Readers of the metadata image and the partition map take no lock. One thread writes them.
 //! * A partition is served only once this broker leads it in a leader epoch of the current process.
@@ -16,6 +17,7 @@
 //! |---|---|
 //! | `startup` | builds a broker, with threads or stepped for the simulator |
 //! | `api` | [`Broker`], dispatch, handlers, forwarding, and requests from other nodes |
+//! | `transactions` | verifications, markers, and the check for hanging transactions |
 //! | `coordinator` | the coordinator `runtime`, and the `group` coordinator that runs on it |
 //! | `metadata` | the metadata thread: it runs the controller and publishes each image |
 //! | `replication` | the `leader`'s and the `follower`'s side of replica fetches |
@@ -35,6 +37,7 @@ pub mod metrics;
 pub mod partition;
 mod replication;
 mod startup;
+mod transactions;
 
 pub use api::{
     broker::{Broker, BrokerIdentity},
@@ -42,8 +45,10 @@ pub use api::{
 };
 pub use common::{clock::SystemClock, random_uuid};
 pub use config::NodeSettings;
-pub use lifecycle::{ClusterParts, startup_signal::MetadataLoopError};
+pub use lifecycle::startup_signal::MetadataLoopError;
 pub use metadata::metadata_loop::ReconfigureCallback;
 pub use metrics::BrokerMetrics;
 pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames};
 pub use startup::{BrokerParts, StartError, metadata_events, simulated_broker::SteppedBroker};
+pub use tokio::runtime;
+pub use transactions::Transactions;

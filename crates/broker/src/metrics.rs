@@ -42,6 +42,8 @@ pub struct BrokerMetrics {
     pub logs: LogMetrics,
     /// The metrics of replication between brokers.
     pub replication: ReplicationMetrics,
+    /// The metrics of transactions in partitions.
+    pub open_transactions: OpenTransactionMetrics,
     /// Whether this broker is the active controller.
     pub is_controller: IntGauge,
     /// The number of seconds by which this node's clock is ahead of the trusted time.
@@ -125,6 +127,20 @@ metrics_table! {
     }
 }
 
+metrics_table! {
+    /// The metrics of transactions in partitions.
+    pub struct OpenTransactionMetrics {
+        /// Open transactions in the partitions led here, once per partition. Counted every 5 s.
+        pub open: IntGauge = gauge("tidelog_partition_transactions_open");
+        /// Seconds for which this node has led a partition with the same open transaction, at most.
+        pub oldest_seconds: IntGauge = gauge("tidelog_partition_transaction_oldest_seconds");
+        /// Transactions that a leader aborted because no coordinator would have ended them.
+        pub hanging_aborted: IntCounter = counter("tidelog_hanging_transactions_aborted_total");
+        /// Times that a coordinator had to send markers of a transaction again.
+        pub marker_retries: IntCounter = counter("tidelog_transaction_marker_retries_total");
+    }
+}
+
 /// One API's metrics.
 #[derive(Debug)]
 pub struct ApiMetrics {
@@ -157,6 +173,7 @@ impl BrokerMetrics {
             fetch: FetchMetrics::register(registry)?,
             logs: LogMetrics::register(registry)?,
             replication: ReplicationMetrics::register(registry)?,
+            open_transactions: OpenTransactionMetrics::register(registry)?,
             is_controller: gauge(registry, "tidelog_controller_active", help)?,
             clock_skew_seconds: gauge(registry, "tidelog_clock_skew_seconds", skew_help)?,
             coordinator: Arc::new(GroupMetrics::register(registry)?),

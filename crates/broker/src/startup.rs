@@ -12,13 +12,16 @@ use std::{
 
 use arc_swap::ArcSwap;
 use crossbeam::channel::{Receiver, Sender, bounded};
+use tidelog_coordinator::{GroupRequest, GroupResponse, transaction::TransactionShard};
 use tidelog_metadata::{
     BrokerSetting, ControllerConfig, MetadataImage, RegisterBrokerRequest,
     control::features::supported_features,
 };
+use tidelog_peers::Peers;
 use tidelog_raft::{RaftEvent, RaftHandle};
 use tidelog_types::{BrokerId, Clock, TopicIdPartition, setting_definition::Property};
 use tidelog_wal::{RecoveredPartition, Wal};
+use tokio::runtime::Handle;
 
 use crate::{
     api::{
@@ -33,11 +36,14 @@ use crate::{
     config::{BrokerSettings, NodeSettings, listeners::Listeners, topic_defaults::topic_defaults},
     coordinator::{
         group::{self, GroupCoordinator},
-        runtime::coordinator_thread::CoordinatorThread,
-        transaction,
+        runtime::{
+            command_queue::CoordinatorHandle, coordinator_thread::CoordinatorThread,
+            event_loop::Coordinator,
+        },
+        transaction::{self, TransactionCoordinator, TransactionHandle},
     },
     lifecycle::{
-        self, BrokerRequest, Cluster, ClusterParts, LifecycleManager,
+        self, BrokerRequest, Cluster, LifecycleManager,
         startup_signal::{MetadataLoopError, StartupSignal},
     },
     metadata::{
@@ -55,6 +61,7 @@ use crate::{
         retention_scheduler::{Retention, RetentionTimer},
     },
     replication::ReplicationContext,
+    transactions::{MarkerQueue, TransactionTasks, Transactions, TransactionsParts},
 };
 
 /// Capacity of the queue of metadata events that wait to be applied.
@@ -74,8 +81,10 @@ pub struct BrokerParts {
     pub raft: RaftHandle,
     /// The events that the Raft node emits.
     pub raft_events: Receiver<RaftEvent>,
-    /// The parts needed to join a cluster. `None` on a standalone node.
-    pub cluster: Option<ClusterParts>,
+    /// The connections to the other nodes of a cluster. `None` on a standalone node.
+    pub peers: Option<Peers>,
+    /// The runtime that handles client requests, including those forwarded by other brokers.
+    pub runtime: Handle,
     /// The machine's clock.
     pub clock: Arc<dyn Clock>,
     /// The broker's metrics.
@@ -109,33 +118,15 @@ impl Broker {
         let (settings, identity) = (settings.clone(), identity.clone());
         let (wal, raft) = (wal.clone(), raft.clone());
         let (shared, service, thread) = start_metadata_thread(parts)?;
-        let hosted = (Arc::clone(&shared.replicas), wal.clone(), Arc::clone(&shared.clock));
-        let (mailbox, effects) = (&shared.transactions_mailbox, Arc::new(|_, _| {}));
-        let (handle, coordinator) =
-            transaction::coordinator(&settings.broker, mailbox, hosted, &shared.metrics, effects);
-        let transaction_coordinator = CoordinatorThread::start("transactions", handle, coordinator)
-            .map_err(StartError::Thread)?;
-        let SharedState {
-            image,
-            replicas,
-            metrics,
-            groups_mailbox,
-            controller,
-            clock,
-            cluster,
-            ..
-        } = shared;
-        let background = Background::start(
-            &settings.broker,
-            &wal,
-            &replicas,
-            &clock,
-            &metrics,
-            groups_mailbox,
-            cluster.clone(),
+        let background =
+            Background::start(&settings.broker, &shared).map_err(StartError::Thread)?;
+        let Background { groups, transaction_coordinator, retention, compaction } = background;
+        let (transactions, transaction_tasks) = shared.start_transactions(
+            transaction_coordinator.handle.clone(),
+            groups.handle.clone(),
+            service.as_ref(),
         );
-        let Background { groups, retention, compaction } =
-            background.map_err(StartError::Thread)?;
+        let SharedState { image, replicas, metrics, controller, clock, cluster, .. } = shared;
         let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
         let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
         let broker = Arc::new(Broker {
@@ -156,6 +147,8 @@ impl Broker {
             recompressor,
             groups,
             transaction_coordinator,
+            transactions,
+            transaction_tasks,
             _retention: retention,
             _compaction: compaction,
             has_caught_up: AtomicBool::new(false),
@@ -178,28 +171,24 @@ pub fn metadata_events() -> (Sender<RaftEvent>, Receiver<RaftEvent>) {
 /// The broker's background threads.
 struct Background {
     groups: GroupCoordinator,
+    transaction_coordinator: TransactionCoordinator,
     retention: RetentionTimer,
     compaction: CompactionTimer,
 }
 
 impl Background {
-    fn start(
-        settings: &BrokerSettings,
-        wal: &Wal,
-        replicas: &Arc<ReplicaManager>,
-        clock: &Arc<dyn Clock>,
-        metrics: &Arc<BrokerMetrics>,
-        groups_mailbox: Arc<CoordinatorMailbox>,
-        cluster: Option<Arc<Cluster>>,
-    ) -> io::Result<Background> {
-        let (replicas, clock) = (Arc::clone(replicas), Arc::clone(clock));
-        let hosted = (Arc::clone(&replicas), wal.clone(), Arc::clone(&clock));
-        let groups = group::start(settings, &groups_mailbox, hosted, metrics, cluster)?;
-        let compaction = compaction_scheduler::start(wal, Arc::clone(&clock), settings)?;
-        let (wal, metrics) = (wal.clone(), Arc::clone(metrics));
-        let retention = Retention { wal, replicas, clock, metrics };
+    fn start(settings: &BrokerSettings, shared: &SharedState) -> io::Result<Background> {
+        let SharedState { groups_mailbox, metrics, cluster, .. } = shared;
+        let groups =
+            group::start(settings, groups_mailbox, shared.hosted(), metrics, cluster.clone())?;
+        let (handle, coordinator) = shared.transaction_coordinator(settings);
+        let transaction_coordinator =
+            CoordinatorThread::start("transactions", handle, coordinator)?;
+        let (replicas, wal, clock) = shared.hosted();
+        let compaction = compaction_scheduler::start(&wal, Arc::clone(&clock), settings)?;
+        let retention = Retention { wal, replicas, clock, metrics: Arc::clone(metrics) };
         let retention = retention.start(settings.log_retention_check_interval_ms)?;
-        Ok(Background { groups, retention, compaction })
+        Ok(Background { groups, transaction_coordinator, retention, compaction })
     }
 }
 
@@ -212,7 +201,55 @@ pub(crate) struct SharedState {
     pub transactions_mailbox: Arc<CoordinatorMailbox>,
     pub controller: ControllerHandle,
     pub clock: Arc<dyn Clock>,
+    me: BrokerId,
+    wal: Wal,
+    runtime: Handle,
+    markers: Arc<MarkerQueue>,
     cluster: Option<Arc<Cluster>>,
+}
+
+impl SharedState {
+    /// Returns the components with which a coordinator reads and writes its partitions.
+    fn hosted(&self) -> (Arc<ReplicaManager>, Wal, Arc<dyn Clock>) {
+        (Arc::clone(&self.replicas), self.wal.clone(), Arc::clone(&self.clock))
+    }
+
+    /// Builds the transaction coordinator, whose markers wait for [`Self::start_transactions`].
+    fn transaction_coordinator(
+        &self,
+        settings: &BrokerSettings,
+    ) -> (TransactionHandle, Coordinator<TransactionShard>) {
+        let (mailbox, markers) = (&self.transactions_mailbox, Arc::clone(&self.markers));
+        let effects = Arc::new(move |shard, effect| markers.push(shard, effect));
+        transaction::coordinator(settings, mailbox, self.hosted(), &self.metrics, effects)
+    }
+
+    /// Connects the coordinators to the partition leaders.
+    fn start_transactions(
+        &self,
+        coordinator: TransactionHandle,
+        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+        service: Option<&ClusterService>,
+    ) -> (Arc<Transactions>, TransactionTasks) {
+        let (replicas, wal, clock) = self.hosted();
+        let parts = TransactionsParts {
+            me: self.me,
+            image: Arc::clone(&self.image),
+            replicas,
+            wal,
+            clock,
+            metrics: Arc::clone(&self.metrics),
+            cluster: self.cluster.clone(),
+            coordinator,
+            groups,
+            markers: Arc::clone(&self.markers),
+        };
+        let (transactions, tasks) = Transactions::start(parts, &self.runtime);
+        if let Some(service) = service {
+            service.accept_transactions(&transactions);
+        }
+        (transactions, tasks)
+    }
 }
 
 /// The metadata components of a broker, constructed but not yet running.
@@ -251,10 +288,10 @@ fn start_metadata_thread(
 }
 
 pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
-    let BrokerParts { settings, identity, wal, raft, clock, .. } = parts;
+    let BrokerParts { settings, identity, wal, raft, runtime, clock, .. } = parts;
     let (image, metrics) = (Arc::new(ArcSwap::default()), Arc::new(parts.metrics));
     let skew = metrics.clock_skew_seconds.clone();
-    let cluster_clock = Arc::new(ClusterClock::new(clock, parts.cluster.is_none(), skew));
+    let cluster_clock = Arc::new(ClusterClock::new(clock, parts.peers.is_none(), skew));
     let clock = Arc::clone(&cluster_clock) as Arc<dyn Clock>;
     let replica_clock = Arc::clone(&clock);
     let replicas =
@@ -269,9 +306,10 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
         parts.recovered.iter().filter(|partition| partition.suspect).map(|partition| partition.id);
     let suspects = suspects.collect();
     let registration = registration(&settings, &identity, raft.status().raft_id, suspects);
-    let joined = parts.cluster.map(|joining| {
+    let joined = parts.peers.map(|peers| {
         let (requests, queue) = bounded(lifecycle::REQUESTS_MAX);
-        let cluster = Arc::new(Cluster::new(joining, raft.clone(), cluster_clock, requests));
+        let cluster = Cluster::new(peers, runtime.clone(), raft.clone(), cluster_clock, requests);
+        let cluster = Arc::new(cluster);
         let members = members(&settings, Arc::clone(&cluster), raft.clone(), queue);
         (cluster, members)
     });
@@ -315,7 +353,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
             queue_bytes_max: settings.broker.wal_queue_max_bytes.try_into().unwrap_or(usize::MAX),
             lag_max: Duration::from_millis(lag_max.try_into().expect("a positive setting")),
         };
-        (lifecycle_manager(&settings, cluster, registration, startup, wal), context)
+        (lifecycle_manager(&settings, cluster, registration, startup, wal.clone()), context)
     });
     let controller = ControllerHandle::new(commands);
     let shared = SharedState {
@@ -326,6 +364,10 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
         transactions_mailbox,
         controller,
         clock,
+        me: identity.node_id,
+        wal,
+        runtime,
+        markers: Arc::default(),
         cluster,
     };
     MetadataComponents { shared, metadata_loop, publisher, joining, registered }

@@ -113,6 +113,7 @@ apis! {
     AddPartitionsToTxn = 24, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
     AddOffsetsToTxn = 25, advertised 0, served 0 to 4, flexible 3, frame MIB, Local;
     EndTxn = 26, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
+    WriteTxnMarkers = 27, advertised 1, served 1 to 1, flexible 1, frame MIB, Local;
     TxnOffsetCommit = 28, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
     DescribeAcls = 29, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
     CreateAcls = 30, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
@@ -457,6 +458,7 @@ mod tests {
             (ApiKey::AddPartitionsToTxn, codec_range::<codec::AddPartitionsToTxnRequest>()),
             (ApiKey::AddOffsetsToTxn, codec_range::<codec::AddOffsetsToTxnRequest>()),
             (ApiKey::EndTxn, codec_range::<codec::EndTxnRequest>()),
+            (ApiKey::WriteTxnMarkers, codec_range::<codec::WriteTxnMarkersRequest>()),
             (ApiKey::TxnOffsetCommit, codec_range::<codec::TxnOffsetCommitRequest>()),
             (ApiKey::DescribeAcls, codec_range::<codec::DescribeAclsRequest>()),
             (ApiKey::CreateAcls, codec_range::<codec::CreateAclsRequest>()),

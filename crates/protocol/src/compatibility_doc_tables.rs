@@ -4,7 +4,6 @@ use crate::api_versions::{Api, TABLE};
 
 /// Client APIs that Kafka 4.2 serves and Tidelog doesn't: key, name and versions.
 const NOT_SERVED: &[(i16, &str, &str)] = &[
-    (27, "WriteTxnMarkers", "1–2"),
     (68, "ConsumerGroupHeartbeat", "0–1"),
     (71, "GetTelemetrySubscriptions", "0"),
     (72, "PushTelemetry", "0"),

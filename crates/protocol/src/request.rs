@@ -20,7 +20,7 @@ use kafka_protocol::messages::{
     OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
     RemoveRaftVoterRequest, RenewDelegationTokenRequest, SaslAuthenticateRequest,
     SaslHandshakeRequest, ShareGroupDescribeRequest, SyncGroupRequest, TxnOffsetCommitRequest,
-    UnregisterBrokerRequest, UpdateFeaturesRequest,
+    UnregisterBrokerRequest, UpdateFeaturesRequest, WriteTxnMarkersRequest,
 };
 use kafka_protocol::protocol::Decodable;
 
@@ -142,6 +142,7 @@ codec_requests! {
     TxnOffsetCommitRequest: TxnOffsetCommit,
     UnregisterBrokerRequest: UnregisterBroker,
     UpdateFeaturesRequest: UpdateFeatures,
+    WriteTxnMarkersRequest: WriteTxnMarkers,
 }
 
 /// The memory that a waiting Fetch request uses per byte of its frame: about 250 bytes per

@@ -12,8 +12,8 @@ use crossbeam::channel::{Receiver, Sender};
 use prometheus::Registry;
 use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::{
-    BrokerIdentity, BrokerMetrics, BrokerParts, ClusterParts, NodeSettings, SteppedBroker,
-    SystemClock, metadata_events, random_uuid,
+    BrokerIdentity, BrokerMetrics, BrokerParts, NodeSettings, SteppedBroker, SystemClock,
+    metadata_events, random_uuid,
 };
 use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 use tidelog_metadata::record::{Endpoint, SecurityProtocol};
@@ -346,7 +346,8 @@ impl Node {
             recovered: planted_bugs::recovered(self.id, recovered.partitions),
             raft: raft.handle().clone(),
             raft_events,
-            cluster: Some(ClusterParts { peers: peers.clone(), runtime: runtime.handle().clone() }),
+            peers: Some(peers.clone()),
+            runtime: runtime.handle().clone(),
             clock: Arc::new(SystemClock::default()),
             metrics: BrokerMetrics::register(&registry)?,
             on_reconfigure: Box::new(|_, _| {}),

@@ -12,7 +12,7 @@ use kafka_protocol::messages::{
     ExpireDelegationTokenRequest, GroupId, ListPartitionReassignmentsRequest,
     ListTransactionsRequest, RemoveRaftVoterRequest, RenewDelegationTokenRequest,
     SaslAuthenticateRequest, SaslHandshakeRequest, ShareGroupDescribeRequest, TransactionalId,
-    TxnOffsetCommitRequest, UnregisterBrokerRequest,
+    TxnOffsetCommitRequest, UnregisterBrokerRequest, WriteTxnMarkersRequest,
     add_partitions_to_txn_request::{AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction},
     add_raft_voter_request::Listener,
     alter_client_quotas_request::{EntityData, EntryData, OpData},
@@ -32,6 +32,7 @@ use kafka_protocol::messages::{
     elect_leaders_request::TopicPartitions,
     list_partition_reassignments_request::ListPartitionReassignmentsTopics,
     txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
+    write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic},
 };
 use tidelog_tests::wire::topic_name;
 
@@ -141,6 +142,11 @@ fn group_frame(api: ApiKey, version: i16) -> Option<Vec<u8>> {
         }
         ApiKey::AddOffsetsToTxn => frame(&AddOffsetsToTxnRequest::default(), version),
         ApiKey::EndTxn => frame(&EndTxnRequest::default(), version),
+        ApiKey::WriteTxnMarkers => {
+            let topic = WritableTxnMarkerTopic::default().with_partition_indexes(vec![0]);
+            let marker = WritableTxnMarker::default().with_topics(vec![topic]);
+            frame(&WriteTxnMarkersRequest::default().with_markers(vec![marker]), version)
+        }
         ApiKey::TxnOffsetCommit => {
             let partitions = vec![TxnOffsetCommitRequestPartition::default()];
             let topic = TxnOffsetCommitRequestTopic::default().with_partitions(partitions);

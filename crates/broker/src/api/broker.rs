@@ -37,6 +37,7 @@ use crate::{
         replica_manager::ReplicaManager, retention_scheduler::RetentionTimer,
     },
     replication::Replication,
+    transactions::{TransactionTasks, Transactions},
 };
 
 /// A running broker, as its handlers see it.
@@ -60,6 +61,8 @@ pub struct Broker {
     pub(crate) recompressor: Recompressor,
     pub(crate) groups: GroupCoordinator,
     pub(crate) transaction_coordinator: TransactionCoordinator,
+    pub(crate) transactions: Arc<Transactions>,
+    pub(crate) transaction_tasks: TransactionTasks,
     pub(crate) _retention: RetentionTimer,
     pub(crate) _compaction: CompactionTimer,
     /// Whether all local replicas have been in sync at some point since startup.
@@ -161,6 +164,7 @@ impl Broker {
     /// Stops the coordinators. Clients with pending requests get an error that makes them find
     /// a new coordinator.
     pub fn stop_coordinators(&self) {
+        self.transaction_tasks.stop();
         self.groups.stop();
         self.transaction_coordinator.stop();
     }

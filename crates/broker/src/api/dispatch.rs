@@ -24,7 +24,7 @@ use super::{
         list_config_resources, list_groups, list_offsets, list_transactions, metadata,
         offset_commit, offset_delete, offset_fetch, offset_for_leader_epoch, produce, raft_voters,
         reassignments, sync_group, txn_offset_commit, unregister_broker, unsupported_group_apis,
-        update_features,
+        update_features, write_txn_markers,
     },
     request_context::{ClientConnection, Origin, RequestContext, close_reason},
 };
@@ -160,6 +160,7 @@ fn handler_for(api_key: ApiKey) -> Handler {
         ApiKey::IncrementalAlterConfigs => incremental_alter_configs::handle,
         ApiKey::OffsetDelete => offset_delete::handle,
         ApiKey::DescribeQuorum => describe_quorum::handle,
+        ApiKey::WriteTxnMarkers => write_txn_markers::handle,
         ApiKey::UpdateFeatures => update_features::handle,
         ApiKey::DescribeProducers => describe_producers::handle,
         ApiKey::ListConfigResources => list_config_resources::handle,

@@ -1,5 +1,5 @@
-//! Handles requests from other brokers: controller requests, replica fetches and forwarded client
-//! requests.
+//! Handles requests from other brokers: controller requests, replica fetches, requests about
+//! transactions, and forwarded client requests.
 
 use std::{
     future::{Future, poll_fn},
@@ -23,6 +23,7 @@ use crate::{
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
     replication::{Replication, ReplicationContext},
+    transactions::Transactions,
 };
 
 /// The service that handles requests from other nodes.
@@ -31,6 +32,8 @@ pub(crate) struct ClusterService {
     cluster: Arc<Cluster>,
     /// Replicates records between this broker and the others. Set during startup.
     replication: Arc<OnceLock<Arc<Replication>>>,
+    /// Set once the coordinators run.
+    transactions: Arc<OnceLock<Weak<Transactions>>>,
     /// Set once the broker serves requests.
     broker: Arc<OnceLock<Weak<Broker>>>,
 }
@@ -38,8 +41,12 @@ pub(crate) struct ClusterService {
 impl ClusterService {
     /// Starts to serve other nodes, and to register this broker with the controller.
     pub fn join(cluster: &Arc<Cluster>, registering: LifecycleManager) -> ClusterService {
-        let (replication, broker) = (Arc::default(), Arc::default());
-        let service = ClusterService { cluster: Arc::clone(cluster), replication, broker };
+        let service = ClusterService {
+            cluster: Arc::clone(cluster),
+            replication: Arc::default(),
+            transactions: Arc::default(),
+            broker: Arc::default(),
+        };
         cluster.join(registering, Arc::new(service.clone()));
         service
     }
@@ -48,6 +55,12 @@ impl ClusterService {
     pub fn replicate(&self, context: ReplicationContext) {
         let replication = Replication::start(context, &self.cluster.runtime);
         assert!(self.replication.set(replication).is_ok(), "a broker starts once");
+    }
+
+    /// Starts accepting markers, verifications and searches for transactions.
+    pub fn accept_transactions(&self, transactions: &Arc<Transactions>) {
+        let first = self.transactions.set(Arc::downgrade(transactions));
+        assert!(first.is_ok(), "a broker starts once");
     }
 
     /// Starts accepting client requests that other brokers forward.
@@ -103,9 +116,12 @@ async fn handle_peer_request(
             };
             replication.describe_logs(metadata_index, &partitions).await
         }
-        (Request::WriteMarkers(_) | Request::Verify(_) | Request::FindTransactions { .. }, _) => {
-            rejection(ErrorCode::CoordinatorNotAvailable, "transactions are disabled".to_owned())
-        }
+        (
+            request @ (Request::WriteMarkers(_)
+            | Request::Verify(_)
+            | Request::FindTransactions { .. }),
+            _,
+        ) => serve_transactions(service, request).await,
         _ if !cluster.is_active_controller() => cluster.not_leader(),
         (Request::Forward { frame, listener, client }, _) => {
             // Handle the request on the client runtime, because this one also carries Raft
@@ -126,6 +142,17 @@ async fn log_offsets(service: &ClusterService, queries: Vec<OffsetsQuery>) -> Re
     let replicas = Arc::clone(&broker.replicas);
     let offsets = service.cluster.runtime.spawn(async move { look_up(&replicas, &queries).await });
     offsets.await.map_or_else(|_| unavailable(), Response::LogOffsets)
+}
+
+/// Serves a request about transactions, also on the client runtime.
+async fn serve_transactions(service: &ClusterService, request: Request) -> Response {
+    let unavailable =
+        || rejection(ErrorCode::CoordinatorNotAvailable, "the broker starts or stops".into());
+    let Some(transactions) = service.transactions.get().and_then(Weak::upgrade) else {
+        return unavailable();
+    };
+    let response = service.cluster.runtime.spawn(async move { transactions.serve(request).await });
+    response.await.unwrap_or_else(|_| unavailable())
 }
 
 /// Passes a broker's request to the metadata thread and waits for the response.

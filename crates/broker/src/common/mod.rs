@@ -1,5 +1,6 @@
 //! Helpers that all other folders may use: clocks, blocking work, random ids and shared limits.
 
+pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod decompression_limits;
 mod safe_deletion_time;

@@ -46,14 +46,6 @@ pub(crate) const REQUESTS_MAX: usize = 1024;
 /// Backoff before retrying a send to a full queue.
 const QUEUE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// The parts that a broker needs only in a cluster.
-pub struct ClusterParts {
-    /// The connections to the other nodes.
-    pub peers: Peers,
-    /// The runtime that handles client requests, including those forwarded by other brokers.
-    pub runtime: Handle,
-}
-
 /// A request to the metadata thread from this broker or another one.
 pub(crate) enum BrokerRequest {
     /// A broker registers.
@@ -122,12 +114,12 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub fn new(
-        joining: ClusterParts,
+        peers: Peers,
+        runtime: Handle,
         raft: RaftHandle,
         clock: Arc<ClusterClock>,
         requests: Sender<BrokerRequest>,
     ) -> Cluster {
-        let ClusterParts { peers, runtime } = joining;
         Cluster {
             peers,
             runtime,

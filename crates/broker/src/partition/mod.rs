@@ -24,6 +24,7 @@ pub(crate) mod replication_throttle;
 pub(crate) mod retention_scheduler;
 #[cfg(test)]
 mod tests;
+pub(crate) mod transaction_watch;
 mod wal_callbacks;
 
 use std::{

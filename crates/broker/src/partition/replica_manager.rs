@@ -29,7 +29,7 @@ use crate::{
     partition::{
         Leadership, Partition, damaged_partition_report::DamagedPartitions,
         fetcher_assignments::FetcherAssignments, log_conflict_queue::LogConflicts,
-        replication_throttle::Throttles,
+        replication_throttle::Throttles, transaction_watch::TransactionWatch,
     },
 };
 
@@ -108,6 +108,7 @@ pub struct ReplicaManager {
     /// The topics with a replica that was reassigned here while its old log is still being deleted.
     pending_reopen: Mutex<BTreeSet<TopicId>>,
     conflicts: LogConflicts,
+    transaction_watch: TransactionWatch,
     /// The topics that existed at the start, and the deadline of their startup checks. A restored
     /// disk can lack such a topic's log altogether.
     at_startup: OnceLock<(BTreeSet<TopicId>, Duration)>,
@@ -136,6 +137,7 @@ impl ReplicaManager {
             throttles: Throttles::default(),
             pending_reopen: Mutex::default(),
             conflicts: LogConflicts::default(),
+            transaction_watch: TransactionWatch::default(),
             at_startup: OnceLock::new(),
             open_transactions_max: OPEN_TRANSACTIONS_MAX,
         }
@@ -168,6 +170,11 @@ impl ReplicaManager {
     /// reports them to the controller, which compares the replicas' logs to elect a leader.
     pub(crate) fn conflicts(&self) -> &LogConflicts {
         &self.conflicts
+    }
+
+    /// Returns the led partitions that may have open transactions.
+    pub(crate) fn transaction_watch(&self) -> &TransactionWatch {
+        &self.transaction_watch
     }
 
     /// Counts the local replicas that wait for a startup check or a best-log election.
@@ -255,12 +262,17 @@ impl ReplicaManager {
                 self.remove_topic(&topic);
             }
         }
+        let mut with_transactions = Vec::new();
         for spec in specs {
             let before = topics.with_id(spec.id).cloned();
-            topics.insert(Arc::new(self.apply_topic(spec, before.as_deref(), recovered)));
+            let topic = self.apply_topic(spec, before.as_deref(), recovered);
+            let elected = topic.newly_led(before.as_deref());
+            with_transactions.extend(elected.filter(|it| it.has_transactions()).map(|it| it.id()));
+            topics.insert(Arc::new(topic));
         }
         self.metrics.logs.topics.set(i64::try_from(topics.len()).unwrap_or(i64::MAX));
         self.topics.store(Arc::new(topics));
+        self.transaction_watch.add_elected(&with_transactions);
     }
 
     /// Takes the topics to apply again, because a replica couldn't be opened before its old log was

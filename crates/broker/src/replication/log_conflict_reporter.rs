@@ -11,7 +11,8 @@ use tidelog_types::{ErrorCode, LeaderEpoch, TopicIdPartition, replication_messag
 use tokio::time::{sleep_until, timeout};
 use tracing::debug;
 
-use super::{Replication, ReplicationContext, backoff::Backoff};
+use super::{Replication, ReplicationContext};
+use crate::common::backoff::Backoff;
 use crate::partition::Partition;
 
 /// How long the controller may take to commit a report.

@@ -6,7 +6,6 @@
 //!   data.
 //! * A task may await the disk or another node, but never blocks.
 
-mod backoff;
 mod follower;
 mod leader;
 mod log_conflict_reporter;

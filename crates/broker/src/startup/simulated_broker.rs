@@ -1,5 +1,5 @@
 //! A broker without threads, stepped by the simulator. Its tasks run on the runtime of its
-//! [`ClusterParts`](crate::ClusterParts).
+//! [`BrokerParts`].
 
 use std::sync::Arc;
 
@@ -32,6 +32,7 @@ use crate::{
     },
     replication::ReplicationContext,
     startup::{BrokerParts, MetadataComponents, assemble},
+    transactions::{TransactionTasks, Transactions},
 };
 
 /// A simulated broker of a cluster. It serves no clients: the simulator appends and reads directly.
@@ -44,6 +45,8 @@ pub struct SteppedBroker {
     cluster: Arc<Cluster>,
     service: ClusterService,
     groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+    transactions: Arc<Transactions>,
+    _transaction_tasks: TransactionTasks,
     retention: Retention,
     registered: Receiver<Result<(), MetadataLoopError>>,
     /// Taken when replication starts, which is after registration.
@@ -52,31 +55,33 @@ pub struct SteppedBroker {
 
 impl SteppedBroker {
     /// Starts like [`Broker::start`](crate::Broker::start), and switches the process to
-    /// single-threaded mode. `parts` must include a cluster.
+    /// single-threaded mode. `parts` must include peers.
     #[must_use]
     pub fn open(parts: BrokerParts) -> SteppedBroker {
         spawn_blocking::set_single_threaded();
         let settings = parts.settings.broker.clone();
-        let wal = parts.wal.clone();
-        let runtime = parts.cluster.as_ref().map(|joining| joining.runtime.clone());
+        let runtime = parts.runtime.clone();
         let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
             assemble(parts);
-        let clock = Arc::clone(&shared.clock);
         let (lifecycle, context) = joining.expect("a simulation has more than one node");
         let cluster = Arc::clone(&context.cluster);
         let service = ClusterService::join(&cluster, lifecycle);
         let retention = Retention {
-            wal: wal.clone(),
+            wal: shared.wal.clone(),
             replicas: Arc::clone(&shared.replicas),
-            clock: Arc::clone(&clock),
+            clock: Arc::clone(&shared.clock),
             metrics: Arc::clone(&shared.metrics),
         };
-        let hosted = (Arc::clone(&shared.replicas), wal, clock);
+        let hosted = shared.hosted();
         let report_stats = Box::new(|_: &mut dyn Iterator<Item = &_>| {});
         let (groups, coordinator_parts) =
             coordinator(&settings, &shared.groups_mailbox, hosted, &shared.metrics, report_stats);
-        let runtime = runtime.expect("a cluster has a runtime");
         runtime.spawn(run_coordinator(coordinator_parts));
+        let (transaction_coordinator, coordinator_parts) =
+            shared.transaction_coordinator(&settings);
+        runtime.spawn(run_coordinator(coordinator_parts));
+        let (transactions, transaction_tasks) =
+            shared.start_transactions(transaction_coordinator, groups.clone(), Some(&service));
         let (me, leased) = (context.me, Arc::clone(&cluster));
         let (image, replicas) = (Arc::clone(&shared.image), Arc::clone(&shared.replicas));
         runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });
@@ -89,6 +94,8 @@ impl SteppedBroker {
             cluster,
             service,
             groups,
+            transactions,
+            _transaction_tasks: transaction_tasks,
             retention,
             registered,
             replication_context: Some(context),
@@ -156,6 +163,12 @@ impl SteppedBroker {
     #[must_use]
     pub fn replicas(&self) -> &ReplicaManager {
         &self.replicas
+    }
+
+    /// Returns the broker's link between transaction coordinators and partition leaders.
+    #[must_use]
+    pub fn transactions(&self) -> &Arc<Transactions> {
+        &self.transactions
     }
 
     /// Creates topics, if this broker is the active controller.

@@ -31,6 +31,7 @@ use crate::{
     groups,
     harness::{BrokerTest, resolve, text},
     record_helpers::{Fetch, batch, batches, first, partition_of, produce_request},
+    transactional_writes::write_marker,
     unsupported_apis,
 };
 
@@ -92,6 +93,10 @@ fn check_api(test: &BrokerTest, key: ApiKey, version: i16, id: uuid::Uuid) {
         ApiKey::DescribeTopicPartitions => {
             let response = test.call(version, &DescribeTopicPartitionsRequest::default());
             assert_eq!(response.topics[0].error_code, 0, "v{version}");
+        }
+        ApiKey::WriteTxnMarkers => {
+            let code = write_marker(test, version, "topic", (1, 0), false);
+            assert_eq!(code.code(), 48, "v{version}: no transaction is open");
         }
         ApiKey::AddOffsetsToTxn
         | ApiKey::AddPartitionsToTxn

@@ -15,8 +15,9 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use prometheus::Registry;
 use tidelog_broker::{
-    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, BrokerService, ClusterParts, NodeSettings,
+    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, BrokerService, NodeSettings,
     metadata_events, random_uuid,
+    runtime::{Builder, Runtime},
 };
 use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 use tidelog_metadata::record::{Endpoint, SecurityProtocol};
@@ -41,7 +42,6 @@ use tidelog_raft::{
 };
 use tidelog_types::{BrokerId, Clock, Uuid};
 use tidelog_wal::{Wal, WalConfig, WalMetrics};
-use tokio::runtime::{Builder, Runtime};
 
 use crate::sync_blocking_fs::HeldSyncs;
 
@@ -49,6 +49,11 @@ use crate::sync_blocking_fs::HeldSyncs;
 const TIMEOUT: Duration = Duration::from_secs(45);
 /// The wall-clock time at which every test starts, in milliseconds since 1970.
 pub const NOW_MS: i64 = 1_800_000_000_000;
+
+/// Runs the tasks of standalone brokers, and the timers of handlers.
+pub static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_multi_thread().worker_threads(1).enable_time().build().expect("a runtime")
+});
 
 /// One broker under test, with its disk and clock.
 pub struct BrokerTest {
@@ -141,7 +146,8 @@ impl BrokerTest {
             recovered: recovered.partitions,
             raft: raft.clone(),
             raft_events,
-            cluster: peers.map(|peers| ClusterParts { runtime: peers.runtime(), peers }),
+            runtime: peers.as_ref().map_or_else(|| RUNTIME.handle().clone(), Peers::runtime),
+            peers,
             clock: Arc::clone(&clock) as Arc<dyn Clock>,
             metrics: BrokerMetrics::register(&registry).expect("new names"),
             on_reconfigure: Box::new(|_, _| {}),
@@ -339,12 +345,8 @@ fn block_on<F: Future>(future: F, deadline: Option<Instant>) -> Option<F::Output
             self.0.unpark();
         }
     }
-    /// Drives the timers of handlers, as the clients' runtime would.
-    static TIMERS: LazyLock<Runtime> = LazyLock::new(|| {
-        Builder::new_multi_thread().worker_threads(1).enable_time().build().expect("a runtime")
-    });
-    let _timers = TIMERS.enter();
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let _context = RUNTIME.enter();
     let mut future = pin!(future);
     let started = Instant::now();
     loop {

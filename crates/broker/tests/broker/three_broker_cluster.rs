@@ -28,6 +28,7 @@ const SETTINGS: &[(&str, &str)] = &[
 
 /// One broker of the cluster, with its peer connections.
 pub struct Node {
+    pub id: i32,
     pub test: BrokerTest,
     peers: Peers,
 }
@@ -38,7 +39,7 @@ impl Node {
     }
 
     /// Stops the node without a controlled shutdown, as a crash would.
-    fn kill(&self) {
+    pub fn kill(&self) {
         self.peers.stop();
         self.test.raft.shutdown().expect("it was running");
     }
@@ -70,19 +71,23 @@ impl Node {
 }
 
 pub fn start_three_nodes() -> Vec<Node> {
+    start_three_nodes_with(&[])
+}
+
+pub fn start_three_nodes_with(settings: &'static [(&str, &str)]) -> Vec<Node> {
     let bind = |_| TcpListener::bind("127.0.0.1:0").expect("a free port");
     let listeners: Vec<TcpListener> = (0..3).map(bind).collect();
     let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
     let seeds: Vec<String> = listeners.iter().map(address).collect();
     let start = |(listener, node_id): (TcpListener, i32)| {
         let seeds = seeds.clone();
-        thread::spawn(move || start(listener, node_id, seeds))
+        thread::spawn(move || start(listener, node_id, seeds, settings))
     };
     let starting: Vec<_> = listeners.into_iter().zip(1..).map(start).collect();
     starting.into_iter().map(|node| node.join().expect("a node")).collect()
 }
 
-fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>) -> Node {
+fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>, set: &[(&str, &str)]) -> Node {
     let port = listener.local_addr().expect("bound").port();
     let (directory_id, incarnation_id) = (random_uuid(), random_uuid());
     let raft_id = 100 + u64::try_from(node_id).expect("a small number");
@@ -111,8 +116,9 @@ fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>) -> Node {
     let transport = peers.transport();
     let member = Member { identity, raft_id, begins, peers: Some(peers.clone()), transport };
     let node_setting = ("node.id", node_id.to_string());
-    let settings = [SETTINGS, &[(node_setting.0, node_setting.1.as_str())]].concat();
-    Node { test: BrokerTest::start_as(member, MemFileSystem::new(), &settings), peers }
+    let settings = [SETTINGS, set, &[(node_setting.0, node_setting.1.as_str())]].concat();
+    let test = BrokerTest::start_as(member, MemFileSystem::new(), &settings);
+    Node { id: node_id.0, test, peers }
 }
 
 #[track_caller]
@@ -124,7 +130,7 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-fn voters(node: &Node) -> usize {
+pub fn voters(node: &Node) -> usize {
     node.test.raft.group().voters.len()
 }
 

@@ -20,6 +20,7 @@ use kafka_protocol::messages::{
     elect_leaders_request::TopicPartitions,
     list_partition_reassignments_request::ListPartitionReassignmentsTopics,
     txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
+    write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic},
 };
 
 use super::{
@@ -154,3 +155,14 @@ pub(super) const TXN_OFFSET_COMMIT: &[Field] = &[
 ];
 
 pub(super) const UNREGISTER_BROKER: &[Field] = &[INT32];
+
+pub(super) const WRITE_TXN_MARKERS: &[Field] = &[list::<WritableTxnMarker>(
+    NEVER_NULL,
+    &[
+        INT64,
+        INT16,
+        BOOLEAN,
+        list::<WritableTxnMarkerTopic>(NEVER_NULL, &[TEXT, int32s(NEVER_NULL)]),
+        INT32,
+    ],
+)];

@@ -34,6 +34,7 @@ use super::{
         DESCRIBE_SHARE_GROUP_OFFSETS, DESCRIBE_TRANSACTIONS, DESCRIBE_USER_SCRAM_CREDENTIALS,
         ELECT_LEADERS, END_TXN, LIST_PARTITION_REASSIGNMENTS, LIST_TRANSACTIONS, REMOVE_RAFT_VOTER,
         SASL_AUTHENTICATE, SASL_HANDSHAKE, TOKEN_AND_TIME, TXN_OFFSET_COMMIT, UNREGISTER_BROKER,
+        WRITE_TXN_MARKERS,
     },
     field, int8s, int32s, list, texts,
 };
@@ -102,6 +103,7 @@ pub(super) fn of(api: ApiKey) -> &'static [Field] {
         ApiKey::TxnOffsetCommit => TXN_OFFSET_COMMIT,
         ApiKey::UnregisterBroker => UNREGISTER_BROKER,
         ApiKey::UpdateFeatures => UPDATE_FEATURES,
+        ApiKey::WriteTxnMarkers => WRITE_TXN_MARKERS,
         ApiKey::Produce | ApiKey::Fetch => unreachable!("they have decoders of their own"),
     }
 }

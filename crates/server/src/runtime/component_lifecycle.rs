@@ -9,8 +9,8 @@ use std::{
 
 use prometheus::Registry;
 use tidelog_broker::{
-    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, ClusterParts, NodeSettings,
-    ReconfigureCallback, config::BrokerSettings, metadata_events,
+    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, NodeSettings, ReconfigureCallback,
+    config::BrokerSettings, metadata_events,
 };
 use tidelog_journal::{
     env::{FileSystem, disk_reserve::ReserveFileSystem},
@@ -139,9 +139,8 @@ impl NodeParts<'_> {
             recovered: recovered.partitions,
             raft: raft.clone(),
             raft_events,
-            cluster: peers
-                .clone()
-                .map(|peers| ClusterParts { peers, runtime: runtime.handle().clone() }),
+            peers: peers.clone(),
+            runtime: runtime.handle().clone(),
             clock: machine_clock(),
             metrics: BrokerMetrics::register(registry)?,
             on_reconfigure: self.on_settings,

@@ -48,3 +48,4 @@ pub(crate) mod txn_offset_commit;
 pub(crate) mod unregister_broker;
 pub(crate) mod unsupported_group_apis;
 pub(crate) mod update_features;
+pub(crate) mod write_txn_markers;

@@ -1,7 +1,10 @@
-//! Handles Produce: validates, recompresses if needed, reserves memory, appends, and waits for
-//! acks.
+//! Handles Produce: validates, verifies a new transaction, recompresses if needed, reserves memory,
+//! appends, and waits for acks.
 //!
-//! A request needs no task, channel or timer, only one counter that its partitions count down.
+//! Unless it is verified, a request needs no task, channel or timer, only one counter that its
+//! partitions count down.
+
+mod transactional;
 
 use std::{
     borrow::Cow,
@@ -103,22 +106,39 @@ pub(crate) fn handle(
         return Ok(reject_all(broker, context, &request, ErrorCode::InvalidRequiredAcks));
     };
     let mut plan = plan(broker, &context, &request, acks);
-    if let Some(code) = transactional_error(&request, &plan) {
-        return Ok(reject_all(broker, context, &request, code));
-    }
-    let broker = Arc::clone(broker);
+    Ok(match transactional::unverified_producer(broker, &request, &plan) {
+        Err(code) => reject_all(broker, context, &request, code),
+        Ok(None) => execute(Arc::clone(broker), context, plan, frame),
+        Ok(Some(producer)) => {
+            let broker = Arc::clone(broker);
+            // The connection reads nothing meanwhile, so no later batch can overtake these.
+            Handled::Wait(Box::pin(async move {
+                transactional::verify(&broker, context.version(), &producer, &mut plan).await;
+                execute(broker, context, plan, frame)
+            }))
+        }
+    })
+}
+
+/// Appends the plan's batches, at once unless they need decompression or memory is short.
+fn execute(
+    broker: Arc<Broker>,
+    context: RequestContext,
+    mut plan: ProducePlan,
+    frame: Bytes,
+) -> Handled {
     if plan.partitions().any(|planned| planned.decompression.is_some()) {
-        return Ok(Handled::Wait(Box::pin(decompress_and_append(broker, context, plan, frame))));
+        return Handled::Wait(Box::pin(decompress_and_append(broker, context, plan, frame)));
     }
     copy_out_of(&mut plan, &frame);
     if plan.bytes == 0 {
-        return Ok(append_all(broker, context, plan, None));
+        return append_all(broker, context, plan, None);
     }
-    Ok(match broker.wal.try_reserve(plan.bytes) {
+    match broker.wal.try_reserve(plan.bytes) {
         Ok(Some(reservation)) => append_all(broker, context, plan, Some(reservation)),
         Ok(None) => Handled::Wait(Box::pin(reserve_and_append(broker, context, plan))),
         Err(error) => reject_with_storage_error(broker, context, plan, &error),
-    })
+    }
 }
 
 /// Validates every batch without changing any partition.
@@ -254,19 +274,6 @@ fn copy_out<'a>(entries: impl Iterator<Item = &'a mut Entry>, frame: &Bytes) {
     let range = frame.as_ptr_range();
     for entry in entries.filter(|entry| range.contains(&entry.records.as_ptr())) {
         entry.records = Bytes::copy_from_slice(&entry.records);
-    }
-}
-
-/// Returns the error for a request with transactional batches. Transactions are not supported, so
-/// no coordinator can have started one.
-fn transactional_error(request: &ProduceRequest, plan: &ProducePlan) -> Option<ErrorCode> {
-    let batches = plan.topics.iter().flat_map(|(_, partitions)| partitions);
-    let mut appended = batches.filter_map(|planned| planned.batch.as_ref().ok());
-    let transactional = appended.any(|(_, entry)| entry.batch_header().is_transactional());
-    match (transactional, &request.transactional_id) {
-        (false, _) => None,
-        (true, None) => Some(ErrorCode::TransactionalIdAuthorizationFailed),
-        (true, Some(_)) => Some(ErrorCode::InvalidTxnState),
     }
 }
 

@@ -196,6 +196,19 @@ impl Topic {
         })
     }
 
+    /// Returns the partitions that this broker leads in another epoch than in `before`.
+    pub(super) fn newly_led(
+        &self,
+        before: Option<&Topic>,
+    ) -> impl Iterator<Item = &Arc<Partition>> {
+        self.leaderships().filter_map(move |(partition, epoch)| {
+            match before.and_then(|topic| topic.hosted(partition.id().partition)) {
+                Some(HostedPartition::Leader(_, earlier)) if *earlier == epoch => None,
+                _ => Some(partition),
+            }
+        })
+    }
+
     /// Returns a partition that has a log on this broker, in any role.
     #[must_use]
     pub fn log(&self, index: i32) -> Option<&Arc<Partition>> {

@@ -13,8 +13,8 @@ use tracing::debug;
 
 use super::fetcher::MAX_WAIT;
 use crate::{
-    partition::fetcher_assignments::LeaderAssignment,
-    replication::{ReplicationContext, backoff::Backoff},
+    common::backoff::Backoff, partition::fetcher_assignments::LeaderAssignment,
+    replication::ReplicationContext,
 };
 
 /// The maximum number of partitions in one report.

@@ -25,14 +25,13 @@ use tokio::{
 use tracing::{debug, warn};
 
 use crate::{
+    common::backoff::Backoff,
     common::spawn_blocking::spawn_blocking,
     partition::{
         ApplyError, ApplyOutcome, Partition, fetcher_assignments::LeaderAssignment,
         replication_throttle::lists_replica,
     },
-    replication::{
-        FETCHES_IN_FLIGHT_MAX, ReplicationContext, backoff::Backoff, response_bytes_max,
-    },
+    replication::{FETCHES_IN_FLIGHT_MAX, ReplicationContext, response_bytes_max},
 };
 
 /// How long the leader waits for records before it responds.

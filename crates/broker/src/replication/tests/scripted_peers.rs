@@ -19,7 +19,7 @@ use tidelog_wal::ReadOutcome;
 use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::*;
-use crate::{common::clock::ClusterClock, lifecycle::ClusterParts};
+use crate::common::clock::ClusterClock;
 
 /// The timeout for any wait in a test.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -90,11 +90,11 @@ impl Fixture {
         let fs = Arc::new(MemFileSystem::new());
         let raft = RaftNode::start(config, fs, Box::new(NoTransport), events, metrics);
         let (requests, _) = bounded(1);
-        let joining = ClusterParts { peers, runtime };
         let context = ReplicationContext {
             me,
             cluster: Arc::new(Cluster::new(
-                joining,
+                peers,
+                runtime,
                 raft.expect("a node"),
                 ClusterClock::for_test(),
                 requests,

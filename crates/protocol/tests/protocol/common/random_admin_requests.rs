@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
     ExpireDelegationTokenRequest, GroupId, ListPartitionReassignmentsRequest,
     ListTransactionsRequest, ProducerId, RemoveRaftVoterRequest, RenewDelegationTokenRequest,
     SaslAuthenticateRequest, SaslHandshakeRequest, ShareGroupDescribeRequest, TransactionalId,
-    TxnOffsetCommitRequest, UnregisterBrokerRequest,
+    TxnOffsetCommitRequest, UnregisterBrokerRequest, WriteTxnMarkersRequest,
     add_partitions_to_txn_request::{AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction},
     add_raft_voter_request::Listener,
     alter_client_quotas_request as alter_quotas,
@@ -31,6 +31,7 @@ use kafka_protocol::messages::{
     elect_leaders_request::TopicPartitions,
     list_partition_reassignments_request::ListPartitionReassignmentsTopics,
     txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
+    write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic},
 };
 
 use super::{
@@ -515,6 +516,29 @@ impl Sample for UnregisterBrokerRequest {
     fn sample(_: i16, random: &mut Random) -> Self {
         UnregisterBrokerRequest::default()
             .with_broker_id(BrokerId(random.int32()))
+            .with_unknown_tagged_fields(tags(true, random))
+    }
+}
+
+impl Sample for WriteTxnMarkersRequest {
+    fn sample(_version: i16, random: &mut Random) -> Self {
+        let topic = |random: &mut Random| {
+            WritableTxnMarkerTopic::default()
+                .with_name(topic_name(random))
+                .with_partition_indexes(random.list(Random::int32))
+                .with_unknown_tagged_fields(tags(true, random))
+        };
+        let marker = |random: &mut Random| {
+            WritableTxnMarker::default()
+                .with_producer_id(producer_id(random))
+                .with_producer_epoch(random.int16())
+                .with_transaction_result(random.bool())
+                .with_topics(random.list(topic))
+                .with_coordinator_epoch(random.int32())
+                .with_unknown_tagged_fields(tags(true, random))
+        };
+        WriteTxnMarkersRequest::default()
+            .with_markers(random.list(marker))
             .with_unknown_tagged_fields(tags(true, random))
     }
 }

@@ -107,6 +107,7 @@ macro_rules! for_every_codec_request {
         $function::<m::TxnOffsetCommitRequest>($($argument),*);
         $function::<m::UnregisterBrokerRequest>($($argument),*);
         $function::<m::UpdateFeaturesRequest>($($argument),*);
+        $function::<m::WriteTxnMarkersRequest>($($argument),*);
     }};
 }
 

@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 use super::*;
 use crate::{
     common::clock::ClusterClock,
-    lifecycle::{BrokerRequest, Cluster, ClusterParts},
+    lifecycle::{BrokerRequest, Cluster},
     metadata::metadata_loop::MembersConfig,
 };
 
@@ -84,10 +84,15 @@ impl ThreeBrokers {
         let contacts = Arc::new(FakeContacts::default());
         let courier = Arc::clone(&contacts) as Arc<dyn SimulatedNetwork>;
         let peers = Peers::simulated(me, courier, metrics, runtime.handle().clone());
-        let joining = ClusterParts { peers, runtime: runtime.handle().clone() };
+        let handle = runtime.handle().clone();
         let (sender, requests) = bounded(8);
-        let cluster =
-            Arc::new(Cluster::new(joining, inputs.raft.clone(), ClusterClock::for_test(), sender));
+        let cluster = Arc::new(Cluster::new(
+            peers,
+            handle,
+            inputs.raft.clone(),
+            ClusterClock::for_test(),
+            sender,
+        ));
         inputs.members = Some(Members::new(MembersConfig {
             cluster: Arc::clone(&cluster),
             requests,

@@ -9,7 +9,7 @@ const LONGEST: Duration = Duration::from_secs(1);
 
 /// An exponential backoff.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Backoff {
+pub(crate) struct Backoff {
     length: Duration,
     at: Instant,
 }

@@ -1,0 +1,133 @@
+//! The traffic between transaction coordinators and partition leaders: verifications, markers, and
+//! the check for hanging transactions. It works alike on one node and in a cluster.
+//!
+//! Architecture invariants:
+//! * Nothing here is durable. A new coordinator repeats its markers, and a new leader verifies and
+//!   checks again.
+//! * No timer runs while transactions succeed, except timeouts. A broker without transactions runs
+//!   none at all.
+//! * No request carries the work of two transactions, so none waits for another's slow partition.
+//! * A leader aborts a transaction on its own only if no coordinator can end it. It never commits.
+
+mod broker_requests;
+mod hanging_transactions;
+mod marker_appends;
+mod marker_sender;
+mod verification;
+
+use std::{future::pending, sync::Arc};
+
+use arc_swap::{ArcSwap, Guard};
+use tidelog_coordinator::{GroupRequest, GroupResponse};
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{BrokerId, Clock, ErrorCode, TopicIdPartition};
+use tidelog_wal::Wal;
+use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
+
+use self::broker_requests::RequestLimits;
+pub(crate) use self::{marker_sender::MarkerQueue, verification::client_error};
+use crate::{
+    coordinator::{
+        runtime::command_queue::{CoordinatorHandle, ReplyTo, ShardRequest},
+        transaction::TransactionHandle,
+    },
+    lifecycle::Cluster,
+    metrics::BrokerMetrics,
+    partition::replica_manager::{LeaderAndEpoch, ReplicaManager},
+};
+
+/// Connects this broker's partitions and coordinators to those of the whole cluster. Its futures
+/// must be polled on a tokio runtime.
+pub struct Transactions {
+    parts: TransactionsParts,
+    limits: RequestLimits,
+}
+
+/// The broker components that transactions use.
+pub(crate) struct TransactionsParts {
+    pub me: BrokerId,
+    pub image: Arc<ArcSwap<MetadataImage>>,
+    pub replicas: Arc<ReplicaManager>,
+    pub wal: Wal,
+    pub clock: Arc<dyn Clock>,
+    pub metrics: Arc<BrokerMetrics>,
+    /// `None` on a standalone node.
+    pub cluster: Option<Arc<Cluster>>,
+    pub coordinator: TransactionHandle,
+    pub groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+    /// The markers that the local transaction coordinator wants written.
+    pub markers: Arc<MarkerQueue>,
+}
+
+/// The marker sender and the check for hanging transactions. Both end when this is dropped.
+pub(crate) struct TransactionTasks([AbortHandle; 2]);
+
+impl Transactions {
+    /// Spawns the background tasks on the runtime that serves clients.
+    pub(crate) fn start(
+        parts: TransactionsParts,
+        runtime: &Handle,
+    ) -> (Arc<Transactions>, TransactionTasks) {
+        let transactions = Arc::new(Transactions { parts, limits: RequestLimits::default() });
+        let sender = runtime.spawn(marker_sender::run(Arc::clone(&transactions)));
+        let check = runtime.spawn(hanging_transactions::run(Arc::clone(&transactions)));
+        (transactions, TransactionTasks([sender.abort_handle(), check.abort_handle()]))
+    }
+
+    /// Queues a request for a local shard, and returns the future of its response.
+    async fn send_to_shard<Request, Response>(
+        &self,
+        coordinator: &CoordinatorHandle<Request, Response>,
+        shard: TopicIdPartition,
+        request: Request,
+    ) -> impl Future<Output = Result<Response, ErrorCode>> + use<Request, Response> {
+        let TransactionsParts { me, image, cluster, .. } = &self.parts;
+        let (sender, receiver) = oneshot::channel();
+        let reply = ReplyTo(sender);
+        if cluster.as_ref().is_some_and(|it| it.lease.may_be_deposed(*me, image, shard)) {
+            reply.respond(Err(ErrorCode::NotCoordinator));
+        } else {
+            let partition = shard.partition;
+            coordinator.send(vec![ShardRequest { partition, request, reply }]).await;
+        }
+        // A closed channel means that the loop stopped with the broker.
+        async { receiver.await.unwrap_or(Err(ErrorCode::NotCoordinator)) }
+    }
+
+    /// Returns the newest image. In a cluster, it is at least as new as the partitions' roles.
+    fn image(&self) -> Guard<Arc<MetadataImage>> {
+        match &self.parts.cluster {
+            Some(cluster) => cluster.next_image.load(),
+            None => self.parts.image.load(),
+        }
+    }
+
+    fn leader_of(&self, id: TopicIdPartition) -> Option<LeaderAndEpoch> {
+        let image = self.image();
+        let state = image.topics().partition(id)?;
+        Some(LeaderAndEpoch { leader: state.leader?, leader_epoch: state.leader_epoch })
+    }
+
+    /// Completes once the metadata has changed so that `condition` holds. On a standalone node,
+    /// whose leaders don't change, it never completes.
+    async fn metadata_change(&self, condition: impl Fn() -> bool) {
+        let Some(cluster) = &self.parts.cluster else { return pending().await };
+        let mut published = cluster.published.subscribe();
+        while !condition() {
+            published.changed().await.expect("the cluster holds the sender");
+        }
+    }
+}
+
+impl TransactionTasks {
+    /// Ends the tasks.
+    pub fn stop(&self) {
+        self.0.iter().for_each(AbortHandle::abort);
+    }
+}
+
+impl Drop for TransactionTasks {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
