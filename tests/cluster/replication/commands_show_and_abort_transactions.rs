@@ -82,20 +82,19 @@ fn a_transaction_that_blocks_readers_is_named_and_aborted() {
 }
 
 #[test]
-fn a_group_that_has_only_markers_left_has_no_lag() {
+fn a_group_that_has_only_markers_and_aborted_records_left_has_no_lag() {
     let cluster = start();
     let mut producer = Producer::init(&cluster);
     producer.write("committed");
     assert_eq!(producer.commit(), 0);
-    // An empty transaction leaves a second marker.
-    producer.add_partition();
-    assert_eq!(producer.commit(), 0);
+    producer.write("aborted");
+    succeed(&cluster, &["transaction", "abort", ID, "--yes"]);
     let (mut leader, mut coordinator) = (cluster[LEADER].wire(), cluster[1].wire());
     wait_until("both markers are replicated", CLUSTER_TIMEOUT, || {
-        leader.list_offset(TOPIC, -1).expect("a response") == (0, 3)
+        leader.list_offset(TOPIC, -1).expect("a response") == (0, 4)
     });
     let group = group_coordinated_by(&mut coordinator, 1);
-    for (offset, lag) in [(0, 3), (1, 0), (2, 0)] {
+    for (offset, lag) in [(0, 4), (1, 0), (3, 0)] {
         wait_until("a commit", CLUSTER_TIMEOUT, || {
             commit(&mut coordinator, &group, TOPIC, offset).expect("a response") == 0
         });

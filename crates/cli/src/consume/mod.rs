@@ -1,7 +1,7 @@
 //! `tidelog consume`: prints a topic's records from a start position, up to an end or indefinitely.
 
 mod format;
-mod partition_buffer;
+pub(crate) mod partition_buffer;
 mod topic_reader;
 
 use std::io::{self, BufWriter, Write as _};

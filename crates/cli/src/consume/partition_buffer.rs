@@ -22,7 +22,7 @@ const ABORTED: i16 = 0;
 
 /// One partition's fetch position, and the fetched records that are not yet printed.
 #[derive(Debug)]
-pub(super) struct PartitionBuffer {
+pub(crate) struct PartitionBuffer {
     pub partition: i32,
     /// The offset to fetch next.
     pub position: i64,
@@ -44,11 +44,11 @@ pub(super) struct PartitionBuffer {
 }
 
 /// An aborted transaction: its producer id and its first offset.
-pub(super) type Aborted = (i64, i64);
+pub(crate) type Aborted = (i64, i64);
 
 /// The reason why a fetched batch cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DecodeError {
+pub(crate) enum DecodeError {
     #[error("the batch at offset {0} fails its checksum")]
     Damaged(i64),
     #[error("the batch at offset {0} has a format from before Kafka 0.11")]

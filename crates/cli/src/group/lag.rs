@@ -6,10 +6,10 @@ use crate::offset_lookup::OffsetRange;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReportedRange {
     Known(OffsetRange),
-    /// The partition has only transaction markers from `first_marker` on.
-    EndsInMarkers {
+    /// The partition has only transaction markers and aborted records from `caught_up` on.
+    EndsEarly {
         range: OffsetRange,
-        first_marker: i64,
+        caught_up: i64,
     },
     /// The partition has no leader, or its leader is unreachable.
     Unknown,
@@ -20,19 +20,19 @@ pub(super) enum ReportedRange {
 impl ReportedRange {
     pub fn known(self) -> Option<OffsetRange> {
         match self {
-            ReportedRange::Known(range) | ReportedRange::EndsInMarkers { range, .. } => Some(range),
+            ReportedRange::Known(range) | ReportedRange::EndsEarly { range, .. } => Some(range),
             ReportedRange::Unknown | ReportedRange::Deleted => None,
         }
     }
 }
 
 /// Returns the lag in one partition, or `None` before the first commit. Deleted records don't
-/// count, because they can't be read. A group that has only markers left has no lag.
+/// count, because they can't be read. A group with no record left to read has no lag.
 pub(super) fn of_partition(committed: Option<i64>, range: ReportedRange) -> Option<i64> {
     let OffsetRange { start, end } = range.known()?;
     let position = committed?.max(start);
     match range {
-        ReportedRange::EndsInMarkers { first_marker, .. } if position >= first_marker => Some(0),
+        ReportedRange::EndsEarly { caught_up, .. } if position >= caught_up => Some(0),
         _ => Some((end - position).max(0)),
     }
 }
@@ -46,7 +46,7 @@ pub(super) fn of_group(
     let mut lag = None;
     for (committed, range) in partitions {
         let is_unknown = match range {
-            ReportedRange::Known(range) | ReportedRange::EndsInMarkers { range, .. } => {
+            ReportedRange::Known(range) | ReportedRange::EndsEarly { range, .. } => {
                 committed.is_none() && range.has_records()
             }
             ReportedRange::Unknown => true,
@@ -67,10 +67,8 @@ mod tests {
     #[test]
     fn lag_counts_readable_records_and_is_unknown_without_offsets() {
         let range = |start, end| ReportedRange::Known(OffsetRange { start, end });
-        let two_markers = ReportedRange::EndsInMarkers {
-            range: OffsetRange { start: 0, end: 10 },
-            first_marker: 8,
-        };
+        let two_markers =
+            ReportedRange::EndsEarly { range: OffsetRange { start: 0, end: 10 }, caught_up: 8 };
         for (partitions, expected) in [
             (&[][..], None),
             (&[(Some(10), range(0, 100))], Some(90)),

@@ -1,10 +1,10 @@
 //! `tidelog group`: lists, describes, resets and deletes consumer groups.
 
+mod caught_up;
 mod describe;
 mod lag;
 pub(crate) mod queries;
 mod reset;
-mod trailing_markers;
 
 use std::collections::BTreeMap;
 

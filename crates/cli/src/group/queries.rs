@@ -19,8 +19,8 @@ use tidelog_types::ErrorCode;
 use tokio::task::JoinSet;
 
 use super::{
+    caught_up,
     lag::{self, ReportedRange},
-    trailing_markers::{self, MARKERS_MAX},
 };
 use crate::{
     cluster_connection::backoff_or_fail,
@@ -335,8 +335,8 @@ async fn fetch_positions(
     Some(positions)
 }
 
-/// Fetches the offset range of each partition in one attempt, without waiting for leaders. Looks
-/// for trailing markers where one of the `committed` offsets is just before the end.
+/// Fetches the offset range of each partition in one attempt, without waiting for leaders. Also
+/// checks whether any record is left behind the `committed` offsets that are near the end.
 pub(super) async fn offset_ranges<'a>(
     cluster: &mut Cluster,
     partitions: &BTreeSet<Partition>,
@@ -353,19 +353,15 @@ pub(super) async fn offset_ranges<'a>(
     let ends =
         offset_lookup::list_once(cluster, &existing, OffsetSpec::End, isolation).await.offsets;
     let has_transactions = !cluster.is_deleted(STATE_TOPIC, 0);
-    let nearly_read = committed.filter(|_| has_transactions).filter_map(|(partition, offset)| {
-        let end = *ends.get(partition)?;
-        (1..=MARKERS_MAX).contains(&(end - offset)).then(|| (partition.clone(), end))
-    });
-    let first_markers = trailing_markers::find(cluster, nearly_read.collect()).await;
+    let caught_up = caught_up::find(cluster, committed.filter(|_| has_transactions), &ends).await;
     let mut ranges: BTreeMap<Partition, ReportedRange> =
         partitions.iter().map(|partition| (partition.clone(), ReportedRange::Deleted)).collect();
     for partition in existing {
         let range = match (starts.get(&partition), ends.get(&partition)) {
             (Some(&start), Some(&end)) => {
                 let range = OffsetRange { start, end: start.max(end) };
-                match first_markers.get(&partition) {
-                    Some(&first_marker) => ReportedRange::EndsInMarkers { range, first_marker },
+                match caught_up.get(&partition) {
+                    Some(&caught_up) => ReportedRange::EndsEarly { range, caught_up },
                     None => ReportedRange::Known(range),
                 }
             }
