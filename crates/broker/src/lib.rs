@@ -51,4 +51,4 @@ pub use metrics::BrokerMetrics;
 pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames};
 pub use startup::{BrokerParts, StartError, metadata_events, simulated_broker::SteppedBroker};
 pub use tokio::runtime;
-pub use transactions::Transactions;
+pub use transactions::{Transactions, TxnOffsetCommit};

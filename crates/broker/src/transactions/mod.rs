@@ -13,6 +13,7 @@ mod broker_requests;
 mod hanging_transactions;
 mod marker_appends;
 mod marker_sender;
+mod offset_commit;
 mod verification;
 
 use std::{future::pending, sync::Arc};
@@ -25,6 +26,7 @@ use tidelog_wal::Wal;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
 
 use self::broker_requests::RequestLimits;
+pub use self::offset_commit::TxnOffsetCommit;
 pub(crate) use self::{marker_sender::MarkerQueue, verification::client_error};
 use crate::{
     coordinator::{

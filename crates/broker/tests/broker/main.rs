@@ -23,6 +23,7 @@ mod restart_durability;
 mod sync_blocking_fs;
 mod three_broker_cluster;
 mod topics;
+mod transactional_offsets;
 mod transactional_producer;
 mod transactional_writes;
 mod transactions_in_a_cluster;

@@ -56,6 +56,11 @@ impl<'a> Producer<'a> {
         })
     }
 
+    /// Returns this producer after its coordinator has moved or restarted.
+    pub fn with_coordinator(self, coordinator: &BrokerTest) -> Producer<'_> {
+        Producer { coordinator, version: self.version, id: self.id, epoch: self.epoch }
+    }
+
     /// Writes one record as a client would, and returns its offset.
     pub fn write(&self, leader: &BrokerTest, topic: &str, sequence: i32) -> i64 {
         self.add(topic);
@@ -143,13 +148,13 @@ pub fn watermarks(leader: &BrokerTest, topic: &str) -> (i64, i64) {
     (data.last_stable_offset, data.high_watermark)
 }
 
-fn transactional_id() -> TransactionalId {
+pub fn transactional_id() -> TransactionalId {
     TransactionalId(text(TRANSACTIONAL_ID))
 }
 
 /// Repeats a request while its error is retriable, and returns its result.
 #[track_caller]
-fn retry<T>(mut attempt: impl FnMut() -> (i16, T)) -> T {
+pub fn retry<T>(mut attempt: impl FnMut() -> (i16, T)) -> T {
     let mut result = None;
     wait_until("the request succeeds", || {
         let (code, value) = attempt();

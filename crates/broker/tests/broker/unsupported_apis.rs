@@ -209,7 +209,8 @@ fn check_transaction_api(test: &BrokerTest, key: ApiKey, version: i16) {
             let partition = TxnOffsetCommitRequestPartition::default();
             let topic = TxnOffsetCommitRequestTopic::default().with_partitions(vec![partition]);
             let request = TxnOffsetCommitRequest::default().with_topics(vec![topic]);
-            test.call(version, &request).topics[0].partitions[0].error_code
+            let code = test.call(version, &request).topics[0].partitions[0].error_code;
+            return assert_eq!(code, tidelog_types::ErrorCode::UnknownTopicOrPartition.code());
         }
         ApiKey::ListTransactions => {
             let filters = ["Ongoing", "Asleep"].map(text).to_vec();

@@ -151,8 +151,8 @@ impl Offsets {
                 }
             }));
         }
-        // The shard is reconciled before it accepts a request, so a partition's pending offsets have
-        // the topic id of its committed offset, and the tombstones above delete them too.
+        // The shard is reconciled before it accepts a request, so a partition's pending offsets
+        // have the topic id of its committed offset, and the tombstones above delete them too.
         let deleted = self.only_pending();
         let deleted =
             deleted.filter(|(topic, _, value)| topic_id_of(topic) != Some(value.topic_id));
@@ -200,9 +200,9 @@ pub(crate) fn check_commit(
     Ok(())
 }
 
-/// Checks whether a transaction may commit offsets to a group. Producers from before KIP-447 name no
-/// member, and any group accepts them. A rebalance rejects nothing: the next owner of a partition
-/// waits for its pending offset.
+/// Checks whether a transaction may commit offsets to a group. Producers from before KIP-447 name
+/// no member, and any group accepts them. A rebalance rejects nothing: the next owner of a
+/// partition waits for its pending offset.
 pub(crate) fn check_txn_commit(
     group: Option<&Group>,
     request: &CommitOffsets,

@@ -1,17 +1,40 @@
-//! Handles TxnOffsetCommit.
+//! Handles TxnOffsetCommit. The response waits until the pending offsets are synced.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse,
+    txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
     txn_offset_commit_response::{TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic},
 };
+use tidelog_coordinator::request::{CommitOffsets, OffsetToCommit};
+use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
+    transaction_messages::{ProducerIdAndEpoch, TransactionVersion},
+};
+use tokio::time::timeout;
 
-use crate::api::{broker::Broker, request_context::RequestContext};
+use crate::{
+    api::{
+        broker::Broker,
+        group_shard_routing::COMMIT_TIMEOUT,
+        handlers::group_api_helpers::{optional, string},
+        request_context::RequestContext,
+    },
+    coordinator::transaction::is_enabled,
+    transactions::{TxnOffsetCommit, client_error},
+};
+
+/// The first version whose clients all retry `COORDINATOR_LOAD_IN_PROGRESS` (KAFKA-7296).
+const LOAD_IN_PROGRESS_FROM: i16 = 2;
+/// The first version whose clients know `TRANSACTION_ABORTABLE`.
+const ABORTABLE_FROM: i16 = 4;
+/// The first version that adds the group's partition to the transaction (KIP-890).
+const ADDS_PARTITION_FROM: i16 = 5;
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -20,17 +43,133 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: TxnOffsetCommitRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.iter().map(|topic| 1 + topic.partitions.len()).sum())?;
+    let (errors, offsets) = check(&broker.image.load(), &request.topics);
+    if offsets.is_empty() {
+        return Ok(respond(broker, &context, request, errors, Vec::new()));
+    }
+    let (broker, count) = (Arc::clone(broker), offsets.len());
+    let commit = commit(context.version(), &request, offsets);
+    // The connection waits, so that a later commit can't overtake this one's verification.
+    Ok(Handled::Wait(Box::pin(async move {
+        let codes = timeout(COMMIT_TIMEOUT, broker.transactions.commit_offsets(commit)).await;
+        let codes = codes.unwrap_or_else(|_| vec![ErrorCode::CoordinatorNotAvailable; count]);
+        let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();
+        broker.metrics.coordinator.offset_commits.inc_by(committed as u64);
+        respond(&broker, &context, request, errors, codes)
+    })))
+}
+
+/// Validates a commit. Returns each partition's error, if any, in request order, and the valid
+/// offsets.
+fn check(
+    image: &MetadataImage,
+    topics: &[TxnOffsetCommitRequestTopic],
+) -> (Vec<Option<ErrorCode>>, Vec<OffsetToCommit>) {
+    let (mut errors, mut offsets) = (Vec::new(), Vec::new());
+    for topic in topics {
+        for partition in &topic.partitions {
+            let checked = offset(image, &topic.name, partition);
+            errors.push(checked.as_ref().err().copied());
+            offsets.extend(checked);
+        }
+    }
+    (errors, offsets)
+}
+
+fn offset(
+    image: &MetadataImage,
+    topic: &str,
+    partition: &TxnOffsetCommitRequestPartition,
+) -> Result<OffsetToCommit, ErrorCode> {
+    if !is_enabled(image) {
+        return Err(ErrorCode::InvalidProducerIdMapping); // no transactional id exists yet
+    }
+    let topic = image.topics().get(topic);
+    let topic = topic.filter(|it| (0..it.partition_count()).contains(&partition.partition_index));
+    let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    Ok(OffsetToCommit {
+        topic: topic.name().to_owned(),
+        topic_id: topic.topic_id(),
+        partition: partition.partition_index,
+        offset: Offset(partition.committed_offset),
+        leader_epoch: LeaderEpoch(partition.committed_leader_epoch),
+        metadata: optional(partition.committed_metadata.as_ref()).unwrap_or_default(),
+    })
+}
+
+fn commit(
+    version: i16,
+    request: &TxnOffsetCommitRequest,
+    offsets: Vec<OffsetToCommit>,
+) -> TxnOffsetCommit {
+    TxnOffsetCommit {
+        transactional_id: string(&request.transactional_id),
+        producer: ProducerIdAndEpoch {
+            id: ProducerId(request.producer_id.0),
+            epoch: ProducerEpoch(request.producer_epoch),
+        },
+        version: match version {
+            ADDS_PARTITION_FROM.. => TransactionVersion::V2,
+            _ => TransactionVersion::V1,
+        },
+        commit: CommitOffsets {
+            group_id: string(&request.group_id),
+            generation_id: request.generation_id,
+            member_id: string(&request.member_id),
+            group_instance_id: optional(request.group_instance_id.as_ref()),
+            retention: None,
+            unknown_group: ErrorCode::IllegalGeneration,
+            offsets,
+        },
+    }
+}
+
+/// Responds with each partition's validation error, or else the coordinator's next code.
+fn respond(
+    broker: &Broker,
+    context: &RequestContext,
+    request: TxnOffsetCommitRequest,
+    errors: Vec<Option<ErrorCode>>,
+    codes: Vec<ErrorCode>,
+) -> Handled {
+    let mut codes = codes.into_iter();
+    let mut codes = errors.into_iter().map(|error| error.or_else(|| codes.next()));
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
+            let code = codes.next().flatten().expect("every partition has an error or a result");
+            let code = for_version(code, context.version());
             TxnOffsetCommitResponsePartition::default()
                 .with_partition_index(partition.partition_index)
-                .with_error_code(
-                    context.error(&broker.metrics, ErrorCode::InvalidProducerIdMapping),
-                )
+                .with_error_code(context.error(&broker.metrics, code))
         });
         let partitions = partitions.collect();
         TxnOffsetCommitResponseTopic::default().with_name(topic.name).with_partitions(partitions)
     });
     let response = TxnOffsetCommitResponse::default().with_topics(topics.collect());
-    Ok(context.respond(&broker.metrics, &response))
+    context.respond(&broker.metrics, &response)
+}
+
+/// Replaces an error code that the clients of this version don't expect.
+fn for_version(code: ErrorCode, version: i16) -> ErrorCode {
+    match code {
+        ErrorCode::CoordinatorLoadInProgress if version < LOAD_IN_PROGRESS_FROM => {
+            ErrorCode::CoordinatorNotAvailable
+        }
+        code => client_error(code, version >= ABORTABLE_FROM),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_clients_get_another_retriable_code_while_a_coordinator_loads() {
+        let codes =
+            [1, 2].map(|version| for_version(ErrorCode::CoordinatorLoadInProgress, version));
+        assert_eq!(
+            codes,
+            [ErrorCode::CoordinatorNotAvailable, ErrorCode::CoordinatorLoadInProgress]
+        );
+    }
 }

@@ -65,7 +65,7 @@ pub(crate) type UnreadCache = BTreeMap<Series, (Offset, NextRecord)>;
 /// The measured lag of one series.
 pub(crate) struct Lag {
     series: Series,
-    /// The first unread offset. Never below the log start offset: deleted records can't be consumed.
+    /// The first unread offset. Never below the log start offset: deleted records can't be read.
     next: Offset,
     /// The lag from the committed offset, as Kafka's tools count it.
     records: i64,
