@@ -2,17 +2,17 @@
 
 use std::{
     collections::BTreeMap,
-    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery, Request, Response};
 use tidelog_protocol::batch_validation;
+use tidelog_replica::StableRange;
 use tidelog_types::{
     BatchHeader, BrokerId, Entry, LeaderEpoch, Offset, transaction_messages::AbortedTransaction,
 };
-use tidelog_wal::ReadOutcome;
+use tidelog_wal::{ColdReply, ReadError, ReadOutcome};
 use tokio::{sync::oneshot, task::JoinSet, time::timeout_at};
 
 use crate::{
@@ -138,13 +138,16 @@ impl RecordSearch {
         for bytes_max in SEARCH_READ_BYTES {
             let stable = partition.stable_range(offset, view.last_stable_offset).ok();
             let stable = stable.filter(|stable| offset < stable.end_offset);
-            let upper = stable.as_ref().map_or(view.high_watermark, |stable| stable.end_offset);
-            let aborts = stable.as_ref().map_or(&[][..], |stable| &stable.aborts);
-            let Some(batches) = self.read(partition, offset..upper, bytes_max).await else { break };
+            let is_stable = stable.is_some();
+            let undecided =
+                StableRange { end_offset: view.high_watermark, ..StableRange::default() };
+            let mut range = stable.unwrap_or(undecided);
+            let Some(batches) = self.read(partition, offset, &mut range, bytes_max).await else {
+                break;
+            };
             for batch in batches.iter().map(Entry::batch_header) {
-                if has_records_to_consume(&batch, aborts) {
-                    let timestamp_ms = Some(time_of(&batch));
-                    return NextRecord { offset, timestamp_ms, is_stable: stable.is_some() };
+                if has_records_to_consume(&batch, &range.aborts) {
+                    return NextRecord { offset, timestamp_ms: Some(time_of(&batch)), is_stable };
                 }
                 offset = batch.next_offset();
             }
@@ -152,30 +155,54 @@ impl RecordSearch {
         NextRecord { offset, timestamp_ms: None, is_stable: false }
     }
 
-    /// Reads the first batches of a range. Returns `None` if it is empty or can't be read now.
+    /// Reads the first batches of a range, and adds those of their aborts to it that are in files.
+    /// Returns `None` if the range is empty or can't be read now.
     async fn read(
         &mut self,
         partition: &Partition,
-        range: Range<Offset>,
+        from: Offset,
+        range: &mut StableRange,
         bytes_max: usize,
     ) -> Option<Vec<Entry>> {
-        if range.is_empty() {
+        let (log, mut upper) = (partition.log(), range.end_offset);
+        if from >= upper {
             return None;
         }
-        match partition.read(range.start, range.end, bytes_max, true).ok()? {
+        if !range.abort_files.is_empty() {
+            match log.read_with_aborts(from..upper, bytes_max, true, &range.abort_files).ok()? {
+                ReadOutcome::Entries(entries) => return Some(entries),
+                // This read may return the batches as a file range, so they are read again below.
+                ReadOutcome::Cold(cold) => {
+                    let read = self.read_disk(|done| log.send_cold(cold, done)).await?;
+                    range.aborts.extend(read.aborts);
+                    upper = read.next_offset;
+                }
+            }
+        }
+        match log.read(from, upper, bytes_max, true).ok()? {
             ReadOutcome::Entries(entries) => Some(entries),
-            ReadOutcome::Cold(_) if Instant::now() >= self.deadline => None,
             ReadOutcome::Cold(cold) => {
-                self.cold_reads_left = self.cold_reads_left.checked_sub(1)?;
-                let (sender, receiver) = oneshot::channel();
-                let done = move |pieces| {
-                    let _ = sender.send(pieces); // the lookup may have timed out
-                };
-                partition.log().read_cold(cold, Box::new(done)).ok()?;
-                let pieces = timeout_at(self.deadline.into(), receiver).await.ok()?.ok()?.ok()?;
+                let pieces = self.read_disk(|done| log.read_cold(cold, done)).await?;
                 Some(pieces.into_iter().flat_map(batch_validation::split).collect())
             }
         }
+    }
+
+    /// Starts a disk read unless the lookup has reached a limit, and waits for the result.
+    async fn read_disk<T: Send + 'static>(
+        &mut self,
+        start: impl FnOnce(Box<dyn ColdReply<T>>) -> Result<(), ReadError>,
+    ) -> Option<T> {
+        if Instant::now() >= self.deadline {
+            return None;
+        }
+        self.cold_reads_left = self.cold_reads_left.checked_sub(1)?;
+        let (sender, receiver) = oneshot::channel();
+        let done = move |result: Result<T, ReadError>| {
+            let _ = sender.send(result); // the lookup may have timed out
+        };
+        start(Box::new(done)).ok()?;
+        timeout_at(self.deadline.into(), receiver).await.ok()?.ok()?.ok()
     }
 }
 

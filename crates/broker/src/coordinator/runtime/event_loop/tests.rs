@@ -53,7 +53,7 @@ impl ShardsTest {
     fn new() -> ShardsTest {
         let registry = Registry::new();
         let metrics = WalMetrics::register(&registry).expect("new names");
-        let mut config = WalConfig::new("/data");
+        let mut config = WalConfig { aborts_per_file: 1, ..WalConfig::new("/data") };
         (config.file_bytes, config.first_file_bytes) = (1 << 20, 1 << 20);
         let (wal, _) = Wal::open(config, Arc::new(MemFileSystem::new()), metrics).expect("a log");
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
@@ -444,7 +444,14 @@ async fn markers_and_aborted_records_are_no_lag() {
         let progress =
             GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset: Offset(1) };
         let lags = meter.lags(vec![progress]).await;
-        for known in [UnreadCache::new(), cache.clone()] {
+        for (known, is_spilled) in
+            [(UnreadCache::new(), false), (cache.clone(), false), (UnreadCache::new(), true)]
+        {
+            if is_spilled {
+                let (spilled, done) = oneshot::channel();
+                partition.log().advance_log_start(Offset(0), Box::new(|| _ = spilled.send(())));
+                done.await.expect("a checkpoint");
+            }
             cache = meter.export(&lags, &known).await;
             let labels = ["group", OFFSETS, "0"];
             let records = test.metrics.lag_records.with_label_values(&labels).get();
@@ -452,6 +459,8 @@ async fn markers_and_aborted_records_are_no_lag() {
             assert_eq!((records, hours), (expected_records, expected_hours), "after {offset}");
         }
     }
+    let range = test.partition.stable_range(Offset(1), Offset(6)).expect("no damage");
+    assert_eq!((range.aborts.len(), range.abort_files.len()), (0, 1), "the abort is in a file");
 }
 
 /// Clients may commit any offset, even one below the log start or beyond the log end.
