@@ -65,6 +65,7 @@ fn bench_verify_finds_all_transactions_atomic_under_every_fault() {
 /// faults, the cluster handles up to `requests_max` produce requests.
 fn verify_under_faults(mut random: Random, flags: &'static str, requests_max: u64) -> String {
     let options = short_sessions().small_bounds().held();
+    let options = options.set("transaction.state.log.num.partitions", sized("6", "50"));
     let options = WIPED_NODE_LOGS.iter().fold(options, |options, line| options.expect_log(line));
     let mut cluster = Cluster::start_linked(3, options.clone());
     let (more_load, is_wanted) = mpsc::sync_channel(0);
