@@ -12,10 +12,9 @@ use tidelog_types::ErrorCode;
 use crate::{
     harness::{BrokerTest, RUNTIME, decode, resolve, text},
     record_helpers::{Fetch, batch, batches, first, produce},
+    three_broker_cluster::wait_until,
     transactional_producer::{OLD_V1, Producer, V1, V2, aborts_once_stable, watermarks},
 };
-
-const HANGING_ABORTED: &str = "tidelog_hanging_transactions_aborted_total";
 
 fn broker_with_topic() -> BrokerTest {
     let test = BrokerTest::with(&[("transaction.state.log.num.partitions", "2")]);
@@ -28,12 +27,13 @@ fn rejected(code: ErrorCode) -> (i16, i64) {
 }
 
 #[test]
-fn transactions_follow_one_another_without_a_retry() {
+fn a_batch_right_after_the_previous_transaction_needs_no_retry() {
     for (version, sequences) in [(V1, [0, 1, 2]), (V2, [0, 0, 0])] {
         let test = broker_with_topic();
         let mut producer = Producer::init(&test, version);
         for (sequence, offset) in sequences.into_iter().zip([0, 2, 4]) {
-            assert_eq!(producer.write(&test, "topic", sequence), offset);
+            producer.add("topic");
+            assert_eq!(producer.produce(&test, "topic", sequence), (0, offset));
             assert_eq!(watermarks(&test, "topic"), (offset, offset + 1));
             if offset == 2 { producer.abort() } else { producer.commit() }
         }
@@ -81,11 +81,9 @@ fn a_batch_that_arrives_after_its_abort_opens_no_transaction() {
         producer.abort();
         assert_eq!(aborts_once_stable(&test, "topic", 2), [0]);
         // Until the coordinator has learned that the marker is safe, the error is retriable.
-        let mut result = rejected(ErrorCode::NotEnoughReplicas);
-        while result == rejected(ErrorCode::NotEnoughReplicas) {
-            result = delayed.produce(&test, "topic", 1);
-        }
-        assert_eq!(result, rejected(code), "version {version}");
+        let late = || delayed.produce(&test, "topic", 1);
+        wait_until("the error is final", || late() != rejected(ErrorCode::NotEnoughReplicas));
+        assert_eq!(late(), rejected(code), "version {version}");
         assert_eq!(watermarks(&test, "topic"), (2, 2));
     }
 }
@@ -188,23 +186,44 @@ fn a_tool_ends_no_transaction_that_its_coordinator_runs() {
 }
 
 #[test]
-fn a_transaction_that_its_coordinator_lost_is_aborted_for_a_tool_or_at_the_next_election() {
-    for is_restarted in [false, true] {
-        let mut test = broker_with_topic();
-        let producer = Producer::init(&test, V2);
-        producer.write(&test, "topic", 0);
-        let producer = (producer.id, producer.epoch);
-        delete_topic(&test, "__transaction_state");
-        Producer::init(&test, V2);
-        if is_restarted {
-            test = test.restart();
-        } else {
-            let code = write_marker(&test, 1, "topic", producer, false);
-            let was_first = test.metric(HANGING_ABORTED) == 1.0;
-            assert!(code == ErrorCode::None || was_first, "{code:?}");
-        }
+fn a_tool_aborts_a_hanging_transaction() {
+    let (test, producer) = with_hanging_transaction();
+    let code = write_marker(&test, 1, "topic", producer, false);
+    // On a slow machine, the leader's own check may come first.
+    assert!(matches!(code, ErrorCode::None | ErrorCode::InvalidTxnState), "{code:?}");
+    assert_eq!(Fetch::default().call(&test).high_watermark, 2);
+    assert_eq!(aborts_once_stable(&test, "topic", 2), [0]);
+}
+
+#[test]
+fn a_restarted_leader_aborts_a_hanging_transaction() {
+    let test = with_hanging_transaction().0.restart();
+    assert_eq!(aborts_once_stable(&test, "topic", 2), [0]);
+}
+
+mod only_full {
+    use super::*;
+
+    #[test]
+    fn a_leader_reports_a_hanging_transaction_and_aborts_it_without_an_election() {
+        let (test, _) = with_hanging_transaction();
+        let open = || test.metric("tidelog_partition_transactions_open");
+        wait_until("the transaction is counted", || open() == 1.0);
         assert_eq!(aborts_once_stable(&test, "topic", 2), [0]);
+        wait_until("the gauge is reset", || open() == 0.0);
+        assert_eq!(test.metric("tidelog_hanging_transactions_aborted_total"), 1.0);
     }
+}
+
+/// Returns a broker whose coordinator has lost an open transaction, and its producer.
+fn with_hanging_transaction() -> (BrokerTest, (i64, i16)) {
+    let test = broker_with_topic();
+    let producer = Producer::init(&test, V2);
+    producer.write(&test, "topic", 0);
+    let lost = (producer.id, producer.epoch);
+    delete_topic(&test, "__transaction_state");
+    Producer::init(&test, V2);
+    (test, lost)
 }
 
 /// Sends WriteTxnMarkers for partition 0 of a topic, and returns its result.
