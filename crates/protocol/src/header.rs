@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn unsupported_apis_and_versions_are_rejected() {
         for (api_key, api_version) in
-            [(0, 2), (0, 14), (0, -1), (1, 3), (1, 19), (3, 14), (4, 0), (27, 1), (-1, 0), (999, 0)]
+            [(0, 2), (0, 14), (0, -1), (1, 3), (1, 19), (3, 14), (4, 0), (27, 0), (-1, 0), (999, 0)]
         {
             let decoded = decode_request_header(frame(api_key, api_version, &[0xff, 0xff]));
             assert_eq!(decoded, not_served(api_key, api_version));

@@ -75,10 +75,11 @@ impl Transactions {
             return vec![Err(ErrorCode::CoordinatorNotAvailable); count];
         };
         self.watch_offsets_partitions(&request.partitions);
-        let request = Request::Verify(request);
+        let sent =
+            self.send(coordinator.leader, RequestClass::Verification, Request::Verify(request));
         let response = tokio::select! {
             biased;
-            response = self.send(coordinator.leader, RequestClass::Verification, request) => response,
+            response = sent => response,
             () = self.metadata_change(|| self.leader_of(shard) != Some(coordinator)) => None,
         };
         match response {
