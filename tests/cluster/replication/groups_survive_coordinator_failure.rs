@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use tidelog_tests::{
-    cluster::Cluster,
-    external_programs::{java, python},
-    groups::{coordinator, group_coordinated_by},
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::{java, python, wait_until},
+    groups::{commit, committed, coordinator, group_coordinated_by},
     interactive_process::InteractiveProcess,
     replica_comparison::{CompareMode, assert_agree},
     seeded_random::Random,
@@ -41,6 +41,34 @@ fn find_coordinator_does_not_return_a_dead_node() {
         assert!(found.is_some_and(|node| node != victim), "{found:?} after the death of {victim}");
         cluster.restart();
     }
+}
+
+#[test]
+fn a_follower_takes_over_with_the_offsets_of_its_standby_shard_and_all_later_ones() {
+    let mut cluster = Cluster::start(3, short_sessions());
+    NewTopic::new(TOPIC, 1, REPLICAS).create(&cluster[1]);
+    let mut wire = cluster[1].wire();
+    let group = group_coordinated_by(&mut wire, 1);
+    wait_until_in_sync(&cluster, OFFSETS_TOPIC, REPLICAS);
+    let mut commit_offset = |offset| {
+        let is_committed = || commit(&mut wire, &group, TOPIC, offset).expect("a response") == 0;
+        wait_until("the offset is committed", CLUSTER_TIMEOUT, is_committed);
+    };
+    commit_offset(7);
+    for follower in [2, 3] {
+        wait_until("a standby shard has the offset", CLUSTER_TIMEOUT, || {
+            cluster[follower].metric("tidelog_group_standby_memory_bytes").expect("a gauge") > 0.0
+        });
+    }
+    commit_offset(8);
+    cluster[1].kill();
+    let mut found = None;
+    wait_until("a follower takes over", CLUSTER_TIMEOUT, || {
+        found = (2..=3).find_map(|node| committed(&mut cluster[node].wire(), &group, TOPIC));
+        found.is_some()
+    });
+    assert_eq!(found, Some(8));
+    cluster.restart();
 }
 
 fn share_work_while_nodes_die(program: Command, deaths: usize) {

@@ -12,6 +12,10 @@ pub struct CoordinatorMetrics {
     pub shards: IntGauge,
     /// The number of owned shards that can't serve requests yet.
     pub shards_loading: IntGauge,
+    /// The number of standby shards that have caught up.
+    pub standby_shards: IntGauge,
+    /// The estimated memory use of the standby shards.
+    pub standby_bytes: IntGauge,
     /// The number of completed shard loads.
     pub loads: IntCounter,
     /// The duration of shard loads.
@@ -51,6 +55,17 @@ impl CoordinatorMetrics {
                 format!(
                     "Partitions of {topic} that are loading or failed to. Their {kind}s get no \
                      response, so this should soon be 0."
+                ),
+            )?,
+            standby_shards: gauge(
+                "coordinator_partitions_standby",
+                format!("Partitions of {topic} that this node follows and has loaded in advance."),
+            )?,
+            standby_bytes: gauge(
+                "standby_memory_bytes",
+                format!(
+                    "Memory for partitions of {topic} that are loaded in advance, in bytes. They \
+                     get what this node's own {kind}s leave of {kind}.memory.max.bytes."
                 ),
             )?,
             loads: counter(

@@ -83,6 +83,7 @@ impl<S: Shard> StandbyShards<S> {
             return;
         }
         self.catch_up_at = now + CATCH_UP_INTERVAL;
+        self.update_gauges();
         for StandbyShard { partition, loader, start_at } in self.shards.values_mut() {
             match loader {
                 Some(loader) => loader.set_target(LoadTarget::HighWatermark),
@@ -129,6 +130,13 @@ impl<S: Shard> StandbyShards<S> {
     /// Returns the estimated memory use of all standby shards.
     pub fn memory_bytes(&self) -> usize {
         self.loaders().map(ShardLoader::memory_bytes).sum()
+    }
+
+    fn update_gauges(&self) {
+        let caught_up = self.loaders().filter(|loader| loader.is_complete()).count();
+        let metrics = &self.context.metrics;
+        metrics.standby_shards.set(i64::try_from(caught_up).unwrap_or(i64::MAX));
+        metrics.standby_bytes.set(i64::try_from(self.memory_bytes()).unwrap_or(i64::MAX));
     }
 
     fn loaders(&self) -> impl Iterator<Item = &ShardLoader<S>> {
