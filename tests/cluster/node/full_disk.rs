@@ -4,6 +4,7 @@ use std::{fs, path::Path, time::Duration};
 
 use bytes::Bytes;
 use tidelog_tests::{
+    alter_configs::{ConfigResource, alter},
     batch::{self, Batch, HEADER_BYTES},
     external_programs::{bytes_on_disk, wait_until},
     http,
@@ -130,6 +131,35 @@ fn retention_frees_space_on_a_full_disk_without_an_operator() {
     assert!(latest - earliest >= (8 * MIB / 100_000) as i64, "retention.bytes are kept");
     assert!(latest - earliest < (DISK_BYTES / 100_000) as i64, "and not much more");
     acknowledged.verify(&mut wire, earliest.max(latest - 50));
+}
+
+#[test]
+fn a_node_starts_on_a_disk_without_a_free_block_and_a_lower_retention_frees_space() {
+    let disk = SmallDisk::mount(DISK_BYTES);
+    let options = small_node(&disk).set("log.retention.check.interval.ms", "100");
+    let options = options.expect_log("disk full");
+    let mut node = Node::at(disk.path().join("data"), options.expect_torn_tails());
+    node.restart();
+    let mut wire = node.wire();
+    assert_eq!(wire.create_topic(TOPIC, &[]).expect("an answer"), 0);
+    let mut acknowledged = Acknowledged::default();
+    (0..200).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
+    assert!(node.terminate().success());
+    let ballast = disk.fill(MIB);
+    disk.fill_last_blocks(&ballast);
+    node.restart();
+    // The start has released a part of the reserve. Retention must work without that space.
+    disk.fill_last_blocks(&ballast);
+    let mut wire = node.wire();
+    assert_eq!(
+        alter(&mut wire, ConfigResource::Topic(TOPIC), "retention.bytes", Some("1048576")),
+        0
+    );
+    wait_until("retention frees space", NODE_TIMEOUT, || disk.free_bytes() > 10 * MIB);
+    wait_until("the node accepts records", NODE_TIMEOUT, || {
+        acknowledged.produce(&mut wire, TOPIC) == 0
+    });
+    acknowledged.verify(&mut wire, 195);
 }
 
 #[test]

@@ -69,6 +69,7 @@ fn a_busy_port_fails_the_start_and_is_named() {
 #[test]
 fn an_idle_broker_takes_no_more_disk_with_each_kill_or_stop() {
     const FILE_BYTES: u64 = 4 << 20;
+    const RESERVE_BYTES: u64 = 32 << 20;
     let options = Options::default().set("wal.file.bytes", &FILE_BYTES.to_string());
     let mut node = Node::start(options);
     let batch = Batch::new(vec![b"value".to_vec()]).encode().freeze();
@@ -83,7 +84,9 @@ fn an_idle_broker_takes_no_more_disk_with_each_kill_or_stop() {
         // The node spills the WAL files of earlier runs in the background, so wait for that.
         wait_until("few WAL files", NODE_TIMEOUT, || wal_files(&node) <= 2);
         // If each start leaked a WAL or Raft log file, there would be 24 by the end.
-        wait_until("few files", NODE_TIMEOUT, || bytes_on_disk(node.dir()) <= 12 * FILE_BYTES);
+        wait_until("few files", NODE_TIMEOUT, || {
+            bytes_on_disk(node.dir()) <= RESERVE_BYTES + 12 * FILE_BYTES
+        });
     }
 }
 

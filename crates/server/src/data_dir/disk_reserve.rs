@@ -1,5 +1,5 @@
-//! Keeps a cluster member's reserved disk space filled, so that it can start and vote on a full
-//! disk.
+//! Keeps a node's reserved disk space filled, so that it can start, vote and delete old records on
+//! a full disk.
 
 use std::{
     io,

@@ -60,7 +60,7 @@ pub struct Node {
     peers: Option<Peers>,
     foreign_cluster: Option<ForeignClusterCheck>,
     /// The disk reserve is refilled until this is dropped.
-    _refilling: Option<SyncSender<()>>,
+    _refilling: SyncSender<()>,
 }
 
 /// The inputs for starting a node, once it holds its directory and ports.
@@ -121,8 +121,7 @@ impl NodeParts<'_> {
             peers.is_none(),
         )?;
         self.reserve.end_recovery();
-        let refilling =
-            peers.is_some().then(|| disk_reserve::keep_filled(self.reserve)).transpose()?;
+        let refilling = disk_reserve::keep_filled(self.reserve)?;
         if peers.is_some() {
             stage.set_state(joining(settings, was_member, &wal, &raft));
         }
