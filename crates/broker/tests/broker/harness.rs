@@ -284,9 +284,17 @@ impl Drop for BrokerTest {
     }
 }
 
+/// The number of aborted transactions that a partition moves to one file.
+pub const ABORTS_PER_FILE: usize = 8;
+
 /// Returns the WAL configuration that all tests use.
 pub fn wal_config() -> WalConfig {
-    WalConfig { file_bytes: 1 << 20, first_file_bytes: 1 << 20, ..WalConfig::new("/data") }
+    WalConfig {
+        file_bytes: 1 << 20,
+        first_file_bytes: 1 << 20,
+        aborts_per_file: ABORTS_PER_FILE,
+        ..WalConfig::new("/data")
+    }
 }
 
 pub fn text(text: &str) -> StrBytes {
