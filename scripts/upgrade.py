@@ -25,6 +25,8 @@ KILLED = 2
 TIMEOUT_SECONDS = 120
 LOAD = ["bench", "verify", "--concurrency=6", "--partitions=3", "--replication-factor=3",
         "--consumers=2", "--rate=200", "--duration=8s", "--request-timeout=2s"]
+TRANSACTIONS = ["bench", "verify", "--transactions", "--concurrency=2", "--partitions=3",
+                "--replication-factor=3", "--rate=100", "--duration=3s"]
 KEPT_TOPICS = {"kept": "delete", "compacted": "compact"}
 RECORDS_PER_STEP = 300
 
@@ -49,7 +51,8 @@ class Cluster:
         command = [str(binary), "serve", f"--node-id={node}", f"--data-dir={self.home / str(node)}",
                    f"--listen=PLAINTEXT://{clients},CONTROLLER://{controller}", f"--admin={admin}",
                    f"--set=cluster.seeds={seeds}", "--set=min.insync.replicas=2",
-                   "--set=offsets.topic.num.partitions=3"]
+                   "--set=offsets.topic.num.partitions=3",
+                   "--set=transaction.state.log.num.partitions=3"]
         with open(self.log(node), "ab") as log:
             self.processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
 
@@ -126,6 +129,9 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
                 raise Failed(f"the metadata level changed by itself, from {before} to {level}")
             if node != NODES[-1] and level["supported"] > before:  # an old node still runs
                 cluster.run("cluster", "finalize-upgrade", "--yes", succeeds=False)
+                if name == "old":  # the next downgrade shows that this stored nothing
+                    cluster.run(*TRANSACTIONS, succeeds=False)
+    cluster.run(*TRANSACTIONS)  # the first transaction switches them on
     with under_load(cluster, "finalize"):
         cluster.run("cluster", "finalize-upgrade", "--yes")
     level = cluster.level()

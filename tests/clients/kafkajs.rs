@@ -16,7 +16,7 @@ fn kafkajs_consumes_in_a_group() {
     assert_passes(kafkajs("groups.js"), &grouping_node());
 }
 
-fn kafkajs(program: &str) -> Command {
+pub fn kafkajs(program: &str) -> Command {
     let mut command = Command::new("node");
     command.arg(root().join("tests/clients/node").join(program));
     command.env("NODE_PATH", tool("node/node_modules"));

@@ -8,6 +8,7 @@
 
 mod client_edge_cases;
 mod connect;
+mod exactly_once;
 mod go;
 mod java;
 mod kafkajs;
@@ -18,6 +19,7 @@ mod python;
 mod quickstart;
 mod recompression;
 mod rust;
+mod transactions;
 
 use std::process::Command;
 

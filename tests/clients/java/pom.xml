@@ -43,27 +43,6 @@
         </dependency>
       </dependencies>
     </profile>
-    <profile>
-      <id>connect</id>
-      <dependencies>
-        <dependency>
-          <groupId>org.apache.kafka</groupId>
-          <artifactId>connect-runtime</artifactId>
-          <version>${kafka.version}</version>
-        </dependency>
-        <dependency>
-          <groupId>org.apache.kafka</groupId>
-          <artifactId>connect-file</artifactId>
-          <version>${kafka.version}</version>
-        </dependency>
-        <!-- So that a worker says what goes wrong. -->
-        <dependency>
-          <groupId>org.slf4j</groupId>
-          <artifactId>slf4j-simple</artifactId>
-          <version>1.7.36</version>
-        </dependency>
-      </dependencies>
-    </profile>
   </profiles>
 
   <build>

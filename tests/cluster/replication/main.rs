@@ -18,6 +18,7 @@ mod a_full_disk_stops_no_partition;
 mod a_hanging_disk_stops_no_partition;
 mod a_java_service_survives_any_node_failure;
 mod a_leader_unreachable_by_followers_is_replaced;
+mod a_new_transaction_coordinator_takes_over;
 mod a_node_is_replaced_under_load;
 mod a_node_on_a_full_disk_still_votes;
 mod a_reassignment_is_not_under_replication;

@@ -1,0 +1,41 @@
+import java.util.Properties;
+import org.apache.kafka.common.serialization.Serdes;
+import org.apache.kafka.streams.KafkaStreams;
+import org.apache.kafka.streams.StreamsBuilder;
+import org.apache.kafka.streams.kstream.Consumed;
+import org.apache.kafka.streams.kstream.Produced;
+
+/**
+ * Counts the records of each key of {@code input} with Kafka Streams and {@code exactly_once_v2},
+ * and writes every new count to {@code copy.input}. After a kill, Streams restores its store from
+ * the compacted changelog.
+ */
+public final class StreamsCounter {
+    public static void main(String[] arguments) {
+        Properties settings = new Properties();
+        settings.put("bootstrap.servers", arguments[0]);
+        settings.put("state.dir", arguments[1]);
+        settings.put("application.id", "counter");
+        settings.put("processing.guarantee", "exactly_once_v2");
+        settings.put("statestore.cache.max.bytes", "0");
+        settings.put("main.consumer.group.instance.id", "counter");
+        settings.put("producer.transaction.timeout.ms", "60000");
+        settings.put("topic.segment.ms", "1000");
+        settings.put("topic.min.cleanable.dirty.ratio", "0.01");
+
+        StreamsBuilder builder = new StreamsBuilder();
+        builder.stream("input", Consumed.with(Serdes.String(), Serdes.String()))
+            .groupByKey()
+            .count()
+            .toStream()
+            .mapValues(count -> count.toString())
+            .to("copy.input", Produced.with(Serdes.String(), Serdes.String()));
+        KafkaStreams streams = new KafkaStreams(builder.build(), settings);
+        streams.setStateListener((state, before) -> {
+            if (state == KafkaStreams.State.ERROR) {
+                Runtime.getRuntime().halt(1);
+            }
+        });
+        streams.start();
+    }
+}

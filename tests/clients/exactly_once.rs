@@ -1,0 +1,292 @@
+//! Tests that stock clients and applications process every record exactly once, while nodes and
+//! the programs themselves are killed.
+//!
+//! Each program reads `input`, where every key has the values 1, 2, 3 and so on. It writes either a
+//! copy of each record or the running count of its key, so its output must equal its input.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    process::{Child, Command, Stdio},
+    thread,
+};
+
+use tempfile::TempDir;
+use tidelog_tests::{
+    cluster::Cluster,
+    external_programs::{PROGRAM_TIMEOUT, java, on_path, python, root, run, tool, wait_until},
+    node::{Node, Options},
+    replica_comparison::{CompareMode, assert_agree},
+    topics::{NewTopic, leader_of, wait_until_in_sync},
+    wire::Wire,
+};
+
+const INPUT: &str = "input";
+/// The name that MirrorMaker 2 gives a copy of [`INPUT`]. All programs use it.
+const OUTPUT: &str = "copy.input";
+const STATE: &str = "__transaction_state";
+const OFFSETS: &str = "__consumer_offsets";
+const KEYS: usize = 25;
+/// The records that are written before each fault, and after the last one.
+const ROUND_RECORDS: usize = 12_500;
+
+/// What is killed in one round.
+#[derive(Debug, Clone, Copy)]
+enum Victim {
+    Program,
+    LeaderOf(&'static str),
+    Controller,
+}
+
+/// With the last round, which has no fault, a program processes 100,000 records.
+const VICTIMS: [Victim; 7] = [
+    Victim::LeaderOf(STATE),
+    Victim::Program,
+    Victim::LeaderOf(OUTPUT),
+    Victim::LeaderOf(OFFSETS),
+    Victim::Program,
+    Victim::Controller,
+    Victim::LeaderOf(STATE),
+];
+
+#[test]
+fn java_3_copies_exactly_once() {
+    on_three_nodes(|| java("java-3", "clients.Copier"));
+}
+
+#[test]
+fn java_4_copies_exactly_once() {
+    on_three_nodes(|| java("java-newest", "clients.Copier"));
+}
+
+#[test]
+fn librdkafka_copies_exactly_once() {
+    on_three_nodes(|| python("tests/clients/python/copier.py"));
+}
+
+#[test]
+fn franz_go_copies_exactly_once() {
+    on_three_nodes(|| Command::new(tool("go/franz-copier")));
+}
+
+#[test]
+fn kafka_streams_counts_exactly_once() {
+    on_three_nodes(|| java("streams", "StreamsCounter"));
+}
+
+#[test]
+fn java_4_copies_exactly_once_on_one_node() {
+    on_one_node(|| java("java", "clients.Copier"));
+}
+
+mod only_full {
+    use super::*;
+
+    #[test]
+    fn kafka_streams_counts_exactly_once_on_one_node() {
+        on_one_node(|| java("streams", "StreamsCounter"));
+    }
+
+    #[test]
+    fn a_connect_source_copies_exactly_once() {
+        on_both(|| java("connect", "ConnectCopier"));
+    }
+
+    #[test]
+    fn flinks_sink_copies_exactly_once() {
+        on_both(|| java("flink", "FlinkCopier"));
+    }
+
+    #[test]
+    fn spring_kafka_copies_exactly_once() {
+        on_both(|| java("spring", "SpringCopier"));
+    }
+
+    #[test]
+    fn quix_streams_copies_exactly_once() {
+        on_both(|| {
+            let mut command = Command::new(tool("quix/bin/python"));
+            command.arg(root().join("tests/clients/applications/quix_copier.py"));
+            command
+        });
+    }
+
+    fn on_both(command: fn() -> Command) {
+        on_three_nodes(command);
+        on_one_node(command);
+    }
+}
+
+fn on_three_nodes(command: fn() -> Command) {
+    let mut cluster = Cluster::start(3, options().expect_node_failures());
+    let ports = cluster.numbers().map(|node| cluster[node].port()).collect();
+    let mut job = Job::start(command, &cluster[1], ports);
+    for victim in VICTIMS {
+        job.feed_until_busy();
+        let node = match victim {
+            Victim::Program => {
+                job.restart_program();
+                continue;
+            }
+            Victim::LeaderOf(topic) => leader_of(&cluster[1], topic, 0),
+            Victim::Controller => cluster.leader(),
+        };
+        cluster[node].kill();
+        cluster.restart();
+        for topic in [INPUT, OUTPUT, STATE, OFFSETS] {
+            wait_until_in_sync(&cluster, topic, 3);
+        }
+    }
+    job.finish();
+    assert_agree(&mut cluster, &[(OUTPUT, CompareMode::Bytes)]);
+}
+
+fn on_one_node(command: fn() -> Command) {
+    let mut node = Node::start(options());
+    let mut job = Job::start(command, &node, vec![node.port()]);
+    for _ in 0..2 {
+        job.feed_until_busy();
+        node.kill();
+        node.restart();
+        job.feed_until_busy();
+        job.restart_program();
+    }
+    job.finish();
+}
+
+/// Returns options with one coordinator of each kind, and with frequent compaction.
+fn options() -> Options {
+    Options::default()
+        .set("group.initial.rebalance.delay.ms", "0")
+        .set("offsets.topic.num.partitions", "1")
+        .set("offsets.topic.segment.bytes", "16384")
+        .set("transaction.state.log.num.partitions", "1")
+        .set("transaction.state.log.segment.bytes", "16384")
+        .set("log.cleaner.backoff.ms", "500")
+        .expect_torn_tails()
+}
+
+/// A running program with its input. It gets the bootstrap servers and a folder for its state.
+struct Job {
+    command: fn() -> Command,
+    ports: Vec<u16>,
+    bootstrap: String,
+    dir: TempDir,
+    program: Option<Child>,
+    written: usize,
+}
+
+impl Job {
+    fn start(command: fn() -> Command, node: &Node, ports: Vec<u16>) -> Job {
+        NewTopic::new(INPUT, 3, ports.len()).create(node);
+        NewTopic::new(OUTPUT, 3, ports.len()).create(node);
+        let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let (bootstrap, dir) = (addresses.join(","), TempDir::new().expect("a temporary folder"));
+        let mut job = Job { command, ports, bootstrap, dir, program: None, written: 0 };
+        job.restart_program();
+        job
+    }
+
+    fn restart_program(&mut self) {
+        self.kill_program();
+        let log = File::options().create(true).append(true).open(self.dir.path().join("log"));
+        let (mut command, log) = ((self.command)(), log.expect("a log file"));
+        command.arg(&self.bootstrap).arg(self.dir.path().join("state"));
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().expect("another descriptor"))
+            .stderr(log);
+        self.program = Some(command.spawn().expect("the program starts"));
+    }
+
+    fn kill_program(&mut self) {
+        if let Some(mut program) = self.program.take() {
+            let _ = program.kill(); // it may have failed already
+            program.wait().expect("a child process");
+        }
+    }
+
+    fn assert_running(&mut self) {
+        let status = self.program.as_mut().expect("a program").try_wait().expect("a child process");
+        assert_eq!(status, None, "the program has ended");
+    }
+
+    /// Writes a round of input, and returns when the program is in the middle of processing.
+    fn feed_until_busy(&mut self) {
+        let mut wires: Vec<_> =
+            self.ports.iter().map(|port| Wire::connect(*port).expect("a running node")).collect();
+        let mut first_end = None;
+        wait_until("the output has a leader", PROGRAM_TIMEOUT, || {
+            first_end = output_end(&mut wires);
+            first_end.is_some()
+        });
+        self.feed();
+        // A partition gets about a third of the round.
+        let busy_at =
+            first_end.map(|end| end + i64::try_from(ROUND_RECORDS / 10).expect("a small number"));
+        wait_until("the program writes output", PROGRAM_TIMEOUT, || {
+            self.assert_running();
+            output_end(&mut wires) >= busy_at
+        });
+    }
+
+    fn feed(&mut self) {
+        let numbers = self.written..self.written + ROUND_RECORDS;
+        let lines: String = numbers.map(|n| format!("{} {}\n", n % KEYS, n / KEYS + 1)).collect();
+        let mut kcat = self.kcat(["-P", "-t", INPUT]);
+        kcat.args(["-K", " ", "-X", "enable.idempotence=true", "-X", "batch.num.messages=500"]);
+        run(kcat, &lines);
+        self.written += ROUND_RECORDS;
+    }
+
+    /// Writes the last round, and waits until the committed output equals the input.
+    fn finish(mut self) {
+        self.feed();
+        wait_until("all input is processed", PROGRAM_TIMEOUT, || {
+            self.assert_running();
+            self.checked_output_records() == self.written
+        });
+        self.kill_program();
+        assert_eq!(self.checked_output_records(), self.written);
+    }
+
+    /// Reads all committed output, and asserts that no key has a gap or a repetition.
+    fn checked_output_records(&self) -> usize {
+        let mut kcat = self.kcat(["-C", "-t", OUTPUT]);
+        kcat.args(["-e", "-f", "%k %s\n", "-X", "isolation.level=read_committed"]);
+        let mut counts = BTreeMap::new();
+        let output = run(kcat, "");
+        for line in output.lines() {
+            let (key, value) = line.split_once(' ').expect("a key and a value");
+            let count = counts.entry(key).or_insert(0_usize);
+            *count += 1;
+            assert_eq!(value, count.to_string(), "the next value of key {key}");
+        }
+        counts.values().sum()
+    }
+
+    fn kcat(&self, mode: [&str; 3]) -> Command {
+        let mut kcat = on_path("kcat");
+        kcat.args(["-b", &self.bootstrap]).args(mode);
+        kcat
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        self.kill_program();
+        if thread::panicking() {
+            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
+            eprintln!("{}", &log[log.ceil_char_boundary(log.len().saturating_sub(20_000))..]);
+        }
+    }
+}
+
+/// Returns the high watermark of the output's first partition, which counts open transactions.
+fn output_end(wires: &mut [Wire]) -> Option<i64> {
+    wires.iter_mut().find_map(|wire| match wire.list_offset(OUTPUT, -1) {
+        Ok((0, offset)) => Some(offset),
+        Ok(_) => None,
+        Err(_) => wire.reconnect().ok().and(None), // a fenced broker closes its connections
+    })
+}
