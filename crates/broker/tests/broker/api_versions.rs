@@ -31,6 +31,7 @@ use crate::{
     groups,
     harness::{BrokerTest, resolve, text},
     record_helpers::{Fetch, batch, batches, first, partition_of, produce_request},
+    transaction_coordinator_apis,
     transactional_writes::write_marker,
     unsupported_apis,
 };
@@ -100,7 +101,11 @@ fn check_api(test: &BrokerTest, key: ApiKey, version: i16, id: uuid::Uuid) {
         }
         ApiKey::AddOffsetsToTxn
         | ApiKey::AddPartitionsToTxn
-        | ApiKey::AddRaftVoter
+        | ApiKey::DescribeTransactions
+        | ApiKey::EndTxn
+        | ApiKey::ListTransactions
+        | ApiKey::TxnOffsetCommit => transaction_coordinator_apis::check_api(test, key, version),
+        ApiKey::AddRaftVoter
         | ApiKey::AlterClientQuotas
         | ApiKey::AlterPartitionReassignments
         | ApiKey::AlterReplicaLogDirs
@@ -114,20 +119,16 @@ fn check_api(test: &BrokerTest, key: ApiKey, version: i16, id: uuid::Uuid) {
         | ApiKey::DescribeClientQuotas
         | ApiKey::DescribeDelegationToken
         | ApiKey::DescribeShareGroupOffsets
-        | ApiKey::DescribeTransactions
         | ApiKey::DescribeUserScramCredentials
         | ApiKey::ElectLeaders
-        | ApiKey::EndTxn
         | ApiKey::ExpireDelegationToken
         | ApiKey::ListPartitionReassignments
-        | ApiKey::ListTransactions
         | ApiKey::RemoveRaftVoter
         | ApiKey::RenewDelegationToken
         | ApiKey::SaslAuthenticate
         | ApiKey::SaslHandshake
         | ApiKey::ShareGroupDescribe
         | ApiKey::StreamsGroupDescribe
-        | ApiKey::TxnOffsetCommit
         | ApiKey::UnregisterBroker => {
             unsupported_apis::check_api(test, key, version);
         }

@@ -69,6 +69,8 @@ pub struct BrokerTest {
     listener: Arc<str>,
     /// The broker's state for the test's connection.
     pub connection_state: Arc<<BrokerService as Service>::ConnectionState>,
+    /// The id of the connection that requests arrive on.
+    pub connection_id: u64,
     /// The client software name that the test's connection has sent.
     pub software: OnceLock<Box<str>>,
     registry: Registry,
@@ -164,6 +166,7 @@ impl BrokerTest {
             replies,
             service,
             listener: "PLAINTEXT".into(),
+            connection_id: 1,
             connection_state,
             software,
             registry,
@@ -237,7 +240,7 @@ impl BrokerTest {
         let address = "127.0.0.1:1".parse().expect("an address");
         let replies = Arc::clone(&self.replies);
         let software = self.software.clone();
-        let (id, peer, local) = (1, address, address);
+        let (id, peer, local) = (self.connection_id, address, address);
         let connection = Arc::new(ConnectionInfo { id, listener, peer, local, replies, software });
         self.service.handle(&connection, &self.connection_state, frame, Instant::now())
     }

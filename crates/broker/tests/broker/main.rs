@@ -24,6 +24,7 @@ mod restart_durability;
 mod sync_blocking_fs;
 mod three_broker_cluster;
 mod topics;
+mod transaction_coordinator_apis;
 mod transactional_offsets;
 mod transactional_producer;
 mod transactional_writes;

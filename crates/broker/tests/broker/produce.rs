@@ -4,10 +4,10 @@ use std::mem;
 
 use bytes::Bytes;
 use tidelog_net::request_handler_trait::CloseReason;
-use tidelog_protocol::kafka_protocol::messages::{InitProducerIdRequest, TransactionalId};
+use tidelog_protocol::kafka_protocol::messages::InitProducerIdRequest;
 
 use crate::{
-    harness::{BrokerTest, NOW_MS, resolve, text},
+    harness::{BrokerTest, NOW_MS, resolve},
     record_helpers::{Fetch, batch, batches, first, idempotent, produce, produce_request},
 };
 
@@ -136,11 +136,8 @@ fn a_new_rejection_replaces_an_older_one_of_the_same_producer() {
 }
 
 #[test]
-fn transactions_are_rejected_wherever_one_could_begin() {
+fn a_producer_id_without_an_epoch_is_rejected() {
     let test = BrokerTest::new();
-    let id = Some(TransactionalId(text("transaction")));
-    let request = InitProducerIdRequest::default().with_transactional_id(id);
-    assert_eq!(test.call(4, &request).error_code, 42);
     let half = InitProducerIdRequest::default().with_transactional_id(None);
     assert_eq!(test.call(4, &half.with_producer_id(5.into())).error_code, 42);
 }

@@ -1,5 +1,4 @@
-//! Tests of the APIs for security, quotas, transactions, elections and newer group types on one
-//! node.
+//! Tests of the APIs for security, quotas, elections and newer group types on one node.
 //!
 //! The node responds like an Apache Kafka on which these features are unused, and never reports
 //! success for something that it didn't do.
@@ -8,20 +7,16 @@ use bytes::Bytes;
 use tidelog_protocol::{
     ApiKey,
     kafka_protocol::messages::{
-        AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, AddRaftVoterRequest,
-        AlterClientQuotasRequest, AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest,
-        AlterUserScramCredentialsRequest, BrokerId, ConsumerGroupDescribeRequest,
-        CreateAclsRequest, CreateDelegationTokenRequest, DeleteAclsRequest,
-        DeleteShareGroupOffsetsRequest, DescribeAclsRequest, DescribeClientQuotasRequest,
-        DescribeConfigsRequest, DescribeDelegationTokenRequest, DescribeLogDirsRequest,
-        DescribeShareGroupOffsetsRequest, DescribeTransactionsRequest,
-        DescribeUserScramCredentialsRequest, ElectLeadersRequest, EndTxnRequest,
-        ExpireDelegationTokenRequest, FindCoordinatorRequest, GroupId,
-        ListPartitionReassignmentsRequest, ListTransactionsRequest, RemoveRaftVoterRequest,
+        AddRaftVoterRequest, AlterClientQuotasRequest, AlterPartitionReassignmentsRequest,
+        AlterReplicaLogDirsRequest, AlterUserScramCredentialsRequest, BrokerId,
+        ConsumerGroupDescribeRequest, CreateAclsRequest, CreateDelegationTokenRequest,
+        DeleteAclsRequest, DeleteShareGroupOffsetsRequest, DescribeAclsRequest,
+        DescribeClientQuotasRequest, DescribeConfigsRequest, DescribeDelegationTokenRequest,
+        DescribeLogDirsRequest, DescribeShareGroupOffsetsRequest,
+        DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExpireDelegationTokenRequest,
+        GroupId, ListPartitionReassignmentsRequest, RemoveRaftVoterRequest,
         RenewDelegationTokenRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
-        ShareGroupDescribeRequest, TopicName, TransactionalId, TxnOffsetCommitRequest,
-        UnregisterBrokerRequest,
-        add_partitions_to_txn_request::{AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction},
+        ShareGroupDescribeRequest, TopicName, UnregisterBrokerRequest,
         alter_client_quotas_request::{EntityData, EntryData, OpData},
         alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
         alter_replica_log_dirs_request::{AlterReplicaLogDir, AlterReplicaLogDirTopic},
@@ -35,7 +30,6 @@ use tidelog_protocol::{
         },
         describe_user_scram_credentials_request::UserName,
         elect_leaders_request::TopicPartitions,
-        txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
     },
 };
 
@@ -48,7 +42,6 @@ const ILLEGAL_SASL_STATE: i16 = 34;
 const UNSUPPORTED_VERSION: i16 = 35;
 const INVALID_REPLICA_ASSIGNMENT: i16 = 39;
 const INVALID_REQUEST: i16 = 42;
-const INVALID_PRODUCER_ID_MAPPING: i16 = 49;
 const SECURITY_DISABLED: i16 = 54;
 const LOG_DIR_NOT_FOUND: i16 = 57;
 const DELEGATION_TOKEN_REQUEST_NOT_ALLOWED: i16 = 64;
@@ -58,7 +51,6 @@ const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
 const RESOURCE_NOT_FOUND: i16 = 91;
 const DUPLICATE_RESOURCE: i16 = 92;
 const BROKER_ID_NOT_REGISTERED: i16 = 102;
-const TRANSACTIONAL_ID_NOT_FOUND: i16 = 105;
 const VOTER_NOT_FOUND: i16 = 127;
 
 fn name(name: &str) -> TopicName {
@@ -178,69 +170,9 @@ pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
                 DeleteShareGroupOffsetsRequest::default().with_group_id(GroupId(text("absent")));
             (test.call(version, &request).error_code, GROUP_ID_NOT_FOUND)
         }
-        _ => return check_transaction_api(test, key, version),
+        other => panic!("{other:?} is checked elsewhere"),
     };
     assert_eq!(code, expected, "{key:?} v{version}");
-}
-
-fn check_transaction_api(test: &BrokerTest, key: ApiKey, version: i16) {
-    let code = match key {
-        ApiKey::AddPartitionsToTxn => {
-            let topic = AddPartitionsToTxnTopic::default().with_name(name("topic"));
-            let topics = vec![topic.with_partitions(vec![0])];
-            let request = AddPartitionsToTxnRequest::default();
-            let response = if version < 4 {
-                test.call(version, &request.with_v3_and_below_topics(topics))
-            } else {
-                let transaction = AddPartitionsToTxnTransaction::default().with_topics(topics);
-                test.call(version, &request.with_transactions(vec![transaction]))
-            };
-            assert_eq!(response.error_code, NONE, "v{version}");
-            let batched = response.results_by_transaction.iter().flat_map(|one| &one.topic_results);
-            let mut topics = batched.chain(&response.results_by_topic_v3_and_below);
-            let topic = topics.next().expect("one topic was named");
-            topic.results_by_partition[0].partition_error_code
-        }
-        ApiKey::AddOffsetsToTxn => {
-            test.call(version, &AddOffsetsToTxnRequest::default()).error_code
-        }
-        ApiKey::EndTxn => test.call(version, &EndTxnRequest::default()).error_code,
-        ApiKey::TxnOffsetCommit => {
-            let partition = TxnOffsetCommitRequestPartition::default();
-            let topic = TxnOffsetCommitRequestTopic::default().with_partitions(vec![partition]);
-            let request = TxnOffsetCommitRequest::default().with_topics(vec![topic]);
-            let code = test.call(version, &request).topics[0].partitions[0].error_code;
-            return assert_eq!(code, tidelog_types::ErrorCode::UnknownTopicOrPartition.code());
-        }
-        ApiKey::ListTransactions => {
-            let filters = ["Ongoing", "Asleep"].map(text).to_vec();
-            let request = ListTransactionsRequest::default().with_state_filters(filters);
-            let response = test.call(version, &request);
-            assert_eq!((response.error_code, response.transaction_states), (NONE, vec![]));
-            assert_eq!(response.unknown_state_filters, [text("Asleep")]);
-            return;
-        }
-        ApiKey::DescribeTransactions => {
-            let ids = ["absent", ""].map(|id| TransactionalId(text(id))).to_vec();
-            let request = DescribeTransactionsRequest::default().with_transactional_ids(ids);
-            let response = test.call(version, &request);
-            let codes: Vec<_> = response.transaction_states.iter().map(|t| t.error_code).collect();
-            assert_eq!(codes, [TRANSACTIONAL_ID_NOT_FOUND, INVALID_REQUEST]);
-            return;
-        }
-        other => panic!("{other:?} is asked elsewhere"),
-    };
-    assert_eq!(code, INVALID_PRODUCER_ID_MAPPING, "{key:?} v{version}");
-}
-
-#[test]
-fn find_coordinator_returns_any_broker_for_a_transactional_id() {
-    let test = BrokerTest::new();
-    let request = FindCoordinatorRequest::default()
-        .with_key_type(1)
-        .with_coordinator_keys(vec![text("absent")]);
-    let found = test.call(6, &request).coordinators.remove(0);
-    assert_eq!((found.error_code, found.node_id, found.port), (NONE, BrokerId(1), 9092));
 }
 
 fn elect(test: &BrokerTest, version: i16, topic: &str, partition: i32) -> i16 {
