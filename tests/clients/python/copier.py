@@ -21,7 +21,7 @@ def retried(call, *arguments):
 
 def next_messages(consumer):
     while True:
-        messages = consumer.consume(250, timeout=0.1)
+        messages = consumer.consume(500, timeout=0.1)
         if messages := [message for message in messages if not message.error()]:
             return messages
 

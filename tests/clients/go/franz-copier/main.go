@@ -29,7 +29,7 @@ func main() {
 	judge.Must(err)
 	for number := 1; ; {
 		var copies []*kgo.Record
-		session.PollRecords(ctx, 250).EachRecord(func(record *kgo.Record) {
+		session.PollRecords(ctx, 500).EachRecord(func(record *kgo.Record) {
 			copies = append(copies, &kgo.Record{Key: record.Key, Value: record.Value})
 		})
 		if len(copies) == 0 {

@@ -30,8 +30,7 @@ public final class Copier {
             "group.instance.id", "copier",
             "isolation.level", "read_committed",
             "auto.offset.reset", "earliest",
-            "enable.auto.commit", false,
-            "max.poll.records", 250);
+            "enable.auto.commit", false);
         var producer = new KafkaProducer<>(producing, new StringSerializer(), new StringSerializer());
         var consumer =
             new KafkaConsumer<>(consuming, new StringDeserializer(), new StringDeserializer());

@@ -39,6 +39,7 @@ public final class Tools {
             Map.entry("kafka-log-dirs", "org.apache.kafka.tools.LogDirsCommand"),
             Map.entry("kafka-metadata-quorum", "org.apache.kafka.tools.MetadataQuorumCommand"),
             Map.entry("kafka-features", "org.apache.kafka.tools.FeatureCommand"),
+            Map.entry("kafka-transactions", "org.apache.kafka.tools.TransactionsCommand"),
             Map.entry("kafka-broker-api-versions",
                     "org.apache.kafka.tools.BrokerApiVersionsCommand"),
             Map.entry("kafka-dump-log", "kafka.tools.DumpLogSegments"),
