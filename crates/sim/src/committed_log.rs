@@ -3,15 +3,22 @@
 use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
 
 use tidelog_protocol::{batch_validation, compaction_batch_rewrite};
-use tidelog_types::{BatchHeader, BrokerId, Entry, Offset, ProducerEpoch, ProducerId};
+use tidelog_types::{
+    BatchHeader, BrokerId, Entry, Offset, ProducerEpoch, ProducerId,
+    transaction_messages::{EndTxnMarker, TransactionResult},
+};
 
 use crate::{
     libc_overrides,
     records::{BatchId, Key, Record},
     scenario_config::{Cleanup, DELETE_RETENTION, RETENTION, RETENTION_BYTES},
     situation_coverage::{Situation, reach},
+    transactions::model::transaction_index::TransactionIndex,
     violation::{Check, ensure},
 };
+
+/// An upper bound on the bytes of the markers that a replica has and that aren't committed.
+const UNCOMMITTED_MARKER_BYTES_MAX: i64 = 1 << 10;
 
 /// The checker's model of one partition: the batches that producers sent, and those that were
 /// committed. Compaction and retention remove nothing from the model.
@@ -30,21 +37,29 @@ pub struct CommittedLog {
     /// The highest high watermark that any replica has reported.
     pub high_watermark: Offset,
     /// The highest log start offset of any replica.
-    log_start_offset: Offset,
+    pub log_start_offset: Offset,
     acknowledged: BTreeMap<Offset, BatchId>,
     pub acknowledged_end: Offset,
     /// Each producer's next record number.
     next_records: BTreeMap<ProducerId, i32>,
     /// Each producer's first record number that retention has not deleted.
     first_retained: BTreeMap<ProducerId, i32>,
-    /// The last record of each key, if the topic is compacted.
+    /// The last record of each key, if the topic is compacted. A transaction's records count once
+    /// it has committed.
     latest: BTreeMap<Key, (Offset, Record)>,
+    pub transactions: TransactionIndex,
 }
 
 struct CommittedBatch {
     header: BatchHeader,
-    batch_id: BatchId,
+    content: Content,
     committed_at: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Records(BatchId),
+    Marker(EndTxnMarker),
 }
 
 /// The true time, and by how much a drifting clock may be ahead of it.
@@ -70,6 +85,7 @@ impl CommittedLog {
             next_records: BTreeMap::new(),
             first_retained: BTreeMap::new(),
             latest: BTreeMap::new(),
+            transactions: TransactionIndex::default(),
         }
     }
 
@@ -89,6 +105,10 @@ impl CommittedLog {
         self.acknowledged_end = self.acknowledged_end.max(base_offset.plus(batch_id.count.into()));
     }
 
+    pub fn is_compacted(&self) -> bool {
+        self.cleanup == Cleanup::Compact
+    }
+
     pub fn acknowledged_batches(&self) -> usize {
         self.acknowledged.len()
     }
@@ -99,12 +119,27 @@ impl CommittedLog {
     }
 
     /// Appends the next batch below a replica's high watermark.
-    pub fn commit(&mut self, header: BatchHeader, now: Duration) {
+    pub fn commit(&mut self, header: BatchHeader, marker: Option<EndTxnMarker>, now: Duration) {
         let (offset, end) = (header.base_offset, self.committed_end);
         ensure!(Check::SameRecords, offset == end, "{self}: no batch has offsets {end}..{offset}");
-        let sent = self.sent.get(&sequence_of(&header)).filter(|(_, sent)| sent.crc == header.crc);
+        let content = match marker {
+            Some(marker) => self.commit_marker(&header, marker),
+            None => self.commit_records(&header),
+        };
+        self.committed_end = header.next_offset();
+        self.committed.insert(offset, CommittedBatch { header, content, committed_at: now });
+    }
+
+    fn commit_records(&mut self, header: &BatchHeader) -> Content {
+        let offset = header.base_offset;
+        let sent = self.sent.get(&sequence_of(header)).filter(|(_, sent)| sent.crc == header.crc);
         ensure!(Check::SameRecords, sent.is_some(), "{self}: no producer sent {header:?}");
         let (batch_id, _) = *sent.expect("checked above");
+        self.uncommitted_bytes -= header.batch_bytes();
+        if header.is_transactional() {
+            self.transactions.on_batch(header);
+            return Content::Records(batch_id);
+        }
         let next = self.next_records.insert(batch_id.producer, batch_id.record + batch_id.count);
         let next = next.unwrap_or(0);
         ensure!(
@@ -112,15 +147,33 @@ impl CommittedLog {
             next == batch_id.record,
             "{self}, offset {offset}: expected record {next}, found {batch_id:?}"
         );
-        if self.cleanup == Cleanup::Compact {
+        self.update_keys(offset, batch_id);
+        Content::Records(batch_id)
+    }
+
+    fn commit_marker(&mut self, header: &BatchHeader, marker: EndTxnMarker) -> Content {
+        let ended = self.transactions.on_marker(header, marker.result);
+        for offset in ended.map(|ended| ended.batches.clone()).unwrap_or_default() {
+            let batch = &self.committed[&offset];
+            if batch.header.leader_epoch < header.leader_epoch {
+                reach(Situation::LeaderChangedInTransaction);
+            }
+            if let (TransactionResult::Commit, Content::Records(id)) =
+                (marker.result, batch.content)
+            {
+                self.update_keys(offset, id);
+            }
+        }
+        Content::Marker(marker)
+    }
+
+    fn update_keys(&mut self, offset: Offset, batch_id: BatchId) {
+        if self.is_compacted() {
             for delta in 0..batch_id.count {
                 let record = batch_id.record(delta);
                 self.latest.insert(record.key(), (offset.plus(delta.into()), record));
             }
         }
-        self.uncommitted_bytes -= header.batch_bytes();
-        self.committed_end = header.next_offset();
-        self.committed.insert(offset, CommittedBatch { header, batch_id, committed_at: now });
     }
 
     /// Checks that retention was allowed to delete everything below a replica's log start offset.
@@ -132,7 +185,8 @@ impl CommittedLog {
         let newest_ms = deleted().map(|batch| batch.header.max_timestamp).max().unwrap_or(0);
         let age_ms = libc_overrides::date_ms(time.now + time.drift_max) - newest_ms;
         let kept = self.committed.range(start..).map(|(_, batch)| batch.header.batch_bytes());
-        let kept_bytes = kept.sum::<i64>() + self.uncommitted_bytes;
+        let marker_bytes = i64::from(!self.transactions.is_empty()) * UNCOMMITTED_MARKER_BYTES_MAX;
+        let kept_bytes = kept.sum::<i64>() + self.uncommitted_bytes + marker_bytes;
         let is_allowed = match self.cleanup {
             Cleanup::Keep | Cleanup::Compact => false,
             Cleanup::Age => age_ms >= RETENTION.as_millis() as i64,
@@ -150,8 +204,10 @@ impl CommittedLog {
             Cleanup::Age => Situation::RetentionByAge,
             _ => Situation::RetentionBySize,
         });
-        let ends =
-            deleted().map(|batch| batch.batch_id).map(|it| (it.producer, it.record + it.count));
+        let ends = deleted().filter_map(|batch| match batch.content {
+            Content::Records(id) => Some((id.producer, id.record + id.count)),
+            Content::Marker(_) => None,
+        });
         self.first_retained.extend(ends.collect::<Vec<_>>());
         self.log_start_offset = start;
     }
@@ -168,7 +224,7 @@ impl CommittedLog {
     }
 
     /// Checks a batch that a read from offset `from` returned, and the records that the read
-    /// skipped. Returns the records of the batch.
+    /// skipped. Returns the records of the batch, unless they were aborted.
     pub fn check_read(
         &self,
         node: BrokerId,
@@ -190,13 +246,26 @@ impl CommittedLog {
             return Vec::new(); // a later read checks it
         }
         self.check_header(node, &header);
-        let records = self.records_in(node, entry);
-        let mut next = from.min(base);
+        self.check_removed(node, from..base, time);
+        let batch_id = match self.committed[&base].content {
+            Content::Records(batch_id) => batch_id,
+            Content::Marker(expected) => {
+                let found = EndTxnMarker::in_batch(entry);
+                ensure!(
+                    Check::SameRecords,
+                    found == Some(expected),
+                    "{self}: node {node} has {found:?} at offset {base}, not {expected:?}"
+                );
+                return Vec::new();
+            }
+        };
+        let records = self.records_in(node, entry, batch_id);
+        let mut next = base;
         for offset in records.iter().map(|(offset, _)| *offset).chain([end]) {
             self.check_removed(node, next..offset, time);
             next = offset.plus(1);
         }
-        records
+        if self.is_aborted(base) { Vec::new() } else { records }
     }
 
     /// Checks that `records`, a replica's whole log, hold no value for a key that a tombstone has
@@ -223,21 +292,24 @@ impl CommittedLog {
     }
 
     fn check_acknowledged(&self, offset: Offset, batch_id: BatchId) {
-        let found = self.committed.get(&offset).map(|batch| batch.batch_id);
+        let found = self.committed.get(&offset).map(|batch| batch.content);
         ensure!(
             Check::Durability,
-            found == Some(batch_id),
+            found == Some(Content::Records(batch_id)),
             "{self}, offset {offset}: {batch_id:?} was acknowledged, and the log has {found:?}"
         );
     }
 
     /// The records of a batch whose header matches the committed one.
-    fn records_in(&self, node: BrokerId, entry: &Entry) -> Vec<(Offset, Record)> {
+    fn records_in(
+        &self,
+        node: BrokerId,
+        entry: &Entry,
+        batch_id: BatchId,
+    ) -> Vec<(Offset, Record)> {
         let header = entry.batch_header();
-        let CommittedBatch { header: original, batch_id, .. } =
-            &self.committed[&header.base_offset];
         let record = |delta: i32| (header.base_offset.plus(delta.into()), batch_id.record(delta));
-        if header == *original {
+        if header == self.committed[&header.base_offset].header {
             return (0..batch_id.count).map(record).collect();
         }
         let mut locations = Vec::new();
@@ -266,23 +338,63 @@ impl CommittedLog {
     /// Checks that compaction was allowed to remove these offsets.
     fn check_removed(&self, node: BrokerId, offsets: Range<Offset>, time: TrueTime) {
         for offset in (offsets.start.0..offsets.end.0).map(Offset) {
-            let is_compacted = self.cleanup == Cleanup::Compact;
+            let is_compacted = self.is_compacted();
             ensure!(Check::SameRecords, is_compacted, "{self}: node {node} lacks offset {offset}");
             let (base, batch) = self.committed.range(..=offset).next_back().expect("no gaps");
-            let record = batch.batch_id.record((offset.0 - base.0) as i32);
-            if self.latest[&record.key()].0 > offset {
-                reach(Situation::RecordCompacted);
-                continue;
-            }
             let age = time.now + time.drift_max - batch.committed_at;
+            let reason = match batch.content {
+                Content::Records(id) => {
+                    self.why_removable(*base, offset, id.record((offset.0 - base.0) as i32), age)
+                }
+                Content::Marker(_) => self.why_marker_is_removable(node, offset, time, age),
+            };
             ensure!(
                 Check::Compaction,
-                record.is_tombstone() && age >= DELETE_RETENTION,
-                "{self}: node {node} lacks offset {offset}, the last record of {:?}, after {age:?}",
-                record.key()
+                reason.is_some(),
+                "{self}: node {node} lacks offset {offset} of {:?} in {:?}, after {age:?}",
+                batch.content,
+                self.transactions.at(*base)
             );
-            reach(Situation::TombstoneRemoved);
+            reason.into_iter().for_each(reach);
         }
+    }
+
+    /// Returns why compaction may remove a record of the batch at `base`, if it may.
+    fn why_removable(
+        &self,
+        base: Offset,
+        offset: Offset,
+        record: Record,
+        age: Duration,
+    ) -> Option<Situation> {
+        if let Some(transaction) = self.transactions.at(base)
+            && transaction.result()? == TransactionResult::Abort
+        {
+            return Some(Situation::AbortedRecordCompacted);
+        }
+        if self.latest[&record.key()].0 > offset {
+            return Some(Situation::RecordCompacted);
+        }
+        (record.is_tombstone() && age >= DELETE_RETENTION).then_some(Situation::TombstoneRemoved)
+    }
+
+    /// A marker may go after all records of its transaction, unless it aborted any.
+    fn why_marker_is_removable(
+        &self,
+        node: BrokerId,
+        offset: Offset,
+        time: TrueTime,
+        age: Duration,
+    ) -> Option<Situation> {
+        for base in self.transactions.at(offset).into_iter().flat_map(|it| &it.batches) {
+            self.check_removed(node, *base..self.committed[base].header.next_offset(), time);
+        }
+        (age >= DELETE_RETENTION && !self.is_aborted(offset)).then_some(Situation::MarkerRemoved)
+    }
+
+    fn is_aborted(&self, base_offset: Offset) -> bool {
+        let result = self.transactions.at(base_offset).and_then(|it| it.result());
+        result == Some(TransactionResult::Abort)
     }
 }
 

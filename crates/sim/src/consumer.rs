@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The maximum number of bytes in one consumer fetch.
-const READ_BYTES: usize = 8 << 10;
+pub const READ_BYTES: usize = 8 << 10;
 
 /// Delivers the result of a read, at once or when the node's reader has run.
 pub type PendingRead = mpsc::Receiver<Result<Vec<Entry>, ReadError>>;

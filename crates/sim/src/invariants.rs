@@ -1,7 +1,7 @@
 //! The safety invariants that are checked after every simulated event.
 //!
 //! Each node's state is compared with what all nodes together have reported before. Groups are
-//! checked by their own members, in `consumer_group.rs`; transactions are not served.
+//! checked by their own members, in `consumer_group.rs`, and transactions in `transactions/`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +12,8 @@ use std::{
 use tidelog_broker::partition::{OffsetSnapshot, Partition};
 use tidelog_metadata::{MetadataImage, record::PartitionRegistration, snapshot};
 use tidelog_raft::Role;
-use tidelog_types::{BatchHeader, BrokerId, LeaderEpoch, Offset, TopicId, TopicIdPartition, Uuid};
+use tidelog_types::{BrokerId, LeaderEpoch, Offset, TopicId, TopicIdPartition, Uuid};
+use tidelog_wal::BatchHeaders;
 
 use crate::{
     committed_log::{CommittedLog, TrueTime},
@@ -20,6 +21,7 @@ use crate::{
     node::{Node, Running},
     scenario_config::Scenario,
     situation_coverage::{Situation, reach},
+    transactions::model::{TransactionModel, check_no_hanging_aborts, replica_checks},
     violation::{Check, ensure},
 };
 
@@ -30,6 +32,7 @@ pub struct ClusterModel {
     pub time: TrueTime,
     /// The partitions that clients use, as long as their topic exists.
     pub partitions: BTreeMap<TopicIdPartition, CommittedLog>,
+    pub transactions: TransactionModel,
     pub damage: Damage,
     /// Topics whose deletion was requested.
     pub deletions: BTreeSet<TopicId>,
@@ -46,6 +49,8 @@ pub struct ClusterModel {
     /// For each process and partition: the leader epoch and the offset up to which its log was
     /// compared with the committed log.
     compared: BTreeMap<(Uuid, TopicIdPartition), (LeaderEpoch, Offset)>,
+    /// The newest last stable offset of each partition's leader in each leader epoch.
+    last_stable_offsets: BTreeMap<(TopicIdPartition, LeaderEpoch), Offset>,
 }
 
 /// A partition's log on a running node.
@@ -64,6 +69,7 @@ impl ClusterModel {
             scenario,
             time: TrueTime::default(),
             partitions: BTreeMap::new(),
+            transactions: TransactionModel::default(),
             damage: Damage::default(),
             deletions: BTreeSet::new(),
             newest: Arc::default(),
@@ -72,6 +78,7 @@ impl ClusterModel {
             terms: BTreeMap::new(),
             leaders: BTreeMap::new(),
             compared: BTreeMap::new(),
+            last_stable_offsets: BTreeMap::new(),
         }
     }
 
@@ -99,12 +106,37 @@ impl ClusterModel {
     }
 
     /// Checks all invariants that have no time limit.
-    pub fn check(&mut self, nodes: &[Node]) {
-        for node in nodes {
+    pub fn check(&mut self, nodes: &mut [Node]) {
+        self.observe(nodes);
+        self.transactions.check_completed(&self.newest);
+        self.for_each_replica(nodes, |model, replica| {
+            let view = replica.partition.offsets(LeaderEpoch::NONE).ok();
+            view.into_iter().for_each(|view| model.check_leader(replica, &view));
+            model.check_log(replica);
+            model.compare_log(replica, view);
+            model.check_last_stable_offset(replica, view.is_some());
+        });
+    }
+
+    /// Adds what the nodes have committed to the model.
+    pub fn observe(&mut self, nodes: &mut [Node]) {
+        for node in &*nodes {
             let Some(running) = &node.running else { continue };
             self.check_metadata(running);
             self.check_raft(node, running);
         }
+        if self.scenario.transactions.is_some() {
+            check_no_hanging_aborts(nodes);
+            let (metadata, now) = (&self.newest, self.time.now);
+            self.transactions.read_internal_topics(nodes, metadata, &self.damage, now);
+        }
+        self.for_each_replica(nodes, ClusterModel::observe_high_watermark);
+        if self.partitions.values().any(|log| log.committed_end < log.high_watermark) {
+            self.transactions.on_missed_batch();
+        }
+    }
+
+    fn for_each_replica(&mut self, nodes: &[Node], visit: fn(&mut ClusterModel, Replica<'_>)) {
         let newest = Arc::clone(&self.newest);
         let ids: Vec<TopicIdPartition> = self.partitions.keys().copied().collect();
         let mut replicas = Vec::new();
@@ -119,13 +151,7 @@ impl ClusterModel {
                 Some(Replica { node, process: *process, partition, state })
             }));
         }
-        replicas.iter().for_each(|replica| self.observe_high_watermark(*replica));
-        for replica in replicas {
-            let view = replica.partition.offsets(LeaderEpoch::NONE).ok();
-            view.into_iter().for_each(|view| self.check_leader(replica, &view));
-            self.check_log(replica);
-            self.compare_log(replica, view);
-        }
+        replicas.into_iter().for_each(|replica| visit(self, replica));
     }
 
     fn check_raft(&mut self, node: &Node, running: &Running) {
@@ -226,17 +252,43 @@ impl ClusterModel {
         };
         let committed_log = self.partitions.get_mut(&partition.id()).expect("the partition exists");
         committed_log.high_watermark = committed_log.high_watermark.max(high_watermark);
-        if high_watermark > committed_log.committed_end {
-            let found = headers(
-                &self.damage,
-                node,
-                partition,
-                (committed_log.committed_end, high_watermark),
+        if high_watermark <= committed_log.committed_end {
+            return;
+        }
+        let range = (committed_log.committed_end, high_watermark);
+        let Some(found) = headers(&self.damage, node, partition, range) else { return };
+        for header in found.headers {
+            let marker = found.markers.get(&header.base_offset).copied();
+            committed_log.commit(header, marker, self.time.now);
+            if header.is_transactional() {
+                self.transactions.on_committed(partition.id(), &header, marker, &self.newest);
+            }
+        }
+    }
+
+    fn check_last_stable_offset(&mut self, replica: Replica<'_>, is_leader: bool) {
+        let (id, node) = (replica.partition.id(), replica.node.id);
+        let log = &self.partitions[&id];
+        if log.transactions.is_empty() || log.committed_end < log.high_watermark {
+            return;
+        }
+        let Ok(view) = replica.partition.local_offsets(LeaderEpoch::NONE) else { return };
+        if replica.partition.check_stable(&view).is_err() {
+            return; // the replica refuses `read_committed` consumers
+        }
+        // A replica that catches up may never get the batches of a compacted transaction.
+        let known_end = if log.is_compacted() { log.committed_end } else { view.log_end_offset };
+        let name = format_args!("{log}: node {node}");
+        replica_checks::check_stable_records(name, &log.transactions, &view, known_end);
+        replica_checks::check_markers_applied(name, &log.transactions, &view);
+        if is_leader {
+            let found = view.last_stable_offset;
+            let before = self.last_stable_offsets.insert((id, view.leader_epoch), found);
+            ensure!(
+                Check::LastStableOffset,
+                before <= Some(found),
+                "{name} has {view:?}, and its last stable offset was {before:?}"
             );
-            found
-                .into_iter()
-                .flatten()
-                .for_each(|header| committed_log.commit(header, self.time.now));
         }
     }
 
@@ -319,7 +371,8 @@ impl ClusterModel {
         if from >= to {
             return;
         }
-        for header in headers(&self.damage, node, partition, (from, to)).into_iter().flatten() {
+        let Some(found) = headers(&self.damage, node, partition, (from, to)) else { return };
+        for header in found.headers {
             committed_log.check_header(node.id, &header);
             let epoch = partition.epoch_of(header.base_offset);
             ensure!(
@@ -340,7 +393,7 @@ fn headers(
     node: &Node,
     partition: &Partition,
     (from, to): (Offset, Offset),
-) -> Option<Vec<BatchHeader>> {
+) -> Option<BatchHeaders> {
     let found = partition.log().headers_from(from);
     let mut found = found.map_err(|error| damage.check_error(node, partition.id(), &error)).ok()?;
     if let Some(end) = found.damaged_below {
@@ -348,5 +401,5 @@ fn headers(
         return None;
     }
     found.headers.retain(|header| header.base_offset >= from && header.next_offset() <= to);
-    Some(found.headers)
+    Some(found)
 }

@@ -8,7 +8,7 @@
 //!
 //! `violation.rs` lists the checks. `invariants.rs` and `committed_log.rs` run theirs after every
 //! event, `liveness.rs` runs the checks with a time limit, and `final_checks.rs` reads every
-//! replica at the end.
+//! replica at the end. `transactions/` has the clients and checks of transactions.
 
 mod committed_log;
 mod consumer;
@@ -30,6 +30,7 @@ mod scenario_config;
 mod seed_runner;
 mod simulation;
 mod situation_coverage;
+mod transactions;
 mod violation;
 
 use std::{process::ExitCode, thread};
@@ -62,6 +63,9 @@ struct Arguments {
     /// Selects the kinds of faults to inject.
     #[arg(long, default_value = "safety", conflicts_with = "every_lapse")]
     mode: Mode,
+    /// Skips the seeds whose scenario has no transactions.
+    #[arg(long, requires = "seeds")]
+    only_transactions: bool,
     /// Prints one line for each seed that fails, and continues.
     #[arg(long, requires = "seeds")]
     keep_going: bool,
@@ -93,7 +97,12 @@ fn main() -> ExitCode {
     let Arguments { seed, mode, lapse, .. } = arguments;
     let history = RunSpec { seed, mode, lapse, without: arguments.without.clone() };
     match &arguments.seeds {
-        Some(range) => seed_runner::run_all(history, range.clone(), arguments.keep_going),
+        Some(range) => {
+            let is_wanted = |seed: &u64| {
+                !arguments.only_transactions || Scenario::new(*seed, mode).transactions.is_some()
+            };
+            seed_runner::run_all(history, range.clone().filter(is_wanted), arguments.keep_going)
+        }
         None if arguments.every_lapse => seed_runner::detect_all_lapses(&arguments.but),
         None if arguments.minimize => seed_runner::minimize(history),
         None => {

@@ -2,7 +2,8 @@
 //!
 //! Requests behave as on a TCP connection: they arrive in order and at most once, and a broken
 //! connection loses the request or its response. Raft messages may be duplicated, reordered or
-//! lost.
+//! lost. A marker or a verification may also arrive again much later, as if its sender had retried
+//! on a new connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,10 +19,14 @@ use tidelog_raft::{
     Envelope, RaftHandle, TransportReport,
     eraftpb::{Message, MessageType},
 };
-use tidelog_types::Uuid;
+use tidelog_types::{ErrorCode, Uuid};
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
 
-use crate::{planted_bugs, scenario_config::Timings};
+use crate::{
+    planted_bugs,
+    scenario_config::Timings,
+    situation_coverage::{Situation, reach},
+};
 
 /// The silence after which a connection counts as broken, as in `tidelog_peers`.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -33,6 +38,12 @@ const CONNECT_TIMEOUT_PERCENT: u32 = 70;
 const RETRANSMIT_DELAY: Duration = Duration::from_millis(20);
 /// The time that a reachable machine takes to refuse a connection.
 const REFUSED_AFTER: Duration = Duration::from_millis(2);
+/// The number of markers and verifications per thousand that arrive again later.
+const LATE_COPIES: u32 = 50;
+/// The maximum delay of such a copy.
+const LATE_COPY_DELAY_MAX: Duration = Duration::from_millis(200);
+/// The id of a request for whose response no node waits.
+const NOT_AWAITED: u64 = u64::MAX;
 
 /// The loss rate, duplication rate and latency of the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -351,8 +362,12 @@ impl Network {
         if !is_awaited && is_replication_request(&request) {
             return;
         }
+        let early_response = planted_bugs::transactions::early_marker_response(&request);
         let (answer, network) = (endpoint.peers.handle_request(from, request), Arc::clone(self));
         let runtime = endpoint.runtime.clone();
+        if let Some(response) = early_response {
+            state.post(Duration::ZERO, Packet::Response { request_id, response });
+        }
         state.record_contact(link);
         let answering = runtime.spawn(async move {
             let answer = answer.await;
@@ -398,6 +413,7 @@ impl Network {
                 state.last_arrival.insert(way, at);
                 let after = at - state.now;
                 let sent = RequestPacket { request_id, from, to, incarnation_id, request };
+                state.maybe_post_late_copy(&sent);
                 state.post(after, Packet::Request(Box::new(sent)));
             }
             None => {
@@ -416,6 +432,15 @@ impl Network {
     fn send_response(&self, request_id: u64, response: Response) {
         let mut state = self.state();
         let after = state.latency();
+        match &response {
+            Response::TransactionsFound(_) => reach(Situation::HangingTransactionQuery),
+            Response::MarkersWritten(codes)
+                if codes.contains(&ErrorCode::TransactionCoordinatorFenced) =>
+            {
+                reach(Situation::LateMarkerRejected);
+            }
+            _ => {}
+        }
         let response = planted_bugs::tamper_response(response);
         state.post(after, Packet::Response { request_id, response });
     }
@@ -439,6 +464,19 @@ impl NetworkState {
         let number = self.next_number;
         self.next_number += 1;
         self.packets.insert((self.now + after, number), packet);
+    }
+
+    fn maybe_post_late_copy(&mut self, sent: &RequestPacket) {
+        if !matches!(sent.request, Request::WriteMarkers(_) | Request::Verify(_))
+            || !self.chance(LATE_COPIES)
+        {
+            return;
+        }
+        let request = planted_bugs::transactions::tamper_late_copy(sent.request.clone());
+        let from = sent.from.clone();
+        let copy = RequestPacket { request_id: NOT_AWAITED, from, request, ..*sent };
+        let after = self.random.random_range(Duration::ZERO..=LATE_COPY_DELAY_MAX);
+        self.post(after, Packet::Request(Box::new(copy)));
     }
 
     fn latency(&mut self) -> Duration {

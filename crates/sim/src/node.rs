@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use crossbeam::channel::{Receiver, Sender};
-use prometheus::Registry;
+use prometheus::{IntCounter, Registry};
 use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::{
     BrokerIdentity, BrokerMetrics, BrokerParts, NodeSettings, SteppedBroker, SystemClock,
@@ -38,6 +38,7 @@ use crate::{
     planted_bugs::{self, Lapse},
     scenario_config::{Scenario, Timings},
     situation_coverage::{Situation, reach},
+    transactions::exhausted_epochs,
 };
 
 /// The cluster that all nodes belong to.
@@ -153,11 +154,13 @@ impl Clock {
 
 /// A node's running process. The runtime comes first, so that its tasks are dropped first.
 pub struct Running {
-    runtime: Runtime,
+    pub runtime: Runtime,
     pub broker: SteppedBroker,
     pub wal: SteppedWal,
     cleaner: SteppedCleaner,
     pub wal_metrics: WalMetrics,
+    /// The number of transactions that the broker has aborted as hanging.
+    pub hanging_aborts: IntCounter,
     raft: SteppedNode,
     /// The channels through which the simulator relays Raft events to the broker.
     events: (Receiver<RaftEvent>, Sender<RaftEvent>),
@@ -333,6 +336,8 @@ impl Node {
         let metrics = PeerMetrics::register(&registry)?;
         let peers = Peers::simulated(me.clone(), courier, metrics, runtime.handle().clone());
         peers.set_members(others);
+        let metrics = BrokerMetrics::register(&registry)?;
+        let hanging_aborts = metrics.open_transactions.hanging_aborted.clone();
         let broker = SteppedBroker::open(BrokerParts {
             identity: BrokerIdentity {
                 cluster_id: CLUSTER,
@@ -349,7 +354,7 @@ impl Node {
             peers: Some(peers.clone()),
             runtime: runtime.handle().clone(),
             clock: Arc::new(SystemClock::default()),
-            metrics: BrokerMetrics::register(&registry)?,
+            metrics,
             on_reconfigure: Box::new(|_, _| {}),
         });
         let (runtime_handle, handle) = (runtime.handle().clone(), raft.handle().clone());
@@ -363,6 +368,7 @@ impl Node {
             ),
             wal,
             wal_metrics,
+            hanging_aborts,
             raft,
             events: (from_raft, to_broker),
             outbox,
@@ -395,7 +401,7 @@ impl Node {
         // watermark when the checks last ran.
         let ended = running
             .run_background(disk, random)
-            .and_then(|()| running.run_metadata(self.id, disk))
+            .and_then(|()| running.run_metadata(self.id, &self.scenario, disk))
             .and_then(|()| running.run_writer(disk));
         planted_bugs::note_received(self.raft_id, running);
         running.outbox.try_iter().for_each(|envelope| network.send(envelope));
@@ -409,6 +415,9 @@ impl Node {
     pub fn stop(&mut self, network: &Network) {
         if let Some(running) = self.running.take() {
             planted_bugs::note_stop(self.id, &running);
+            if running.has_open_transactions() {
+                reach(Situation::RestartInTransaction);
+            }
             network.leave(self.raft_id);
             drop(running);
             self.disk.kill();
@@ -451,7 +460,12 @@ impl Running {
         Ok(self.wal.run_reader()?)
     }
 
-    fn run_metadata(&mut self, id: BrokerId, disk: DiskTiming) -> anyhow::Result<()> {
+    fn run_metadata(
+        &mut self,
+        id: BrokerId,
+        scenario: &Scenario,
+        disk: DiskTiming,
+    ) -> anyhow::Result<()> {
         while self.raft.step_raft(Instant::now()) {}
         if self.raft_sync_ends_at.is_none() && self.raft.has_writes() {
             self.raft_sync_ends_at = Some(disk.now + disk.sync_takes);
@@ -470,7 +484,9 @@ impl Running {
         {
             self.broker.tick_controller();
         }
-        while self.broker.publish()? {}
+        while self.broker.publish()? {
+            scenario.transactions.iter().for_each(|plan| exhausted_epochs::seed(self, plan));
+        }
         self.run_tasks();
         Ok(())
     }
@@ -499,6 +515,12 @@ impl Running {
                 yield_now().await;
             }
         });
+    }
+
+    fn has_open_transactions(&self) -> bool {
+        let topics = self.broker.replicas().topics();
+        let mut partitions = topics.iter().flat_map(|topic| topic.local_partitions());
+        partitions.any(|partition| !partition.open_transactions().is_empty())
     }
 
     /// Returns the membership of the metadata Raft group, as this node sees it.
@@ -584,6 +606,7 @@ fn wal_config(tail_bytes_max: u64) -> WalConfig {
         file_bytes: 64 << 10,
         first_file_bytes: 64 << 10,
         snapshot_interval_bytes: 16 << 10,
+        aborts_per_file: 6,
         reused_bytes_min: 4 << 10,
         early_bytes_min: 1 << 10,
         early_sync_factor: 2,

@@ -4,6 +4,8 @@
 //! Production code has no switch for them. A lapse is injected between components: in a node's file
 //! system, in its recovered state, in the responses to clients, or in the messages between nodes.
 
+pub mod transactions;
+
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
@@ -38,7 +40,7 @@ use crate::{
     violation::Check,
 };
 
-/// A planted bug that disables one rule of the broker.
+/// A planted bug that disables one rule of the broker. Those of transactions come last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Lapse {
     /// Records are not synced.
@@ -107,11 +109,33 @@ pub enum Lapse {
     FencedTooSoon,
     /// Brokers don't register their racks.
     RacksIgnored,
+    /// A coordinator confirms every transactional write.
+    VerificationAlwaysAgrees,
+    /// EndTxn succeeds before the Prepare record is committed.
+    EndTxnAnsweredEarly,
+    /// A leader acknowledges a marker before it is committed.
+    MarkerAcknowledgedEarly,
+    /// One partition of a transaction gets the opposite marker.
+    OppositeMarker,
+    /// A leader takes a late copy of a marker for a new one.
+    LateMarkerAccepted,
+    /// Recovery doesn't restore open transactions.
+    ForgottenTransactions,
+    /// Recovery doesn't restore aborted transactions.
+    ForgottenAborts,
+    /// `read_committed` consumers read up to the high watermark.
+    UnstableRecordsRead,
+    /// A coordinator reports that it doesn't have a transaction, as a deposed one would.
+    DeposedCoordinatorTrusted,
+    /// Compaction removes commit markers that a replica outside the ISR doesn't have yet.
+    AbsentReplicaIgnored,
 }
 
 /// The way in which the checks must detect a planted bug.
 pub struct Expected {
     pub mode: Mode,
+    /// Whether the bug is sought in the scenarios with transactions, or in those without.
+    pub has_transactions: bool,
     /// The check that must fail for at least one seed.
     pub check: Check,
     /// Other checks that the planted bug may fail. A run that ends with one of them proves nothing.
@@ -153,12 +177,23 @@ impl Lapse {
             Lapse::SilenceIgnored => (Availability, &[Lease]),
             Lapse::FencedTooSoon => (StableLeaders, &[Availability]),
             Lapse::RacksIgnored => (VoterRacks, &[]),
+            Lapse::VerificationAlwaysAgrees => (Verification, &[TransactionTimeout, Convergence]),
+            Lapse::EndTxnAnsweredEarly => (DurableOutcome, &[]),
+            Lapse::MarkerAcknowledgedEarly => (DurableMarkers, &[Verification]),
+            Lapse::OppositeMarker => (OneOutcome, &[PreparedMarkers]),
+            Lapse::LateMarkerAccepted => (PreparedMarkers, &[OneOutcome]),
+            Lapse::ForgottenTransactions => (LastStableOffset, &[Aborts, Compaction]),
+            Lapse::ForgottenAborts => (Aborts, &[Compaction]),
+            Lapse::UnstableRecordsRead => (ReadCommitted, &[Aborts]),
+            Lapse::DeposedCoordinatorTrusted => (HangingAborts, &[PreparedMarkers]),
+            Lapse::AbsentReplicaIgnored => (MarkersApplied, &[Compaction]),
         };
         let mode = match check {
             Lease | Availability | StableLeaders | VoterRacks => Mode::Liveness,
             _ => Mode::Safety,
         };
-        Expected { mode, check, side_effects }
+        let has_transactions = self >= Lapse::VerificationAlwaysAgrees;
+        Expected { mode, has_transactions, check, side_effects }
     }
 }
 
@@ -298,10 +333,10 @@ pub fn note_stop(id: BrokerId, running: &Running) {
     }
 }
 
-/// Returns the recovered partitions, without their producer state under
-/// [`Lapse::ForgottenProducers`].
+/// Returns the recovered partitions, without the state that a planted bug forgets.
 pub fn recovered(id: BrokerId, mut partitions: Vec<RecoveredPartition>) -> Vec<RecoveredPartition> {
     for found in &mut partitions {
+        transactions::tamper_snapshot(found);
         let Some(mut leader_epochs) = memory().leader_epochs.remove(&(id, found.id)) else {
             continue;
         };
@@ -345,7 +380,7 @@ pub fn skips(id: BrokerId, event: &RaftEvent) -> bool {
 
 /// Records a node's metadata and log end offsets for the planted bugs that need them.
 pub fn note_received(raft_id: u64, running: &Running) {
-    if is_enabled(Lapse::IsrJoinedTooEarly) {
+    if is_enabled(Lapse::IsrJoinedTooEarly) || is_enabled(Lapse::AbsentReplicaIgnored) {
         let (image, known) = (running.broker.image(), &mut memory().metadata);
         if known.as_ref().is_none_or(|known| known.index() < image.index()) {
             *known = Some(Arc::clone(image));
@@ -378,6 +413,7 @@ pub fn forged_response(request: &Request) -> Option<Response> {
 
 /// Applies the enabled planted bug to a request from the node with Raft id `from`.
 pub fn tamper_request(from: u64, mut request: Request) -> Request {
+    transactions::tamper_request(&mut request);
     match (LEFT_OUT.get(), &mut request) {
         (Some(Lapse::ReceivedIsHeld), Request::DurableOffsets { partitions, .. }) => {
             let memory = memory();
@@ -411,6 +447,7 @@ fn add_all_replicas(request: &mut IsrRequest, metadata: &MetadataImage) {
 
 /// Applies the enabled planted bug to a response from a peer.
 pub fn tamper_response(mut response: Response) -> Response {
+    transactions::tamper_response(&mut response);
     let Response::Fetched(fetched) = &mut response else { return response };
     for FetchedPartition { outcome, .. } in fetched {
         match (LEFT_OUT.get(), &mut *outcome) {

@@ -2,7 +2,7 @@
 //! checks need no copy of them.
 
 use tidelog_protocol::batch_builder::BatchBuilder;
-use tidelog_types::{Entry, ProducerEpoch, ProducerId};
+use tidelog_types::{Entry, ProducerEpoch, ProducerId, transaction_messages::ProducerIdAndEpoch};
 
 /// Records between a key's value and its tombstone. An outage often separates the two.
 const TOMBSTONE_DISTANCE: i32 = 41;
@@ -36,7 +36,22 @@ impl BatchId {
 
     /// Encodes the batch as the producer sends it.
     pub fn entry(self, epoch: ProducerEpoch, sequence: i32, timestamp_ms: i64) -> Entry {
-        let mut batch = BatchBuilder::new(timestamp_ms).producer(self.producer, epoch, sequence);
+        let batch = BatchBuilder::new(timestamp_ms).producer(self.producer, epoch, sequence);
+        self.fill(batch, timestamp_ms)
+    }
+
+    /// Encodes the batch as a transactional producer sends it, under the id that it has now.
+    pub fn transactional_entry(
+        self,
+        ProducerIdAndEpoch { id, epoch }: ProducerIdAndEpoch,
+        sequence: i32,
+        timestamp_ms: i64,
+    ) -> Entry {
+        let batch = BatchBuilder::new(timestamp_ms).producer(id, epoch, sequence);
+        self.fill(batch.transactional(), timestamp_ms)
+    }
+
+    fn fill(self, mut batch: BatchBuilder, timestamp_ms: i64) -> Entry {
         for record in (0..self.count).map(|delta| self.record(delta)) {
             batch.push(timestamp_ms, Some(&record.key().bytes()), record.value().as_deref());
         }

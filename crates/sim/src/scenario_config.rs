@@ -9,13 +9,16 @@ use tidelog_metadata::CreateTopic;
 use crate::{
     consumer_group::OFFSETS_TOPIC,
     planted_bugs::{self, Lapse},
+    transactions::{COPIERS, STATE_TOPIC},
 };
 
 /// The topic that exists in every simulation.
 pub const TOPIC: &str = "orders";
 /// The topic that is deleted and created again.
 pub const TEMPORARY_TOPIC: &str = "scratch";
-const COMPACTED_TOPIC: &str = "prices";
+/// The compacted topic of clients.
+pub const COMPACTED: TopicPlan =
+    TopicPlan { name: "prices", partitions: 1, cleanup: Cleanup::Compact };
 /// The number of racks in a rack-aware scenario.
 pub const RACKS: usize = 3;
 /// `retention.ms` of a topic with [`Cleanup::Age`].
@@ -49,6 +52,18 @@ pub struct Scenario {
     pub topics: Vec<TopicPlan>,
     pub replicas: i16,
     pub min_insync: u32,
+    pub transactions: Option<TransactionPlan>,
+}
+
+/// The parameters of a scenario with transactions.
+#[derive(Debug, Clone, Copy)]
+pub struct TransactionPlan {
+    /// The number of partitions of `__transaction_state`.
+    pub state_partitions: i32,
+    /// Whether each copier starts with nearly exhausted epochs.
+    pub starts_exhausted: [bool; COPIERS],
+    /// The maximum time between two transactions of a producer.
+    pub idle_max: Duration,
 }
 
 /// The timeouts of the nodes.
@@ -90,7 +105,7 @@ impl Scenario {
             true => Timings::Default { is_real_time: random.random() },
             false => Timings::Short,
         };
-        Scenario {
+        let mut scenario = Scenario {
             seed,
             mode,
             is_mild: is_liveness && random.random_bool(0.25),
@@ -101,6 +116,23 @@ impl Scenario {
             topics: topics(mode, random),
             replicas: if random.random_bool(0.25) { 2 } else { 3 },
             min_insync: random.random_range(1..=2),
+            transactions: None,
+        };
+        let random = &mut StdRng::seed_from_u64(seed ^ 0x7a25);
+        // Transactions make a run up to three times as expensive.
+        if random.random_ratio(1, if is_liveness { 16 } else { 8 }) {
+            scenario.add_transactions(random);
+        }
+        scenario
+    }
+
+    fn add_transactions(&mut self, random: &mut StdRng) {
+        let (state_partitions, starts_exhausted) = (random.random_range(1..=2), random.random());
+        let idle_max = Duration::from_millis(if self.mode == Mode::Safety { 40 } else { 600 });
+        self.transactions = Some(TransactionPlan { state_partitions, starts_exhausted, idle_max });
+        if self.topic(COMPACTED.name).is_none() && random.random() {
+            self.topics[0].partitions = (self.topics[0].partitions - 1).max(1);
+            self.topics.push(COMPACTED);
         }
     }
 
@@ -114,10 +146,16 @@ impl Scenario {
         self.topics.iter().find(|topic| topic.name == name)
     }
 
-    /// The requests that create all topics, the offsets topic included.
+    /// All topics, the internal ones included.
+    pub fn all_topics(&self) -> impl Iterator<Item = TopicPlan> {
+        let internal = |name, partitions| TopicPlan { name, partitions, cleanup: Cleanup::Compact };
+        let state = self.transactions.map(|plan| internal(STATE_TOPIC, plan.state_partitions));
+        self.topics.iter().copied().chain([internal(OFFSETS_TOPIC, 1)]).chain(state)
+    }
+
+    /// The requests that create all topics.
     pub fn create_requests(&self) -> Vec<CreateTopic> {
-        let offsets = TopicPlan { name: OFFSETS_TOPIC, partitions: 1, cleanup: Cleanup::Compact };
-        self.topics.iter().chain([&offsets]).map(|topic| self.create_request(topic)).collect()
+        self.all_topics().map(|topic| self.create_request(&topic)).collect()
     }
 
     fn create_request(&self, topic: &TopicPlan) -> CreateTopic {
@@ -146,7 +184,7 @@ impl Scenario {
             replication_factor: self.replicas,
             assignments: Vec::new(),
             configs: configs.into_iter().map(|(key, value)| (key.into(), Some(value))).collect(),
-            is_internal: topic.name == OFFSETS_TOPIC,
+            is_internal: self.topic(topic.name).is_none(),
         }
     }
 }
@@ -159,7 +197,7 @@ fn topics(mode: Mode, random: &mut StdRng) -> Vec<TopicPlan> {
     let cleanup = *cleanups.choose(random).expect("the list isn't empty");
     let mut topics = Vec::new();
     if random.random_bool(0.35) {
-        topics.push(TopicPlan { name: COMPACTED_TOPIC, partitions: 1, cleanup: Cleanup::Compact });
+        topics.push(COMPACTED);
     }
     if random.random_bool(0.2) {
         topics.push(TopicPlan { name: TEMPORARY_TOPIC, partitions: 1, cleanup });

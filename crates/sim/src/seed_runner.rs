@@ -22,7 +22,7 @@ use crate::{
 const LINES_SHOWN: usize = 60;
 
 /// The number of seeds within which a planted bug must be detected.
-const SEEDS_PER_LAPSE: u64 = 500;
+const SEEDS_PER_LAPSE: usize = 500;
 
 /// The arguments that fully determine a simulation run.
 #[derive(Debug, Clone)]
@@ -35,9 +35,9 @@ pub struct RunSpec {
 }
 
 /// Runs simulations on all processors, and yields their results in seed order.
-struct Runs {
+struct Runs<Seeds> {
     template: RunSpec,
-    seeds: Range<u64>,
+    seeds: Seeds,
     running: VecDeque<(RunSpec, Child)>,
 }
 
@@ -52,10 +52,11 @@ pub fn range(text: &str) -> Result<Range<u64>, String> {
 
 /// Runs all seeds, and counts the situations that they reach. Stops at the first failure unless
 /// `keeps_going` is set.
-pub fn run_all(template: RunSpec, seeds: Range<u64>, keeps_going: bool) -> ExitCode {
-    let (count, mut failures) = (seeds.end - seeds.start, 0);
+pub fn run_all(template: RunSpec, seeds: impl Iterator<Item = u64>, keeps_going: bool) -> ExitCode {
+    let (mut count, mut failures) = (0, 0);
     let mut reached: BTreeMap<String, u64> = BTreeMap::new();
     for (history, output) in Runs::new(template, seeds) {
+        count += 1;
         if output.status.success() {
             let line = first_line(&output);
             let names = line
@@ -97,7 +98,10 @@ pub fn detect_all_lapses(but: &[Lapse]) -> ExitCode {
 fn detect_lapse(lapse: Lapse) -> Result<String, String> {
     let expected = lapse.expected();
     let template = RunSpec { seed: 0, mode: expected.mode, lapse: Some(lapse), without: vec![] };
-    let runs = Runs::new(template, 0..SEEDS_PER_LAPSE);
+    let fits = move |seed: &u64| {
+        Scenario::new(*seed, expected.mode).transactions.is_some() == expected.has_transactions
+    };
+    let runs = Runs::new(template, (0..).filter(fits).take(SEEDS_PER_LAPSE));
     for (_, output) in runs.filter(|(_, output)| !output.status.success()) {
         let line = first_line(&output);
         match Check::named_in(&line) {
@@ -205,13 +209,13 @@ impl RunSpec {
     }
 }
 
-impl Runs {
-    fn new(template: RunSpec, seeds: Range<u64>) -> Runs {
+impl<Seeds> Runs<Seeds> {
+    fn new(template: RunSpec, seeds: Seeds) -> Runs<Seeds> {
         Runs { template, seeds, running: VecDeque::new() }
     }
 }
 
-impl Iterator for Runs {
+impl<Seeds: Iterator<Item = u64>> Iterator for Runs<Seeds> {
     type Item = (RunSpec, Output);
 
     fn next(&mut self) -> Option<(RunSpec, Output)> {
@@ -227,7 +231,7 @@ impl Iterator for Runs {
     }
 }
 
-impl Drop for Runs {
+impl<Seeds> Drop for Runs<Seeds> {
     fn drop(&mut self) {
         for (_, child) in &mut self.running {
             let _ = child.kill(); // the child may have exited

@@ -27,6 +27,7 @@ use crate::{
     resource_limits,
     scenario_config::{Mode, Scenario, Timings},
     situation_coverage::{Situation, has_reached, reach},
+    transactions::clients::TransactionClients,
     violation::{Check, ensure},
 };
 
@@ -55,6 +56,8 @@ pub struct Simulation {
     /// Whether producers create new batches.
     is_producing: bool,
     group: Group,
+    /// Set once the topics exist, if the scenario has transactions.
+    transaction_clients: Option<TransactionClients>,
     model: ClusterModel,
     /// Set while faults last in liveness mode.
     availability: Option<Availability>,
@@ -93,6 +96,7 @@ impl Simulation {
             producers_started: 0,
             is_producing: false,
             group: Group::new(),
+            transaction_clients: None,
             model: ClusterModel::new(scenario.clone()),
             availability: None,
             stale_leaders: StaleLeaders::default(),
@@ -111,6 +115,10 @@ impl Simulation {
         info!(scenario = ?self.scenario, "a cluster begins");
         self.form_cluster();
         self.is_producing = true;
+        self.transaction_clients = self
+            .scenario
+            .transactions
+            .map(|plan| TransactionClients::new(self.scenario.seed, &plan));
         let began = self.now;
         for Fault { at, what } in faults {
             self.run_to(began + at);
@@ -160,6 +168,7 @@ impl Simulation {
             let is_read = world.group.read_at().is_some_and(|at| at > healed);
             is_read.then_some(()).ok_or_else(|| "nobody answers its members".to_owned())
         });
+        self.finish_transactions();
         planted_bugs::damage_segments(&self.nodes);
         self.run_until(Check::Convergence, "all replicas are the same", |world| {
             world.has_topics()?;
@@ -168,6 +177,16 @@ impl Simulation {
         });
         self.run_until(Check::Deletion, "the files of removed replicas are deleted", |world| {
             final_checks::are_removed_logs_gone(&world.model, &world.nodes)
+        });
+    }
+
+    fn finish_transactions(&mut self) {
+        self.run_until(Check::Convergence, "all transactions have ended", |world| {
+            let Some(clients) = &world.transaction_clients else { return Ok(()) };
+            clients.are_done()?;
+            world.model.transactions.have_all_ended()?;
+            clients.check_offsets_match_outputs(&world.model);
+            Ok(())
         });
     }
 
@@ -204,7 +223,7 @@ impl Simulation {
         order.shuffle(&mut self.random);
         order.iter().for_each(|at| self.step_node(*at));
         logging::set_context(self.now, None);
-        self.model.check(&self.nodes);
+        self.model.check(&mut self.nodes);
         self.run_clients();
         resource_limits::check(&self.nodes, &self.network);
         if let Some(before) = &self.stable_leaders {
@@ -235,6 +254,10 @@ impl Simulation {
         let ended = node.step(&self.network, self.now, &mut self.random);
         if let Err(why) = ended.and_then(|()| logging::ended_process()) {
             info!(why = format!("{why:#}"), "the process ends");
+            if self.scenario.transactions.is_some() {
+                // Other nodes may act on what it has committed in this step.
+                self.model.observe(&mut self.nodes);
+            }
             self.stop(index, RESTARTS_AFTER);
         }
     }
@@ -242,13 +265,15 @@ impl Simulation {
     fn run_clients(&mut self) {
         let Simulation { nodes, model, random, clients, producers_started, .. } = self;
         clients.retain(|id, _| model.partitions.contains_key(id));
+        // With transactions, the copiers write as much as the second producer would.
+        let producer_count = if self.scenario.transactions.is_some() { 1 } else { 2 };
         for id in model.partitions.keys() {
             clients.entry(*id).or_insert_with(|| {
                 let new_producer = |_| {
                     *producers_started += 1;
                     Producer::new(ProducerId(*producers_started), *id, self.scenario.mode)
                 };
-                let producers = (0..2).map(new_producer).collect();
+                let producers = (0..producer_count).map(new_producer).collect();
                 PartitionClients { producers, consumer: Consumer::new(*id) }
             });
         }
@@ -258,6 +283,7 @@ impl Simulation {
         }
         self.availability.iter_mut().for_each(|rule| rule.step(nodes, model, random));
         self.group.step(nodes, model.metadata(), random, self.now);
+        self.transaction_clients.iter_mut().for_each(|clients| clients.step(nodes, model));
     }
 
     fn run_timed_checks(&mut self) {
@@ -319,7 +345,7 @@ impl Simulation {
 
     fn has_topics(&self) -> Result<(), String> {
         let (topics, alive) = (self.model.metadata().topics(), self.alive());
-        match topics.len() > self.scenario.topics.len() {
+        match topics.len() == self.scenario.all_topics().count() {
             true => Ok(()),
             false => Err(format!("{} topics exist, and {alive} nodes are alive", topics.len())),
         }

@@ -53,6 +53,52 @@ pub enum Situation {
     WriteWithSlowDisk,
     /// A new client wrote long after a disk had filled up for good.
     WriteWithFullDisk,
+    /// A transaction of version 1 committed.
+    CommittedInV1,
+    /// A transaction of version 2 committed.
+    CommittedInV2,
+    /// A transaction with records aborted.
+    TransactionAborted,
+    /// A transaction aborted after its timeout.
+    TransactionTimedOut,
+    /// A producer that had been replaced was fenced.
+    ZombieFenced,
+    /// A transactional id ran out of epochs and got a new producer id.
+    ProducerIdRotated,
+    /// A transaction's markers came from a newer coordinator than its first record.
+    CoordinatorChanged,
+    /// A transaction's marker was written in a newer leader epoch than its first batch.
+    LeaderChangedInTransaction,
+    /// A node stopped while a transaction was open in one of its logs.
+    RestartInTransaction,
+    /// A partition got a marker for a producer without an open transaction there.
+    MarkerWithoutBatch,
+    /// A leader rejected a late copy of a marker.
+    LateMarkerRejected,
+    /// A leader rejected a late batch for good.
+    LateBatchRejected,
+    /// A coordinator rejected an EndTxn from an old connection.
+    LateEndTxnRejected,
+    /// A late EndTxn or TxnOffsetCommit of version 1 may have changed the next transaction.
+    LateRequestAccepted,
+    /// A leader asked the coordinators whether a transaction hangs.
+    HangingTransactionQuery,
+    /// A `read_committed` consumer skipped an aborted record.
+    AbortedRecordSkipped,
+    /// A `read_committed` consumer got aborts from an `.aborted` file.
+    AbortsReadFromFile,
+    /// A `read_committed` consumer read from a follower.
+    CommittedReadFromFollower,
+    /// Retention deleted the first batch of an open transaction.
+    RetentionPassedTransaction,
+    /// Compaction removed an aborted record.
+    AbortedRecordCompacted,
+    /// Compaction removed a commit marker.
+    MarkerRemoved,
+    /// OffsetFetch reported a pending offset.
+    UnstableOffset,
+    /// A transaction committed an offset that a later record had already replaced.
+    EarlierOffsetCommittedLater,
 }
 
 /// One bit for each situation that this process has reached.

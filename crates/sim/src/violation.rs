@@ -51,6 +51,36 @@ pub enum Check {
     StableLeaders,
     /// No rack holds a majority of the voters.
     VoterRacks,
+    /// A partition gets a transactional batch only while its coordinator has it in the transaction.
+    Verification,
+    /// Each producer epoch has one process, and nothing is written in an epoch that has ended.
+    Fencing,
+    /// A transaction has one result in all partitions and for its client, and commits only on
+    /// request.
+    OneOutcome,
+    /// EndTxn succeeds only after the Prepare record is committed.
+    DurableOutcome,
+    /// No marker precedes the committed Prepare record of the transaction that it ends.
+    PreparedMarkers,
+    /// A transaction is complete only after its markers are committed.
+    DurableMarkers,
+    /// No leader aborts a transaction that its coordinator still has.
+    HangingAborts,
+    /// The last stable offset passes no open transaction, and a leader's never decreases.
+    LastStableOffset,
+    /// No replica misses a marker.
+    MarkersApplied,
+    /// Every replica lists the same aborted transactions.
+    Aborts,
+    /// A `read_committed` consumer gets exactly the committed records, from any offset and replica.
+    ReadCommitted,
+    /// OffsetFetch returns the committed offset whose record is last in the log, or reports a
+    /// pending one.
+    TransactionalOffsets,
+    /// Committed transactions copy each input record once and in order.
+    ExactlyOnce,
+    /// Without faults, no transaction stays open for 10 s longer than its timeout.
+    TransactionTimeout,
 }
 
 /// Fails the simulation with a violation of `$check` unless `$holds` is true.

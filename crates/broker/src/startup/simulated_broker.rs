@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use crossbeam::channel::Receiver;
-use tidelog_coordinator::{GroupRequest, GroupResponse};
+use tidelog_coordinator::{
+    GroupRequest, GroupResponse,
+    transaction::{TransactionRequest, TransactionResponse},
+};
 use tidelog_metadata::{
     CreateTopic, CreateTopicResult, MetadataImage, Reassignment, TopicReference,
 };
@@ -24,6 +27,7 @@ use crate::{
             command_queue::{CoordinatorHandle, ReplyTo, ResponseReceiver, ShardRequest},
             event_loop::run_coordinator,
         },
+        transaction::{TransactionHandle, shard_of},
     },
     lifecycle::{Cluster, startup_signal::MetadataLoopError},
     metadata::{controller_handle::ControllerHandle, metadata_loop::SteppedLoop},
@@ -45,6 +49,7 @@ pub struct SteppedBroker {
     cluster: Arc<Cluster>,
     service: ClusterService,
     groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+    transaction_coordinator: TransactionHandle,
     transactions: Arc<Transactions>,
     _transaction_tasks: TransactionTasks,
     retention: Retention,
@@ -80,8 +85,11 @@ impl SteppedBroker {
         let (transaction_coordinator, coordinator_parts) =
             shared.transaction_coordinator(&settings);
         runtime.spawn(run_coordinator(coordinator_parts));
-        let (transactions, transaction_tasks) =
-            shared.start_transactions(transaction_coordinator, groups.clone(), Some(&service));
+        let (transactions, transaction_tasks) = shared.start_transactions(
+            transaction_coordinator.clone(),
+            groups.clone(),
+            Some(&service),
+        );
         let (me, leased) = (context.me, Arc::clone(&cluster));
         let (image, replicas) = (Arc::clone(&shared.image), Arc::clone(&shared.replicas));
         runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });
@@ -94,6 +102,7 @@ impl SteppedBroker {
             cluster,
             service,
             groups,
+            transaction_coordinator,
             transactions,
             _transaction_tasks: transaction_tasks,
             retention,
@@ -201,17 +210,38 @@ impl SteppedBroker {
         let image = self.published.load();
         let partition = partition_of(&image, group_id)?;
         let shard = TopicIdPartition { topic_id: offsets_topic::find(&image)?, partition };
-        let (sender, receiver) = oneshot::channel();
-        if self.cluster.lease.may_be_deposed(self.me, &self.published, shard) {
-            ReplyTo(sender).respond(Err(ErrorCode::NotCoordinator));
-            return Some(receiver);
-        }
-        let shard_request = ShardRequest { partition, request, reply: ReplyTo(sender) };
-        self.groups.try_send(vec![shard_request]).is_ok().then_some(receiver)
+        self.send_to_shard(&self.groups, shard, request)
+    }
+
+    /// Like [`SteppedBroker::send_group_request`], for the local transaction coordinator.
+    #[must_use]
+    pub fn send_transaction_request(
+        &self,
+        transactional_id: &str,
+        request: TransactionRequest,
+    ) -> Option<ResponseReceiver<TransactionResponse>> {
+        let shard = shard_of(&self.published.load(), transactional_id)?;
+        self.send_to_shard(&self.transaction_coordinator, shard, request)
     }
 
     /// Starts a controlled shutdown.
     pub fn controlled_shutdown(&self) {
         self.cluster.shutting_down.send_replace(true);
+    }
+
+    fn send_to_shard<Request, Response>(
+        &self,
+        coordinator: &CoordinatorHandle<Request, Response>,
+        shard: TopicIdPartition,
+        request: Request,
+    ) -> Option<ResponseReceiver<Response>> {
+        let (sender, receiver) = oneshot::channel();
+        if self.cluster.lease.may_be_deposed(self.me, &self.published, shard) {
+            ReplyTo(sender).respond(Err(ErrorCode::NotCoordinator));
+            return Some(receiver);
+        }
+        let shard_request =
+            ShardRequest { partition: shard.partition, request, reply: ReplyTo(sender) };
+        coordinator.try_send(vec![shard_request]).is_ok().then_some(receiver)
     }
 }

@@ -131,6 +131,9 @@ impl Simulation {
             node.starts_at = node.starts_at.min(self.now + RESTARTS_AFTER);
             node.repair_disk();
         }
+        if let Some(clients) = &mut self.transaction_clients {
+            clients.heal(&self.nodes, &mut self.model);
+        }
     }
 
     fn repair(&mut self, repair: Repair) {

@@ -1,0 +1,112 @@
+//! A `read_committed` consumer that checks what any replica serves from any offset.
+
+use std::sync::mpsc::{self, TryRecvError};
+
+use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
+use tidelog_protocol::batch_validation;
+use tidelog_types::{
+    Entry, LeaderEpoch, Offset, TopicIdPartition, Uuid, transaction_messages::AbortedTransaction,
+};
+use tidelog_wal::{ReadError, ReadOutcome, SendableBatches};
+
+use crate::{
+    consumer::{READ_BYTES, local_partition, node_of_process},
+    invariants::ClusterModel,
+    node::Node,
+    planted_bugs,
+    situation_coverage::{Situation, reach},
+    transactions::model::replica_checks::{check_aborts, check_delivered},
+};
+
+/// A consumer of one partition.
+pub struct ReadCommittedConsumer {
+    id: TopicIdPartition,
+    next: Offset,
+    /// The fetch in flight, and the process that serves it.
+    in_flight: Option<(Uuid, PendingFetch)>,
+}
+
+type PendingFetch = mpsc::Receiver<Result<Fetched, ReadError>>;
+
+/// The batches of a fetch response, and the aborts that it lists.
+struct Fetched {
+    batches: Vec<Entry>,
+    aborts: Vec<AbortedTransaction>,
+}
+
+impl ReadCommittedConsumer {
+    pub fn new(id: TopicIdPartition) -> ReadCommittedConsumer {
+        ReadCommittedConsumer { id, next: Offset::ZERO, in_flight: None }
+    }
+
+    /// Fetches from a random replica, and occasionally seeks back to a random offset.
+    pub fn step(&mut self, nodes: &[Node], model: &ClusterModel, random: &mut StdRng) {
+        if self.in_flight.is_none() && random.random_bool(0.1) {
+            if random.random_bool(0.05) {
+                self.next = Offset(random.random_range(0..=self.next.0));
+            }
+            let node = nodes.choose(random).filter(|node| !node.is_paused(model.time.now));
+            self.in_flight = node.and_then(|node| self.fetch(node, model));
+        }
+        let Some((process, fetch)) = self.in_flight.take() else { return };
+        let Some(node) = node_of_process(nodes, process) else { return };
+        match fetch.try_recv() {
+            Ok(Ok(fetched)) => self.check(node, fetched, model),
+            Err(TryRecvError::Empty) => self.in_flight = Some((process, fetch)),
+            Ok(Err(_)) | Err(TryRecvError::Disconnected) => {} // the other consumers check errors
+        }
+    }
+
+    /// Starts a read as a Fetch request does.
+    fn fetch(&mut self, node: &Node, model: &ClusterModel) -> Option<(Uuid, PendingFetch)> {
+        let partition = local_partition(node, self.id)?;
+        node.clock.install(model.time.now);
+        let view = partition.local_offsets(LeaderEpoch::NONE).ok()?;
+        self.next = self.next.max(view.log_start_offset);
+        let range = partition.stable_range(self.next, view.last_stable_offset).ok()?;
+        let offsets = self.next..planted_bugs::transactions::stable_end(&view, &range);
+        if offsets.is_empty() {
+            return None;
+        }
+        if !partition.is_leader() {
+            reach(Situation::CommittedReadFromFollower);
+        }
+        let (log, aborts) = (partition.log(), range.aborts);
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let respond = move |result| drop(sender.send(result)); // the topic may have been deleted
+        match log.read_with_aborts(offsets, READ_BYTES, true, &range.abort_files).ok()? {
+            ReadOutcome::Entries(batches) => respond(Ok(Fetched { batches, aborts })),
+            ReadOutcome::Cold(read) => {
+                let done = move |result: Result<_, _>| {
+                    respond(result.map(|read| Fetched::from_disk(read, aborts)));
+                };
+                log.send_cold(read, Box::new(done)).ok()?;
+            }
+        }
+        Some((node.running.as_ref()?.incarnation_id, receiver))
+    }
+
+    fn check(&mut self, node: &Node, Fetched { batches, aborts }: Fetched, model: &ClusterModel) {
+        let log = &model.partitions[&self.id];
+        if log.committed_end == log.high_watermark {
+            let replica = format_args!("{log}: node {}", node.id);
+            check_aborts(replica, &log.transactions, &batches, &aborts);
+            check_delivered(replica, &log.transactions, &batches, aborts);
+        }
+        for batch in &batches {
+            log.check_read(node.id, self.next, batch, model.time);
+            self.next = self.next.max(batch.batch_header().next_offset());
+        }
+    }
+}
+
+impl Fetched {
+    fn from_disk(read: SendableBatches, recent_aborts: Vec<AbortedTransaction>) -> Fetched {
+        assert!(read.file.is_none(), "a simulated disk has no file descriptors");
+        if !read.aborts.is_empty() {
+            reach(Situation::AbortsReadFromFile);
+        }
+        let batches = read.chunks.into_iter().flat_map(batch_validation::split).collect();
+        Fetched { batches, aborts: [read.aborts, recent_aborts].concat() }
+    }
+}
