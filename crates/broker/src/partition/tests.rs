@@ -1,6 +1,8 @@
 //! Tests of a leader and a follower partition on real logs whose threads are stepped by hand.
 
 mod transaction_storage;
+mod transaction_model;
+mod transactions;
 
 use std::sync::{Arc, Mutex};
 
@@ -321,6 +323,7 @@ fn state_that_failed_to_load_at_startup_is_rebuilt_before_leading() {
     mem.kill();
     let leader = TestBroker::start(ONE, fs, || faults.inject(Fault::emfile(Call::Open).times(9)));
     assert_eq!(leader.partition.producers(), [], "there was no descriptor");
+    assert!(leader.partition.stable_range(Offset::ZERO, Offset(3)).is_err());
     faults.clear();
     leader.lead(1);
     assert!(leader.append(batch(2), None).expect("a known producer").duplicate);

@@ -67,7 +67,7 @@ impl<P, F> Replica<P, F> {
         }
     }
 
-    /// Returns the offset up to which producer state, transactions and leader epochs reflect the log.
+    /// Returns the offset up to which the replica's state reflects the log.
     #[must_use]
     pub fn replayed_end_offset(&self) -> Offset {
         self.replayed_end_offset

@@ -5,6 +5,7 @@ mod cluster;
 mod follower_log;
 mod isr_membership;
 mod startup_log_comparison;
+mod transactions;
 
 use std::collections::BTreeMap;
 

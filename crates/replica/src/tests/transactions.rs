@@ -1,0 +1,190 @@
+//! Tests of a replica's transactions: the aborts of a fetch, snapshots, and unknown outcomes.
+
+use std::collections::BTreeMap;
+
+use tidelog_types::{
+    BatchHeader, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
+    batch_header::{CONTROL_BIT, TRANSACTIONAL_BIT},
+    transaction_messages::{
+        EndTxnMarker,
+        TransactionResult::{self, Abort, Commit},
+    },
+};
+
+use super::batch;
+use crate::{
+    PartitionSnapshot, ProducerState, RecoveredLog, Replica, ScannedBatches, StableRange,
+    UnknownTransactions, producer_state::EXPIRATION_MS,
+};
+
+/// A producer's batch, or its marker if there is a result.
+type Write = (i64, Option<TransactionResult>);
+
+/// Two aborts within a long transaction that is aborted too, a commit, and an open transaction.
+const WRITES: [Write; 9] = [
+    (1, None),
+    (2, None),
+    (2, Some(Abort)),
+    (2, None),
+    (2, Some(Abort)),
+    (1, Some(Abort)),
+    (2, None),
+    (2, Some(Commit)),
+    (3, None),
+];
+
+fn header(offset: i64, (producer_id, result): Write) -> (BatchHeader, Option<EndTxnMarker>) {
+    let header = BatchHeader {
+        attributes: TRANSACTIONAL_BIT | if result.is_some() { CONTROL_BIT } else { 0 },
+        producer_id: ProducerId(producer_id),
+        producer_epoch: ProducerEpoch(0),
+        base_sequence: if result.is_some() { -1 } else { 0 },
+        ..batch(Offset(offset), 1, LeaderEpoch(0))
+    };
+    (header, result.map(|result| EndTxnMarker { result, coordinator_epoch: LeaderEpoch(7) }))
+}
+
+fn replayed(writes: &[Write]) -> PartitionSnapshot {
+    let mut state = PartitionSnapshot::default();
+    for (batch, marker) in (0..).zip(writes).map(|(offset, write)| header(offset, *write)) {
+        state.producers.replay(&batch, marker, 0);
+        state.transactions.replay(&batch, marker);
+    }
+    state
+}
+
+/// Returns a follower that has recovered [`WRITES`], of which one batch may be unreadable.
+fn recovered(log: RecoveredLog, damaged: Option<i64>) -> Replica<u64, ()> {
+    let end = Offset(WRITES.len() as i64);
+    let from = log.log_start_offset;
+    let mut replica =
+        Replica::restore(RecoveredLog { log_end_offset: end, high_watermark: end, ..log }, 0);
+    let readable = (0..).zip(WRITES).filter(|(offset, _)| Some(*offset) != damaged);
+    let scanned: Vec<_> = readable.map(|(offset, write)| header(offset, write)).collect();
+    let batches: Vec<_> = scanned.iter().map(|(batch, _)| *batch).collect();
+    let markers: BTreeMap<_, _> = scanned
+        .iter()
+        .filter_map(|(batch, marker)| Some((batch.base_offset, (*marker)?)))
+        .collect();
+    let damaged_below = damaged.map(|offset| Offset(offset + 1));
+    let holes_below = Offset::ZERO;
+    let scanned =
+        ScannedBatches { batches: &batches, markers: &markers, holes_below, damaged_below };
+    replica.replay_all(scanned, from, 0);
+    let _ = replica.follow(LeaderEpoch(1));
+    replica
+}
+
+/// Returns the end of a range and the first offsets of its aborts.
+fn summary(range: &StableRange) -> (i64, Vec<i64>) {
+    (range.end_offset.0, range.aborts.iter().map(|abort| abort.first_offset.0).collect())
+}
+
+#[test]
+fn a_fetch_lists_the_aborts_that_overlap_it_and_ends_early_if_they_are_too_many() {
+    let transactions = replayed(&WRITES).transactions;
+    for (from, upper, aborts_max, expected) in [
+        (0, 8, 9, (8, vec![1, 3, 0])),
+        (0, 1, 9, (1, vec![0])),
+        (3, 8, 9, (8, vec![3, 0])),
+        (5, 8, 9, (8, vec![0])),
+        (6, 8, 9, (8, vec![])),
+        (3, 3, 9, (3, vec![])),
+        (0, 8, 1, (3, vec![1, 0])),
+        (3, 8, 1, (5, vec![3, 0])),
+        (0, 2, 2, (2, vec![1, 0])),
+    ] {
+        let range = transactions.stable_range(Offset(from), Offset(upper), aborts_max);
+        assert_eq!(summary(&range), expected, "{from}..{upper}, {aborts_max}");
+    }
+}
+
+#[test]
+fn the_last_stable_offset_passes_a_transaction_when_the_high_watermark_passes_its_marker() {
+    let transactions = replayed(&WRITES).transactions;
+    let stable = (0..=9).map(|offset| transactions.last_stable_offset(Offset(offset)).0);
+    assert_eq!(stable.collect::<Vec<_>>(), [0, 0, 0, 0, 0, 0, 6, 6, 8, 8]);
+}
+
+#[test]
+fn a_producer_with_an_open_transaction_is_neither_evicted_nor_expired() {
+    let mut producers = ProducerState::with_producers_max(2);
+    for (offset, write) in
+        (0..).zip([(1, None), (2, None), (3, None), (2, Some(Commit)), (4, None)])
+    {
+        let (batch, marker) = header(offset, write);
+        producers.replay(&batch, marker, offset);
+    }
+    let ids = |producers: &ProducerState| -> Vec<i64> {
+        producers.active(2 * EXPIRATION_MS).map(|producer| producer.producer_id.0).collect()
+    };
+    assert_eq!((producers.len(), ids(&producers)), (3, vec![1, 3, 4]));
+    let (batch, marker) = header(5, (3, Some(Abort)));
+    producers.replay(&batch, marker, 5);
+    assert_eq!((producers.expire(2 * EXPIRATION_MS), ids(&producers)), (1, vec![1, 4]));
+}
+
+#[test]
+fn a_snapshot_with_transactions_has_version_2_and_restores_them() {
+    for len in 0..=WRITES.len() {
+        let state = replayed(&WRITES[..len]);
+        let bytes = state.encode();
+        assert_eq!(bytes[5], if len == 0 { 1 } else { 2 });
+        assert_eq!(PartitionSnapshot::decode(&bytes), Ok(state), "{len} batches");
+    }
+}
+
+#[test]
+fn version_2_matches_the_documented_layout() {
+    let long = |value: i64| value.to_be_bytes();
+    let body = [
+        &[0, 0, 0, 0, 0, 0, 0, 1][..], // no leader epoch, one producer
+        &long(9),
+        &[0, 0],
+        &long(0),
+        &[1, 0, 0, 0, 0, 0, 0, 0, 0], // one batch: sequence 0, delta 0, offset 2, timestamp 0
+        &[long(2), long(0)].concat(),
+        &[1, 0, 0, 0, 7], // a marker: coordinator epoch 7, offset 1, timestamp 0
+        &[long(1), long(0)].concat(),
+        &long(3),
+        &[&[0, 0, 0, 1][..], &long(9), &[0, 0], &long(2)].concat(), // open
+        &[&[0, 0, 0, 1][..], &long(0), &long(1)].concat(),          // ended
+        &[&[0, 0, 0, 1][..], &long(9), &long(0), &long(1), &long(2)].concat(), // aborted
+    ]
+    .concat();
+    assert_eq!(replayed(&[(9, None), (9, Some(Abort)), (9, None)]).encode()[10..], body);
+}
+
+#[test]
+fn damage_within_a_transaction_stops_earlier_reads_and_compaction() {
+    let read = |replica: &Replica<u64, ()>, from| {
+        replica.stable_range(Offset(from), Offset(9)).map(|range| summary(&range))
+    };
+    // The lost batch is the abort marker at offset 2.
+    let mut replica = recovered(RecoveredLog::default(), Some(2));
+    assert_eq!(read(&replica, 1), Err(UnknownTransactions));
+    assert_eq!(read(&replica, 3), Ok((8, vec![1, 0])));
+    assert_eq!((replica.compactable_end_offset(), replica.snapshot(0)), (Offset::ZERO, None));
+    let _ = replica.on_log_start(Offset(3));
+    assert_eq!(replica.compactable_end_offset(), Offset(8));
+    // No transaction is open before offset 6, so its loss hides no outcome.
+    let replica = recovered(RecoveredLog::default(), Some(6));
+    assert_eq!(read(&replica, 0), Ok((8, vec![1, 3, 0])));
+}
+
+#[test]
+fn after_a_truncation_transactions_are_unknown_until_they_are_rebuilt() {
+    let mut replica = recovered(RecoveredLog::default(), None);
+    assert!(!replica.on_truncated(Offset(9), Offset(9)));
+    assert!(replica.on_truncated(Offset(7), Offset(7)));
+    assert_eq!(replica.stable_range(Offset(6), Offset(7)), Err(UnknownTransactions));
+    assert_eq!((replica.compactable_end_offset(), replica.snapshot(0)), (Offset::ZERO, None));
+}
+
+#[test]
+fn a_snapshot_from_before_the_log_start_leaves_no_transaction_open() {
+    let snapshot = Some((Offset(4), replayed(&WRITES[..4])));
+    let log = RecoveredLog { log_start_offset: Offset(6), snapshot, ..RecoveredLog::default() };
+    let range = recovered(log, None).stable_range(Offset(6), Offset(9)).unwrap();
+    assert_eq!(summary(&range), (8, vec![]));
+}
