@@ -1,7 +1,7 @@
 //! Tests of a leader and a follower partition on real logs whose threads are stepped by hand.
 
-mod transaction_storage;
 mod transaction_model;
+mod transaction_storage;
 mod transactions;
 
 use std::sync::{Arc, Mutex};

@@ -19,6 +19,7 @@ mod list_offsets;
 mod listeners;
 mod peer_failures;
 mod produce;
+mod read_committed;
 mod record_helpers;
 mod restart_durability;
 mod sync_blocking_fs;

@@ -150,6 +150,7 @@ fn version_2_matches_the_documented_layout() {
         &[&[0, 0, 0, 1][..], &long(9), &[0, 0], &long(2)].concat(), // open
         &[&[0, 0, 0, 1][..], &long(0), &long(1)].concat(),          // ended
         &[&[0, 0, 0, 1][..], &long(9), &long(0), &long(1), &long(2)].concat(), // aborted
+        &[0, 0, 0, 0],                                              // no file of aborts
     ]
     .concat();
     assert_eq!(replayed(&[(9, None), (9, Some(Abort)), (9, None)]).encode()[10..], body);
@@ -165,7 +166,7 @@ fn damage_within_a_transaction_stops_earlier_reads_and_compaction() {
     assert_eq!(read(&replica, 1), Err(UnknownTransactions));
     assert_eq!(read(&replica, 3), Ok((8, vec![1, 0])));
     assert_eq!((replica.compactable_end_offset(), replica.snapshot(0)), (Offset::ZERO, None));
-    let _ = replica.on_log_start(Offset(3));
+    let _ = replica.on_durable_log_start(Offset(3));
     assert_eq!(replica.compactable_end_offset(), Offset(8));
     // No transaction is open before offset 6, so its loss hides no outcome.
     let replica = recovered(RecoveredLog::default(), Some(6));

@@ -1,7 +1,7 @@
 //! Tests of the rules by which a partition accepts transactional batches and markers.
 
 use tidelog_protocol::batch_builder::BatchBuilder;
-use tidelog_replica::{ActiveProducer, ProducerError, StableRange};
+use tidelog_replica::{ActiveProducer, ProducerError};
 use tidelog_types::{
     Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
     producer_fence::Fenced,
@@ -11,7 +11,7 @@ use tidelog_types::{
         TransactionVersion::{self, V1, V2},
     },
 };
-use tidelog_wal::{LogObserver as _, LogSettings, Reservation};
+use tidelog_wal::{LogSettings, Reservation};
 
 use super::{ONE, REGISTERED, TWO, TestBroker};
 use crate::partition::{
@@ -109,8 +109,9 @@ impl TestBroker {
 
     /// Returns the first offset and the marker offset of each abort.
     fn aborts(&self) -> Vec<(i64, i64)> {
-        let aborts = self.partition.shared.recent_aborts();
-        aborts.iter().map(|abort| (abort.first_offset.0, abort.marker_offset.0)).collect()
+        let state = self.partition.shared.lock();
+        let aborts = state.replica.transactions().aborts();
+        aborts.map(|abort| (abort.first_offset.0, abort.marker_offset.0)).collect()
     }
 }
 
@@ -339,8 +340,8 @@ fn a_read_stops_at_its_own_last_stable_offset_although_the_high_watermark_rises(
     leader.end((producer(5, 0), V1), Abort, at).unwrap();
     leader.replicate_to(&mut follower, 1);
     assert_eq!((view.last_stable_offset.0, leader.last_stable_offset()), (1, 3));
-    let range = leader.partition.stable_range(Offset::ZERO, view.last_stable_offset);
-    assert_eq!(range, Ok(StableRange { end_offset: Offset(1), aborts: Vec::new() }));
+    let range = leader.partition.stable_range(Offset::ZERO, view.last_stable_offset).unwrap();
+    assert_eq!((range.end_offset, range.aborts), (Offset(1), vec![]));
 }
 
 #[test]
