@@ -157,9 +157,12 @@ impl Reader {
 }
 
 impl Writer {
-    /// Writes a frame, without a timeout.
-    pub(crate) async fn write(&mut self, frame: Frame) -> Result<(), ConnectionError> {
-        Ok(self.socket.write_all_buf(&mut WriteBuffer::from(frame)).await?)
+    /// Writes frames, without a timeout.
+    pub(crate) async fn write(
+        &mut self,
+        frames: impl Into<WriteBuffer>,
+    ) -> Result<(), ConnectionError> {
+        Ok(self.socket.write_all_buf(&mut frames.into()).await?)
     }
 
     /// Writes frames to a peer that reads continuously, and fails if the write takes too long.

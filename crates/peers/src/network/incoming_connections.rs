@@ -2,11 +2,14 @@
 
 use std::{
     collections::BTreeMap,
+    future::ready,
+    mem,
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
+use bytes::Buf as _;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tidelog_types::{ErrorCode, Uuid};
 use tokio::{
@@ -35,7 +38,7 @@ use crate::{
     shared_state::{PeersInner, lock},
     wire::{
         ConnectionError, Frame, FrameKind, GROUP, Hello, Purpose, RpcRequest, RpcResponse, Welcome,
-        raft_messages, rejection_frame,
+        WriteBuffer, raft_messages, rejection_frame,
     },
 };
 
@@ -325,7 +328,7 @@ async fn serve_replication(
 }
 
 /// Handles the requests on a connection concurrently, and sends the responses in order of
-/// completion.
+/// completion. Acknowledgements and responses that are ready together share a system call.
 async fn serve_requests(
     shared: &Arc<PeersInner>,
     (mut reader, mut writer): (Reader, Writer),
@@ -335,18 +338,23 @@ async fn serve_requests(
     let version = reader.version;
     let mut in_flight = FuturesUnordered::new();
     let mut slots_used = 0;
+    let mut outgoing = WriteBuffer::default();
     loop {
+        let has_room = !outgoing.is_full();
         let frame = tokio::select! {
             biased;
-            Some((number, slots, response)) = in_flight.next(), if !in_flight.is_empty() => {
+            Some((number, slots, response)) = in_flight.next(), if has_room => {
                 slots_used -= slots;
-                let rpc_response = response_frame(version, number, RpcResponse::Response(response));
-                writer.write_with_timeout(rpc_response).await?;
+                outgoing.add(response_frame(version, number, RpcResponse::Response(response)));
                 continue;
             }
-            frame = reader.read_with_timeout() => frame?,
+            frame = reader.read_with_timeout(), if has_room => frame?,
+            () = ready(()), if outgoing.has_remaining() => {
+                writer.write_with_timeout(mem::take(&mut outgoing)).await?;
+                continue;
+            }
         };
-        writer.write_with_timeout(Frame::ACK).await?;
+        outgoing.add(Frame::ACK);
         if frame.kind == FrameKind::Ping {
             continue;
         }
@@ -364,7 +372,7 @@ async fn serve_requests(
             }
             (number, rpc) => {
                 let rpc_response = receive_snapshot(shared, peer.raft_id, rpc)?;
-                writer.write_with_timeout(response_frame(version, number, rpc_response)).await?;
+                outgoing.add(response_frame(version, number, rpc_response));
             }
         }
     }

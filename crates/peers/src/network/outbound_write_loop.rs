@@ -8,11 +8,12 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::{
     network::connection::{LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, transfer_timeout},
-    wire::{ConnectionError, Frame, FrameKind},
+    wire::{ConnectionError, Frame, FrameKind, WriteBuffer},
 };
 
 /// A ping is sent after this long without any other frame.
@@ -73,6 +74,7 @@ async fn read(
     }
 }
 
+/// Writes all frames that are queued with one system call. It never waits for more.
 async fn write(
     writer: &mut Writer,
     version: u32,
@@ -94,7 +96,14 @@ async fn write(
             Err(_) => Frame::PING,
         };
         acks.sent(frame.len())?;
-        writer.write(frame).await?;
+        let mut frames = WriteBuffer::from(frame);
+        while !frames.is_full()
+            && let Some(frame) = source.next(version).now_or_never().flatten()
+        {
+            acks.sent(frame.len())?;
+            frames.add(frame);
+        }
+        writer.write(frames).await?;
     }
 }
 

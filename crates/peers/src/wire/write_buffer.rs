@@ -6,6 +6,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{Frame, frame_codec::HEADER_BYTES};
 
+/// The limits for collecting frames. tokio passes at most 64 buffers to one system call.
+const CHUNKS_MAX: usize = 64;
+const BYTES_MAX: usize = 64 << 10;
+
 /// The bytes of outgoing frames that have not been written to the socket yet.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuffer {
@@ -22,6 +26,11 @@ impl WriteBuffer {
         head.put_u8(frame.kind as u8);
         let pieces = [head.freeze(), frame.body].into_iter().chain(frame.more);
         self.chunks.extend(pieces.filter(|piece| !piece.is_empty()));
+    }
+
+    /// Returns whether the buffer should be written before another frame is added.
+    pub(crate) fn is_full(&self) -> bool {
+        self.chunks.len() >= CHUNKS_MAX || self.remaining() >= BYTES_MAX
     }
 }
 
