@@ -6,6 +6,7 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.Optional;
 import org.apache.flink.api.common.eventtime.WatermarkStrategy;
+import org.apache.flink.api.common.serialization.SerializationSchema;
 import org.apache.flink.api.common.typeinfo.TypeInformation;
 import org.apache.flink.configuration.Configuration;
 import org.apache.flink.connector.base.DeliveryGuarantee;
@@ -43,8 +44,8 @@ public final class FlinkCopier {
             .build();
         var serializer = KafkaRecordSerializationSchema.<byte[][]>builder()
             .setTopic("copy.input")
-            .setKeySerializationSchema((byte[][] record) -> record[0])
-            .setValueSerializationSchema((byte[][] record) -> record[1])
+            .setKeySerializationSchema(new Field(0))
+            .setValueSerializationSchema(new Field(1))
             .build();
         var sink = KafkaSink.<byte[][]>builder()
             .setBootstrapServers(arguments[0])
@@ -62,6 +63,13 @@ public final class FlinkCopier {
         try (var files = Files.walk(checkpoints)) {
             return files.filter(file -> file.endsWith("_metadata"))
                 .max(Comparator.comparingLong(file -> file.toFile().lastModified()));
+        }
+    }
+
+    private record Field(int index) implements SerializationSchema<byte[][]> {
+        @Override
+        public byte[] serialize(byte[][] keyAndValue) {
+            return keyAndValue[index];
         }
     }
 
