@@ -75,6 +75,11 @@ impl TransactionalProducers {
         self.forgotten_marker >= Some(offset)
     }
 
+    /// Iterates over the producers that this leader has verified, each with its last position.
+    pub(super) fn verifications(&self) -> impl Iterator<Item = (ProducerId, CoordinatorPosition)> {
+        self.producers.iter().filter_map(|(id, producer)| Some((*id, producer.verified_at?)))
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
@@ -93,10 +98,12 @@ impl TransactionalProducers {
         }
     }
 
-    /// Notes the verification that opened a producer's transaction.
+    /// Notes the verification that opened a producer's transaction. After a reload the producer may
+    /// be unknown, because its records were never appended.
     pub(super) fn replay_verification(&mut self, id: ProducerId, at: CoordinatorPosition) {
-        let producer = self.producers.get_mut(&id).expect("a verification follows its records");
-        producer.verified_at = producer.verified_at.max(Some(at));
+        if let Some(producer) = self.producers.get_mut(&id) {
+            producer.verified_at = producer.verified_at.max(Some(at));
+        }
     }
 
     /// Applies a marker. Returns the keys of the transaction that it ends.

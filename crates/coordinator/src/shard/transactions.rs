@@ -9,7 +9,7 @@ use tidelog_types::transaction_messages::{
     CoordinatorPosition, EndTxnMarker, MarkerRequest, OpenTransaction, ProducerIdAndEpoch,
     TransactionResult, TransactionVersion,
 };
-use tidelog_types::{ErrorCode, LeaderEpoch, Offset};
+use tidelog_types::{ErrorCode, LeaderEpoch, Offset, ProducerId};
 
 use super::transactional_producers::key_bytes;
 use super::{GroupShard, Planned};
@@ -24,6 +24,13 @@ use crate::request::{
 use crate::state_change_events::{Event, ShardChange, Volatile};
 
 impl GroupShard {
+    /// Returns the events to replay after a reload in the same leader epoch. They restore the
+    /// verifications, without which a late copy of a marker would end the next transaction.
+    #[must_use]
+    pub fn events_for_reload(&self) -> Vec<Event> {
+        self.producers.verifications().map(|(producer_id, at)| verified(producer_id, at)).collect()
+    }
+
     pub(super) fn plan_txn_commit(
         &self,
         id: RequestId,
@@ -159,9 +166,7 @@ impl GroupShard {
             events.push(Event::TxnRecord { producer: *producer, record, offset });
             offset = offset.plus(1);
         }
-        events.extend(verification.map(|Verification { at, .. }| {
-            Event::Volatile(Volatile(ShardChange::Verified { producer_id: producer.id, at }))
-        }));
+        events.extend(verification.map(|verification| verified(producer.id, verification.at)));
         events
     }
 
@@ -178,6 +183,10 @@ impl GroupShard {
         planned.events.extend(marker);
         planned
     }
+}
+
+fn verified(producer_id: ProducerId, at: CoordinatorPosition) -> Event {
+    Event::Volatile(Volatile(ShardChange::Verified { producer_id, at }))
 }
 
 fn check_leader_epoch(requested: LeaderEpoch, current: LeaderEpoch) -> Result<(), ErrorCode> {

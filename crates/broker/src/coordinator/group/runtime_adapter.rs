@@ -47,6 +47,10 @@ impl Shard for GroupShard {
         Ok(())
     }
 
+    fn events_for_reload(&self) -> Vec<Event> {
+        GroupShard::events_for_reload(self)
+    }
+
     fn plan_loaded(&self, now: Now, _: CoordinatorPosition) -> Plan<GroupShard> {
         GroupShard::plan_loaded(self, now).into()
     }

@@ -39,6 +39,8 @@ pub(crate) struct OwnedShard<S: Shard> {
     phase: Phase<S>,
     /// The requests that wait for the load, in arrival order.
     delayed: ShardRequests<S::Request, S::Response>,
+    /// What a failed shard passes on to its reload. See [`Shard::events_for_reload`].
+    retained: Vec<S::Event>,
 }
 
 /// A partition of the internal topic that this broker leads.
@@ -64,7 +66,8 @@ impl<S: Shard> OwnedShard<S> {
     ) -> OwnedShard<S> {
         let now = context.now();
         let phase = Phase::Loading { loader, started_at: now.elapsed };
-        let mut owned = OwnedShard { context, led, phase, delayed: Vec::new() };
+        let mut owned =
+            OwnedShard { context, led, phase, delayed: Vec::new(), retained: Vec::new() };
         owned.serve_if_loaded();
         owned
     }
@@ -196,9 +199,10 @@ impl<S: Shard> OwnedShard<S> {
         };
     }
 
-    fn start_serving(&self, loader: ShardLoader<S>, started_at: Duration) -> ActiveShard<S> {
+    fn start_serving(&mut self, loader: ShardLoader<S>, started_at: Duration) -> ActiveShard<S> {
         let LedPartition { partition, leader_epoch, batch_bytes_max } = &self.led;
-        let (shard, end_offset) = loader.finish();
+        let (mut shard, end_offset) = loader.finish();
+        mem::take(&mut self.retained).iter().for_each(|event| shard.replay(event));
         let took = self.context.clock.elapsed().saturating_sub(started_at);
         self.context.metrics.loads.inc();
         self.context.metrics.load_seconds.observe(took.as_secs_f64());
@@ -234,6 +238,7 @@ impl<S: Shard> OwnedShard<S> {
         }
         let failed = Phase::Failed { retry_at: now.elapsed + backoff };
         if let Phase::Serving(serving) = mem::replace(&mut self.phase, failed) {
+            self.retained = serving.shard().events_for_reload();
             serving.close(failure.error_code());
         }
     }

@@ -44,6 +44,12 @@ pub(crate) trait Shard: Send + 'static {
     /// Returns a description if the record can't be decoded. The shard is then unchanged.
     fn load(&mut self, logged: Logged, offset: Offset) -> Result<(), String>;
 
+    /// Returns the in-memory state that must last as long as the leader epoch. If an append fails,
+    /// these events are replayed after the reload, which may lack the newest records.
+    fn events_for_reload(&self) -> Vec<Self::Event> {
+        Vec::new()
+    }
+
     /// Plans the work that follows a completed load.
     fn plan_loaded(&self, now: Now, position: CoordinatorPosition) -> Plan<Self>;
 

@@ -6,14 +6,17 @@ use std::task::Waker;
 use prometheus::{Registry, core::Collector as _};
 use tidelog_coordinator::{
     GroupRequest, GroupResponse, GroupSettings, GroupShard,
-    request::{CommitOffsets, JoinGroup, OffsetToCommit},
+    request::{CommitOffsets, CommitTxnOffsets, JoinGroup, OffsetToCommit, Verification},
 };
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_protocol::batch_builder::{BatchBuilder, marker_batch};
 use tidelog_types::{
     Acks, BrokerId, LeaderEpoch, Offset, PartitionEpoch, TopicId, Uuid,
     topic_settings::TopicSettings,
-    transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},
+    transaction_messages::{
+        CoordinatorPosition, EndTxnMarker, MarkerRequest, ProducerIdAndEpoch, TransactionResult,
+        TransactionVersion,
+    },
 };
 use tidelog_wal::{WalConfig, WalMetrics};
 use tokio::sync::oneshot;
@@ -114,8 +117,18 @@ impl ShardsTest {
         topic_id: TopicId,
         offset: i64,
     ) -> ResponseReceiver<GroupResponse> {
+        self.send(GroupRequest::CommitOffsets(commit_of(topic, topic_id, Offset(offset))))
+    }
+
+    /// Sends a request, and steps the loop until the shard responds.
+    fn call(&mut self, request: GroupRequest) -> Result<GroupResponse, ErrorCode> {
+        let mut response = self.send(request);
+        self.step_until("the shard responds", |_| !response.is_empty());
+        response.try_recv().expect("a response")
+    }
+
+    fn send(&mut self, request: GroupRequest) -> ResponseReceiver<GroupResponse> {
         let (reply, response) = oneshot::channel();
-        let request = GroupRequest::CommitOffsets(commit_of(topic, topic_id, Offset(offset)));
         let shard_request = ShardRequest { partition: 0, request, reply: ReplyTo(reply) };
         self.shards.handle_all(&self.shared, [shard_request]);
         response
@@ -251,6 +264,46 @@ fn offsets_of_a_deleted_topic_are_removed_even_if_the_first_append_fails() {
     assert_eq!(test.offsets(), [("topic", 8)], "planned");
     test.force_reload();
     assert_eq!(test.offsets(), [("topic", 8)], "planned again");
+}
+
+#[test]
+fn a_late_marker_is_still_rejected_after_a_reload_in_the_same_leader_epoch() {
+    let mut test = ShardsTest::new();
+    let (producer, version) = (ProducerIdAndEpoch::default(), TransactionVersion::V1);
+    let at = |offset| CoordinatorPosition { coordinator_epoch: LeaderEpoch(0), offset };
+    let commit = commit_of("topic", Uuid([2; 16]), Offset(7));
+    let attempt = |verification| {
+        let commit = commit.clone();
+        GroupRequest::CommitTxnOffsets(CommitTxnOffsets { commit, producer, verification })
+    };
+    let Ok(GroupResponse::VerificationRequired(guard)) = test.call(attempt(None)) else {
+        panic!("a first commit is verified");
+    };
+    let committed = test.call(attempt(Some(Verification { guard, at: at(Offset(10)), version })));
+    assert_eq!(committed, Ok(GroupResponse::CommitOffsets(vec![ErrorCode::None])));
+
+    // Another writer makes the shard's next append fail.
+    let foreign = BatchBuilder::new(0).record(0, None, None).entry();
+    let mut reservation = test.shards.context.wal.try_reserve(1 << 10).unwrap().expect("memory");
+    test.partition.append(foreign, Acks::Leader, None, &mut reservation).expect("a leader");
+    assert_eq!(test.call(attempt(None)), Err(ErrorCode::NotCoordinator));
+    test.run_until_idle();
+
+    for (prepared_at, code, offsets) in [
+        (9, ErrorCode::TransactionCoordinatorFenced, &[][..]),
+        (11, ErrorCode::None, &[("topic", 7)]),
+    ] {
+        let marker = GroupRequest::WriteMarker(MarkerRequest {
+            partition: test.partition.id(),
+            leader_epoch: LeaderEpoch(0),
+            producer,
+            result: TransactionResult::Commit,
+            version,
+            prepared_at: at(Offset(prepared_at)),
+        });
+        assert_eq!(test.call(marker), Ok(GroupResponse::Marker(code)));
+        assert_eq!(test.offsets(), offsets);
+    }
 }
 
 #[test]
