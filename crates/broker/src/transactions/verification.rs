@@ -67,6 +67,8 @@ impl Transactions {
 
     /// Asks a producer's coordinator to confirm a write, and returns its response for each
     /// partition. If it can't be reached or can't serve, the error is `COORDINATOR_NOT_AVAILABLE`.
+    /// That includes `transaction.version` 0, where no coordinator exists and nothing is sent: this
+    /// broker's metadata may be behind the producer's.
     pub(crate) async fn verify(&self, request: VerifyRequest) -> Vec<Verdict> {
         let count = request.partitions.len();
         let shard = shard_of(&self.image(), &request.transactional_id);

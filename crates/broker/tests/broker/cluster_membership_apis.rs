@@ -8,7 +8,9 @@ use tidelog_broker::metadata_events;
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_metadata::{
     Controller, ControllerResult, CreateTopic, MetadataRecord, RegisterBrokerRequest,
-    ReplicaAssignment, control::features::supported_features, encode_records,
+    ReplicaAssignment,
+    control::features::{TRANSACTION_FEATURE, supported_features},
+    encode_records,
 };
 use tidelog_protocol::kafka_protocol::messages::{
     AddRaftVoterRequest, BrokerId as WireBrokerId, DescribeClusterRequest, DescribeQuorumRequest,
@@ -98,6 +100,16 @@ impl MetadataBuilder {
         raft.shutdown().expect("a clean stop");
         fs
     }
+}
+
+/// Returns the disk of a standalone node whose `transaction.version` is 0, as after an upgrade.
+pub fn disk_without_transactions() -> MemFileSystem {
+    let controller = Controller::new(Arc::default());
+    let mut records = controller.bootstrap(CLUSTER).records;
+    records.retain(|record| {
+        !matches!(record, MetadataRecord::FeatureLevel { name, .. } if name == TRANSACTION_FEATURE)
+    });
+    MetadataBuilder { controller, entries: vec![records] }.disk()
 }
 
 /// Starts broker 1 as the controller of a cluster in which broker 2 is alive and 3 and 4 are

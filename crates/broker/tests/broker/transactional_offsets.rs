@@ -9,10 +9,14 @@ use tidelog_protocol::kafka_protocol::messages::{
 use tidelog_types::ErrorCode;
 
 use crate::{
+    cluster_membership_apis::disk_without_transactions,
     groups::{self, group},
     harness::{BrokerTest, text},
     three_broker_cluster::{start_three_nodes_with, voters, wait_until},
-    transactional_producer::{Producer, V1, V2, find_coordinator, retry, transactional_id},
+    transactional_producer::{
+        Producer, V1, V2, find_coordinator, retry, transactional_id, watermarks,
+    },
+    transactional_writes::delete_topic,
 };
 
 const SETTINGS: &[(&str, &str)] = &[
@@ -147,6 +151,36 @@ fn pending_offsets_and_their_order_survive_a_power_loss() {
     }
 }
 
+/// The first transaction switches the feature on, and a leader may learn of that after its
+/// producer.
+#[test]
+fn before_transactions_are_on_their_writes_get_retriable_errors() {
+    let upgraded = BrokerTest::start(disk_without_transactions(), SETTINGS);
+    upgraded.create_topic("topic", 1, &[]);
+    find_group_coordinator(&upgraded);
+    assert_eq!(fetch(&upgraded, true), (ErrorCode::None, -1));
+    let elsewhere = broker_with_topic();
+    let early = Producer::init(&elsewhere, V2);
+    let produced = early.produce(&upgraded, "topic", 0).0;
+    let response = upgraded.call(ADDS_PARTITION, &request(&early, 1));
+    assert_eq!(
+        [produced, response.topics[0].partitions[0].error_code].map(error_code),
+        [ErrorCode::NotEnoughReplicas, ErrorCode::CoordinatorLoadInProgress]
+    );
+    assert_eq!(watermarks(&upgraded, "topic"), (0, 0));
+    assert_eq!(fetch(&upgraded, true), (ErrorCode::None, -1));
+
+    let mut producer = Producer::init(&upgraded, V2);
+    commit(&upgraded, ADDS_PARTITION, &producer, 2);
+    producer.commit();
+    assert_eq!(offset_once_stable(&upgraded), 2);
+}
+
+#[test]
+fn a_restarted_group_coordinator_aborts_hanging_offsets() {
+    assert_eq!(offset_once_stable(&with_hanging_offset().restart()), -1);
+}
+
 #[test]
 fn the_next_group_coordinator_gets_the_pending_offsets_and_their_marker() {
     let nodes = start_three_nodes_with(SETTINGS);
@@ -164,6 +198,25 @@ fn the_next_group_coordinator_gets_the_pending_offsets_and_their_marker() {
     assert_eq!(fetch(groups, true), UNSTABLE);
     producer.with_coordinator(transactions).commit();
     assert_eq!(offset_once_stable(groups), 7);
+}
+
+mod only_full {
+    use super::*;
+
+    #[test]
+    fn hanging_offsets_are_aborted_without_an_election() {
+        assert_eq!(offset_once_stable(&with_hanging_offset()), -1);
+    }
+}
+
+/// Returns a broker with a pending offset whose transaction its coordinator has lost.
+fn with_hanging_offset() -> BrokerTest {
+    let test = broker_with_topic();
+    commit(&test, ADDS_PARTITION, &Producer::init(&test, V2), 1);
+    assert_eq!(fetch(&test, true), UNSTABLE);
+    delete_topic(&test, "__transaction_state");
+    Producer::init(&test, V2);
+    test
 }
 
 fn find_group_coordinator(test: &BrokerTest) -> i32 {

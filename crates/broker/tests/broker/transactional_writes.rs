@@ -246,7 +246,7 @@ pub fn write_marker(
     ErrorCode::from_wire(code).expect("a known code")
 }
 
-fn delete_topic(test: &BrokerTest, name: &str) {
+pub fn delete_topic(test: &BrokerTest, name: &str) {
     let request = DeleteTopicsRequest::default().with_topic_names(vec![TopicName(text(name))]);
     assert_eq!(test.call(5, &request.with_timeout_ms(10_000)).responses[0].error_code, 0);
 }

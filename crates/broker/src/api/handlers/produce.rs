@@ -106,7 +106,7 @@ pub(crate) fn handle(
         return Ok(reject_all(broker, context, &request, ErrorCode::InvalidRequiredAcks));
     };
     let mut plan = plan(broker, &context, &request, acks);
-    Ok(match transactional::unverified_producer(broker, &request, &plan) {
+    Ok(match transactional::unverified_producer(&request, &plan) {
         Err(code) => reject_all(broker, context, &request, code),
         Ok(None) => execute(Arc::clone(broker), context, plan, frame),
         Ok(Some(producer)) => {

@@ -25,7 +25,6 @@ use crate::{
         handlers::group_api_helpers::{optional, string},
         request_context::RequestContext,
     },
-    coordinator::transaction::is_enabled,
     transactions::{TxnOffsetCommit, client_error},
 };
 
@@ -81,9 +80,6 @@ fn offset(
     topic: &str,
     partition: &TxnOffsetCommitRequestPartition,
 ) -> Result<OffsetToCommit, ErrorCode> {
-    if !is_enabled(image) {
-        return Err(ErrorCode::InvalidProducerIdMapping); // no transactional id exists yet
-    }
     let topic = image.topics().get(topic);
     let topic = topic.filter(|it| (0..it.partition_count()).contains(&partition.partition_index));
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;

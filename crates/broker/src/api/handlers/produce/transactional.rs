@@ -9,10 +9,7 @@ use tidelog_types::{
 };
 
 use super::{BatchFailure, PlannedPartition, ProducePlan};
-use crate::{
-    api::broker::Broker, coordinator::transaction::is_enabled, partition::Partition,
-    transactions::client_error,
-};
+use crate::{api::broker::Broker, partition::Partition, transactions::client_error};
 
 /// The first version of Produce whose clients know `TRANSACTION_ABORTABLE`.
 const ABORTABLE_FROM: i16 = 11;
@@ -28,7 +25,6 @@ pub(super) struct TransactionalProducer {
 /// Returns the producer if one of its transactional batches needs verification. An error applies to
 /// the whole request.
 pub(super) fn unverified_producer(
-    broker: &Broker,
     request: &ProduceRequest,
     plan: &ProducePlan,
 ) -> Result<Option<TransactionalProducer>, ErrorCode> {
@@ -37,9 +33,6 @@ pub(super) fn unverified_producer(
     let Some(transactional_id) = &request.transactional_id else {
         return Err(ErrorCode::TransactionalIdAuthorizationFailed);
     };
-    if !is_enabled(&broker.image.load()) {
-        return Err(ErrorCode::InvalidTxnState);
-    }
     if producer.id.0 < 0 || batches().any(|(_, other)| other != producer) {
         return Err(ErrorCode::InvalidProducerIdMapping);
     }
