@@ -19,7 +19,7 @@ use tidelog_tests::{
 /// Programs whose examples are executed. For other programs only the path and flags are checked.
 const RUN: &[&str] = &["tidelog", "kcat", "printf", "echo", "seq", "curl"];
 /// Commands that aren't executed: they are slow, run until stopped, have varying results, or need a
-/// stopped node or an unclean election.
+/// stopped node, an unclean election or an open transaction.
 const LONG: &[&str] = &[
     "bench sweep",
     "bench verify",
@@ -28,6 +28,8 @@ const LONG: &[&str] = &[
     "wal accept-loss",
     "wal truncated",
     "raft lead-alone",
+    "transaction describe",
+    "transaction abort",
 ];
 /// A `tidelog bench` example is executed only if it has this short duration.
 const SHORT_LOAD: &str = "--duration 3s";
