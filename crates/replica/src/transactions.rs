@@ -1,6 +1,9 @@
 //! The transactions of one partition, which determine what `read_committed` consumers see.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
+};
 
 use tidelog_types::{
     BatchHeader, Offset, ProducerId,
@@ -28,9 +31,9 @@ pub struct Transactions {
     aborts: VecDeque<AbortedTransaction>,
     /// The offset after the last transactional batch or marker, or zero if there was none.
     end_offset: Offset,
-    /// Records below this offset may belong to a transaction whose marker was not replayed. Not
-    /// stored in snapshots, because recovery detects it again.
-    unknown_below: Option<Offset>,
+    /// These records may belong to a transaction whose marker was not replayed. Not stored in
+    /// snapshots, because recovery detects it again.
+    unknown: Option<Range<Offset>>,
 }
 
 /// A transaction with a marker. A new leader may still lack the marker, unless it is committed.
@@ -67,7 +70,7 @@ impl Transactions {
             abort_files: abort_files.into(),
             aborts: aborts.into(),
             end_offset,
-            unknown_below: None,
+            unknown: None,
         };
         let is_in_log = |first, last| Offset::ZERO <= first && first <= last && last < end_offset;
         let is_valid = end_offset > Offset::ZERO
@@ -150,13 +153,22 @@ impl Transactions {
     /// Returns whether the transactions of all records from this offset on are known.
     #[must_use]
     pub fn is_known_from(&self, offset: Offset) -> bool {
-        self.unknown_below.is_none_or(|below| offset >= below)
+        self.unknown.as_ref().is_none_or(|unknown| offset >= unknown.end)
+    }
+
+    /// Returns how far a fetch from `from` may read, at most up to `upper`, before it reaches a
+    /// record whose outcome is unknown. Returns `None` if it starts at such a record.
+    pub(crate) fn known_end(&self, from: Offset, upper: Offset) -> Option<Offset> {
+        match self.unknown.as_ref().filter(|unknown| from < unknown.end) {
+            Some(unknown) => (from < unknown.start).then(|| upper.min(unknown.start)),
+            None => Some(upper),
+        }
     }
 
     /// Returns whether the transactions of all records are known.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.unknown_below.is_none()
+        self.unknown.is_none()
     }
 
     /// Returns the producer's open transaction.
@@ -209,7 +221,7 @@ impl Transactions {
         self.abort_files.drain(..deleted);
         let deleted = self.aborts.partition_point(|abort| abort.marker_offset < log_start_offset);
         self.aborts.drain(..deleted);
-        self.unknown_below = self.unknown_below.filter(|below| *below > log_start_offset);
+        self.unknown.take_if(|unknown| unknown.end <= log_start_offset);
     }
 
     /// Removes all open transactions, after their markers may have been deleted unseen. Any that
@@ -224,17 +236,25 @@ impl Transactions {
         while self.ended.pop_front_if(|ended| ended.marker_offset < high_watermark).is_some() {}
     }
 
-    /// Records that some batches just below this offset are unreadable. They may have ended the
-    /// transactions that are open, with either outcome.
-    pub(crate) fn mark_batches_lost(&mut self, below: Offset) {
-        if !self.open.is_empty() {
-            self.unknown_below = self.unknown_below.max(Some(below));
+    /// Records that a replay skips these unreadable offsets. They may have ended the open
+    /// transactions with either outcome, and may hold aborted records that become readable again.
+    pub(crate) fn mark_batches_lost(&mut self, lost: Range<Offset>) {
+        let start = self.first_offsets.first().copied().unwrap_or(lost.start);
+        self.unknown.get_or_insert(start..lost.end).end = lost.end;
+    }
+
+    /// Ends a replay. If it has found no transaction at all, the lost batches are assumed to have
+    /// none either: `read_committed` is the default of many clients that never see one.
+    pub(crate) fn end_replay(&mut self) {
+        if self.end_offset == Offset::ZERO {
+            self.unknown = None;
         }
     }
 
     /// Discards the state, which must then be rebuilt from the log.
     pub(crate) fn invalidate(&mut self) {
-        *self = Transactions { unknown_below: Some(Offset(i64::MAX)), ..Transactions::default() };
+        let unknown = Some(Offset::ZERO..Offset(i64::MAX));
+        *self = Transactions { unknown, ..Transactions::default() };
     }
 
     /// Returns whether a truncation to this offset removes batches that the state reflects.

@@ -49,7 +49,7 @@ impl Partition {
     /// the read then fails.
     ///
     /// # Errors
-    /// If the outcome of some records from `from` on is unknown.
+    /// If the outcome of the record at `from` is unknown.
     pub fn stable_range(
         &self,
         from: Offset,

@@ -1,6 +1,6 @@
 //! Recovery of a replica's state at startup, from a snapshot and the batches after it.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use tidelog_types::{BatchHeader, Offset, transaction_messages::EndTxnMarker};
 
@@ -83,6 +83,11 @@ impl<P, F> Replica<P, F> {
         now_ms: i64,
     ) -> Option<Offset> {
         let (mut expected, mut lost) = (from, scanned.damaged_below);
+        // The scan reports only damaged segments, not the frames that recovery lost in the WAL.
+        let any_damage_below = scanned.damaged_below.max(self.damaged_below);
+        let is_unreadable = |gap: &Range<Offset>| {
+            !gap.is_empty() && any_damage_below.is_some_and(|below| gap.start < below)
+        };
         for batch in scanned.batches.iter().filter(|batch| batch.next_offset() > from) {
             if batch.base_offset > expected && batch.base_offset >= scanned.holes_below {
                 lost = Some(batch.base_offset);
@@ -91,8 +96,8 @@ impl<P, F> Replica<P, F> {
             // contrast, keeps each epoch's first batch.
             let is_damaged = scanned.damaged_below.is_some_and(|below| expected < below);
             let begins_at = if is_damaged { expected } else { batch.base_offset.max(from) };
-            if is_damaged && batch.base_offset > expected {
-                self.transactions.mark_batches_lost(batch.base_offset);
+            if is_unreadable(&(expected..batch.base_offset)) {
+                self.transactions.mark_batches_lost(expected..batch.base_offset);
             }
             let marker = scanned.markers.get(&batch.base_offset).copied();
             self.replay(batch, marker, begins_at, now_ms);
@@ -101,9 +106,10 @@ impl<P, F> Replica<P, F> {
         if expected < self.log_end_offset {
             lost = Some(self.log_end_offset);
         }
-        if let Some(below) = scanned.damaged_below.filter(|below| expected < *below) {
-            self.transactions.mark_batches_lost(below);
+        if is_unreadable(&(expected..self.log_end_offset)) {
+            self.transactions.mark_batches_lost(expected..self.log_end_offset);
         }
+        self.transactions.end_replay();
         self.replayed_end_offset = self.log_end_offset;
         self.mark_damaged_below(lost);
         lost

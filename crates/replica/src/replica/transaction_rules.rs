@@ -139,15 +139,13 @@ impl<P, F> Replica<P, F> {
     /// which transactions the consumer must skip.
     ///
     /// # Errors
-    /// If the outcome of some records from `from` on is unknown.
+    /// If the outcome of the record at `from` is unknown.
     pub fn stable_range(
         &self,
         from: Offset,
         upper: Offset,
     ) -> Result<StableRange, UnknownTransactions> {
-        if !self.transactions.is_known_from(from) {
-            return Err(UnknownTransactions);
-        }
+        let upper = self.transactions.known_end(from, upper).ok_or(UnknownTransactions)?;
         let end_offset = upper.min(self.last_stable_offset());
         Ok(self.transactions.stable_range(from, end_offset, FETCH_ABORTS_MAX))
     }

@@ -157,7 +157,7 @@ fn version_2_matches_the_documented_layout() {
 }
 
 #[test]
-fn damage_within_a_transaction_stops_earlier_reads_and_compaction() {
+fn damage_stops_compaction_and_the_reads_whose_outcome_it_may_hide() {
     let read = |replica: &Replica<u64, ()>, from| {
         replica.stable_range(Offset(from), Offset(9)).map(|range| summary(&range))
     };
@@ -168,9 +168,10 @@ fn damage_within_a_transaction_stops_earlier_reads_and_compaction() {
     assert_eq!((replica.compactable_end_offset(), replica.snapshot(0)), (Offset::ZERO, None));
     let _ = replica.on_durable_log_start(Offset(3));
     assert_eq!(replica.compactable_end_offset(), Offset(8));
-    // No transaction is open before offset 6, so its loss hides no outcome.
+    // No transaction is open before offset 6. Its own batch may become readable again.
     let replica = recovered(RecoveredLog::default(), Some(6));
-    assert_eq!(read(&replica, 0), Ok((8, vec![1, 3, 0])));
+    assert_eq!(read(&replica, 0), Ok((6, vec![1, 3, 0])));
+    assert_eq!((read(&replica, 6), read(&replica, 7)), (Err(UnknownTransactions), Ok((8, vec![]))));
 }
 
 #[test]
