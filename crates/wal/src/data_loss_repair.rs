@@ -9,6 +9,7 @@
 mod repair;
 mod salvage;
 mod scan;
+mod undecided_batches;
 
 use std::{fmt, ops::Range, sync::Arc};
 
@@ -32,8 +33,8 @@ const OFFSETS_LOST_MAX: i64 = 1 << 32;
 pub struct Loss {
     /// The partition.
     pub id: TopicIdPartition,
-    /// The offset ranges whose records cannot be read, in order. Empty if only the headers of
-    /// intact records are damaged, which can be rewritten.
+    /// The offset ranges whose records cannot be read or may have lost their abort markers, in
+    /// order. Empty if only the headers of intact records are damaged, which can be rewritten.
     pub offsets: Vec<Range<Offset>>,
     /// For a suspect log, the offset at which it would resume. Its true end is unknown, so this is
     /// above every offset that a client may have seen.

@@ -8,8 +8,9 @@ use tidelog_wal::{WalMetrics, data_loss_repair::StoppedLog};
 
 use crate::{
     harness::{BrokerTest, wal_config},
-    record_helpers::{Fetch, batch, batches, idempotent, produce},
+    record_helpers::{Fetch, batch, batches, idempotent, partition_of, produce},
     topics::delete,
+    transactional_producer::{Producer, V1, V2, aborts_once_stable, watermarks},
 };
 
 #[test]
@@ -128,6 +129,47 @@ fn a_producer_with_a_lost_batch_starts_over_and_others_continue() {
             "{sequence}: what is lost is wanted"
         );
     }
+}
+
+/// Returns the error code of a `read_committed` fetch, and the offsets of its nonempty batches.
+fn read_committed(test: &BrokerTest) -> (i16, Vec<i64>) {
+    let data = partition_of(test.call(12, &Fetch::default().request().with_isolation_level(1)));
+    let nonempty = batches(&data).into_iter().filter(|(_, count)| *count > 0);
+    (data.error_code, nonempty.map(|(base_offset, _)| base_offset).collect())
+}
+
+#[test]
+fn the_next_commit_does_not_expose_records_whose_abort_marker_is_lost() {
+    const ABORT_RECORD: &str = "\x20\0\0\0\x08\0\0\0\0\x0c";
+    for (version, next_sequence) in [(V1, 1), (V2, 0)] {
+        let test = BrokerTest::new();
+        test.create_topic("topic", 1, &[]);
+        let mut producer = Producer::init(&test, version);
+        producer.write(&test, "topic", 0);
+        producer.abort();
+        producer.write(&test, "topic", next_sequence);
+        producer.commit();
+        aborts_once_stable(&test, "topic", 4);
+        assert_eq!(read_committed(&start_with_damaged(&test, ABORT_RECORD)), (56, vec![]));
+        let (code, offsets) = read_committed(&start_with_accepted_loss(&test, ABORT_RECORD));
+        assert!(code == 0 && offsets.starts_with(&[2, 3]), "v{version}: {code} {offsets:?}");
+    }
+}
+
+#[test]
+fn an_accepted_loss_keeps_a_version_2_transaction_that_commits_after_it() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    let mut producer = Producer::init(&test, V2);
+    producer.write(&test, "topic", 0);
+    produce(&test, "topic", batch(&["lost"]));
+    producer.commit();
+    aborts_once_stable(&test, "topic", 3);
+    let repaired = start_with_accepted_loss(&test, "lost");
+    let (code, offsets) = read_committed(&repaired);
+    assert_eq!((code, offsets.first()), (0, Some(&0)));
+    let (last_stable_offset, high_watermark) = watermarks(&repaired, "topic");
+    assert_eq!(last_stable_offset, high_watermark);
 }
 
 #[test]

@@ -131,7 +131,7 @@ fn write_repaired(
     damaged: &DamagedSegment,
     known: &[Range<Offset>],
 ) -> Result<(), DiskError> {
-    let DamagedSegment { range, mut leader_epoch } = damaged.clone();
+    let DamagedSegment { range, mut leader_epoch, undecided } = damaged.clone();
     // Offsets below the log start offset are not read; empty batches cover them.
     let mut unread_from = Some(range.start);
     let offsets = range.start.max(reader.start_offset())..range.end;
@@ -142,8 +142,12 @@ fn write_repaired(
         }
         match part {
             ScanItem::Intact(batch) | ScanItem::Salvaged(batch) => {
+                let BatchHeader { base_offset, last_offset_delta, .. } = batch.batch_header();
                 leader_epoch = batch.batch_header().leader_epoch;
-                writer.add(batch)?;
+                writer.add(match undecided.contains(&base_offset) {
+                    true => empty_batch(base_offset, last_offset_delta, leader_epoch),
+                    false => batch,
+                })?;
             }
             ScanItem::Lost(offsets) => {
                 for batch in empty_batches(offsets, leader_epoch) {

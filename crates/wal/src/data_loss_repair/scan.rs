@@ -1,12 +1,15 @@
 //! Scans a partition's segments from start to end, and reports the intact batches and the lost
 //! offsets.
 
-use std::{ops::Range, path::PathBuf};
+use std::{collections::BTreeSet, ops::Range, path::PathBuf};
 
 use tidelog_journal::error::DiskError;
 use tidelog_types::{BatchHeader, Entry, LeaderEpoch, Offset};
 
-use super::salvage::{NeighbourEpochs, salvage};
+use super::{
+    salvage::{NeighbourEpochs, salvage},
+    undecided_batches::UndecidedBatches,
+};
 use crate::{
     checkpoint::PartitionEntry,
     compaction::batches_in,
@@ -44,7 +47,7 @@ pub(super) struct LossScan {
     pub(super) lost: Vec<Range<Offset>>,
     /// Whether the checkpoint lists damaged ranges, even if they are readable again by now.
     pub(super) has_recorded_damage: bool,
-    /// The existing segments that cannot be read in full.
+    /// The existing segments that must be rewritten.
     pub(super) segments: Vec<DamagedSegment>,
     pub(super) first_epoch: LeaderEpoch,
     pub(super) last_epoch: LeaderEpoch,
@@ -57,13 +60,15 @@ impl LossScan {
     }
 }
 
-/// A segment with missing offsets or damaged batch headers.
+/// A segment with missing offsets, damaged batch headers or undecided batches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DamagedSegment {
     pub(super) range: Range<Offset>,
     /// The leader epoch of the batch before the segment, or of the log's first batch if there is
     /// none.
     pub(super) leader_epoch: LeaderEpoch,
+    /// The base offsets of its [`UndecidedBatches`].
+    pub(super) undecided: BTreeSet<Offset>,
 }
 
 /// Scans all of a partition's segments for lost records.
@@ -73,7 +78,8 @@ pub(super) fn scan_partition(
 ) -> Result<LossScan, DiskError> {
     let reader = segments.reader();
     let (start, end) = (reader.start_offset(), reader.end_offset());
-    let (mut lost, mut damaged) = (Vec::new(), Vec::new());
+    let (mut lost, mut scanned) = (Vec::new(), Vec::new());
+    let mut undecided = UndecidedBatches::default();
     let (mut first_epoch, mut last_epoch) = (None, None);
     let ranges = ranges(&reader);
     let first = ranges.first().map_or(end, |range| range.start);
@@ -90,6 +96,7 @@ pub(super) fn scan_partition(
             is_damaged |= !matches!(part, ScanItem::Intact(_));
             match part {
                 ScanItem::Intact(batch) | ScanItem::Salvaged(batch) => {
+                    undecided.on_batch(&batch);
                     let batch_header = batch.batch_header();
                     last_epoch = Some(batch_header.leader_epoch);
                     first_epoch = first_epoch.or(last_epoch);
@@ -100,21 +107,32 @@ pub(super) fn scan_partition(
                         );
                     }
                 }
-                ScanItem::Lost(offsets) => lost.push(offsets),
+                ScanItem::Lost(offsets) => {
+                    if !offsets.is_empty() {
+                        undecided.on_loss();
+                    }
+                    lost.push(offsets);
+                }
             }
             Ok(())
         })?;
-        if is_damaged {
-            damaged.push((range, leader_epoch));
-        }
+        scanned.push((range, leader_epoch, is_damaged));
     }
+    if entry.is_suspect {
+        undecided.on_loss();
+    }
+    let undecided = undecided.finish();
+    let bases: BTreeSet<Offset> = undecided.iter().map(|offsets| offsets.start).collect();
+    lost.extend(undecided);
     // Ranges that the checkpoint lists as damaged stay lost, even if an interrupted repair has
     // filled them with empty batches.
     lost.extend(known);
     let first_epoch = first_epoch.unwrap_or(LeaderEpoch(0));
-    let damaged = damaged.into_iter().map(|(range, leader_epoch)| {
+    let damaged = scanned.into_iter().filter_map(|(range, leader_epoch, is_damaged)| {
         let leader_epoch = leader_epoch.unwrap_or(first_epoch);
-        DamagedSegment { range, leader_epoch }
+        let undecided: BTreeSet<Offset> = bases.range(range.clone()).copied().collect();
+        let needs_rewrite = is_damaged || !undecided.is_empty();
+        needs_rewrite.then_some(DamagedSegment { range, leader_epoch, undecided })
     });
     Ok(LossScan {
         lost: merge_ranges(lost),
