@@ -201,8 +201,14 @@ impl Property {
 /// Returns the key most similar to `key`, if it is close enough for `key` to be a typo.
 #[must_use]
 pub fn nearest(key: &str, properties: &[Property]) -> Option<&'static str> {
-    let near = properties.iter().map(|property| (edit_distance(key, property.key), property.key));
-    near.min().filter(|(edits, _)| *edits <= 3).map(|(_, key)| key)
+    const EDITS_MAX: usize = 3;
+    // The distance is at least the difference in length. Checking that first keeps a client's long
+    // key from stalling the controller.
+    let length = key.chars().count();
+    let known = properties.iter().map(|property| property.key);
+    let similar = known.filter(|known| known.chars().count().abs_diff(length) <= EDITS_MAX);
+    let near = similar.map(|known| (edit_distance(key, known), known));
+    near.min().filter(|(edits, _)| *edits <= EDITS_MAX).map(|(_, key)| key)
 }
 
 /// Returns the Levenshtein edit distance between two keys.
@@ -321,6 +327,8 @@ mod tests {
             ("some.count", "10", "some.count = \"10\": expected a whole number from 1 to 9"),
             ("colour", "blue", "colour = \"blue\": expected one of red, green"),
             ("some.cuont", "1", "unknown setting \"some.cuont\"; did you mean \"some.count\"?"),
+            ("some.co", "1", "unknown setting \"some.co\"; did you mean \"some.count\"?"),
+            ("some.c", "1", "unknown setting \"some.c\""),
             ("entirely.other", "1", "unknown setting \"entirely.other\""),
         ];
         for (key, value, message) in cases {
