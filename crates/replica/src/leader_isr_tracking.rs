@@ -246,11 +246,16 @@ impl Leader {
     /// Returns whether a follower is ready to join the ISR and no ISR change is in flight.
     #[must_use]
     pub fn can_expand_isr(&self, high_watermark: Offset) -> bool {
+        self.isr.proposed().is_none() && self.awaits_isr_expansion(high_watermark)
+    }
+
+    /// Returns whether a follower has caught up, and the controller has not added it to the ISR.
+    #[must_use]
+    pub fn awaits_isr_expansion(&self, high_watermark: Offset) -> bool {
         let floor = high_watermark.max(self.start_offset);
         let may_join =
             |follower: &FollowerProgress| follower.is_matched && follower.durable_end >= floor;
-        self.isr.proposed().is_none()
-            && self.followers.iter().any(|(id, f)| may_join(f) && !self.isr.maximal_contains(*id))
+        self.followers.iter().any(|(id, f)| may_join(f) && !self.isr.confirmed().contains(id))
     }
 
     /// Handles the controller's response to an ISR change.

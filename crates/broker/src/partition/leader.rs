@@ -178,6 +178,13 @@ impl Partition {
         self.shared.lock().replica.can_expand_isr()
     }
 
+    /// Returns whether a follower has caught up, and the controller has not added it to the ISR.
+    #[must_use]
+    pub fn awaits_isr_expansion(&self) -> bool {
+        let replica = &self.shared.lock().replica;
+        replica.leader().is_some_and(|leader| leader.awaits_isr_expansion(replica.high_watermark()))
+    }
+
     /// Handles the controller's response to an ISR change.
     pub fn on_isr_response(&self, response: &IsrResponse) {
         let now = self.shared.clock.elapsed();

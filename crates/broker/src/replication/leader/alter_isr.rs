@@ -14,7 +14,7 @@ use tidelog_types::{
     replication_messages::{IsrRequest, IsrResponse},
 };
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     task::yield_now,
     time::{sleep, timeout, timeout_at},
 };
@@ -61,8 +61,50 @@ impl ExpansionCandidates {
         self.added.notify_one();
     }
 
+    #[cfg(test)]
+    pub fn is_empty(&self) -> bool {
+        self.ids.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
     fn take(&self) -> BTreeSet<TopicIdPartition> {
         mem::take(&mut *self.ids.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Selects the partitions whose ISR the leader tries to expand next.
+///
+/// A follower reports an idle partition only once, and may not be able to join then: for example,
+/// this broker's image still shows it as fenced. Such a partition is retried with newer metadata.
+struct Expansions {
+    candidates: Arc<ExpansionCandidates>,
+    /// The earlier candidates whose follower may still be outside the ISR.
+    unconfirmed: BTreeSet<TopicIdPartition>,
+    published: watch::Receiver<u64>,
+}
+
+impl Expansions {
+    /// Waits for new candidates, or for metadata that may let earlier ones join.
+    async fn wait(&mut self) {
+        tokio::select! {
+            biased;
+            Ok(()) = self.published.changed(), if !self.unconfirmed.is_empty() => {
+                self.published.mark_changed(); // for `take`
+            }
+            () = self.candidates.added.notified() => {}
+        }
+    }
+
+    /// Takes the new candidates, and the unconfirmed ones if the metadata has changed.
+    fn take(&mut self, context: &ReplicationContext) -> BTreeSet<TopicIdPartition> {
+        let mut ids = self.candidates.take();
+        if self.published.borrow_and_update().has_changed() {
+            let is_waiting = |id: &TopicIdPartition| {
+                context.led_partition(*id).is_some_and(|partition| partition.awaits_isr_expansion())
+            };
+            ids.extend(mem::take(&mut self.unconfirmed).into_iter().filter(is_waiting));
+        }
+        self.unconfirmed.extend(&ids);
+        ids
     }
 }
 
@@ -71,16 +113,18 @@ pub(crate) async fn run_isr_manager(
     context: Arc<ReplicationContext>,
     candidates: Arc<ExpansionCandidates>,
 ) {
+    let published = context.cluster.published.subscribe();
+    let mut expansions = Expansions { candidates, unconfirmed: BTreeSet::new(), published };
     let mut checks = LagChecks::default();
     let mut scan_at = Instant::now() + context.lag_max / SCANS_PER_LIMIT;
     let mut check_at = scan_at;
     loop {
         // Check the deadline first, or a steady stream of candidates would starve the lag checks.
         let has_candidates = Instant::now() < check_at
-            && timeout_at(check_at.into(), candidates.added.notified()).await.is_ok();
+            && timeout_at(check_at.into(), expansions.wait()).await.is_ok();
         let (proposals, silent) = if has_candidates {
             sleep(LINGER).await;
-            (context.proposals_for(candidates.take()), Vec::new())
+            (context.proposals_for(expansions.take(&context)), Vec::new())
         } else {
             if check_at.elapsed() > STALL_GRACE {
                 sleep(STALL_GRACE).await;

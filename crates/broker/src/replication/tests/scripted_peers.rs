@@ -16,7 +16,10 @@ use tidelog_peers::{KnownPeer, NodeInfo, PeerMetrics, Peers, Request, RpcError, 
 use tidelog_raft::{NoTransport, RaftConfig, RaftEvent, RaftMetrics, RaftNode};
 use tidelog_types::replication_messages::{IsrResponse, IsrState};
 use tidelog_wal::ReadOutcome;
-use tokio::{sync::oneshot, task::spawn_blocking};
+use tokio::{
+    sync::oneshot,
+    task::{JoinHandle, spawn_blocking},
+};
 
 use super::*;
 use crate::common::clock::ClusterClock;
@@ -185,6 +188,29 @@ fn alone_in_sync() -> Node {
     node
 }
 
+/// Responds like a controller that commits the proposed ISR at metadata index 9.
+fn accept_isr_change(request: Request) -> Option<Response> {
+    let Request::AlterIsr { proposals, .. } = request else { panic!("{request:?}") };
+    let state = IsrState {
+        leader_epoch: LeaderEpoch(3),
+        partition_epoch: PartitionEpoch(1),
+        isr: proposals[0].isr.iter().map(|(id, _)| *id).collect(),
+    };
+    let results = vec![IsrResponse { id: proposals[0].id, result: Ok(state) }];
+    Some(Response::IsrAltered { results, index: 9 })
+}
+
+/// Runs the ISR manager with partition 0 as a candidate, and waits until it has taken that.
+async fn start_isr_manager(context: &Arc<ReplicationContext>) -> JoinHandle<()> {
+    context.cluster.lease.on_peer_request(FOLLOWER, &Request::Fetch(first(1, 0)));
+    let candidates = Arc::new(ExpansionCandidates::default());
+    candidates.add(id(0));
+    let manager = alter_isr::run_isr_manager(Arc::clone(context), Arc::clone(&candidates));
+    let manager = tokio::spawn(manager);
+    wait_until("the manager takes the candidate", || candidates.is_empty()).await;
+    manager
+}
+
 async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
@@ -215,20 +241,49 @@ async fn only_a_follower_that_fetches_may_join_the_isr() {
 }
 
 #[tokio::test]
+async fn an_idle_follower_joins_the_isr_once_the_leader_learns_that_it_is_unfenced() {
+    let node = alone_in_sync();
+    let Fixture { context, _events } = Fixture::new(LEADER, &node, accept_isr_change);
+    let unfenced = context.image.load_full();
+    let follower = unfenced.cluster().broker(FOLLOWER).expect("registered").as_ref().clone();
+    let fenced = MetadataRecord::RegisterBroker(RegisterBroker { fenced: true, ..follower });
+    context.image.store(Arc::new(unfenced.apply(&[fenced], 2).0));
+    let manager = start_isr_manager(&context).await;
+    let isr = || node.partition(0).maximal_isr();
+    assert_eq!(isr(), Some(vec![LEADER]));
+    context.image.store(unfenced);
+    context.cluster.published.send_replace(9);
+    let in_sync = || node.partition(0).replication_status().expect("it leads").in_sync;
+    wait_until("the follower joins", || in_sync() == 2).await;
+    manager.abort();
+}
+
+#[tokio::test]
+async fn a_failed_isr_expansion_is_proposed_again_with_newer_metadata() {
+    let rejected = IsrResponse { id: id(0), result: Err(ErrorCode::IneligibleReplica) };
+    for failure in [
+        Response::IsrAltered { results: vec![rejected], index: 0 },
+        Response::Rejected { code: ErrorCode::RequestTimedOut, message: String::new() },
+    ] {
+        let node = alone_in_sync();
+        let failure = Mutex::new(Some(failure));
+        let fails_once = move |request| {
+            failure.lock().expect("no panic").take().or_else(|| accept_isr_change(request))
+        };
+        let Fixture { context, _events } = Fixture::new(LEADER, &node, fails_once);
+        let manager = start_isr_manager(&context).await;
+        context.cluster.published.send_replace(9);
+        let in_sync = || node.partition(0).replication_status().expect("it leads").in_sync;
+        wait_until("the follower joins", || in_sync() == 2).await;
+        manager.abort();
+    }
+}
+
+#[tokio::test]
 async fn an_isr_change_takes_effect_once_its_metadata_is_published() {
     let node = alone_in_sync();
     let partition = node.partition(0);
-    let agrees = |request| {
-        let Request::AlterIsr { proposals, .. } = request else { panic!("{request:?}") };
-        let state = IsrState {
-            leader_epoch: LeaderEpoch(3),
-            partition_epoch: PartitionEpoch(1),
-            isr: proposals[0].isr.iter().map(|(id, _)| *id).collect(),
-        };
-        let results = vec![IsrResponse { id: proposals[0].id, result: Ok(state) }];
-        Some(Response::IsrAltered { results, index: 9 })
-    };
-    let Fixture { context: replication, _events } = Fixture::new(LEADER, &node, agrees);
+    let Fixture { context: replication, _events } = Fixture::new(LEADER, &node, accept_isr_change);
     replication.cluster.lease.on_peer_request(FOLLOWER, &Request::Fetch(first(1, 0)));
     let in_sync = || partition.replication_status().expect("it leads").in_sync;
     let mut sending =
