@@ -34,8 +34,13 @@ fn kafkas_tools_name_the_partitions_that_a_dead_node_leaves_behind() {
     }
     let left = ["alone pair trio", "alone pair", "safe trio", "alone"].map(words);
     assert_eq!(named(&cluster), left);
+    // This tool's default timeout of 30 s includes the time in which the JVM loads its classes.
+    let config = cluster.scratch_path("admin.properties");
+    fs::write(&config, "default.api.timeout.ms=600000\nrequest.timeout.ms=600000\n")
+        .expect("a writable scratch directory");
+    let election = format!("kafka-leader-election --command-config {}", config.display());
     let elect = |kind: &str, topic: &str| {
-        format!("kafka-leader-election --election-type {kind} --topic {topic} --partition 0")
+        format!("{election} --election-type {kind} --topic {topic} --partition 0")
     };
     let [preferred, unclean] = [elect("preferred", "trio"), elect("unclean", "alone")];
     let commands = [preferred.as_str(), &unclean, &elect("preferred", "safe")].map(str::to_owned);
@@ -50,12 +55,12 @@ fn kafkas_tools_name_the_partitions_that_a_dead_node_leaves_behind() {
     for (topic, replicas) in TOPICS {
         wait_until_in_sync(&cluster, topic, replicas.len());
     }
-    let for_all = "kafka-leader-election --election-type preferred --all-topic-partitions";
+    let for_all = format!("{election} --election-type preferred --all-topic-partitions");
     let expected = [
         (0, "Successfully completed leader election (PREFERRED) for partitions trio-0"),
         (0, "Successfully completed leader election (PREFERRED) for partitions pair-0"),
     ];
-    assert_outputs(&tools(&cluster, &[preferred, for_all.to_owned()]), &expected);
+    assert_outputs(&tools(&cluster, &[preferred, for_all]), &expected);
     assert_eq!(named(&cluster), healthy);
 }
 
