@@ -273,8 +273,10 @@ impl ClusterModel {
             return;
         }
         let Ok(view) = replica.partition.local_offsets(LeaderEpoch::NONE) else { return };
-        if replica.partition.check_stable(&view).is_err() {
-            return; // the replica refuses `read_committed` consumers
+        if replica.partition.log().damage().is_some()
+            || replica.partition.check_stable(&view).is_err()
+        {
+            return; // the replica can't read all its batches, so it may not know their transactions
         }
         // A replica that catches up may never get the batches of a compacted transaction.
         let known_end = if log.is_compacted() { log.committed_end } else { view.log_end_offset };

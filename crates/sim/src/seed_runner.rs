@@ -23,6 +23,9 @@ const LINES_SHOWN: usize = 60;
 
 /// The number of seeds within which a planted bug must be detected.
 const SEEDS_PER_LAPSE: usize = 500;
+/// The output of an earlier `--every-lapse`: each line has a planted bug and a seed that shows it.
+/// The search tries that seed first. A missing or outdated line only costs time.
+const LAPSE_SEEDS: &str = include_str!("../lapse_seeds.txt");
 
 /// The arguments that fully determine a simulation run.
 #[derive(Debug, Clone)]
@@ -79,12 +82,17 @@ pub fn run_all(template: RunSpec, seeds: impl Iterator<Item = u64>, keeps_going:
     if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Enables each planted bug in turn. Fails unless the bug's expected check detects it.
+/// Enables each planted bug in turn, and prints a seed with which its expected check detects it.
+/// Fails if there is none.
+#[expect(clippy::print_stdout, reason = "the seeds are the output of this command")]
 pub fn detect_all_lapses(but: &[Lapse]) -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     for lapse in Lapse::value_variants().iter().filter(|lapse| !but.contains(lapse)) {
         match detect_lapse(*lapse) {
-            Ok(line) => eprintln!("{}: {line}", name(lapse)),
+            Ok((seed, line)) => {
+                println!("{} {seed}", name(lapse));
+                eprintln!("{}: {line}", name(lapse));
+            }
             Err(why) => {
                 eprintln!("{}: FAILED: expected [{}], {why}", name(lapse), lapse.expected().check);
                 code = ExitCode::FAILURE;
@@ -94,18 +102,21 @@ pub fn detect_all_lapses(but: &[Lapse]) -> ExitCode {
     code
 }
 
-/// Runs seeds with a planted bug, and returns the first violation of the bug's expected check.
-fn detect_lapse(lapse: Lapse) -> Result<String, String> {
+/// Runs seeds with a planted bug, and returns the first that violates the bug's expected check,
+/// with that violation.
+fn detect_lapse(lapse: Lapse) -> Result<(u64, String), String> {
     let expected = lapse.expected();
     let template = RunSpec { seed: 0, mode: expected.mode, lapse: Some(lapse), without: vec![] };
     let fits = move |seed: &u64| {
         Scenario::new(*seed, expected.mode).transactions.is_some() == expected.has_transactions
     };
-    let runs = Runs::new(template, (0..).filter(fits).take(SEEDS_PER_LAPSE));
-    for (_, output) in runs.filter(|(_, output)| !output.status.success()) {
+    let prefix = format!("{} ", name(&lapse));
+    let known = LAPSE_SEEDS.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
+    let runs = Runs::new(template, known.into_iter().chain(0..).filter(fits).take(SEEDS_PER_LAPSE));
+    for (history, output) in runs.filter(|(_, output)| !output.status.success()) {
         let line = first_line(&output);
         match Check::named_in(&line) {
-            check if check == expected.check => return Ok(line),
+            check if check == expected.check => return Ok((history.seed, line)),
             check if expected.side_effects.contains(&check) => {}
             check => return Err(format!("but [{check}] failed: {line}")),
         }

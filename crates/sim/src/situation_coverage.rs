@@ -79,8 +79,6 @@ pub enum Situation {
     LateBatchRejected,
     /// A coordinator rejected an EndTxn from an old connection.
     LateEndTxnRejected,
-    /// A late EndTxn or TxnOffsetCommit of version 1 may have changed the next transaction.
-    LateRequestAccepted,
     /// A leader asked the coordinators whether a transaction hangs.
     HangingTransactionQuery,
     /// A `read_committed` consumer skipped an aborted record.

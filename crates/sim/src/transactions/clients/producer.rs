@@ -206,7 +206,7 @@ impl TransactionalProducer {
 
     fn send(&mut self, context: &mut ClientContext<'_>) -> bool {
         let Some(destination) = self.destination(context) else {
-            self.abort(); // the topic was deleted
+            self.abort();
             return false;
         };
         let Some(process) = context.leader_of(destination) else { return false };
@@ -221,12 +221,16 @@ impl TransactionalProducer {
         true
     }
 
-    /// Returns the partition whose leader gets the next request, unless that names a deleted topic.
+    /// Returns the partition whose leader gets the next request, unless the transaction must abort:
+    /// its topic was deleted, or retention may have deleted a batch that it would send again.
     fn destination(&self, context: &ClientContext<'_>) -> Option<TopicIdPartition> {
         let metadata = context.model.metadata();
         let exists = |id: &TopicIdPartition| metadata.topics().partition(*id).is_some();
         match &self.steps[0] {
-            Step::Produce { output, .. } => Some(*output).filter(exists),
+            Step::Produce { output, earliest, .. } => {
+                let log = context.model.partitions.get(output)?;
+                (log.log_start_offset <= *earliest).then_some(*output)
+            }
             Step::OffsetFetch(..) | Step::TxnOffsetCommit(_) => Some(offsets_partition(metadata)),
             Step::Add(partitions) if !partitions.iter().all(exists) => None,
             Step::InitProducerId | Step::Add(_) | Step::EndTxn(_) => {

@@ -8,10 +8,10 @@ use std::{
 use tidelog_types::transaction_messages::{
     ProducerIdAndEpoch, TransactionResult, TransactionVersion,
 };
+use tracing::info;
 
 use super::coordinator_log::CoordinatedNumber;
 use crate::{
-    situation_coverage::{Situation, reach},
     transactions::{CopierId, TransactionNumber},
     violation::{Check, ensure},
 };
@@ -107,7 +107,7 @@ impl ClientHistory {
         let position = self.late_requests.iter().position(|late| *late == number);
         self.late_requests.swap_remove(position.expect("the request was recorded"));
         if may_have_effect && self.has_successor(number) {
-            reach(Situation::LateRequestAccepted);
+            info!(?number, "a late request may have changed the next transaction");
             self.corrupted.insert(self.get(number).copier);
         }
     }
