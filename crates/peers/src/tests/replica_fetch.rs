@@ -5,8 +5,9 @@ use std::{
     io::{Read as _, Write as _},
     pin::Pin,
     sync::{
-        Arc, Mutex,
+        Arc, LazyLock, Mutex,
         atomic::{AtomicUsize, Ordering},
+        mpsc::{self, RecvTimeoutError},
     },
     thread,
     time::{Duration, Instant},
@@ -29,12 +30,15 @@ use super::{
 };
 use crate::{
     KnownPeer, NodeInfo, PROTOCOL_VERSION, PeerService, Request, Response, RpcError,
+    network::outbound_write_loop::PING_INTERVAL,
     shared_state::lock,
     wire::{Frame, FrameCodec, FrameKind, Purpose, RpcRequest, RpcResponse},
 };
 
 const ID: TopicIdPartition = TopicIdPartition { topic_id: Uuid([5; 16]), partition: 3 };
 const MIB: usize = 1 << 20;
+/// The most bytes that a test fetches from a [`Leader`].
+const FETCH_MAX: usize = 16 * MIB;
 
 /// A fake leader that returns as many bytes as a fetch requests, in batches of up to 1 MiB. A
 /// long-polling fetch waits until the test releases it.
@@ -88,8 +92,13 @@ impl Drop for Counted {
     }
 }
 
+/// The bytes of all fetched records. A [`Leader`] only slices them: it runs on the task that
+/// acknowledges frames, and the follower closes a connection that is silent for a second.
+static PATTERN: LazyLock<Bytes> =
+    LazyLock::new(|| (0..251).collect::<Vec<u8>>().repeat(FETCH_MAX.div_ceil(251)).into());
+
 fn records(bytes: usize) -> Vec<FetchedPartition> {
-    let all: Bytes = (0..bytes).map(|place| (place % 251) as u8).collect();
+    let all = PATTERN.slice(..bytes);
     let batches = (0..bytes).step_by(MIB).map(|start| all.slice(start..bytes.min(start + MIB)));
     let outcome = FetchOutcome::Records {
         min_replica_offset: Offset::ZERO,
@@ -135,6 +144,7 @@ struct Pair {
 
 impl Pair {
     fn new() -> Pair {
+        LazyLock::force(&PATTERN);
         let [(one, first), (two, second)] = [listener(), listener()];
         let proxy = TcpProxy::to(&first);
         let leader = Node::start_detached(member(1, &proxy.address), one);
@@ -265,7 +275,7 @@ fn heartbeats_and_records_do_not_wait_for_each_other() {
         scope.spawn(|| {
             for index in &all {
                 pair.leader.send(&pair.follower, MessageType::MsgHeartbeat, *index);
-                if index % 100 == 0 {
+                if index % 100 == 99 {
                     eventually("heartbeats arrive", || {
                         pair.follower.group.highest_index() == *index
                     });
@@ -276,8 +286,8 @@ fn heartbeats_and_records_do_not_wait_for_each_other() {
             let runtime = tokio::runtime::Runtime::new().expect("a runtime");
             runtime.block_on(async {
                 for _ in 0..50 {
-                    let fetched = pair.send(fetch(4 * MIB, 0)).await;
-                    assert!(fetched == Ok(Response::Fetched(records(4 * MIB))), "other records");
+                    let fetched = pair.send(fetch(4 * MIB, 0)).await.expect("a response");
+                    assert!(fetched == Response::Fetched(records(4 * MIB)), "other records");
                 }
             });
         });
@@ -292,12 +302,13 @@ async fn a_slow_follower_gets_everything_and_delays_no_other_follower() {
     let (_nobody, nowhere) = refusing_address();
     let mut replies =
         ResponseReader::open(&pair.address, hello(member(9, &nowhere), Purpose::Records));
-    let asked = [fetch(16 * MIB, 0), durable_offsets(5)].into_iter().zip(1..);
+    let asked = [fetch(FETCH_MAX, 0), durable_offsets(5)].into_iter().zip(1..);
     let asked = asked.map(|(request, number)| RpcRequest::Request(request).frame(number));
     let asked = encode_frames(&asked.collect::<Vec<_>>());
     replies.socket.write_all(&asked).expect("an open connection");
-    let fetched = pair.send(fetch(16 * MIB, 0)).await;
-    assert!(fetched == Ok(Response::Fetched(records(16 * MIB))), "other records arrived");
+    let _pinging = keep_pinging(&replies.socket);
+    let fetched = pair.send(fetch(FETCH_MAX, 0)).await;
+    assert!(fetched.expect("a response") == Response::Fetched(records(FETCH_MAX)), "other records");
     let mut said: Vec<(u64, RpcResponse)> = Vec::new();
     while said.len() < 2 {
         let frame = replies.next();
@@ -307,9 +318,21 @@ async fn a_slow_follower_gets_everything_and_delays_no_other_follower() {
     }
     said.sort_by_key(|(number, _)| *number);
     let expected =
-        [Response::Fetched(records(16 * MIB)), Response::DurableOffsets(vec![Ok(Offset(5))])];
+        [Response::Fetched(records(FETCH_MAX)), Response::DurableOffsets(vec![Ok(Offset(5))])];
     let expected = expected.map(RpcResponse::Response).into_iter().zip(1..);
     assert!(said.into_iter().eq(expected.map(|(reply, number)| (number, reply))));
+}
+
+/// Pings as a follower does, until the result is dropped. A node closes a silent connection.
+fn keep_pinging(socket: &std::net::TcpStream) -> mpsc::SyncSender<()> {
+    let mut socket = socket.try_clone().expect("a socket");
+    let (stop, stopped) = mpsc::sync_channel(0);
+    thread::spawn(move || {
+        while stopped.recv_timeout(PING_INTERVAL) == Err(RecvTimeoutError::Timeout)
+            && socket.write_all(&encode_frames(&[Frame::PING])).is_ok()
+        {}
+    });
+    stop
 }
 
 /// Reads a node's response frames from a blocking socket.
