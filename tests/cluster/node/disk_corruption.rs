@@ -179,20 +179,20 @@ fn accept_loss_fails_while_the_identity_or_metadata_is_unreadable() {
     assert!(stream(&refused).contains("no metadata log here"), "{}", stream(&refused));
 }
 
-fn accept_loss(node: &Node, arguments: &[&str]) -> Output {
+pub(crate) fn accept_loss(node: &Node, arguments: &[&str]) -> Output {
     let mut command = Command::new(tidelog());
     command.args(["wal", "accept-loss", "--data-dir"]).arg(node.dir()).args(arguments);
     command.stdin(Stdio::null()).output().expect("tidelog runs")
 }
 
-fn stream(output: &Output) -> String {
+pub(crate) fn stream(output: &Output) -> String {
     let [out, error] =
         [&output.stdout, &output.stderr].map(|logged| String::from_utf8_lossy(logged));
     format!("{out}{error}")
 }
 
 /// All records of a topic, a line each.
-fn consume(node: &Node, topic: &str) -> String {
+pub(crate) fn consume(node: &Node, topic: &str) -> String {
     let mut command = Command::new(tidelog());
     command.args(["consume", topic, "--bootstrap-servers", &node.bootstrap()]);
     run(command, "")
