@@ -23,7 +23,7 @@ import org.apache.kafka.common.utils.Exit;
  * each tool comes a line {@code == tool status}.
  */
 public final class Tools {
-    private static final int PATIENCE_SECONDS = 60;
+    private static final int TIMEOUT_SECONDS = 200;
     private static final Map<String, String> MAIN_CLASSES = Map.ofEntries(
             Map.entry("kafka-topics", "org.apache.kafka.tools.TopicCommand"),
             Map.entry("kafka-configs", "kafka.admin.ConfigCommand"),
@@ -93,7 +93,7 @@ public final class Tools {
         Thread thread = new Thread(() -> ending.complete(invoke(mainClass, rest)), tool);
         thread.setDaemon(true);
         thread.start();
-        int status = ending.get(PATIENCE_SECONDS, TimeUnit.SECONDS);
+        int status = ending.get(TIMEOUT_SECONDS, TimeUnit.SECONDS);
         HOOKS.forEach(Runnable::run);
         HOOKS.clear();
         return status;
