@@ -8,6 +8,13 @@ use std::{
 /// Planted bugs that only about one seed in a hundred detects, so testing them takes minutes.
 const RARE: &str =
     "failed-sync-ignored,received-is-held,entries-acknowledged-too-early,elected-outside-isr";
+/// Situations that few histories with transactions reach, so the default sample may miss them.
+const RARE_SITUATIONS: [&str; 3] =
+    ["retention-passed-transaction", "late-end-txn-rejected", "marker-removed"];
+
+fn is_full_run() -> bool {
+    std::env::var_os("TIDELOG_TEST_FULL").is_some()
+}
 
 /// Runs the simulator with these arguments.
 fn simulate(arguments: &[&str]) -> Output {
@@ -20,8 +27,8 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Runs these seeds, and returns the situations that none of them reached.
-fn unreached(mode: &str, seeds: &str) -> BTreeSet<String> {
-    let output = simulate(&["--mode", mode, "--seeds", seeds]);
+fn unreached(mode: &str, seeds: &str, options: &[&str]) -> BTreeSet<String> {
+    let output = simulate(&[&["--mode", mode, "--seeds", seeds], options].concat());
     let report = text(&output.stderr);
     assert!(output.status.success(), "{report}");
     let unreached = report.lines().filter_map(|line| line.trim_start().strip_prefix("0 "));
@@ -30,14 +37,19 @@ fn unreached(mode: &str, seeds: &str) -> BTreeSet<String> {
 
 #[test]
 fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
-    let never = &unreached("safety", "0..100") & &unreached("liveness", "0..50");
+    let mut never = &unreached("safety", "0..100", &[]) & &unreached("liveness", "0..50", &[]);
+    if is_full_run() {
+        never = &never & &unreached("safety", "100..900", &["--only-transactions"]);
+    } else {
+        never.retain(|situation| !RARE_SITUATIONS.contains(&situation.as_str()));
+    }
     assert_eq!(never, BTreeSet::new());
 }
 
 #[test]
 fn every_planted_bug_is_detected_by_its_expected_check() {
     let mut arguments = vec!["--every-lapse"];
-    if std::env::var_os("TIDELOG_TEST_FULL").is_none() {
+    if !is_full_run() {
         arguments.extend(["--but", RARE]);
     }
     let output = simulate(&arguments);
