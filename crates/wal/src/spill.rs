@@ -93,6 +93,8 @@ pub(crate) struct Spill {
     checkpoint_number: u64,
     /// Whether the WAL is closing and everything is checkpointed.
     is_flushed: bool,
+    /// Whether the last checkpoint failed to update some log's files of aborts.
+    is_abort_store_failing: bool,
 }
 
 /// A spill pass in progress.
@@ -155,6 +157,7 @@ impl Spill {
             evictable_bytes: 0,
             is_mostly_early: false,
             is_flushed: false,
+            is_abort_store_failing: false,
         }
     }
 

@@ -15,8 +15,9 @@ use crate::{
 
 impl Spill {
     /// Updates the files of all logs. If that fails for now, the aborts stay in memory until the
-    /// next checkpoint.
-    pub(super) fn store_aborts(&self, pass: &SpillPass) -> Result<(), DiskError> {
+    /// next checkpoint. Only the first of consecutive failures is a warning.
+    pub(super) fn store_aborts(&mut self, pass: &SpillPass) -> Result<(), DiskError> {
+        let mut has_failed = false;
         for log in pass.logs.values() {
             let is_kept = !log.is_removed() && !log.is_stray.load(Ordering::Acquire);
             let Some(observer) = log.observer().filter(|_| is_kept) else { continue };
@@ -24,11 +25,20 @@ impl Spill {
             for result in [written, self.remove_unlisted_abort_files(log, &*observer)] {
                 match result {
                     Err(fatal @ DiskError::Fatal(_)) => return Err(fatal),
-                    Err(error) => tracing::debug!(%error, "cannot store aborts now"),
-                    Ok(()) => {}
+                    Err(error) if has_failed || self.is_abort_store_failing => {
+                        tracing::debug!(partition = %log.id, %error, "cannot store aborts now");
+                    }
+                    Err(error) => tracing::warn!(
+                        partition = %log.id, %error,
+                        "cannot update the files of aborted transactions; they stay in memory, \
+                         and each checkpoint tries again"
+                    ),
+                    Ok(()) => continue,
                 }
+                has_failed = true;
             }
         }
+        self.is_abort_store_failing = has_failed;
         Ok(())
     }
 
