@@ -1,4 +1,5 @@
-//! Logs when clients use what the cluster doesn't support: SASL, or transactions during an upgrade.
+//! Logs when clients use what the cluster doesn't support: SASL, transactions during an upgrade,
+//! or a transaction timeout that is out of range.
 
 use std::{
     net::SocketAddr,
@@ -17,6 +18,8 @@ use super::request_context::{RequestContext, message};
 pub(crate) struct UnsupportedFeatureLog {
     transactions: AtomicBool,
     logins: ClientLog<()>,
+    /// The refused transaction timeouts, in milliseconds.
+    timeouts: ClientLog<i32>,
 }
 
 impl UnsupportedFeatureLog {
@@ -27,6 +30,19 @@ impl UnsupportedFeatureLog {
                 %peer,
                 "refused a transactional producer: broker {outdated} runs a release without \
                  transactions. Upgrade it, or unregister it"
+            );
+        }
+    }
+
+    /// Logs a refused `transaction.timeout.ms`, once per client and value. The response has no
+    /// message, and librdkafka's own names a setting that doesn't exist.
+    pub fn on_invalid_transaction_timeout(&self, peer: SocketAddr, timeout_ms: i32, max_ms: i32) {
+        if let Some(suppressed) = self.timeouts.should_log(peer.ip(), timeout_ms, Instant::now()) {
+            warn!(
+                %peer, suppressed,
+                "refused a transactional producer: its transaction.timeout.ms is {timeout_ms}, and \
+                 must be from 1 to this node's transaction.max.timeout.ms, {max_ms}. Change the \
+                 producer's setting, or raise the limit on all nodes"
             );
         }
     }
@@ -57,11 +73,29 @@ fn is_first(logged: &AtomicBool) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::{io, sync::Arc};
+
     use super::*;
 
     #[test]
     fn is_first_is_true_only_once() {
         let logged = AtomicBool::new(false);
         assert_eq!([is_first(&logged), is_first(&logged), is_first(&logged)], [true, false, false]);
+    }
+
+    #[test]
+    fn a_refused_timeout_is_logged_once_with_the_limit() {
+        let (reader, writer) = io::pipe().expect("a pipe");
+        let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(writer)).finish();
+        tracing::subscriber::with_default(subscriber, || {
+            let log = UnsupportedFeatureLog::default();
+            for port in [1, 2] {
+                log.on_invalid_transaction_timeout(([127, 0, 0, 1], port).into(), 3_600_000, 900);
+            }
+        });
+        let logged = io::read_to_string(reader).expect("text");
+        for part in ["transaction.timeout.ms is 3600000", "transaction.max.timeout.ms, 900."] {
+            assert_eq!(logged.matches(part).count(), 1, "{logged}");
+        }
     }
 }

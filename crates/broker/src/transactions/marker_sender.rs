@@ -8,6 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
     sync::{Arc, Mutex},
+    time::{Duration, Instant},
 };
 
 use tidelog_coordinator::transaction::{
@@ -21,7 +22,7 @@ use tidelog_types::{
     transaction_messages::{CoordinatorPosition, MarkerRequest},
 };
 use tokio::{sync::Notify, task::JoinSet, time::sleep_until};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::{Transactions, broker_requests::RequestClass, verification::name_of};
 use crate::{
@@ -31,6 +32,10 @@ use crate::{
 
 /// The maximum number of markers in a request, which then takes one slot of a peer connection.
 const MARKERS_PER_REQUEST_MAX: usize = 1000;
+/// How long markers may stay unwritten before the first warning. A failover takes less.
+const WARNING_DELAY: Duration = Duration::from_secs(10);
+/// The time between two warnings about one transaction.
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The prepared transactions of the local coordinator. A transactional id has one at a time, so the
 /// coordinator's memory limit bounds them.
@@ -50,6 +55,27 @@ struct QueueState {
 
 /// The partitions that still need a marker, with the leader that the current attempt addresses.
 type Unwritten = BTreeMap<TopicIdPartition, Option<LeaderAndEpoch>>;
+
+/// The errors with which leaders rejected markers in one attempt.
+type Rejections = BTreeMap<TopicIdPartition, ErrorCode>;
+
+/// The time of the next warning about a transaction that can't finish.
+struct NextWarning(Instant);
+
+impl NextWarning {
+    fn new(started: Instant) -> NextWarning {
+        NextWarning(started + WARNING_DELAY)
+    }
+
+    /// Returns whether to warn now. If so, schedules the next warning.
+    fn take_if_due(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.0;
+        if is_due {
+            self.0 = now + WARNING_INTERVAL;
+        }
+        is_due
+    }
+}
 
 /// Runs one task for each prepared transaction.
 pub(super) async fn run(transactions: Arc<Transactions>) {
@@ -110,14 +136,18 @@ impl Prepared {
         let partitions = self.effect.partitions.iter().filter_map(|name| self.id_of(name));
         let mut unwritten: Unwritten = partitions.map(|id| (id, None)).collect();
         let (mut class, mut backoff) = (RequestClass::Markers, Backoff::default());
+        let mut next_warning = NextWarning::new(Instant::now());
         while self.led_shard().is_some() {
             unwritten.retain(|id, leader| {
                 *leader = transactions.leader_of(*id);
                 name_of(&transactions.parts.replicas.topics(), *id).is_some()
             });
-            self.attempt(&mut unwritten, class).await;
+            let rejections = self.attempt(&mut unwritten, class).await;
             if unwritten.is_empty() {
                 return;
+            }
+            if next_warning.take_if_due(Instant::now()) {
+                self.warn_unwritten(&unwritten, &rejections);
             }
             tokio::select! {
                 biased;
@@ -131,8 +161,8 @@ impl Prepared {
 
     /// Sends the markers to all leaders at once, and removes those that are safe. A leader change
     /// ends the attempt early; its late responses are never read.
-    async fn attempt(&self, unwritten: &mut Unwritten, class: RequestClass) {
-        let mut requests = JoinSet::new();
+    async fn attempt(&self, unwritten: &mut Unwritten, class: RequestClass) -> Rejections {
+        let (mut requests, mut rejections) = (JoinSet::new(), Rejections::new());
         for (leader, markers) in self.by_leader(unwritten) {
             for markers in markers.chunks(MARKERS_PER_REQUEST_MAX) {
                 let transactions = Arc::clone(&self.transactions);
@@ -145,11 +175,36 @@ impl Prepared {
                 response = requests.join_next() => response,
                 () = self.leader_change(unwritten) => None,
             };
-            let Some(Ok(written)) = response else { return };
-            for id in written {
-                unwritten.remove(&id);
+            let Some(Ok(results)) = response else { return rejections };
+            for (partition, code) in results {
+                // A partition with a later epoch of the producer has already ended the transaction.
+                if matches!(code, ErrorCode::None | ErrorCode::InvalidProducerEpoch) {
+                    unwritten.remove(&partition);
+                } else {
+                    debug!(%partition, error = code.text(), "a marker will be sent again");
+                    rejections.insert(partition, code);
+                }
             }
         }
+    }
+
+    /// Logs the first partition that still lacks its marker, and the reason.
+    fn warn_unwritten(&self, unwritten: &Unwritten, rejections: &Rejections) {
+        let Some((id, leader)) = unwritten.first_key_value() else { return };
+        let Some(name) = name_of(&self.transactions.parts.replicas.topics(), *id) else { return };
+        let error = match (leader, rejections.get(id)) {
+            (_, Some(code)) => code.name(),
+            (Some(_), None) => "the leader did not respond".to_owned(),
+            (None, None) => "the partition has no leader".to_owned(),
+        };
+        warn!(
+            transactional_id = &*self.effect.transactional_id,
+            partition = %format_args!("{}-{}", name.topic, name.partition),
+            leader = leader.map(|known| known.leader.0),
+            error,
+            unwritten_markers = unwritten.len(),
+            "a transaction cannot finish until this partition accepts its marker; trying again"
+        );
     }
 
     fn by_leader(&self, unwritten: &Unwritten) -> BTreeMap<BrokerId, Vec<MarkerRequest>> {
@@ -201,23 +256,28 @@ impl Prepared {
     }
 }
 
-/// Sends markers to their leader, and returns the partitions that need no further attempt.
+/// Sends markers to their leader, and returns each partition's result, or none without a response.
 async fn send_markers(
     transactions: Arc<Transactions>,
     leader: BrokerId,
     class: RequestClass,
     markers: Vec<MarkerRequest>,
-) -> Vec<TopicIdPartition> {
+) -> Vec<(TopicIdPartition, ErrorCode)> {
     let partitions: Vec<_> = markers.iter().map(|marker| marker.partition).collect();
     let response = transactions.send(leader, class, Request::WriteMarkers(markers)).await;
     let Some(Response::MarkersWritten(codes)) = response else { return Vec::new() };
-    let written = partitions.into_iter().zip(codes).filter(|(partition, code)| match code {
-        // A partition with a later epoch of the producer has already ended this transaction.
-        ErrorCode::None | ErrorCode::InvalidProducerEpoch => true,
-        code => {
-            debug!(%partition, %leader, error = code.text(), "a marker will be sent again");
-            false
-        }
-    });
-    written.map(|(partition, _)| partition).collect()
+    partitions.into_iter().zip(codes).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unwritten_markers_are_reported_after_ten_seconds_and_then_once_a_minute() {
+        let started = Instant::now();
+        let mut next = NextWarning::new(started);
+        let warned = (0..140).filter(|s| next.take_if_due(started + Duration::from_secs(*s)));
+        assert_eq!(warned.collect::<Vec<_>>(), [10, 70, 130]);
+    }
 }

@@ -66,6 +66,11 @@ pub(crate) fn handle(
                 TransactionResponse::Producer(initialized) => initialized,
                 other => Err(unexpected(&other)),
             });
+            if initialized == Err(ErrorCode::InvalidTransactionTimeout) {
+                let (peer, max_ms) =
+                    (context.client_address(), broker.settings.broker.transaction_max_timeout_ms);
+                broker.unsupported.on_invalid_transaction_timeout(peer, timeout_ms, max_ms);
+            }
             context.encode(&broker.metrics, &to_wire(&broker, &context, initialized))
         })
     })))
