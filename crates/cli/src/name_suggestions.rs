@@ -2,7 +2,10 @@
 
 use strsim::normalized_damerau_levenshtein;
 
-use crate::command_error::{Exit, Failure};
+use crate::{
+    command_error::{Exit, Failure},
+    output::printable,
+};
 
 /// The maximum number of names suggested.
 const NAMES_MAX: usize = 3;
@@ -15,12 +18,12 @@ pub(crate) fn unknown<'a>(
     name: &str,
     names: impl IntoIterator<Item = &'a str>,
 ) -> Failure {
-    let failure = Failure::new(Exit::NotFound, format!("there is no {kind} {name}"));
+    let failure = Failure::new(Exit::NotFound, format!("there is no {kind} {}", printable(name)));
     let near = nearest(name, names);
     if near.is_empty() {
         failure
     } else {
-        failure.tip(format!("did you mean {}?", near.join(", ")))
+        failure.tip(format!("did you mean {}?", printable(&near.join(", "))))
     }
 }
 

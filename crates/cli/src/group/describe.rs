@@ -14,7 +14,7 @@ use crate::{
     command_error::Failure,
     common_args::Output,
     offset_lookup::{OffsetRange, Offsets, Partition},
-    output::{self, Align, NONE, count, format_table},
+    output::{self, Align, NONE, count, format_table, printable},
 };
 
 /// A group with its committed offsets and the offset ranges of its partitions.
@@ -138,7 +138,7 @@ impl GroupProgress {
         };
         let members = count(group.members.len() as u64, "member");
         let state = group.state.to_lowercase();
-        let mut text = format!("{}: {lag}, {members}, {state}\n", group.name);
+        let mut text = format!("{}: {lag}, {members}, {state}\n", printable(&group.name));
         match rows.iter().filter(|row| row.lacks_commit()).count() {
             _ if rows.is_empty() => text += "nothing committed yet\n",
             0 => {}

@@ -161,9 +161,8 @@ pub(super) async fn describe(cluster: &mut Cluster, id: &str) -> Result<Transact
         }
     }
     let known = list(cluster, Filter::All).await?.transactions;
-    let known: Vec<String> = known.iter().map(|known| printable(&known.id)).collect();
-    let known = known.iter().map(String::as_str);
-    Err(name_suggestions::unknown("transactional id", &printable(id), known))
+    let known = known.iter().map(|known| known.id.as_str());
+    Err(name_suggestions::unknown("transactional id", id, known))
 }
 
 /// Sends a request to the coordinator of an id until `code` finds no error in the response. The
