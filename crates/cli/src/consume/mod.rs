@@ -148,12 +148,13 @@ async fn open(args: &ConsumeArgs) -> Result<(Reader, Offsets), Failure> {
         true => Isolation::ReadUncommitted,
         false => Isolation::ReadCommitted,
     };
-    let ranges = offset_lookup::offset_ranges(&mut cluster, &partitions, isolation).await?;
-    let mut starts = offset_lookup::resolve(&mut cluster, &ranges, args.from).await?;
+    // This may wait, so it comes first: an older end offset would move the group backwards.
     let committed = match &args.group {
-        Some(group) => committed_of_empty_group(&mut cluster, group).await?,
+        Some(group) => committed_of_empty_group(&mut cluster, group, &partitions).await?,
         None => Offsets::new(),
     };
+    let ranges = offset_lookup::offset_ranges(&mut cluster, &partitions, isolation).await?;
+    let mut starts = offset_lookup::resolve(&mut cluster, &ranges, args.from).await?;
     for (partition, start) in &mut starts {
         let OffsetRange { start: first, end } = ranges[partition];
         *start = committed.get(partition).map_or(*start, |offset| *offset.clamp(&first, &end));
@@ -181,12 +182,16 @@ async fn note_open_transactions(cluster: &mut Cluster, partitions: &[Partition])
     }
 }
 
-/// Fetches a group's committed offsets. Fails if the group has active members.
-async fn committed_of_empty_group(cluster: &mut Cluster, name: &str) -> Result<Offsets, Failure> {
+/// Fetches a group's stable offsets. Fails if the group has active members.
+async fn committed_of_empty_group(
+    cluster: &mut Cluster,
+    name: &str,
+    partitions: &[Partition],
+) -> Result<Offsets, Failure> {
     if let Some(group) = queries::describe(cluster, name).await? {
         require_empty(&group, "read for by this command")?;
     }
-    queries::committed(cluster, name).await
+    queries::stable_committed(cluster, name, partitions).await
 }
 
 /// Returns the requested partitions of a topic, or all of them if none were requested.

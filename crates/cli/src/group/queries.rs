@@ -8,12 +8,13 @@ use kafka_protocol::{
         BrokerId, ConsumerGroupDescribeRequest, ConsumerProtocolAssignment, DescribeGroupsRequest,
         ListGroupsRequest, OffsetFetchRequest, OffsetFetchResponse,
         consumer_group_describe_response, describe_groups_response::DescribedGroupMember,
+        offset_fetch_request::OffsetFetchRequestTopic,
     },
     protocol::Decodable as _,
 };
 use tidelog_client::{
     Client, ClientError, Cluster, Retries, RetryPolicy,
-    request_builders::{CoordinatorType, OFFSET_FETCH_VERSION, OffsetSpec, group_id},
+    request_builders::{CoordinatorType, OFFSET_FETCH_VERSION, OffsetSpec, group_id, topic_name},
 };
 use tidelog_types::ErrorCode;
 use tokio::task::JoinSet;
@@ -27,14 +28,16 @@ use crate::{
     command_error::{Exit, Failure},
     name_suggestions,
     offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition},
-    output::count,
-    transaction::queries::STATE_TOPIC,
+    output::{count, note, printable},
+    transaction::{queries::STATE_TOPIC, show_partitions},
 };
 
 /// The DescribeGroups version used; every broker since Kafka 2.1 supports it.
 const DESCRIBE_GROUPS_VERSION: i16 = 1;
+/// The first OffsetFetch version with `require_stable`; Kafka has it since 2.5.
+const STABLE_OFFSET_FETCH_VERSION: i16 = 7;
 /// The leader of each partition of this topic coordinates the groups stored in that partition.
-const OFFSETS_TOPIC: &str = "__consumer_offsets";
+pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// The maximum number of groups whose offsets are fetched concurrently.
 const GROUPS_AT_ONCE: usize = 100;
 /// The newest version of the consumer protocol's assignment that this client can decode.
@@ -71,7 +74,7 @@ pub(crate) struct Member {
 impl Member {
     /// Formats the member for display, as its client id and host.
     pub fn show(&self) -> String {
-        format!("{} at {}", self.client_id, self.host)
+        format!("{} at {}", printable(&self.client_id), self.host)
     }
 }
 
@@ -258,6 +261,59 @@ pub(crate) async fn committed(cluster: &mut Cluster, group: &str) -> Result<Offs
             code => backoff_or_fail(deadline, code, &what).await?,
         }
     }
+}
+
+/// Fetches a group's committed offsets in `partitions`, and waits while a transaction has pending
+/// offsets for any of them. An older broker can't report those, so nothing waits there.
+pub(crate) async fn stable_committed(
+    cluster: &mut Cluster,
+    group: &str,
+    partitions: &[Partition],
+) -> Result<Offsets, Failure> {
+    let version = STABLE_OFFSET_FETCH_VERSION;
+    if cluster.version::<OffsetFetchRequest>(version..=version).is_none() {
+        return committed(cluster, group).await;
+    }
+    let topics = partitions.chunk_by(|a, b| a.0 == b.0).map(|of_topic| {
+        OffsetFetchRequestTopic::default()
+            .with_name(topic_name(&of_topic[0].0))
+            .with_partition_indexes(of_topic.iter().map(|(_, index)| *index).collect())
+    });
+    let request = OffsetFetchRequest::default()
+        .with_group_id(group_id(group))
+        .with_topics(Some(topics.collect()))
+        .with_require_stable(true);
+    let what = format!("cannot read the offsets of group {group}");
+    let (retries, mut is_waiting) = (cluster.retry.start(), false);
+    loop {
+        let client = cluster.coordinator(CoordinatorType::Group, group).await?;
+        let response = client.call(&request, version).await;
+        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
+        let results = response.topics.iter().flat_map(|topic| &topic.partitions);
+        let codes = results.map(|partition| partition.error_code);
+        match [response.error_code].into_iter().chain(codes).find(|code| *code != 0) {
+            None => return Ok(offsets_of(&response)),
+            Some(code) if code == ErrorCode::UnstableOffsetCommit.code() => {
+                let pending = show_partitions(&unstable_partitions(&response));
+                if !std::mem::replace(&mut is_waiting, true) {
+                    note(&format!("waiting for a transaction that commits offsets of {pending}"));
+                }
+                let why = format!("{what}: an open transaction has pending offsets of {pending}");
+                let tip = "`tidelog transaction list` shows it; a longer --timeout waits longer";
+                retries.backoff(Failure::new(Exit::Unavailable, why).tip(tip)).await?;
+            }
+            Some(code) => backoff_or_fail(retries, code, &what).await?,
+        }
+    }
+}
+
+fn unstable_partitions(response: &OffsetFetchResponse) -> Vec<Partition> {
+    let unstable = response.topics.iter().flat_map(|topic| {
+        let results = topic.partitions.iter();
+        let unstable = results.filter(|of| of.error_code == ErrorCode::UnstableOffsetCommit.code());
+        unstable.map(|of| (topic.name.to_string(), of.partition_index))
+    });
+    unstable.collect()
 }
 
 async fn fetch_offsets(client: &Client, group: &str) -> Result<OffsetFetchResponse, ClientError> {
