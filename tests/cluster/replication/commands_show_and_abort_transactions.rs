@@ -5,9 +5,11 @@ use std::process::Command;
 use kafka_protocol::{
     ResponseError,
     messages::{
-        AddPartitionsToTxnRequest, EndTxnRequest, FindCoordinatorRequest, InitProducerIdRequest,
-        InitProducerIdResponse, TransactionalId,
+        AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, FindCoordinatorRequest,
+        GroupId, InitProducerIdRequest, InitProducerIdResponse, TransactionalId,
+        TxnOffsetCommitRequest,
         add_partitions_to_txn_request::AddPartitionsToTxnTopic,
+        txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
     },
     protocol::Request,
 };
@@ -55,6 +57,9 @@ fn a_transaction_that_blocks_readers_is_named_and_aborted() {
             [json!(ID), json!("Ongoing"), json!([{"topic": TOPIC, "partition": 0}])]
         );
     }
+    let (printed, error, exit) = run(&cluster, &["transaction", "describe", "nope", ID]);
+    assert!(printed.starts_with(ID), "an unknown id hides no other: {printed}");
+    assert_eq!((error.as_str(), exit), ("tidelog: there is no transactional id nope\n", 3));
     let named = "blocks read_committed consumers of orders-0; \
                  `tidelog transaction abort 'billing $(7)'` aborts it";
     wait_until("status names the transaction", CLUSTER_TIMEOUT, || {
@@ -64,6 +69,7 @@ fn a_transaction_that_blocks_readers_is_named_and_aborted() {
     for (line, code, expected) in [
         (&["--topic", TOPIC, "--partition", "0", "--yes"][..], 1, "has a coordinator"),
         (&["billing $(8)", "--yes"], 3, "did you mean billing $(7)?"),
+        (&[""], 2, "a transactional id can't be empty"),
         (&[ID], 2, "nothing is aborted: there is no terminal"),
     ] {
         let (_, error, exit) = run(&cluster, &[&["transaction", "abort"], line].concat());
@@ -102,6 +108,24 @@ fn a_group_that_has_only_markers_and_aborted_records_left_has_no_lag() {
             assert_eq!(run_json(&cluster, line)[0]["lag"], lag, "{line:?} at offset {offset}");
         }
     }
+}
+
+#[test]
+fn consume_waits_for_the_pending_offsets_of_its_group() {
+    let cluster = start();
+    let records = Batch::new(vec![b"processed".to_vec(), b"next".to_vec()]).encode().freeze();
+    assert_eq!(cluster[LEADER].wire().produce(TOPIC, records).expect("a response"), (0, 0));
+    let group = group_coordinated_by(&mut cluster[1].wire(), 1);
+    let producer = Producer::init(&cluster);
+    producer.send_offset(&group, 1, 1);
+    let consume = ["consume", TOPIC, "--group", &group];
+    wait_until("the command gives up waiting", CLUSTER_TIMEOUT, || {
+        let (printed, error, exit) = run(&cluster, &[&consume[..], &["--timeout", "1s"]].concat());
+        assert_eq!((printed.as_str(), exit), ("", 4), "{error}");
+        error.contains("an open transaction has pending offsets of orders-0")
+    });
+    assert_eq!(producer.commit(), 0);
+    assert_eq!(succeed(&cluster, &consume), "next\n");
 }
 
 #[test]
@@ -197,6 +221,29 @@ impl Producer<'_> {
             response.responses[0].partition_responses[0].error_code == 0
         });
         self.next_sequence += 1;
+    }
+
+    /// Adds an offset to the transaction. The node `coordinator` coordinates the group.
+    fn send_offset(&self, group: &str, coordinator: usize, offset: i64) {
+        let add = AddOffsetsToTxnRequest::default()
+            .with_transactional_id(id())
+            .with_producer_id(self.identity.producer_id)
+            .with_producer_epoch(self.identity.producer_epoch)
+            .with_group_id(GroupId(text(group)));
+        assert_eq!(call_coordinator(self.cluster, &add, |added| added.error_code).error_code, 0);
+        let partition = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
+        let topic = TxnOffsetCommitRequestTopic::default().with_name(topic_name(TOPIC));
+        let request = TxnOffsetCommitRequest::default()
+            .with_transactional_id(id())
+            .with_producer_id(self.identity.producer_id)
+            .with_producer_epoch(self.identity.producer_epoch)
+            .with_group_id(add.group_id)
+            .with_topics(vec![topic.with_partitions(vec![partition])]);
+        let mut coordinator = self.cluster[coordinator].wire();
+        wait_until("the offset is pending", CLUSTER_TIMEOUT, || {
+            coordinator.call(&request, 2).expect("a response").topics[0].partitions[0].error_code
+                == 0
+        });
     }
 
     /// Returns the error code of EndTxn.

@@ -217,11 +217,13 @@ impl Verdict {
             TransactionVersion::V1 => "1",
             TransactionVersion::V2 => "2",
         });
+        let producers = if fenced == 1 { "producer" } else { "producers" };
+        let offsets = if stable_offsets == 1 { "offset" } else { "offsets" };
         format!(
             "{committed} transactions committed, {aborted} aborted, {unknown} without a final \
              answer; the records of those that were aborted count as refused\n\
-             transaction version {}: {fenced} producers fenced, {stable_offsets} offsets compared \
-             with the committed records",
+             transaction version {}: {fenced} {producers} fenced, {stable_offsets} {offsets} \
+             compared with the committed records",
             versions.collect::<Vec<_>>().join(" and ")
         )
     }

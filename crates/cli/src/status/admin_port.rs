@@ -18,9 +18,13 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 const FREE_FRACTION_MIN: f64 = 0.05;
 /// Metrics that count corruption, each with its description. `/readyz` reports corrupt partitions
 /// separately.
-const CORRUPTION_METRICS: [(&str, &str); 2] = [
+const CORRUPTION_METRICS: [(&str, &str); 3] = [
     ("tidelog_log_cleaner_uncleanable_partitions", "damaged partitions that are not compacted"),
     ("tidelog_group_coordinator_unreadable_records_total", "unreadable records of groups"),
+    (
+        "tidelog_transaction_coordinator_unreadable_records_total",
+        "unreadable records of transactions",
+    ),
 ];
 
 /// The data read from a node's `/readyz` and `/metrics` pages.
@@ -203,5 +207,12 @@ mod tests {
         ] {
             assert_eq!(loopback_address(listener).as_deref(), expected, "{listener}");
         }
+    }
+
+    #[test]
+    fn unreadable_records_of_transactions_are_a_problem() {
+        let page = "tidelog_transaction_coordinator_unreadable_records_total 2\n";
+        let found = problems(&read_metrics(page));
+        assert!(found[0].starts_with("2 unreadable records of transactions; "), "{found:?}");
     }
 }

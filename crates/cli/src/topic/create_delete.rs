@@ -13,9 +13,11 @@ use super::{CreateArgs, DeleteArgs};
 use crate::{
     cluster_connection::connect,
     command_error::Failure,
+    group::queries::OFFSETS_TOPIC,
     offset_lookup::{Offsets, Partition, available_ranges},
     output::{self, count},
     prompt::confirm,
+    transaction::queries::STATE_TOPIC,
 };
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
@@ -78,6 +80,10 @@ pub(crate) async fn create_one(
 pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(&args.topics).await?;
+    args.topics
+        .iter()
+        .filter_map(|name| deletion_warning(name))
+        .for_each(|text| output::note(&text));
     if !args.yes {
         // Don't wait for leaders: a leaderless partition may be the reason for deleting the topic.
         let (partitions, starts, ends) = available_ranges(&mut cluster, &args.topics).await;
@@ -99,6 +105,21 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         output::text(&format!("deleted topic {name}\n"))?;
     }
     Ok(())
+}
+
+/// Returns what deleting a coordinator's topic costs. Brokers allow the deletion, because it is the
+/// last resort when the topic's partitions are lost.
+fn deletion_warning(topic: &str) -> Option<String> {
+    let cost = match topic {
+        OFFSETS_TOPIC => "makes all groups forget their offsets",
+        STATE_TOPIC => {
+            "aborts all unfinished transactions, even committed ones in the partitions that still \
+             lack their marker. First stop the transactional producers, and wait until `tidelog \
+             transaction list` is empty"
+        }
+        _ => return None,
+    };
+    Some(format!("warning: deleting {topic} {cost}"))
 }
 
 /// Builds the error for a create or delete request that got no response.
@@ -272,5 +293,11 @@ mod tests {
         ] {
             assert_eq!(records(&partitions, &offsets(starts), &offsets(ends)), expected);
         }
+    }
+
+    #[test]
+    fn only_the_topics_of_coordinators_have_a_deletion_warning() {
+        let topics = ["__transaction_state", "__consumer_offsets", "__orders"];
+        assert_eq!(topics.map(|topic| deletion_warning(topic).is_some()), [true, true, false]);
     }
 }

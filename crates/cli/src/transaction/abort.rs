@@ -60,7 +60,9 @@ async fn fence(args: &AbortArgs, id: &str) -> Result<(), Failure> {
     let request = init_producer_id(Some(id), timeout_ms);
     let version = INIT_PRODUCER_ID_VERSION;
     queries::call_coordinator(&mut cluster, id, &request, version, |of| of.error_code).await?;
-    output::text(&format!("fenced the producer of {name}, which aborts its open transaction\n"))
+    output::text(&format!(
+        "fenced the producer of {name}; the coordinator aborts its transaction\n"
+    ))
 }
 
 /// Aborts a partition's hanging transactions. Apache Kafka writes any marker that it is sent, so

@@ -58,7 +58,7 @@ pub struct ListArgs {
 #[derive(Debug, Args)]
 pub struct DescribeArgs {
     /// The transactional ids
-    #[arg(value_name = "ID", required = true)]
+    #[arg(value_name = "ID", required = true, value_parser = parse_id)]
     pub ids: Vec<String>,
     /// How to print
     #[arg(long, short, value_enum, default_value_t)]
@@ -73,6 +73,7 @@ pub struct DescribeArgs {
 pub struct AbortArgs {
     /// The transactional id, whose producer is fenced
     #[arg(value_name = "ID", required_unless_present = "topic", conflicts_with = "topic")]
+    #[arg(value_parser = parse_id)]
     pub id: Option<String>,
     /// Instead of an id: abort the transactions that no coordinator knows in a partition of this
     /// topic
@@ -94,6 +95,13 @@ pub(crate) async fn run(command: &TransactionCommand) -> Result<(), Failure> {
         TransactionCommand::List(args) => list(args).await,
         TransactionCommand::Describe(args) => describe(args).await,
         TransactionCommand::Abort(args) => abort::run(args).await,
+    }
+}
+
+fn parse_id(text: &str) -> Result<String, &'static str> {
+    match text {
+        "" => Err("a transactional id can't be empty"),
+        id => Ok(id.to_owned()),
     }
 }
 
@@ -119,17 +127,28 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
     }
 }
 
+/// Describes the ids that exist, and then reports those that don't.
 async fn describe(args: &DescribeArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    let mut transactions = Vec::new();
+    let (mut transactions, mut unknown) = (Vec::new(), Vec::new());
     for id in &args.ids {
-        transactions.push(queries::describe(&mut cluster, id).await?);
+        match queries::describe(&mut cluster, id).await {
+            Ok(transaction) => transactions.push(transaction),
+            Err(failure @ Failure::Message { exit: Exit::NotFound, .. }) => unknown.push(failure),
+            Err(failure) => return Err(failure),
+        }
     }
     match args.output {
-        Output::Json => output::json(&to_json(&transactions)),
+        _ if transactions.is_empty() => {}
+        Output::Json => output::json(&to_json(&transactions))?,
         Output::Table => {
-            output::text(&transactions.iter().map(to_text).collect::<Vec<_>>().join("\n"))
+            output::text(&transactions.iter().map(to_text).collect::<Vec<_>>().join("\n"))?;
         }
+    }
+    unknown.iter().for_each(|failure| output::note(failure.to_string().trim_end()));
+    match unknown.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::Silent(Exit::NotFound)),
     }
 }
 
@@ -147,7 +166,7 @@ fn print_table(transactions: &[Transaction]) -> Result<(), Failure> {
     ];
     let row = |transaction: &Transaction| {
         vec![
-            printable(&transaction.id),
+            transaction.id.clone(),
             transaction.state.clone(),
             transaction.age.map_or(NONE.to_owned(), show_age),
             transaction.producer_id.to_string(),
