@@ -10,18 +10,18 @@ BOOTSTRAP = sys.argv[1]
 PARTITION = TopicPartition("outcomes", 0)
 
 
-def new_producer():
+def new_producer() -> AIOKafkaProducer:
     return AIOKafkaProducer(bootstrap_servers=BOOTSTRAP, transactional_id="outcomes")
 
 
-async def begin(producer, value, offset=None):
+async def begin(producer: AIOKafkaProducer, value: bytes, offset: int | None = None) -> None:
     await producer.begin_transaction()
     await producer.send_and_wait(PARTITION.topic, value)
     if offset:
         await producer.send_offsets_to_transaction({PARTITION: offset}, "outcomes")
 
 
-async def main():
+async def main() -> None:
     async with new_producer() as first:
         await begin(first, b"committed", 1)
         await first.commit_transaction()

@@ -6,11 +6,12 @@ librdkafka's documentation says; a fatal one ends it.
 
 import itertools
 import sys
+from collections.abc import Callable
 
-from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Message, Producer, TopicPartition
 
 
-def retried(call, *arguments):
+def retried(call: Callable[..., None], *arguments: object) -> None:
     while True:
         try:
             return call(*arguments)
@@ -19,14 +20,14 @@ def retried(call, *arguments):
                 raise
 
 
-def next_messages(consumer):
+def next_messages(consumer: Consumer) -> list[Message]:
     while True:
         messages = consumer.consume(500, timeout=0.1)
         if messages := [message for message in messages if not message.error()]:
             return messages
 
 
-def copy(messages, producer, consumer, commits):
+def copy(messages: list[Message], producer: Producer, consumer: Consumer, commits: bool) -> bool:
     """Returns whether the transaction was committed."""
     ends = {message.partition(): message.offset() + 1 for message in messages}
     offsets = [TopicPartition("input", *end) for end in ends.items()]
@@ -47,7 +48,7 @@ def copy(messages, producer, consumer, commits):
     return False
 
 
-def main(bootstrap):
+def main(bootstrap: str) -> None:
     producer = Producer({"bootstrap.servers": bootstrap, "transactional.id": "copier"})
     consumer = Consumer(
         {

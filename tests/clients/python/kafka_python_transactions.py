@@ -3,20 +3,19 @@
 import itertools
 import sys
 
-from kafka import KafkaConsumer, KafkaProducer, OffsetAndMetadata, TopicPartition
-from kafka.errors import KafkaError
+from kafka import KafkaConsumer, KafkaProducer, OffsetAndMetadata, TopicPartition, errors
 
 BOOTSTRAP = sys.argv[1]
 PARTITION = TopicPartition("outcomes", 0)
 
 
-def start_producer():
+def start_producer() -> KafkaProducer:
     producer = KafkaProducer(bootstrap_servers=BOOTSTRAP, transactional_id="outcomes")
     producer.init_transactions()
     return producer
 
 
-def begin(producer, value, offset=None):
+def begin(producer: KafkaProducer, value: bytes, offset: int | None = None) -> None:
     producer.begin_transaction()
     producer.send(PARTITION.topic, value).get()
     if offset:
@@ -33,7 +32,7 @@ begin(first, b"fenced", 3)
 second = start_producer()
 try:
     first.commit_transaction()
-except KafkaError as error:
+except errors.KafkaError as error:
     print("fenced:", type(error).__name__)
 begin(second, b"successor")
 second.commit_transaction()
