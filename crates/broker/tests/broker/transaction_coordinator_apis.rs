@@ -92,7 +92,9 @@ pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
             let request = TxnOffsetCommitRequest::default().with_group_id(text("group").into());
             let response =
                 test.call(version, &request.with_topics(vec![topic.with_partitions(partitions)]));
-            (response.topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping)
+            // The broker's metadata may be behind that of the producer's coordinator.
+            let found = code(response.topics[0].partitions[0].error_code);
+            return assert!(found.is_retriable(), "v{version}: {found:?}");
         }
         ApiKey::ListTransactions => {
             (test.call(version, &ListTransactionsRequest::default()).error_code, ErrorCode::None)
