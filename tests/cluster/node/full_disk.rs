@@ -155,7 +155,8 @@ fn a_node_starts_on_a_disk_without_a_free_block_and_a_lower_retention_frees_spac
         alter(&mut wire, ConfigResource::Topic(TOPIC), "retention.bytes", Some("1048576")),
         0
     );
-    wait_until("retention frees space", NODE_TIMEOUT, || disk.free_bytes() > 10 * MIB);
+    // Once the disk is no longer full, the node may keep further deleted segments for reuse.
+    wait_until("retention frees space", NODE_TIMEOUT, || disk.free_bytes() > 4 * MIB);
     wait_until("the node accepts records", NODE_TIMEOUT, || {
         acknowledged.produce(&mut wire, TOPIC) == 0
     });
