@@ -164,6 +164,10 @@ impl ColdReader {
         let result = self
             .read_segments(log, read, allows_sendfile)
             .inspect_err(|e| self.shared.report_read_error(log, truncation_count, e));
+        // A read stops before known damage. If only a compaction hole lies in between, an empty
+        // result would keep the reader at this offset for ever.
+        let is_in_hole = read.at_least_one && result.as_ref().is_ok_and(|it| it.bytes() == 0);
+        let damage = damage.or_else(|| is_in_hole.then(|| log.state().damage_at(read.upper))?);
         let Some(range) = damage else { return result };
         match result {
             // The damage is cleared only if the first batch covers `from`. A batch that starts

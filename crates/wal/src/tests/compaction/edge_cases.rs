@@ -4,7 +4,7 @@ use tidelog_types::replication_messages::DamagedReplica;
 
 use super::*;
 use crate::{
-    checkpoint::Checkpoint, data_loss_repair::StoppedLog, files::file_cache::FileCache,
+    ReadError, checkpoint::Checkpoint, data_loss_repair::StoppedLog, files::file_cache::FileCache,
     shared_state::wal_dir,
 };
 
@@ -263,6 +263,29 @@ fn a_damaged_log_is_reported_as_uncleanable_until_it_is_deleted() {
     world.node.as_ref().unwrap().0.wal.remove_log(id(0)).unwrap();
     world.compact().unwrap();
     assert_eq!(uncleanable(&world), 0);
+}
+
+#[test]
+fn a_read_from_a_hole_before_known_damage_reports_the_damage() {
+    let mut world = World::new(3);
+    world.open().unwrap();
+    (0..60).for_each(|n| write(&mut world, n));
+    world.compact().unwrap();
+    let (node, log, ..) = world.node.as_mut().unwrap();
+    let batches = log.headers_from(Offset::ZERO).unwrap().headers;
+    let around_hole = batches.windows(2).find(|two| two[0].next_offset() < two[1].base_offset);
+    let [before, after] = around_hole.unwrap() else { unreachable!() };
+    let range = after.base_offset..after.next_offset();
+    node.wal.shared().all_logs()[0].state().mark_damaged(range.clone());
+
+    let read = log.read(before.next_offset(), log.log_end_offset(), 1 << 20, true);
+    let Ok(ReadOutcome::Cold(read)) = read else { panic!("the hole is in a segment") };
+    let (sender, result) = std::sync::mpsc::sync_channel(1);
+    let done = move |result: Result<Vec<Bytes>, ReadError>| sender.send(result).unwrap();
+    log.read_cold(read, Box::new(done)).unwrap();
+    node.steppers.reader.step().unwrap();
+    let result = result.try_recv().unwrap();
+    assert!(matches!(&result, Err(ReadError::Damaged { range: it }) if *it == range), "{result:?}");
 }
 
 #[test]
