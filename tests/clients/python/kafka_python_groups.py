@@ -108,6 +108,7 @@ class Program:
         second.leaves()
         settles(group, "first", "third")
         first.leaves()
+        settles(group, "third")  # closing in a rebalance would revoke its partitions twice
         third.leaves()
         self.produces(group)
         fourth = Member(group, "fourth", **settings)  # goes on from what the others committed
