@@ -573,7 +573,11 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     let rack = scenario.rack(id.0 as usize - 1).map(|rack| ("broker.rack", format!("rack{rack}")));
     let fixed = SETTINGS.iter().chain(timings).map(|(key, value)| (*key, (*value).to_owned()));
     let lapse = planted_bugs::settings().iter().map(|(key, value)| (*key, (*value).to_owned()));
-    for (key, value) in fixed.chain(own).chain(rack).chain(lapse) {
+    // Copiers are not group members, so their offsets expire by their timestamps. While a voter is
+    // down, a coordinator whose clock is a month behind can't know it, and writes old timestamps.
+    let retention = ("offsets.retention.minutes", (90 * 24 * 60).to_string());
+    let retention = scenario.transactions.is_some().then_some(retention);
+    for (key, value) in fixed.chain(own).chain(rack).chain(retention).chain(lapse) {
         settings.set(key, &value).expect("a lawful setting");
     }
     settings
