@@ -23,9 +23,18 @@ const LAYERS: &[Layer] = &[
     Layer { name: "journal", ours: &["types"], effects: &["rustix", "libc"] },
     Layer { name: "wal", ours: &["types", "journal"], effects: &["crossbeam", "libc"] },
     Layer { name: "raft", ours: &["types", "journal"], effects: &["crossbeam", "tokio", "raft"] },
-    Layer { name: "net", ours: &["types", "protocol"], effects: &["tokio", "rustix", "socket2"] },
-    Layer { name: "client", ours: &["types"], effects: &["tokio", "rustix"] },
-    Layer { name: "peers", ours: &["types", "journal", "raft"], effects: &["crossbeam", "tokio"] },
+    Layer { name: "security", ours: &["types"], effects: &[] },
+    Layer {
+        name: "net",
+        ours: &["types", "protocol", "security"],
+        effects: &["tokio", "rustix", "socket2"],
+    },
+    Layer { name: "client", ours: &["types", "security"], effects: &["tokio", "rustix"] },
+    Layer {
+        name: "peers",
+        ours: &["types", "journal", "raft", "security"],
+        effects: &["crossbeam", "tokio"],
+    },
     Layer {
         name: "broker",
         ours: &[
@@ -39,6 +48,7 @@ const LAYERS: &[Layer] = &[
             "raft",
             "peers",
             "net",
+            "security",
         ],
         effects: &["crossbeam", "tokio"],
     },
@@ -46,16 +56,20 @@ const LAYERS: &[Layer] = &[
         name: "server",
         ours: &[
             "types", "protocol", "metadata", "journal", "wal", "raft", "peers", "net", "broker",
-            "bench", "cli",
+            "bench", "cli", "security",
         ],
         effects: &["tokio", "axum", "hyper", "clap", "rustix", "crossbeam"],
     },
     Layer {
         name: "bench",
-        ours: &["types", "protocol", "net", "client"],
+        ours: &["types", "protocol", "net", "client", "security"],
         effects: &["tokio", "clap", "rustix", "rdkafka"],
     },
-    Layer { name: "cli", ours: &["types", "protocol", "client"], effects: &["tokio", "clap"] },
+    Layer {
+        name: "cli",
+        ours: &["types", "protocol", "client", "security"],
+        effects: &["tokio", "clap"],
+    },
     Layer {
         name: "sim",
         ours: &[

@@ -5,16 +5,21 @@
 //! [`producer_fence`], which two cores share.
 
 pub mod acks;
+pub mod acl;
 pub mod batch_header;
+pub mod client_quota;
 pub mod clock;
 pub mod error_code;
 pub mod file_region;
 pub mod ids;
 pub mod offsets_and_epochs;
+pub mod principal;
 pub mod producer_fence;
 pub mod protobuf_nesting_guard;
 pub mod record_batch;
 pub mod replication_messages;
+pub mod scram_credential;
+pub mod secret;
 pub mod setting_definition;
 pub mod topic_settings;
 pub mod transaction_messages;
@@ -26,5 +31,7 @@ pub use error_code::ErrorCode;
 pub use file_region::FileBytes;
 pub use ids::{BrokerId, ProducerEpoch, ProducerId, TopicId, TopicIdPartition, Uuid};
 pub use offsets_and_epochs::{BrokerEpoch, LeaderEpoch, Offset, PartitionEpoch};
+pub use principal::Principal;
 pub use record_batch::Entry;
+pub use secret::Secret;
 pub use topic_settings::TopicSettings;

@@ -30,6 +30,8 @@ pub enum Kind {
     },
     /// Any text.
     Text,
+    /// Any text that must never be shown. The field is a [`Secret`](crate::Secret).
+    Secret,
     /// Text in a custom format, which the string describes. The setting's own type parses it.
     Form(&'static str),
     /// A comma-separated list of the given words. If no words are given, any word is allowed.
@@ -120,7 +122,7 @@ impl Property {
             }
             Kind::Long { min, max } => i64::read(text).is_some_and(|n| (min..=max).contains(&n)),
             Kind::Double { min, max } => f64::read(text).is_some_and(|n| n >= min && n <= max),
-            Kind::Text | Kind::Form(_) => true,
+            Kind::Text | Kind::Secret | Kind::Form(_) => true,
             Kind::List(words) => {
                 let mut items = text.split(',').map(str::trim);
                 words.is_empty() || text.is_empty() || items.all(|word| words.contains(&word))
@@ -173,7 +175,7 @@ impl Property {
                 }
             }
             Kind::Double { min, max } => write!(text, "a number from {min} to {max}"),
-            Kind::Text => write!(text, "text"),
+            Kind::Text | Kind::Secret => write!(text, "text"),
             Kind::Form(words) => write!(text, "{words}"),
             Kind::List([]) => write!(text, "words separated by commas"),
             Kind::List(words) => write!(text, "a comma-separated list of {}", words.join(", ")),

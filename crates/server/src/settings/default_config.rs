@@ -57,7 +57,7 @@ fn toml_value(property: &Property) -> String {
         Kind::Boolean | Kind::Int { .. } | Kind::Long { .. } | Kind::Double { .. } => {
             property.default.to_owned()
         }
-        Kind::Text | Kind::Form(_) | Kind::List(_) | Kind::Choice(_) => {
+        Kind::Text | Kind::Secret | Kind::Form(_) | Kind::List(_) | Kind::Choice(_) => {
             format!("{:?}", property.default)
         }
     }

@@ -312,6 +312,7 @@ fn kind_number(kind: Kind) -> i8 {
     match kind {
         Kind::Boolean => 1,
         Kind::Text | Kind::Form(_) | Kind::Choice(_) => 2,
+        Kind::Secret => 9,
         Kind::Int { .. } => 3,
         Kind::Long { .. } => 5,
         Kind::Double { .. } => 6,

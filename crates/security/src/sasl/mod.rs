@@ -1,0 +1,1 @@
+//! The SASL mechanisms: SCRAM, PLAIN and OAUTHBEARER.

@@ -1,0 +1,62 @@
+//! What a broker stores to verify a SCRAM login (RFC 5802).
+
+use std::{fmt, ops::RangeInclusive};
+
+/// The iteration counts that Kafka accepts.
+pub const ITERATIONS: RangeInclusive<u32> = 4096..=16384;
+
+/// A SCRAM mechanism. The discriminant is its code in Kafka's protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ScramMechanism {
+    /// SCRAM-SHA-256.
+    Sha256 = 1,
+    /// SCRAM-SHA-512.
+    Sha512 = 2,
+}
+
+impl ScramMechanism {
+    /// Both mechanisms.
+    pub const ALL: [ScramMechanism; 2] = [ScramMechanism::Sha256, ScramMechanism::Sha512];
+
+    /// Returns the mechanism with this wire code.
+    #[must_use]
+    pub fn from_code(code: i8) -> Option<ScramMechanism> {
+        Self::ALL.into_iter().find(|mechanism| mechanism.code() == code)
+    }
+
+    /// Returns the wire code.
+    #[must_use]
+    pub fn code(self) -> i8 {
+        self as i8
+    }
+
+    /// Returns the SASL name.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            ScramMechanism::Sha256 => "SCRAM-SHA-256",
+            ScramMechanism::Sha512 => "SCRAM-SHA-512",
+        }
+    }
+}
+
+/// One user's credential for one mechanism. `Debug` omits the salt and the keys.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ScramCredential {
+    /// The salt of the password.
+    pub salt: Vec<u8>,
+    /// The key that verifies the client's proof.
+    pub stored_key: Vec<u8>,
+    /// The key that signs the broker's final message.
+    pub server_key: Vec<u8>,
+    /// The iteration count of PBKDF2.
+    pub iterations: u32,
+}
+
+impl fmt::Debug for ScramCredential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ScramCredential")
+            .field("iterations", &self.iterations)
+            .finish_non_exhaustive()
+    }
+}
