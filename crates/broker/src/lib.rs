@@ -17,6 +17,7 @@
 //! |---|---|
 //! | `startup` | builds a broker, with threads or stepped for the simulator |
 //! | `api` | [`Broker`], dispatch, handlers, forwarding, and requests from other nodes |
+//! | `security` | logins, the authorizer, quotas and the audit log |
 //! | `transactions` | verifications, markers, and the check for hanging transactions |
 //! | `coordinator` | the coordinator `runtime`, and the `group` coordinator that runs on it |
 //! | `metadata` | the metadata thread: it runs the controller and publishes each image |
@@ -36,6 +37,7 @@ mod metadata;
 pub mod metrics;
 pub mod partition;
 mod replication;
+mod security;
 mod startup;
 mod transactions;
 

@@ -30,6 +30,12 @@ pub struct MetadataDelta {
     pub producer_ids: bool,
     /// Whether the Raft tick length changed.
     pub tick_length: bool,
+    /// Whether an ACL was created or deleted.
+    pub acls: bool,
+    /// Whether a SCRAM credential changed.
+    pub scram_credentials: bool,
+    /// Whether a client quota changed.
+    pub client_quotas: bool,
 }
 
 /// The change to one topic.
@@ -58,6 +64,9 @@ impl MetadataDelta {
             cluster_id: old.cluster().cluster_id() != new.cluster().cluster_id(),
             producer_ids: old.producer_ids() != new.producer_ids(),
             tick_length: old.cluster().tick_ms() != new.cluster().tick_ms(),
+            acls: old.acls() != new.acls(),
+            scram_credentials: old.scram() != new.scram(),
+            client_quotas: old.client_quotas() != new.client_quotas(),
             ..MetadataDelta::default()
         };
         delta.add_topics(old, new);

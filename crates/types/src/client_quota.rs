@@ -2,19 +2,19 @@
 
 use std::{fmt, net::IpAddr};
 
-/// What a quota limits. The discriminant is stored in metadata records.
+/// What a quota limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum QuotaKind {
     /// Bytes of produce requests per second.
-    Produce = 1,
+    Produce,
     /// Bytes of fetch responses per second.
-    Fetch = 2,
+    Fetch,
     /// Time spent on requests, in percent of one thread.
-    Request = 3,
+    Request,
     /// Partitions created or deleted per second.
-    ControllerMutation = 4,
+    ControllerMutation,
     /// New connections per second from one address.
-    ConnectionCreation = 5,
+    ConnectionCreation,
 }
 
 impl QuotaKind {
@@ -43,6 +43,26 @@ impl QuotaKind {
     #[must_use]
     pub fn from_key(key: &str) -> Option<QuotaKind> {
         Self::ALL.into_iter().find(|kind| kind.key() == key)
+    }
+}
+
+/// The value of a quota, which is positive and finite.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct QuotaValue(f64);
+
+impl Eq for QuotaValue {} // the value is never NaN
+
+impl QuotaValue {
+    /// Returns `None` unless `value` is positive and finite.
+    #[must_use]
+    pub fn new(value: f64) -> Option<QuotaValue> {
+        (value.is_finite() && value > 0.0).then_some(QuotaValue(value))
+    }
+
+    /// Returns the number.
+    #[must_use]
+    pub fn get(self) -> f64 {
+        self.0
     }
 }
 

@@ -60,3 +60,14 @@ impl fmt::Debug for ScramCredential {
             .finish_non_exhaustive()
     }
 }
+
+/// The cluster's key for deriving the salts of unknown users, so that a login doesn't reveal which
+/// users exist. `Debug` omits it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct SaltSecret(pub [u8; 32]);
+
+impl fmt::Debug for SaltSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SaltSecret").finish_non_exhaustive()
+    }
+}

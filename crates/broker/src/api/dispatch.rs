@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use tidelog_net::request_handler_trait::{ConnectionInfo, Handled, Phase, Service};
 use tidelog_protocol::{ApiKey, RequestError, header::decode_request_header, request};
+use tidelog_types::Principal;
 use tracing::debug;
 
 use super::{
@@ -82,7 +83,8 @@ fn dispatch(
     let (header, body) = decode_request_header(frame)?;
     let api_key = header.api_key;
     broker.metrics.api(api_key).received(bytes);
-    let mut context = RequestContext::new(header, Origin::Connection(connection), now);
+    let mut context =
+        RequestContext::new(header, Origin::Connection(connection), Principal::anonymous(), now);
     match original {
         Some(original) if forwarding::is_controller_only(api_key) => {
             return forwarding::to_controller(broker, context, original);
@@ -107,7 +109,7 @@ pub(crate) fn handle_forwarded(
     }
     broker.metrics.api(header.api_key).received(body.len());
     let origin = Origin::Forwarded { listener: listener.into(), client };
-    let mut context = RequestContext::new(header, origin, Instant::now());
+    let mut context = RequestContext::new(header, origin, Principal::anonymous(), Instant::now());
     context.failure_slot = Some(Arc::clone(failure_slot));
     handle(broker, context, body)
 }

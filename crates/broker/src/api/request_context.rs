@@ -6,7 +6,7 @@ use std::{net::SocketAddr, sync::Arc, time::Instant};
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use tidelog_net::request_handler_trait::{CloseReason, ConnectionInfo, Handled, Reply};
 use tidelog_protocol::{Outgoing, RequestError, RequestHeader, response};
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, Principal};
 use tracing::error;
 
 use super::forwarding::RawRequest;
@@ -28,6 +28,8 @@ pub(crate) struct RequestContext {
     pub header: RequestHeader,
     /// The client's connection, or what a forwarding broker reported about it.
     pub origin: Origin,
+    /// The client's identity.
+    pub principal: Principal,
     /// The raw request, kept in case it must be forwarded to the controller.
     pub raw_request: Option<RawRequest>,
     /// Set if forwarding failed. Controller operations then fail with this error code.
@@ -56,10 +58,16 @@ pub(crate) struct ClientConnection {
 
 impl RequestContext {
     /// Creates the context for a request that was read from its connection at `started`.
-    pub fn new(header: RequestHeader, origin: Origin, started: Instant) -> RequestContext {
+    pub fn new(
+        header: RequestHeader,
+        origin: Origin,
+        principal: Principal,
+        started: Instant,
+    ) -> RequestContext {
         RequestContext {
             header,
             origin,
+            principal,
             raw_request: None,
             forward_error: None,
             failure_slot: None,

@@ -42,6 +42,9 @@ pub const TRANSACTION_FEATURE: &str = "transaction.version";
 /// The transaction level of new clusters. An upgraded cluster rises to it at its first transaction.
 pub const TRANSACTION_LEVEL: i16 = 2;
 
+/// The feature that allows users, ACLs and quotas to be stored. The first of them raises it to 1.
+pub const SECURITY_FEATURE: &str = "tidelog.security.version";
+
 /// All features that this release supports.
 pub const FEATURES: &[Feature] = &[
     Feature {
@@ -56,6 +59,7 @@ pub const FEATURES: &[Feature] = &[
         max_level: TRANSACTION_LEVEL,
         bootstrap_level: TRANSACTION_LEVEL,
     },
+    Feature { name: SECURITY_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
 ];
 
 /// A request to change the finalized level of one feature.
@@ -148,6 +152,31 @@ impl Controller {
             }
         }
         ControllerResult { records, response: Ok(()) }
+    }
+
+    /// Returns the security `records`, preceded by the record that raises [`SECURITY_FEATURE`] if
+    /// they are the cluster's first.
+    ///
+    /// # Errors
+    /// If a registered broker can't read them.
+    pub fn behind_security_feature(
+        &self,
+        mut records: Vec<MetadataRecord>,
+    ) -> Result<Vec<MetadataRecord>, ControllerError> {
+        assert!(records.iter().all(MetadataRecord::is_security_record));
+        if records.is_empty() || self.image.features().level(SECURITY_FEATURE) > 0 {
+            return Ok(records);
+        }
+        let (name, level) = (SECURITY_FEATURE.to_owned(), 1);
+        let update =
+            FeatureUpdate { name: name.clone(), level, upgrade_type: UpgradeType::Upgrade };
+        self.check_update(&update).map_err(|reason| {
+            ControllerError::UnsupportedFeature(format!(
+                "Users, ACLs and quotas need {SECURITY_FEATURE} {level}. {reason}"
+            ))
+        })?;
+        records.insert(0, MetadataRecord::FeatureLevel { name, level });
+        Ok(records)
     }
 
     fn check_update(&self, update: &FeatureUpdate) -> Result<(), String> {

@@ -1,21 +1,27 @@
 //! `MetadataImage`, an immutable view of the cluster's metadata that is cheap to clone and read
 //! without a lock.
 
+pub mod acls;
+pub mod client_quotas;
 pub mod cluster;
 pub mod configs;
 pub mod features;
 pub mod producer_ids;
+pub mod scram;
 mod sole_voter_recovery;
 pub mod topics;
 
+pub use acls::AclsImage;
+pub use client_quotas::ClientQuotasImage;
 pub use cluster::{BrokerRegistration, ClusterImage, QuorumMember};
 pub use configs::ConfigsImage;
 pub use features::FeaturesImage;
 pub use producer_ids::ProducerIdsImage;
+pub use scram::ScramImage;
 pub use topics::{TopicImage, TopicsImage};
 
 use crate::{
-    control::features::METADATA_FEATURE,
+    control::features::{METADATA_FEATURE, SECURITY_FEATURE},
     delta::MetadataDelta,
     record::{ConfigResource, MetadataRecord},
 };
@@ -32,6 +38,9 @@ pub struct MetadataImage {
     topics: TopicsImage,
     configs: ConfigsImage,
     producer_ids: ProducerIdsImage,
+    acls: AclsImage,
+    scram: ScramImage,
+    client_quotas: ClientQuotasImage,
 }
 
 impl MetadataImage {
@@ -50,10 +59,11 @@ impl MetadataImage {
 
     /// Applies one record and adds its changes to `delta`. It must not fail or block.
     pub(crate) fn replay(&mut self, record: &MetadataRecord, delta: &mut MetadataDelta) {
-        assert!(
-            record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE),
-            "a record that not every node can read: {record:?}"
-        );
+        let is_readable = match record.is_security_record() {
+            true => self.features.level(SECURITY_FEATURE) > 0,
+            false => record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE),
+        };
+        assert!(is_readable, "a record that not every node can read: {record:?}");
         match record {
             MetadataRecord::FeatureLevel { name, level } => {
                 self.features.replay(name, *level);
@@ -119,6 +129,22 @@ impl MetadataImage {
                 self.cluster.replay_tick_length(*tick_ms);
                 delta.tick_length = true;
             }
+            MetadataRecord::Acl { acl, is_present } => {
+                self.acls.replay(acl, *is_present);
+                delta.acls = true;
+            }
+            MetadataRecord::ScramCredential { user, mechanism, credential } => {
+                self.scram.replay(user, *mechanism, credential.as_ref());
+                delta.scram_credentials = true;
+            }
+            MetadataRecord::SaltSecret(secret) => {
+                self.scram.replay_salt_secret(*secret);
+                delta.scram_credentials = true;
+            }
+            MetadataRecord::ClientQuota { entity, kind, value } => {
+                self.client_quotas.replay(entity, *kind, *value);
+                delta.client_quotas = true;
+            }
         }
     }
 
@@ -173,6 +199,31 @@ impl MetadataImage {
         &self.producer_ids
     }
 
+    /// Returns the ACLs.
+    #[must_use]
+    pub fn acls(&self) -> &AclsImage {
+        &self.acls
+    }
+
+    /// Returns the users' SCRAM credentials.
+    #[must_use]
+    pub fn scram(&self) -> &ScramImage {
+        &self.scram
+    }
+
+    /// Returns the client quotas.
+    #[must_use]
+    pub fn client_quotas(&self) -> &ClientQuotasImage {
+        &self.client_quotas
+    }
+
+    /// Returns whether every registered broker supports `tidelog.security.version`.
+    #[must_use]
+    pub fn all_brokers_support_security(&self) -> bool {
+        let mut brokers = self.cluster.brokers();
+        brokers.all(|broker| broker.features.iter().any(|it| it.name == SECURITY_FEATURE))
+    }
+
     /// Returns records that rebuild this image from an empty one, except for the counters that are
     /// passed to [`MetadataImage::restore`] separately.
     pub(crate) fn to_records(&self) -> Vec<MetadataRecord> {
@@ -182,6 +233,9 @@ impl MetadataImage {
         self.topics.to_records(&mut records);
         self.configs.to_records(&mut records);
         self.producer_ids.to_records(&mut records);
+        self.acls.to_records(&mut records);
+        self.scram.to_records(&mut records);
+        self.client_quotas.to_records(&mut records);
         records
     }
 

@@ -9,6 +9,7 @@ use super::{
     codec::reject_unknown_fields,
     encode::{BROKER_RESOURCE, TOPIC_RESOURCE},
     proto::{self, Record_oneof_kind as Kind},
+    security_codec,
 };
 use crate::error::DecodeError;
 
@@ -34,6 +35,10 @@ pub(super) fn record_from_proto(mut record: proto::Record) -> Result<MetadataRec
         Kind::grow_topic(m) => grow_topic(&m),
         Kind::voter_rule(m) => voter_rule(&m),
         Kind::tick_length(m) => tick_length(&m),
+        Kind::acl(m) => security_codec::acl_from_proto(m),
+        Kind::scram_credential(m) => security_codec::credential_from_proto(m),
+        Kind::salt_secret(m) => security_codec::salt_secret_from_proto(&m),
+        Kind::client_quota(m) => security_codec::quota_from_proto(&m),
     }
 }
 
@@ -259,7 +264,7 @@ pub(super) fn uuid(
     bytes.try_into().map(Uuid).map_err(|_| found())
 }
 
-fn invalid(
+pub(super) fn invalid(
     message: &'static str,
     field: &'static str,
     found: impl std::fmt::Display,

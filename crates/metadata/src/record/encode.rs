@@ -5,7 +5,7 @@ use tidelog_types::{BrokerId, Uuid};
 
 use super::{
     ConfigResource, Endpoint, MetadataRecord, PartitionChange, PartitionRegistration,
-    RegisterBroker, SupportedFeature, proto,
+    RegisterBroker, SupportedFeature, proto, security_codec,
 };
 
 pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
@@ -81,6 +81,20 @@ pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
             rule.set_may_vote(*may_vote);
         }
         MetadataRecord::TickLength { tick_ms } => out.mut_tick_length().set_tick_ms(*tick_ms),
+        MetadataRecord::Acl { acl, is_present } => {
+            out.set_acl(security_codec::acl_to_proto(acl, *is_present));
+        }
+        MetadataRecord::ScramCredential { user, mechanism, credential } => {
+            let message =
+                security_codec::credential_to_proto(user, *mechanism, credential.as_ref());
+            out.set_scram_credential(message);
+        }
+        MetadataRecord::SaltSecret(secret) => {
+            out.mut_salt_secret().set_secret(Bytes::copy_from_slice(&secret.0));
+        }
+        MetadataRecord::ClientQuota { entity, kind, value } => {
+            out.set_client_quota(security_codec::quota_to_proto(entity, *kind, *value));
+        }
     }
     out
 }

@@ -5,6 +5,7 @@ mod decode;
 mod encode;
 mod proto;
 mod registration_request_codec;
+mod security_codec;
 mod split_into_raft_entries;
 #[cfg(test)]
 mod tests;
@@ -13,6 +14,9 @@ use std::fmt;
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, ProducerId, TopicId, Uuid,
+    acl::Acl,
+    client_quota::{QuotaEntity, QuotaKind, QuotaValue},
+    scram_credential::{SaltSecret, ScramCredential, ScramMechanism},
 };
 
 pub use codec::{RECORD_VERSION, decode_records, encode_records};
@@ -119,10 +123,50 @@ pub enum MetadataRecord {
         /// The tick length in milliseconds.
         tick_ms: u32,
     },
+    /// Creates or deletes an ACL.
+    Acl {
+        /// The ACL.
+        acl: Acl,
+        /// Whether the ACL exists afterwards.
+        is_present: bool,
+    },
+    /// Sets or deletes a user's credential for one mechanism.
+    ScramCredential {
+        /// The user's name.
+        user: String,
+        /// The mechanism.
+        mechanism: ScramMechanism,
+        /// The new credential, or `None` to delete it.
+        credential: Option<ScramCredential>,
+    },
+    /// Sets the cluster's salt secret, which never changes.
+    SaltSecret(SaltSecret),
+    /// Sets or removes one quota.
+    ClientQuota {
+        /// The clients to which the quota applies.
+        entity: QuotaEntity,
+        /// What the quota limits.
+        kind: QuotaKind,
+        /// The new value, or `None` to remove the quota.
+        value: Option<QuotaValue>,
+    },
 }
 
 impl MetadataRecord {
-    /// The least level of `tidelog.metadata.version` at which this record may be written.
+    /// Returns whether this record requires `tidelog.security.version`.
+    #[must_use]
+    pub fn is_security_record(&self) -> bool {
+        matches!(
+            self,
+            MetadataRecord::Acl { .. }
+                | MetadataRecord::ScramCredential { .. }
+                | MetadataRecord::SaltSecret(_)
+                | MetadataRecord::ClientQuota { .. }
+        )
+    }
+
+    /// The oldest record version that has this record. Unless it is a security record, that is also
+    /// the least level of `tidelog.metadata.version` at which it may be written.
     #[must_use]
     pub fn level(&self) -> i16 {
         match self {
@@ -130,7 +174,12 @@ impl MetadataRecord {
                 Some(_) => 2,
                 None => 1,
             },
-            MetadataRecord::ClusterDefaults(_) | MetadataRecord::GrowTopic { .. } => 3,
+            MetadataRecord::ClusterDefaults(_)
+            | MetadataRecord::GrowTopic { .. }
+            | MetadataRecord::Acl { .. }
+            | MetadataRecord::ScramCredential { .. }
+            | MetadataRecord::SaltSecret(_)
+            | MetadataRecord::ClientQuota { .. } => 3,
             MetadataRecord::VoterRule { .. } | MetadataRecord::TickLength { .. } => 2,
             MetadataRecord::FeatureLevel { .. }
             | MetadataRecord::Cluster { .. }

@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use protobuf::{CodedOutputStream, Message};
-use tidelog_types::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, ProducerId, Uuid};
+use tidelog_types::{
+    BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, Principal, ProducerId, Uuid,
+    acl::{AclOperation, AclPermission, PatternType, ResourceType},
+};
 
 use super::*;
 use crate::error::DecodeError;
@@ -155,8 +158,70 @@ fn defaults() -> impl Strategy<Value = MetadataRecord> {
     ]
 }
 
+fn security() -> impl Strategy<Value = MetadataRecord> {
+    use prop::{option, sample::select};
+    let codes = (
+        select(ResourceType::ALL),
+        select(PatternType::ALL),
+        select(AclOperation::ALL),
+        select(AclPermission::ALL),
+    );
+    let acl =
+        (codes, any::<[String; 3]>(), any::<bool>()).prop_map(|(codes, texts, is_present)| {
+            let (resource_type, pattern_type, operation, permission) = codes;
+            let [resource_name, user, host] = texts;
+            let principal = Principal::user(&user);
+            let acl = Acl {
+                resource_type,
+                pattern_type,
+                resource_name,
+                principal,
+                host,
+                operation,
+                permission,
+            };
+            MetadataRecord::Acl { acl, is_present }
+        });
+    let keys =
+        any::<([Vec<u8>; 3], u32)>().prop_map(|([salt, stored_key, server_key], iterations)| {
+            ScramCredential { salt, stored_key, server_key, iterations }
+        });
+    let credential = (any::<String>(), select(&ScramMechanism::ALL), option::of(keys)).prop_map(
+        |(user, mechanism, credential)| MetadataRecord::ScramCredential {
+            user,
+            mechanism,
+            credential,
+        },
+    );
+    let entities = [
+        &[("user", Some("a")), ("client-id", None)][..],
+        &[("user", None)],
+        &[("client-id", Some("c"))],
+        &[("ip", Some("::1"))],
+        &[("ip", None)],
+    ];
+    let entities = entities.map(|it| QuotaEntity::from_components(it.to_vec()).expect("valid"));
+    let quota = (select(entities.to_vec()), select(&QuotaKind::ALL), any::<f64>()).prop_map(
+        |(entity, kind, value)| MetadataRecord::ClientQuota {
+            entity,
+            kind,
+            value: QuotaValue::new(value),
+        },
+    );
+    let secret = any::<[u8; 32]>().prop_map(|bytes| MetadataRecord::SaltSecret(SaltSecret(bytes)));
+    prop_oneof![acl, credential, quota, secret]
+}
+
 fn record() -> impl Strategy<Value = MetadataRecord> {
-    prop_oneof![small(), defaults(), register(), partition(), partition_change(), config()]
+    prop_oneof![
+        small(),
+        security(),
+        defaults(),
+        register(),
+        partition(),
+        partition_change(),
+        config()
+    ]
 }
 
 proptest! {

@@ -1,0 +1,1 @@
+//! Logins, the authorizer, quotas and the audit log.

@@ -1,0 +1,64 @@
+//! The part of the metadata image that holds the users' SCRAM credentials.
+
+use imbl::OrdMap;
+use tidelog_types::scram_credential::{SaltSecret, ScramCredential, ScramMechanism};
+
+use crate::record::MetadataRecord;
+
+/// All SCRAM credentials of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ScramImage {
+    /// Each user has at least one credential.
+    users: OrdMap<String, OrdMap<ScramMechanism, ScramCredential>>,
+    salt_secret: Option<SaltSecret>,
+}
+
+impl ScramImage {
+    /// Returns a user's credential for a mechanism.
+    #[must_use]
+    pub fn credential(&self, user: &str, mechanism: ScramMechanism) -> Option<&ScramCredential> {
+        self.users.get(user)?.get(&mechanism)
+    }
+
+    /// Returns all credentials, ordered by user and mechanism.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, ScramMechanism, &ScramCredential)> {
+        self.users.iter().flat_map(|(user, credentials)| {
+            credentials.iter().map(|(mechanism, keys)| (user.as_str(), *mechanism, keys))
+        })
+    }
+
+    /// Returns the salt secret. It is `None` until the first credential is created.
+    #[must_use]
+    pub fn salt_secret(&self) -> Option<&SaltSecret> {
+        self.salt_secret.as_ref()
+    }
+
+    pub(super) fn replay(
+        &mut self,
+        user: &str,
+        mechanism: ScramMechanism,
+        credential: Option<&ScramCredential>,
+    ) {
+        let credentials = self.users.entry(user.to_owned()).or_default();
+        match credential {
+            Some(credential) => credentials.insert(mechanism, credential.clone()),
+            None => credentials.remove(&mechanism),
+        };
+        if credentials.is_empty() {
+            self.users.remove(user);
+        }
+    }
+
+    pub(super) fn replay_salt_secret(&mut self, secret: SaltSecret) {
+        let earlier = self.salt_secret.replace(secret);
+        assert!(earlier.is_none(), "the salt secret never changes");
+    }
+
+    pub(super) fn to_records(&self, records: &mut Vec<MetadataRecord>) {
+        records.extend(self.salt_secret.map(MetadataRecord::SaltSecret));
+        records.extend(self.iter().map(|(user, mechanism, credential)| {
+            let (user, credential) = (user.to_owned(), Some(credential.clone()));
+            MetadataRecord::ScramCredential { user, mechanism, credential }
+        }));
+    }
+}
