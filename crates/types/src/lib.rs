@@ -15,6 +15,7 @@ pub mod ids;
 pub mod offsets_and_epochs;
 pub mod principal;
 pub mod producer_fence;
+pub mod properties;
 pub mod protobuf_nesting_guard;
 pub mod record_batch;
 pub mod replication_messages;

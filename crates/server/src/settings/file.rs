@@ -8,30 +8,12 @@ use std::{
     path::Path,
 };
 
-use super::{properties, toml};
+use tidelog_types::properties::{self, Entry, SyntaxError};
+
+use super::toml;
 
 /// The size limit of a configuration file. Anything larger is probably a device or the wrong file.
 const BYTES_MAX: u64 = 4 << 20;
-
-/// One key and its value.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
-    /// The 1-based line on which the entry begins.
-    pub line: usize,
-    /// The key as the user wrote it.
-    pub key: String,
-    /// The value as text, whatever its type in the file.
-    pub value: String,
-}
-
-/// A line that cannot be parsed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SyntaxError {
-    /// The 1-based line number.
-    pub line: usize,
-    /// A description of the error.
-    pub what: String,
-}
 
 /// The syntax of a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,6 @@ mod accidental_standalone;
 pub mod default_config;
 mod environment;
 mod file;
-mod properties;
 pub mod report;
 mod toml;
 mod unimplemented_kafka_keys;

@@ -6,9 +6,8 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
+use tidelog_types::properties::{Entry, SyntaxError};
 use toml::de::{DeTable, DeValue, Error};
-
-use super::file::{Entry, SyntaxError};
 
 /// The parser's message for a duplicate key.
 const DUPLICATE: &str = "duplicate key";

@@ -2,12 +2,31 @@
 //!
 //! Differs from it in one thing: a line without a key is skipped.
 
-use super::file::{Entry, SyntaxError};
-
 /// The whitespace that may separate a key from its value, besides `=` and `:`.
 const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
 
+/// One key and its value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// The 1-based line on which the entry begins.
+    pub line: usize,
+    /// The key as the user wrote it.
+    pub key: String,
+    /// The value as text, whatever its type in the file.
+    pub value: String,
+}
+
+/// A line that cannot be parsed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SyntaxError {
+    /// The 1-based line number.
+    pub line: usize,
+    /// A description of the error. It never quotes a value, which may be a secret.
+    pub what: String,
+}
+
 /// Returns all entries in order, and the lines that cannot be parsed.
+#[must_use]
 pub fn read(text: &str) -> (Vec<Entry>, Vec<SyntaxError>) {
     let (mut entries, mut mistakes) = (Vec::new(), Vec::new());
     for LogicalLine { line, text } in logical_lines(text) {
