@@ -199,6 +199,33 @@ groups:
           description: "One in a hundred reads of entries that are no longer in memory takes over {{ $value | humanizeDuration }}."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftwalfallbackslow"
 
+  - name: tidelog-certificates
+    rules:
+      # The last fifth of the lifetime keeps short-lived certificates quiet while they are renewed.
+      - alert: CertificateExpiring
+        expr: (tidelog_tls_certificate_expiry_timestamp_seconds{job="tidelog"} - time() > 0) < clamp_max(tidelog_tls_certificate_lifetime_seconds{job="tidelog"} / 5, 14 * 86400)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires soon"
+          description: "{{ $labels.subject }} in the {{ $labels.store }} of {{ $labels.listener }} expires in {{ $value | humanizeDuration }}."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificateexpiring"
+      - alert: CertificateExpired
+        expr: tidelog_tls_certificate_expiry_timestamp_seconds{job="tidelog", store="keystore"} <= time()
+        labels: {severity: critical}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} has expired"
+          description: "{{ $labels.listener }} presents {{ $labels.subject }}, so new connections fail."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificateexpired"
+      - alert: CertificateReloadFailing
+        expr: tidelog_tls_reload_failing{job="tidelog"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't use its keystore or truststore"
+          description: "{{ $labels.listener }} keeps its previous certificates. The node would not start with these files."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificatereloadfailing"
+
   - name: tidelog-transactions
     rules:
       # Twice the default of transaction.max.timeout.ms, after which a coordinator aborts.

@@ -218,6 +218,63 @@ tests:
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#connectionsnearlimit
       - {alertname: ConnectionsNearLimit, eval_time: 18m, exp_alerts: []}
 
+  - name: CertificateExpiring ignores a short-lived certificate, and ends with the renewal
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_tls_certificate_expiry_timestamp_seconds{job="tidelog",instance="a",listener="SSL",store="keystore",subject="CN=a"}', values: '87000x15 31536000x10'}
+      - {series: 'tidelog_tls_certificate_lifetime_seconds{job="tidelog",instance="a",listener="SSL",store="keystore",subject="CN=a"}', values: '31536000x30'}
+      - {series: 'tidelog_tls_certificate_expiry_timestamp_seconds{job="tidelog",instance="b",listener="SSL",store="keystore",subject="CN=b"}', values: '43200x30'}
+      - {series: 'tidelog_tls_certificate_lifetime_seconds{job="tidelog",instance="b",listener="SSL",store="keystore",subject="CN=b"}', values: '86400x30'}
+      - {series: 'tidelog_tls_certificate_expiry_timestamp_seconds{job="tidelog",instance="c",listener="SSL",store="keystore",subject="CN=c"}', values: '1728000x30'}
+      - {series: 'tidelog_tls_certificate_lifetime_seconds{job="tidelog",instance="c",listener="SSL",store="keystore",subject="CN=c"}', values: '31536000x30'}
+      - {series: 'tidelog_tls_certificate_expiry_timestamp_seconds{job="tidelog",instance="d",listener="SSL",store="truststore",subject="CN=d"}', values: '0x30'}
+      - {series: 'tidelog_tls_certificate_lifetime_seconds{job="tidelog",instance="d",listener="SSL",store="truststore",subject="CN=d"}', values: '31536000x30'}
+    alert_rule_test:
+      - {alertname: CertificateExpiring, eval_time: 4m, exp_alerts: []}
+      - alertname: CertificateExpiring
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a, listener: SSL, store: keystore, subject: CN=a}
+            exp_annotations:
+              summary: A certificate of a expires soon
+              description: CN=a in the keystore of SSL expires in 1d 0h 0m 0s.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificateexpiring
+      - {alertname: CertificateExpiring, eval_time: 18m, exp_alerts: []}
+
+  - name: CertificateExpired ignores an old CA in the truststore, and ends with the renewal
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_tls_certificate_expiry_timestamp_seconds{job="tidelog",instance="a",listener="SSL",store="keystore",subject="CN=a"}', values: '300x15 31536000x10'}
+      - {series: 'tidelog_tls_certificate_expiry_timestamp_seconds{job="tidelog",instance="b",listener="SSL",store="truststore",subject="CN=b"}', values: '300x30'}
+    alert_rule_test:
+      - {alertname: CertificateExpired, eval_time: 4m, exp_alerts: []}
+      - alertname: CertificateExpired
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a, listener: SSL, store: keystore, subject: CN=a}
+            exp_annotations:
+              summary: A certificate of a has expired
+              description: SSL presents CN=a, so new connections fail.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificateexpired
+      - {alertname: CertificateExpired, eval_time: 18m, exp_alerts: []}
+
+  - name: CertificateReloadFailing ignores a key that is written after its certificate
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_tls_reload_failing{job="tidelog",instance="a",listener="SSL"}', values: '1x15 0x10'}
+      - {series: 'tidelog_tls_reload_failing{job="tidelog",instance="b",listener="SSL"}', values: '0x4 1x1 0x20'}
+    alert_rule_test:
+      - {alertname: CertificateReloadFailing, eval_time: 4m, exp_alerts: []}
+      - alertname: CertificateReloadFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a, listener: SSL}
+            exp_annotations:
+              summary: a can't use its keystore or truststore
+              description: SSL keeps its previous certificates. The node would not start with these files.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificatereloadfailing
+      - {alertname: CertificateReloadFailing, eval_time: 18m, exp_alerts: []}
+
   - name: DiskAlmostFull
     interval: 1m
     input_series:

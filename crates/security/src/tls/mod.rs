@@ -1,1 +1,29 @@
 //! TLS configurations from Kafka's `ssl.*` settings.
+//!
+//! Start at [`ServerTls`] for a listener, [`NodeTls`] for connections between nodes, and
+//! [`client_config`] for a client. [`CertificateReloader`] applies renewed certificates.
+
+mod authority;
+mod certificate;
+mod configs;
+mod der;
+mod distinguished_name;
+mod error;
+mod keystore;
+mod principal_mapping;
+mod provider;
+mod reloader;
+mod settings;
+mod verifier;
+
+pub use authority::{CertificateAuthority, IssuedCertificate};
+pub use certificate::{CertificateSummary, Store};
+pub use configs::{NodeTls, ServerTls, client_config, trusted_certificates};
+pub use error::{TlsError, remedy};
+pub use keystore::jks;
+pub use provider::crypto_provider;
+pub use reloader::{CertificateReloader, Reloadable};
+pub use settings::TlsSettings;
+
+#[cfg(test)]
+mod tests;

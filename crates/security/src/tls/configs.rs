@@ -1,0 +1,327 @@
+//! The rustls configurations of listeners, nodes and clients.
+//!
+//! No configuration resumes sessions. Every connection presents its certificate again, so a new
+//! truststore or an expiry applies to the very next one.
+
+use std::{fmt, sync::Arc};
+
+use arc_swap::ArcSwap;
+use rustls::{
+    ClientConfig, ServerConfig,
+    client::{Resumption, danger::ServerCertVerifier as _},
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::{NoClientAuth, NoServerSessionStorage, danger::ClientCertVerifier},
+};
+use tidelog_types::{Principal, Secret};
+
+use super::{
+    CertificateSummary, Reloadable, Store, TlsError, TlsSettings,
+    certificate::Certificate,
+    keystore::{Identity, Stores},
+    principal_mapping::PrincipalMapping,
+    provider, remedy,
+    verifier::Verifier,
+};
+
+/// The TLS configuration of a listener for clients.
+#[derive(Debug)]
+pub struct ServerTls(Reloading<Arc<ServerConfig>>);
+
+impl ServerTls {
+    /// Reads the keystore, and the truststore if clients are asked for a certificate. Blocks.
+    ///
+    /// # Errors
+    /// If a setting or a store is unusable, or the certificate has expired.
+    pub fn load(settings: &TlsSettings) -> Result<ServerTls, TlsError> {
+        let mut settings = settings.clone();
+        if !settings.requests_client_certificate() {
+            settings.truststore_location.clear();
+            settings.truststore_certificates = Secret::default();
+        }
+        Reloading::load(settings, build_server).map(ServerTls)
+    }
+
+    /// Returns the configuration for a new connection.
+    #[must_use]
+    pub fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.0.current.load().configs)
+    }
+
+    /// Returns the principal of a client whose handshake has verified this chain.
+    ///
+    /// # Errors
+    /// If the chain is empty or no mapping rule matches.
+    pub fn principal(&self, chain: &[CertificateDer<'_>]) -> Result<Principal, TlsError> {
+        self.0.principal(chain)
+    }
+}
+
+/// The configuration for mutual TLS 1.3 between nodes. It checks no host names.
+#[derive(Debug)]
+pub struct NodeTls(Reloading<NodeConfigs>);
+
+struct NodeConfigs {
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+}
+
+impl NodeTls {
+    /// Reads the keystore and the truststore. Blocks.
+    ///
+    /// # Errors
+    /// If a setting or a store is unusable, or if a node with the same truststore would reject the
+    /// certificate.
+    pub fn load(settings: &TlsSettings) -> Result<NodeTls, TlsError> {
+        Reloading::load(settings.clone(), build_node).map(NodeTls)
+    }
+
+    /// Returns the configuration for a connection from another node.
+    #[must_use]
+    pub fn server_config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.0.current.load().configs.server)
+    }
+
+    /// Returns the configuration for a connection to another node. Any server name will do.
+    #[must_use]
+    pub fn client_config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.0.current.load().configs.client)
+    }
+
+    /// Returns the principal of a node whose handshake has verified this chain.
+    ///
+    /// # Errors
+    /// If the chain is empty or no mapping rule matches.
+    pub fn principal(&self, chain: &[CertificateDer<'_>]) -> Result<Principal, TlsError> {
+        self.0.principal(chain)
+    }
+
+    /// Returns the principal of this node's current certificate.
+    ///
+    /// # Errors
+    /// If no mapping rule matches.
+    pub fn own_principal(&self) -> Result<Principal, TlsError> {
+        self.0.mapping.principal(&self.0.current.load().certificates[0].subject)
+    }
+}
+
+/// Returns the configuration of a Kafka or HTTPS client. Without a truststore, the client trusts
+/// the system's CAs. Blocks.
+///
+/// # Errors
+/// If a setting or a store is unusable, or the client's certificate has expired.
+pub fn client_config(settings: &TlsSettings) -> Result<Arc<ClientConfig>, TlsError> {
+    let checks_host_name = match &*settings.endpoint_identification_algorithm.to_lowercase() {
+        "https" => true,
+        "" | "none" => false,
+        _ => {
+            let problem = "expected https, or the empty string to check no host names";
+            return Err(TlsError::invalid("ssl.endpoint.identification.algorithm", problem));
+        }
+    };
+    let stores = Stores::read(settings)?;
+    let identity = stores.identity(settings, UnixTime::now())?;
+    let mut verifier = Verifier::new(stores.trusted(settings)?.map_or_else(system_roots, Ok)?);
+    verifier.checks_host_name = checks_host_name;
+    Ok(client(provider::for_client(settings)?, identity.as_ref(), Arc::new(verifier)))
+}
+
+/// Returns the CAs for an HTTPS client that can't take a [`ClientConfig`]: those of the truststore,
+/// or else the system's. Blocks.
+///
+/// # Errors
+/// If the truststore is unusable.
+pub fn trusted_certificates(
+    settings: &TlsSettings,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let trusted = Stores::read(settings)?.trusted(settings)?.map_or_else(system_roots, Ok)?;
+    Ok(trusted.into_iter().map(|certificate| certificate.der).collect())
+}
+
+fn system_roots() -> Result<Vec<Certificate>, TlsError> {
+    let found = rustls_native_certs::load_native_certs().certs;
+    let roots: Vec<_> = found.iter().filter_map(|der| Certificate::parse(der)).collect();
+    if roots.is_empty() {
+        let problem = "it is unset and the system has no CA certificates; name the CA's file";
+        return Err(TlsError::invalid("ssl.truststore.location", problem));
+    }
+    Ok(roots)
+}
+
+impl Reloadable for ServerTls {
+    fn reload(&self) -> Result<bool, TlsError> {
+        self.0.reload()
+    }
+
+    fn certificates(&self) -> Vec<CertificateSummary> {
+        self.0.current.load().certificates.clone()
+    }
+}
+
+impl Reloadable for NodeTls {
+    fn reload(&self) -> Result<bool, TlsError> {
+        self.0.reload()
+    }
+
+    fn certificates(&self) -> Vec<CertificateSummary> {
+        self.0.current.load().certificates.clone()
+    }
+}
+
+/// Configurations of type `T` that are rebuilt when their stores change.
+struct Reloading<T> {
+    settings: TlsSettings,
+    mapping: PrincipalMapping,
+    build: Build<T>,
+    current: ArcSwap<Loaded<T>>,
+}
+
+type Build<T> = fn(&TlsSettings, Stores) -> Result<Loaded<T>, TlsError>;
+
+/// One version of the stores, and what was built from it.
+struct Loaded<T> {
+    stores: Stores,
+    configs: T,
+    /// Starts with this end's own certificate.
+    certificates: Vec<CertificateSummary>,
+}
+
+impl<T> Reloading<T> {
+    fn load(settings: TlsSettings, build: Build<T>) -> Result<Reloading<T>, TlsError> {
+        let mapping = PrincipalMapping::parse(&settings.principal_mapping_rules)?;
+        let current = ArcSwap::from_pointee(build(&settings, Stores::read(&settings)?)?);
+        Ok(Reloading { settings, mapping, build, current })
+    }
+
+    fn reload(&self) -> Result<bool, TlsError> {
+        let stores = Stores::read(&self.settings)?;
+        if stores == self.current.load().stores {
+            return Ok(false);
+        }
+        self.current.store(Arc::new((self.build)(&self.settings, stores)?));
+        Ok(true)
+    }
+
+    fn principal(&self, chain: &[CertificateDer<'_>]) -> Result<Principal, TlsError> {
+        let leaf = chain.first().and_then(|leaf| Certificate::parse(leaf));
+        let unreadable =
+            || TlsError::invalid("the peer's certificate", "it has no readable subject");
+        self.mapping.principal(&leaf.ok_or_else(unreadable)?.subject)
+    }
+}
+
+impl<T> fmt::Debug for Reloading<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.current.load().certificates.fmt(f)
+    }
+}
+
+fn build_server(
+    settings: &TlsSettings,
+    stores: Stores,
+) -> Result<Loaded<Arc<ServerConfig>>, TlsError> {
+    let identity = required_identity(settings, &stores, UnixTime::now())?;
+    let mut certificates = summaries(&identity.chain, Store::Keystore);
+    let verifier: Arc<dyn ClientCertVerifier> = if settings.requests_client_certificate() {
+        let trusted = required_truststore(settings, &stores)?;
+        certificates.extend(summaries(&trusted, Store::Truststore));
+        let mut verifier = Verifier::new(trusted);
+        verifier.requires_certificate = settings.client_auth != "requested";
+        Arc::new(verifier)
+    } else {
+        Arc::new(NoClientAuth)
+    };
+    let configs = server(provider::for_server(settings)?, &identity, verifier);
+    Ok(Loaded { stores, configs, certificates })
+}
+
+fn build_node(settings: &TlsSettings, stores: Stores) -> Result<Loaded<NodeConfigs>, TlsError> {
+    let now = UnixTime::now();
+    let identity = required_identity(settings, &stores, now)?;
+    let trusted = required_truststore(settings, &stores)?;
+    let mut certificates = summaries(&identity.chain, Store::Keystore);
+    certificates.extend(summaries(&trusted, Store::Truststore));
+    let mut verifier = Verifier::new(trusted);
+    verifier.checks_host_name = false;
+    // A certificate that the other nodes reject would take this node out of its cluster.
+    verify_in_both_roles(&verifier, &identity, now).map_err(|error| {
+        let advice = remedy(&error).map(|remedy| format!("; {remedy}")).unwrap_or_default();
+        let problem =
+            format!("nodes with this truststore reject the certificate ({error}){advice}");
+        TlsError::invalid(stores.keystore_origin(), problem)
+    })?;
+    let (provider, verifier) = (provider::for_nodes(settings), Arc::new(verifier));
+    let server = server(Arc::clone(&provider), &identity, Arc::clone(&verifier) as _);
+    let client = client(provider, Some(&identity), verifier);
+    Ok(Loaded { stores, configs: NodeConfigs { server, client }, certificates })
+}
+
+fn verify_in_both_roles(
+    verifier: &Verifier,
+    identity: &Identity,
+    now: UnixTime,
+) -> Result<(), rustls::Error> {
+    let chain: Vec<_> = identity.chain.iter().map(|certificate| certificate.der.clone()).collect();
+    let any_host = ServerName::try_from("node").expect("a valid host name");
+    verifier.verify_server_cert(&chain[0], &chain[1..], &any_host, &[], now)?;
+    verifier.verify_client_cert(&chain[0], &chain[1..], now).map(drop)
+}
+
+fn required_identity(
+    settings: &TlsSettings,
+    stores: &Stores,
+    now: UnixTime,
+) -> Result<Identity, TlsError> {
+    let problem = "TLS needs a private key and a certificate; name a PEM, PKCS12 or JKS file";
+    stores.identity(settings, now)?.ok_or(TlsError::invalid("ssl.keystore.location", problem))
+}
+
+/// Java would fall back to the system's CAs, which would admit every holder of a public
+/// certificate.
+fn required_truststore(
+    settings: &TlsSettings,
+    stores: &Stores,
+) -> Result<Vec<Certificate>, TlsError> {
+    let problem = "checking the certificates of clients or nodes needs a truststore; name a PEM, \
+                   PKCS12 or JKS file with their CA";
+    stores.trusted(settings)?.ok_or(TlsError::invalid("ssl.truststore.location", problem))
+}
+
+fn summaries(certificates: &[Certificate], store: Store) -> Vec<CertificateSummary> {
+    certificates.iter().map(|certificate| certificate.summary(store)).collect()
+}
+
+fn server(
+    provider: Arc<CryptoProvider>,
+    identity: &Identity,
+    verifier: Arc<dyn ClientCertVerifier>,
+) -> Arc<ServerConfig> {
+    let versions = provider::versions(&provider);
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&versions)
+        .expect("the versions are those of the provider's suites")
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(identity.resolver());
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Arc::new(config)
+}
+
+fn client(
+    provider: Arc<CryptoProvider>,
+    identity: Option<&Identity>,
+    verifier: Arc<Verifier>,
+) -> Arc<ClientConfig> {
+    let versions = provider::versions(&provider);
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&versions)
+        .expect("the versions are those of the provider's suites")
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
+    let mut config = match identity {
+        Some(identity) => builder.with_client_cert_resolver(identity.resolver()),
+        None => builder.with_no_client_auth(),
+    };
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}

@@ -1,0 +1,161 @@
+//! The thread that applies changed keystores and truststores, and the metrics of certificates.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{
+        Arc,
+        mpsc::{self, RecvTimeoutError, SyncSender},
+    },
+    thread,
+    time::Duration,
+};
+
+use prometheus::{IntGaugeVec, Opts, Registry};
+use tracing::{error, info};
+
+use super::{CertificateSummary, Store, TlsError, certificate::format_time};
+
+/// A TLS configuration that can follow its files.
+pub trait Reloadable: Send + Sync {
+    /// Reads the files again, and returns whether they changed. Blocks. Open connections keep their
+    /// sessions.
+    ///
+    /// # Errors
+    /// If the files are unusable. The previous configuration then stays in use.
+    fn reload(&self) -> Result<bool, TlsError>;
+
+    /// Returns the certificates in use, starting with this end's own.
+    fn certificates(&self) -> Vec<CertificateSummary>;
+}
+
+/// Reloads TLS configurations periodically, until it is dropped.
+#[derive(Debug)]
+pub struct CertificateReloader {
+    _stop: SyncSender<()>,
+}
+
+impl CertificateReloader {
+    /// How often a node reads its keystores and truststores.
+    pub const INTERVAL: Duration = Duration::from_secs(10);
+
+    /// Registers the metrics, and starts the thread unless `listeners` is empty. Each configuration
+    /// comes with the name of its listener.
+    ///
+    /// # Errors
+    /// If the metrics are already registered or the thread can't be spawned.
+    pub fn start(
+        listeners: Vec<(String, Arc<dyn Reloadable>)>,
+        interval: Duration,
+        registry: &Registry,
+    ) -> io::Result<CertificateReloader> {
+        let metrics = CertificateMetrics::register(registry).map_err(io::Error::other)?;
+        let mut listeners: Vec<_> =
+            listeners.into_iter().map(|(name, tls)| Watched::new(name, tls, &metrics)).collect();
+        let (stop, stopped) = mpsc::sync_channel(0);
+        if !listeners.is_empty() {
+            thread::Builder::new().name("certificates".to_owned()).spawn(move || {
+                while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                    listeners.iter_mut().for_each(|listener| listener.reload(&metrics));
+                }
+            })?;
+        }
+        Ok(CertificateReloader { _stop: stop })
+    }
+}
+
+/// One listener's configuration, and what has been reported about it.
+struct Watched {
+    name: String,
+    tls: Arc<dyn Reloadable>,
+    /// The certificates that have a time series, by their `store` and `subject` labels.
+    exported: BTreeMap<(&'static str, String), CertificateSummary>,
+    /// The error of the last reload, so that each error is logged once.
+    failure: Option<TlsError>,
+}
+
+impl Watched {
+    fn new(name: String, tls: Arc<dyn Reloadable>, metrics: &CertificateMetrics) -> Watched {
+        metrics.reload_failing.with_label_values(&[&name]).set(0);
+        let mut watched = Watched { name, tls, exported: BTreeMap::new(), failure: None };
+        watched.report_certificates(metrics);
+        watched
+    }
+
+    fn reload(&mut self, metrics: &CertificateMetrics) {
+        let (listener, outcome) = (&self.name, self.tls.reload());
+        match &outcome {
+            Ok(true) => self.report_certificates(metrics),
+            Ok(false) if self.failure.is_some() => {
+                info!(listener, "the keystore and truststore in use have been restored");
+            }
+            Err(error) if self.failure.as_ref() != Some(error) => {
+                error!(listener, %error, "cannot reload TLS; the previous certificates stay in use");
+            }
+            Ok(false) | Err(_) => {}
+        }
+        self.failure = outcome.err();
+        metrics.reload_failing.with_label_values(&[&self.name]).set(self.failure.is_some().into());
+    }
+
+    fn report_certificates(&mut self, metrics: &CertificateMetrics) {
+        let (listener, mut certificates) = (self.name.as_str(), self.tls.certificates());
+        if let Some(own) = certificates.first() {
+            let expires = format_time(own.not_after_seconds);
+            info!(listener, subject = ?own.subject, expires, "loaded the TLS certificates");
+        }
+        // A renewed CA has its predecessor's subject, and replaces it in the map.
+        certificates.sort_by_key(|certificate| certificate.not_after_seconds);
+        let labelled = certificates.into_iter().map(|certificate| {
+            let store = match certificate.store {
+                Store::Keystore => "keystore",
+                Store::Truststore => "truststore",
+            };
+            ((store, certificate.subject.clone()), certificate)
+        });
+        let previous = std::mem::replace(&mut self.exported, labelled.collect());
+        for ((store, subject), certificate) in &self.exported {
+            let (labels, end) = ([listener, store, subject], certificate.not_after_seconds);
+            metrics.expiry.with_label_values(&labels).set(end);
+            metrics.lifetime.with_label_values(&labels).set(end - certificate.not_before_seconds);
+        }
+        for (store, subject) in previous.keys().filter(|key| !self.exported.contains_key(key)) {
+            for gauge in [&metrics.expiry, &metrics.lifetime] {
+                let removed = gauge.remove_label_values(&[listener, store, subject]);
+                assert!(removed.is_ok(), "each listener has its own series");
+            }
+        }
+    }
+}
+
+struct CertificateMetrics {
+    expiry: IntGaugeVec,
+    lifetime: IntGaugeVec,
+    reload_failing: IntGaugeVec,
+}
+
+impl CertificateMetrics {
+    fn register(registry: &Registry) -> Result<CertificateMetrics, prometheus::Error> {
+        let gauge = |name: &str, help: &str, labels: &[&str]| {
+            let gauge = IntGaugeVec::new(Opts::new(name, help), labels)?;
+            registry.register(Box::new(gauge.clone())).map(|()| gauge)
+        };
+        Ok(CertificateMetrics {
+            expiry: gauge(
+                "tidelog_tls_certificate_expiry_timestamp_seconds",
+                "When a certificate in a listener's keystore or truststore expires, in Unix time.",
+                &["listener", "store", "subject"],
+            )?,
+            lifetime: gauge(
+                "tidelog_tls_certificate_lifetime_seconds",
+                "The length of a certificate's validity period.",
+                &["listener", "store", "subject"],
+            )?,
+            reload_failing: gauge(
+                "tidelog_tls_reload_failing",
+                "1 while a listener's keystore or truststore is unusable and the previous one stays.",
+                &["listener"],
+            )?,
+        })
+    }
+}

@@ -1,0 +1,113 @@
+//! Renewed certificates and truststores, and their metrics.
+
+use std::{
+    sync::{Mutex, mpsc},
+    time::SystemTime,
+};
+
+use prometheus::{Registry, TextEncoder};
+use rustls::{CertificateError, client::Resumption};
+
+use super::*;
+
+/// Kubernetes swaps a link, and a broker that watches the file misses it (koperator#827).
+#[test]
+fn a_swapped_link_is_followed_and_a_bad_pair_changes_nothing() {
+    let (files, now) = (Files::new(), SystemTime::now());
+    files.issue("first");
+    files.issue("second");
+    let expired = files.authority.issue_between("expired", &["localhost"], now - DAY, now - DAY);
+    files.write_issued("expired", &expired.unwrap());
+    files.run("touch -r first.pem second.pem; cat first.key second.crt > mixed.pem");
+    files.run("ln -s first.pem current");
+    let server = ServerTls::load(&files.settings("keystore.location=current")).unwrap();
+    let client = client_config(&files.settings("truststore.location=ca.crt")).unwrap();
+    for (target, outcome, served) in [
+        ("first.pem", Some(false), "CN=first"),
+        ("expired.pem", None, "CN=first"),
+        ("mixed.pem", None, "CN=first"),
+        ("missing.pem", None, "CN=first"),
+        ("second.pem", Some(true), "CN=second"),
+    ] {
+        files.run(&format!("ln -sf {target} current"));
+        assert_eq!(server.reload().ok(), outcome, "{target}");
+        let (end, _) = handshake(server.config(), Arc::clone(&client)).unwrap();
+        assert_eq!(server.principal(end.peer_certificates().unwrap()).unwrap().name(), served);
+    }
+}
+
+#[test]
+fn a_client_cannot_resume_a_session_past_a_new_truststore() {
+    for version in ["TLSv1.2", "TLSv1.3"] {
+        let files = Files::new();
+        files.issue("node");
+        files.run("cp ca.crt trust.pem");
+        let words = format!("keystore.location=node.pem client.auth=required protocol={version}");
+        let settings = files.settings(&format!("{words} truststore.location=trust.pem"));
+        let server = ServerTls::load(&settings).unwrap();
+        let mut client = Arc::unwrap_or_clone(client_config(&settings).unwrap());
+        client.resumption = Resumption::default();
+        let client = Arc::new(client);
+        assert_eq!(handshake(server.config(), Arc::clone(&client)).err(), None);
+
+        files.write("trust.pem", CertificateAuthority::generate("new").unwrap().certificate_pem());
+        assert_eq!(server.reload(), Ok(true));
+        let error = handshake(server.config(), client).err();
+        assert_eq!(error, Some(CertificateError::UnknownIssuer.into()), "{version}");
+    }
+}
+
+/// Lets a test decide when the reloader's thread reloads.
+struct Stepped {
+    tls: ServerTls,
+    steps: Mutex<mpsc::Receiver<bool>>,
+}
+
+impl Reloadable for Stepped {
+    fn reload(&self) -> Result<bool, TlsError> {
+        let steps = self.steps.lock().expect("one thread");
+        while steps.recv() == Ok(false) {}
+        self.tls.reload()
+    }
+
+    fn certificates(&self) -> Vec<CertificateSummary> {
+        self.tls.certificates()
+    }
+}
+
+#[test]
+fn metrics_follow_the_certificates_in_use() {
+    let (files, registry) = (Files::new(), Registry::new());
+    let start = SystemTime::now() - DAY;
+    let renew = |name, days: u32| {
+        let issued = files.authority.issue_between(name, &[], start, start + days * DAY);
+        files.write_issued("node", &issued.unwrap());
+    };
+    let expected = |name, days: u64, is_failing: u8| {
+        let labels = format!("{{listener=\"L\",store=\"keystore\",subject=\"CN={name}\"}}");
+        let end = start.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() + days * 86_400;
+        [
+            format!("tidelog_tls_certificate_expiry_timestamp_seconds{labels} {end}"),
+            format!("tidelog_tls_certificate_lifetime_seconds{labels} {}", days * 86_400),
+            format!("tidelog_tls_reload_failing{{listener=\"L\"}} {is_failing}"),
+        ]
+    };
+    renew("first", 2);
+    let tls = ServerTls::load(&files.settings("keystore.location=node.pem")).unwrap();
+    let (step, steps) = mpsc::sync_channel(0);
+    let listeners = vec![("L".to_owned(), Arc::new(Stepped { tls, steps: steps.into() }) as _)];
+    let _reloader = CertificateReloader::start(listeners, Duration::ZERO, &registry).unwrap();
+    let samples = || {
+        // The thread receives this message only after it has finished the previous reload.
+        step.send(false).unwrap();
+        let page = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
+        page.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect::<Vec<_>>()
+    };
+    assert_eq!(samples(), expected("first", 2, 0));
+    files.write("node.pem", "");
+    step.send(true).unwrap();
+    assert_eq!(samples(), expected("first", 2, 1));
+    renew("second", 3);
+    step.send(true).unwrap();
+    assert_eq!(samples(), expected("second", 3, 0));
+}
