@@ -30,7 +30,8 @@ pub use metrics::PeerMetrics;
 pub use network::simulated_network::SimulatedNetwork;
 pub use peers::{FormError, Formed, Peers};
 pub use requests::request::{
-    Heartbeat, LogOffsets, NextRecord, OffsetsQuery, PeerService, Request, Response, RpcError,
+    ClientRequest, Heartbeat, LogOffsets, NextRecord, OffsetsQuery, PeerService, Request, Response,
+    RpcError,
 };
 pub use wire::{FETCH_BYTES_MAX, PROTOCOL_VERSION};
 

@@ -1,13 +1,13 @@
 //! Decodes a request header and dispatches the request to the handler of its API.
 
 use std::{
-    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use tidelog_net::request_handler_trait::{ConnectionInfo, Handled, Phase, Service};
+use tidelog_peers::ClientRequest;
 use tidelog_protocol::{ApiKey, RequestError, header::decode_request_header, request};
 use tidelog_types::Principal;
 use tracing::debug;
@@ -94,22 +94,22 @@ fn dispatch(
     handle(broker, context, body)
 }
 
-/// Handles a request that another broker forwarded for the client at `client`.
+/// Handles a request that another broker forwarded for a client with this principal.
 pub(crate) fn handle_forwarded(
     broker: &Arc<Broker>,
-    frame: Bytes,
-    listener: &str,
-    client: SocketAddr,
+    principal: Principal,
+    request: &ClientRequest,
     failure_slot: &FailureSlot,
 ) -> Result<Handled, RequestError> {
-    let (header, body) = decode_request_header(frame)?;
+    let (header, body) = decode_request_header(request.frame.clone())?;
     if !forwarding::is_forwarded(header.api_key) {
         let (api_key, api_version) = (header.api_key.code(), header.api_version);
         return Err(RequestError::NotServed { api_key, api_version });
     }
     broker.metrics.api(header.api_key).received(body.len());
-    let origin = Origin::Forwarded { listener: listener.into(), client };
-    let mut context = RequestContext::new(header, origin, Principal::anonymous(), Instant::now());
+    let origin =
+        Origin::Forwarded { listener: request.listener.as_str().into(), client: request.client };
+    let mut context = RequestContext::new(header, origin, principal, Instant::now());
     context.failure_slot = Some(Arc::clone(failure_slot));
     handle(broker, context, body)
 }

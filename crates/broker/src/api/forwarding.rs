@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
-use tidelog_peers::{Request, Response, RpcError};
+use tidelog_peers::{ClientRequest, Request, Response, RpcError};
 use tidelog_protocol::{ApiKey, Outgoing, RequestError, api_versions::Route};
 use tidelog_types::ErrorCode;
 use tokio::{sync::oneshot, time::timeout_at};
@@ -179,13 +179,9 @@ async fn send_to_controller(
 ) -> Result<Bytes, ErrorCode> {
     let api_key = context.header.api_key;
     let deadline = Instant::now() + forward_timeout(api_key);
+    let request = peer_request(context, original);
     loop {
-        let request = Request::Forward {
-            frame: original.frame.clone(),
-            listener: context.listener().to_string(),
-            client: context.client_address(),
-        };
-        match cluster.peers.send_to_controller(request, deadline).await {
+        match cluster.peers.send_to_controller(request.clone(), deadline).await {
             Ok(Response::Forwarded { frame, index }) => {
                 let mut published = cluster.published.subscribe();
                 let caught_up = published.wait_for(|published| *published >= index);
@@ -206,6 +202,7 @@ async fn send_to_controller(
                 debug!(api = api_key.name(), %error, "a request was not forwarded");
                 match error {
                     RpcError::NotSent { .. } => return Err(ErrorCode::NotController),
+                    // Don't retry as anonymous: the old release would allow everything.
                     RpcError::Unsupported { .. } => return Err(ErrorCode::UnsupportedVersion),
                     RpcError::NoResponse { .. }
                         if is_idempotent(api_key) && Instant::now() < deadline => {}
@@ -213,6 +210,19 @@ async fn send_to_controller(
                 }
             }
         }
+    }
+}
+
+/// Wraps a client's request for the controller, with the principal that it is authorized for.
+fn peer_request(context: &RequestContext, original: &RawRequest) -> Request {
+    let request = ClientRequest {
+        frame: original.frame.clone(),
+        listener: context.listener().to_string(),
+        client: context.client_address(),
+    };
+    match context.principal.is_anonymous() {
+        true => Request::Forward(request),
+        false => Request::ForwardAs { principal: context.principal.clone(), request },
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::{
     future::{Future, poll_fn},
-    net::SocketAddr,
     pin::Pin,
     sync::{Arc, OnceLock, Weak},
     task::Poll,
@@ -12,9 +11,9 @@ use std::{
 use bytes::Bytes;
 use tidelog_metadata::{RegisterBrokerRequest, decode_registration};
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
-use tidelog_peers::{NodeInfo, OffsetsQuery, PeerService, Request, Response};
+use tidelog_peers::{ClientRequest, NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, Principal};
 use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{broker::Broker, dispatch, forwarding::is_for_next_controller};
@@ -123,12 +122,11 @@ async fn handle_peer_request(
             _,
         ) => serve_transactions(service, request).await,
         _ if !cluster.is_active_controller() => cluster.not_leader(),
-        (Request::Forward { frame, listener, client }, _) => {
-            // Handle the request on the client runtime, because this one also carries Raft
-            // messages.
-            let handling = handle_forwarded(service.clone(), frame, listener, client);
-            let handled = cluster.runtime.spawn(handling).await;
-            handled.unwrap_or_else(|_| cluster.not_leader()) // the node is stopping
+        (Request::Forward(request), _) => {
+            serve_forwarded(service, Principal::anonymous(), request).await
+        }
+        (Request::ForwardAs { principal, request }, _) => {
+            serve_forwarded(service, principal, request).await
         }
         (request, _) => send_to_metadata_thread(cluster, from, request).await,
     }
@@ -155,6 +153,17 @@ async fn serve_transactions(service: &ClusterService, request: Request) -> Respo
     response.await.unwrap_or_else(|_| unavailable())
 }
 
+/// Serves a forwarded client request, also on the client runtime.
+async fn serve_forwarded(
+    service: &ClusterService,
+    principal: Principal,
+    request: ClientRequest,
+) -> Response {
+    let cluster = &service.cluster;
+    let handled = cluster.runtime.spawn(handle_forwarded(service.clone(), principal, request));
+    handled.await.unwrap_or_else(|_| cluster.not_leader()) // the node is stopping
+}
+
 /// Passes a broker's request to the metadata thread and waits for the response.
 async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Request) -> Response {
     let (reply, response) = oneshot::channel();
@@ -175,7 +184,8 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         }
         Request::Fetch(_)
         | Request::DurableOffsets { .. }
-        | Request::Forward { .. }
+        | Request::Forward(_)
+        | Request::ForwardAs { .. }
         | Request::Time
         | Request::LogOffsets(_)
         | Request::DescribeLogs { .. }
@@ -204,9 +214,8 @@ fn read_registration(bytes: &Bytes, from: &NodeInfo) -> Result<Box<RegisterBroke
 /// Handles a forwarded client request as if the client had sent it to this broker.
 async fn handle_forwarded(
     service: ClusterService,
-    frame: Bytes,
-    listener: String,
-    client: SocketAddr,
+    principal: Principal,
+    request: ClientRequest,
 ) -> Response {
     let cluster = &service.cluster;
     let Some(broker) = service.broker() else {
@@ -216,14 +225,13 @@ async fn handle_forwarded(
         return cluster.not_leader(); // this controller is about to resign
     };
     let failure_slot = FailureSlot::default();
-    let handled =
-        dispatch::handle_forwarded(&broker, frame.clone(), &listener, client, &failure_slot);
+    let handled = dispatch::handle_forwarded(&broker, principal, &request, &failure_slot);
     let handled = match handled {
         Ok(handled) => handled,
         Err(error) => return rejection(ErrorCode::InvalidRequest, error.to_string()),
     };
     match complete(handled).await {
-        _ if is_for_next_controller(&frame, &failure_slot) => cluster.not_leader(),
+        _ if is_for_next_controller(&request.frame, &failure_slot) => cluster.not_leader(),
         Ok(outgoing) => {
             let index = broker.image.load().index();
             Response::Forwarded { frame: outgoing.to_forwarded(), index }

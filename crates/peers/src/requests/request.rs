@@ -4,7 +4,7 @@ use std::{future::Future, net::SocketAddr, pin::Pin};
 
 use bytes::Bytes;
 use tidelog_types::{
-    BrokerEpoch, BrokerId, ErrorCode, Offset, ProducerId, TopicIdPartition,
+    BrokerEpoch, BrokerId, ErrorCode, Offset, Principal, ProducerId, TopicIdPartition,
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
         IsrResponse, LogConflict, LogSummary,
@@ -21,14 +21,15 @@ pub enum Request {
     Register(Bytes),
     /// Reports that a broker is alive.
     Heartbeat(Heartbeat),
-    /// Forwards a client request that only the active controller can handle.
-    Forward {
-        /// The Kafka request as received, without its length prefix.
-        frame: Bytes,
-        /// The name of the listener that received the request.
-        listener: String,
-        /// The client's address.
-        client: SocketAddr,
+    /// Forwards an anonymous client's request to the active controller.
+    Forward(ClientRequest),
+    /// Forwards a request that the active controller must authorize. A release without an
+    /// authorizer lacks this variant, so it is never sent such a request.
+    ForwardAs {
+        /// The principal of the client's connection.
+        principal: Principal,
+        /// The client's request.
+        request: ClientRequest,
     },
     /// Allocates a block of producer ids to a broker.
     ProducerIds {
@@ -92,6 +93,17 @@ pub enum Request {
         /// Whether each shard must first commit a write, which proves that it wasn't deposed.
         after_write: bool,
     },
+}
+
+/// A client's request that only the active controller can handle.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientRequest {
+    /// The Kafka request as received, without its length prefix.
+    pub frame: Bytes,
+    /// The name of the listener that received the request.
+    pub listener: String,
+    /// The client's address.
+    pub client: SocketAddr,
 }
 
 /// A broker's periodic heartbeat to the controller.

@@ -5,7 +5,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
 use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
-    ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
+    Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
         FetchedPartition, IsrRequest, IsrResponse, IsrState,
@@ -17,9 +17,12 @@ use tidelog_types::{
 };
 use tokio_util::codec::Decoder as _;
 
-use super::protocol_violations::{Seed, seeds};
+use super::{
+    harness::client_request,
+    protocol_violations::{Seed, seeds},
+};
 use crate::{
-    Heartbeat, PROTOCOL_VERSION, Request, Response,
+    ClientRequest, Heartbeat, PROTOCOL_VERSION, Request, Response,
     wire::{Frame, FrameCodec, FrameKind, RpcRequest, RpcResponse, WriteBuffer},
 };
 
@@ -157,13 +160,15 @@ impl MessageGenerator {
                     inbound: self.many(Self::broker_id),
                 }),
             }),
-            2 => Request::Forward {
-                frame: self.bytes(),
-                listener: "PLAINTEXT".to_owned(),
-                client: ["127.0.0.1:5", "[::1]:65535"][self.0.random_range(0..2)]
-                    .parse()
-                    .expect("an address"),
-            },
+            2 => {
+                let client = ["127.0.0.1:5", "[::1]:65535"][self.0.random_range(0..2)];
+                let client = client.parse().expect("an address");
+                let request = ClientRequest { client, ..client_request(self.bytes()) };
+                match self.0.random() {
+                    true => Request::Forward(request),
+                    false => Request::ForwardAs { principal: Principal::user("CN=a:ü"), request },
+                }
+            }
             3 => Request::ProducerIds { broker_id, broker_epoch },
             4 => Request::Fetch(FetchRecords {
                 broker_epoch,

@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use prometheus::Registry;
 use tidelog_raft::{
     TransportReport,
@@ -29,7 +30,7 @@ use tokio::{
 };
 
 use crate::{
-    NodeInfo, PeerMetrics, PeerService, Peers, Request, Response,
+    ClientRequest, NodeInfo, PeerMetrics, PeerService, Peers, Request, Response,
     discovery::dns::Resolver,
     shared_state::{PeersOptions, RaftGroup, lock},
 };
@@ -69,6 +70,12 @@ pub(super) fn refusing_address() -> (TcpSocket, String) {
     socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a free port");
     let address = socket.local_addr().expect("a bound socket").to_string();
     (socket, address)
+}
+
+/// Returns a request that a client on loopback has sent.
+pub(super) fn client_request(frame: impl Into<Bytes>) -> ClientRequest {
+    let client = SocketAddr::from(([127, 0, 0, 1], 5));
+    ClientRequest { frame: frame.into(), listener: "PLAINTEXT".to_owned(), client }
 }
 
 /// A fake DNS server. Names that were not added fail to resolve.

@@ -5,11 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_types::{BrokerEpoch, BrokerId};
+use tidelog_types::{BrokerEpoch, BrokerId, Principal};
 
-use super::harness::{Node, listener, member};
+use super::harness::{Node, client_request, listener, member};
 use crate::{
-    NodeInfo, PROTOCOL_VERSION, Request, Response,
+    NodeInfo, PROTOCOL_VERSION, Request, Response, RpcError,
     wire::{Frame, FrameKind, RpcRequest, RpcResponse},
 };
 
@@ -47,5 +47,24 @@ async fn nodes_of_different_versions_exchange_requests() {
         let is_from_controller =
             matches!(&response, Ok(Response::Rejected { message, .. }) if message == "1");
         assert!(is_from_controller, "{versions:?}: {response:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_principal_reaches_the_controller_or_its_request_is_not_sent() {
+    for version_max in [3, PROTOCOL_VERSION] {
+        let [(one, first), (two, second)] = [listener(), listener()];
+        let controller = Node::start(NodeInfo { version_max, ..member(1, &first) }, one);
+        controller.group.leads.store(1, Ordering::Relaxed);
+        let broker = Node::start(NodeInfo { seeds: vec![first], ..member(2, &second) }, two);
+        let principal = Principal::user("alice");
+        let request = Request::ForwardAs { principal, request: client_request("DeleteTopics") };
+        let deadline = Instant::now() + Duration::from_secs(10);
+        let error = broker.peers.send_to_controller(request.clone(), deadline).await.err();
+        let expected = match version_max {
+            3 => (Some(RpcError::Unsupported { version: 3 }), Vec::new()),
+            _ => (None, vec![(BrokerId(2), request)]),
+        };
+        assert_eq!((error, controller.group.requests.lock().unwrap().clone()), expected);
     }
 }

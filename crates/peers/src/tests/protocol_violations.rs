@@ -15,7 +15,7 @@ use tidelog_raft::eraftpb::{Entry, Message, MessageType};
 use tidelog_types::{BrokerId, Uuid, replication_messages::FetchRecords};
 use tokio_util::codec::Decoder as _;
 
-use super::harness::{Node, listener, member, refusing_address};
+use super::harness::{Node, client_request, listener, member, refusing_address};
 use crate::{
     KnownPeer, NodeInfo, Request, RpcError,
     wire::{
@@ -218,11 +218,7 @@ fn random_session(rng: &mut StdRng, me: &NodeInfo, to: u64) -> (Vec<u8>, Vec<u8>
             (Purpose::Appends, vec![raft_frame(&appends), Frame::PING, raft_frame(&appends)])
         }
         3 => {
-            let forward = Request::Forward {
-                frame: Bytes::from_static(b"a request of a client"),
-                listener: "PLAINTEXT".to_owned(),
-                client: "127.0.0.1:5".parse().expect("an address"),
-            };
+            let forward = Request::Forward(client_request("a request of a client"));
             let ids = Request::ProducerIds { broker_id, broker_epoch };
             let register = Request::Register(Bytes::from_static(b"a registration"));
             let asked = [forward, ids, register].into_iter().zip(1..);

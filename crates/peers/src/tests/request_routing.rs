@@ -5,10 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, Uuid};
 
-use super::harness::{Node, ProxyMode, TcpProxy, listener, member, refusing_address};
+use super::harness::{
+    Node, ProxyMode, TcpProxy, client_request, listener, member, refusing_address,
+};
 use crate::{KnownPeer, NodeInfo, Request, Response, RpcError, shared_state::lock};
 
 fn request(number: i32) -> Request {
@@ -133,11 +134,7 @@ async fn many_and_large_requests_share_one_connection() {
         client.peers.send_to_controller(request(0), in_ten_seconds()).await,
         response_from(1)
     );
-    let forward = |bytes: usize| Request::Forward {
-        frame: Bytes::from(vec![7; bytes]),
-        listener: "PLAINTEXT".to_owned(),
-        client: "[::1]:5".parse().expect("an address"),
-    };
+    let forward = |bytes: usize| Request::Forward(client_request(vec![7; bytes]));
     let ask = |request| client.peers.send(BrokerId(1), request, in_ten_seconds());
     let questions = (0..700).map(|number| ask(forward(number * 100)));
     let answers = futures_util::future::join_all(questions).await;

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
-    ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
+    Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
 };
 
 /// Byte strings below this size are copied, which is cheaper than a separate buffer.
@@ -247,6 +247,16 @@ impl Field for String {
 
     fn read(from: &mut FieldReader) -> Option<String> {
         String::from_utf8(Bytes::read(from)?.into()).ok()
+    }
+}
+
+impl Field for Principal {
+    fn write(&self, out: &mut FieldWriter) {
+        self.to_string().write(out);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<Principal> {
+        Principal::parse(&String::read(from)?)
     }
 }
 

@@ -17,7 +17,7 @@ use super::{
     field_codec::{Field, FieldReader, FieldWriter, enums, structs},
 };
 use crate::requests::request::{
-    Heartbeat, LogOffsets, NextRecord, OffsetsQuery, Request, Response,
+    ClientRequest, Heartbeat, LogOffsets, NextRecord, OffsetsQuery, Request, Response,
 };
 
 /// The payload of a request frame: a service request, part of a snapshot, or a cancellation.
@@ -117,7 +117,7 @@ enums! {
     Request {
         1 => Register(registration),
         2 => Heartbeat(heartbeat),
-        3 => Forward { frame, listener, client },
+        3 => Forward(request),
         4 => ProducerIds { broker_id, broker_epoch },
         5 => Fetch(fetch),
         6 => DurableOffsets { broker_epoch, partitions },
@@ -129,6 +129,7 @@ enums! {
         30 @ 4 => WriteMarkers(markers),
         31 @ 4 => Verify(request),
         32 @ 4 => FindTransactions { shards, queries, after_write },
+        40 @ 4 => ForwardAs { principal, request },
     }
     RpcResponse {
         1 => Response(answer),
@@ -169,6 +170,7 @@ enums! {
 }
 
 structs! {
+    ClientRequest { frame, listener, client }
     Heartbeat {
         broker_id, broker_epoch, metadata_index, wants_shutdown, cannot_write, damaged,
         broken_links @ 4, is_disk_slow @ 4
