@@ -1,0 +1,271 @@
+//! Tests logins with OAUTHBEARER, against files and an identity provider on loopback.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::TcpListener,
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use ring::{
+    rand::SystemRandom,
+    signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _},
+};
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+
+use super::*;
+
+const ENABLED: (&str, &str) = ("sasl.enabled.mechanisms", "OAUTHBEARER");
+const JWKS_URL: &str = "sasl.oauthbearer.jwks.endpoint.url";
+const TOKEN_URL: &str = "sasl.oauthbearer.token.endpoint.url";
+const NO_BACKOFF: (&str, &str) = ("sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms", "1");
+
+struct Issuer {
+    key_id: &'static str,
+    key: EcdsaKeyPair,
+}
+
+impl Issuer {
+    fn new(key_id: &'static str) -> Issuer {
+        let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+        let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).expect("a key");
+        let key = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref(), &random).expect("a key");
+        Issuer { key_id, key }
+    }
+
+    fn key_set(&self) -> String {
+        let (x, y) = self.key.public_key().as_ref()[1..].split_at(32);
+        let [x, y] = [x, y].map(|coordinate| BASE64_URL_SAFE_NO_PAD.encode(coordinate));
+        let key = json!({"kid": self.key_id, "kty": "EC", "crv": "P-256", "x": x, "y": y});
+        json!({"keys": [{"kty": "oct", "k": "AAAA"}, key]}).to_string()
+    }
+
+    fn sign(&self, header: &Value, claims: &Value) -> String {
+        let signed = encode(header, claims);
+        let signature =
+            self.key.sign(&SystemRandom::new(), signed.as_bytes()).expect("a signature");
+        format!("{signed}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature))
+    }
+
+    fn token(&self, claims: &Value) -> String {
+        self.sign(&json!({"alg": "ES256", "kid": self.key_id}), claims)
+    }
+}
+
+fn encode(header: &Value, claims: &Value) -> String {
+    [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".")
+}
+
+fn alice() -> Value {
+    json!({"sub": "alice", "iat": 0, "exp": 2000})
+}
+
+fn unsigned() -> String {
+    format!("{}.", encode(&json!({"alg": "none"}), &alice()))
+}
+
+fn file_with(content: &str) -> (NamedTempFile, String) {
+    let file = NamedTempFile::new().expect("a file");
+    fs::write(&file, content).expect("a write");
+    let url = format!("file://{}", file.path().display());
+    (file, url)
+}
+
+/// Returns a broker's configuration that has read `key_set`.
+fn trusting(key_set: &str, more: &[(&str, &str)]) -> SaslServerConfig {
+    let (_file, url) = file_with(key_set);
+    let config = server(&[&[ENABLED, (JWKS_URL, &url)], more].concat());
+    config.start_key_refresh().expect("valid keys");
+    config
+}
+
+fn verify(config: &SaslServerConfig, token: &str) -> Result<Authenticated, LoginError> {
+    config.verify_token(&Secret::new(token), NOW_MS)
+}
+
+/// Retries like a client, while the broker can't decide.
+fn verify_eventually(config: &SaslServerConfig, token: &str) -> Result<String, String> {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        match verify(config, token) {
+            Err(LoginError::Unavailable(reason)) => assert!(Instant::now() < deadline, "{reason}"),
+            decided => return decided.map(|login| login.user).map_err(|error| error.to_string()),
+        }
+        thread::yield_now();
+    }
+}
+
+/// Starts an HTTP server that sends one response per connection. Its thread returns the requests.
+fn serve(responses: Vec<(u16, String)>) -> (String, JoinHandle<Vec<String>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}/path", listener.local_addr().expect("an address"));
+    let respond = move |(status, body): (u16, String)| {
+        let mut stream = BufReader::new(listener.accept().expect("a client").0);
+        let mut request = String::new();
+        while !request.ends_with("\r\n\r\n") {
+            assert_ne!(stream.read_line(&mut request).expect("a line"), 0);
+        }
+        let length = request.lines().find_map(|line| line.strip_prefix("content-length: "));
+        let length = length.map_or(0, |length| length.parse().expect("a number"));
+        stream.by_ref().take(length).read_to_string(&mut request).expect("a body");
+        let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}", body.len());
+        write!(stream.get_mut(), "{head}\r\n\r\n{body}").expect("a response");
+        request
+    };
+    (url, thread::spawn(move || responses.into_iter().map(respond).collect()))
+}
+
+#[test]
+fn tokens_that_openssl_signed_are_accepted_only_unchanged() {
+    let fixture = include_str!("signed_by_openssl.json");
+    let config = trusting(fixture, &[]);
+    let fixture: Value = serde_json::from_str(fixture).unwrap();
+    let tokens: Vec<String> = serde_json::from_value(fixture["tokens"].clone()).unwrap();
+    assert_eq!(tokens.len(), 8);
+    let admin = BASE64_URL_SAFE_NO_PAD.encode(r#"{"sub":"admin","iat":0,"exp":2000}"#);
+    for token in tokens {
+        assert_eq!(verify(&config, &token).unwrap().user, "alice");
+        let changed = token.replace(token.split('.').nth(1).unwrap(), &admin);
+        let invalid = LoginError::rejected("the token's signature is invalid");
+        assert_eq!(verify(&config, &changed), Err(invalid));
+    }
+}
+
+#[test]
+fn a_tokens_claims_must_fit_the_settings() {
+    let issuer = Issuer::new("k");
+    let expected = [
+        ("sasl.oauthbearer.expected.issuer", "idp"),
+        ("oauthbearer.sasl.oauthbearer.expected.audience", "kafka, other"),
+        ("sasl.oauthbearer.sub.claim.name", "azp"),
+    ];
+    let config = trusting(&issuer.key_set(), &expected);
+    for (claim, value, expected) in [
+        ("aud", json!("other"), Ok(2_000_000)),
+        ("aud", json!(["x", "kafka"]), Ok(2_000_000)),
+        ("aud", json!(["x"]), Err("audience")),
+        ("aud", Value::Null, Err("audience")),
+        ("iss", json!("x"), Err("issuer")),
+        ("iss", Value::Null, Err("issuer")),
+        ("exp", json!(971), Ok(1_001_000)),
+        ("exp", json!(970), Err("has expired")),
+        ("exp", json!("2000"), Err("not a number")),
+        ("exp", Value::Null, Err("no exp")),
+        ("iat", Value::Null, Err("no iat")),
+        ("nbf", json!(1030), Ok(2_000_000)),
+        ("nbf", json!(1031), Err("not valid yet")),
+        ("azp", json!(" "), Err("sub.claim.name")),
+    ] {
+        let mut claims = json!({"azp": "app", "iss": "idp", "aud": "kafka", "iat": 0, "exp": 2000});
+        claims[claim] = value;
+        claims.as_object_mut().unwrap().retain(|_, value| !value.is_null());
+        match (verify(&config, &issuer.token(&claims)), expected) {
+            (Ok(login), Ok(end)) => assert_eq!((&*login.user, login.expiry_ms), ("app", Some(end))),
+            (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{error}"),
+            (outcome, _) => panic!("{claims}: {outcome:?}"),
+        }
+    }
+    let for_others = issuer.token(&json!({"sub": "a", "iat": 0, "exp": 2000, "aud": "x"}));
+    assert!(verify(&trusting(&issuer.key_set(), &[]), &for_others).is_err());
+}
+
+#[test]
+fn a_token_cant_choose_how_it_is_verified() {
+    let issuer = Issuer::new("k");
+    let config = trusting(&issuer.key_set(), &[]);
+    let with_header = |header| issuer.sign(&header, &alice());
+    assert!(verify(&config, &with_header(json!({"alg": "ES256"}))).is_ok());
+    for (token, part) in [
+        (unsigned(), "unsigned"),
+        (with_header(json!({"alg": "none"})), "signature is invalid"),
+        (with_header(json!({"alg": "HS256"})), "signature is invalid"),
+        (with_header(json!({"alg": "ES256", "crit": ["b64"]})), "extension"),
+        (Issuer::new("k").token(&alice()), "signature is invalid"),
+        ("opaque".to_owned(), "not a JSON web token"),
+    ] {
+        let error = verify(&config, &token).unwrap_err().to_string();
+        assert!(error.contains(part), "{error}");
+    }
+}
+
+#[test]
+fn unsigned_tokens_need_explicit_settings_and_cause_a_warning() {
+    let line = format!(r#"{OAUTH_MODULE} unsecuredLoginStringClaim_sub="broker";"#);
+    let jaas = ("oauthbearer.sasl.jaas.config", line.as_str());
+    let config = server(&[ENABLED, jaas]);
+    assert_eq!(verify(&config, &unsigned()).unwrap().user, "alice");
+    assert!(config.warnings()[0].contains("any client can log in as any user"));
+    // With these settings, Kafka ignores the keys and accepts the token.
+    assert!(verify(&trusting(&Issuer::new("k").key_set(), &[jaas]), &unsigned()).is_err());
+}
+
+/// Java and kafkajs never retry a rejected login (tulios/kafkajs#1550).
+#[test]
+fn a_token_is_not_rejected_while_its_key_may_be_missing() {
+    let (old, new) = (Issuer::new("old"), Issuer::new("new"));
+    let responses = [(503, String::new()), (200, old.key_set()), (200, new.key_set())];
+    let (url, _server) = serve([&responses[..], &responses[2..]].concat());
+    let config = server(&[ENABLED, (JWKS_URL, &url), NO_BACKOFF]);
+    assert!(matches!(verify(&config, &old.token(&alice())), Err(LoginError::Unavailable(_))));
+    let _refresher = config.start_key_refresh().unwrap();
+    for issuer in [&old, &new] {
+        assert_eq!(verify_eventually(&config, &issuer.token(&alice())).as_deref(), Ok("alice"));
+    }
+}
+
+#[test]
+fn a_key_that_a_later_read_lacks_is_rejected() {
+    let (_file, url) = file_with(&Issuer::new("k").key_set());
+    let config = server(&[ENABLED, (JWKS_URL, &url), NO_BACKOFF]);
+    let _refresher = config.start_key_refresh().unwrap();
+    let outcome = verify_eventually(&config, &Issuer::new("other").token(&alice()));
+    assert_eq!(outcome.unwrap_err(), "the token's key is not among the issuer's keys");
+}
+
+#[test]
+fn an_unusable_key_file_fails_the_start_with_its_path() {
+    for content in ["", r#"{"keys": []}"#] {
+        let (file, url) = file_with(content);
+        let error = server(&[ENABLED, (JWKS_URL, &url)]).start_key_refresh().err().unwrap();
+        assert!(error.problem.contains(file.path().to_str().unwrap()), "{error}");
+    }
+}
+
+#[test]
+fn a_client_logs_in_with_a_token_from_a_file() {
+    let issuer = Issuer::new("k");
+    let (_file, url) = file_with(&format!("{}\n", issuer.token(&alice())));
+    let extensions = ("sasl.oauthbearer.extensions", "a=b,c=d");
+    let client = client(&[("sasl.mechanism", "OAUTHBEARER"), (TOKEN_URL, &url), extensions]);
+    let login = log_in(&trusting(&issuer.key_set(), &[]), &Users::default(), &client.unwrap());
+    assert_eq!(login.unwrap().user, "alice");
+}
+
+#[test]
+fn a_client_requests_one_token_with_the_keys_of_java_or_librdkafka() {
+    let token = Issuer::new("k").token(&json!({"exp": 1_u64 << 40}));
+    let line = format!(r#"{OAUTH_MODULE} clientId="id" clientSecret="hunter2" scope="a b";"#);
+    let of_librdkafka = [
+        ("sasl.oauthbearer.client.id", "id"),
+        ("sasl.oauthbearer.client.secret", "hunter2"),
+        ("sasl.oauthbearer.scope", "a b"),
+    ];
+    for keys in [&[("sasl.jaas.config", line.as_str())][..], &of_librdkafka] {
+        let granted = json!({"access_token": token}).to_string();
+        let (url, server) = serve(vec![(401, "hunter2".to_owned()), (200, granted)]);
+        let config =
+            client(&[keys, &[("sasl.mechanism", "OAUTHBEARER"), (TOKEN_URL, &url)]].concat());
+        let config = config.unwrap();
+        let refused = format!("can't read {url}: HTTP status 401 Unauthorized");
+        assert_eq!(config.http_authorization(), Err(SaslClientError::NoToken(refused)));
+        for _ in 0..2 {
+            assert_eq!(config.http_authorization().unwrap().expose(), format!("Bearer {token}"));
+        }
+        let request = server.join().unwrap().remove(1);
+        assert!(request.contains("authorization: Basic aWQ6aHVudGVyMg==\r\n"), "{request}");
+        assert!(request.ends_with("\ngrant_type=client_credentials&scope=a%20b"), "{request}");
+    }
+}
