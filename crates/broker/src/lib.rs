@@ -51,6 +51,7 @@ pub use lifecycle::startup_signal::MetadataLoopError;
 pub use metadata::metadata_loop::ReconfigureCallback;
 pub use metrics::BrokerMetrics;
 pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames};
+pub use security::audit_log::{AuditSink, AuditStream};
 pub use startup::{BrokerParts, StartError, metadata_events, simulated_broker::SteppedBroker};
 pub use tokio::runtime;
 pub use transactions::{Transactions, TxnOffsetCommit};

@@ -44,6 +44,8 @@ pub struct BrokerMetrics {
     pub replication: ReplicationMetrics,
     /// The metrics of transactions in partitions.
     pub open_transactions: OpenTransactionMetrics,
+    /// The metrics of the authorizer.
+    pub authorizer: AuthorizerMetrics,
     /// Whether this broker is the active controller.
     pub is_controller: IntGauge,
     /// The number of seconds by which this node's clock is ahead of the trusted time.
@@ -141,6 +143,16 @@ metrics_table! {
     }
 }
 
+metrics_table! {
+    /// The metrics of the authorizer.
+    pub struct AuthorizerMetrics {
+        /// Operations that the ACLs refused. `tidelog acl why` lists them.
+        pub refusals: IntCounter = counter("tidelog_authorizer_refusals_total");
+        /// Operations that only observe mode allowed. `tidelog acl preview` lists them.
+        pub observed: IntCounter = counter("tidelog_authorizer_observed_refusals_total");
+    }
+}
+
 /// One API's metrics.
 #[derive(Debug)]
 pub struct ApiMetrics {
@@ -174,6 +186,7 @@ impl BrokerMetrics {
             logs: LogMetrics::register(registry)?,
             replication: ReplicationMetrics::register(registry)?,
             open_transactions: OpenTransactionMetrics::register(registry)?,
+            authorizer: AuthorizerMetrics::register(registry)?,
             is_controller: gauge(registry, "tidelog_controller_active", help)?,
             clock_skew_seconds: gauge(registry, "tidelog_clock_skew_seconds", skew_help)?,
             coordinator: Arc::new(GroupMetrics::register(registry)?),

@@ -61,6 +61,10 @@ use crate::{
         retention_scheduler::{Retention, RetentionTimer},
     },
     replication::ReplicationContext,
+    security::{
+        audit_log::{AuditLog, AuditSink},
+        authorizer::Authorizer,
+    },
     transactions::{MarkerQueue, TransactionTasks, Transactions, TransactionsParts},
 };
 
@@ -91,6 +95,8 @@ pub struct BrokerParts {
     pub metrics: BrokerMetrics,
     /// The callback for dynamic configuration changes.
     pub on_reconfigure: ReconfigureCallback,
+    /// Stores the audit log. `None` turns it off.
+    pub audit_sink: Option<Arc<dyn AuditSink>>,
 }
 
 /// The reason why a broker failed to start.
@@ -117,6 +123,7 @@ impl Broker {
         let BrokerParts { settings, identity, wal, raft, .. } = &parts;
         let (settings, identity) = (settings.clone(), identity.clone());
         let (wal, raft) = (wal.clone(), raft.clone());
+        let audit = Arc::new(AuditLog::new(parts.audit_sink.clone(), Arc::clone(&parts.clock)));
         let (shared, service, thread) = start_metadata_thread(parts)?;
         let background =
             Background::start(&settings.broker, &shared).map_err(StartError::Thread)?;
@@ -129,6 +136,7 @@ impl Broker {
         let SharedState { image, replicas, metrics, controller, clock, cluster, .. } = shared;
         let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
         let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
+        let authorizer = Authorizer::new(&settings.broker, &image, &clock, &metrics, &audit);
         let broker = Arc::new(Broker {
             settings,
             identity,
@@ -141,6 +149,8 @@ impl Broker {
             clock,
             metrics,
             unsupported: UnsupportedFeatureLog::default(),
+            authorizer,
+            audit,
             walker,
             raft,
             fetch_sessions,

@@ -116,8 +116,8 @@ apis! {
     WriteTxnMarkers = 27, advertised 1, served 1 to 1, flexible 1, frame MIB, Local;
     TxnOffsetCommit = 28, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
     DescribeAcls = 29, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
-    CreateAcls = 30, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
-    DeleteAcls = 31, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
+    CreateAcls = 30, advertised 1, served 1 to 3, flexible 2, frame MIB, Forward;
+    DeleteAcls = 31, advertised 1, served 1 to 3, flexible 2, frame MIB, Forward;
     DescribeConfigs = 32, advertised 1, served 1 to 4, flexible 4, frame MIB, Local;
     AlterConfigs = 33, advertised 0, served 0 to 2, flexible 2, frame MIB, Forward;
     AlterReplicaLogDirs = 34, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;

@@ -10,7 +10,9 @@
 //! - Record bytes are never copied into a response.
 //! - Served and advertised versions come from one table, [`api_versions::TABLE`].
 
+pub mod acl_messages;
 pub mod api_versions;
+pub mod authorizer_tagged_fields;
 pub mod batch_builder;
 pub mod batch_validation;
 pub mod compaction_batch_rewrite;

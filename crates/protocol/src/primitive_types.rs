@@ -122,6 +122,12 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads a string and returns its text, or `None` for null.
+    pub(crate) fn text(&mut self, flexible: bool) -> Result<Option<&'a str>, Malformed> {
+        let range = self.string(flexible)?;
+        Ok(range.map(|range| str::from_utf8(&self.bytes[range]).expect("`string` has checked it")))
+    }
+
     pub(crate) fn required_string(&mut self, flexible: bool) -> Result<Range<usize>, Malformed> {
         let range = self.string(flexible)?;
         range.ok_or_else(|| self.malformed("a string that must be there is null"))

@@ -356,6 +356,7 @@ impl Node {
             clock: Arc::new(SystemClock::default()),
             metrics,
             on_reconfigure: Box::new(|_, _| {}),
+            audit_sink: None,
         });
         let (runtime_handle, handle) = (runtime.handle().clone(), raft.handle().clone());
         network.join(NodeEndpoint { me, peers, runtime: runtime_handle, raft: handle });

@@ -1,6 +1,6 @@
 //! Access control entries, with the codes and names of Kafka's protocol.
 
-use std::fmt;
+use std::{borrow::Borrow, fmt, io::Write as _, net::IpAddr};
 
 use crate::Principal;
 
@@ -8,6 +8,8 @@ use crate::Principal;
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 /// The resource name or host that matches every other.
 pub const WILDCARD: &str = "*";
+/// The principal that matches every other.
+pub const WILDCARD_PRINCIPAL: &str = "User:*";
 
 /// Defines an enum whose variants have a wire code and a name. The values that only filters use
 /// (`ANY`, `MATCH`) and `UNKNOWN` are not variants.
@@ -62,6 +64,35 @@ wire_enum! {
     }
 }
 
+impl ResourceType {
+    /// Returns the operations that apply to resources of this type.
+    #[must_use]
+    pub fn operations(self) -> &'static [AclOperation] {
+        use AclOperation::{
+            Alter, AlterConfigs, ClusterAction, Create, CreateTokens, Delete, Describe,
+            DescribeConfigs, DescribeTokens, IdempotentWrite, Read, TwoPhaseCommit, Write,
+        };
+        match self {
+            ResourceType::Topic => {
+                &[Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs]
+            }
+            ResourceType::Group => &[Read, Delete, Describe, DescribeConfigs, AlterConfigs],
+            ResourceType::Cluster => &[
+                Create,
+                Alter,
+                Describe,
+                ClusterAction,
+                DescribeConfigs,
+                AlterConfigs,
+                IdempotentWrite,
+            ],
+            ResourceType::TransactionalId => &[Write, Describe, TwoPhaseCommit],
+            ResourceType::DelegationToken => &[Describe],
+            ResourceType::User => &[CreateTokens, DescribeTokens],
+        }
+    }
+}
+
 wire_enum! {
     /// How an ACL's resource name is compared with a resource's.
     PatternType {
@@ -86,6 +117,7 @@ wire_enum! {
         IdempotentWrite = 12,
         CreateTokens = 13,
         DescribeTokens = 14,
+        TwoPhaseCommit = 15,
     }
 }
 
@@ -114,6 +146,89 @@ pub struct Acl {
     pub operation: AclOperation,
     /// Whether the operation is allowed or denied.
     pub permission: AclPermission,
+}
+
+impl fmt::Display for Acl {
+    /// Writes the names unescaped.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Acl { resource_type, resource_name, principal, host, operation, permission, .. } = self;
+        let prefix = if self.pattern_type == PatternType::Prefixed { "prefix " } else { "" };
+        write!(f, "{permission} {principal} from {host} to {operation} ")?;
+        write!(f, "{resource_type} {prefix}{resource_name}")
+    }
+}
+
+/// The rule that decides a request. `A` is an [`Acl`] or a reference to one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rule<A = Acl> {
+    /// Allowed, because the principal is a super user.
+    SuperUser,
+    /// Allowed or denied by this ACL.
+    Acl(A),
+    /// Allowed by `allow.everyone.if.no.acl.found`, because no ACL covers the resource.
+    NoAclFound,
+    /// Denied, because no ACL allows the request.
+    DefaultDeny,
+}
+
+impl<A: Borrow<Acl>> Rule<A> {
+    /// Returns whether the rule allows the request.
+    #[must_use]
+    pub fn allows(&self) -> bool {
+        match self {
+            Rule::SuperUser | Rule::NoAclFound => true,
+            Rule::Acl(acl) => acl.borrow().permission == AclPermission::Allow,
+            Rule::DefaultDeny => false,
+        }
+    }
+}
+
+impl Rule<&Acl> {
+    /// Returns the same rule with a copy of its ACL.
+    #[must_use]
+    pub fn cloned(self) -> Rule {
+        match self {
+            Rule::SuperUser => Rule::SuperUser,
+            Rule::Acl(acl) => Rule::Acl(acl.clone()),
+            Rule::NoAclFound => Rule::NoAclFound,
+            Rule::DefaultDeny => Rule::DefaultDeny,
+        }
+    }
+}
+
+/// An IP address as Java prints it, which is the text that an ACL's host must equal. IPv6 addresses
+/// have all eight groups, as in `0:0:0:0:0:0:0:1`.
+#[derive(Debug, Clone, Copy)]
+pub struct AclHost {
+    text: [u8; AclHost::BYTES_MAX],
+    length: usize,
+}
+
+impl AclHost {
+    const BYTES_MAX: usize = 39;
+
+    /// Formats an address without allocating.
+    #[must_use]
+    pub fn new(address: IpAddr) -> AclHost {
+        let mut text = [0; AclHost::BYTES_MAX];
+        let mut unused = &mut text[..];
+        let written = match address.to_canonical() {
+            IpAddr::V4(address) => write!(unused, "{address}"),
+            IpAddr::V6(address) => {
+                let [a, b, c, d, e, f, g, h] = address.segments();
+                write!(unused, "{a:x}:{b:x}:{c:x}:{d:x}:{e:x}:{f:x}:{g:x}:{h:x}")
+            }
+        };
+        written.expect("the longest address fits");
+        let length = AclHost::BYTES_MAX - unused.len();
+        AclHost { text, length }
+    }
+
+    /// Returns the text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        str::from_utf8(&self.text[..self.length]).expect("an address is ASCII")
+    }
 }
 
 /// A resource that a request uses.
@@ -146,5 +261,36 @@ impl<'a> Resource<'a> {
     #[must_use]
     pub fn transactional_id(name: &'a str) -> Resource<'a> {
         Resource { resource_type: ResourceType::TransactionalId, name }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_written_as_java_writes_it() {
+        let longest = "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff";
+        for (address, expected) in [
+            ("10.0.0.7", "10.0.0.7"),
+            ("::ffff:10.0.0.7", "10.0.0.7"),
+            ("::1", "0:0:0:0:0:0:0:1"),
+            ("2001:0DB8::00a0", "2001:db8:0:0:0:0:0:a0"),
+            (longest, longest),
+        ] {
+            assert_eq!(AclHost::new(address.parse().unwrap()).as_str(), expected);
+        }
+    }
+
+    #[test]
+    fn the_operations_of_a_resource_type_are_kafkas() {
+        for (resource_type, expected) in [
+            (ResourceType::Topic, 0b1101_1111_1000),
+            (ResourceType::Group, 0b1101_0100_1000),
+            (ResourceType::Cluster, 0b1_1111_1010_0000),
+        ] {
+            let bits = resource_type.operations().iter().map(|operation| 1 << operation.code());
+            assert_eq!(bits.sum::<i32>(), expected, "{resource_type}");
+        }
     }
 }

@@ -37,6 +37,7 @@ use crate::{
         replica_manager::ReplicaManager, retention_scheduler::RetentionTimer,
     },
     replication::Replication,
+    security::{audit_log::AuditLog, authorizer::Authorizer},
     transactions::{TransactionTasks, Transactions},
 };
 
@@ -55,6 +56,9 @@ pub struct Broker {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Arc<BrokerMetrics>,
     pub(crate) unsupported: UnsupportedFeatureLog,
+    /// `None` without `authorizer.class.name`.
+    pub(crate) authorizer: Option<Authorizer>,
+    pub(crate) audit: Arc<AuditLog>,
     pub(crate) walker: RecordWalker,
     pub(crate) raft: RaftHandle,
     pub(crate) fetch_sessions: FetchSessions,

@@ -14,6 +14,7 @@ use tracing::debug;
 
 use super::{
     broker::Broker,
+    change_audit::AuditedRequest,
     forwarding::{self, RawRequest},
     handlers::{
         acls, add_partitions_to_txn, alter_configs, alter_replica_log_dirs, api_versions,
@@ -32,7 +33,7 @@ use super::{
 use crate::{metadata::controller_handle::FailureSlot, partition::rejected_batches::Rejections};
 
 /// The signature of every handler. The last argument is the request's body.
-type Handler = fn(&Arc<Broker>, RequestContext, Bytes) -> Result<Handled, RequestError>;
+pub(super) type Handler = fn(&Arc<Broker>, RequestContext, Bytes) -> Result<Handled, RequestError>;
 
 /// The broker's implementation of the network `Service`.
 pub struct BrokerService(pub Arc<Broker>);
@@ -85,6 +86,7 @@ fn dispatch(
     broker.metrics.api(api_key).received(bytes);
     let mut context =
         RequestContext::new(header, Origin::Connection(connection), Principal::anonymous(), now);
+    broker.record_if_anonymous(&context);
     match original {
         Some(original) if forwarding::is_controller_only(api_key) => {
             return forwarding::to_controller(broker, context, original);
@@ -129,7 +131,8 @@ fn handle(
     context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
-    handler_for(context.header.api_key)(broker, context, body)
+    let handler = handler_for(context.header.api_key);
+    AuditedRequest::run(broker, context, body, handler)
 }
 
 fn handler_for(api_key: ApiKey) -> Handler {

@@ -80,6 +80,7 @@ fn is_idempotent(api_key: ApiKey) -> bool {
         api_key,
         ApiKey::AlterConfigs
             | ApiKey::IncrementalAlterConfigs
+            | ApiKey::CreateAcls
             | ApiKey::DescribeQuorum
             | ApiKey::Metadata
             | ApiKey::FindCoordinator

@@ -1,6 +1,8 @@
 //! The broker's APIs for clients and for other nodes: dispatch, handlers and the state they share.
 
+mod authorization;
 pub(crate) mod broker;
+mod change_audit;
 mod config_resource;
 pub(crate) mod dispatch;
 pub(crate) mod fetch_sessions;

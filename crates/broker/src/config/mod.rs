@@ -2,6 +2,7 @@
 //!
 //! Every key here is used. A setting that isn't implemented yet is not in the table.
 
+pub mod authorizer_settings;
 pub mod cluster_validation;
 pub mod config_doc;
 pub(crate) mod dynamic_config;
@@ -18,6 +19,8 @@ use tidelog_types::{
     setting_definition::{Kind, Property, PropertyError, nearest},
     settings,
 };
+
+use self::authorizer_settings::{AuthorizerClass, PrincipalList};
 
 /// The value of `replica.selector.class` that sends consumers to a replica in their rack.
 pub(crate) const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
@@ -100,6 +103,27 @@ settings! {
         /// overrides both.
         logging_level: String = "logging.level",
             Kind::Choice(&["off", "error", "warn", "info", "debug", "trace"]), "info", dynamic;
+        /// Turns ACLs on: org.apache.kafka.metadata.authorizer.StandardAuthorizer. If empty, every
+        /// client may do everything. Set it on all nodes.
+        authorizer_class_name: AuthorizerClass = "authorizer.class.name", AuthorizerClass::KIND, "";
+        /// What happens to a request that the ACLs don't allow: `enforce` refuses it, `observe`
+        /// serves it and lists it in `tidelog acl preview`.
+        authorizer_mode: String = "authorizer.mode", Kind::Choice(&["enforce", "observe"]),
+            "enforce", dynamic;
+        /// Principals that may do everything, whatever the ACLs say, separated by semicolons.
+        super_users: PrincipalList = "super.users", PrincipalList::KIND, "";
+        /// Lets every client use a resource that no ACL covers. The cluster is such a resource too.
+        allow_everyone_if_no_acl_found: bool = "allow.everyone.if.no.acl.found",
+            Kind::Boolean, "false";
+        /// Records changes, refusals and failed logins in the audit log. With `auto`, a node does
+        /// so if it has any security.
+        audit_log_enable: String = "audit.log.enable", Kind::Choice(&["auto", "true", "false"]),
+            "auto";
+        /// The directory of the audit log. A relative path starts at the data directory.
+        audit_log_dir: String = "audit.log.dir", Kind::Text, "audit";
+        /// Size at which each of the audit log's two files replaces its predecessor, in bytes.
+        audit_log_max_bytes: i64 = "audit.log.max.bytes",
+            Kind::Long { min: 65536, max: i64::MAX }, "67108864";
         /// The rack or zone that this node is in. Replicas of a partition are spread over racks.
         broker_rack: String = "broker.rack", Kind::Text, "";
         /// Which replica consumers read from. The rack-aware class sends those that set

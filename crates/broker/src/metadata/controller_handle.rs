@@ -6,9 +6,9 @@ use crossbeam::channel::{Sender, TrySendError};
 use tidelog_metadata::{
     AlterConfigs, Controller, ControllerError, ControllerResult, CreatePartitions,
     CreatePartitionsResult, CreateTopic, CreateTopicResult, DeleteTopicResult, Election,
-    FeatureUpdate, MetadataRecord, Reassignment, TopicReference,
+    FeatureUpdate, MetadataRecord, Reassignment, TopicReference, control::acls::AclResults,
 };
-use tidelog_types::{BrokerId, ErrorCode, ProducerId, Uuid};
+use tidelog_types::{BrokerId, ErrorCode, ProducerId, Uuid, acl::Acl, acl_filter::AclFilter};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -250,6 +250,14 @@ impl ControllerHandle {
     ) -> ResponseReceiver<Vec<Result<(), ControllerError>>> {
         let items = alterations.iter().map(|alterations| 1 + alterations.alteration.len()).sum();
         self.plan(items, move |controller| controller.alter_configs(&alterations, validate_only))
+    }
+
+    pub fn create_acls(&self, acls: Vec<Acl>) -> ResponseReceiver<AclResults<()>> {
+        self.plan(acls.len(), move |controller| controller.create_acls(&acls))
+    }
+
+    pub fn delete_acls(&self, filters: Vec<AclFilter>) -> ResponseReceiver<AclResults<Vec<Acl>>> {
+        self.plan(filters.len(), move |controller| controller.delete_acls(&filters))
     }
 
     pub fn update_features(

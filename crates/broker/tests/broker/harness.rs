@@ -4,7 +4,7 @@ use std::{
     future::{Future, poll_fn},
     pin::pin,
     sync::{
-        Arc, LazyLock, OnceLock,
+        Arc, LazyLock, Mutex, OnceLock,
         atomic::{AtomicI64, Ordering},
     },
     task::{Context, Poll, Wake, Waker},
@@ -15,8 +15,8 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use prometheus::Registry;
 use tidelog_broker::{
-    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, BrokerService, NodeSettings,
-    metadata_events, random_uuid,
+    AuditSink, AuditStream, Broker, BrokerIdentity, BrokerMetrics, BrokerParts, BrokerService,
+    NodeSettings, metadata_events, random_uuid,
     runtime::{Builder, Runtime},
 };
 use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
@@ -64,6 +64,8 @@ pub struct BrokerTest {
     pub broker: Arc<Broker>,
     /// The memory budget for replies.
     pub replies: Arc<ReplyBudget>,
+    /// The audit log, if the test sets `audit.log.enable`.
+    pub audit: Option<Arc<AuditLines>>,
     service: BrokerService,
     /// The default listener's name. Shared, because the allocation counts include this harness.
     listener: Arc<str>,
@@ -76,6 +78,16 @@ pub struct BrokerTest {
     registry: Registry,
     wal: Wal,
     pub raft: RaftHandle,
+}
+
+/// The lines of a broker's audit log.
+#[derive(Default)]
+pub struct AuditLines(pub Mutex<Vec<(AuditStream, String)>>);
+
+impl AuditSink for AuditLines {
+    fn append(&self, stream: AuditStream, line: &str) {
+        self.0.lock().expect("no panic").push((stream, line.to_owned()));
+    }
 }
 
 /// The size of the reply budget.
@@ -141,6 +153,7 @@ impl BrokerTest {
             skipped_ms: AtomicI64::new(0),
             started: Instant::now(),
         });
+        let audit = (settings.broker.audit_log_enable == "true").then(Arc::<AuditLines>::default);
         let broker = Broker::start(BrokerParts {
             settings,
             identity,
@@ -153,6 +166,7 @@ impl BrokerTest {
             clock: Arc::clone(&clock) as Arc<dyn Clock>,
             metrics: BrokerMetrics::register(&registry).expect("new names"),
             on_reconfigure: Box::new(|_, _| {}),
+            audit_sink: audit.clone().map(|lines| lines as Arc<dyn AuditSink>),
         });
         let broker = broker.expect("a broker");
         let service = BrokerService(Arc::clone(&broker));
@@ -164,6 +178,7 @@ impl BrokerTest {
             clock,
             broker,
             replies,
+            audit,
             service,
             listener: "PLAINTEXT".into(),
             connection_id: 1,

@@ -3,6 +3,7 @@
 
 mod aborts_in_files;
 mod acks_wait_for_sync;
+mod acls;
 mod admin_apis;
 mod alter_configs;
 mod api_versions;

@@ -1,6 +1,7 @@
 //! The controller's planning logic, with one module for each kind of request. The modules have no
 //! state of their own; all state is in the image.
 
+pub mod acls;
 pub mod broker_registration;
 pub mod configs;
 pub mod features;

@@ -1,5 +1,6 @@
 //! Logging, metrics and health endpoints.
 
+pub mod audit_files;
 pub mod log_throttle;
 pub mod logging;
 pub mod metrics_health_http;

@@ -40,7 +40,10 @@ use crate::{
         identity::{Identity, JoinMode},
         topic_names,
     },
-    monitoring::readiness::{Health, LifecycleState, NodeStatus},
+    monitoring::{
+        audit_files::AuditFiles,
+        readiness::{Health, LifecycleState, NodeStatus},
+    },
     runtime::{clock::machine_clock, signals::StartupSignals},
 };
 
@@ -59,6 +62,7 @@ pub struct Node {
     /// The connections to other nodes; `None` on a standalone node.
     peers: Option<Peers>,
     foreign_cluster: Option<ForeignClusterCheck>,
+    audit: Option<AuditFiles>,
     /// The disk reserve is refilled until this is dropped.
     _refilling: SyncSender<()>,
 }
@@ -125,6 +129,7 @@ impl NodeParts<'_> {
         if peers.is_some() {
             stage.set_state(joining(settings, was_member, &wal, &raft));
         }
+        let audit = AuditFiles::start(settings, &dir, registry)?;
         let parts = BrokerParts {
             settings: settings.clone(),
             identity: BrokerIdentity {
@@ -143,6 +148,7 @@ impl NodeParts<'_> {
             clock: machine_clock(),
             metrics: BrokerMetrics::register(registry)?,
             on_reconfigure: self.on_settings,
+            audit_sink: audit.as_ref().map(AuditFiles::sink),
         };
         let (ended, ends) = (raft.clone(), peers.clone());
         let end = move || {
@@ -167,7 +173,7 @@ impl NodeParts<'_> {
                 if let (Some(peers), Some(foreign_cluster)) = (&peers, foreign_cluster.clone()) {
                     peers.runtime().spawn(foreign_cluster.log_first());
                 }
-                Ok(Node { broker, wal, raft, peers, foreign_cluster, _refilling: refilling })
+                Ok(Node { broker, wal, raft, peers, foreign_cluster, audit, _refilling: refilling })
             }
             Err((stopped, broker)) => {
                 raft.shutdown()?;
@@ -266,6 +272,7 @@ impl Node {
         self.raft.shutdown()?;
         self.broker.join();
         self.peers.iter().for_each(Peers::stop);
+        self.audit.iter().for_each(AuditFiles::close);
         self.wal.flush_and_close()?;
         info!("stopped");
         Ok(())

@@ -30,8 +30,6 @@ const COMPACTED: &str = "each topic decides for itself; change its cleanup.polic
 const ELECTION: &str =
     "each topic decides for itself; set false here, and the setting of this name on topics";
 const LITERAL: &str = "values are taken as written; put the value itself here";
-const NO_ACLS: &str = "there are no ACLs";
-const NO_AUTHORIZER: &str = "there are no ACLs: whoever can connect may do everything; remove it";
 const NO_CORDON: &str = "there is only one directory, which takes new partitions; remove it";
 const NO_LISTENERS: &str = "listeners have no such settings";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so nothing would enforce it; remove it";
@@ -102,9 +100,6 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("early.start.listeners", Satisfied),
     // Authentication and authorization. Keys and certificates have no effect without a TLS or SASL
     // listener.
-    ("authorizer.class.name", Unsupported(is_set, NO_AUTHORIZER)),
-    ("allow.everyone.if.no.acl.found", NoEffect(NO_ACLS)),
-    ("super.users", NoEffect(NO_ACLS)),
     ("connection.failed.authentication.delay.ms", NoEffect(NO_TLS)),
     ("connections.max.reauth.ms", NoEffect(NO_TLS)),
     ("delegation.token.*", NoEffect(NO_TLS)),
@@ -292,8 +287,7 @@ mod tests {
     #[test]
     fn every_row_of_the_table_is_the_first_match_for_some_key() {
         let (present, old) = every_key();
-        let of_plugins =
-            ["allow.everyone.if.no.acl.found", "super.users", "config.providers.a.class"];
+        let of_plugins = ["config.providers.a.class"];
         let of_listeners = ["listener.name.a.ssl.keystore.location"];
         let keys = present.iter().map(|(key, _)| *key).chain(old);
         let keys = keys.chain(of_plugins).chain(of_listeners);
@@ -310,7 +304,6 @@ mod tests {
     fn whether_a_key_is_unsupported_depends_on_its_value() {
         for (key, fine, missing) in [
             ("process.roles", &["broker,controller", "controller, broker"][..], &["broker"][..]),
-            ("authorizer.class.name", &[""], &["org.example.Authorizer"]),
             ("security.inter.broker.protocol", &["", "PLAINTEXT"], &["SSL"]),
             ("log.cleaner.enable", &["true", "TRUE"], &["false", "False"]),
             ("remote.log.storage.system.enable", &["false"], &["true"]),

@@ -1,0 +1,118 @@
+//! The methods with which handlers check a request's rights. Without an authorizer, they allow
+//! everything.
+
+use std::net::IpAddr;
+
+use tidelog_protocol::ApiKey;
+use tidelog_types::{
+    Principal,
+    acl::{AclOperation, Resource, ResourceType},
+};
+
+use super::{broker::Broker, request_context::RequestContext};
+use crate::security::authorizer::{Action, RequestSource};
+
+impl Broker {
+    /// Returns whether this principal may describe the cluster. It records no refusal.
+    #[must_use]
+    pub fn may_describe_cluster(&self, principal: &Principal, address: IpAddr) -> bool {
+        let Resource { resource_type, name } = Resource::CLUSTER;
+        let (operation, resource_name) = (AclOperation::Describe, Some(name));
+        let action = Action { principal, address, operation, resource_type, resource_name };
+        self.authorizer.as_ref().is_none_or(|authorizer| authorizer.is_authorized(action))
+    }
+
+    /// Returns whether requests are checked against ACLs, which they are in observe mode too.
+    pub(crate) fn has_authorizer(&self) -> bool {
+        self.authorizer.is_some()
+    }
+
+    /// Returns whether the request may use a resource that it names. A refusal is counted,
+    /// remembered and audited. In observe mode, the request proceeds after that.
+    pub(crate) fn authorize(
+        &self,
+        context: &RequestContext,
+        operation: AclOperation,
+        resource: Resource<'_>,
+    ) -> bool {
+        let Some(authorizer) = &self.authorizer else { return true };
+        authorizer.authorize(action(context, operation, resource), source(context))
+    }
+
+    /// As [`Broker::authorize`], if the right on any one resource of the type is enough.
+    pub(crate) fn authorize_any(
+        &self,
+        context: &RequestContext,
+        operation: AclOperation,
+        resource_type: ResourceType,
+    ) -> bool {
+        let Some(authorizer) = &self.authorizer else { return true };
+        let (principal, address) = (&context.principal, context.client_address().ip());
+        let action = Action { principal, address, operation, resource_type, resource_name: None };
+        authorizer.authorize(action, source(context))
+    }
+
+    /// As [`Broker::authorize`], but records nothing. It is for filtering lists.
+    pub(crate) fn is_authorized(
+        &self,
+        context: &RequestContext,
+        operation: AclOperation,
+        resource: Resource<'_>,
+    ) -> bool {
+        let Some(authorizer) = &self.authorizer else { return true };
+        authorizer.is_authorized(action(context, operation, resource))
+    }
+
+    /// As [`Broker::is_authorized`], but ignores observe mode. It is for the first of two
+    /// alternative rights, so that observe mode records the lack of the second.
+    pub(crate) fn is_granted(
+        &self,
+        context: &RequestContext,
+        operation: AclOperation,
+        resource: Resource<'_>,
+    ) -> bool {
+        let Some(authorizer) = &self.authorizer else { return true };
+        authorizer.is_granted(action(context, operation, resource))
+    }
+
+    /// Returns the bit mask of the operations that the client may perform on a resource.
+    pub(crate) fn authorized_operations(
+        &self,
+        context: &RequestContext,
+        resource: Resource<'_>,
+    ) -> i32 {
+        let operations = resource.resource_type.operations().iter();
+        let allowed = operations.filter(|it| self.is_authorized(context, **it, resource));
+        allowed.map(|operation| 1 << operation.code()).sum()
+    }
+
+    /// Remembers the request's client for `tidelog acl preview`, if it has not logged in.
+    pub(super) fn record_if_anonymous(&self, context: &RequestContext) {
+        let Some(authorizer) = &self.authorizer else { return };
+        // Every client sends these before it logs in.
+        let is_before_login = matches!(
+            context.header.api_key,
+            ApiKey::ApiVersions | ApiKey::SaslHandshake | ApiKey::SaslAuthenticate
+        );
+        if context.principal.is_anonymous() && !is_before_login {
+            authorizer.record_anonymous(context.client_address().ip(), source(context));
+        }
+    }
+}
+
+fn action<'a>(
+    context: &'a RequestContext,
+    operation: AclOperation,
+    Resource { resource_type, name }: Resource<'a>,
+) -> Action<'a> {
+    let (principal, address) = (&context.principal, context.client_address().ip());
+    Action { principal, address, operation, resource_type, resource_name: Some(name) }
+}
+
+fn source(context: &RequestContext) -> RequestSource<'_> {
+    RequestSource {
+        api: context.header.api_key.name(),
+        listener: context.listener(),
+        client_id: context.header.client_id.as_deref().unwrap_or_default(),
+    }
+}

@@ -1,0 +1,184 @@
+//! Formats the lines of the audit log: one JSON object for each change, refusal or failed login.
+
+use std::{
+    fmt::Write as _,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use tidelog_types::{Clock, ErrorCode, Principal};
+
+use super::recent_events::RecentEvents;
+
+/// The maximum length of a value before escaping. The rest is replaced with `...`.
+const VALUE_BYTES_MAX: usize = 4096;
+
+/// The two parts of the audit log. They are bounded separately, so that a client without rights
+/// cannot displace the record of changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AuditStream {
+    /// Changes that were made, or may have been.
+    Changes,
+    /// Refused requests, failed logins and rejected changes.
+    Refusals,
+}
+
+/// Stores the lines of the audit log.
+pub trait AuditSink: Send + Sync {
+    /// Appends a line, which ends in a newline. Must not wait for the disk.
+    fn append(&self, stream: AuditStream, line: &str);
+}
+
+/// The audit log. Without a sink, it does nothing.
+pub(crate) struct AuditLog {
+    output: Option<AuditOutput>,
+    clock: Arc<dyn Clock>,
+}
+
+struct AuditOutput {
+    sink: Arc<dyn AuditSink>,
+    failed_logins: RecentEvents<()>,
+}
+
+impl AuditLog {
+    pub fn new(sink: Option<Arc<dyn AuditSink>>, clock: Arc<dyn Clock>) -> AuditLog {
+        let output = sink.map(|sink| AuditOutput { sink, failed_logins: RecentEvents::new() });
+        AuditLog { output, clock }
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.output.is_some()
+    }
+
+    /// Records a requested change. `result` is `None` if the request ended without a response.
+    pub fn change(
+        &self,
+        principal: &Principal,
+        address: IpAddr,
+        api: &str,
+        description: &str,
+        result: Option<ErrorCode>,
+    ) {
+        let (stream, result) = match result {
+            Some(ErrorCode::None) => (AuditStream::Changes, "OK".to_owned()),
+            None => (AuditStream::Changes, "UNKNOWN".to_owned()),
+            Some(code @ (ErrorCode::RequestTimedOut | ErrorCode::NotController)) => {
+                (AuditStream::Changes, code.name())
+            }
+            Some(code) => (AuditStream::Refusals, code.name()),
+        };
+        let fields = [
+            ("principal", principal.as_str()),
+            ("api", api),
+            ("change", description),
+            ("result", &result),
+        ];
+        self.write(stream, "change", address, &fields);
+    }
+
+    /// Records a failed login, once a minute for equal ones. `reason` must not contain a secret.
+    pub fn login_failed(
+        &self,
+        listener: &str,
+        address: SocketAddr,
+        mechanism: &str,
+        user: Option<&str>,
+        reason: &str,
+    ) {
+        let Some(output) = &self.output else { return };
+        let fields = [
+            ("listener", listener),
+            ("mechanism", mechanism),
+            ("user", user.unwrap_or_default()),
+            ("reason", reason),
+        ];
+        if output.failed_logins.record((address.ip(), fields), self.clock.elapsed(), || ((), 0)) {
+            self.write(AuditStream::Refusals, "login_failed", address.ip(), &fields);
+        }
+    }
+
+    pub(super) fn write(
+        &self,
+        stream: AuditStream,
+        event: &str,
+        address: IpAddr,
+        fields: &[(&str, &str)],
+    ) {
+        let Some(output) = &self.output else { return };
+        let now = UNIX_EPOCH + Duration::from_millis(self.clock.wall_ms().try_into().unwrap_or(0));
+        let (time, address) = (humantime::format_rfc3339_millis(now), address.to_canonical());
+        let mut line = format!(r#"{{"time":"{time}","event":"{event}","address":"{address}""#);
+        for (key, value) in fields {
+            line.extend([",\"", key, "\":"]);
+            push_json_string(&mut line, value);
+        }
+        line.push_str("}\n");
+        output.sink.append(stream, &line);
+    }
+}
+
+/// Appends a JSON string of printable ASCII, so that a client's text cannot control a terminal.
+fn push_json_string(line: &mut String, text: &str) {
+    let kept = &text[..text.floor_char_boundary(VALUE_BYTES_MAX)];
+    line.push('"');
+    for unit in kept.encode_utf16() {
+        match u8::try_from(unit).map(char::from) {
+            Ok(letter @ ('"' | '\\')) => line.extend(['\\', letter]),
+            Ok(letter @ ' '..='~') => line.push(letter),
+            _ => write!(line, "\\u{unit:04x}").expect("a string can grow"),
+        }
+    }
+    line.push_str(if kept.len() < text.len() { "...\"" } else { "\"" });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use tidelog_journal::lock;
+
+    use super::*;
+
+    impl AuditSink for Mutex<String> {
+        fn append(&self, _: AuditStream, line: &str) {
+            lock(self).push_str(line);
+        }
+    }
+
+    struct StoppedClock;
+
+    impl Clock for StoppedClock {
+        fn wall_ms(&self) -> i64 {
+            1_800_000_000_123
+        }
+
+        fn elapsed(&self) -> Duration {
+            Duration::ZERO
+        }
+    }
+
+    #[test]
+    fn equal_failed_logins_make_one_line_of_printable_ascii() {
+        let lines = Arc::new(Mutex::new(String::new()));
+        let audit = AuditLog::new(Some(Arc::clone(&lines) as _), Arc::new(StoppedClock));
+        for port in [1, 2] {
+            let address = ([10, 0, 0, 7], port).into();
+            audit.login_failed("L", address, "PLAIN", Some("\"\\\n\u{202e}😀"), "wrong password");
+        }
+        let expected = concat!(
+            r#"{"time":"2027-01-15T08:00:00.123Z","event":"login_failed","address":"10.0.0.7","#,
+            r#""listener":"L","mechanism":"PLAIN","user":"\"\\\u000a\u202e\ud83d\ude00","#,
+            r#""reason":"wrong password"}"#,
+            "\n"
+        );
+        assert_eq!(*lock(&lines), expected);
+    }
+
+    #[test]
+    fn a_long_value_is_truncated() {
+        let mut line = String::new();
+        push_json_string(&mut line, &"x".repeat(VALUE_BYTES_MAX + 1));
+        assert_eq!(line, format!("\"{}...\"", "x".repeat(VALUE_BYTES_MAX)));
+    }
+}

@@ -1,0 +1,214 @@
+//! Tests of the ACL APIs, observe mode, the authorizer's reports and the audit log.
+
+use std::time::Duration;
+
+use tidelog_broker::{AuditStream, config::authorizer_settings::STANDARD_AUTHORIZER};
+use tidelog_protocol::{
+    acl_messages,
+    kafka_protocol::messages::{
+        AlterUserScramCredentialsRequest, CreateAclsRequest, DeleteAclsRequest,
+        IncrementalAlterConfigsRequest,
+        alter_user_scram_credentials_request::ScramCredentialUpsertion,
+        create_acls_request::AclCreation,
+        incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
+    },
+};
+use tidelog_types::{
+    ErrorCode, Principal,
+    acl::{Acl, AclOperation, AclPermission, PatternType, ResourceType},
+    acl_filter::{AclFilter, PatternFilter},
+};
+
+use crate::{
+    harness::{BrokerTest, RUNTIME, text},
+    three_broker_cluster::start_three_nodes_with,
+};
+
+const AUTHORIZER: (&str, &str) = ("authorizer.class.name", STANDARD_AUTHORIZER);
+const AUDIT: (&str, &str) = ("audit.log.enable", "true");
+/// The settings with which the test's connection may do everything.
+const AS_SUPER_USER: &[(&str, &str)] = &[AUTHORIZER, AUDIT, ("super.users", "User:ANONYMOUS")];
+
+fn allow(user: &str, operation: AclOperation, topic: &str) -> Acl {
+    Acl {
+        resource_type: ResourceType::Topic,
+        pattern_type: PatternType::Literal,
+        resource_name: topic.to_owned(),
+        principal: Principal::user(user),
+        host: "*".to_owned(),
+        operation,
+        permission: AclPermission::Allow,
+    }
+}
+
+fn create_request(acls: &[Acl]) -> CreateAclsRequest {
+    CreateAclsRequest::default()
+        .with_creations(acls.iter().map(acl_messages::to_creation).collect())
+}
+
+impl BrokerTest {
+    fn create_acls(&self, acls: &[Acl]) -> Vec<i16> {
+        self.call(3, &create_request(acls)).results.iter().map(|it| it.error_code).collect()
+    }
+
+    fn acls(&self, version: i16, filter: &AclFilter) -> Vec<Acl> {
+        let response = self.call(version, &acl_messages::to_describe_request(filter));
+        assert_eq!(response.error_code, 0);
+        acl_messages::from_resources(&response.resources).expect("valid ACLs")
+    }
+
+    fn set_on_all_brokers(&self, key: &str, value: &str) -> i16 {
+        let config = AlterableConfig::default().with_name(text(key)).with_value(Some(text(value)));
+        let resource =
+            AlterConfigsResource::default().with_resource_type(4).with_configs(vec![config]);
+        let request = IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
+        self.call(1, &request).responses[0].error_code
+    }
+
+    /// Returns the lines of one part of the audit log, from their address on.
+    fn audited(&self, stream: AuditStream) -> Vec<String> {
+        let lines = self.audit.as_ref().expect("an audit log").0.lock().expect("no panic");
+        let lines = lines.iter().filter(|(of, _)| *of == stream);
+        let rest = |line: &str| Some(line.split_once(r#""127.0.0.1","#)?.1.trim_end().to_owned());
+        lines.map(|(_, line)| rest(line).expect("an address")).collect()
+    }
+}
+
+fn change(api: &str, change: &str, result: &str) -> String {
+    format!(
+        r#""principal":"User:ANONYMOUS","api":"{api}","change":"{change}","result":"{result}"}}"#
+    )
+}
+
+#[test]
+fn acls_are_created_described_and_deleted_in_every_version() {
+    let test = BrokerTest::with(AS_SUPER_USER);
+    let prefixed =
+        Acl { pattern_type: PatternType::Prefixed, ..allow("bob", AclOperation::All, "or") };
+    let acls =
+        [allow("ann", AclOperation::Read, "a"), allow("bob", AclOperation::Read, "a"), prefixed];
+    let covering_orders = AclFilter {
+        resource_name: Some("orders".to_owned()),
+        pattern: PatternFilter::Match,
+        ..AclFilter::default()
+    };
+    for version in 1..=3 {
+        let created = test.call(version, &create_request(&acls));
+        assert!(created.results.iter().all(|it| it.error_code == 0), "{created:?}");
+        assert_eq!(test.acls(version, &AclFilter::default()), acls);
+        assert_eq!(test.acls(version, &covering_orders), acls[2..]);
+        let valid = acl_messages::to_delete_filter(&covering_orders);
+        let filters = vec![valid.clone().with_operation(99), valid];
+        let response = test.call(version, &DeleteAclsRequest::default().with_filters(filters));
+        let results = response.filter_results.iter().map(|it| {
+            let deleted = it.matching_acls.iter().flat_map(acl_messages::from_matching_acl);
+            (it.error_code, deleted.collect())
+        });
+        let expected = [(ErrorCode::InvalidRequest.code(), vec![]), (0, acls[2..].to_vec())];
+        assert_eq!(results.collect::<Vec<_>>(), expected);
+        assert_eq!(test.acls(version, &AclFilter::default()), acls[..2]);
+    }
+}
+
+#[test]
+fn an_invalid_acl_fails_alone_and_its_error_names_the_field() {
+    let test = BrokerTest::with(AS_SUPER_USER);
+    let acl = allow("ann", AclOperation::Read, "a");
+    let valid = || acl_messages::to_creation(&acl);
+    let cases: [(AclCreation, &str); 8] = [
+        (valid().with_resource_type(1), "1 is not a valid resource type."),
+        (valid().with_resource_name(text("")), "The resource name is empty."),
+        (valid().with_resource_pattern_type(2), "2 is not a valid pattern type."),
+        (valid(), ""),
+        (valid().with_operation(0), "0 is not a valid operation."),
+        (valid().with_permission_type(1), "1 is not a valid permission type."),
+        (valid().with_principal(text("ann")), "must have the form TYPE:NAME"),
+        (valid().with_resource_type(4), "must be named kafka-cluster"),
+    ];
+    let creations = cases.iter().map(|(creation, _)| creation.clone()).collect();
+    let response = test.call(3, &CreateAclsRequest::default().with_creations(creations));
+    assert_eq!(response.results.len(), cases.len());
+    for (result, (_, expected)) in response.results.iter().zip(cases) {
+        let code = if expected.is_empty() { ErrorCode::None } else { ErrorCode::InvalidRequest };
+        assert_eq!(result.error_code, code.code(), "{expected}");
+        assert!(result.error_message.as_deref().unwrap_or("").contains(expected), "{result:?}");
+    }
+    assert_eq!(test.acls(3, &AclFilter::default()), [acl]);
+}
+
+#[test]
+fn a_restarted_broker_has_its_acls_and_its_mode_before_its_first_decision() {
+    let settings = [AUTHORIZER, ("authorizer.mode", "observe"), ("super.users", "User:ANONYMOUS")];
+    let test = BrokerTest::with(&settings);
+    let may_describe = |test: &BrokerTest, user| {
+        test.broker.may_describe_cluster(&Principal::user(user), [127, 0, 0, 1].into())
+    };
+    let acl = allow("ann", AclOperation::Alter, "kafka-cluster");
+    assert_eq!(test.create_acls(&[Acl { resource_type: ResourceType::Cluster, ..acl }]), [0]);
+    assert_eq!([may_describe(&test, "ann"), may_describe(&test, "bob")], [true, true]);
+    assert_eq!(test.set_on_all_brokers("authorizer.mode", "enforce"), 0);
+    assert_eq!([may_describe(&test, "ann"), may_describe(&test, "bob")], [true, false]);
+    let fs = test.fs.fork();
+    fs.crash(1);
+    let test = BrokerTest::start(fs, &settings);
+    assert_eq!([may_describe(&test, "ann"), may_describe(&test, "bob")], [true, false]);
+}
+
+#[test]
+fn changes_are_audited_with_their_results_and_without_secrets() {
+    let test = BrokerTest::with(AS_SUPER_USER);
+    test.create_topic("a", 2, &[("retention.ms", "5")]);
+    test.create_acls(&[allow("ann", AclOperation::Read, "a")]);
+    let filters = vec![acl_messages::to_delete_filter(&AclFilter::default())];
+    test.call(3, &DeleteAclsRequest::default().with_filters(filters));
+    test.set_on_all_brokers("max.connections", "99");
+    test.set_on_all_brokers("listener.name.a.ssl.key.password", "hunter2");
+    let upsertion = ScramCredentialUpsertion::default()
+        .with_name(text("ann"))
+        .with_mechanism(1)
+        .with_salt("hunter2".into())
+        .with_salted_password("hunter2".into());
+    test.call(0, &AlterUserScramCredentialsRequest::default().with_upsertions(vec![upsertion]));
+    let made = [
+        ("CreateTopics", "create topic a: partitions=2 replicas=-1 retention.ms=5"),
+        ("CreateAcls", "create ACL: Allow User:ann from * to Read Topic a"),
+        ("DeleteAcls", "delete ACL: Allow User:ann from * to Read Topic a"),
+        ("IncrementalAlterConfigs", "all brokers: set max.connections=99"),
+    ];
+    assert_eq!(test.audited(AuditStream::Changes), made.map(|(api, it)| change(api, it, "OK")));
+    let [config, user] = &test.audited(AuditStream::Refusals)[..] else { panic!("two lines") };
+    let hidden = "all brokers: set listener.name.a.ssl.key.password=[hidden]";
+    assert_eq!(*config, change("IncrementalAlterConfigs", hidden, "INVALID_CONFIG"));
+    assert!(user.contains(r#""set the SCRAM-SHA-256 credential of user ann","result""#), "{user}");
+}
+
+#[test]
+fn a_client_cannot_hide_a_change_by_disconnecting() {
+    let test = BrokerTest::with(AS_SUPER_USER);
+    let _runtime = RUNTIME.enter();
+    drop(test.send(3, &create_request(&[allow("ann", AclOperation::Read, "a")])));
+    let audited = RUNTIME.block_on(async {
+        let mut ticks = tokio::time::interval(Duration::from_millis(5));
+        while test.audited(AuditStream::Changes).is_empty() {
+            ticks.tick().await; // the broker's own timeout ends the wait
+        }
+        test.audited(AuditStream::Changes)
+    });
+    let created = "create ACL: Allow User:ann from * to Read Topic a";
+    assert_eq!(audited, [change("CreateAcls", created, "OK")]);
+}
+
+#[test]
+fn any_broker_creates_acls_and_one_audits_them() {
+    let nodes = start_three_nodes_with(AS_SUPER_USER);
+    for node in &nodes {
+        let acl = allow("ann", AclOperation::Read, &node.id.to_string());
+        assert_eq!(node.test.create_acls(std::slice::from_ref(&acl)), [0]);
+        assert!(node.test.acls(3, &AclFilter::default()).contains(&acl));
+    }
+    let audited = nodes.iter().flat_map(|node| node.test.audited(AuditStream::Changes));
+    let mut audited: Vec<String> = audited.filter(|line| line.ends_with(r#""OK"}"#)).collect();
+    audited.sort();
+    let created = |id| format!("create ACL: Allow User:ann from * to Read Topic {id}");
+    assert_eq!(audited, [1, 2, 3].map(|id| change("CreateAcls", &created(id), "OK")));
+}

@@ -1,0 +1,160 @@
+//! Decides requests by the rules of Kafka's `StandardAuthorizer`.
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+
+use tidelog_types::{
+    Principal,
+    acl::{
+        Acl, AclHost, AclOperation, AclPermission, PatternType, Resource, ResourceType, Rule,
+        WILDCARD, WILDCARD_PRINCIPAL,
+    },
+};
+
+use super::AclsImage;
+
+/// The name with which Kafka's `authorizeByResourceType` first tries an ordinary decision.
+const PROBED_NAME: &str = "hardcode";
+
+/// The node settings that decisions depend on.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct AuthorizerConfig {
+    /// The principals to which no ACL applies. `super.users`
+    pub super_users: BTreeSet<Principal>,
+    /// Whether a resource without ACLs is open to all. `allow.everyone.if.no.acl.found`
+    pub allows_if_no_acl_found: bool,
+}
+
+/// The principal and the host that a request comes from.
+#[derive(Debug, Clone, Copy)]
+pub struct Requester<'a> {
+    principal: &'a Principal,
+    host: AclHost,
+}
+
+impl<'a> Requester<'a> {
+    /// Returns the requester that connects from `address`.
+    #[must_use]
+    pub fn new(principal: &'a Principal, address: IpAddr) -> Requester<'a> {
+        Requester { principal, host: AclHost::new(address) }
+    }
+
+    /// Returns the ACLs for this requester among those of one resource pattern, which are sorted by
+    /// principal and host.
+    fn select<'b>(&self, acls: &'b [Arc<Acl>]) -> impl Iterator<Item = &'b Acl> {
+        let principals = [self.principal.as_str(), WILDCARD_PRINCIPAL].into_iter();
+        let by_principal =
+            principals.map(|principal| equal_range(acls, principal, |acl| acl.principal.as_str()));
+        by_principal.filter(|acls| !acls.is_empty()).flat_map(|acls| {
+            let hosts = [self.host.as_str(), WILDCARD].into_iter();
+            hosts.flat_map(|host| equal_range(acls, host, |acl| &acl.host)).map(AsRef::as_ref)
+        })
+    }
+}
+
+impl AclsImage {
+    /// Decides whether `requester` may perform `operation` on `resource`. Super users may. Then any
+    /// Deny wins over any Allow.
+    #[must_use]
+    pub fn decide(
+        &self,
+        config: &AuthorizerConfig,
+        requester: &Requester<'_>,
+        operation: AclOperation,
+        resource: Resource<'_>,
+    ) -> Rule<&Acl> {
+        if requester.principal.is_operator() || config.super_users.contains(requester.principal) {
+            return Rule::SuperUser;
+        }
+        let (mut is_covered, mut allow) = (false, None);
+        for acls in self.covering(resource) {
+            is_covered = true;
+            for acl in requester.select(acls).filter(|acl| applies_to(acl, operation)) {
+                match acl.permission {
+                    AclPermission::Deny => return Rule::Acl(acl),
+                    AclPermission::Allow => allow = allow.or(Some(acl)),
+                }
+            }
+        }
+        match allow {
+            Some(acl) => Rule::Acl(acl),
+            None if !is_covered && config.allows_if_no_acl_found => Rule::NoAclFound,
+            None => Rule::DefaultDeny,
+        }
+    }
+
+    /// Decides whether `requester` may perform `operation` on any resource of a type, as Kafka's
+    /// `authorizeByResourceType` does: some Allow must not be cancelled by a Deny.
+    #[must_use]
+    pub fn decide_any(
+        &self,
+        config: &AuthorizerConfig,
+        requester: &Requester<'_>,
+        operation: AclOperation,
+        resource_type: ResourceType,
+    ) -> Rule<&Acl> {
+        let probed = Resource { resource_type, name: PROBED_NAME };
+        let rule = self.decide(config, requester, operation, probed);
+        if rule.allows() {
+            return rule;
+        }
+        let is = |acl: &Acl, permission| acl.permission == permission && names(acl, operation);
+        let find = |acls, permission| requester.select(acls).find(|acl| is(acl, permission));
+        let literal = self.index(resource_type, PatternType::Literal);
+        let on_wildcard = |permission| find(literal.get(WILDCARD), permission);
+        if let Some(acl) = on_wildcard(AclPermission::Deny).or(on_wildcard(AclPermission::Allow)) {
+            return Rule::Acl(acl);
+        }
+        let principals = [requester.principal.as_str(), WILDCARD_PRINCIPAL].into_iter();
+        let allows = principals.flat_map(|it| self.by_principal.get(it)).filter(|acl| {
+            acl.resource_type == resource_type
+                && is(acl, AclPermission::Allow)
+                && [requester.host.as_str(), WILDCARD].contains(&acl.host.as_str())
+        });
+        let mut refusal = Rule::DefaultDeny;
+        for allow in allows {
+            let name = &allow.resource_name;
+            let exact = (allow.pattern_type == PatternType::Literal).then(|| literal.get(name));
+            let prefixes = self.index(resource_type, PatternType::Prefixed).prefixes_of(name);
+            match prefixes.chain(exact).find_map(|acls| find(acls, AclPermission::Deny)) {
+                Some(deny) => refusal = Rule::Acl(deny),
+                None => return Rule::Acl(allow),
+            }
+        }
+        refusal
+    }
+
+    /// Returns the ACLs of each pattern that matches `resource`, the most specific first.
+    fn covering(&self, resource: Resource<'_>) -> impl Iterator<Item = &[Arc<Acl>]> {
+        let Resource { resource_type, name } = resource;
+        let literal = self.index(resource_type, PatternType::Literal);
+        let prefixes = self.index(resource_type, PatternType::Prefixed).prefixes_of(name);
+        // For a name such as `*a`, Kafka takes the wildcard for a literal name that is too short.
+        let wildcard = (!name.starts_with(WILDCARD)).then(|| literal.get(WILDCARD));
+        let all = [literal.get(name)].into_iter().chain(prefixes).chain(wildcard);
+        all.filter(|acls| !acls.is_empty())
+    }
+}
+
+/// Returns whether an ACL's operation is `operation` or implies it. Only an Allow implies others.
+fn applies_to(acl: &Acl, operation: AclOperation) -> bool {
+    use AclOperation::{Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
+    let is_implied = matches!(
+        (acl.operation, operation),
+        (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
+    );
+    names(acl, operation) || (is_implied && acl.permission == AclPermission::Allow)
+}
+
+fn names(acl: &Acl, operation: AclOperation) -> bool {
+    acl.operation == operation || acl.operation == AclOperation::All
+}
+
+/// Returns the ACLs whose `field` equals `value`. They must be sorted by that field.
+fn equal_range<'a>(
+    acls: &'a [Arc<Acl>],
+    value: &str,
+    field: impl Fn(&Acl) -> &str,
+) -> &'a [Arc<Acl>] {
+    let from = &acls[acls.partition_point(|acl| field(acl) < value)..];
+    &from[..from.partition_point(|acl| field(acl) == value)]
+}

@@ -1,0 +1,126 @@
+//! Tests of the ACL indexes, decisions and filters. `tests/clients/acl_oracle.rs` compares the
+//! decisions with Kafka's.
+
+use proptest::prelude::*;
+use tidelog_types::{
+    Principal,
+    acl::{AclOperation, AclPermission, Resource, Rule},
+};
+
+use super::*;
+
+/// Parses `PERMISSION USER HOST OPERATION TOPIC`. A topic that ends in `+` is a prefix.
+fn acl(text: &str) -> Acl {
+    let words: Vec<&str> = text.split(' ').collect();
+    let [permission, user, host, operation, topic] = words[..] else { panic!("{text}") };
+    let prefix = topic.strip_suffix('+');
+    Acl {
+        resource_type: ResourceType::Topic,
+        pattern_type: prefix.map_or(PatternType::Literal, |_| PatternType::Prefixed),
+        resource_name: prefix.unwrap_or(topic).to_owned(),
+        principal: Principal::user(user),
+        host: host.to_owned(),
+        operation: *AclOperation::ALL.iter().find(|it| it.name() == operation).expect("known"),
+        permission: *AclPermission::ALL.iter().find(|it| it.name() == permission).expect("known"),
+    }
+}
+
+fn image(acls: &[&str]) -> AclsImage {
+    let mut image = AclsImage::default();
+    acls.iter().for_each(|text| image.replay(&acl(text), true));
+    image
+}
+
+fn describe_orders(image: &AclsImage, config: &AuthorizerConfig, principal: &Principal) -> Rule {
+    let requester = Requester::new(principal, [10, 0, 0, 7].into());
+    image.decide(config, &requester, AclOperation::Describe, Resource::topic("orders")).cloned()
+}
+
+#[test]
+fn a_decision_names_its_rule() {
+    let config = AuthorizerConfig { allows_if_no_acl_found: true, ..AuthorizerConfig::default() };
+    let by = |text| Rule::Acl(acl(text));
+    for (acls, expected) in [
+        (&["Allow ann * All order", "Allow ann * All orders1+"][..], Rule::NoAclFound),
+        (&["Allow bob * All or+"], Rule::DefaultDeny),
+        (&["Allow ann 10.0.0.8 All orders", "Allow ann * Create *"], Rule::DefaultDeny),
+        (&["Allow * * All *", "Allow ann * Read orders"], by("Allow ann * Read orders")),
+        (&["Allow ann * Write o+", "Deny ann * Write *"], by("Allow ann * Write o+")),
+        (&["Allow ann * All orders", "Deny * 10.0.0.7 All o+"], by("Deny * 10.0.0.7 All o+")),
+    ] {
+        let rule = describe_orders(&image(acls), &config, &Principal::user("ann"));
+        assert_eq!(rule, expected, "{acls:?}");
+    }
+}
+
+#[test]
+fn no_deny_applies_to_super_users_or_to_the_operator_socket() {
+    let (image, root) = (image(&["Deny * * All *"]), Principal::user("root"));
+    let super_users = [root.clone()].into();
+    let config = AuthorizerConfig { super_users, ..AuthorizerConfig::default() };
+    for principal in [root, Principal::operator()] {
+        assert_eq!(describe_orders(&image, &config, &principal), Rule::SuperUser);
+    }
+    assert!(!describe_orders(&image, &config, &Principal::user("Operator:socket")).allows());
+}
+
+#[test]
+fn a_requester_may_write_to_some_topic_unless_every_allow_is_cancelled() {
+    let (config, ann) = (AuthorizerConfig::default(), Principal::user("ann"));
+    let requester = Requester::new(&ann, [10, 0, 0, 7].into());
+    for (acls, deciding) in [
+        (&["Allow ann * Read a"][..], None),
+        (&["Allow ann * Write a", "Deny * * All a"], Some(1)),
+        (&["Allow ann * Write a+", "Deny * * All a"], Some(0)),
+        (&["Allow ann * Write ab+", "Deny ann * Write a+"], Some(1)),
+        (&["Allow ann * Write a", "Deny ann * Write *"], Some(1)),
+        (&["Allow * * Write *", "Deny ann * Write h+"], Some(0)),
+    ] {
+        let image = image(acls);
+        let rule = image.decide_any(&config, &requester, AclOperation::Write, ResourceType::Topic);
+        let expected = deciding.map_or(Rule::DefaultDeny, |index| Rule::Acl(acl(acls[index])));
+        assert_eq!(rule.cloned(), expected, "{acls:?}");
+    }
+}
+
+#[test]
+fn a_filter_compares_names_according_to_its_pattern() {
+    let acls = ["Allow a * Read *", "Allow b * Read or+", "Allow c * Read or", "Deny d * All ord"];
+    let image = image(&acls);
+    for (pattern, name, expected) in [
+        (PatternFilter::Any, None, "abcd"),
+        (PatternFilter::Any, Some("or"), "bc"),
+        (PatternFilter::Any, Some("*"), "a"),
+        (PatternFilter::Match, Some("ord"), "abd"),
+        (PatternFilter::Only(PatternType::Literal), None, "acd"),
+        (PatternFilter::Only(PatternType::Prefixed), Some("or"), "b"),
+        (PatternFilter::Only(PatternType::Prefixed), Some("ord"), ""),
+    ] {
+        let (resource_type, resource_name) = (Some(ResourceType::Topic), name.map(str::to_owned));
+        let filter = AclFilter { resource_type, resource_name, pattern, ..AclFilter::default() };
+        let users: String = image.matching(&filter).map(|acl| acl.principal.name()).collect();
+        assert_eq!(users, expected, "{filter:?}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_index_finds_exactly_the_prefixes_that_remain(
+        changes in prop::collection::vec(("[abé]{1,3}", any::<bool>()), 0..40),
+        name in "[abéè]{0,5}",
+    ) {
+        let (mut changed, mut present) = (AclsImage::default(), BTreeMap::new());
+        for (prefix, is_present) in changes {
+            let text = format!("Allow ann * Read {prefix}+");
+            changed.replay(&acl(&text), is_present);
+            present.insert(prefix, is_present.then_some(text));
+        }
+        present.retain(|_, text| text.is_some());
+        let texts: Vec<&str> = present.values().flatten().map(String::as_str).collect();
+        prop_assert_eq!(&changed, &image(&texts));
+        let found = changed.index(ResourceType::Topic, PatternType::Prefixed).prefixes_of(&name);
+        let found: Vec<&String> = found.map(|acls| &acls[0].resource_name).collect();
+        let expected = present.keys().rev().filter(|prefix| name.starts_with(*prefix));
+        prop_assert_eq!(found, expected.collect::<Vec<_>>());
+    }
+}
