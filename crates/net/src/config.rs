@@ -52,6 +52,13 @@ settings! {
         /// New connections that the listener PLAINTEXT accepts per second. Others wait.
         plaintext_creation_rate_max: u32 = "listener.name.plaintext.max.connection.creation.rate",
             Kind::Int { min: 1, max: 2_147_483_647 }, "2147483647", dynamic;
+        /// Connections that have not finished their TLS handshake and login. A further one closes
+        /// an old one of the busiest address. Raise it if more clients than this connect at once.
+        pending_logins_max: u32 = "max.connections.before.login",
+            Kind::Int { min: 1, max: 100_000 }, "1000";
+        /// How long a new connection may take for its TLS handshake and login, in milliseconds.
+        login_ms: i64 = "connection.login.timeout.ms",
+            Kind::Long { min: 1, max: i64::MAX }, "30000";
         /// How long a connection may be silent before it is closed, in milliseconds; -1 means
         /// forever.
         idle_ms: i64 = "connections.max.idle.ms", Kind::Long { min: -1, max: i64::MAX }, "600000";
@@ -91,23 +98,27 @@ settings! {
     }
 }
 
-/// The per-listener connection limits, which apply in addition to the node-wide ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ListenerBounds {
-    pub connections_max: usize,
-    /// The maximum number of connections accepted per second.
-    pub creation_rate_max: u32,
+settings! {
+    /// One listener's limits, which apply in addition to the node's. Their keys follow
+    /// `listener.name.LISTENER.`.
+    pub struct ListenerLimits {
+        /// Connections to the listener.
+        connections_max: u32 = "max.connections",
+            Kind::Int { min: 0, max: 2_147_483_647 }, "2147483647", dynamic;
+        /// New connections that the listener accepts per second. Others wait.
+        creation_rate_max: u32 = "max.connection.creation.rate",
+            Kind::Int { min: 1, max: 2_147_483_647 }, "2147483647", dynamic;
+    }
 }
 
 impl NetConfig {
     /// Returns the limits of the named listener.
-    pub(crate) fn listener_bounds(&self, name: &str) -> ListenerBounds {
-        let (connections, creation_rate_max) = match name {
+    pub(crate) fn listener_limits(&self, name: &str) -> ListenerLimits {
+        let (connections_max, creation_rate_max) = match name {
             "PLAINTEXT" => (self.plaintext_connections_max, self.plaintext_creation_rate_max),
             _ => (u32::MAX, u32::MAX),
         };
-        let connections_max = usize::try_from(connections).unwrap_or(usize::MAX);
-        ListenerBounds { connections_max, creation_rate_max }
+        ListenerLimits { connections_max, creation_rate_max }
     }
 
     /// Returns the connection limit for an IP address.
@@ -206,7 +217,7 @@ mod tests {
     #[test]
     fn listener_limits_apply_only_to_that_listener() {
         let config = NetConfig { plaintext_connections_max: 3, ..NetConfig::default() };
-        let bounds = ["PLAINTEXT", "OTHER"].map(|name| config.listener_bounds(name));
-        assert_eq!(bounds.map(|bounds| bounds.connections_max), [3, u32::MAX as usize]);
+        let bounds = ["PLAINTEXT", "OTHER"].map(|name| config.listener_limits(name));
+        assert_eq!(bounds.map(|bounds| bounds.connections_max), [3, u32::MAX]);
     }
 }

@@ -3,6 +3,9 @@
 //! Each wake-up collects completed responses, writes them in one call, reads once and dispatches
 //! every complete request. An idle connection holds no read buffer. Reads go to a thread-local
 //! buffer, and leftover bytes are copied to an allocation of exactly their size.
+//!
+//! A TLS handshake comes first. Until it and the login are complete, the connection has a deadline,
+//! reads little at a time and handles one small request at a time.
 
 use std::{
     cell::RefCell,
@@ -22,15 +25,18 @@ use tidelog_protocol::{
 
 use crate::{
     config::NetConfig,
+    connection_info::{ConnectionInfo, Transport},
     connection_registry::{ConnectionCommand, ConnectionHandle},
     connection_timeouts::{Activity, Alarm, Deadlines, PROGRESS_BYTES},
     http_tls_rejection,
     limits::{Limits, MemoryAccount},
     listener::ListenerState,
-    request_handler_trait::{CloseReason, ConnectionInfo, Handled, Phase, Reply, Service},
+    pending_logins::{LOGIN_BYTES_MAX, LOGIN_READ_BYTES, LoginStage, PendingLogin},
+    request_handler_trait::{CloseReason, Handled, Phase, Reply, Service},
     response_memory_budget::ReplyReservation,
     response_queue::{FrontState, InFlightRequest, PhaseTimer, RecordPhase, ResponseQueue},
     socket::Socket,
+    tls_handshake::{Established, Handshake, HandshakeError},
 };
 
 /// The maximum size of one read, except for direct reads into a request's buffer.
@@ -43,12 +49,14 @@ const COSTLY_BYTES: u64 = 64 * 1024;
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of read/write rounds before the task yields.
 const ROUNDS_MAX: usize = 8;
-/// The API key recorded for a non-Kafka request.
+/// The API key recorded for a non-Kafka request or a bare SASL token.
 const NO_API: i16 = -1;
 
 thread_local! {
     /// The read buffer. Its contents are consumed before any other task runs on this thread.
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH_BYTES]);
+    /// The decrypted requests of one TLS read. It is consumed like `SCRATCH`.
+    static PLAINTEXT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
     /// The last request's buffer, kept for reuse if the handler retained no reference to it.
     static SPARE: RefCell<SpareFrame> = RefCell::default();
 }
@@ -58,6 +66,10 @@ type BlockingRequest = Pin<Box<dyn Future<Output = Handled> + Send>>;
 /// The future that serves one connection until it closes.
 pub(crate) struct Connection<S: Service> {
     socket: Socket,
+    /// Set until the TLS handshake is complete.
+    handshake: Option<Box<Handshake>>,
+    /// Set until the TLS handshake and the login are complete.
+    login: Option<PendingLogin>,
     info: Arc<ConnectionInfo>,
     service: Arc<S>,
     state: Arc<S::ConnectionState>,
@@ -106,14 +118,19 @@ impl<S: Service> Connection<S> {
         handle: Arc<ConnectionHandle>,
     ) -> Connection<S> {
         let limits = &listener.limits;
-        let request_bytes_max = usize::try_from(limits.config.request_bytes_max);
-        let decoder = FrameDecoder::new(request_bytes_max.unwrap_or(usize::MAX));
+        let handshake = listener.handshake();
+        let awaits_login = handshake.is_some() || listener.security.requires_login;
+        let login = awaits_login.then(|| limits.begin_login(info.peer.ip(), &handle));
+        let bytes_max = if awaits_login { LOGIN_BYTES_MAX } else { usize::MAX };
+        let decoder = FrameDecoder::new(bytes_max.min(limits.config.request_bytes_max as usize));
         let account = MemoryAccount::new(Arc::clone(limits), Arc::clone(&handle));
         let reply_room = ReplyReservation::new(&limits.replies, handle.id);
         let now = Instant::now();
         listener.opened();
         Connection {
             socket,
+            handshake,
+            login,
             info: Arc::new(info),
             service,
             state: Arc::default(),
@@ -154,8 +171,7 @@ impl<S: Service> Connection<S> {
         Ok(())
     }
 
-    /// Registers the task's waker with its handle, and applies any pending evict, drain or abort
-    /// command.
+    /// Registers the task's waker with its handle, and applies any pending command.
     fn apply_command(&mut self, cx: &Context<'_>) -> Result<(), CloseReason> {
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             self.handle.set_waker(cx.waker());
@@ -176,6 +192,7 @@ impl<S: Service> Connection<S> {
                 self.end_input();
                 self.replies.on_shutdown();
             }
+            ConnectionCommand::Displace => return Err(CloseReason::Displaced),
             ConnectionCommand::Abort => return Err(CloseReason::Shutdown),
         }
         Ok(())
@@ -230,6 +247,8 @@ impl<S: Service> Connection<S> {
     /// Dispatches requests from leftover input or from one read. Returns whether it made progress,
     /// in which case another round may find more work.
     fn process_input(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<bool, CloseReason> {
+        self.update_login();
+        self.update_mute(now);
         if let Some((waiting, request)) = &mut self.waiting {
             let Poll::Ready(handled) = waiting.as_mut().poll(cx) else { return Ok(false) };
             let mut request = *request;
@@ -240,6 +259,12 @@ impl<S: Service> Connection<S> {
             }
             self.accept(handled, request);
             return Ok(true);
+        }
+        if self.is_muted() {
+            return Ok(false);
+        }
+        if self.handshake.is_some() {
+            return self.advance_handshake(cx, now);
         }
         if let Some((frame, cost)) = self.costly.take() {
             self.handle_request(frame, cost);
@@ -261,11 +286,96 @@ impl<S: Service> Connection<S> {
         Ok(true)
     }
 
+    /// Returns whether the handshake has completed.
+    fn advance_handshake(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Instant,
+    ) -> Result<bool, CloseReason> {
+        let handshake = self.handshake.as_mut().expect("the caller has checked");
+        let Poll::Ready(outcome) = handshake.poll(&mut self.socket, cx) else {
+            if handshake.has_begun() {
+                self.advance_login(LoginStage::Sending);
+            }
+            return Ok(false);
+        };
+        let Established { certificate, plaintext } =
+            outcome.map_err(|error| self.reject_handshake(&error, now))?;
+        self.handshake = None;
+        self.advance_login(LoginStage::Sending);
+        let info = Arc::get_mut(&mut self.info).expect("the service hasn't seen the connection");
+        info.transport = Transport::Tls { certificate };
+        self.arrived = now;
+        self.keep_leftover(&plaintext);
+        Ok(true)
+    }
+
+    fn reject_handshake(&self, error: &HandshakeError, now: Instant) -> CloseReason {
+        let ListenerState { rejection_log, security, .. } = &*self.listener;
+        match error {
+            HandshakeError::Silent => CloseReason::Disconnected,
+            HandshakeError::NotTls => {
+                rejection_log.log_mismatch(&self.info, security, ForeignProtocol::Kafka, now);
+                CloseReason::Malformed
+            }
+            HandshakeError::Abandoned
+            | HandshakeError::TooLong
+            | HandshakeError::Tls(_)
+            | HandshakeError::Principal(_) => {
+                rejection_log.log_handshake(&self.info, error, now);
+                CloseReason::HandshakeFailed
+            }
+        }
+    }
+
+    fn advance_login(&mut self, stage: LoginStage) {
+        if let Some(login) = &mut self.login {
+            login.advance(stage);
+        }
+    }
+
+    /// Applies what the service has reported about the login to the next frame.
+    fn update_login(&mut self) {
+        if self.login.is_none() || self.handshake.is_some() || self.decoder.is_mid_frame() {
+            return;
+        }
+        if self.listener.security.requires_login && !self.info.is_logged_in() {
+            return self.decoder.expect_bare_tokens(self.info.expects_bare_tokens());
+        }
+        self.login = None;
+        self.decoder.expect_bare_tokens(false);
+        self.decoder.set_bytes_max(self.limits().config.request_bytes_max as usize);
+    }
+
+    /// Ends a mute that has expired. The client isn't at fault for the time of a mute, so that time
+    /// counts neither as idle nor as stalled.
+    fn update_mute(&mut self, now: Instant) {
+        let Some(until) = self.info.muted_until() else { return };
+        if until > now {
+            self.account.stop_waiting();
+            return self.handle.set_stalled_since(0);
+        }
+        self.info.unmute(until);
+        self.deadlines.on_unmuted(now);
+        if self.unfinished_bytes() > 0 {
+            self.handle.set_stalled_since(self.limits().clock(now));
+        }
+    }
+
+    fn is_muted(&self) -> bool {
+        self.info.muted_until().is_some()
+    }
+
     fn may_handle(&self) -> bool {
+        let in_flight_max = match self.login {
+            Some(_) => 1,
+            None => self.limits().config.requests_in_flight_max as usize,
+        };
         !self.input_ended
+            && !self.is_muted()
             && self.waiting.is_none()
             && self.costly.is_none()
-            && self.replies.len() < self.limits().config.requests_in_flight_max as usize
+            && self.replies.len() < in_flight_max
             && self.replies.output_bytes() < self.output_bytes_max()
     }
 
@@ -290,15 +400,25 @@ impl<S: Service> Connection<S> {
             return if is_over { Err(CloseReason::Disconnected) } else { Ok(false) };
         }
         self.arrived = now;
-        let direct = self.decoder.missing_bytes() >= DIRECT_BYTES_MIN;
-        let read = if direct { self.read_direct() } else { self.read_scratch() };
+        let bytes_max = if self.login.is_some() { LOGIN_READ_BYTES } else { SCRATCH_BYTES };
+        let read = if self.socket.tls.is_some() {
+            self.read_tls(bytes_max)
+        } else if self.decoder.missing_bytes() >= DIRECT_BYTES_MIN {
+            self.read_direct()
+        } else {
+            self.read_scratch(bytes_max)
+        };
         let count = match read {
             Ok(0) => return Err(CloseReason::Disconnected),
             Ok(count) => count,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(true),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Err(CloseReason::Malformed);
+            }
             Err(_) => return Err(CloseReason::Disconnected),
         };
+        self.advance_login(LoginStage::Sending);
         self.local_metrics.received += count as u64;
         self.deadlines.on_received(now, count as u64);
         if self.unfinished_bytes() == 0 {
@@ -314,23 +434,49 @@ impl<S: Service> Connection<S> {
         let requested = buffer.remaining_mut();
         let count = self.socket.read_spare(buffer.get_mut(), requested)?;
         if let Some(frame) = self.decoder.take_frame() {
-            let cost = self.service.cost(&frame);
-            self.handle_request(frame, cost);
+            self.handle_frame(frame);
         }
         Ok(count)
     }
 
-    fn read_scratch(&mut self) -> io::Result<usize> {
+    fn read_scratch(&mut self, bytes_max: usize) -> io::Result<usize> {
         SCRATCH.with_borrow_mut(|scratch| {
-            let count = self.socket.read(scratch)?;
-            let mut rest = &scratch[..count];
-            self.handle_requests(&mut rest);
-            if !rest.is_empty() && !self.input_ended {
-                self.leftover = Bytes::copy_from_slice(rest);
-                self.leftover_bytes = rest.len() as u64;
-            }
+            let count = self.socket.read(&mut scratch[..bytes_max])?;
+            self.handle_input(&scratch[..count]);
             Ok(count)
         })
+    }
+
+    /// Reads once and decrypts every complete record, so that no request waits inside the session
+    /// while the socket is empty. A partial request receives its bytes directly.
+    fn read_tls(&mut self, bytes_max: usize) -> io::Result<usize> {
+        PLAINTEXT.with_borrow_mut(|plaintext| {
+            plaintext.clear();
+            let count = SCRATCH.with_borrow_mut(|scratch| {
+                self.socket.read_tls(&mut scratch[..bytes_max], |mut record| {
+                    self.decoder.fill(&mut record);
+                    plaintext.extend_from_slice(record);
+                })
+            })?;
+            if let Some(frame) = self.decoder.take_frame() {
+                self.handle_frame(frame);
+            }
+            self.handle_input(plaintext);
+            Ok(count)
+        })
+    }
+
+    /// Handles the requests in a thread-local buffer, and copies those that must wait.
+    fn handle_input(&mut self, mut input: &[u8]) {
+        self.handle_requests(&mut input);
+        self.keep_leftover(input);
+    }
+
+    fn keep_leftover(&mut self, rest: &[u8]) {
+        if !rest.is_empty() && !self.input_ended {
+            self.leftover = Bytes::copy_from_slice(rest);
+            self.leftover_bytes = rest.len() as u64;
+        }
     }
 
     /// Handles complete requests until a limit is reached or the input runs out.
@@ -338,9 +484,8 @@ impl<S: Service> Connection<S> {
         while !rest.is_empty() && self.may_handle() {
             match SPARE.with_borrow_mut(|spare| self.decoder.decode_reusing(rest, spare)) {
                 Ok(Some(frame)) => {
-                    let cost = self.service.cost(&frame);
                     let kept = SpareFrame::is_worth_reusing(&frame).then(|| frame.clone());
-                    self.handle_request(frame, cost);
+                    self.handle_frame(frame);
                     if let Some(frame) = kept {
                         SPARE.with_borrow_mut(|spare| spare.offer(frame));
                     }
@@ -355,7 +500,8 @@ impl<S: Service> Connection<S> {
     /// page.
     fn reject_frame(&mut self, error: &FrameError, rest: &[u8]) {
         let now = Instant::now();
-        self.listener.rejection_log.log_rejected(&self.info, error, rest, now);
+        let ListenerState { rejection_log, security, .. } = &*self.listener;
+        rejection_log.log_rejected(&self.info, security, error, rest, now);
         if *error == FrameError::Foreign(ForeignProtocol::Http) {
             let response = http_tls_rejection::http_error_response(self.service.http_address());
             let request =
@@ -365,6 +511,13 @@ impl<S: Service> Connection<S> {
         self.close(reason_of(error));
     }
 
+    fn handle_frame(&mut self, frame: Bytes) {
+        self.advance_login(LoginStage::Requesting);
+        let cost = if self.decoder.expects_bare_tokens() { 0 } else { self.service.cost(&frame) };
+        self.handle_request(frame, cost);
+        self.update_login();
+    }
+
     fn handle_request(&mut self, frame: Bytes, cost: u64) {
         self.deadlines.on_request();
         if cost >= COSTLY_BYTES && !self.account.may_decode(cost) {
@@ -372,7 +525,7 @@ impl<S: Service> Connection<S> {
             return;
         }
         let bytes = frame.len() as u64 + cost;
-        let api_key = api_key_of(&frame);
+        let api_key = if self.decoder.expects_bare_tokens() { NO_API } else { api_key_of(&frame) };
         self.local_metrics.requests += 1;
         let spent: RecordPhase<'_> =
             &|key, phase, time| self.service.record_phase(key, phase, time);
@@ -439,13 +592,19 @@ impl<S: Service> Connection<S> {
     fn check_deadlines(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<(), CloseReason> {
         let next_check = self.check_liveness(now)?;
         let activity = Activity {
-            is_quiet: self.replies.is_empty() && self.waiting.is_none() && self.costly.is_none(),
+            awaits_login: self.login.is_some(),
+            is_quiet: self.replies.is_empty()
+                && self.waiting.is_none()
+                && self.costly.is_none()
+                && !self.is_muted(),
             partial_request: self.decoder.is_mid_frame().then(|| self.deadlines.request()),
             is_reading: self.may_handle() && !self.account.waits(),
             reply_budget_exhausted: self.limits().replies.is_exhausted(),
         };
         let closing = self.deadlines.check(activity, &self.listener.limits.timeouts, now)?;
-        let next = [self.replies.deadline(now), self.account.retry(now), next_check, closing];
+        let unmute = self.info.muted_until();
+        let next =
+            [self.replies.deadline(now), self.account.retry(now), next_check, closing, unmute];
         self.alarm.arm(next.into_iter().flatten().min(), cx, now);
         Ok(())
     }
@@ -461,11 +620,21 @@ impl<S: Service> Connection<S> {
         }
         if now >= self.last_liveness_check + LIVENESS_CHECK_INTERVAL {
             self.last_liveness_check = now;
-            if reads_paused && self.socket.is_peer_closed() {
+            if reads_paused && self.has_client_left() {
                 return Err(CloseReason::Disconnected);
             }
         }
         Ok(Some(self.last_liveness_check + LIVENESS_CHECK_INTERVAL))
+    }
+
+    /// A producer with `acks=0` may close right after its last request. A quota only delays such
+    /// requests, so a muted connection with unhandled input ends only on a reset.
+    fn has_client_left(&self) -> bool {
+        if self.is_muted() && (!self.leftover.is_empty() || self.socket.unread_bytes() > 0) {
+            self.socket.is_reset()
+        } else {
+            self.socket.is_peer_closed()
+        }
     }
 
     fn limits(&self) -> &Limits {
@@ -523,7 +692,7 @@ fn trickles(socket: &Socket, wanted: usize, config: &NetConfig) -> bool {
     // A client cannot send more than the receive buffer holds, and the kernel uses half of that
     // buffer for bookkeeping.
     let capacity = u64::try_from(config.receive_buffer_bytes).map_or(u64::MAX, |bytes| bytes / 2);
-    arrived < PROGRESS_BYTES.min(wanted as u64).min(capacity)
+    arrived < PROGRESS_BYTES.min(socket.unread_bytes_needed(wanted) as u64).min(capacity)
 }
 
 fn reason_of(error: &FrameError) -> CloseReason {

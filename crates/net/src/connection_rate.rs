@@ -1,9 +1,18 @@
-//! A rate limiter for new connections that allows a burst of one second's quota.
+//! Rate limiters for new connections. Each allows a burst of one second's quota.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::HashMap,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
 /// The maximum unused quota that accumulates while no connections arrive.
 const BURST: Duration = Duration::from_secs(1);
+/// The longest delay for a connection over its address's quota. As in Kafka (KIP-612), one that
+/// would have to wait longer is closed.
+const IP_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The maximum number of addresses whose rate is tracked. Further ones have only the other limits.
+const ADDRESSES_MAX: usize = 65_536;
 
 /// A limit on new connections per second.
 #[derive(Debug)]
@@ -38,9 +47,51 @@ impl CreationRate {
     }
 }
 
+/// The rates of the addresses that have a quota and have connected recently.
+#[derive(Debug, Default)]
+pub(crate) struct IpCreationRates {
+    rates: HashMap<IpAddr, CreationRate>,
+    next_expiry: Option<Instant>,
+}
+
+impl IpCreationRates {
+    /// Records a connection and returns how long it must wait, or `None` if it must be refused. A
+    /// refused connection uses none of the quota.
+    pub fn admit(&mut self, ip: IpAddr, per_second: u32, now: Instant) -> Option<Duration> {
+        if self.next_expiry.is_none_or(|due| due <= now) {
+            self.rates.retain(|_, rate| rate.consumed_until > now.checked_sub(BURST));
+            self.next_expiry = Some(now + BURST);
+        }
+        if per_second == 0 {
+            return None;
+        }
+        if self.rates.len() >= ADDRESSES_MAX && !self.rates.contains_key(&ip) {
+            return Some(Duration::ZERO);
+        }
+        let rate = self.rates.entry(ip).or_insert_with(|| CreationRate::new(per_second));
+        rate.set(per_second);
+        let delay = Some(rate.delay(now)).filter(|delay| *delay <= IP_DELAY_MAX)?;
+        rate.record(now);
+        Some(delay)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_address_over_its_quota_waits_up_to_a_second_and_is_then_refused() {
+        let (mut rates, start) = (IpCreationRates::default(), Instant::now());
+        let [busy, other] = [1, 2].map(|host| IpAddr::from([10, 0, 0, host]));
+        let delays = [(); 7].map(|()| rates.admit(busy, 2, start).map(|it| it.as_millis()));
+        assert_eq!(delays, [Some(0), Some(0), Some(0), Some(500), Some(1000), None, None]);
+        assert_eq!(rates.admit(other, 2, start), Some(Duration::ZERO));
+        assert_eq!(rates.admit(other, 0, start), None);
+        assert_eq!(rates.admit(busy, 2, start + BURST), Some(Duration::from_millis(500)));
+        assert_eq!(rates.admit(other, 2, start + 10 * BURST), Some(Duration::ZERO));
+        assert!(rates.rates.keys().eq([&other]), "an idle address is forgotten");
+    }
 
     #[test]
     fn a_one_second_burst_is_allowed_and_the_rest_is_throttled() {

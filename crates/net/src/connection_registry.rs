@@ -21,8 +21,10 @@ pub(crate) enum ConnectionCommand {
     Evict = 1,
     /// Stop reading, respond to in-flight requests, then close.
     Drain = 2,
+    /// Close immediately, because too many connections haven't logged in.
+    Displace = 3,
     /// Close immediately.
-    Abort = 3,
+    Abort = 4,
 }
 
 /// The handle through which other tasks control a connection.
@@ -30,7 +32,8 @@ pub(crate) enum ConnectionCommand {
 pub(crate) struct ConnectionHandle {
     pub id: u64,
     pub listener: u64,
-    ip: IpAddr,
+    /// The client's address, or `None` on the operator socket.
+    ip: Option<IpAddr>,
     /// Whether the connection uses one of the extra slots above the limits.
     is_extra: bool,
     waker: Mutex<Option<Waker>>,
@@ -62,6 +65,7 @@ impl ConnectionHandle {
             0 => ConnectionCommand::None,
             1 => ConnectionCommand::Evict,
             2 => ConnectionCommand::Drain,
+            3 => ConnectionCommand::Displace,
             _ => ConnectionCommand::Abort,
         }
     }
@@ -98,17 +102,24 @@ pub(crate) enum Refusal {
     Total,
     Listener,
     PerIp,
+    IpCreationRate,
+    Operators,
 }
 
 impl Refusal {
     /// Returns the name of the limit for an operator to raise, usually a setting.
-    pub fn limit(self) -> &'static str {
-        match self {
+    pub fn limit(self, listener: &str) -> String {
+        let limit = match self {
             Refusal::OpenFiles => "open files",
             Refusal::Total => "max.connections",
-            Refusal::Listener => "listener.name.plaintext.max.connections",
+            Refusal::Listener => {
+                &format!("listener.name.{}.max.connections", listener.to_lowercase())
+            }
             Refusal::PerIp => "max.connections.per.ip",
-        }
+            Refusal::IpCreationRate => "the quota connection_creation_rate",
+            Refusal::Operators => "connections to the operator socket",
+        };
+        limit.to_owned()
     }
 }
 
@@ -151,6 +162,8 @@ struct OpenConnections {
     last_id: u64,
     /// The number of open connections admitted above the limits.
     extra: usize,
+    /// The number of open connections to the operator socket, which count against no other limit.
+    operators: usize,
     handles: HashMap<u64, Arc<ConnectionHandle>>,
     per_ip: HashMap<IpAddr, usize>,
     per_listener: HashMap<u64, usize>,
@@ -167,36 +180,39 @@ impl Connections {
         let mut open = lock(&self.open);
         let of_listener = open.per_listener.get(&listener).copied().unwrap_or(0);
         let from_ip = open.per_ip.get(&ip).copied().unwrap_or(0);
-        if open.handles.len() >= bounds.slots {
+        let clients = open.handles.len() - open.operators;
+        if clients >= bounds.slots {
             return Err(Refusal::OpenFiles);
         }
-        let refusal = bounds.check(open.handles.len(), of_listener, from_ip).err();
+        let refusal = bounds.check(clients, of_listener, from_ip).err();
         if let Some(refusal) = refusal.filter(|_| open.extra >= bounds.extra) {
             return Err(refusal);
         }
         open.extra += usize::from(refusal.is_some());
         open.per_listener.insert(listener, of_listener + 1);
         open.per_ip.insert(ip, from_ip + 1);
-        open.last_id += 1;
-        let handle = Arc::new(ConnectionHandle {
-            id: open.last_id,
-            listener,
-            ip,
-            is_extra: refusal.is_some(),
-            waker: Mutex::default(),
-            command: AtomicU8::new(ConnectionCommand::None as u8),
-            stalled_since: AtomicU64::new(0),
-        });
-        open.handles.insert(handle.id, Arc::clone(&handle));
-        Ok(handle)
+        Ok(open.insert(listener, Some(ip), refusal.is_some()))
+    }
+
+    /// Admits a connection to the operator socket, unless `count_max` are open.
+    pub fn admit_operator(&self, listener: u64, count_max: usize) -> Option<Arc<ConnectionHandle>> {
+        let mut open = lock(&self.open);
+        (open.operators < count_max).then(|| {
+            open.operators += 1;
+            open.insert(listener, None, false)
+        })
     }
 
     pub fn remove(&self, handle: &ConnectionHandle) {
         let mut open = lock(&self.open);
         let removed = open.handles.remove(&handle.id);
         assert!(removed.is_some(), "a connection is removed once");
+        let Some(ip) = handle.ip else {
+            open.operators -= 1;
+            return;
+        };
         open.extra -= usize::from(handle.is_extra);
-        count_down(&mut open.per_ip, &handle.ip);
+        count_down(&mut open.per_ip, &ip);
         count_down(&mut open.per_listener, &handle.listener);
     }
 
@@ -225,6 +241,28 @@ impl Connections {
         if let Some((_, handle)) = keyed.min_by(|a, b| a.0.cmp(&b.0)) {
             act(handle);
         }
+    }
+}
+
+impl OpenConnections {
+    fn insert(
+        &mut self,
+        listener: u64,
+        ip: Option<IpAddr>,
+        is_extra: bool,
+    ) -> Arc<ConnectionHandle> {
+        self.last_id += 1;
+        let handle = Arc::new(ConnectionHandle {
+            id: self.last_id,
+            listener,
+            ip,
+            is_extra,
+            waker: Mutex::default(),
+            command: AtomicU8::new(ConnectionCommand::None as u8),
+            stalled_since: AtomicU64::new(0),
+        });
+        self.handles.insert(handle.id, Arc::clone(&handle));
+        handle
     }
 }
 

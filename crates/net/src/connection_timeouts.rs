@@ -23,6 +23,7 @@ const REQUEST_BYTES_PER_SECOND: u64 = 64 * 1024;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeouts {
     idle: Option<Duration>,
+    login: Option<Duration>,
     first_request: Option<Duration>,
     request: Option<Duration>,
     write_stall: Option<Duration>,
@@ -35,6 +36,7 @@ impl Timeouts {
         let write_stall = milliseconds(config.write_stall_ms);
         Timeouts {
             idle: milliseconds(config.idle_ms),
+            login: milliseconds(config.login_ms),
             first_request: milliseconds(config.first_request_ms),
             request: milliseconds(config.request_ms),
             write_stall,
@@ -47,7 +49,9 @@ impl Timeouts {
 /// The parts of a connection's state that determine which timeouts apply.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Activity {
-    /// Whether the connection has no request in progress and no response pending.
+    /// Whether the client has yet to finish its TLS handshake or its login.
+    pub awaits_login: bool,
+    /// Whether the connection has no request in progress and no response pending, and isn't muted.
     pub is_quiet: bool,
     /// The sequence number of the partially received request, or `None` between requests.
     pub partial_request: Option<u64>,
@@ -119,6 +123,11 @@ impl Deadlines {
         self.received += bytes;
     }
 
+    /// Records the end of a mute, which doesn't count as idle time.
+    pub fn on_unmuted(&mut self, now: Instant) {
+        self.active = now;
+    }
+
     /// Returns whether a new request began or `PROGRESS_BYTES` arrived since the last `true`
     /// result.
     pub fn has_progressed(&mut self) -> bool {
@@ -162,10 +171,12 @@ impl Deadlines {
             true => Some(timeouts.write_stall_exhausted),
             false => timeouts.write_stall,
         };
+        let login = timeouts.login.filter(|_| activity.awaits_login);
         let first_request = timeouts.first_request.filter(|_| self.requests == 0);
         let idle = timeouts.idle.filter(|_| activity.is_quiet);
         let stalled = self.write_stalled.as_ref();
         let closing = [
+            (after(self.opened, login), CloseReason::LoginTimeout),
             (after(self.opened, first_request), CloseReason::NoRequest),
             (stalled.and_then(|stall| after(stall.since, write_stall)), CloseReason::SlowReader),
             (self.request_due(timeouts.request), CloseReason::SlowSender),
@@ -241,6 +252,7 @@ mod tests {
     use super::*;
 
     const READING: Activity = Activity {
+        awaits_login: false,
         is_quiet: true,
         partial_request: None,
         is_reading: true,

@@ -1,35 +1,43 @@
-//! Logs HTTP and TLS clients that connect to a plaintext Kafka port, and builds the HTTP error
-//! response.
+//! Logs clients that speak the wrong protocol for a listener, and builds the HTTP error response.
 
 use std::time::Instant;
 
 use tidelog_protocol::{Outgoing, wrong_protocol_detection::ForeignProtocol};
 use tracing::info;
 
-use crate::{client_log_throttle::ClientLog, request_handler_trait::ConnectionInfo};
+use crate::{
+    client_log_throttle::ClientLog, connection_info::ConnectionInfo, listener::ListenerSecurity,
+};
 
-/// Logs the protocol mismatch, once per client.
+/// Logs the protocol mismatch, once per client. [`ForeignProtocol::Kafka`] stands for any plaintext
+/// on a TLS listener.
 pub(crate) fn log_mismatch(
     client_log: &ClientLog<ForeignProtocol>,
     client: &ConnectionInfo,
+    security: &ListenerSecurity,
     stranger: ForeignProtocol,
     now: Instant,
 ) {
     let ConnectionInfo { peer, listener, .. } = client;
     let Some(suppressed) = client_log.should_log(peer.ip(), stranger, now) else { return };
-    match stranger {
-        ForeignProtocol::Http => info!(
-            %peer, %listener, suppressed,
-            "an HTTP request came to a port for Kafka's clients: metrics and health pages are at \
-             admin.listener"
-        ),
-        ForeignProtocol::Tls => info!(
-            %peer, %listener, suppressed,
-            "a client encrypts with TLS, and this listener does not: set the client's \
-             security.protocol to PLAINTEXT"
-        ),
-        ForeignProtocol::Kafka => {} // the expected protocol
-    }
+    let mismatch = match stranger {
+        ForeignProtocol::Http => {
+            return info!(
+                %peer, %listener, suppressed,
+                "an HTTP request came to a port for Kafka's clients: metrics and health pages are \
+                 at admin.listener"
+            );
+        }
+        ForeignProtocol::Tls => "a client encrypts with TLS, and this listener does not",
+        ForeignProtocol::Kafka => "a client sends plaintext, and this listener expects TLS",
+    };
+    let protocol = security.protocol();
+    let hint = security.wrong_protocol_hint.as_ref();
+    let other_port = hint.map(|other| format!(", or connect it to {other}")).unwrap_or_default();
+    info!(
+        %peer, %listener, suppressed,
+        "{mismatch}: set the client's security.protocol to {protocol}{other_port}"
+    );
 }
 
 /// Builds the 400 response to an HTTP request, which points the client to `http_address`.

@@ -1,4 +1,4 @@
-//! Sockets: listeners, and connections with bounded memory.
+//! Sockets: listeners, TLS, and connections with bounded memory.
 //!
 //! Architecture invariant: no task, channel, timer or oneshot for a request. A connection is one
 //! task and one small state machine; what it does not read, it does not hold.
@@ -10,11 +10,13 @@
 //! of requests, requests in flight, bytes of replies, of one connection and of all. At a bound the
 //! socket is not read, or the reply waits for room.
 //!
-//! Never in it: opening files (it only sends from open ones), the log, authorization, retries.
+//! Never in it: opening files (it only sends from open ones), the log, SASL, authorization,
+//! retries.
 
 pub mod client_log_throttle;
 pub mod config;
 mod connection;
+mod connection_info;
 mod connection_rate;
 mod connection_registry;
 mod connection_timeouts;
@@ -22,18 +24,21 @@ mod http_tls_rejection;
 pub mod limits;
 pub mod listener;
 pub mod metrics;
+mod operator_socket;
+mod pending_logins;
 mod rejection_logging;
 pub mod request_handler_trait;
 pub mod response_memory_budget;
 mod response_queue;
 mod socket;
+mod tls_handshake;
 
 pub use client_log_throttle::ClientLog;
-pub use config::NetConfig;
+pub use config::{ListenerLimits, NetConfig};
+pub use connection_info::{ConnectionControl, ConnectionInfo, Transport};
 pub use limits::Limits;
-pub use listener::{BindError, Drained, Listener};
+pub use listener::{BindError, Drained, Listener, ListenerSecurity};
 pub use metrics::NetMetrics;
-pub use request_handler_trait::{
-    CloseReason, ConnectionInfo, Handled, PendingReply, Phase, Reply, Service,
-};
+pub use operator_socket::OperatorSocket;
+pub use request_handler_trait::{CloseReason, Handled, PendingReply, Phase, Reply, Service};
 pub use response_memory_budget::{ReplyBudget, ReplyReservation};

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    io,
     net::IpAddr,
     os::fd::RawFd,
     sync::{
@@ -14,14 +15,16 @@ use std::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
-    config::NetConfig,
-    connection_rate::CreationRate,
+    config::{ListenerLimits, NetConfig},
+    connection_rate::{CreationRate, IpCreationRates},
     connection_registry::{
         AdmissionLimits, ConnectionCommand, ConnectionHandle, Connections, lock,
     },
     connection_timeouts::Timeouts,
     metrics::NetMetrics,
+    pending_logins::{PendingLogin, PendingLogins},
     response_memory_budget::ReplyBudget,
+    tls_handshake::HandshakeThreads,
 };
 
 /// One waiting connection is woken per this many free bytes, the typical size of a first read.
@@ -57,6 +60,9 @@ pub struct Limits {
     pub(crate) metrics: NetMetrics,
     pub(crate) connections: Connections,
     admission: Mutex<Admission>,
+    pending_logins: Arc<PendingLogins>,
+    /// Started for the first TLS listener.
+    handshake_threads: Mutex<Option<HandshakeThreads>>,
     descriptor_limits: DescriptorLimits,
     /// Connection slots reserved for other nodes, and so unavailable to clients.
     reserved_slots: AtomicUsize,
@@ -89,6 +95,15 @@ pub struct Limits {
 struct Admission {
     config: NetConfig,
     creation_rate: CreationRate,
+    ip_rates: IpCreationRates,
+    /// The limits of the listeners that have any, by name.
+    listeners: BTreeMap<String, ListenerLimits>,
+}
+
+impl Admission {
+    fn listener_limits(&self, name: &str) -> ListenerLimits {
+        self.listeners.get(name).cloned().unwrap_or_else(|| self.config.listener_limits(name))
+    }
 }
 
 impl Limits {
@@ -107,7 +122,14 @@ impl Limits {
         let limits = Limits {
             timeouts: Timeouts::new(&config),
             connections: Connections::default(),
-            admission: Mutex::new(Admission { config: config.clone(), creation_rate }),
+            admission: Mutex::new(Admission {
+                config: config.clone(),
+                creation_rate,
+                ip_rates: IpCreationRates::default(),
+                listeners: BTreeMap::new(),
+            }),
+            pending_logins: Arc::default(),
+            handshake_threads: Mutex::default(),
             descriptor_limits,
             reserved_slots: AtomicUsize::new(0),
             config,
@@ -140,6 +162,11 @@ impl Limits {
         self.update_connections_max_metric(config);
     }
 
+    /// Replaces the limits of single listeners, by name. Existing connections stay open.
+    pub fn set_listener_limits(&self, listeners: BTreeMap<String, ListenerLimits>) {
+        lock(&self.admission).listeners = listeners;
+    }
+
     /// Reserves connection slots that clients cannot use. Existing connections stay open.
     pub fn reserve_slots(&self, slots: usize) {
         self.reserved_slots.store(slots, Ordering::Relaxed);
@@ -169,11 +196,12 @@ impl Limits {
         ip: IpAddr,
         is_local: bool,
     ) -> AdmissionLimits {
-        let Admission { config, .. } = &*lock(&self.admission);
+        let admission = lock(&self.admission);
+        let config = &admission.config;
         AdmissionLimits {
             slots: self.client_slots(),
             total: config.connections(),
-            listener: config.listener_bounds(listener).connections_max,
+            listener: admission.listener_limits(listener).connections_max as usize,
             per_ip: config.connections_from(ip),
             extra: if is_local { LOCAL_MIN } else { 0 },
         }
@@ -193,13 +221,32 @@ impl Limits {
         now: Instant,
     ) -> Duration {
         let admission = lock(&self.admission);
-        listener_rate.set(admission.config.listener_bounds(listener).creation_rate_max);
+        listener_rate.set(admission.listener_limits(listener).creation_rate_max);
         listener_rate.delay(now).max(admission.creation_rate.delay(now))
     }
 
     /// Counts a new connection against the node-wide rate limit, whether or not it is admitted.
     pub(crate) fn on_connection(&self, now: Instant) {
         lock(&self.admission).creation_rate.record(now);
+    }
+
+    /// As [`IpCreationRates::admit`]. An address's quota covers all listeners.
+    pub(crate) fn ip_delay(&self, ip: IpAddr, per_second: u32, now: Instant) -> Option<Duration> {
+        lock(&self.admission).ip_rates.admit(ip, per_second, now)
+    }
+
+    /// Counts a new connection against `max.connections.before.login`.
+    pub(crate) fn begin_login(&self, ip: IpAddr, handle: &Arc<ConnectionHandle>) -> PendingLogin {
+        // A flood must not take all descriptors, or new connections couldn't displace it.
+        let count_max = (self.config.pending_logins_max as usize).min(self.client_slots() / 2);
+        self.pending_logins.add(ip, handle, count_max)
+    }
+
+    /// Returns the handshake threads, and starts them on the first call.
+    pub(crate) fn handshake_threads(&self) -> io::Result<HandshakeThreads> {
+        let mut started = lock(&self.handshake_threads);
+        let threads = started.take().map_or_else(HandshakeThreads::start, Ok)?;
+        Ok(started.insert(threads).clone())
     }
 
     /// Bytes that requests hold now.

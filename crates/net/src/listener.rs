@@ -15,6 +15,7 @@ use std::{
 };
 
 use socket2::{Domain, Protocol, Type};
+use tidelog_security::tls::ServerTls;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::Notify,
@@ -25,17 +26,19 @@ use tracing::{info, warn};
 use crate::{
     config::{NetConfig, milliseconds},
     connection::Connection,
+    connection_info::{ConnectionControl, ConnectionInfo, Transport},
     connection_rate::CreationRate,
     connection_registry::{ConnectionCommand, ConnectionHandle, Refusal},
     limits::Limits,
     metrics::ListenerMetrics,
     rejection_logging::{LogThrottle, RejectionLog},
-    request_handler_trait::{CloseReason, ConnectionInfo, Service},
+    request_handler_trait::{CloseReason, Service},
     socket::Socket,
+    tls_handshake::{Handshake, HandshakeThreads},
 };
 
 /// The accept loop's backoff when the process has no file descriptor left, not even the spare.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The time to wait for aborted connections to close. A task that is not scheduled by then is
 /// dropped with the runtime.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,19 +63,34 @@ pub struct Drained {
     pub aborted: usize,
 }
 
+/// What a listener requires of its clients. The default is plaintext without a login.
+#[derive(Debug, Clone, Default)]
+pub struct ListenerSecurity {
+    /// The listener's certificate and trust, if it uses TLS.
+    pub tls: Option<Arc<ServerTls>>,
+    /// Whether the limits before login hold until [`ConnectionInfo::mark_logged_in`].
+    pub requires_login: bool,
+    /// A listener for clients that use TLS where this one doesn't, or the reverse, such as
+    /// `SSL://host:9093`. The log names it when such a client connects.
+    pub wrong_protocol_hint: Option<String>,
+}
+
 /// A bound socket. Clients that connect wait in its backlog until it serves.
 #[derive(Debug)]
 pub struct Listener {
     socket: StdListener,
     address: SocketAddr,
-    state: Arc<ListenerState>,
+    state: ListenerState,
 }
 
 /// The state shared by all connections of a listener.
 #[derive(Debug)]
 pub(crate) struct ListenerState {
-    id: u64,
+    pub id: u64,
     name: Arc<str>,
+    pub security: ListenerSecurity,
+    /// Set if the listener uses TLS.
+    handshake_threads: Option<HandshakeThreads>,
     pub limits: Arc<Limits>,
     pub metrics: ListenerMetrics,
     pub rejection_log: RejectionLog,
@@ -116,16 +134,19 @@ impl Listener {
             Ok((socket, address))
         });
         let (socket, bound) = bound.map_err(|source| BindError { address, source })?;
-        let state = Arc::new(ListenerState {
-            id: limits.next_listener(),
-            name: name.into(),
-            metrics: limits.metrics.listener(name),
-            limits: Arc::clone(limits),
-            rejection_log: RejectionLog::default(),
-            open: AtomicUsize::new(0),
-            all_closed: Notify::new(),
-        });
-        Ok(Listener { socket, address: bound, state })
+        Ok(Listener { socket, address: bound, state: ListenerState::new(name, limits) })
+    }
+
+    /// Sets what the listener requires of its clients.
+    ///
+    /// # Errors
+    /// If the handshake threads cannot be started.
+    pub fn with_security(mut self, security: ListenerSecurity) -> io::Result<Listener> {
+        if security.tls.is_some() {
+            self.state.handshake_threads = Some(self.state.limits.handshake_threads()?);
+        }
+        self.state.security = security;
+        Ok(self)
     }
 
     /// Returns the listener name, as used in settings and metrics.
@@ -152,7 +173,7 @@ impl Listener {
         shutdown: impl Future<Output = ()> + Send,
     ) -> io::Result<Drained> {
         let listener = TcpListener::from_std(self.socket)?;
-        let state = self.state;
+        let state = Arc::new(self.state);
         let mut shutdown = pin!(shutdown);
         let mut acceptor = Acceptor::new(&state);
         loop {
@@ -174,7 +195,76 @@ impl Listener {
     }
 }
 
+impl ListenerSecurity {
+    /// Returns the `security.protocol` that clients of the listener must set.
+    pub(crate) fn protocol(&self) -> &'static str {
+        match (self.requires_login, self.tls.is_some()) {
+            (false, false) => "PLAINTEXT",
+            (false, true) => "SSL",
+            (true, false) => "SASL_PLAINTEXT",
+            (true, true) => "SASL_SSL",
+        }
+    }
+}
+
 impl ListenerState {
+    pub fn new(name: &str, limits: &Arc<Limits>) -> ListenerState {
+        ListenerState {
+            id: limits.next_listener(),
+            name: name.into(),
+            security: ListenerSecurity::default(),
+            handshake_threads: None,
+            metrics: limits.metrics.listener(name),
+            limits: Arc::clone(limits),
+            rejection_log: RejectionLog::default(),
+            open: AtomicUsize::new(0),
+            all_closed: Notify::new(),
+        }
+    }
+
+    pub fn connection_info(
+        &self,
+        handle: &ConnectionHandle,
+        peer: SocketAddr,
+        local: SocketAddr,
+        transport: Transport,
+    ) -> ConnectionInfo {
+        ConnectionInfo {
+            id: handle.id,
+            listener: Arc::clone(&self.name),
+            peer,
+            local,
+            transport,
+            replies: Arc::clone(&self.limits.replies),
+            software: OnceLock::new(),
+            control: ConnectionControl::default(),
+        }
+    }
+
+    pub fn spawn_connection<S: Service>(
+        self: &Arc<Self>,
+        socket: Socket,
+        info: ConnectionInfo,
+        handle: Arc<ConnectionHandle>,
+        service: &Arc<S>,
+    ) {
+        self.metrics.accepted.inc();
+        tokio::spawn(Connection::new(socket, info, Arc::clone(service), Arc::clone(self), handle));
+    }
+
+    /// Returns the handshake for a new connection, or `None` if the listener doesn't use TLS.
+    pub fn handshake(&self) -> Option<Box<Handshake>> {
+        let tls = Arc::clone(self.security.tls.as_ref()?);
+        let threads = self.handshake_threads.clone().expect("a TLS listener has started them");
+        Some(Box::new(Handshake::new(tls, threads)))
+    }
+
+    /// Counts and logs a refused connection.
+    pub fn refuse(&self, peer: SocketAddr, refusal: Refusal) {
+        self.metrics.refused(refusal);
+        self.rejection_log.log_refused(&self.name, peer, refusal, Instant::now());
+    }
+
     pub fn opened(&self) {
         self.open.fetch_add(1, Ordering::SeqCst);
         self.metrics.connections.inc();
@@ -189,7 +279,7 @@ impl ListenerState {
         }
     }
 
-    async fn drain(&self) -> Drained {
+    pub async fn drain(&self) -> Drained {
         let connections = self.open.load(Ordering::SeqCst);
         self.limits.connections.send_to_listener(self.id, ConnectionCommand::Drain);
         let drain_timeout = milliseconds(self.limits.config.drain_ms).unwrap_or(Duration::ZERO);
@@ -223,7 +313,6 @@ struct Acceptor<'a> {
     /// Otherwise the connection would stay in the backlog, and the accept loop would spin.
     spare: Option<File>,
     creation_rate: CreationRate,
-    refusals: LogThrottle,
     throttles: LogThrottle,
 }
 
@@ -233,7 +322,6 @@ impl<'a> Acceptor<'a> {
             state,
             spare: spare_descriptor(),
             creation_rate: CreationRate::new(u32::MAX), // `accept` sets the real rate
-            refusals: LogThrottle::default(),
             throttles: LogThrottle::default(),
         }
     }
@@ -264,46 +352,28 @@ impl<'a> Acceptor<'a> {
         self.creation_rate.record(now);
         state.limits.on_connection(now);
         let ip = peer.ip();
-        let local = socket.local_addr().ok().map(|local| local.ip());
-        let bounds = state.limits.admission_bounds(&state.name, ip, is_local_peer(ip, local));
-        let admitted = match state.limits.may_keep(socket.as_raw_fd()) {
-            true => state.limits.connections.admit(state.id, ip, bounds),
-            false => Err(Refusal::OpenFiles),
-        };
-        match admitted {
-            Ok(handle) => self.start(socket, peer, handle, service),
-            Err(refusal) => {
-                state.metrics.refused(refusal);
-                self.log_refusal(peer, refusal.limit());
-            }
-        }
-    }
-
-    fn log_refusal(&mut self, peer: SocketAddr, limit: &str) {
-        if let Some(suppressed) = self.refusals.should_log(Instant::now()) {
-            let listener = &self.state.name;
-            warn!(%listener, %peer, limit, suppressed, "connections are being refused");
-        }
-    }
-
-    fn start<S: Service>(
-        &self,
-        socket: TcpStream,
-        peer: SocketAddr,
-        handle: Arc<ConnectionHandle>,
-        service: &Arc<S>,
-    ) {
         let Ok(local) = socket.local_addr() else {
-            // Already reset by the client.
-            return self.state.limits.connections.remove(&handle);
+            return; // already reset by the client
         };
-        self.state.metrics.accepted.inc();
-        let listener = Arc::clone(&self.state.name);
-        let replies = Arc::clone(&self.state.limits.replies);
-        let software = OnceLock::new();
-        let info = ConnectionInfo { id: handle.id, listener, peer, local, replies, software };
-        let (service, state) = (Arc::clone(service), Arc::clone(self.state));
-        tokio::spawn(Connection::new(Socket::new(socket), info, service, state, handle));
+        if !state.limits.may_keep(socket.as_raw_fd()) {
+            return state.refuse(peer, Refusal::OpenFiles);
+        }
+        let delay = match service.connection_creation_rate(ip) {
+            Some(per_second) => state.limits.ip_delay(ip, per_second, now),
+            None => Some(Duration::ZERO),
+        };
+        let Some(delay) = delay else { return state.refuse(peer, Refusal::IpCreationRate) };
+        let bounds = state.limits.admission_bounds(&state.name, ip, is_local_peer(ip, local.ip()));
+        let handle = match state.limits.connections.admit(state.id, ip, bounds) {
+            Ok(handle) => handle,
+            Err(refusal) => return state.refuse(peer, refusal),
+        };
+        // A TLS handshake replaces the transport before the service sees it.
+        let info = state.connection_info(&handle, peer, local, Transport::Plaintext);
+        if !delay.is_zero() {
+            info.mute_until(now + delay);
+        }
+        state.spawn_connection(Socket::tcp(socket), info, handle, service);
     }
 
     /// Recovers from a failed accept. If descriptors are exhausted, accepts one connection with the
@@ -329,9 +399,8 @@ impl<'a> Acceptor<'a> {
             && let Some((socket, peer)) = accepted.take()
         {
             drop(socket);
-            self.state.metrics.refused(Refusal::OpenFiles);
             self.spare = spare_descriptor();
-            self.log_refusal(peer, Refusal::OpenFiles.limit());
+            self.state.refuse(peer, Refusal::OpenFiles);
         }
         if self.spare.is_none() {
             sleep(ACCEPT_BACKOFF).await;
@@ -358,7 +427,7 @@ fn out_of_descriptors(error: &io::Error) -> bool {
 }
 
 /// The listen backlog for sockets that have no setting for it.
-const BACKLOG: i32 = 128;
+pub(crate) const BACKLOG: i32 = 128;
 
 /// Binds a plain TCP listener for non-Kafka traffic, such as the admin pages.
 ///
@@ -400,9 +469,9 @@ fn listen(address: SocketAddr, ipv6_only: bool, config: &NetConfig) -> io::Resul
     Ok(socket.into())
 }
 /// Returns whether the peer is on this machine: its address is loopback or the one it connected to.
-fn is_local_peer(peer: IpAddr, local: Option<IpAddr>) -> bool {
-    let (peer, local) = (peer.to_canonical(), local.map(|local| local.to_canonical()));
-    peer.is_loopback() || local == Some(peer)
+fn is_local_peer(peer: IpAddr, local: IpAddr) -> bool {
+    let peer = peer.to_canonical();
+    peer.is_loopback() || local.to_canonical() == peer
 }
 
 #[cfg(test)]
@@ -435,8 +504,7 @@ mod tests {
             ("10.0.0.1", "::ffff:10.0.0.1", true),
             ("10.0.0.2", "10.0.0.1", false),
         ] {
-            assert_eq!(is_local_peer(ip(peer), Some(ip(local))), expected, "{peer} {local}");
+            assert_eq!(is_local_peer(ip(peer), ip(local)), expected, "{peer} {local}");
         }
-        assert!(!is_local_peer(ip("10.0.0.1"), None));
     }
 }

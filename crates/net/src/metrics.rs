@@ -34,6 +34,7 @@ pub(crate) struct ListenerMetrics {
     pub refused_total_limit: IntCounter,
     pub refused_listener_limit: IntCounter,
     pub refused_ip_limit: IntCounter,
+    pub refused_ip_rate: IntCounter,
     pub refused_open_files: IntCounter,
     pub accept_errors: IntCounter,
     /// The time for which accepts were throttled, in seconds.
@@ -130,6 +131,7 @@ impl NetMetrics {
             refused_total_limit: refused("max_connections"),
             refused_listener_limit: refused("listener_max_connections"),
             refused_ip_limit: refused("max_connections_per_ip"),
+            refused_ip_rate: refused("connection_creation_rate"),
             refused_open_files: refused("open_files"),
             accept_errors: self.accept_errors.with_label_values(&[name]),
             accept_throttled: self.accept_throttled.with_label_values(&[name]),
@@ -147,8 +149,9 @@ impl ListenerMetrics {
         match refusal {
             Refusal::OpenFiles => self.refused_open_files.inc(),
             Refusal::Total => self.refused_total_limit.inc(),
-            Refusal::Listener => self.refused_listener_limit.inc(),
+            Refusal::Listener | Refusal::Operators => self.refused_listener_limit.inc(),
             Refusal::PerIp => self.refused_ip_limit.inc(),
+            Refusal::IpCreationRate => self.refused_ip_rate.inc(),
         }
     }
 

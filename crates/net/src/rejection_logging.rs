@@ -1,4 +1,4 @@
-//! Rate-limited logging of rejected requests and of connections closed at a limit.
+//! Rate-limited logging of rejected requests, failed handshakes, and connections that reach a limit.
 
 use std::{
     collections::BTreeMap,
@@ -11,12 +11,15 @@ use tidelog_protocol::{
     ApiKey, api_versions::Api, compatibility_doc_tables::not_served_name, frame::FrameError,
     header::client_id_of, wrong_protocol_detection::ForeignProtocol,
 };
-use tracing::{field, info};
+use tracing::{field, info, warn};
 
 use crate::{
     client_log_throttle::ClientLog,
+    connection_registry::{Refusal, lock},
     http_tls_rejection,
+    listener::ListenerSecurity,
     request_handler_trait::{CloseReason, ConnectionInfo},
+    tls_handshake::HandshakeError,
 };
 
 /// The minimum interval between log lines about the same limit.
@@ -27,11 +30,14 @@ const NAME_BYTES_MAX: usize = 100;
 /// Tracks which rejections were logged recently. Shared by all connections of a listener.
 #[derive(Debug, Default)]
 pub(crate) struct RejectionLog {
+    refused: Mutex<LogThrottle>,
     oversized: Mutex<LogThrottle>,
     closed: Mutex<BTreeMap<CloseReason, LogThrottle>>,
     /// Unsupported requests that were already logged, by client and API key.
     not_served: ClientLog<i16>,
     foreign_protocols: ClientLog<ForeignProtocol>,
+    /// Failed handshakes that were already logged, by client and remedy.
+    handshakes: ClientLog<Option<&'static str>>,
 }
 
 impl RejectionLog {
@@ -40,15 +46,14 @@ impl RejectionLog {
     pub fn log_rejected(
         &self,
         client: &ConnectionInfo,
+        security: &ListenerSecurity,
         error: &FrameError,
         rest: &[u8],
         now: Instant,
     ) {
         match *error {
             FrameError::TooSmall { .. } => {}
-            FrameError::Foreign(stranger) => {
-                http_tls_rejection::log_mismatch(&self.foreign_protocols, client, stranger, now);
-            }
+            FrameError::Foreign(stranger) => self.log_mismatch(client, security, stranger, now),
             FrameError::NotServed { api_key, api_version } => {
                 self.log_not_served(client, api_key, api_version, rest, now);
             }
@@ -60,6 +65,33 @@ impl RejectionLog {
                 self.log_oversized(client.peer, length, bytes_max, now);
             }
         }
+    }
+
+    /// Logs that a client speaks the wrong protocol, once per client.
+    pub fn log_mismatch(
+        &self,
+        client: &ConnectionInfo,
+        security: &ListenerSecurity,
+        stranger: ForeignProtocol,
+        now: Instant,
+    ) {
+        http_tls_rejection::log_mismatch(&self.foreign_protocols, client, security, stranger, now);
+    }
+
+    /// Logs a failed handshake, once per client and remedy.
+    pub fn log_handshake(&self, client: &ConnectionInfo, error: &HandshakeError, now: Instant) {
+        let (ConnectionInfo { peer, listener, .. }, remedy) = (client, error.remedy());
+        let Some(suppressed) = self.handshakes.should_log(peer.ip(), remedy, now) else { return };
+        // Quoted, because the error may contain the subject of the client's certificate.
+        let error = field::debug(error.to_string());
+        info!(%peer, %listener, error, remedy, suppressed, "a TLS handshake failed");
+    }
+
+    /// Logs that a new connection was refused, unless a refusal was logged recently.
+    pub fn log_refused(&self, listener: &str, peer: SocketAddr, refusal: Refusal, now: Instant) {
+        let Some(suppressed) = lock(&self.refused).should_log(now) else { return };
+        let limit = refusal.limit(listener);
+        warn!(%listener, %peer, limit, suppressed, "connections are being refused");
     }
 
     /// Logs that a connection was closed for a timeout or eviction, unless that was logged
@@ -119,6 +151,8 @@ fn shortened(name: &str) -> &str {
 /// Returns the setting behind a close reason that is worth logging. Idle closes are routine.
 fn limit_of(reason: CloseReason) -> Option<&'static str> {
     match reason {
+        CloseReason::LoginTimeout => Some("connection.login.timeout.ms"),
+        CloseReason::Displaced => Some("max.connections.before.login"),
         CloseReason::NoRequest => Some("connection.first.request.timeout.ms"),
         CloseReason::SlowReader => Some("connection.write.stall.timeout.ms"),
         CloseReason::SlowSender => Some("connection.request.timeout.ms"),
@@ -129,6 +163,7 @@ fn limit_of(reason: CloseReason) -> Option<&'static str> {
         | CloseReason::Unsupported
         | CloseReason::ProduceFailed
         | CloseReason::Unauthorized
+        | CloseReason::HandshakeFailed
         | CloseReason::Internal
         | CloseReason::Idle
         | CloseReason::Superseded

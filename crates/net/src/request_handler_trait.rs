@@ -3,9 +3,9 @@
 use std::{
     fmt,
     future::Future,
-    net::SocketAddr,
+    net::IpAddr,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     task::{Context, Poll},
     time::{Duration, Instant},
 };
@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use tidelog_protocol::encoded_response::Outgoing;
 
-use crate::response_memory_budget::ReplyBudget;
+pub use crate::connection_info::ConnectionInfo;
 
 /// Handles the requests of all connections of a listener.
 pub trait Service: Send + Sync + 'static {
@@ -24,7 +24,7 @@ pub trait Service: Send + Sync + 'static {
     /// order on the connection's task, so it must not block and should not compute for long.
     ///
     /// `frame` has its own allocation, so keeping a slice of it retains no other request. `now` is
-    /// the time of dispatch.
+    /// the time of dispatch. After [`ConnectionInfo::expect_bare_tokens`], `frame` is only a token.
     fn handle(
         &self,
         connection: &Arc<ConnectionInfo>,
@@ -48,6 +48,12 @@ pub trait Service: Send + Sync + 'static {
     /// Returns the `host:port` of this process's HTTP server, to which misdirected HTTP clients are
     /// pointed.
     fn http_address(&self) -> Option<&str> {
+        None
+    }
+
+    /// Returns the quota on new connections per second from this address, if it has one.
+    fn connection_creation_rate(&self, ip: IpAddr) -> Option<u32> {
+        let _ = ip;
         None
     }
 }
@@ -80,23 +86,6 @@ impl Phase {
             Phase::Write => "write",
         }
     }
-}
-
-/// One connection, as a service sees it.
-#[derive(Debug, Clone)]
-pub struct ConnectionInfo {
-    /// Unique in this process. A newer connection has a higher id.
-    pub id: u64,
-    /// The listener's name.
-    pub listener: Arc<str>,
-    /// The client's address.
-    pub peer: SocketAddr,
-    /// Our address, as the client reached it.
-    pub local: SocketAddr,
-    /// The budget from which a large response reserves memory before it allocates.
-    pub replies: Arc<ReplyBudget>,
-    /// The client library and its version, once the client has named them.
-    pub software: OnceLock<Box<str>>,
 }
 
 /// The outcome of handling one request.
@@ -155,6 +144,13 @@ pub enum CloseReason {
     ProduceFailed,
     /// The client is not authorized or has not authenticated.
     Unauthorized,
+    /// The TLS handshake failed.
+    HandshakeFailed,
+    /// No TLS handshake and login within `connection.login.timeout.ms`.
+    LoginTimeout,
+    /// The client had not logged in, and a newer connection needed its place among
+    /// `max.connections.before.login`.
+    Displaced,
     /// The request failed with an internal error, which was logged.
     Internal,
     /// No traffic within `connections.max.idle.ms`.
@@ -175,13 +171,16 @@ pub enum CloseReason {
 
 impl CloseReason {
     /// Every reason, in order of declaration.
-    pub const ALL: [CloseReason; 14] = [
+    pub const ALL: [CloseReason; 17] = [
         CloseReason::Disconnected,
         CloseReason::Malformed,
         CloseReason::Oversized,
         CloseReason::Unsupported,
         CloseReason::ProduceFailed,
         CloseReason::Unauthorized,
+        CloseReason::HandshakeFailed,
+        CloseReason::LoginTimeout,
+        CloseReason::Displaced,
         CloseReason::Internal,
         CloseReason::Idle,
         CloseReason::NoRequest,
@@ -202,6 +201,9 @@ impl CloseReason {
             CloseReason::Unsupported => "unsupported",
             CloseReason::ProduceFailed => "produce_failed",
             CloseReason::Unauthorized => "unauthorized",
+            CloseReason::HandshakeFailed => "tls_handshake_failed",
+            CloseReason::LoginTimeout => "login_timeout",
+            CloseReason::Displaced => "displaced_before_login",
             CloseReason::Internal => "internal",
             CloseReason::Idle => "idle",
             CloseReason::NoRequest => "no_request",

@@ -1,11 +1,11 @@
 //! A client connection's transport: every read and write of a connection goes through [`Socket`].
 //!
-//! No call blocks: one that can't proceed returns `WouldBlock`. I/O takes `&mut self`, so that a
-//! transport with state, such as TLS, needs no change in the callers.
+//! No call blocks: one that can't proceed returns `WouldBlock`.
 
 use std::{
-    io::{self, IoSlice},
-    task::{Context, Poll},
+    io::{self, IoSlice, Write},
+    os::fd::{AsFd, BorrowedFd},
+    task::{Context, Poll, ready},
 };
 
 use rustix::{
@@ -14,35 +14,77 @@ use rustix::{
     fs::sendfile,
     net::{SendAncillaryBuffer, SendFlags, sendmsg},
 };
+use tidelog_security::tls::TlsSession;
 use tidelog_types::FileBytes;
-use tokio::{io::Interest, net::TcpStream};
+use tokio::{
+    io::Interest,
+    net::{TcpStream, UnixStream},
+};
+
+/// The most plaintext in one TLS record.
+const RECORD_BYTES_MAX: usize = 16 * 1024;
 
 /// An accepted connection.
 pub(crate) struct Socket {
-    stream: TcpStream,
+    stream: Stream,
+    /// The TLS session, which the handshake creates. It encrypts all writes.
+    pub tls: Option<Box<TlsSession>>,
+}
+
+enum Stream {
+    Tcp(TcpStream),
+    Unix(UnixStream),
 }
 
 impl Socket {
-    pub fn new(stream: TcpStream) -> Socket {
-        Socket { stream }
+    pub fn tcp(stream: TcpStream) -> Socket {
+        Socket { stream: Stream::Tcp(stream), tls: None }
+    }
+
+    pub fn unix(stream: UnixStream) -> Socket {
+        Socket { stream: Stream::Unix(stream), tls: None }
     }
 
     pub fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream.poll_read_ready(cx)
+        match &self.stream {
+            // After `close_notify`, a client may keep its socket open and wait for ours.
+            _ if self.has_tls_ended() => Poll::Ready(Ok(())),
+            Stream::Tcp(stream) => stream.poll_read_ready(cx),
+            Stream::Unix(stream) => stream.poll_read_ready(cx),
+        }
     }
 
     pub fn poll_write_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream.poll_write_ready(cx)
+        match &self.stream {
+            Stream::Tcp(stream) => stream.poll_write_ready(cx),
+            Stream::Unix(stream) => stream.poll_write_ready(cx),
+        }
     }
 
-    /// Reads once into `buffer`. Returns 0 at the end of the stream.
+    /// Reads once into `buffer`, without decrypting. Returns 0 at the end of the stream.
     pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.has_tls_ended() {
+            return Ok(0);
+        }
         try_read(&self.stream, buffer.len(), || Ok(rustix::io::read(&self.stream, buffer)?))
     }
 
     /// Reads once into the spare capacity of `body`, where the caller expects `wanted` bytes.
     pub fn read_spare(&mut self, body: &mut Vec<u8>, wanted: usize) -> io::Result<usize> {
+        assert!(self.tls.is_none(), "ciphertext is never read into a request");
         try_read(&self.stream, wanted, || Ok(rustix::io::read(&self.stream, spare_capacity(body))?))
+    }
+
+    /// As [`Socket::read`], and then passes all plaintext that can be decrypted to `on_plaintext`.
+    pub fn read_tls(
+        &mut self,
+        buffer: &mut [u8],
+        on_plaintext: impl FnMut(&[u8]),
+    ) -> io::Result<usize> {
+        let count = self.read(buffer)?;
+        let session = self.tls.as_mut().expect("the handshake has left its session");
+        let decrypted = session.decrypt(&buffer[..count], on_plaintext);
+        decrypted.map(|()| count).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
     /// Bytes that have arrived and are not read yet.
@@ -50,21 +92,37 @@ impl Socket {
         rustix::io::ioctl_fionread(&self.stream).unwrap_or(0)
     }
 
-    /// Returns whether the client has closed or reset the connection, even if unread data remains.
-    pub fn is_peer_closed(&self) -> bool {
-        let mut asked = [PollFd::new(&self.stream, PollFlags::RDHUP)];
-        // `poll` reports a reset regardless of the requested flags.
-        poll(&mut asked, Some(&Timespec::default())).is_ok() && !asked[0].revents().is_empty()
+    /// Returns the fewest unread bytes that can yield `wanted` bytes of requests. A TLS session may
+    /// hold most of a record already.
+    pub fn unread_bytes_needed(&self, wanted: usize) -> usize {
+        if self.tls.is_some() { wanted.saturating_sub(RECORD_BYTES_MAX).max(1) } else { wanted }
     }
 
-    /// Writes once and sends the bytes immediately.
+    /// Returns whether the client has closed or reset the connection, even if unread data remains.
+    pub fn is_peer_closed(&self) -> bool {
+        self.has_event(PollFlags::RDHUP)
+    }
+
+    /// Returns whether the client has reset the connection.
+    pub fn is_reset(&self) -> bool {
+        self.has_event(PollFlags::empty())
+    }
+
+    /// Writes once and sends the bytes immediately. After a short write or `WouldBlock`, the next
+    /// write must continue with the first unwritten byte.
     pub fn write(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.stream.try_write_vectored(slices)
+        match &mut self.tls {
+            Some(session) => session.write(&mut self.stream, slices),
+            None => self.stream.write_vectored(slices),
+        }
     }
 
     /// Writes with `MSG_MORE`, so that a small header does not get its own packet ahead of a large
     /// body.
     pub fn write_more(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        if self.tls.is_some() {
+            return self.write(slices);
+        }
         let mut control = SendAncillaryBuffer::default();
         self.stream.try_io(Interest::WRITABLE, || {
             Ok(sendmsg(&self.stream, slices, &mut control, SendFlags::MORE | SendFlags::NOSIGNAL)?)
@@ -77,18 +135,85 @@ impl Socket {
     /// [`io::ErrorKind::UnexpectedEof`] if the file was truncated meanwhile. The response length
     /// has already been sent, so the connection must close.
     pub fn send_file(&mut self, file: &FileBytes) -> io::Result<usize> {
+        assert!(self.tls.is_none(), "`sendfile` would send the records unencrypted");
         let mut position = file.position;
         let sent = self.stream.try_io(Interest::WRITABLE, || {
             Ok(sendfile(&self.stream, &*file.file, Some(&mut position), file.len)?)
         })?;
         if sent == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(sent) }
     }
+
+    /// Writes the session's pending handshake messages.
+    pub fn poll_flush_handshake(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while let Some(session) = &mut self.tls {
+            match session.flush(&mut self.stream) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    ready!(self.poll_write_ready(cx))?;
+                }
+                flushed => return Poll::Ready(flushed),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn has_tls_ended(&self) -> bool {
+        self.tls.as_ref().is_some_and(|session| session.is_peer_closed())
+    }
+
+    /// Returns whether one of the events or a reset has occurred. `poll` always reports a reset.
+    fn has_event(&self, events: PollFlags) -> bool {
+        let mut polled = [PollFd::new(&self.stream, events)];
+        poll(&mut polled, Some(&Timespec::default())).is_ok() && !polled[0].revents().is_empty()
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if let Some(session) = &mut self.tls {
+            session.close(&mut self.stream);
+        }
+    }
+}
+
+impl Stream {
+    fn try_io<T>(&self, interest: Interest, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        match self {
+            Stream::Tcp(stream) => stream.try_io(interest, call),
+            Stream::Unix(stream) => stream.try_io(interest, call),
+        }
+    }
+}
+
+impl AsFd for Stream {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Stream::Tcp(stream) => stream.as_fd(),
+            Stream::Unix(stream) => stream.as_fd(),
+        }
+    }
+}
+
+impl Write for Stream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        match self {
+            Stream::Tcp(stream) => stream.try_write_vectored(slices),
+            Stream::Unix(stream) => stream.try_write_vectored(slices),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Reads once. A short read has drained the socket, so it clears tokio's readiness to save a
 /// syscall.
 fn try_read(
-    socket: &TcpStream,
+    socket: &Stream,
     requested: usize,
     read: impl FnOnce() -> io::Result<usize>,
 ) -> io::Result<usize> {

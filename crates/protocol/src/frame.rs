@@ -70,6 +70,7 @@ pub struct FrameDecoder {
     start_filled: usize,
     /// Whether this is the connection's first frame.
     is_first: bool,
+    expects_bare_tokens: bool,
     /// The partial frame, once its length and API have been validated.
     body: Option<Body>,
 }
@@ -113,7 +114,32 @@ impl FrameDecoder {
     #[must_use]
     pub fn new(bytes_max: usize) -> FrameDecoder {
         let start = [0; START_LEN];
-        FrameDecoder { bytes_max, start, start_filled: 0, is_first: true, body: None }
+        FrameDecoder {
+            bytes_max,
+            start,
+            start_filled: 0,
+            is_first: true,
+            expects_bare_tokens: false,
+            body: None,
+        }
+    }
+
+    /// Changes the size limit for the following frames.
+    pub fn set_bytes_max(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+    }
+
+    /// Sets whether the following frames are SASL tokens, which have no request header and may be
+    /// empty. Clients send them after SaslHandshake version 0.
+    pub fn expect_bare_tokens(&mut self, is_expected: bool) {
+        assert!(!self.is_mid_frame(), "the framing changes between frames");
+        self.expects_bare_tokens = is_expected;
+    }
+
+    /// Returns whether frames are SASL tokens instead of requests.
+    #[must_use]
+    pub fn expects_bare_tokens(&self) -> bool {
+        self.expects_bare_tokens
     }
 
     /// Consumes the next frame's bytes from the front of `input` and returns the frame once it is
@@ -139,13 +165,19 @@ impl FrameDecoder {
         {
             return Ok(None);
         }
+        self.fill(input);
+        Ok(self.take_frame())
+    }
+
+    /// Moves the bytes that a partial frame lacks from the front of `input` into the frame. Does
+    /// nothing where [`FrameDecoder::body_mut`] returns `None`.
+    pub fn fill(&mut self, input: &mut &[u8]) {
         while !input.is_empty() {
             let Some(mut buffer) = self.body_mut() else { break };
             let (taken, rest) = input.split_at(buffer.remaining_mut().min(input.len()));
             buffer.put_slice(taken);
             *input = rest;
         }
-        Ok(self.take_frame())
     }
 
     /// Returns a buffer to read the rest of a partial frame into, which avoids a copy. The buffer
@@ -178,7 +210,7 @@ impl FrameDecoder {
     pub fn missing_bytes(&self) -> usize {
         match &self.body {
             Some(body) => body.length - body.bytes.len(),
-            None => START_LEN - self.start_filled,
+            None => self.start_len() - self.start_filled,
         }
     }
 
@@ -194,6 +226,10 @@ impl FrameDecoder {
         self.body.as_ref().map_or(0, |body| body.bytes.capacity())
     }
 
+    fn start_len(&self) -> usize {
+        if self.expects_bare_tokens { LENGTH_LEN } else { START_LEN }
+    }
+
     /// Turns the error into `Foreign` if the connection's first bytes belong to another protocol.
     fn detect_foreign_protocol(&self, error: FrameError) -> FrameError {
         let start = &self.start[..self.start_filled];
@@ -202,8 +238,9 @@ impl FrameDecoder {
     }
 
     /// Reads the length, API key and version. Returns true once all three are present and valid.
+    /// A bare token has only the length.
     fn begin(&mut self, input: &mut &[u8], spare: &mut SpareFrame) -> Result<bool, FrameError> {
-        let count = (START_LEN - self.start_filled).min(input.len());
+        let count = (self.start_len() - self.start_filled).min(input.len());
         let (taken, rest) = input.split_at(count);
         *input = rest;
         self.start[self.start_filled..self.start_filled + count].copy_from_slice(taken);
@@ -213,13 +250,15 @@ impl FrameDecoder {
         }
         let [a, b, c, d, api @ ..] = self.start;
         let length = self.check_length(i32::from_be_bytes([a, b, c, d]))?;
-        if self.start_filled < START_LEN {
+        if self.start_filled < self.start_len() {
             return Ok(false);
         }
-        check_api(api, length)?;
+        if !self.expects_bare_tokens {
+            check_api(api, length)?;
+        }
         let mut bytes =
             spare.take(length).unwrap_or_else(|| Vec::with_capacity(length.min(EAGER_BYTES)));
-        bytes.extend_from_slice(&api);
+        bytes.extend_from_slice(&self.start[LENGTH_LEN..self.start_filled]);
         self.body = Some(Body { bytes, length });
         Ok(true)
     }
@@ -229,7 +268,7 @@ impl FrameDecoder {
             Ok(bytes) if bytes > self.bytes_max => {
                 Err(FrameError::TooLarge { length, bytes_max: self.bytes_max })
             }
-            Ok(bytes) if bytes >= FRAME_BYTES_MIN => Ok(bytes),
+            Ok(bytes) if bytes >= FRAME_BYTES_MIN || self.expects_bare_tokens => Ok(bytes),
             _ => Err(FrameError::TooSmall { length }),
         }
     }
@@ -290,6 +329,25 @@ mod tests {
             spare.offer(first);
             assert_eq!(decode(length, 2, &mut spare).as_ptr() == address, is_reused, "{length}");
             assert!(part.is_none_or(|part| part == [1; 10][..]));
+        }
+    }
+
+    #[test]
+    fn bare_tokens_need_no_header_but_obey_the_size_limit() {
+        let tokens: [&[u8]; 4] = [b"\0alice\0secret", b"", b"\x01", b"n,,n=alice,r=abc"];
+        let stream: Vec<u8> = tokens.iter().flat_map(|token| framed(token)).collect();
+        for step in 1..stream.len() {
+            let mut decoder = FrameDecoder::new(20);
+            decoder.expect_bare_tokens(true);
+            let mut decoded = Vec::new();
+            for mut input in stream.chunks(step) {
+                while !input.is_empty() {
+                    decoded.extend(decoder.decode(&mut input).unwrap());
+                }
+            }
+            assert_eq!(decoded, tokens, "{step} bytes at a time");
+            let too_large = FrameError::TooLarge { length: 21, bytes_max: 20 };
+            assert_eq!(decoder.decode(&mut &framed(&[0; 21])[..]), Err(too_large));
         }
     }
 

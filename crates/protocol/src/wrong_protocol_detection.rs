@@ -13,7 +13,7 @@ pub enum ForeignProtocol {
     Http,
     /// TLS, from a client that is configured for encryption.
     Tls,
-    /// Kafka's protocol, sent to an HTTP port.
+    /// Kafka's protocol, sent to an HTTP port or unencrypted to a TLS port.
     Kafka,
 }
 

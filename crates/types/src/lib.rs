@@ -33,7 +33,7 @@ pub use error_code::ErrorCode;
 pub use file_region::FileBytes;
 pub use ids::{BrokerId, ProducerEpoch, ProducerId, TopicId, TopicIdPartition, Uuid};
 pub use offsets_and_epochs::{BrokerEpoch, LeaderEpoch, Offset, PartitionEpoch};
-pub use principal::Principal;
+pub use principal::{OPERATOR_SOCKET, Principal};
 pub use record_batch::Entry;
 pub use secret::Secret;
 pub use topic_settings::TopicSettings;

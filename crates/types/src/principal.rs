@@ -5,6 +5,9 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
+/// The file name of the operator socket in the data directory, and the name of its listener.
+pub const OPERATOR_SOCKET: &str = "operator.sock";
+
 const USER: &str = "User:";
 const ANONYMOUS: &str = "User:ANONYMOUS";
 /// No login produces this principal, because its type is not `User`.

@@ -45,6 +45,16 @@ pub struct ColdRead {
     pub(crate) at_least_one: bool,
     /// The files whose aborted transactions [`Log::send_cold`] returns with the batches.
     pub(crate) abort_files: Vec<AbortFile>,
+    /// Whether [`Log::send_cold`] may return a file range.
+    pub(crate) allows_sendfile: bool,
+}
+
+impl ColdRead {
+    /// Makes [`Log::send_cold`] read all batches into memory, for a caller that encrypts them.
+    #[must_use]
+    pub fn without_sendfile(self) -> ColdRead {
+        ColdRead { allows_sendfile: false, ..self }
+    }
 }
 
 /// The batch headers returned by [`Log::headers_from`].
@@ -476,7 +486,14 @@ impl Log {
         let state = self.inner.state();
         let cold = |upper: Offset| {
             let (upper, abort_files) = (upper.min(state.spilled_end), Vec::new());
-            ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one, abort_files })
+            ReadOutcome::Cold(ColdRead {
+                from,
+                upper,
+                max_bytes,
+                at_least_one,
+                abort_files,
+                allows_sendfile: true,
+            })
         };
         let upper = match readable_end(&state, from, upper) {
             // Retry known damage on disk, because the I/O fault may have been transient.
@@ -532,7 +549,14 @@ impl Log {
         // The segments have all batches up to a file's last marker, even if those are still cached.
         let Some(last) = abort_files.last() else { return Ok(outcome) };
         let upper = upper.min(last.last_marker.plus(1));
-        Ok(ReadOutcome::Cold(ColdRead { from, upper, max_bytes, at_least_one, abort_files }))
+        Ok(ReadOutcome::Cold(ColdRead {
+            from,
+            upper,
+            max_bytes,
+            at_least_one,
+            abort_files,
+            allows_sendfile: true,
+        }))
     }
 
     /// Queues a read that [`Log::read`] could not serve from memory for the reader thread.
@@ -545,8 +569,9 @@ impl Log {
         self.shared.queue_cold(job).map_err(|_| ReadError::Busy)
     }
 
-    /// Like [`Log::read_cold`], but may return most batches as a file range for `sendfile`. Use it
-    /// only below the high watermark, where no truncation can change the file.
+    /// Like [`Log::read_cold`], but also returns aborted transactions. Unless the read is
+    /// [`ColdRead::without_sendfile`], it may return most batches as a file range. Use it only below
+    /// the high watermark, where no truncation can change the file.
     ///
     /// # Errors
     /// As [`Log::read_cold`].

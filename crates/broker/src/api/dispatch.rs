@@ -1,6 +1,7 @@
 //! Decodes a request header and dispatches the request to the handler of its API.
 
 use std::{
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -53,6 +54,10 @@ impl Service for BrokerService {
 
     fn http_address(&self) -> Option<&str> {
         Some(self.0.settings.broker.admin_listener.as_str()).filter(|address| !address.is_empty())
+    }
+
+    fn connection_creation_rate(&self, ip: IpAddr) -> Option<u32> {
+        self.0.image.load().client_quotas().ip_creation_rate(ip)
     }
 
     fn handle(

@@ -204,7 +204,7 @@ impl LifecycleManager {
             self.cluster.lease.renew(LeaseGrant { sent_at, quorum_age, silence }, self.session);
         }
         // The controller's timeout may be shorter than this broker's own settings expect.
-        let longest = (silence / HEARTBEATS_PER_TIMEOUT.into()).max(POLL_INTERVAL);
+        let longest = (silence / u32::from(HEARTBEATS_PER_TIMEOUT)).max(POLL_INTERVAL);
         self.heartbeat_interval.min(longest)
     }
 

@@ -22,7 +22,8 @@ use tidelog_broker::{
 use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 use tidelog_metadata::record::{Endpoint, SecurityProtocol};
 use tidelog_net::{
-    CloseReason, ConnectionInfo, Handled, PendingReply, Reply, ReplyBudget, Service,
+    CloseReason, ConnectionControl, ConnectionInfo, Handled, PendingReply, Reply, ReplyBudget,
+    Service,
 };
 use tidelog_peers::Peers;
 use tidelog_protocol::{
@@ -256,7 +257,16 @@ impl BrokerTest {
         let replies = Arc::clone(&self.replies);
         let software = self.software.clone();
         let (id, peer, local) = (self.connection_id, address, address);
-        let connection = Arc::new(ConnectionInfo { id, listener, peer, local, replies, software });
+        let connection = Arc::new(ConnectionInfo {
+            id,
+            listener,
+            peer,
+            local,
+            transport: tidelog_net::Transport::Plaintext,
+            replies,
+            software,
+            control: ConnectionControl::default(),
+        });
         self.service.handle(&connection, &self.connection_state, frame, Instant::now())
     }
 

@@ -1,7 +1,7 @@
 //! The part of the metadata image that holds the client quotas, and the choice of the quota that
 //! applies to a client.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
 use imbl::OrdMap;
 use tidelog_types::client_quota::{EntityName, QuotaEntity, QuotaKind, QuotaValue};
@@ -78,17 +78,12 @@ impl ClientQuotasImage {
         })
     }
 
-    /// Returns the new connections per second that an address may open. The key `None` is the
-    /// default for all other addresses.
+    /// Returns the new connections per second that an address may open: its own quota, or else the
+    /// default for all addresses.
     #[must_use]
-    pub fn ip_creation_rates(&self) -> BTreeMap<Option<IpAddr>, u32> {
-        let rate = |(entity, quotas): (&QuotaEntity, &EntityQuotas)| match entity {
-            QuotaEntity::Ip(address) => {
-                Some((*address, quotas.get(&QuotaKind::ConnectionCreation)?.get() as u32))
-            }
-            QuotaEntity::Client { .. } => None,
-        };
-        self.entities.range(QuotaEntity::Ip(None)..).filter_map(rate).collect()
+    pub fn ip_creation_rate(&self, address: IpAddr) -> Option<u32> {
+        let rate = |address| self.get(&QuotaEntity::Ip(address), QuotaKind::ConnectionCreation);
+        rate(Some(address)).or_else(|| rate(None)).map(|rate| rate.get() as u32)
     }
 
     pub(super) fn replay(

@@ -13,7 +13,7 @@ mod tests;
 use std::fmt;
 
 use tidelog_types::{
-    BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, ProducerId, TopicId, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, OPERATOR_SOCKET, PartitionEpoch, ProducerId, TopicId, Uuid,
     acl::Acl,
     client_quota::{QuotaEntity, QuotaKind, QuotaValue},
     scram_credential::{SaltSecret, ScramCredential, ScramMechanism},
@@ -233,9 +233,13 @@ pub struct RegisterBroker {
 }
 
 impl RegisterBroker {
-    /// Returns the broker's endpoint for the listener with this name.
+    /// Returns the broker's endpoint for the listener with this name. The operator socket has no
+    /// endpoint, so its clients get the first one.
     #[must_use]
     pub fn endpoint(&self, listener: &str) -> Option<&Endpoint> {
+        if listener == OPERATOR_SOCKET {
+            return self.endpoints.first();
+        }
         self.endpoints.iter().find(|endpoint| endpoint.listener == listener)
     }
 }

@@ -6,7 +6,7 @@ use std::{
     collections::BTreeMap,
     future::poll_fn,
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Condvar, Mutex,
         atomic::{AtomicUsize, Ordering},
@@ -18,8 +18,8 @@ use std::{
 use bytes::Bytes;
 use prometheus::Registry;
 use tidelog_net::{
-    CloseReason, ConnectionInfo, Drained, Handled, Limits, Listener, NetConfig, NetMetrics,
-    PendingReply, Phase, Reply, Service, limits::DescriptorLimits,
+    CloseReason, ConnectionInfo, Drained, Handled, Limits, Listener, ListenerSecurity, NetConfig,
+    NetMetrics, PendingReply, Phase, Reply, Service, Transport, limits::DescriptorLimits,
 };
 use tidelog_protocol::{
     RecordChunks, TopicRef,
@@ -28,7 +28,7 @@ use tidelog_protocol::{
 };
 use tidelog_types::{ErrorCode, FileBytes};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpSocket, TcpStream},
     sync::oneshot,
     task::JoinHandle,
@@ -58,6 +58,12 @@ pub enum Action {
     /// Is charged this many bytes of memory while it is handled, and blocks its thread until
     /// `thread_gate` is open.
     Costly(u32),
+    /// Marks the connection as logged in, and responds.
+    LogIn,
+    /// Responds, and then takes one bare token as the login. Its length is the response's id.
+    BareToken,
+    /// Responds, and mutes the connection for this many milliseconds.
+    Mute(u32),
 }
 
 /// Builds a request frame, including its length prefix.
@@ -76,6 +82,9 @@ pub fn padded_request(correlation_id: i32, action: Action, padding: usize) -> Ve
         Action::Close => (b'c', 0),
         Action::Wait => (b'w', 0),
         Action::Costly(bytes) => (b'x', bytes),
+        Action::LogIn => (b'l', 0),
+        Action::BareToken => (b'b', 0),
+        Action::Mute(ms) => (b'm', ms),
     };
     let length = 4 + 4 + 1 + 4 + padding;
     let mut frame = (length as u32).to_be_bytes().to_vec();
@@ -123,6 +132,9 @@ pub struct MockService {
     pub seen: Mutex<Vec<i32>>,
     pub frame_bytes: AtomicUsize,
     pub file: Mutex<Option<FileBytes>>,
+    /// The transport of the last request.
+    pub transport: Mutex<Option<Transport>>,
+    pub ip_rates: Mutex<BTreeMap<IpAddr, u32>>,
     spent: Mutex<Vec<(Phase, Duration)>>,
 }
 
@@ -145,7 +157,18 @@ impl MockService {
 impl Service for MockService {
     type ConnectionState = ();
 
-    fn handle(&self, _: &Arc<ConnectionInfo>, _: &Arc<()>, frame: Bytes, _: Instant) -> Handled {
+    fn handle(
+        &self,
+        info: &Arc<ConnectionInfo>,
+        _: &Arc<()>,
+        frame: Bytes,
+        now: Instant,
+    ) -> Handled {
+        *self.transport.lock().expect("no panic") = Some(info.transport.clone());
+        if info.expects_bare_tokens() && !info.is_logged_in() {
+            info.mark_logged_in();
+            return ready_reply(frame.len() as i32, 0);
+        }
         self.frame_bytes.fetch_add(frame.len(), Ordering::SeqCst);
         let number = |position: usize| {
             i32::from_be_bytes(frame[position..position + 4].try_into().expect("four"))
@@ -175,6 +198,18 @@ impl Service for MockService {
                 self.thread_gate.wait();
                 ready_reply(correlation_id, 0)
             }
+            b'l' => {
+                info.mark_logged_in();
+                ready_reply(correlation_id, 0)
+            }
+            b'b' => {
+                info.expect_bare_tokens(true);
+                ready_reply(correlation_id, 0)
+            }
+            b'm' => {
+                info.mute_until(now + Duration::from_millis(argument as u64));
+                ready_reply(correlation_id, 0)
+            }
             _ => Handled::Close(CloseReason::Unsupported),
         }
     }
@@ -187,8 +222,12 @@ impl Service for MockService {
     }
 
     fn record_phase(&self, api_key: i16, phase: Phase, time: Duration) {
-        assert_eq!(api_key, 0, "every request of these tests is a Produce");
+        assert!(matches!(api_key, 0 | -1), "these tests send only Produce and bare tokens");
         self.spent.lock().expect("no panic").push((phase, time));
+    }
+
+    fn connection_creation_rate(&self, ip: IpAddr) -> Option<u32> {
+        self.ip_rates.lock().expect("no panic").get(&ip).copied()
     }
 }
 
@@ -245,11 +284,16 @@ pub struct NetTest {
 
 impl NetTest {
     pub fn start(config: NetConfig) -> NetTest {
+        NetTest::start_secure(config, ListenerSecurity::default())
+    }
+
+    pub fn start_secure(config: NetConfig, security: ListenerSecurity) -> NetTest {
         let registry = Registry::new();
         let metrics = NetMetrics::register(&registry).expect("a new registry");
         let limits = Limits::new(config, metrics, DescriptorLimits::default());
         let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = Listener::bind("PLAINTEXT", loopback, &limits).expect("a free port");
+        let listener = listener.with_security(security).expect("threads start");
         let address = listener.local_addr();
         let service = Arc::new(MockService::default());
         let (stop, stopped) = oneshot::channel::<()>();
@@ -296,6 +340,12 @@ impl NetTest {
         metrics.iter().filter(labelled).map(value).sum()
     }
 
+    /// Waits until exactly `count` connections were closed for this reason.
+    pub async fn until_closed(&self, reason: &str, count: usize) {
+        let closed = |test: &NetTest| test.metric("tidelog_connections_closed_total", reason);
+        self.until(reason, |test| closed(test) == count as f64).await;
+    }
+
     pub async fn until(&self, what: &str, condition: impl Fn(&NetTest) -> bool) {
         let start = Instant::now();
         while !condition(self) {
@@ -306,11 +356,12 @@ impl NetTest {
 }
 
 /// The client side of a test connection.
-pub struct Peer(pub TcpStream);
+pub struct Peer<S = TcpStream>(pub S);
 
-impl Peer {
+impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     pub async fn send(&mut self, bytes: &[u8]) {
         with_timeout(self.0.write_all(bytes)).await.expect("an open connection");
+        with_timeout(self.0.flush()).await.expect("an open connection");
     }
 
     /// Reads the next response and returns its correlation id and length.

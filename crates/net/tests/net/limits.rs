@@ -100,6 +100,28 @@ async fn limits_can_be_changed_while_connections_are_open() {
 }
 
 #[tokio::test]
+async fn an_address_over_its_creation_rate_is_delayed_and_then_refused() {
+    repeat_if_stalled(|| async {
+        let test = NetTest::start(NetConfig::default());
+        test.service.ip_rates.lock().unwrap().insert([127, 0, 0, 2].into(), 2);
+        let start = Instant::now();
+        let mut peers = Vec::new();
+        for _ in 0..6 {
+            peers.push(test.connect_from("127.0.0.2").await);
+        }
+        assert!(peers[5].ended().await);
+        assert_eq!(
+            test.metric("tidelog_connections_refused_total", "connection_creation_rate"),
+            1.0
+        );
+        served(&test, 10).await;
+        assert!(peers[3].is_served().await);
+        assert!(start.elapsed() >= Duration::from_millis(500), "{:?}", start.elapsed());
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn connections_over_the_creation_rate_are_delayed_and_served() {
     repeat_if_stalled(|| async {
         for key in

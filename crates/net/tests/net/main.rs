@@ -6,4 +6,8 @@
 mod common;
 mod connections;
 mod limits;
+mod limits_before_login;
 mod many_connections;
+mod muting;
+mod operator_socket;
+mod tls;

@@ -14,6 +14,7 @@ mod keystore;
 mod principal_mapping;
 mod provider;
 mod reloader;
+mod session;
 mod settings;
 mod verifier;
 
@@ -25,6 +26,7 @@ pub use https::http_agent;
 pub use keystore::jks;
 pub use provider::crypto_provider;
 pub use reloader::{CertificateReloader, Reloadable};
+pub use session::TlsSession;
 pub use settings::TlsSettings;
 
 #[cfg(test)]

@@ -143,7 +143,7 @@ impl ColdReader {
         let offsets = read.from..read.upper;
         let mut aborts = abort_files::read(&self.shared, log, &read.abort_files, &offsets)
             .inspect_err(|error| self.shared.report_read_error(log, truncation_count, error))?;
-        let SegmentRead { chunks, file, next, .. } = self.read(log, read, true)?;
+        let SegmentRead { chunks, file, next, .. } = self.read(log, read, read.allows_sendfile)?;
         aborts.retain(|abort| abort.first_offset < next);
         Ok(SendableBatches { chunks, file, next_offset: next, aborts })
     }

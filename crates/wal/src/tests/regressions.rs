@@ -292,6 +292,7 @@ fn abandoned_reads_and_searches_are_skipped() {
     node.append(&log, 1, 100, 1);
     node.write().unwrap();
     let read = ColdRead {
+        allows_sendfile: true,
         from: Offset(0),
         upper: Offset(1),
         max_bytes: 100,

@@ -8,7 +8,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use tidelog_net::{ReplyBudget, ReplyReservation};
+use tidelog_net::{ReplyBudget, ReplyReservation, Transport};
 use tidelog_protocol::{
     RecordChunks, TopicRef,
     fetch::{AbortedTransaction, EpochEndOffset, FetchPartition, FetchPartitionResponse},
@@ -182,7 +182,13 @@ impl Fetch {
                 PartitionRead::Ready(response, Some(view.leader_epoch))
             }
             Ok(ReadOutcome::Cold(_)) if !self.is_next => PartitionRead::Deferred,
-            Ok(ReadOutcome::Cold(read)) => start_disk_read(partition, *view, range, read, request),
+            Ok(ReadOutcome::Cold(read)) => {
+                let read = match self.context.connection().info.transport {
+                    Transport::Tls { .. } => read.without_sendfile(),
+                    Transport::Plaintext | Transport::Operator => read,
+                };
+                start_disk_read(partition, *view, range, read, request)
+            }
             Err(error) => PartitionRead::failed(request, error_codes::read(&error)),
         }
     }
