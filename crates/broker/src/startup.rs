@@ -33,7 +33,10 @@ use crate::{
         unsupported_feature_logging::UnsupportedFeatureLog,
     },
     common::clock::ClusterClock,
-    config::{BrokerSettings, NodeSettings, listeners::Listeners, topic_defaults::topic_defaults},
+    config::{
+        BrokerSettings, NodeSettings, listener_settings::ListenerKey, listeners::Listeners,
+        topic_defaults::topic_defaults,
+    },
     coordinator::{
         group::{self, GroupCoordinator},
         runtime::{
@@ -458,6 +461,7 @@ fn controller_config(settings: &NodeSettings) -> ControllerConfig {
         replication_factor: i16::try_from(factor).expect("the setting's bounds are an i16's"),
         topic_defaults: topic_defaults(settings),
         broker_settings: NodeSettings::properties().map(setting).collect(),
+        listener_settings: ListenerKey::properties().collect(),
         explicit: keys.filter(|key| settings.is_explicit(key)).collect(),
     }
 }

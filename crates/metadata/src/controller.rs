@@ -34,6 +34,8 @@ pub struct ControllerConfig {
     pub topic_defaults: TopicSettings,
     /// The definitions and static values of all broker settings.
     pub broker_settings: Vec<BrokerSetting>,
+    /// The definitions of the settings whose keys may follow `listener.name.LISTENER.`.
+    pub listener_settings: Vec<&'static tidelog_types::setting_definition::Property>,
     /// The keys of the broker settings that the operator set.
     pub explicit: BTreeSet<&'static str>,
 }
@@ -51,6 +53,7 @@ impl Default for ControllerConfig {
             replication_factor: 1,
             topic_defaults: TopicSettings::default(),
             broker_settings: Vec::new(),
+            listener_settings: Vec::new(),
             explicit: BTreeSet::new(),
         }
     }

@@ -11,7 +11,7 @@ use tidelog_cli::{ClientCommand, LazyArgs};
 
 use crate::{
     dev::DevArgs,
-    settings::{Diagnostic, Origin, RawSetting},
+    settings::{Diagnostic, Origin, RawSetting, key_prefix},
     tools::{
         accept_loss::AcceptLoss,
         force_sole_voter::LeadAlone,
@@ -198,7 +198,7 @@ impl ServeArgs {
         for text in &self.set {
             match text.split_once('=') {
                 Some((key, value)) => settings.push(given("--set", key, value)),
-                None => refuse("--set", format!("{text:?}: expected KEY=VALUE")),
+                None => refuse("--set", format!("{:?}: expected KEY=VALUE", key_prefix(text))),
             }
         }
         settings

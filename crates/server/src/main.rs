@@ -89,17 +89,19 @@ fn run(args: &ServeArgs) -> ExitCode {
     }
     let mut loaded = LoadedSettings::read(args);
     loaded.check_directory();
+    let tls = loaded.load_tls();
     let settings = &loaded.settings;
     let format = Format::of(Some(&settings.broker.logging_format));
     if let Some(refusal) = report::error_message(&loaded) {
         return fail(format, &refusal, USAGE);
     }
+    let tls = tls.expect("the settings have no problem");
     let level = match logging::start(format, &settings.broker.logging_level) {
         Ok(level) => level,
         Err(error) => return fail(format, &error, USAGE),
     };
     report::warn(&loaded);
-    match run_server::run(settings, level) {
+    match run_server::run(settings, &tls, level) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(format, &with_causes(&error), 1),
     }
@@ -156,6 +158,7 @@ fn print_settings(args: &SettingsArgs) -> ExitCode {
 fn check(config: Option<PathBuf>, output: Output) -> ExitCode {
     let mut loaded = LoadedSettings::read(&ServeArgs { config, ..ServeArgs::default() });
     loaded.check_directory();
+    loaded.load_tls();
     let _ = report::check(&mut io::stdout().lock(), &loaded, output);
     if loaded.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(USAGE) }
 }

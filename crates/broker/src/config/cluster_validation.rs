@@ -5,9 +5,7 @@ use tidelog_metadata::record::SecurityProtocol;
 use super::{
     BrokerSettings, Endpoint,
     heartbeat_fencing_timeouts::HEARTBEATS_PER_TIMEOUT,
-    listeners::{
-        CONTROLLER, ListenerConfig, ListenerProblem, Listeners, advertised_as, is_wildcard, parts,
-    },
+    listeners::{ListenerConfig, ListenerProblem, Listeners, advertised_as, is_wildcard},
     seeds::{Seed, is_loopback},
 };
 
@@ -20,9 +18,7 @@ impl Listeners {
     #[must_use]
     pub fn controller_listener(&self, settings: &BrokerSettings) -> ListenerConfig {
         let declared = self.controllers.first();
-        let named = parts(&settings.controller_listener_names).next().unwrap_or(CONTROLLER);
-        let name =
-            declared.map_or_else(|| named.to_ascii_uppercase(), |declared| declared.name.clone());
+        let name = self.for_nodes.0.clone();
         let clients = self.clients.iter().find_map(|client| client.advertised.as_ref());
         let client_host =
             clients.map_or_else(|| "localhost".to_owned(), |advertised| advertised.host.clone());
@@ -40,7 +36,10 @@ impl Listeners {
             name,
             address,
             ipv6_only: declared.is_some_and(|declared| declared.ipv6_only),
-            security_protocol: SecurityProtocol::Plaintext,
+            security_protocol: match self.node_tls_listener(settings) {
+                Some(_) => SecurityProtocol::Ssl,
+                None => SecurityProtocol::Plaintext,
+            },
             advertised: Some(advertised),
         }
     }
@@ -67,6 +66,7 @@ impl BrokerSettings {
             let own = listeners.controller_listener(self);
             let advertised = own.advertised.as_ref().expect("other nodes are always told");
             problems.extend(self.seed_id_mismatch(&seeds, advertised));
+            problems.extend(listeners.unprotected_nodes(self));
             // A single seed may be this machine under another name.
             if seeds.len() > 1 {
                 problems.extend(self.unreachable(&seeds, &own));
@@ -89,14 +89,15 @@ impl BrokerSettings {
         problems
     }
 
-    /// Returns the controller listener if it binds to a wildcard address. Any host that can reach
-    /// its port can then act as a peer.
+    /// Returns the controller listener if it binds to a wildcard address without TLS. Any host that
+    /// can reach its port can then act as a peer.
     #[must_use]
     pub fn exposed_controller_listener(&self) -> Option<ListenerConfig> {
         let seeds = self.seeds().ok().filter(|_| !self.is_standalone())?;
         let own = Listeners::read(self).ok()?.controller_listener(self);
         let is_reachable = self.unreachable(&seeds, &own).is_none();
-        (is_reachable && is_wildcard(&own.address.host)).then_some(own)
+        let is_open = is_wildcard(&own.address.host) && !own.security_protocol.has_tls();
+        (is_reachable && is_open).then_some(own)
     }
 
     /// Returns a problem if this node advertises a loopback address although a seed is remote.

@@ -24,6 +24,9 @@ pub struct Listeners {
     /// The listeners in `controller.listener.names`, in that order. A standalone node opens none of
     /// them. In a cluster, other nodes connect to the first.
     pub controllers: Vec<ListenerConfig>,
+    /// The name and the configured protocol of the listener for other nodes, which `listeners` may
+    /// omit.
+    pub(super) for_nodes: (String, SecurityProtocol),
 }
 
 /// The configuration of one listener.
@@ -98,7 +101,14 @@ impl Listeners {
         }
         // Other nodes connect to the first name, whatever the order of `listeners`.
         controllers.sort_by_key(|it| controller_names.iter().position(|name| *name == it.name));
-        if problems.is_empty() { Ok(Listeners { clients, controllers }) } else { Err(problems) }
+        if !problems.is_empty() {
+            return Err(problems);
+        }
+        let name = controllers.first().map(|first| &first.name).or(controller_names.first());
+        let name = name.map_or(CONTROLLER, String::as_str).to_owned();
+        let protocol = protocols.get(&name).copied().flatten();
+        let for_nodes = (name, protocol.unwrap_or(SecurityProtocol::Plaintext));
+        Ok(Listeners { clients, controllers, for_nodes })
     }
 }
 
@@ -223,22 +233,17 @@ fn protocols(
     by_name
 }
 
-/// Returns the listener's protocol if it is supported.
+/// Returns the listener's protocol, or reports that it has none.
 fn protocol_of(
     listener: &NamedEndpoint<'_>,
     protocols: &BTreeMap<String, Option<SecurityProtocol>>,
     problems: &mut Vec<ListenerProblem>,
 ) -> Option<SecurityProtocol> {
     let name = &listener.name;
-    let problem = match protocols.get(name) {
-        Some(Some(SecurityProtocol::Plaintext)) => return Some(SecurityProtocol::Plaintext),
-        Some(None) => return None, // already reported for the protocol map
-        Some(Some(protocol)) => {
-            let protocol = protocol.name();
-            format!("its protocol is {protocol}; TLS and SASL are not supported: use PLAINTEXT")
-        }
-        None => format!("{PROTOCOLS} does not name its protocol: add {name}:PLAINTEXT there"),
-    };
+    if let Some(protocol) = protocols.get(name) {
+        return *protocol; // an invalid entry was reported for the protocol map
+    }
+    let problem = format!("{PROTOCOLS} does not name its protocol: add {name}:PLAINTEXT there");
     problems.push(ListenerProblem::new(LISTENERS, listener.text, problem));
     None
 }
@@ -453,7 +458,7 @@ mod tests {
 
     #[test]
     fn every_problem_is_named_with_the_part_that_is_wrong() {
-        let cases: [(Given, &[&str]); 19] = [
+        let cases: [(Given, &[&str]); 18] = [
             (["", "", "", ""], &["listeners = \"\": FORM"]),
             (["9092", "PLAINTEXT://a:1", "", ""], &["listeners = \"9092\": FORM"]),
             (["a b://:9092", "", "", ""], &["listeners = \"a b://:9092\": FORM"]),
@@ -499,10 +504,6 @@ mod tests {
                      OUT, SSL, IN",
                     "listeners = \"OUT://:1\": listener.security.protocol.map does not name its \
                      protocol: add OUT:PLAINTEXT there",
-                    "listeners = \"SSL://:2\": its protocol is SSL; TLS and SASL are not \
-                     supported: use PLAINTEXT",
-                    "listeners = \"IN://:3\": its protocol is SASL_SSL; TLS and SASL are not \
-                     supported: use PLAINTEXT",
                 ],
             ),
             (
@@ -547,11 +548,6 @@ mod tests {
                 ["PLAINTEXT://:1,CONTROLLER://:2", "", "PLAINTEXT:PLAINTEXT", "CONTROLLER"],
                 &["listeners = \"CONTROLLER://:2\": listener.security.protocol.map does not name \
                    its protocol: add CONTROLLER:PLAINTEXT there"],
-            ),
-            (
-                ["PLAINTEXT://:1,CONTROLLER://:2", "", "CONTROLLER:SSL", "CONTROLLER"],
-                &["listeners = \"CONTROLLER://:2\": its protocol is SSL; TLS and SASL are \
-                     not supported: use PLAINTEXT"],
             ),
             (
                 ["PLAINTEXT://:1", "PLAINTEXT://a:1,PLAINTEXT://b:1", "", ""],

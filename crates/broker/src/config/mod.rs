@@ -7,20 +7,30 @@ pub mod cluster_validation;
 pub mod config_doc;
 pub(crate) mod dynamic_config;
 pub(crate) mod heartbeat_fencing_timeouts;
+mod listener_security;
+pub mod listener_settings;
 pub mod listeners;
 pub mod seeds;
 pub mod topic_defaults;
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use tidelog_net::config::NetConfig;
 use tidelog_raft::RaftSettings;
+use tidelog_security::{sasl::SaslSettings, tls::TlsSettings};
 use tidelog_types::{
+    Secret,
     setting_definition::{Kind, Property, PropertyError, nearest},
     settings,
 };
 
-use self::authorizer_settings::{AuthorizerClass, PrincipalList};
+use self::{
+    authorizer_settings::{AuthorizerClass, PrincipalList},
+    listener_settings::ListenerKey,
+};
 
 /// The value of `replica.selector.class` that sends consumers to a replica in their rack.
 pub(crate) const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
@@ -46,8 +56,9 @@ settings! {
         /// Addresses that clients are told to connect to, one for each listener. Set it if clients
         /// run on other machines or in containers. If empty, it is derived from `listeners`.
         advertised_listeners: String = "advertised.listeners", Kind::Text, "";
-        /// The protocol of each listener: NAME:PLAINTEXT, separated by commas. Needed only for
-        /// listeners that are not named after a protocol.
+        /// The protocol of each listener: NAME:PROTOCOL, separated by commas. The protocols are
+        /// PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL. Needed only for listeners that are not
+        /// named after a protocol.
         listener_security_protocol_map: String = "listener.security.protocol.map", Kind::Text,
             "PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL";
         /// Where the nodes of the cluster find each other: HOST:PORT of their controller listeners,
@@ -56,6 +67,15 @@ settings! {
         /// The listener of `listeners` that other nodes connect to; CONTROLLER if empty. It is
         /// opened only if `cluster.seeds` is set, on port 9093 if `listeners` does not have it.
         controller_listener_names: String = "controller.listener.names", Kind::Text, "";
+        /// The listener that Kafka's brokers would use with each other. Nodes always use the
+        /// controller listener, but with this listener's TLS settings if only this one is SSL.
+        inter_broker_listener_name: String = "inter.broker.listener.name", Kind::Text, "";
+        /// Stands for `inter.broker.listener.name` if that is empty.
+        security_inter_broker_protocol: String = "security.inter.broker.protocol", Kind::Text,
+            "PLAINTEXT";
+        /// Time between two checks for changed keystores and truststores, in milliseconds.
+        ssl_reload_interval_ms: u64 = "ssl.reload.interval.ms",
+            Kind::Long { min: 10, max: 86_400_000 }, "10000";
         /// How long a node may exchange no messages with the controller before it is fenced, in
         /// milliseconds. Other in-sync replicas then lead its partitions. A crash is noticed at
         /// once. If not set, it follows an explicit `broker.session.timeout.ms` or
@@ -407,19 +427,33 @@ pub struct NodeSettings {
     pub net: NetConfig,
     /// The settings of the metadata log.
     pub raft: RaftSettings,
+    /// The text of the JAAS file, if there is one.
+    pub jaas_file: Option<Secret>,
+    /// The TLS and SASL settings that listeners inherit.
+    tls: TlsSettings,
+    sasl: SaslSettings,
+    /// The values of `listener.name.*`, by their whole key.
+    of_listeners: BTreeMap<String, Secret>,
 }
 
 impl NodeSettings {
     /// Returns the definitions of all node settings.
     pub fn properties() -> impl Iterator<Item = &'static Property> {
-        let tables = [BrokerSettings::PROPERTIES, NetConfig::PROPERTIES, RaftSettings::PROPERTIES];
+        let tables = [
+            BrokerSettings::PROPERTIES,
+            NetConfig::PROPERTIES,
+            RaftSettings::PROPERTIES,
+            TlsSettings::PROPERTIES,
+            SaslSettings::PROPERTIES,
+        ];
         tables.into_iter().flatten()
     }
 
-    /// Returns the definition of the setting with this key.
+    /// Returns the definition of the setting with this key, which may name a listener.
     #[must_use]
     pub fn property(key: &str) -> Option<&'static Property> {
-        NodeSettings::properties().find(|property| property.key == key)
+        let of_node = NodeSettings::properties().find(|property| property.key == key);
+        of_node.or_else(|| Some(ListenerKey::parse(key)?.property))
     }
 
     /// Sets one value from text.
@@ -434,6 +468,13 @@ impl NodeSettings {
             self.net.set(key, text)?;
         } else if has(RaftSettings::PROPERTIES) {
             self.raft.set(key, text)?;
+        } else if has(TlsSettings::PROPERTIES) {
+            self.tls.set(key, text)?;
+        } else if has(SaslSettings::PROPERTIES) {
+            self.sasl.set(key, text)?;
+        } else if let Some(of_listener) = ListenerKey::parse(key) {
+            of_listener.display(text)?;
+            self.of_listeners.insert(key.to_owned(), Secret::new(text));
         } else {
             let every: Vec<Property> = NodeSettings::properties().copied().collect();
             let nearest = nearest(key, &every);
@@ -450,10 +491,16 @@ impl NodeSettings {
         self.explicit.contains(key)
     }
 
-    /// Returns one value as text, or `None` for an unknown key.
+    /// Returns one value as text, with a secret hidden. Returns `None` for an unknown key, and for
+    /// a listener's key that is not set.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<String> {
-        self.broker.get(key).or_else(|| self.net.get(key)).or_else(|| self.raft.get(key))
+        if let Some(text) = self.of_listeners.get(key) {
+            return ListenerKey::parse(key)?.display(text.expose()).ok();
+        }
+        let value = self.broker.get(key).or_else(|| self.net.get(key));
+        let value = value.or_else(|| self.raft.get(key)).or_else(|| self.tls.get(key));
+        value.or_else(|| self.sasl.get(key))
     }
 }
 
@@ -548,6 +595,14 @@ mod tests {
     fn every_default_passes_its_own_check() {
         for property in NodeSettings::properties() {
             assert_eq!(property.check(property.default), Ok(()), "{}", property.key);
+        }
+    }
+
+    /// AlterConfigs stores only dynamic settings, and every node can read the metadata.
+    #[test]
+    fn no_secret_is_dynamic() {
+        for property in NodeSettings::properties().chain(ListenerKey::properties()) {
+            assert!(property.kind != Kind::Secret || !property.dynamic, "{}", property.key);
         }
     }
 

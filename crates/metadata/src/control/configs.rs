@@ -216,12 +216,13 @@ impl Controller {
             ConfigResource::Broker(_) => {
                 let settings = &self.config.broker_settings;
                 let known = settings.iter().find(|setting| setting.property.key == key);
+                let known = known.cloned().or_else(|| self.listener_setting(key));
                 let known = known.ok_or_else(|| {
                     let all: Vec<_> = settings.iter().map(|setting| *setting.property).collect();
                     unknown(key, &all)
                 })?;
                 match known.property.dynamic {
-                    true => Ok((known.property, known.value.clone())),
+                    true => Ok((known.property, known.value)),
                     // Kafka returns the same error code for a non-dynamic config.
                     false => Err(ControllerError::InvalidRequest(format!(
                         "{key} cannot be changed while the broker runs: set it where the broker \
@@ -230,6 +231,18 @@ impl Controller {
                 }
             }
         }
+    }
+
+    /// Resolves a key of a listener that some broker has, which bounds the keys that are stored.
+    fn listener_setting(&self, key: &str) -> Option<BrokerSetting> {
+        let rest = key.strip_prefix("listener.name.")?;
+        let mut endpoints = self.image.cluster().brokers().flat_map(|broker| &broker.endpoints);
+        endpoints.find_map(|endpoint| {
+            let name = endpoint.listener.to_ascii_lowercase();
+            let setting = rest.strip_prefix(&name)?.strip_prefix('.')?;
+            let property = *self.config.listener_settings.iter().find(|it| it.key == setting)?;
+            Some(BrokerSetting { property, value: property.default.to_owned() })
+        })
     }
 }
 

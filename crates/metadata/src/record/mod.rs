@@ -295,6 +295,18 @@ impl SecurityProtocol {
         SecurityProtocol::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(name))
     }
 
+    /// Returns whether connections are encrypted.
+    #[must_use]
+    pub fn has_tls(self) -> bool {
+        matches!(self, SecurityProtocol::Ssl | SecurityProtocol::SaslSsl)
+    }
+
+    /// Returns whether clients must log in.
+    #[must_use]
+    pub fn has_sasl(self) -> bool {
+        matches!(self, SecurityProtocol::SaslPlaintext | SecurityProtocol::SaslSsl)
+    }
+
     /// Returns the protocol's name in Kafka's configs.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -11,7 +11,7 @@ use tidelog_types::BrokerId;
 
 use crate::{
     data_dir::identity::{self, Identity},
-    runtime::sockets::Sockets,
+    runtime::{listener_tls::ListenerTls, sockets::Sockets},
 };
 
 /// The subdirectory that is locked. The WAL locks the data directory itself, but the identity is
@@ -41,6 +41,7 @@ impl ExclusiveResources {
     /// If another process holds a port or the directory, or the directory belongs to another node.
     pub fn acquire(
         settings: &NodeSettings,
+        tls: &ListenerTls,
         fs: &dyn FileSystem,
         dir: &Path,
         registry: &Registry,
@@ -50,7 +51,7 @@ impl ExclusiveResources {
         // If the node was started twice, both the ports and the directory are taken. The
         // directory's error is clearer, so check it first.
         let locked = if dir.join(LOCKED).exists() { Some(lock()?) } else { None };
-        let sockets = Sockets::bind(settings, registry, connection_slots)?;
+        let sockets = Sockets::bind(settings, tls, registry, connection_slots)?;
         let lock = locked.map_or_else(lock, Ok)?;
         let known = Identity::find(fs, dir, BrokerId(settings.broker.node_id))?;
         Ok(ExclusiveResources { lock, known, sockets })
@@ -179,6 +180,7 @@ mod tests {
             let connection_slots = DescriptorLimits::default();
             let claimed = ExclusiveResources::acquire(
                 &settings,
+                &ListenerTls::default(),
                 &StdFileSystem,
                 dir,
                 &registry,

@@ -3,6 +3,7 @@
 use std::{env, io, net::SocketAddr, path::Path};
 
 use tidelog_broker::config::Endpoint;
+use tidelog_metadata::record::SecurityProtocol;
 
 use crate::{data_dir::identity::Identity, runtime::sockets::ListenerAddresses};
 
@@ -48,7 +49,12 @@ fn write(
         let advertised =
             advertised.as_ref().map(|Endpoint { host, port }| format!("{host}:{port}"));
         let advertised = advertised.as_deref().unwrap_or("no address");
-        writeln!(out, "  {heading:9} {advertised} ({name}listening on {listening})")?;
+        let protocol = match config.security_protocol {
+            SecurityProtocol::Plaintext => String::new(),
+            secure if !name.is_empty() && secure.name() == config.name => String::new(),
+            secure => format!("{}, ", secure.name()),
+        };
+        writeln!(out, "  {heading:9} {advertised} ({name}{protocol}listening on {listening})")?;
         heading = "";
     }
     if listeners.iter().all(advertises_only_localhost) {
@@ -63,13 +69,16 @@ fn write(
     if let Some(admin) = admin {
         writeln!(out, "  metrics   http://{admin}/metrics")?;
     }
-    let first = listeners.iter().find_map(|place| place.advertised.as_ref());
+    let first = listeners.iter().find_map(|it| Some((it.advertised.as_ref()?, &it.config)));
     // Show example commands only if the node is ready.
-    if let Some(Endpoint { host, port }) = first.filter(|_| problem.is_none()) {
-        let broker = match (host.as_str(), port) {
+    if let Some((Endpoint { host, port }, config)) = first.filter(|_| problem.is_none()) {
+        let mut broker = match (host.as_str(), port) {
             ("localhost", 9092) => String::new(),
             _ => format!(" -b {host}:{port}"),
         };
+        if config.security_protocol != SecurityProtocol::Plaintext {
+            broker += " --command-config client.properties";
+        }
         writeln!(out)?;
         writeln!(out, "  produce   echo hello | {program} produce greetings --create{broker}")?;
         writeln!(out, "  consume   {program} consume greetings{broker}")?;
@@ -87,7 +96,6 @@ fn advertises_only_localhost(listener: &ListenerAddresses) -> bool {
 #[cfg(test)]
 mod tests {
     use tidelog_broker::config::listeners::ListenerConfig;
-    use tidelog_metadata::record::SecurityProtocol;
     use tidelog_types::{BrokerId, Uuid};
 
     use super::*;
@@ -164,6 +172,15 @@ mod tests {
             let printed = printed(&[listener("PLAINTEXT", listening, Some((host, 9092)))], false);
             assert_eq!(printed.contains(hint), hinted, "{host} {listening}");
         }
+    }
+
+    #[test]
+    fn a_secure_listener_shows_its_protocol_and_its_commands_take_client_settings() {
+        let mut secure = listener("OUT", "127.0.0.1:9092", Some(("localhost", 9092)));
+        secure.config.security_protocol = SecurityProtocol::SaslSsl;
+        let printed = printed(&[secure], false);
+        assert!(printed.contains("localhost:9092 (SASL_SSL, listening on "), "{printed}");
+        assert!(printed.contains("consume greetings --command-config client."), "{printed}");
     }
 
     #[test]

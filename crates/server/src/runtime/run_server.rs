@@ -34,6 +34,7 @@ use crate::{
         banner,
         component_lifecycle::{NodeParts, explain_full_disk, wal_config},
         file_descriptor_budget::{DescriptorNeeds, OpenFiles},
+        listener_tls::ListenerTls,
         signals::{Signals, StartupSignals, Stopped},
         sockets::Sockets,
     },
@@ -46,8 +47,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// If the node cannot start or cannot stop cleanly.
-pub fn run(settings: &NodeSettings, level: Level) -> anyhow::Result<()> {
-    match start_and_serve(settings.clone(), level) {
+pub fn run(settings: &NodeSettings, tls: &ListenerTls, level: Level) -> anyhow::Result<()> {
+    match start_and_serve(settings.clone(), tls, level) {
         Err(error) if error.is::<Stopped>() => {
             info!("stopped");
             Ok(())
@@ -56,7 +57,11 @@ pub fn run(settings: &NodeSettings, level: Level) -> anyhow::Result<()> {
     }
 }
 
-fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<()> {
+fn start_and_serve(
+    mut settings: NodeSettings,
+    tls: &ListenerTls,
+    level: Level,
+) -> anyhow::Result<()> {
     let registry = Registry::new();
     let dir = settings.broker.data_dir()?;
     let reserve = ReserveFileSystem::new(file_system()?, &dir);
@@ -64,8 +69,15 @@ fn start_and_serve(mut settings: NodeSettings, level: Level) -> anyhow::Result<(
     let wal = wal_config(&settings.broker, &dir);
     let open_files = OpenFiles::share(raise_open_files(), DescriptorNeeds::of(&settings, &wal))?;
     let wal = WalConfig { open_files_max: open_files.segments, ..wal };
-    let ExclusiveResources { lock: _lock, known, mut sockets } =
-        ExclusiveResources::acquire(&settings, &*fs, &dir, &registry, open_files.client_limits())?;
+    let ExclusiveResources { lock: _lock, known, mut sockets } = ExclusiveResources::acquire(
+        &settings,
+        tls,
+        &*fs,
+        &dir,
+        &registry,
+        open_files.client_limits(),
+    )?;
+    let _reloader = tls.start_reloading(&settings, &registry)?;
     log_client_limit(&settings, &open_files);
     if let Some(risk) = StdFileSystem.sync_risk(&dir) {
         warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");

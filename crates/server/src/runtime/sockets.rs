@@ -18,8 +18,13 @@ use tidelog_broker::{
     },
 };
 use tidelog_metadata::record;
-use tidelog_net::{Limits, Listener, NetMetrics, limits::DescriptorLimits, listener};
+use tidelog_net::{
+    Limits, Listener, ListenerSecurity, NetMetrics, limits::DescriptorLimits, listener,
+};
+use tidelog_security::tls::NodeTls;
 use tracing::{info, warn};
+
+use crate::runtime::listener_tls::ListenerTls;
 
 /// Every socket that a node listens on.
 pub struct Sockets {
@@ -52,6 +57,8 @@ pub struct NodeSocket {
     pub socket: StdListener,
     /// The listener's bound and advertised addresses.
     pub addresses: ListenerAddresses,
+    /// The keys for mutual TLS, if nodes use it.
+    pub tls: Option<Arc<NodeTls>>,
 }
 
 impl NodeSocket {
@@ -68,6 +75,7 @@ impl Sockets {
     /// If the settings are invalid or an address cannot be bound.
     pub fn bind(
         settings: &NodeSettings,
+        tls: &ListenerTls,
         registry: &Registry,
         addresses: DescriptorLimits,
     ) -> anyhow::Result<Sockets> {
@@ -78,7 +86,7 @@ impl Sockets {
         })?;
         let nodes = match is_alone(&settings.broker, &listeners)? {
             true => None,
-            false => Some(bind_nodes(listeners.controller_listener(&settings.broker))?),
+            false => Some(bind_nodes(listeners.controller_listener(&settings.broker), tls)?),
         };
         let used = nodes.as_ref().map(|nodes| nodes.addresses.config.name.as_str());
         for ListenerConfig { name, .. } in &listeners.controllers {
@@ -103,6 +111,10 @@ impl Sockets {
             clients.push(socket);
             addresses.push(ListenerAddresses { config, listening, advertised });
         }
+        let secured = clients.into_iter().zip(&addresses).map(|(socket, own)| {
+            socket.with_security(client_security(&own.config, &addresses, tls))
+        });
+        let clients = secured.collect::<io::Result<_>>()?;
         let admin = settings.broker.admin()?;
         let admin = admin.as_ref().map(bind).transpose();
         let admin = admin.map_err(|error| with_remedy(error, "--admin"));
@@ -141,7 +153,7 @@ fn is_alone(settings: &BrokerSettings, listeners: &Listeners) -> anyhow::Result<
     Err(anyhow!(problem))
 }
 
-fn bind_nodes(config: ListenerConfig) -> anyhow::Result<NodeSocket> {
+fn bind_nodes(config: ListenerConfig, tls: &ListenerTls) -> anyhow::Result<NodeSocket> {
     let socket = bind(&config.address).with_context(|| {
         format!(
             "{} for other nodes (listeners = ...,{0}://HOST:PORT chooses another address)",
@@ -150,7 +162,28 @@ fn bind_nodes(config: ListenerConfig) -> anyhow::Result<NodeSocket> {
     })?;
     let listening = socket.local_addr()?;
     let advertised = config.advertised_endpoint(listening.port());
-    Ok(NodeSocket { socket, addresses: ListenerAddresses { config, listening, advertised } })
+    let tls = tls.nodes.as_ref().map(|(_, tls)| Arc::clone(tls));
+    assert_eq!(tls.is_some(), config.security_protocol.has_tls(), "{config:?}");
+    Ok(NodeSocket { socket, addresses: ListenerAddresses { config, listening, advertised }, tls })
+}
+
+fn client_security(
+    config: &ListenerConfig,
+    all: &[ListenerAddresses],
+    tls: &ListenerTls,
+) -> ListenerSecurity {
+    let protocol = config.security_protocol;
+    let wrong_protocol_hint = all.iter().find_map(|other| {
+        let (other_protocol, address) =
+            (other.config.security_protocol, other.advertised.as_ref()?);
+        let is_other_kind = other_protocol.has_tls() != protocol.has_tls();
+        is_other_kind.then(|| format!("{}://{address}", other_protocol.name()))
+    });
+    ListenerSecurity {
+        tls: protocol.has_tls().then(|| Arc::clone(&tls.clients[&config.name])),
+        requires_login: protocol.has_sasl(),
+        wrong_protocol_hint,
+    }
 }
 
 fn bind_clients(config: &ListenerConfig, limits: &Arc<Limits>) -> anyhow::Result<Listener> {

@@ -39,7 +39,7 @@ impl LoadedSettings {
                      {remedy}",
                     name(given)
                 ))),
-                _ => self.cluster_signs.push(remark(format!(
+                _ => self.new_directory_problems.push(remark(format!(
                     "{} names other nodes, but it is not read, so this node would run alone. To \
                      form a cluster, {remedy}. To run alone, remove it",
                     name(given)

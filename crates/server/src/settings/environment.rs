@@ -4,13 +4,13 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
-use tidelog_broker::config::NodeSettings;
+use tidelog_broker::config::{NodeSettings, listener_settings::LISTENER_PREFIX};
 use tidelog_types::setting_definition::{Property, nearest};
 
-use super::{Diagnostic, Origin, RawSetting, unimplemented_kafka_keys};
+use super::{Diagnostic, Origin, RawSetting, file, security, unimplemented_kafka_keys};
 
 const TIDELOG_PREFIX: &str = "TIDELOG_";
 const KAFKA_PREFIX: &str = "KAFKA_";
@@ -23,6 +23,7 @@ const CONFIG: &str = "TIDELOG_CONFIG";
 const NON_SETTING_VARIABLES: &[&str] = &[
     "TIDELOG_BIN",
     "TIDELOG_BOOTSTRAP_SERVERS",
+    "TIDELOG_COMMAND_CONFIG",
     "TIDELOG_HISTORIES",
     "TIDELOG_LOG",
     "TIDELOG_REGENERATE",
@@ -45,9 +46,22 @@ const KAFKA_SCRIPT_VARIABLES: &[&str] = &[
     "KAFKA_LOG4J_LOGGERS",
     "KAFKA_LOG4J_OPTS",
     "KAFKA_LOG4J_ROOT_LOGLEVEL",
-    "KAFKA_OPTS",
     "KAFKA_TOOLS_LOG4J_LOGLEVEL",
     "KAFKA_VERSION",
+];
+/// Java's options in Kafka's scripts, and the one among them that names the JAAS file.
+pub const JAVA_OPTIONS: &str = "KAFKA_OPTS";
+const JAAS_OPTION: &str = "-Djava.security.auth.login.config=";
+/// The directory in which Kafka's image expects the files of [`FILE_VARIABLES`].
+const SECRETS_DIR: &str = "/etc/kafka/secrets";
+/// The keys under which Kafka's image takes a file's name, each with the setting that results. A
+/// location becomes the file's path, and a password its content.
+const FILE_VARIABLES: [(&str, &str); 5] = [
+    ("ssl.key.credentials", "ssl.key.password"),
+    ("ssl.keystore.credentials", "ssl.keystore.password"),
+    ("ssl.keystore.filename", "ssl.keystore.location"),
+    ("ssl.truststore.credentials", "ssl.truststore.password"),
+    ("ssl.truststore.filename", "ssl.truststore.location"),
 ];
 /// Flag names that users mistake for keys, each with the real key.
 const FLAGS: &[(&str, &str)] = &[
@@ -62,6 +76,8 @@ const FLAGS: &[(&str, &str)] = &[
 pub struct Environment {
     /// The configuration file that `TIDELOG_CONFIG` names.
     pub config: Option<PathBuf>,
+    /// The JAAS file that `KAFKA_OPTS` names.
+    pub jaas_file: Option<PathBuf>,
     /// Defaults that every other source overrides.
     pub fallbacks: Vec<RawSetting>,
     /// Settings from `KAFKA_*` variables.
@@ -72,6 +88,8 @@ pub struct Environment {
     pub ignored: Vec<RawSetting>,
     /// Errors for invalid variables.
     pub problems: Vec<Diagnostic>,
+    /// Errors that only stop a node with security settings.
+    pub security_problems: Vec<Diagnostic>,
     /// Warnings for variables that are probably misspelled.
     pub warnings: Vec<Diagnostic>,
 }
@@ -94,6 +112,10 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
             found.config = Some(value.into()).filter(|path: &PathBuf| !path.as_os_str().is_empty());
             continue;
         }
+        if name == JAVA_OPTIONS {
+            found.jaas_file = jaas_file(&value.to_string_lossy());
+            continue;
+        }
         let is_other =
             NON_SETTING_VARIABLES.contains(&&*name) || KAFKA_SCRIPT_VARIABLES.contains(&&*name);
         if is_other || name.starts_with(TEST) || is_service_link(&name, &value) {
@@ -107,10 +129,50 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
             }
         }
     }
+    found.resolve_file_variables();
     found
 }
 
+/// Returns the JAAS file among Java's options. The last one counts, and its path may follow `==`.
+fn jaas_file(options: &str) -> Option<PathBuf> {
+    let unquoted = options.replace(['"', '\''], "");
+    let path = unquoted.split_whitespace().rev().find_map(|it| it.strip_prefix(JAAS_OPTION))?;
+    Some(path.trim_start_matches('=').trim_start_matches("file:").into())
+}
+
 impl Environment {
+    /// Replaces the variables of [`FILE_VARIABLES`] with the settings that they stand for.
+    fn resolve_file_variables(&mut self) {
+        // Only then does Kafka's image let them override the settings' own variables.
+        let has_priority = (self.kafka_vars.iter())
+            .any(|given| given.key == "advertised.listeners" && given.value.contains("SSL://"));
+        for (name, key) in FILE_VARIABLES {
+            let named = self.kafka_vars.extract_if(.., |given| given.key == name).next();
+            let Some(RawSetting { value, origin, .. }) = named else { continue };
+            let is_overridden = !has_priority && self.kafka_vars.iter().any(|it| it.key == key);
+            if value.is_empty() || is_overridden {
+                continue;
+            }
+            let path = Path::new(SECRETS_DIR).join(value);
+            // The error omits the path: the variable is often set to the password by mistake.
+            let value = match key.ends_with(".password") {
+                true => file::read_text(&path).ok().map(|text| text.trim().to_owned()),
+                false => Some(path.display().to_string()),
+            };
+            match value {
+                Some(value) => self.kafka_vars.push(RawSetting { key: key.into(), value, origin }),
+                None => {
+                    let text = format!(
+                        "expected the name of a readable file in {SECRETS_DIR} that holds the \
+                         password; {KAFKA_PREFIX}{} takes the password itself",
+                        variable(key)
+                    );
+                    self.security_problems.push(Diagnostic { origin, text });
+                }
+            }
+        }
+    }
+
     fn add(&mut self, name: String, value: &str) {
         let origin = Origin::Variable(name.clone());
         let given =
@@ -119,6 +181,7 @@ impl Environment {
             let key = key(rest);
             if NodeSettings::property(&key).is_some()
                 || unimplemented_kafka_keys::class(&key).is_some()
+                || security::is_security_key(&key)
             {
                 // As in Kafka's image, `listeners` defaults to the advertised ports on all
                 // interfaces.
@@ -133,7 +196,10 @@ impl Environment {
             }
             if let Some(meant) = suggest_kafka_key(&key) {
                 let text = format!("no setting; did you mean {KAFKA_PREFIX}{}?", variable(meant));
-                self.warnings.push(Diagnostic { origin: origin.clone(), text });
+                let is_security = security::is_security_key(meant) || meant == security::AUTHORIZER;
+                let list =
+                    if is_security { &mut self.security_problems } else { &mut self.warnings };
+                list.push(Diagnostic { origin: origin.clone(), text });
             }
             self.ignored.push(given(key));
             return;
@@ -143,7 +209,7 @@ impl Environment {
             None => (&mut self.tidelog_vars, &name[TIDELOG_PREFIX.len()..]),
         };
         let key = key(rest);
-        if NodeSettings::property(&key).is_some() {
+        if NodeSettings::property(&key).is_some() || key.starts_with(LISTENER_PREFIX) {
             target.push(given(key));
             return;
         }
@@ -177,7 +243,7 @@ fn suggest_key(key: &str) -> Option<&'static str> {
 /// stripped.
 fn suggest_kafka_key(key: &str) -> Option<&str> {
     let key = key.strip_prefix("cfg.").unwrap_or(key);
-    if unimplemented_kafka_keys::class(key).is_some() {
+    if unimplemented_kafka_keys::class(key).is_some() || security::is_security_key(key) {
         return Some(key);
     }
     suggest_key(key).filter(|meant| key.contains('.') || !meant.contains('.'))

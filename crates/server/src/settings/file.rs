@@ -63,6 +63,15 @@ pub fn read(path: &Path) -> Result<SettingsFile, String> {
     Ok(SettingsFile { format, is_empty: text.trim().is_empty(), entries, errors })
 }
 
+/// Reads a small text file that a setting names.
+///
+/// # Errors
+/// A message for the user that names the file.
+pub fn read_text(path: &Path) -> Result<String, String> {
+    let text = read_bytes(path).and_then(|bytes| decode(&bytes));
+    text.map_err(|problem| format!("{}: {problem}", path.display()))
+}
+
 fn read_bytes(path: &Path) -> Result<Vec<u8>, String> {
     let explain = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => "no such file".to_owned(),

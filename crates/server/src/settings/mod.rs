@@ -7,7 +7,9 @@ mod accidental_standalone;
 pub mod default_config;
 mod environment;
 mod file;
+mod listener_keys;
 pub mod report;
+mod security;
 mod toml;
 mod unimplemented_kafka_keys;
 
@@ -24,13 +26,16 @@ use tidelog_broker::config::{
     listeners::{ListenerConfig, Listeners},
 };
 use tidelog_journal::env::os_file_system::StdFileSystem;
-use tidelog_types::setting_definition::PropertyError;
+use tidelog_types::setting_definition::{Kind, PropertyError};
 
 use self::{file::Format, unimplemented_kafka_keys::KeyClass};
 use crate::{
     cli::ServeArgs, data_dir::identity::Identity,
     runtime::acquire_dir_and_ports::reject_foreign_dir,
 };
+
+const UNQUOTED_KEY: &str = "unknown setting, which is not shown because it may be part of a secret; \
+                            a value of several lines needs a backslash at the end of each";
 
 /// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,7 +68,7 @@ impl fmt::Display for Origin {
 }
 
 /// A key and value as the user supplied them, not yet validated.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct RawSetting {
     /// The key, which may be unknown.
     pub key: String,
@@ -71,6 +76,13 @@ pub struct RawSetting {
     pub value: String,
     /// The source of the value.
     pub origin: Origin,
+}
+
+/// Omits the value, which may be a secret.
+impl fmt::Debug for RawSetting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.origin, key_prefix(&self.key))
+    }
 }
 
 /// An error or warning about a setting.
@@ -114,8 +126,12 @@ pub struct LoadedSettings {
     pub no_effect: Vec<NoEffectKey>,
     /// Keys and variables that set nothing.
     ignored: Vec<RawSetting>,
-    /// Ignored settings that name other nodes. They stop the start on a new directory.
-    cluster_signs: Vec<Diagnostic>,
+    /// Ignored settings that name other nodes or ask for security. They stop the start on a new
+    /// directory.
+    new_directory_problems: Vec<Diagnostic>,
+    /// Mistakes in security settings. They are only warnings if the node has no security, because
+    /// it then uses none of those settings.
+    security_problems: Vec<Diagnostic>,
 }
 
 /// The settings from one source, such as the file or the flags.
@@ -150,14 +166,17 @@ impl LoadedSettings {
         let flags = args.to_settings(&mut loaded.problems);
         loaded.problems.extend(environment.problems);
         loaded.warnings.extend(environment.warnings);
+        loaded.security_problems = environment.security_problems;
         loaded.ignored = environment.ignored;
         let ours = |given| Layer { given, is_kafka_source: false };
         let mut layers = vec![ours(environment.fallbacks)];
         layers.extend(file);
         layers.push(Layer { given: environment.kafka_vars, is_kafka_source: true });
         layers.extend([ours(environment.tidelog_vars), ours(flags)]);
+        listener_keys::normalize(&mut layers);
         loaded.merge_layers(layers);
         loaded.check_dir_and_addresses();
+        loaded.check_security(environment.jaas_file.as_deref());
         loaded.warn_about_risks();
         loaded.note_cluster_signs();
         loaded.problems.sort_by(|one, other| one.origin.cmp(&other.origin));
@@ -170,13 +189,13 @@ impl LoadedSettings {
     }
 
     /// Rejects a data directory with foreign files, and a new one if the node would run standalone
-    /// by mistake. An existing directory only gets a warning for the latter, since clients depend
-    /// on it.
+    /// or open by mistake. An existing directory only gets a warning for the latter, since clients
+    /// depend on it.
     pub fn check_directory(&mut self) {
         let Ok(dir) = self.settings.broker.data_dir() else { return };
         match Identity::exists(&StdFileSystem, &dir) {
-            true => self.warnings.append(&mut self.cluster_signs),
-            false => self.problems.append(&mut self.cluster_signs),
+            true => self.warnings.append(&mut self.new_directory_problems),
+            false => self.problems.append(&mut self.new_directory_problems),
         }
         if let Err(error) = reject_foreign_dir(&StdFileSystem, &dir) {
             let origin = self.origin("log.dirs").clone();
@@ -207,7 +226,9 @@ impl LoadedSettings {
     /// Warns about values that are valid but rarely intended.
     fn warn_about_risks(&mut self) {
         let broker = &self.settings.broker;
-        let exposed = broker.exposed_controller_listener();
+        // A node with security settings has a warning of its own for this.
+        let exposed =
+            broker.exposed_controller_listener().filter(|_| !self.settings.has_security());
         let everywhere = exposed.map(|ListenerConfig { name, address, .. }| {
             let port = address.port;
             format!(
@@ -315,7 +336,9 @@ impl LoadedSettings {
 
     fn apply_value(&mut self, key: String, given: RawSetting, is_kafka_source: bool) {
         let RawSetting { key: written, value, origin } = &given;
-        let text = if NodeSettings::property(&key).is_some() && is_quoted(value) {
+        // A password may begin and end with a quote.
+        let is_public = NodeSettings::property(&key).is_some_and(|it| it.kind != Kind::Secret);
+        let text = if is_public && is_quoted(value) {
             format!("{written} = {value}: the quotes are part of the value; remove them")
         } else {
             match self.settings.set(&key, &unimplemented_kafka_keys::translate(&key, value)) {
@@ -329,7 +352,9 @@ impl LoadedSettings {
                 Err(error) => error.to_string(),
             }
         };
-        self.problems.push(Diagnostic { origin: origin.clone(), text });
+        let is_security = security::is_security_key(&key);
+        let problems = if is_security { &mut self.security_problems } else { &mut self.problems };
+        problems.push(Diagnostic { origin: origin.clone(), text });
     }
 
     /// Classifies a key that is not a node setting: accepted silently, without effect, a warning or
@@ -345,30 +370,58 @@ impl LoadedSettings {
         // Many other programs use variables such as KAFKA_PORT, so a removed key in a variable is
         // only a warning.
         let is_variable = matches!(origin, Origin::Variable(_));
-        let (is_problem, text) = match unimplemented_kafka_keys::class(&key) {
+        // Without its backslash, the rest of a long secret looks like a line with a key.
+        let may_be_secret = key_prefix(&key) != key
+            || is_kafka_source && !is_variable && (value.is_empty() || !key.contains('.'));
+        let (list, text) = match unimplemented_kafka_keys::class(&key) {
             Some(KeyClass::Satisfied | KeyClass::Renamed(_)) => return,
             Some(KeyClass::NoEffect(reason)) => {
+                let key = key_prefix(&key).to_owned();
                 return self.no_effect.push(NoEffectKey { key, origin, reason });
             }
-            Some(KeyClass::Unsupported(is_requested, _)) if !is_requested(&value) => return,
-            Some(KeyClass::Unsupported(_, what)) => (true, format!("{key} = {value:?}: {what}")),
-            Some(KeyClass::Replaced(instead)) => {
-                (!is_variable, format!("{key}: Kafka has given it up; set {instead} instead"))
+            Some(
+                KeyClass::Unsupported(is_requested, _)
+                | KeyClass::UnsupportedSecurity(is_requested, _),
+            ) if !is_requested(&value) => return,
+            Some(KeyClass::Unsupported(_, what)) => {
+                (&mut self.problems, format!("{key} = {value:?}: {what}"))
             }
-            None => match (unimplemented_kafka_keys::explain_topic_setting(&key), nearest) {
-                (Some(what), _) => (true, format!("{key:?} is {what}")),
-                (None, None) if is_kafka_source => {
-                    (false, format!("{key:?} is no setting of Kafka's or Tidelog's"))
-                }
-                (None, None) => {
-                    let every = "`tidelog settings` prints all that there are";
-                    (true, format!("unknown setting {key:?}: {every}"))
-                }
-                (None, nearest) => (true, PropertyError::Unknown { key, nearest }.to_string()),
-            },
+            Some(KeyClass::UnsupportedSecurity(_, what)) => {
+                (&mut self.security_problems, format!("{key}: {what}"))
+            }
+            Some(KeyClass::Replaced(instead)) => {
+                let list = if is_variable { &mut self.warnings } else { &mut self.problems };
+                (list, format!("{key}: Kafka has given it up; set {instead} instead"))
+            }
+            None => {
+                let topic_setting = unimplemented_kafka_keys::explain_topic_setting(&key);
+                let nearest = nearest.map(str::to_owned).or_else(|| listener_keys::nearest(&key));
+                let is_security = security::is_security_key(&key)
+                    || is_kafka_source && nearest.as_deref().is_some_and(security::is_security_key);
+                let list = match (&topic_setting, &nearest) {
+                    _ if is_security => &mut self.security_problems,
+                    (None, None) if is_kafka_source => &mut self.warnings,
+                    _ => &mut self.problems,
+                };
+                let text = match (topic_setting, nearest) {
+                    (Some(what), _) => format!("{key:?} is {what}"),
+                    (None, Some(nearest)) => {
+                        format!("unknown setting {:?}; did you mean {nearest:?}?", key_prefix(&key))
+                    }
+                    (None, None) if may_be_secret => UNQUOTED_KEY.to_owned(),
+                    (None, None) if is_kafka_source => {
+                        format!("{key:?} is no setting of Kafka's or Tidelog's")
+                    }
+                    (None, None) => {
+                        format!(
+                            "unknown setting {key:?}: `tidelog settings` prints all that there are"
+                        )
+                    }
+                };
+                (list, text)
+            }
         };
-        let remarks = if is_problem { &mut self.problems } else { &mut self.warnings };
-        remarks.push(Diagnostic { origin, text });
+        list.push(Diagnostic { origin, text });
     }
 
     /// Validates the data directory, listeners and seeds, which the per-setting checks don't cover.
@@ -388,6 +441,21 @@ impl LoadedSettings {
         let found: Vec<Diagnostic> = found.into_iter().map(remark).collect();
         self.problems.extend(found);
     }
+}
+
+/// Returns the start of `text` that can be a key. The rest may be a secret behind a wrong separator.
+pub fn key_prefix(text: &str) -> &str {
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c));
+    &text[..end.unwrap_or(text.len())]
+}
+
+/// Returns the value that the last source gives a key, before the sources are merged.
+fn last_value<'a>(layers: &'a [Layer], key: &str) -> Option<&'a str> {
+    layers.iter().rev().find_map(|layer| {
+        let current = layer.given.iter().rfind(|given| given.key == key);
+        let renamed = || layer.given.iter().rfind(|given| new_name(given) == Some(key));
+        Some(current.or_else(renamed)?.value.as_str())
+    })
 }
 
 /// Returns whether a value is enclosed in quotes. Only TOML strips quotes; elsewhere they are a

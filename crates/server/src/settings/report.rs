@@ -97,9 +97,10 @@ pub fn check(out: &mut impl Write, loaded: &LoadedSettings, output: Output) -> i
 /// # Errors
 /// If writing to `out` fails.
 pub fn effective(out: &mut impl Write, loaded: &LoadedSettings, output: Output) -> io::Result<()> {
-    let settings = NodeSettings::properties().map(|property| {
-        let value = loaded.settings.get(property.key).expect("every setting has a value");
-        (property.key, value, loaded.origin(property.key))
+    let of_node = NodeSettings::properties().map(|property| -> &str { property.key });
+    let settings = of_node.chain(loaded.settings.listener_keys()).map(|key| {
+        let value = loaded.settings.get(key).expect("every setting has a value");
+        (key, value, loaded.origin(key))
     });
     if output == Output::Json {
         let one = |(key, value, origin): (&str, String, &Origin)| {
@@ -197,10 +198,10 @@ mod tests {
         let expected = "settings without effect here: KAFKA_NUM_NETWORK_THREADS, num.io.threads; \
                         `tidelog config check [FILE]` says why";
         assert_eq!(expected_text(&some).as_deref(), Some(expected));
-        let many: Vec<String> = (0..23).map(|i| format!("ssl.{i}=x")).collect();
+        let many: Vec<String> = (0..23).map(|i| format!("zookeeper.{i}=x")).collect();
         let many = loaded(&many.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
         let text = expected_text(&many).expect("a warning");
-        assert!(text.contains("ssl.19, 3 more; "), "{text}");
+        assert!(text.contains("zookeeper.19, 3 more; "), "{text}");
     }
 
     #[test]

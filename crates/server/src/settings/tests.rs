@@ -9,15 +9,15 @@ use super::*;
 
 /// The configuration file, variables and flags of one simulated startup.
 #[derive(Default)]
-struct StartupInput<'a> {
+pub(super) struct StartupInput<'a> {
     /// The file's name and content.
-    file: Option<(&'a str, &'a str)>,
-    variables: &'a [(&'a str, &'a str)],
-    set: &'a [&'a str],
+    pub file: Option<(&'a str, &'a str)>,
+    pub variables: &'a [(&'a str, &'a str)],
+    pub set: &'a [&'a str],
 }
 
 impl StartupInput<'_> {
-    fn load(&self) -> (LoadedSettings, TempDir) {
+    pub fn load(&self) -> (LoadedSettings, TempDir) {
         let dir = tempfile::tempdir().expect("a directory");
         let config = self.file.map(|(name, text)| {
             let path = dir.path().join(name);
@@ -32,7 +32,7 @@ impl StartupInput<'_> {
 
     /// Returns the errors, warnings and keys without effect, with the directory removed from file
     /// paths.
-    fn diagnostics(&self) -> [Vec<String>; 3] {
+    pub fn diagnostics(&self) -> [Vec<String>; 3] {
         let (loaded, dir) = self.load();
         let dir = format!("{}/", dir.path().display());
         let short = |remark: &Diagnostic| remark.to_string().replace(&dir, "");
@@ -139,7 +139,7 @@ fn a_bad_setting_is_named_with_its_value_and_line() {
 
 #[test]
 fn all_problems_are_reported_at_once_in_source_order() {
-    let text = "a = = 1\n\"num.partitions\" = 0\n\"log.dirs\" = \"\"\nlisteners = \"SSL://:9092\"\n\
+    let text = "a = = 1\n\"num.partitions\" = 0\n\"log.dirs\" = \"\"\nlisteners = \"TLS://:9092\"\n\
                 \"authorizer.class.name\" = \"A\"";
     let start = StartupInput {
         file: Some(("node.toml", text)),

@@ -81,8 +81,8 @@ fn to_syntax_error(text: &str, error: &Error, entries: &[Entry]) -> SyntaxError 
     {
         return SyntaxError { line, what: duplicate_message(&key, first.line) };
     }
-    let written = text.lines().nth(line - 1).unwrap_or_default().trim();
-    SyntaxError { line, what: format!("{}: {written}", error.message()) }
+    // The line is not quoted, because it may hold a secret.
+    SyntaxError { line, what: error.message().to_owned() }
 }
 
 /// Returns the full key on a line. The parser's duplicate-key error names only its last part.
@@ -145,8 +145,8 @@ mod tests {
         assert_eq!(entries, ["c=1", "f=0.5", "g=1000", "h=true"]);
         let mistakes: Vec<_> = mistakes.iter().map(|m| format!("{}: {}", m.line, m.what)).collect();
         let expected = [
-            "1: extra `=`, expected nothing: a = = 3",
-            "2: string values must be quoted, expected literal string: b = /tmp",
+            "1: extra `=`, expected nothing",
+            "2: string values must be quoted, expected literal string",
             "4: d: expected text, a number, true or false",
             "5: e: expected text, a number, true or false",
         ];

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_broker::config::topic_defaults::broker_synonyms;
+use tidelog_broker::config::{
+    NodeSettings, listener_settings::LISTENER_PREFIX, topic_defaults::broker_synonyms,
+};
 use tidelog_types::topic_settings::{Support, TopicSettings};
 
 /// How Tidelog treats a Kafka setting that it doesn't have.
@@ -21,9 +23,12 @@ pub enum KeyClass {
     /// Some values request an unsupported feature. Holds the test for those values and the error
     /// message.
     Unsupported(fn(&str) -> bool, &'static str),
+    /// Like `Unsupported`, but only a node with security settings is affected. The value may be a
+    /// secret.
+    UnsupportedSecurity(fn(&str) -> bool, &'static str),
 }
 
-use KeyClass::{NoEffect, Renamed, Replaced, Satisfied, Unsupported};
+use KeyClass::{NoEffect, Renamed, Replaced, Satisfied, Unsupported, UnsupportedSecurity};
 
 const BOTH_ROLES: &str = "a node is broker and controller in one; set broker,controller";
 const COMPACTED: &str = "each topic decides for itself; change its cleanup.policy";
@@ -31,14 +36,21 @@ const ELECTION: &str =
     "each topic decides for itself; set false here, and the setting of this name on topics";
 const LITERAL: &str = "values are taken as written; put the value itself here";
 const NO_CORDON: &str = "there is only one directory, which takes new partitions; remove it";
-const NO_LISTENERS: &str = "listeners have no such settings";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so nothing would enforce it; remove it";
 const NO_QUOTAS: &str = "there are no quotas";
 const NO_SHARING: &str = "there are no share groups";
 const NO_TIERS: &str = "there is no tiered storage";
 const NO_TIERS_TO_ENABLE: &str = "there is no tiered storage; set false";
-const NO_TLS: &str = "TLS and SASL are not supported";
-const NO_TLS_INSIDE: &str = "TLS and SASL are not supported; set PLAINTEXT";
+const NO_KERBEROS: &str =
+    "Kerberos is not supported; remove it, and use SCRAM, OAUTHBEARER or client certificates";
+const NO_TOKENS: &str = "delegation tokens are not supported; remove it, and create SCRAM users";
+const NO_BUILDER: &str =
+    "Java classes cannot be loaded; remove it, and name users with ssl.principal.mapping.rules";
+const NO_CLASSES: &str = "Java classes cannot be loaded; remove it";
+const NO_LOGIN: &str = "nodes don't log in to each other; they use TLS certificates";
+const FOR_CLIENTS: &str = "it is a setting of clients";
+const FOR_JAVA: &str = "it configures Java's TLS library";
+const WHOLE_NODE: &str = "it can only be set for the whole node";
 const NO_TWO_PHASES: &str = "two-phase commit is not supported; set false";
 const NODE_ID: &str = "node.id says which node this is";
 const BETWEEN_NODES: &str = "connections between nodes have no settings";
@@ -71,8 +83,6 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("process.roles", Unsupported(lacks_a_role, BOTH_ROLES)),
     ("controller.quorum.voters", Renamed(SEEDS)),
     ("controller.quorum.bootstrap.servers", Renamed(SEEDS)),
-    ("inter.broker.listener.name", Satisfied),
-    ("security.inter.broker.protocol", Unsupported(is_not_plaintext, NO_TLS_INSIDE)),
     ("controlled.shutdown.enable", Satisfied),
     ("unclean.leader.election.enable", Unsupported(is_true, ELECTION)),
     ("broker.id.generation.enable", NoEffect(NODE_ID)),
@@ -98,17 +108,39 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("advertised.host.name", Replaced(TO_ADVERTISE)),
     ("advertised.port", Replaced(TO_ADVERTISE)),
     ("early.start.listeners", Satisfied),
-    // Authentication and authorization. Keys and certificates have no effect without a TLS or SASL
-    // listener.
-    ("connection.failed.authentication.delay.ms", NoEffect(NO_TLS)),
-    ("connections.max.reauth.ms", NoEffect(NO_TLS)),
-    ("delegation.token.*", NoEffect(NO_TLS)),
-    ("listener.name.*", NoEffect(NO_LISTENERS)),
-    ("password.encoder.*", NoEffect(NO_TLS)),
-    ("principal.builder.class", NoEffect(NO_TLS)),
-    ("sasl.*", NoEffect(NO_TLS)),
-    ("security.providers", NoEffect(NO_TLS)),
-    ("ssl.*", NoEffect(NO_TLS)),
+    // Authentication and authorization.
+    ("connection.failed.authentication.delay.ms", NoEffect(NO_LOGIN)),
+    ("delegation.token.master.key", UnsupportedSecurity(is_set, NO_TOKENS)),
+    ("delegation.token.secret.key", UnsupportedSecurity(is_set, NO_TOKENS)),
+    ("delegation.token.*", NoEffect("there are no delegation tokens")),
+    ("password.encoder.*", NoEffect("the metadata holds no passwords")),
+    ("principal.builder.class", UnsupportedSecurity(is_foreign_class, NO_BUILDER)),
+    ("sasl.client.callback.handler.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
+    ("sasl.kerberos.service.name", UnsupportedSecurity(is_set, NO_KERBEROS)),
+    ("sasl.kerberos.*", NoEffect("there is no Kerberos")),
+    ("sasl.login.callback.handler.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
+    ("sasl.login.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
+    ("sasl.login.*", NoEffect(NO_LOGIN)),
+    ("sasl.mechanism.*", NoEffect(NO_LOGIN)),
+    ("sasl.oauthbearer.assertion.*", NoEffect(NO_LOGIN)),
+    ("sasl.oauthbearer.client.credentials.*", NoEffect(NO_LOGIN)),
+    ("sasl.oauthbearer.jwt.retriever.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
+    ("sasl.oauthbearer.scope", NoEffect(NO_LOGIN)),
+    ("sasl.oauthbearer.scope.claim.name", NoEffect("ACLs decide what a user may do, not scopes")),
+    ("sasl.oauthbearer.token.endpoint.url", NoEffect(NO_LOGIN)),
+    ("sasl.server.max.receive.size", NoEffect("requests before a login have a fixed limit")),
+    ("security.providers", UnsupportedSecurity(is_set, NO_CLASSES)),
+    ("ssl.allow.*", NoEffect("a renewed certificate may have any names")),
+    ("ssl.engine.factory.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
+    ("ssl.keymanager.algorithm", NoEffect(FOR_JAVA)),
+    ("ssl.provider", NoEffect(FOR_JAVA)),
+    ("ssl.secure.random.implementation", NoEffect(FOR_JAVA)),
+    ("ssl.trustmanager.algorithm", NoEffect(FOR_JAVA)),
+    // Clients' keys, which many brokers' files and environments have too.
+    ("sasl.mechanism", NoEffect(FOR_CLIENTS)),
+    ("sasl.password", NoEffect(FOR_CLIENTS)),
+    ("sasl.username", NoEffect(FOR_CLIENTS)),
+    ("security.protocol", NoEffect(FOR_CLIENTS)),
     // Java plugins and metrics reporters.
     ("alter.config.policy.class.name", Unsupported(is_set, NO_PLUGINS)),
     ("client.quota.callback.class", Unsupported(is_set, NO_PLUGINS)),
@@ -175,7 +207,16 @@ const KEYS: &[(&str, KeyClass)] = &[
 /// Classifies a key that is not a node setting. Returns `None` if Kafka doesn't have the key
 /// either.
 pub fn class(key: &str) -> Option<KeyClass> {
-    find(key).map(|(_, class)| *class)
+    let Some(rest) = key.strip_prefix(LISTENER_PREFIX) else {
+        return find(key).map(|(_, class)| *class);
+    };
+    // The setting follows the listener's name, and perhaps a mechanism.
+    let mut settings = rest.match_indices('.').map(|(dot, _)| &rest[dot + 1..]);
+    settings.find_map(|setting| match find(setting) {
+        _ if NodeSettings::property(setting).is_some() => Some(NoEffect(WHOLE_NODE)),
+        Some((_, class @ (NoEffect(_) | UnsupportedSecurity(..)))) => Some(*class),
+        _ => None,
+    })
 }
 
 fn find(key: &str) -> Option<&'static (&'static str, KeyClass)> {
@@ -214,13 +255,14 @@ pub fn names_same_nodes(one: &str, other: &str) -> bool {
     nodes(one) == nodes(other)
 }
 
-/// Converts a Kafka value to Tidelog's form. Only the cleaner's I/O limit differs: Kafka has it as
-/// a double, even when unlimited.
+/// Converts a Kafka value to Tidelog's form. Kafka has the cleaner's I/O limit as a double, even
+/// when unlimited. Its image reads variables as properties, so PEM text may have `\n` in it.
 pub fn translate(key: &str, value: &str) -> String {
     match value.parse::<f64>() {
         Ok(number) if key == "log.cleaner.io.max.bytes.per.second" && number >= 1.0 => {
             (number as i64).to_string()
         }
+        _ if value.starts_with("-----BEGIN ") => value.replace("\\n", "\n"),
         _ => value.to_owned(),
     }
 }
@@ -237,8 +279,9 @@ fn is_false(value: &str) -> bool {
     value.eq_ignore_ascii_case("false")
 }
 
-fn is_not_plaintext(value: &str) -> bool {
-    is_set(value) && value != "PLAINTEXT"
+/// Kafka's own classes do what is built in here.
+fn is_foreign_class(value: &str) -> bool {
+    is_set(value) && !value.starts_with("org.apache.kafka.common.security.")
 }
 
 fn lacks_a_role(value: &str) -> bool {
@@ -248,8 +291,6 @@ fn lacks_a_role(value: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_broker::NodeSettings;
-
     use super::*;
 
     /// Keys of Kafka 4.3 with their defaults, and keys that older versions had.
@@ -275,7 +316,10 @@ mod tests {
             if let Some(setting) = setting {
                 let value = translate(key, default);
                 assert_eq!(setting.check(&value), Ok(()), "{key}");
-            } else if let Some(Unsupported(is_requested, what)) = class {
+            } else if let Some(
+                Unsupported(is_requested, what) | UnsupportedSecurity(is_requested, what),
+            ) = class
+            {
                 assert!(!is_requested(default), "{key}={default}: {what}");
             }
         }
@@ -288,9 +332,9 @@ mod tests {
     fn every_row_of_the_table_is_the_first_match_for_some_key() {
         let (present, old) = every_key();
         let of_plugins = ["config.providers.a.class"];
-        let of_listeners = ["listener.name.a.ssl.keystore.location"];
+        let of_clients = ["sasl.mechanism", "sasl.password", "sasl.username", "security.protocol"];
         let keys = present.iter().map(|(key, _)| *key).chain(old);
-        let keys = keys.chain(of_plugins).chain(of_listeners);
+        let keys = keys.chain(of_plugins).chain(of_clients);
         let mut unused: Vec<&str> = KEYS.iter().map(|(pattern, _)| *pattern).collect();
         for key in keys.filter(|key| NodeSettings::property(key).is_none()) {
             if let Some((first, _)) = find(key) {
@@ -304,7 +348,6 @@ mod tests {
     fn whether_a_key_is_unsupported_depends_on_its_value() {
         for (key, fine, missing) in [
             ("process.roles", &["broker,controller", "controller, broker"][..], &["broker"][..]),
-            ("security.inter.broker.protocol", &["", "PLAINTEXT"], &["SSL"]),
             ("log.cleaner.enable", &["true", "TRUE"], &["false", "False"]),
             ("remote.log.storage.system.enable", &["false"], &["true"]),
         ] {

@@ -54,6 +54,8 @@ pub(crate) enum ConfigSource {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct DescribedConfig {
     pub property: &'static Property,
+    /// The whole key, if the setting is that of one listener.
+    pub listener_key: Option<String>,
     pub value: String,
     pub source: ConfigSource,
     pub read_only: bool,
@@ -109,8 +111,10 @@ fn result(
             let keys = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty());
             let keys: Option<BTreeSet<&str>> =
                 keys.map(|keys| keys.iter().map(StrBytes::as_str).collect());
-            let is_wanted = |key| keys.as_ref().is_none_or(|keys| keys.contains(key));
-            let wanted = described.into_iter().filter(|d| is_wanted(d.property.key));
+            let is_wanted = |key: &str| keys.as_ref().is_none_or(|keys| keys.contains(key));
+            let wanted = described
+                .into_iter()
+                .filter(|d| is_wanted(d.listener_key.as_deref().unwrap_or(d.property.key)));
             let configs = wanted.map(|d| to_wire(request, context.version(), d)).collect();
             result.with_configs(configs).with_error_message(None)
         }
@@ -204,7 +208,8 @@ impl TopicDefaults {
 fn inherited(broker: &Broker, image: &MetadataImage, property: &'static Property) -> Vec<Synonym> {
     let of_broker = topic_defaults::broker_synonyms(property.key).iter();
     let of_broker = of_broker.filter_map(|synonym| NodeSettings::property(synonym.key));
-    let levels = of_broker.map(|of_broker| broker_synonyms(broker, image, of_broker));
+    let levels =
+        of_broker.map(|of_broker| broker_synonyms(broker, image, of_broker.key, of_broker));
     // With several broker keys, only the last key's default is reported, as in Kafka.
     let mut default = (property.key, property.default.to_owned(), ConfigSource::Default);
     let mut synonyms = Vec::new();
@@ -216,21 +221,30 @@ fn inherited(broker: &Broker, image: &MetadataImage, property: &'static Property
     synonyms
 }
 
-/// Describes this node's settings, in table order.
+/// Describes this node's settings in table order, and then those that are set for listeners.
 fn node(broker: &Broker, image: &MetadataImage) -> Vec<DescribedConfig> {
-    let described = NodeSettings::properties().map(|property| {
-        let synonyms = broker_synonyms(broker, image, property);
-        DescribedConfig::of(property, !property.dynamic, synonyms)
-    });
-    described.collect()
+    let describe = |key: &str, property: &'static Property| {
+        let synonyms = broker_synonyms(broker, image, key, property);
+        let listener_key = (key != property.key).then(|| key.to_owned());
+        DescribedConfig {
+            listener_key,
+            ..DescribedConfig::of(property, !property.dynamic, synonyms)
+        }
+    };
+    let of_node = NodeSettings::properties().map(|property| describe(property.key, property));
+    let effective = broker.effective_settings(image);
+    let of_listeners = effective.listener_keys();
+    let of_listeners =
+        of_listeners.filter_map(|key| Some(describe(key, NodeSettings::property(key)?)));
+    of_node.chain(of_listeners).collect()
 }
 
 /// Describes only the cluster-wide dynamic broker defaults.
 fn all_nodes(broker: &Broker, image: &MetadataImage) -> Vec<DescribedConfig> {
     let described = node(broker, image).into_iter().filter_map(|mut described| {
         described.synonyms.retain(|(.., source)| *source == ConfigSource::DynamicDefaultBroker);
-        let DescribedConfig { property, read_only, synonyms, .. } = described;
-        (!synonyms.is_empty()).then(|| DescribedConfig::of(property, read_only, synonyms))
+        let (_, value, source) = described.synonyms.first()?.clone();
+        Some(DescribedConfig { value, source, ..described })
     });
     described.collect()
 }
@@ -239,31 +253,31 @@ fn all_nodes(broker: &Broker, image: &MetadataImage) -> Vec<DescribedConfig> {
 fn broker_synonyms(
     broker: &Broker,
     image: &MetadataImage,
+    key: &str,
     property: &'static Property,
 ) -> Vec<Synonym> {
-    let key = property.key;
     let resources = dynamic_config::resources(broker.identity.node_id);
     let changed =
         resources.iter().zip([ConfigSource::DynamicBroker, ConfigSource::DynamicDefaultBroker]);
     let changed = changed.filter_map(|(resource, source)| {
         let value = dynamic_config::dynamic_value(image, resource, key)?;
-        Some((key, value.to_owned(), source))
+        Some((property.key, value.to_owned(), source))
     });
     let mut synonyms: Vec<Synonym> = changed.collect();
     // The cluster's stored `min.insync.replicas` overrides this node's setting. The stored
     // replication factor does not.
     if let Some(defaults) = image.configs().min_insync_defaults().filter(|_| key == MIN_INSYNC) {
         let value = defaults.min_insync_replicas.to_string();
-        synonyms.push((key, value, ConfigSource::DynamicDefaultBroker));
+        synonyms.push((property.key, value, ConfigSource::DynamicDefaultBroker));
     }
     if broker.settings.is_explicit(key) {
         let value = broker.settings.get(key).expect("a key of the tables");
-        synonyms.push((key, value, ConfigSource::StaticBroker));
+        synonyms.push((property.key, value, ConfigSource::StaticBroker));
     }
     let stored = image.configs().cluster_defaults().filter(|_| key == "default.replication.factor");
     let stored = stored.map(|defaults| defaults.replication_factor.to_string());
     synonyms.push((
-        key,
+        property.key,
         stored.unwrap_or_else(|| property.default.to_owned()),
         ConfigSource::Default,
     ));
@@ -273,7 +287,7 @@ fn broker_synonyms(
 impl DescribedConfig {
     fn of(property: &'static Property, read_only: bool, synonyms: Vec<Synonym>) -> DescribedConfig {
         let (_, value, source) = synonyms.first().cloned().expect("a setting has a value");
-        DescribedConfig { property, value, source, read_only, synonyms }
+        DescribedConfig { property, listener_key: None, value, source, read_only, synonyms }
     }
 }
 
@@ -282,16 +296,21 @@ fn to_wire(
     version: i16,
     described: DescribedConfig,
 ) -> DescribeConfigsResourceResult {
-    let DescribedConfig { property, value, source, read_only, synonyms } = described;
+    let DescribedConfig { property, listener_key, value, source, read_only, synonyms } = described;
+    let is_sensitive = property.kind == Kind::Secret;
+    let shown = |value: String| (!is_sensitive).then(|| StrBytes::from_string(value));
+    let listener_key = listener_key.map(StrBytes::from_string);
+    let name = |key| listener_key.clone().unwrap_or_else(|| StrBytes::from_static_str(key));
     let synonym = |(key, value, source): Synonym| {
         DescribeConfigsSynonym::default()
-            .with_name(StrBytes::from_static_str(key))
-            .with_value(Some(StrBytes::from_string(value)))
+            .with_name(name(key))
+            .with_value(shown(value))
             .with_source(source as i8)
     };
     let mut result = DescribeConfigsResourceResult::default()
-        .with_name(StrBytes::from_static_str(property.key))
-        .with_value(Some(StrBytes::from_string(value)))
+        .with_name(name(property.key))
+        .with_value(shown(value))
+        .with_is_sensitive(is_sensitive)
         .with_read_only(read_only)
         .with_config_source(source as i8)
         .with_documentation(None);

@@ -1,0 +1,59 @@
+//! Loads the certificates of a node's listeners, and keeps them current.
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+use prometheus::Registry;
+use tidelog_broker::{NodeSettings, config::listeners::Listeners};
+use tidelog_security::tls::{CertificateReloader, NodeTls, Reloadable, ServerTls, TlsError};
+
+/// The TLS configurations of a node's listeners.
+#[derive(Debug, Default)]
+pub struct ListenerTls {
+    /// The configuration of each client listener that has TLS, by its name.
+    pub clients: BTreeMap<String, Arc<ServerTls>>,
+    /// The controller listener's name and configuration, if nodes use TLS with each other.
+    pub nodes: Option<(String, Arc<NodeTls>)>,
+}
+
+impl ListenerTls {
+    /// Reads all keystores and truststores. The listener settings must be valid.
+    ///
+    /// # Errors
+    /// Returns each error with the name of the listener whose settings cause it.
+    pub fn load(settings: &NodeSettings) -> Result<ListenerTls, Vec<(String, TlsError)>> {
+        let listeners = Listeners::read(&settings.broker).expect("the settings were checked");
+        let (mut loaded, mut errors) = (ListenerTls::default(), Vec::new());
+        for listener in listeners.clients.iter().filter(|it| it.security_protocol.has_tls()) {
+            let name = listener.name.clone();
+            match ServerTls::load(&settings.tls_for(&name)) {
+                Ok(tls) => drop(loaded.clients.insert(name, Arc::new(tls))),
+                Err(error) => errors.push((name, error)),
+            }
+        }
+        if let Some(with_keys) = settings.broker.node_tls_listener() {
+            let name = listeners.controller_listener(&settings.broker).name;
+            match NodeTls::load(&settings.tls_for(&with_keys)) {
+                Ok(tls) => loaded.nodes = Some((name, Arc::new(tls))),
+                Err(error) => errors.push((with_keys, error)),
+            }
+        }
+        errors.dedup();
+        if errors.is_empty() { Ok(loaded) } else { Err(errors) }
+    }
+
+    /// Applies changes to the keystores and truststores until the result is dropped.
+    ///
+    /// # Errors
+    /// If the thread can't be started.
+    pub fn start_reloading(
+        &self,
+        settings: &NodeSettings,
+        registry: &Registry,
+    ) -> io::Result<CertificateReloader> {
+        let mut all: Vec<(String, Arc<dyn Reloadable>)> = Vec::new();
+        all.extend(self.clients.iter().map(|(name, tls)| (name.clone(), Arc::clone(tls) as _)));
+        all.extend(self.nodes.iter().map(|(name, tls)| (name.clone(), Arc::clone(tls) as _)));
+        let interval = Duration::from_millis(settings.broker.ssl_reload_interval_ms);
+        CertificateReloader::start(all, interval, registry)
+    }
+}

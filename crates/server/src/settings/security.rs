@@ -1,0 +1,291 @@
+//! Checks the security settings together, and reports those that nothing uses.
+
+use std::path::Path;
+
+use tidelog_broker::{
+    NodeSettings,
+    config::{
+        listener_settings::{LISTENER_PREFIX, ListenerKey},
+        listeners::Listeners,
+    },
+};
+use tidelog_metadata::record::SecurityProtocol;
+use tidelog_security::{
+    sasl::{SaslConfigError, SaslServerConfig, SaslSettings},
+    tls::TlsSettings,
+};
+use tidelog_types::Secret;
+
+use super::{
+    Diagnostic, LoadedSettings, NoEffectKey, Origin, RawSetting, environment::JAVA_OPTIONS, file,
+};
+use crate::runtime::listener_tls::ListenerTls;
+
+/// The key that turns ACLs on.
+pub const AUTHORIZER: &str = "authorizer.class.name";
+const CLIENT_AUTH: &str = "ssl.client.auth";
+const JAAS_FILE: &str = "java.security.auth.login.config";
+/// The name under which the admin port has TLS settings.
+const ADMIN_LISTENER: &str = "admin";
+/// The starts of the keys that only matter to a node with TLS, SASL or ACLs.
+const SECURITY_KEYS: [&str; 7] = [
+    "allow.everyone.",
+    "connection.failed.authentication.",
+    "connections.max.reauth.",
+    LISTENER_PREFIX,
+    "sasl.",
+    "ssl.",
+    "super.users",
+];
+/// Variables of Bitnami's image without `KAFKA_`, each with the setting that replaces it.
+const BITNAMI_VARIABLES: [(&str, &str); 4] = [
+    ("certificate.password", "ssl.keystore.password"),
+    ("client.passwords", "sasl.scram.initial.users"),
+    ("client.users", "sasl.scram.initial.users"),
+    ("tls.client.auth", CLIENT_AUTH),
+];
+
+/// Returns whether a key, which may be unknown, only matters to a node with security settings.
+pub fn is_security_key(key: &str) -> bool {
+    SECURITY_KEYS.iter().any(|start| key.starts_with(start)) && !is_limit(key)
+}
+
+fn is_limit(key: &str) -> bool {
+    ListenerKey::parse(key).is_some_and(|key| key.setting.starts_with("max.connection"))
+}
+
+impl LoadedSettings {
+    /// Reads the keystores and truststores. Returns `None` if the node can't start.
+    pub fn load_tls(&mut self) -> Option<ListenerTls> {
+        // The errors would only repeat a problem with the settings.
+        if !self.problems.is_empty() {
+            return None;
+        }
+        let errors = match ListenerTls::load(&self.settings) {
+            Ok(tls) => return Some(tls),
+            Err(errors) => errors,
+        };
+        for (listener, error) in errors {
+            let text = error.to_string();
+            let origin = self.origin_for(&listener, super::key_prefix(&text));
+            self.problems.push(Diagnostic { origin, text: format!("listener {listener}: {text}") });
+        }
+        None
+    }
+
+    /// Reads the JAAS file, and checks everything about security that needs no other file.
+    pub(super) fn check_security(&mut self, jaas_file: Option<&Path>) {
+        let Ok(listeners) = Listeners::read(&self.settings.broker) else {
+            return self.problems.append(&mut self.security_problems);
+        };
+        if let Some(path) = jaas_file {
+            self.read_jaas_file(path, &listeners);
+        }
+        self.check_sasl(&listeners, jaas_file);
+        self.report_unused_keys(&listeners);
+        self.report_unread_variables();
+        self.warn_about_weak_listeners(&listeners);
+        match self.settings.has_security() {
+            true => self.problems.append(&mut self.security_problems),
+            false => self.warnings.append(&mut self.security_problems),
+        }
+    }
+
+    fn read_jaas_file(&mut self, path: &Path, listeners: &Listeners) {
+        let origin = Origin::Variable(JAVA_OPTIONS.to_owned());
+        if !listeners.clients.iter().any(|client| client.security_protocol.has_sasl()) {
+            let (key, reason) = (JAAS_FILE.to_owned(), "no listener uses SASL");
+            return self.no_effect.push(NoEffectKey { key, origin, reason });
+        }
+        match file::read_text(path) {
+            Ok(text) => self.settings.jaas_file = Some(Secret::new(text)),
+            Err(text) => self.problems.push(Diagnostic { origin, text }),
+        }
+    }
+
+    fn check_sasl(&mut self, listeners: &Listeners, jaas_file: Option<&Path>) {
+        for listener in listeners.clients.iter().filter(|it| it.security_protocol.has_sasl()) {
+            let name = &listener.name;
+            let errors = SaslServerConfig::new(&self.settings.sasl_for(name)).err();
+            for SaslConfigError { key, problem } in errors.into_iter().flatten() {
+                let origin = match jaas_file.filter(|_| key == JAAS_FILE) {
+                    Some(path) => Origin::File { path: path.to_owned(), line: 0 },
+                    None => self.origin_for(name, &key),
+                };
+                let text = format!("listener {name}: {key}: {problem}");
+                self.problems.push(Diagnostic { origin, text });
+            }
+        }
+    }
+
+    /// Returns the source of a listener's setting, or else that of the listener.
+    fn origin_for(&self, listener: &str, setting: &str) -> Origin {
+        let prefix = format!("{LISTENER_PREFIX}{}.", listener.to_ascii_lowercase());
+        let general = SaslSettings::property(setting).map_or(setting, |property| property.key);
+        let keys = [&format!("{prefix}{setting}"), &format!("{prefix}{general}"), general];
+        let found = keys.into_iter().find_map(|key| self.origins.get(key));
+        found.unwrap_or_else(|| self.origin("listeners")).clone()
+    }
+
+    fn report_unused_keys(&mut self, listeners: &Listeners) {
+        let usage = KeyUsage::of(&self.settings, listeners);
+        for (key, origin) in &self.origins {
+            let (key, origin) = (key.clone(), origin.clone());
+            match ListenerKey::parse(&key).filter(|it| !usage.has_listener(it.listener)) {
+                // A misspelled name would leave the real listener without the setting.
+                Some(ListenerKey { listener, .. })
+                    if self.settings.has_security() && !is_limit(&key) =>
+                {
+                    let text = format!(
+                        "{key}: listeners has no listener {}; correct the name, or remove the \
+                         setting",
+                        listener.to_ascii_uppercase()
+                    );
+                    self.problems.push(Diagnostic { origin, text });
+                }
+                Some(_) => {
+                    let reason = "there is no such listener";
+                    self.no_effect.push(NoEffectKey { key, origin, reason });
+                }
+                None => {
+                    let reason = usage.why_unused(&key);
+                    self.no_effect.extend(reason.map(|reason| NoEffectKey { key, origin, reason }));
+                }
+            }
+        }
+    }
+
+    /// Reports the variables with which Bitnami's image would have been secure.
+    fn report_unread_variables(&mut self) {
+        for RawSetting { key, value, origin } in &self.ignored {
+            let is_ours = matches!(origin, Origin::Variable(name) if name.starts_with("KAFKA_"));
+            if !is_ours || value.is_empty() {
+                continue;
+            }
+            let diagnostic = |text| Diagnostic { origin: origin.clone(), text };
+            if let Some((_, instead)) = BITNAMI_VARIABLES.iter().find(|(name, _)| name == key) {
+                let text = format!("this variable is not read; remove it, and set {instead}");
+                self.security_problems.push(diagnostic(text));
+            }
+            if key.strip_prefix("cfg.").is_some_and(|key| turns_security_on(key, value)) {
+                let text = "this variable asks for TLS, SASL or ACLs, but it is not read; write \
+                            KAFKA_ for KAFKA_CFG_ in all variables";
+                self.new_directory_problems.push(diagnostic(text.to_owned()));
+            }
+        }
+    }
+
+    fn warn_about_weak_listeners(&mut self, listeners: &Listeners) {
+        let (settings, mut found) = (&self.settings, Vec::new());
+        let broker = &settings.broker;
+        if settings.has_security()
+            && !broker.is_standalone()
+            && broker.node_tls_listener().is_none()
+        {
+            let name = listeners.controller_listener(broker).name;
+            let text = format!(
+                "the controller listener {name} is PLAINTEXT, so anyone who reaches its port can \
+                 read all records and act as any user; write {name}:SSL in \
+                 listener.security.protocol.map"
+            );
+            found.push(("listeners", text));
+        }
+        let asks_for_certificates = settings.get(CLIENT_AUTH).is_some_and(|value| value != "none");
+        for listener in &listeners.clients {
+            let name = &listener.name;
+            let own = format!("{LISTENER_PREFIX}{}.{CLIENT_AUTH}", name.to_ascii_lowercase());
+            let is_exempt = listener.security_protocol == SecurityProtocol::SaslSsl;
+            if asks_for_certificates && is_exempt && !settings.is_explicit(&own) {
+                let text = format!(
+                    "as in Kafka, {CLIENT_AUTH} doesn't apply to the SASL_SSL listener {name}; \
+                     set {own}"
+                );
+                found.push((CLIENT_AUTH, text));
+            }
+        }
+        for (key, text) in found {
+            self.warnings.push(Diagnostic { origin: self.origin(key).clone(), text });
+        }
+    }
+}
+
+/// Returns whether a setting gives a node a secure listener or ACLs.
+fn turns_security_on(key: &str, value: &str) -> bool {
+    let is_secure = |name: &str| {
+        SecurityProtocol::from_name(name.trim()).is_some_and(|it| it != SecurityProtocol::Plaintext)
+    };
+    let mut entries = value.split(',').filter_map(|entry| entry.split_once(':'));
+    match key {
+        AUTHORIZER => true,
+        "listeners" | "advertised.listeners" => entries.any(|(name, _)| is_secure(name)),
+        // Most maps repeat the default entries, such as `SSL:SSL`.
+        "listener.security.protocol.map" => {
+            entries.any(|(name, protocol)| is_secure(protocol) && !is_secure(name))
+        }
+        _ => false,
+    }
+}
+
+/// Which listeners read TLS and SASL settings. The names are in lower case.
+struct KeyUsage<'a> {
+    settings: &'a NodeSettings,
+    all: Vec<String>,
+    with_tls: Vec<String>,
+    with_sasl: Vec<String>,
+}
+
+impl<'a> KeyUsage<'a> {
+    fn of(settings: &'a NodeSettings, listeners: &Listeners) -> KeyUsage<'a> {
+        let broker = &settings.broker;
+        let clients = |has: fn(SecurityProtocol) -> bool| -> Vec<String> {
+            let found = listeners.clients.iter().filter(|client| has(client.security_protocol));
+            found.map(|client| client.name.to_ascii_lowercase()).collect()
+        };
+        let (mut all, mut with_tls) = (clients(|_| true), clients(SecurityProtocol::has_tls));
+        let controllers = broker.controller_listener_names.split(',').map(str::trim);
+        all.extend(controllers.chain(["controller", ADMIN_LISTENER]).map(str::to_ascii_lowercase));
+        with_tls.extend(broker.node_tls_listener().map(|name| name.to_ascii_lowercase()));
+        if broker.admin_listener.starts_with("https://") {
+            with_tls.push(ADMIN_LISTENER.to_owned());
+        }
+        KeyUsage { settings, all, with_tls, with_sasl: clients(SecurityProtocol::has_sasl) }
+    }
+
+    fn has_listener(&self, name: &str) -> bool {
+        self.all.iter().any(|listener| listener == name)
+    }
+
+    /// Returns why a key that is set has no effect, if it is a security setting.
+    fn why_unused(&self, key: &str) -> Option<&'static str> {
+        let (settings, property) = (self.settings, NodeSettings::property(key)?);
+        let is_tls = TlsSettings::PROPERTIES.contains(property);
+        let is_sasl = SaslSettings::PROPERTIES.contains(property);
+        let Some(ListenerKey { listener, setting, .. }) = ListenerKey::parse(key) else {
+            let has_acls = settings.broker.authorizer_class_name.is_set();
+            return match key {
+                _ if property.is_default(&settings.get(key)?) => None,
+                _ if is_tls && self.with_tls.is_empty() => Some("no listener uses TLS"),
+                _ if is_sasl && self.with_sasl.is_empty() => Some("no listener uses SASL"),
+                // By default the super users are also the principals of the nodes.
+                "super.users" if settings.broker.node_tls_listener().is_some() => None,
+                "super.users" | "allow.everyone.if.no.acl.found" if !has_acls => {
+                    Some("without authorizer.class.name, every client may do everything")
+                }
+                _ => None,
+            };
+        };
+        if is_tls && !self.with_tls.iter().any(|name| name == listener) {
+            return Some("this listener is not open or has no TLS");
+        }
+        if is_sasl && !self.with_sasl.iter().any(|name| name == listener) {
+            return Some("this listener is not open or has no SASL");
+        }
+        let mechanism = setting.strip_suffix(property.key)?.strip_suffix('.')?;
+        let enabled = settings.sasl_for(listener).get("sasl.enabled.mechanisms")?;
+        let is_enabled = enabled.split(',').any(|name| name.trim().eq_ignore_ascii_case(mechanism));
+        (!is_enabled).then_some("this mechanism is not in sasl.enabled.mechanisms")
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,234 @@
+//! Tests of security settings as users of Kafka write them.
+
+use std::fs;
+
+use tidelog_security::tls::CertificateAuthority;
+
+use super::*;
+use crate::{
+    settings::{report, tests::StartupInput},
+    tools::inspect::Output,
+};
+
+const SASL: &str = "listeners=SASL_PLAINTEXT://:9092";
+const PLAIN_MODULE: &str = "org.apache.kafka.common.security.plain.PlainLoginModule required";
+
+fn properties(text: &str) -> StartupInput<'_> {
+    StartupInput { file: Some(("server.properties", text)), ..StartupInput::default() }
+}
+
+fn environment<'a>(variables: &'a [(&'a str, &'a str)]) -> StartupInput<'a> {
+    StartupInput { variables, ..StartupInput::default() }
+}
+
+#[test]
+fn the_ssl_cluster_example_of_kafkas_image_encrypts_records_between_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    let credentials = dir.path().join("creds").display().to_string();
+    fs::write(&credentials, "abcdefgh\n").unwrap();
+    let (loaded, _) = environment(&[
+        ("KAFKA_NODE_ID", "1"),
+        ("KAFKA_PROCESS_ROLES", "broker,controller"),
+        ("KAFKA_LISTENER_SECURITY_PROTOCOL_MAP", "SSL:SSL,CONTROLLER:PLAINTEXT,SSL-INTERNAL:SSL"),
+        ("KAFKA_CONTROLLER_QUORUM_VOTERS", "1@kafka-1:29092,2@kafka-2:29092,3@kafka-3:29092"),
+        ("KAFKA_LISTENERS", "SSL-INTERNAL://:19093,CONTROLLER://kafka-1:29092,SSL://:9093"),
+        ("KAFKA_INTER_BROKER_LISTENER_NAME", "SSL-INTERNAL"),
+        ("KAFKA_SECURITY_PROTOCOL", "SSL"),
+        ("KAFKA_ADVERTISED_LISTENERS", "SSL-INTERNAL://kafka-1:19093,SSL://localhost:29093"),
+        ("KAFKA_CONTROLLER_LISTENER_NAMES", "CONTROLLER"),
+        ("KAFKA_SSL_KEYSTORE_FILENAME", "kafka01.keystore.jks"),
+        ("KAFKA_SSL_KEYSTORE_CREDENTIALS", &credentials),
+        ("KAFKA_SSL_KEY_CREDENTIALS", &credentials),
+        ("KAFKA_SSL_TRUSTSTORE_FILENAME", "kafka.truststore.jks"),
+        ("KAFKA_SSL_TRUSTSTORE_CREDENTIALS", &credentials),
+        ("KAFKA_SSL_CLIENT_AUTH", "required"),
+        ("KAFKA_SSL_ENDPOINT_IDENTIFICATION_ALGORITHM", ""),
+    ])
+    .load();
+    assert_eq!(loaded.problems, []);
+    assert_eq!(loaded.settings.broker.node_tls_listener().unwrap(), "SSL-INTERNAL");
+    let tls = loaded.settings.tls_for("SSL-INTERNAL");
+    assert_eq!(tls.keystore_location, "/etc/kafka/secrets/kafka01.keystore.jks");
+    assert_eq!(tls.truststore_location, "/etc/kafka/secrets/kafka.truststore.jks");
+    let passwords = [&tls.keystore_password, &tls.key_password, &tls.truststore_password];
+    assert_eq!(passwords.map(Secret::expose), ["abcdefgh"; 3]);
+}
+
+#[test]
+fn every_spelling_of_a_listeners_variable_overrides_its_key_in_the_file() {
+    let key = "listener.name.sasl_host.scram-sha-256.connections.max.reauth.ms";
+    let text = format!(
+        "listeners=SASL_HOST://:1\nlistener.security.protocol.map=SASL_HOST:SASL_PLAINTEXT\n{key}=1"
+    );
+    for name in [
+        "KAFKA_LISTENER_NAME_SASL__HOST_SCRAM___SHA___256_CONNECTIONS_MAX_REAUTH_MS",
+        "KAFKA_LISTENER_NAME_SASL_HOST_SCRAM-SHA-256_CONNECTIONS_MAX_REAUTH_MS",
+        "TIDELOG_LISTENER_NAME_SASL_HOST_SCRAM_SHA_256_CONNECTIONS_MAX_REAUTH_MS",
+    ] {
+        let (loaded, _) = StartupInput { variables: &[(name, "2")], ..properties(&text) }.load();
+        assert_eq!((&loaded.problems, &loaded.no_effect), (&vec![], &vec![]), "{name}");
+        assert_eq!(loaded.settings.get(key).unwrap(), "2", "{name}");
+    }
+}
+
+#[test]
+fn the_jaas_file_of_kafka_opts_is_read_and_its_errors_name_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("jaas.conf");
+    let options = format!("-Xmx1g \"-Djava.security.auth.login.config={}\"", path.display());
+    let variables = [("KAFKA_OPTS", &*options), ("KAFKA_SASL_ENABLED_MECHANISMS", "PLAIN")];
+    let load = |listeners| StartupInput { set: &[listeners], ..environment(&variables) }.load().0;
+    let missing = format!("KAFKA_OPTS: {}: no such file", path.display());
+    assert_eq!(report::error_message(&load(SASL)), Some(missing));
+    let open = load("listeners=PLAINTEXT://:1");
+    assert_eq!((open.problems, &*open.no_effect[0].key), (vec![], JAAS_FILE));
+
+    fs::write(&path, format!("KafkaServer {{ {PLAIN_MODULE} user_a=\"hunter2\"; }};")).unwrap();
+    let config = SaslServerConfig::new(&load(SASL).settings.sasl_for("SASL_PLAINTEXT"));
+    assert!(!config.unwrap().uses_credential_store(tidelog_security::sasl::Mechanism::Plain));
+
+    fs::write(&path, format!("KafkaServer {{ {PLAIN_MODULE} user_a=\"hunter2")).unwrap();
+    let error = report::error_message(&load(SASL)).unwrap();
+    assert!(error.starts_with(&*path.to_string_lossy()) && !error.contains("hunter2"), "{error}");
+}
+
+#[test]
+fn a_bad_security_setting_stops_a_secure_node_and_is_reported_on_an_open_one() {
+    for (line, advice) in [
+        ("sasl.enabled.mechanisms=GSSAPI", "Kerberos) is not supported. Write SCRAM-SHA-256"),
+        ("sasl.enabled.mechanisms=DIGEST-MD5", "Write SCRAM-SHA-256"),
+        ("sasl.kerberos.service.name=kafka", "Kerberos is not supported"),
+        ("delegation.token.secret.key=x", "create SCRAM users"),
+        ("principal.builder.class=com.example.Builder", "ssl.principal.mapping.rules"),
+        ("ssl.engine.factory.class=com.example.Factory", "remove it"),
+        ("sasl.server.callback.handler.class=com.example.Handler", "Remove the setting"),
+        ("listener.name.sasl_plaintext.plain.sasl.login.class=com.example.Login", "remove it"),
+        ("ssl.client.auth=true", "expected one of required, requested, none"),
+        ("ssl.client.auht=required", "did you mean \"ssl.client.auth\""),
+        ("sls.client.auth=required", "did you mean \"ssl.client.auth\""),
+        ("listener.name.a.ssl.client.auht=none", "mean \"listener.name.a.ssl.client.auth\""),
+        ("listener.name.typo.ssl.client.auth=required", "listeners has no listener TYPO"),
+        ("ssl.crl.location=/a", "is no setting"),
+        ("super.users=admin", "such as User:admin"),
+    ] {
+        let [problems, ..] = properties(&format!("{line}\n{SASL}")).diagnostics();
+        let is_advice =
+            |it: &String| it.starts_with("server.properties:1: ") && it.contains(advice);
+        assert!(!problems.is_empty() && problems.iter().all(is_advice), "{line}: {problems:?}");
+        // Earlier releases started with these lines.
+        let [problems, warnings, no_effect] = properties(line).diagnostics();
+        assert_eq!((problems, warnings.len() + no_effect.len()), (vec![], 1), "{line}");
+    }
+}
+
+#[test]
+fn kafkas_defaults_and_its_own_classes_start_a_secure_node() {
+    let lines = include_str!("../kafka-4.3.properties").lines().filter(|line| line.contains('='));
+    let text =
+        format!("{}\n{SASL}\nsasl.enabled.mechanisms=PLAIN", lines.collect::<Vec<_>>().join("\n"));
+    assert_eq!(properties(&text).load().0.problems, []);
+}
+
+#[test]
+fn a_security_setting_that_nothing_uses_is_reported() {
+    for key in [
+        "ssl.keystore.location",
+        "listener.name.sasl_plaintext.ssl.keystore.location",
+        "listener.name.sasl_plaintext.plain.sasl.jaas.config",
+        "listener.name.controller.sasl.enabled.mechanisms",
+        "listener.name.sasl_plaintext.connections.max.idle.ms",
+        "sasl.mechanism.inter.broker.protocol",
+        "super.users",
+    ] {
+        let [problems, _, no_effect] = properties(&format!("{SASL}\n{key}=User:a")).diagnostics();
+        assert_eq!((problems, no_effect), (vec![], vec![key.to_owned()]));
+    }
+}
+
+#[test]
+fn a_listener_that_is_weaker_than_it_looks_gets_a_warning() {
+    for (lines, expected) in [
+        (
+            "cluster.seeds=localhost:1,localhost:2",
+            "the controller listener CONTROLLER is PLAINTEXT",
+        ),
+        ("ssl.client.auth=required", "set listener.name.sasl_ssl.ssl.client.auth"),
+    ] {
+        let [problems, warnings, _] =
+            properties(&format!("listeners=SASL_SSL://:9092\n{lines}")).diagnostics();
+        assert_eq!(problems, [""; 0]);
+        assert!(warnings.len() == 1 && warnings[0].contains(expected), "{warnings:?}");
+    }
+}
+
+#[test]
+fn bitnamis_secure_environment_never_starts_a_new_open_node() {
+    const MAP: &str = "KAFKA_CFG_LISTENER_SECURITY_PROTOCOL_MAP";
+    for (variable, stops) in [
+        (("KAFKA_CFG_LISTENERS", "SASL_SSL://:9092,CONTROLLER://:9093"), true),
+        ((MAP, "CLIENT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT"), true),
+        (("KAFKA_CFG_AUTHORIZER_CLASS_NAME", "org.example.Authorizer"), true),
+        ((MAP, "CONTROLLER:PLAINTEXT,SSL:SSL"), false),
+        (("KAFKA_CLIENT_USERS", "user"), false),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let set = [&*format!("log.dirs={}", dir.path().display())];
+        let (mut loaded, _) = StartupInput { set: &set, ..environment(&[variable]) }.load();
+        loaded.check_directory();
+        assert_eq!(
+            (loaded.problems.len(), loaded.warnings.len()),
+            (stops.into(), 1),
+            "{variable:?}"
+        );
+    }
+}
+
+#[test]
+fn a_keystore_error_names_the_line_the_listener_and_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("node.pem");
+    let text =
+        format!("listeners=SSL://:1\nlistener.name.ssl.ssl.keystore.location={}", path.display());
+    let authority = CertificateAuthority::generate("CA").unwrap();
+    let issued = authority.issue("node", &[], std::time::Duration::from_hours(1)).unwrap();
+    fs::write(&path, issued.key_pem.expose()).unwrap();
+    let (mut loaded, _) = properties(&text).load();
+    assert!(loaded.load_tls().is_none());
+    let error = report::error_message(&loaded).unwrap();
+    assert!(error.contains("server.properties:2: listener SSL: "), "{error}");
+    assert!(error.contains(&*path.to_string_lossy()), "{error}");
+
+    fs::write(&path, issued.certificate_pem + issued.key_pem.expose()).unwrap();
+    assert_eq!(properties(&text).load().0.load_tls().unwrap().clients.len(), 1);
+}
+
+#[test]
+fn no_report_shows_a_secret_however_it_was_miswritten() {
+    let file = |name, text| StartupInput { file: Some((name, text)), ..StartupInput::default() };
+    let flag = |set| StartupInput { set, ..StartupInput::default() };
+    for input in [
+        properties("ssl.key.password=hunter2\nlistener.name.a.ssl.key.password=\"hunter2\""),
+        properties("ssl.key.pasword=hunter2\ndelegation.token.secret.key=hunter2"),
+        properties("ssl.key.password=\nhunter2\nssl.key.passwordhunter2"),
+        properties("ssl.keystore.key=-----BEGIN PRIVATE KEY-----\nMIhunter2/+a==\nhunter2 a"),
+        properties("sasl.jaas.config=Module required\n  user_a=\"hunter2\";\n\"hunter2\";"),
+        properties("ssl.key.password=hunter2\nssl.key.password=hunter2b\\u"),
+        properties("listener.name.sasl_plaintext.scram-sha-256.sasl.jaas.config=hunter2 hunter2"),
+        file("node.toml", "\"ssl.key.password\" = hunter2\n\"ssl.keystore.password\" = \"hunter2"),
+        flag(&["ssl.key.password:hunter2", "ssl.key.password hunter2=a"]),
+        environment(&[
+            ("KAFKA_SSL_KEY_CREDENTIALS", "hunter2"),
+            ("KAFKA_CFG_SSL_KEY_PASSWORD", "hunter2"),
+            ("KAFKA_CLIENT_PASSWORDS", "hunter2"),
+            ("TIDELOG_SSL_KEY_PASWORD", "hunter2"),
+        ]),
+    ] {
+        let set = [input.set, &[SASL]].concat();
+        let (loaded, _) = StartupInput { set: &set, ..input }.load();
+        let mut out = format!("{loaded:?}").into_bytes();
+        report::check(&mut out, &loaded, Output::Table).unwrap();
+        report::effective(&mut out, &loaded, Output::Json).unwrap();
+        let out = String::from_utf8(out).unwrap();
+        assert_eq!(out.lines().find(|line| line.contains("hunter2")), None);
+    }
+}
