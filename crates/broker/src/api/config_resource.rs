@@ -5,13 +5,17 @@ use std::{collections::BTreeMap, sync::Arc};
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use tidelog_metadata::{AlterConfigs, Alteration, ControllerError, record::ConfigResource};
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_types::{BrokerId, ErrorCode};
+use tidelog_types::{
+    BrokerId, ErrorCode,
+    acl::{AclOperation, Resource},
+};
 
 use super::{
     broker::Broker,
     pending_reply::{DEFAULT_TIMEOUT, park},
     request_context::{RequestContext, message},
 };
+use crate::config::dynamic_config::dynamic_value;
 
 /// The resource type of a topic's settings.
 pub(crate) const TOPIC: i8 = 2;
@@ -24,6 +28,10 @@ pub(crate) const CLIENT_METRICS: i8 = 16;
 /// The resource type of a group's settings (KIP-848). In classic groups, the members supply them.
 pub(crate) const GROUP: i8 = 32;
 
+/// The dynamic settings that can switch access control off. Changing one needs the same right as
+/// changing ACLs.
+const ACCESS_CONTROL_KEYS: [&str; 2] = ["authorizer.mode", "cluster.plaintext.allowed"];
+
 /// The error code and message with which a request for a resource is rejected.
 pub(crate) type ResourceError = (ErrorCode, String);
 
@@ -32,6 +40,24 @@ pub(crate) struct NamedResource<T> {
     pub kind: i8,
     pub name: StrBytes,
     pub change: Result<T, ResourceError>,
+}
+
+/// Authorizes an operation on the settings of a resource. An unknown type passes here, and fails
+/// when it is parsed.
+pub(crate) fn authorize(
+    broker: &Broker,
+    context: &RequestContext,
+    operation: AclOperation,
+    kind: i8,
+    name: &str,
+) -> Result<(), ResourceError> {
+    let resource = match kind {
+        TOPIC => Resource::topic(name),
+        GROUP => Resource::group(name),
+        BROKER | BROKER_LOGGER | CLIENT_METRICS => Resource::CLUSTER,
+        _ => return Ok(()),
+    };
+    broker.require(context, operation, resource).map_err(|code| (code, code.text().to_owned()))
 }
 
 /// Parses a resource that this broker can describe. Other brokers are rejected, because this broker
@@ -87,7 +113,7 @@ pub(crate) fn alter<R: Encodable + 'static>(
     validate_only: bool,
     respond: fn(Vec<AlterOutcome>) -> R,
 ) -> Handled {
-    let (alterations, mut outcomes) = split(resources);
+    let (alterations, mut outcomes) = split(broker, &context, resources);
     let receiver = broker.controller_for(&context).alter_configs(alterations, validate_only);
     let broker = Arc::clone(broker);
     park(receiver, Some(DEFAULT_TIMEOUT), move |altered| {
@@ -108,10 +134,14 @@ pub(crate) fn alter<R: Encodable + 'static>(
 }
 
 /// Returns the alterations to send to the controller, and one outcome per resource with any
-/// validation error.
+/// validation or authorization error.
 ///
 /// A broker forwards requests for its own settings. So the resources here may belong to any broker.
-fn split(resources: Vec<NamedResource<Alteration>>) -> (Vec<AlterConfigs>, Vec<NamedResource<()>>) {
+fn split(
+    broker: &Broker,
+    context: &RequestContext,
+    resources: Vec<NamedResource<Alteration>>,
+) -> (Vec<AlterConfigs>, Vec<NamedResource<()>>) {
     let mut counts: BTreeMap<(i8, StrBytes), usize> = BTreeMap::new();
     resources
         .iter()
@@ -120,19 +150,43 @@ fn split(resources: Vec<NamedResource<Alteration>>) -> (Vec<AlterConfigs>, Vec<N
     let outcome = |NamedResource { kind, name, change }: NamedResource<Alteration>| {
         let is_named_once = counts.get(&(kind, name.clone())) == Some(&1);
         let checked = match is_named_once {
-            true => change.and_then(|change| Ok((resource(kind, &name)?, change))),
+            true => change.and_then(|change| check(broker, context, kind, &name, change)),
             false => {
                 let text = "Each resource must appear at most once.".to_owned();
                 Err((ErrorCode::InvalidRequest, text))
             }
         };
-        let change = checked.map(|(resource, alteration)| {
-            alterations.push(AlterConfigs { resource, alteration });
-        });
+        let change = checked.map(|alteration| alterations.push(alteration));
         NamedResource { kind, name, change }
     };
     let outcomes = resources.into_iter().map(outcome).collect();
     (alterations, outcomes)
+}
+
+/// Authorizes an alteration, and parses its resource.
+fn check(
+    broker: &Broker,
+    context: &RequestContext,
+    kind: i8,
+    name: &str,
+    alteration: Alteration,
+) -> Result<AlterConfigs, ResourceError> {
+    authorize(broker, context, AclOperation::AlterConfigs, kind, name)?;
+    let resource = resource(kind, name)?;
+    let changes = |key: &&str| match &alteration {
+        Alteration::Incremental(changes) => changes.iter().any(|(changed, _)| changed == key),
+        Alteration::ReplaceAll(values) => {
+            values.iter().any(|(changed, _)| changed == key)
+                || dynamic_value(&broker.image.load(), &resource, key).is_some()
+        }
+    };
+    if kind == BROKER
+        && let Some(key) = ACCESS_CONTROL_KEYS.into_iter().find(changes)
+    {
+        let allowed = broker.require(context, AclOperation::Alter, Resource::CLUSTER);
+        allowed.map_err(|code| (code, format!("Changing {key} needs Alter on the cluster.")))?;
+    }
+    Ok(AlterConfigs { resource, alteration })
 }
 
 /// Copies the controller's results, in order, into the outcomes that passed validation.

@@ -1,4 +1,5 @@
-//! Decodes a request header and dispatches the request to the handler of its API.
+//! Decodes a request header, applies the access rule of its API, and dispatches the request to the
+//! API's handler.
 
 use std::{
     net::IpAddr,
@@ -7,15 +8,20 @@ use std::{
 };
 
 use bytes::Bytes;
+use kafka_protocol::messages as codec;
 use tidelog_net::request_handler_trait::{ConnectionInfo, Handled, Phase, Service};
 use tidelog_peers::ClientRequest;
 use tidelog_protocol::{ApiKey, RequestError, header::decode_request_header, request};
-use tidelog_types::Principal;
+use tidelog_types::{
+    Principal,
+    acl::{AclOperation, Resource},
+};
 use tracing::debug;
 
 use super::{
     broker::Broker,
     change_audit::AuditedRequest,
+    cluster_refusals::refuse,
     forwarding::{self, RawRequest},
     handlers::{
         acls, add_partitions_to_txn, alter_configs, alter_replica_log_dirs, api_versions,
@@ -35,6 +41,16 @@ use crate::{metadata::controller_handle::FailureSlot, partition::rejected_batche
 
 /// The signature of every handler. The last argument is the request's body.
 pub(super) type Handler = fn(&Arc<Broker>, RequestContext, Bytes) -> Result<Handled, RequestError>;
+
+/// The rights that a client needs for an API.
+enum AccessRule {
+    /// None.
+    Open,
+    /// This operation on the cluster. Without it, the second field handles the request.
+    Cluster(AclOperation, Handler),
+    /// Rights that depend on what the request names. The API's handler checks them.
+    InHandler,
+}
 
 /// The broker's implementation of the network `Service`.
 pub struct BrokerService(pub Arc<Broker>);
@@ -131,13 +147,104 @@ pub(crate) fn handle_again(
     handle(broker, context, body)
 }
 
+/// Every request passes here on the node that executes it, whether or not it was forwarded.
 fn handle(
     broker: &Arc<Broker>,
     context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
-    let handler = handler_for(context.header.api_key);
-    AuditedRequest::run(broker, context, body, handler)
+    let api_key = context.header.api_key;
+    if let AccessRule::Cluster(operation, refuse) = access_rule_for(api_key)
+        && !broker.authorize(&context, operation, Resource::CLUSTER)
+    {
+        return refuse(broker, context, body);
+    }
+    AuditedRequest::run(broker, context, body, handler_for(api_key))
+}
+
+fn access_rule_for(api_key: ApiKey) -> AccessRule {
+    use AccessRule::{Cluster, InHandler, Open};
+    use AclOperation::{Alter, AlterConfigs, Describe, DescribeConfigs};
+    match api_key {
+        ApiKey::ApiVersions
+        | ApiKey::SaslHandshake
+        | ApiKey::SaslAuthenticate
+        | ApiKey::DescribeCluster
+        | ApiKey::CreateDelegationToken
+        | ApiKey::RenewDelegationToken
+        | ApiKey::ExpireDelegationToken
+        | ApiKey::DescribeDelegationToken => Open,
+        ApiKey::DescribeAcls => Cluster(Describe, refuse::<codec::DescribeAclsRequest>),
+        ApiKey::DescribeLogDirs => Cluster(Describe, refuse::<codec::DescribeLogDirsRequest>),
+        ApiKey::DescribeQuorum => Cluster(Describe, refuse::<codec::DescribeQuorumRequest>),
+        ApiKey::DescribeUserScramCredentials => {
+            Cluster(Describe, refuse::<codec::DescribeUserScramCredentialsRequest>)
+        }
+        ApiKey::ListPartitionReassignments => {
+            Cluster(Describe, refuse::<codec::ListPartitionReassignmentsRequest>)
+        }
+        ApiKey::DescribeClientQuotas => {
+            Cluster(DescribeConfigs, refuse::<codec::DescribeClientQuotasRequest>)
+        }
+        ApiKey::ListConfigResources => {
+            Cluster(DescribeConfigs, refuse::<codec::ListConfigResourcesRequest>)
+        }
+        ApiKey::AlterClientQuotas => {
+            Cluster(AlterConfigs, refuse::<codec::AlterClientQuotasRequest>)
+        }
+        ApiKey::AddRaftVoter => Cluster(Alter, refuse::<codec::AddRaftVoterRequest>),
+        ApiKey::AlterPartitionReassignments => {
+            Cluster(Alter, refuse::<codec::AlterPartitionReassignmentsRequest>)
+        }
+        ApiKey::AlterReplicaLogDirs => Cluster(Alter, refuse::<codec::AlterReplicaLogDirsRequest>),
+        ApiKey::AlterUserScramCredentials => {
+            Cluster(Alter, refuse::<codec::AlterUserScramCredentialsRequest>)
+        }
+        ApiKey::CreateAcls => Cluster(Alter, refuse::<codec::CreateAclsRequest>),
+        ApiKey::DeleteAcls => Cluster(Alter, refuse::<codec::DeleteAclsRequest>),
+        ApiKey::ElectLeaders => Cluster(Alter, refuse::<codec::ElectLeadersRequest>),
+        ApiKey::RemoveRaftVoter => Cluster(Alter, refuse::<codec::RemoveRaftVoterRequest>),
+        ApiKey::UnregisterBroker => Cluster(Alter, refuse::<codec::UnregisterBrokerRequest>),
+        ApiKey::UpdateFeatures => Cluster(Alter, refuse::<codec::UpdateFeaturesRequest>),
+        ApiKey::Produce
+        | ApiKey::Fetch
+        | ApiKey::ListOffsets
+        | ApiKey::Metadata
+        | ApiKey::OffsetCommit
+        | ApiKey::OffsetFetch
+        | ApiKey::FindCoordinator
+        | ApiKey::JoinGroup
+        | ApiKey::Heartbeat
+        | ApiKey::LeaveGroup
+        | ApiKey::SyncGroup
+        | ApiKey::DescribeGroups
+        | ApiKey::ListGroups
+        | ApiKey::CreateTopics
+        | ApiKey::DeleteTopics
+        | ApiKey::DeleteRecords
+        | ApiKey::InitProducerId
+        | ApiKey::OffsetForLeaderEpoch
+        | ApiKey::AddPartitionsToTxn
+        | ApiKey::AddOffsetsToTxn
+        | ApiKey::EndTxn
+        | ApiKey::WriteTxnMarkers
+        | ApiKey::TxnOffsetCommit
+        | ApiKey::DescribeConfigs
+        | ApiKey::AlterConfigs
+        | ApiKey::CreatePartitions
+        | ApiKey::DeleteGroups
+        | ApiKey::IncrementalAlterConfigs
+        | ApiKey::OffsetDelete
+        | ApiKey::DescribeProducers
+        | ApiKey::DescribeTransactions
+        | ApiKey::ListTransactions
+        | ApiKey::ConsumerGroupDescribe
+        | ApiKey::DescribeTopicPartitions
+        | ApiKey::ShareGroupDescribe
+        | ApiKey::StreamsGroupDescribe
+        | ApiKey::DescribeShareGroupOffsets
+        | ApiKey::DeleteShareGroupOffsets => InHandler,
+    }
 }
 
 fn handler_for(api_key: ApiKey) -> Handler {

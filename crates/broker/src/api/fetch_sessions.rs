@@ -1,11 +1,14 @@
 //! Clients' incremental fetch sessions (KIP-227), and the watches that mark their changed
 //! partitions.
 //!
+//! A session belongs to the principal that created it. For any other, it doesn't exist.
+//!
 //! The lock order is session, then partition. The cache's lock is taken with neither held, and no
 //! session is dropped under it.
 
 use std::{
     collections::BTreeMap,
+    mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
     time::Duration,
@@ -20,7 +23,7 @@ use tidelog_replica::{
     FetchSession, FetchSessionCache, SessionError, SessionId,
     fetch_session::{CacheLimits, ReadSummary, SessionEpoch, Slot},
 };
-use tidelog_types::{Clock, TopicIdPartition};
+use tidelog_types::{Clock, Principal, TopicIdPartition};
 
 use super::replica_selector;
 use crate::{
@@ -30,7 +33,7 @@ use crate::{
     partition::{
         Partition, Watch,
         purgatory::{FetchWait, FetchWaiter},
-        replica_manager::{LookupError, Topics},
+        replica_manager::{LookupError, Topic},
     },
 };
 
@@ -45,6 +48,7 @@ type Cache = FetchSessionCache<Arc<Session>>;
 
 /// One fetch session, shared by the cache and by any request in flight.
 struct Session {
+    owner: Principal,
     state: Mutex<WatchedSession>,
     wait: Arc<FetchWait>,
 }
@@ -53,6 +57,8 @@ struct WatchedSession {
     core: FetchSession<PartitionKey, FetchPartition>,
     /// The watch on each partition that could be watched when it was last read.
     watches: BTreeMap<Slot, (TopicIdPartition, Watch)>,
+    /// The metadata index at which all partitions were last marked as changed.
+    reread_at_index: u64,
 }
 
 /// A partition as a Fetch request identifies it.
@@ -110,11 +116,15 @@ impl FetchSessions {
     }
 
     /// Adds a session to the cache. Returns [`SessionId::NONE`] if there is no capacity after all.
-    pub(crate) fn create(&self, new_session: NewSession, is_follower: bool) -> SessionId {
+    pub(crate) fn create(
+        &self,
+        new_session: NewSession,
+        owner: Principal,
+        is_follower: bool,
+    ) -> SessionId {
         let core = new_session.finish();
         let partitions = core.len();
-        let state = Mutex::new(WatchedSession { core, watches: BTreeMap::new() });
-        let session = Arc::new(Session { state, wait: Arc::default() });
+        let session = Session::new(owner, core);
         let (now, random) = (self.clock.elapsed(), random_uuid().0);
         let random = u64::from_be_bytes(*random.first_chunk().expect("sixteen bytes"));
         let mut cache = self.cache();
@@ -126,16 +136,11 @@ impl FetchSessions {
         created.id
     }
 
-    /// Removes a session, if it exists.
-    pub(crate) fn remove(&self, id: SessionId) {
-        if id == SessionId::NONE {
-            return;
+    /// Removes a session, if `owner` has one with this id.
+    pub(crate) fn close(&self, id: SessionId, owner: &Principal) {
+        if id != SessionId::NONE && self.find(id, owner).is_some() {
+            self.remove(id);
         }
-        let mut cache = self.cache();
-        let removed = cache.remove(id);
-        self.update_gauges(&cache);
-        drop(cache);
-        drop(removed);
     }
 
     /// Starts an incremental fetch: applies its updated and forgotten partitions to the session. If
@@ -147,11 +152,12 @@ impl FetchSessions {
     pub(crate) fn begin(
         &self,
         id: SessionId,
+        owner: &Principal,
         epoch: SessionEpoch,
         request: &FetchRequest,
         uses_topic_ids: bool,
     ) -> Result<Option<SessionFetch>, SessionError> {
-        let session = self.cache().get(id).cloned().ok_or(SessionError::NotFound { id })?;
+        let session = self.find(id, owner).ok_or(SessionError::NotFound { id })?;
         let mut state = session.state();
         let begun = state.core.begin(id, epoch, uses_topic_ids)?;
         state.update(request);
@@ -173,6 +179,18 @@ impl FetchSessions {
             return Err(SessionError::NotFound { id });
         }
         Ok(Some(SessionFetch { id, epoch: begun, session }))
+    }
+
+    fn find(&self, id: SessionId, owner: &Principal) -> Option<Arc<Session>> {
+        self.cache().get(id).filter(|session| session.owner == *owner).cloned()
+    }
+
+    fn remove(&self, id: SessionId) {
+        let mut cache = self.cache();
+        let removed = cache.remove(id);
+        self.update_gauges(&cache);
+        drop(cache);
+        drop(removed);
     }
 
     fn update_gauges(&self, cache: &Cache) {
@@ -249,24 +267,49 @@ impl SessionFetch {
         self.session.state().core.len()
     }
 
-    /// Returns the partitions to read, in the order in which to read them.
+    /// Marks all partitions as changed if the metadata has changed. A client thus learns of a
+    /// revoked right at once, even for an idle partition.
+    pub(crate) fn reread_after_metadata_change(&self, metadata_index: u64) {
+        let mut state = self.session.state();
+        if mem::replace(&mut state.reread_at_index, metadata_index) != metadata_index {
+            state.core.mark_all_dirty();
+        }
+    }
+
+    /// Returns the partitions to read, in the order in which to read them. `find` authorizes a
+    /// topic and looks it up.
     ///
     /// # Errors
     /// Fails if a newer request has superseded this one.
-    pub(crate) fn begin_read(&self, topics: &Topics) -> Result<Vec<DirtyPartition>, Superseded> {
+    pub(crate) fn begin_read<'a>(
+        &self,
+        find: impl Fn(&TopicRef) -> Result<&'a Arc<Topic>, LookupError>,
+    ) -> Result<Vec<DirtyPartition>, Superseded> {
         let mut state = self.current()?;
         for slot in self.session.wait.begin_read() {
             state.core.mark_dirty(slot);
         }
-        let WatchedSession { core, watches } = &mut *state;
-        let to_dirty = |(slot, key, request): (Slot, &PartitionKey, &FetchPartition)| {
-            let topic = topics.find(&key.topic);
+        let WatchedSession { core, watches, .. } = &mut *state;
+        let mut dirty = Vec::with_capacity(core.dirty_len());
+        // Consecutive partitions of a topic share one authorization.
+        let mut previous = None;
+        for (slot, key, request) in core.dirty() {
+            let topic = match previous {
+                Some((name, topic)) if name == &key.topic => topic,
+                _ => find(&key.topic),
+            };
+            previous = Some((&key.topic, topic));
             let partition =
                 topic.and_then(|topic| replica_selector::readable(topic, key.partition)).cloned();
             watch(watches, slot, partition.as_deref().ok(), &self.session.wait);
-            DirtyPartition { slot, topic: key.topic.clone(), request: *request, partition }
-        };
-        Ok(core.dirty().map(to_dirty).collect())
+            dirty.push(DirtyPartition {
+                slot,
+                topic: key.topic.clone(),
+                request: *request,
+                partition,
+            });
+        }
+        Ok(dirty)
     }
 
     /// Records the read results of a request that keeps waiting for more data.
@@ -312,6 +355,11 @@ impl Drop for SessionFetch {
 }
 
 impl Session {
+    fn new(owner: Principal, core: FetchSession<PartitionKey, FetchPartition>) -> Arc<Session> {
+        let state = WatchedSession { core, watches: BTreeMap::new(), reread_at_index: 0 };
+        Arc::new(Session { owner, state: Mutex::new(state), wait: Arc::default() })
+    }
+
     fn state(&self) -> MutexGuard<'_, WatchedSession> {
         // Only a failed assertion can panic under this lock.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -387,9 +435,7 @@ mod tests {
 
     #[test]
     fn partitions_stop_notifying_a_session_whose_client_disconnected() {
-        let core = FetchSession::new(false);
-        let state = Mutex::new(WatchedSession { core, watches: BTreeMap::new() });
-        let session = Arc::new(Session { state, wait: Arc::default() });
+        let session = Session::new(Principal::anonymous(), FetchSession::new(false));
         let begin = |epoch: i32| {
             let id = SessionId(7);
             let begun =

@@ -174,6 +174,13 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
         }
     }
 
+    /// Marks every partition as changed.
+    pub fn mark_all_dirty(&mut self) {
+        let cached = self.partitions.iter().zip(0..);
+        let ranked = cached.filter_map(|(cached, slot)| Some((cached.as_ref()?.rank, Slot(slot))));
+        self.dirty.extend(ranked);
+    }
+
     /// Returns the number of dirty partitions, which the next fetch must read.
     #[must_use]
     pub fn dirty_len(&self) -> usize {

@@ -1,6 +1,6 @@
 //! Handles AddPartitionsToTxn and AddOffsetsToTxn, with which a producer extends its transaction.
 
-use std::sync::Arc;
+use std::{iter, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
@@ -21,7 +21,11 @@ use tidelog_coordinator::{
 use tidelog_metadata::{MetadataImage, is_internal_topic};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::{ErrorCode, TopicId, transaction_messages::TransactionVersion};
+use tidelog_types::{
+    ErrorCode, TopicId,
+    acl::{AclOperation, Resource},
+    transaction_messages::TransactionVersion,
+};
 
 use crate::api::{
     broker::Broker,
@@ -51,8 +55,11 @@ pub(crate) fn add_partitions(
     let topics = transactions.iter().flat_map(|transaction| &transaction.topics);
     let items: usize = topics.map(|topic| 1 + topic.partitions.len()).sum();
     context.check_items(transactions.len() + items)?;
-    let image = broker.image.load();
-    let resolved: Vec<_> = transactions.iter().map(|each| resolve_all(&image, each)).collect();
+    if let Some(refusal) = refusal(broker, &context, &transactions) {
+        return Ok(context.respond(&broker.metrics, &refusal));
+    }
+    let resolved: Vec<_> =
+        transactions.iter().map(|each| resolve_all(broker, &context, each)).collect();
     let calls = transactions.iter().zip(&resolved);
     let calls = calls.map(|(transaction, resolved)| call(broker, &context, transaction, resolved));
     let (calls, owner) = (calls.collect(), Arc::clone(broker));
@@ -78,7 +85,10 @@ pub(crate) fn add_offsets(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: AddOffsetsToTxnRequest = request::decode(context.version(), body)?;
-    let call = producers_shard(broker, &request.transactional_id).and_then(|shard| {
+    let id = Resource::transactional_id(&request.transactional_id);
+    let call = broker.require(&context, AclOperation::Write, id).and_then(|()| {
+        broker.require(&context, AclOperation::Read, Resource::group(&request.group_id))?;
+        let shard = producers_shard(broker, &request.transactional_id)?;
         let image = broker.image.load();
         // The client then sends FindCoordinator, which creates the topic.
         let topic = image.topics().get(OFFSETS_TOPIC).ok_or(ErrorCode::CoordinatorNotAvailable)?;
@@ -117,15 +127,43 @@ fn transactions_of(
     vec![transaction]
 }
 
+/// Returns the response for a producer that may not use its transactional id, or for a client that
+/// sends a broker's version without ClusterAction.
+fn refusal(
+    broker: &Broker,
+    context: &RequestContext,
+    transactions: &[AddPartitionsToTxnTransaction],
+) -> Option<AddPartitionsToTxnResponse> {
+    let response = AddPartitionsToTxnResponse::default();
+    if context.version() >= BATCHED_FROM {
+        let code = broker.require(context, AclOperation::ClusterAction, Resource::CLUSTER).err()?;
+        return Some(response.with_error_code(context.error(&broker.metrics, code)));
+    }
+    let transaction = &transactions[0];
+    let id = Resource::transactional_id(&transaction.transactional_id);
+    let code = broker.require(context, AclOperation::Write, id).err()?;
+    let refused = to_wire(broker, context, transaction.clone(), iter::repeat(code));
+    Some(response.with_results_by_topic_v3_and_below(refused.topic_results))
+}
+
 fn resolve_all(
-    image: &MetadataImage,
+    broker: &Broker,
+    context: &RequestContext,
     transaction: &AddPartitionsToTxnTransaction,
 ) -> Vec<Resolved> {
-    let topics = transaction.topics.iter();
-    let resolved = topics.flat_map(|topic| {
-        topic.partitions.iter().map(|partition| resolve(image, &topic.name, *partition))
-    });
-    resolved.collect()
+    let image = broker.image.load();
+    let mut resolved = Vec::new();
+    for topic in &transaction.topics {
+        let allowed = match context.version() {
+            BATCHED_FROM.. => Ok(()),
+            _ => broker.require(context, AclOperation::Write, Resource::topic(&topic.name)),
+        };
+        let partitions = topic.partitions.iter();
+        resolved.extend(
+            partitions.map(|index| allowed.and_then(|()| resolve(&image, &topic.name, *index))),
+        );
+    }
+    resolved
 }
 
 fn resolve(image: &MetadataImage, name: &str, partition: i32) -> Resolved {
@@ -180,7 +218,7 @@ fn to_wire(
     broker: &Broker,
     context: &RequestContext,
     transaction: AddPartitionsToTxnTransaction,
-    codes: Vec<ErrorCode>,
+    codes: impl IntoIterator<Item = ErrorCode>,
 ) -> AddPartitionsToTxnResult {
     let mut codes = codes.into_iter();
     let topics = transaction.topics.into_iter().map(|topic| {

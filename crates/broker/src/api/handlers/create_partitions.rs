@@ -15,9 +15,13 @@ use kafka_protocol::{
 use tidelog_metadata::{CreatePartitions, CreatePartitionsResult};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::{BrokerId, ErrorCode};
+use tidelog_types::{
+    BrokerId, ErrorCode,
+    acl::{AclOperation, Resource},
+};
 
 use crate::api::{
+    access_checks::take_refused,
     broker::Broker,
     pending_reply::{park, timeout},
     request_context::{RequestContext, message},
@@ -28,14 +32,19 @@ pub(crate) fn handle(
     context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
-    let request: CreatePartitionsRequest = request::decode(context.version(), body)?;
+    let mut request: CreatePartitionsRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.len())?;
+    let refused = take_refused(
+        &mut request.topics,
+        |topic| topic.name.to_string(),
+        |topic| broker.require(&context, AclOperation::Alter, Resource::topic(&topic.name)),
+    );
     let names: Vec<String> = request.topics.iter().map(|topic| topic.name.to_string()).collect();
     let topics = request.topics.into_iter().map(create_partitions).collect();
     let receiver = broker.controller_for(&context).create_partitions(topics, request.validate_only);
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(timeout(request.timeout_ms)), move |created| {
-        let results = match created.into_result() {
+        let mut results: Vec<_> = match created.into_result() {
             Ok(created) => created.into_iter().map(|c| result(&broker, &context, c)).collect(),
             Err(code) => {
                 let text = || Some(code.text().to_owned());
@@ -45,6 +54,9 @@ pub(crate) fn handle(
                     .collect()
             }
         };
+        for (name, code) in refused {
+            results.push(topic_result(&broker, &context, name, code, Some(code.text().to_owned())));
+        }
         let response = CreatePartitionsResponse::default().with_results(results);
         context.encode(&broker.metrics, &response)
     }))

@@ -15,9 +15,13 @@ use kafka_protocol::{
 use tidelog_metadata::{CreateTopic, CreateTopicResult, CreatedTopic, ReplicaAssignment};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::{BrokerId, ErrorCode};
+use tidelog_types::{
+    BrokerId, ErrorCode,
+    acl::{AclOperation, Resource},
+};
 
 use crate::api::{
+    access_checks::take_refused,
     broker::Broker,
     handlers::{describe_configs::TopicDefaults, metadata::uuid},
     pending_reply::{park, timeout},
@@ -34,8 +38,13 @@ pub(crate) fn handle(
     context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
-    let request: CreateTopicsRequest = request::decode(context.version(), body)?;
+    let mut request: CreateTopicsRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.len())?;
+    let refused = take_refused(
+        &mut request.topics,
+        |topic| topic.name.clone(),
+        |topic| broker.require_create(&context, &topic.name),
+    );
     let names: Vec<String> = request.topics.iter().map(|topic| topic.name.to_string()).collect();
     let topics = request.topics.into_iter().map(create_topic).collect();
     let receiver = broker.controller_for(&context).create_topics(topics, request.validate_only);
@@ -43,10 +52,13 @@ pub(crate) fn handle(
     Ok(park(receiver, Some(timeout(request.timeout_ms)), move |created| {
         let defaults = LazyCell::new(|| TopicDefaults::of(&broker, &broker.image.load()));
         let result = |created| result(&broker, &context, &defaults, created);
-        let topics = match created.into_result() {
+        let mut topics = match created.into_result() {
             Ok(created) => created.into_iter().map(result).collect(),
             Err(code) => all_failed(&broker, &context, &names, code),
         };
+        for (name, code) in refused {
+            topics.push(failed(&broker, &context, &name, code, code.text().to_owned()));
+        }
         let response = CreateTopicsResponse::default().with_topics(topics);
         context.encode(&broker.metrics, &response)
     }))
@@ -82,12 +94,13 @@ fn result(
 ) -> CreatableTopicResult {
     let CreateTopicResult { name, result } = created;
     match result {
-        Ok(topic) => succeeded(context, defaults, name, &topic),
+        Ok(topic) => succeeded(broker, context, defaults, name, &topic),
         Err(error) => failed(broker, context, &name, error.error_code(), error.to_string()),
     }
 }
 
 fn succeeded(
+    broker: &Broker,
     context: &RequestContext,
     defaults: &impl Deref<Target = TopicDefaults>,
     name: String,
@@ -95,9 +108,13 @@ fn succeeded(
 ) -> CreatableTopicResult {
     let mut result = CreatableTopicResult::default().with_error_message(None);
     if context.version() >= DETAILS_FROM {
-        result.num_partitions = topic.num_partitions;
-        result.replication_factor = topic.replication_factor;
-        result.configs = Some(configs(defaults, topic));
+        if broker.is_authorized(context, AclOperation::DescribeConfigs, Resource::topic(&name)) {
+            result.num_partitions = topic.num_partitions;
+            result.replication_factor = topic.replication_factor;
+            result.configs = Some(configs(defaults, topic));
+        } else {
+            result.topic_config_error_code = ErrorCode::TopicAuthorizationFailed.code();
+        }
     }
     if context.version() >= TOPIC_ID_FROM {
         result.topic_id = uuid(topic.topic_id);

@@ -9,7 +9,10 @@ use kafka_protocol::messages::{
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode,
+    acl::{AclOperation, Resource},
+};
 
 use crate::api::{
     broker::Broker,
@@ -26,6 +29,10 @@ pub(crate) fn handle(
     let request: DeleteGroupsRequest = request::decode(context.version(), body)?;
     context.check_items(request.groups_names.len())?;
     let calls = request.groups_names.iter().map(|group_id| {
+        if let Err(code) = broker.require(&context, AclOperation::Delete, Resource::group(group_id))
+        {
+            return GroupCall::Failed(code);
+        }
         let delete = GroupRequest::Delete { group_id: string(group_id) };
         GroupCall::ForGroup(string(group_id), delete)
     });

@@ -16,7 +16,10 @@ use kafka_protocol::messages::{
 use tidelog_metadata::is_internal_topic;
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{Outgoing, RequestError, request};
-use tidelog_types::{ErrorCode, Offset};
+use tidelog_types::{
+    ErrorCode, Offset,
+    acl::{AclOperation, Resource},
+};
 
 use crate::{
     api::{broker::Broker, pending_reply::timeout, request_context::RequestContext},
@@ -45,9 +48,11 @@ pub(crate) fn handle(
     let wait = ProduceWait::new(items);
     let mut partitions = Vec::with_capacity(items);
     for topic in &request.topics {
+        let allowed = broker.require(&context, AclOperation::Delete, Resource::topic(&topic.name));
         for wanted in &topic.partitions {
+            let found = allowed.and_then(|()| find(&topics, &topic.name, wanted.partition_index));
             let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: partitions.len() };
-            partitions.push(delete(&topics, &topic.name, wanted, waiter));
+            partitions.push(delete(found, wanted, waiter));
         }
     }
     let deadline = context.started().checked_add(timeout(request.timeout_ms));
@@ -59,12 +64,11 @@ pub(crate) fn handle(
 /// Starts deleting one partition's records. On an error, completes the waiter with it and returns
 /// `None`.
 fn delete(
-    topics: &Topics,
-    topic: &str,
+    partition: Result<Arc<Partition>, ErrorCode>,
     wanted: &DeleteRecordsPartition,
     waiter: ProduceWaiter,
 ) -> Option<Arc<Partition>> {
-    let partition = match find(topics, topic, wanted.partition_index) {
+    let partition = match partition {
         Ok(partition) => partition,
         Err(code) => {
             waiter.complete(code);

@@ -13,9 +13,13 @@ use kafka_protocol::{
 use tidelog_metadata::{DeleteTopicResult, DeletedTopic, TopicReference};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::{ErrorCode, Uuid};
+use tidelog_types::{
+    ErrorCode, Uuid,
+    acl::{AclOperation, Resource},
+};
 
 use crate::api::{
+    access_checks::take_refused,
     broker::Broker,
     handlers::metadata::uuid,
     pending_reply::{park, timeout},
@@ -34,7 +38,7 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: DeleteTopicsRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.len().max(request.topic_names.len()))?;
-    let (references, invalid) = references(&request, context.version());
+    let (mut references, invalid) = references(&request, context.version());
     let mut responses = reject_invalid(broker, &context, invalid);
     if !broker.settings.broker.delete_topic_enable {
         let code = match context.version() {
@@ -44,6 +48,11 @@ pub(crate) fn handle(
         responses.extend(all_failed(broker, &context, &references, code));
         let response = DeleteTopicsResponse::default().with_responses(responses);
         return Ok(context.respond(&broker.metrics, &response));
+    }
+    if !broker.is_granted(&context, AclOperation::Delete, Resource::CLUSTER) {
+        let refused =
+            take_refused(&mut references, Clone::clone, |it| authorize(broker, &context, it));
+        responses.extend(refused.iter().map(|(it, code)| refusal(broker, &context, it, *code)));
     }
     let receiver = broker.controller_for(&context).delete_topics(references.clone());
     let broker = Arc::clone(broker);
@@ -80,6 +89,50 @@ fn references(
         }
     }
     (references, invalid)
+}
+
+/// Authorizes the deletion of one topic by a client without the right on the cluster.
+fn authorize(
+    broker: &Broker,
+    context: &RequestContext,
+    reference: &TopicReference,
+) -> Result<(), ErrorCode> {
+    let image = broker.image.load();
+    match reference {
+        // An unknown id must not reach the controller, which may already know its topic.
+        TopicReference::Id(id) => {
+            let topic = image.topics().get_by_id(*id).ok_or(ErrorCode::UnknownTopicId)?;
+            broker.require(context, AclOperation::Delete, Resource::topic(topic.name()))
+        }
+        TopicReference::Name(name) => {
+            let topic = Resource::topic(name);
+            match broker.require(context, AclOperation::Delete, topic) {
+                // The result shows whether the topic existed, and an ACL may deny just that.
+                Ok(()) => broker.require(context, AclOperation::Describe, topic),
+                Err(_) if broker.may_list(context, topic) && image.topics().get(name).is_none() => {
+                    Err(ErrorCode::UnknownTopicOrPartition)
+                }
+                Err(code) => Err(code),
+            }
+        }
+    }
+}
+
+/// Builds the result for a refused topic. An id gets its name if the client may describe the topic.
+fn refusal(
+    broker: &Broker,
+    context: &RequestContext,
+    reference: &TopicReference,
+    code: ErrorCode,
+) -> DeletableTopicResult {
+    let mut result = failed(broker, context, reference, code, code.text().to_owned());
+    if let TopicReference::Id(id) = reference
+        && let Some(topic) = broker.image.load().topics().get_by_id(*id)
+        && broker.may_list(context, Resource::topic(topic.name()))
+    {
+        result.name = Some(TopicName(StrBytes::from_string(topic.name().to_owned())));
+    }
+    result
 }
 
 fn reject_invalid(

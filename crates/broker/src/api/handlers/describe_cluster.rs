@@ -25,8 +25,6 @@ const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
 /// The first version that reports fenced brokers.
 const FENCED_FROM: i16 = 2;
-/// The bit mask of all cluster operations. Without an authorizer, all are allowed.
-pub(crate) const CLUSTER_OPERATIONS: i32 = 0b1_1111_1010_0000;
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -52,7 +50,7 @@ pub(crate) fn handle(
         .with_controller_id(reachable.some_controller(broker.identity.node_id))
         .with_brokers(brokers(&image, &context, request.include_fenced_brokers));
     if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = CLUSTER_OPERATIONS;
+        response.cluster_authorized_operations = broker.cluster_operations(&context);
     }
     Ok(context.respond(&broker.metrics, &response))
 }

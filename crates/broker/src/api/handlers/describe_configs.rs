@@ -19,6 +19,7 @@ use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
     ErrorCode,
+    acl::AclOperation,
     setting_definition::{Kind, Property},
     topic_settings::TopicSettings,
 };
@@ -85,7 +86,7 @@ pub(crate) fn handle(
                 Err((ErrorCode::PolicyViolation, text))
             }
             false => Err((ErrorCode::InvalidRequest, "named twice".to_owned())),
-            true => describe(broker, &image, &defaults, resource),
+            true => describe(broker, &context, &image, &defaults, resource),
         };
         let result = result(broker, &context, &request, resource, described);
         bytes += result.compute_size(context.version()).unwrap_or(0);
@@ -126,12 +127,15 @@ fn result(
 
 fn describe(
     broker: &Broker,
+    context: &RequestContext,
     image: &MetadataImage,
     defaults: &impl Deref<Target = TopicDefaults>,
     wanted: &DescribeConfigsResource,
 ) -> Result<Vec<DescribedConfig>, ResourceError> {
-    let me = broker.identity.node_id;
-    let kind = match wanted.resource_type {
+    let (me, kind) = (broker.identity.node_id, wanted.resource_type);
+    let operation = AclOperation::DescribeConfigs;
+    config_resource::authorize(broker, context, operation, kind, &wanted.resource_name)?;
+    let kind = match kind {
         // These resources have no settings, and none can be set.
         CLIENT_METRICS | GROUP => return Ok(Vec::new()),
         // Every broker describes its own loggers.

@@ -18,7 +18,10 @@ use tidelog_coordinator::{
 };
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode,
+    acl::{AclOperation, Resource},
+};
 
 use crate::api::{
     broker::Broker,
@@ -31,8 +34,6 @@ use crate::api::{
 const INSTANCE_ID_FROM: i16 = 4;
 /// The first version in which an unknown group is an error with a message (KIP-1043).
 const NOT_FOUND_FROM: i16 = 6;
-/// The bit mask of all group operations. Without an authorizer, all are allowed.
-const GROUP_OPERATIONS: i32 = 0b1101_0100_1000;
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -43,6 +44,11 @@ pub(crate) fn handle(
     context.check_items(request.groups.len())?;
     let mut seen = BTreeSet::new();
     let calls = request.groups.iter().map(|group_id| {
+        if let Err(code) =
+            broker.require(&context, AclOperation::Describe, Resource::group(group_id))
+        {
+            return GroupCall::Failed(code);
+        }
         let describe = GroupRequest::Describe { group_id: string(group_id) };
         // Reject duplicates, because each result may be as large as the whole group.
         match seen.insert(group_id.as_str()) {
@@ -55,10 +61,11 @@ pub(crate) fn handle(
     Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |result| {
         let groups = request.groups.iter().zip(result).map(|(group_id, result)| {
             let group = group_result(&owner, &context, group_id.clone(), result);
-            match request.include_authorized_operations && group.error_code == 0 {
-                true => group.with_authorized_operations(GROUP_OPERATIONS),
-                false => group,
+            if !request.include_authorized_operations || group.error_code != 0 {
+                return group;
             }
+            let operations = owner.authorized_operations(&context, Resource::group(group_id));
+            group.with_authorized_operations(operations)
         });
         let response = DescribeGroupsResponse::default().with_groups(groups.collect());
         context.encode(&owner.metrics, &response)

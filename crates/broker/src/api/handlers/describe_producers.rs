@@ -25,7 +25,10 @@ use tidelog_net::{
 };
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_replica::ActiveProducer;
-use tidelog_types::{ErrorCode, LeaderEpoch};
+use tidelog_types::{
+    ErrorCode, LeaderEpoch,
+    acl::{AclOperation, Resource},
+};
 
 use crate::{
     api::{
@@ -102,15 +105,21 @@ impl DescribeProducers {
         let partitions = self.topics.iter().map(|topic| topic.partition_indexes.len()).sum();
         let wait = ProduceWait::new(partitions);
         let mut producers_left = PRODUCERS_MAX;
-        let wanted = self.topics.iter().flat_map(|topic| {
-            let indexes = topic.partition_indexes.iter();
-            indexes.map(move |index| (&topic.name, *index))
-        });
-        let found = wanted.enumerate().map(|(slot, (topic, index))| {
-            let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot };
-            producers(&topics, topic, index, &mut producers_left, waiter)
-        });
-        ProducerSnapshot { producers: found.collect(), wait }
+        let mut found = Vec::with_capacity(partitions);
+        for topic in &self.topics {
+            let allowed = self.broker.require(
+                &self.context,
+                AclOperation::Read,
+                Resource::topic(&topic.name),
+            );
+            for index in &topic.partition_indexes {
+                let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: found.len() };
+                let partition =
+                    allowed.and_then(|()| find(&topics, &topic.name, *index, &mut producers_left));
+                found.push(producers(partition, waiter));
+            }
+        }
+        ProducerSnapshot { producers: found, wait }
     }
 
     fn finish(&mut self) -> Result<Outgoing, CloseReason> {
@@ -176,13 +185,10 @@ impl PendingReply for DescribeProducers {
 /// Returns a partition's producers. Completes the waiter once their writes are committed, or with
 /// an error.
 fn producers(
-    topics: &Topics,
-    topic: &str,
-    index: i32,
-    producers_left: &mut usize,
+    found: Result<(&Partition, Vec<ActiveProducer>), ErrorCode>,
     waiter: ProduceWaiter,
 ) -> Vec<ActiveProducer> {
-    match find(topics, topic, index, producers_left) {
+    match found {
         // As in Kafka, any replica responds. A follower doesn't wait for other replicas.
         Ok((partition, producers)) if !partition.is_leader() => {
             waiter.complete(ErrorCode::None);

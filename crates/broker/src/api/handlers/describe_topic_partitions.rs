@@ -18,11 +18,14 @@ use tidelog_metadata::{
 };
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode,
+    acl::{AclOperation, Resource},
+};
 
 use crate::api::{
     broker::Broker,
-    handlers::metadata::{TOPIC_OPERATIONS, is_valid_name, uuid},
+    handlers::metadata::{is_valid_name, uuid},
     partition_metadata::{PartitionState, wire_ids},
     reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
@@ -33,6 +36,8 @@ const PARTITIONS_MAX: i32 = 2000;
 
 /// One page of the response, while it is being filled.
 struct Page<'a> {
+    broker: &'a Broker,
+    context: &'a RequestContext,
     image: &'a MetadataImage,
     reachable: ReachableBrokers<'a>,
     topics: Vec<TopicResponse>,
@@ -58,6 +63,8 @@ pub(crate) fn handle(
     }
     let image = broker.image.load();
     let mut page = Page {
+        broker,
+        context: &context,
         image: &image,
         reachable: ReachableBrokers::of(&image, context.listener()),
         topics: Vec::new(),
@@ -66,7 +73,8 @@ pub(crate) fn handle(
     };
     let first = |name: &str| if name == from { first_partition } else { 0 };
     if request.topics.is_empty() {
-        let mut topics = image.topics().iter_from(from);
+        let topics = image.topics().iter_from(from);
+        let mut topics = topics.filter(|it| broker.may_list(&context, Resource::topic(it.name())));
         let _ = topics.try_for_each(|topic| page.add(topic, first(topic.name())));
     } else {
         let mut names: BTreeSet<&str> = request.topics.iter().map(|t| t.name.as_str()).collect();
@@ -90,19 +98,20 @@ struct Full;
 
 impl Page<'_> {
     fn add_named(&mut self, name: &str, first: i32) -> Result<(), Full> {
-        if let Some(topic) = self.image.topics().get(name) {
-            return self.add(topic, first);
-        }
+        let allowed =
+            self.broker.require(self.context, AclOperation::Describe, Resource::topic(name));
+        let code = match allowed.map(|()| self.image.topics().get(name)) {
+            Ok(Some(topic)) => return self.add(topic, first),
+            Ok(None) if is_valid_name(name) => ErrorCode::UnknownTopicOrPartition,
+            Ok(None) => ErrorCode::InvalidTopicException,
+            Err(code) => code,
+        };
         if self.remaining == 0 {
             return self.end_at(name, 0);
         }
-        let code = match is_valid_name(name) {
-            true => ErrorCode::UnknownTopicOrPartition,
-            false => ErrorCode::InvalidTopicException,
-        };
-        let unknown =
+        let failed =
             TopicResponse::default().with_error_code(code.code()).with_name(Some(topic_name(name)));
-        self.topics.push(unknown);
+        self.topics.push(failed);
         Ok(())
     }
 
@@ -121,11 +130,13 @@ impl Page<'_> {
             .collect();
         let added = i32::try_from(partitions.len()).expect("no more than there was room for");
         self.remaining -= added;
+        let operations =
+            self.broker.authorized_operations(self.context, Resource::topic(topic.name()));
         let described = TopicResponse::default()
             .with_name(Some(topic_name(topic.name())))
             .with_topic_id(uuid(topic.topic_id()))
             .with_is_internal(is_internal_topic(topic.name()))
-            .with_topic_authorized_operations(TOPIC_OPERATIONS)
+            .with_topic_authorized_operations(operations)
             .with_partitions(partitions);
         self.topics.push(described);
         match first.saturating_add(added) {

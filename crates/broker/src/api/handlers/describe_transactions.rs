@@ -15,7 +15,10 @@ use tidelog_coordinator::transaction::{
 };
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode,
+    acl::{AclOperation, Resource},
+};
 
 use crate::{
     api::{
@@ -39,6 +42,7 @@ pub(crate) fn handle(
     ids.retain(|id| seen.insert(id.clone()));
     let image = broker.image.load();
     let calls = ids.iter().map(|id| {
+        broker.require(&context, AclOperation::Describe, Resource::transactional_id(id))?;
         if id.is_empty() {
             return Err(ErrorCode::InvalidRequest);
         }
@@ -53,7 +57,11 @@ pub(crate) fn handle(
                 other => Err(unexpected(&other)),
             });
             let state = match described {
-                Ok(description) => to_wire(&description),
+                Ok(description) => {
+                    let mut state = to_wire(&description);
+                    state.topics.retain(|it| owner.may_list(&context, Resource::topic(&it.topic)));
+                    state
+                }
                 Err(code) => {
                     WireState::default().with_error_code(context.error(&owner.metrics, code))
                 }

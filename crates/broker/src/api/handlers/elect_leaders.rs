@@ -38,7 +38,8 @@ pub(crate) fn handle(
         1 => Election::Unclean,
         _ => {
             let requested = request.topic_partitions.as_deref().unwrap_or_default();
-            let response = error_response(broker, &context, requested, ErrorCode::InvalidRequest);
+            let code = context.error(&broker.metrics, ErrorCode::InvalidRequest);
+            let response = error_response(context.version(), requested, code);
             return Ok(context.respond(&broker.metrics, &response));
         }
     };
@@ -65,7 +66,10 @@ pub(crate) fn handle(
                 response.replica_election_results =
                     topics.map(|elected| topic_result(&broker, &context, elected)).collect();
             }
-            Err(code) => response = error_response(&broker, &context, &requested, code),
+            Err(code) => {
+                let code = context.error(&broker.metrics, code);
+                response = error_response(context.version(), &requested, code);
+            }
         }
         context.encode(&broker.metrics, &response)
     }))
@@ -73,13 +77,11 @@ pub(crate) fn handle(
 
 /// Builds an error response. Version 0 has no top-level error code, so each partition gets the
 /// code.
-fn error_response(
-    broker: &Broker,
-    context: &RequestContext,
+pub(crate) fn error_response(
+    version: i16,
     requested: &[TopicPartitions],
-    code: ErrorCode,
+    code: i16,
 ) -> ElectLeadersResponse {
-    let code = context.error(&broker.metrics, code);
     let results = requested.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
             PartitionResult::default().with_partition_id(*partition).with_error_code(code)
@@ -89,7 +91,7 @@ fn error_response(
             .with_partition_result(partitions.collect())
     });
     let response = ElectLeadersResponse::default().with_replica_election_results(results.collect());
-    response.with_error_code(if context.version() == 0 { 0 } else { code })
+    response.with_error_code(if version == 0 { 0 } else { code })
 }
 
 /// Converts the election results of one topic.

@@ -12,6 +12,7 @@ use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
     ErrorCode,
+    acl::{AclOperation, Resource},
     transaction_messages::{TransactionResult, TransactionVersion},
 };
 
@@ -35,6 +36,10 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: EndTxnRequest = request::decode(context.version(), body)?;
+    let id = Resource::transactional_id(&request.transactional_id);
+    if let Err(code) = broker.require(&context, AclOperation::Write, id) {
+        return Ok(send(broker, context, Err(code)));
+    }
     let end = EndTxn {
         transactional_id: request.transactional_id.to_string(),
         producer: producer(request.producer_id, request.producer_epoch),

@@ -7,6 +7,7 @@
 //! Records reserve memory from the reply budget before they are read. A request that is not next on
 //! its connection holds no reservation and never reads from disk.
 
+mod read_access;
 mod read_pass;
 mod requested_partitions;
 
@@ -55,7 +56,7 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request = FetchRequest::decode(context.version(), body)?;
-    let (scope, wanted) = match FetchScope::of(broker, &request, context.version()) {
+    let (scope, wanted) = match FetchScope::of(broker, &context, &request) {
         Ok(found) => found,
         Err(error) => {
             let failed = FetchResponse::failed(error.error_code());
@@ -115,10 +116,12 @@ struct FetchTarget {
 }
 
 impl FetchTarget {
-    /// Returns whether the partition doesn't exist and didn't when the request arrived.
+    /// Returns whether the partition doesn't exist for this client, and didn't when the request
+    /// arrived.
     fn is_unknown(&self) -> bool {
-        use LookupError::{Duplicate, Unknown, UnknownId};
-        !self.is_gone && matches!(self.partition, Err(Unknown | UnknownId | Duplicate))
+        use LookupError::{Duplicate, Unauthorized, Unknown, UnknownId};
+        !self.is_gone
+            && matches!(self.partition, Err(Unknown | UnknownId | Duplicate | Unauthorized))
     }
 }
 
@@ -164,7 +167,7 @@ impl Fetch {
         self.waker.clone_from(context.waker());
         loop {
             match mem::replace(&mut self.state, FetchPhase::Done) {
-                FetchPhase::Idle => match self.scope.begin_round(&self.broker) {
+                FetchPhase::Idle => match self.scope.begin_round(&self.broker, &self.context) {
                     Ok(wanted) => {
                         self.targets = wanted.unwrap_or_else(|| mem::take(&mut self.targets));
                         let round = ReadRound::new(&self.replies, self.connection_id);

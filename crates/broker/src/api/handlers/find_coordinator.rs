@@ -14,7 +14,10 @@ use tidelog_coordinator::partition_for;
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode,
+    acl::{AclOperation, Resource},
+};
 use tokio::time::timeout;
 
 use crate::{
@@ -47,6 +50,12 @@ struct CoordinatorAddress {
     port: u16,
 }
 
+/// A group or transactional id in a request, and whether the client may look it up.
+struct RequestedKey {
+    key: StrBytes,
+    allowed: Result<(), ErrorCode>,
+}
+
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     mut context: RequestContext,
@@ -57,24 +66,33 @@ pub(crate) fn handle(
     if context.version() < BATCHED_FROM {
         request.coordinator_keys = vec![request.key.clone()];
     }
+    let keys = request.coordinator_keys.into_iter().map(|key| {
+        let allowed = authorize(broker, &context, request.key_type, &key);
+        RequestedKey { key, allowed }
+    });
+    let keys: Vec<RequestedKey> = keys.collect();
     let image = broker.image.load();
     let kind = match (request.key_type, outdated_broker(&image)) {
         (GROUP, _) => CoordinatorKind::Group,
         (TRANSACTION, None) => CoordinatorKind::Transaction,
         // Any broker rejects the client's next request, with an error that the client reports.
         (TRANSACTION, Some(_)) => {
-            let response = respond(broker, &context, &request, |_| any_broker(&image, &context));
+            let response = respond(broker, &context, &keys, |_| any_broker(&image, &context));
             return Ok(context.respond(&broker.metrics, &response));
         }
         (other, _) => {
             let code = unsupported_key_error(other, context.version());
-            let response = respond(broker, &context, &request, |_| Err(code));
+            let response = respond(broker, &context, &keys, |_| Err(code));
             return Ok(context.respond(&broker.metrics, &response));
         }
     };
+    // The broker creates internal topics with its own rights, but only for an authorized key.
+    if keys.iter().all(|key| key.allowed.is_err()) {
+        return Ok(context.respond(&broker.metrics, &locate(broker, &context, &keys, kind)));
+    }
     if broker.may_have_stale_leaders([kind.topic()]) {
         return Ok(match context.note_cut_off() {
-            Ok(()) => context.respond(&broker.metrics, &locate(broker, &context, &request, kind)),
+            Ok(()) => context.respond(&broker.metrics, &locate(broker, &context, &keys, kind)),
             Err(reason) => Handled::Close(reason),
         });
     }
@@ -83,11 +101,11 @@ pub(crate) fn handle(
         // retries only after a minute.
         let topic = image.topics().get(kind.topic()).map(|topic| topic.topic_id());
         let Some(elected) = broker.await_new_leaders(|| topic.into_iter().collect()) else {
-            return Ok(context.respond(&broker.metrics, &locate(broker, &context, &request, kind)));
+            return Ok(context.respond(&broker.metrics, &locate(broker, &context, &keys, kind)));
         };
         let broker = Arc::clone(broker);
         return Ok(park(elected, None, move |_| {
-            context.encode(&broker.metrics, &locate(&broker, &context, &request, kind))
+            context.encode(&broker.metrics, &locate(&broker, &context, &keys, kind))
         }));
     }
     if let Some(original) = context.raw_request.take() {
@@ -99,20 +117,38 @@ pub(crate) fn handle(
         let creation = internal_topic_creation::create(&broker, &controller, kind);
         // Whether or not the creation succeeds, respond from the current image.
         let _ = timeout(CREATE_TIMEOUT, creation).await;
-        context.respond(&broker.metrics, &locate(&broker, &context, &request, kind))
+        context.respond(&broker.metrics, &locate(&broker, &context, &keys, kind))
     })))
+}
+
+fn authorize(
+    broker: &Broker,
+    context: &RequestContext,
+    key_type: i8,
+    key: &str,
+) -> Result<(), ErrorCode> {
+    match key_type {
+        GROUP => broker.require(context, AclOperation::Describe, Resource::group(key)),
+        TRANSACTION => {
+            broker.require(context, AclOperation::Describe, Resource::transactional_id(key))
+        }
+        SHARE if context.version() >= SHARE_FROM => {
+            broker.require(context, AclOperation::ClusterAction, Resource::CLUSTER)
+        }
+        _ => Ok(()), // rejected as unsupported
+    }
 }
 
 /// Builds the response from the current metadata.
 fn locate(
     broker: &Broker,
     context: &RequestContext,
-    request: &FindCoordinatorRequest,
+    keys: &[RequestedKey],
     kind: CoordinatorKind,
 ) -> FindCoordinatorResponse {
     let image = broker.image.load();
     let is_stale = broker.may_have_stale_leaders([kind.topic()]);
-    respond(broker, context, request, |key| {
+    respond(broker, context, keys, |key| {
         let leader = leader_for(&image, context.listener(), kind.topic(), key);
         leader.filter(|_| !is_stale).ok_or(ErrorCode::CoordinatorNotAvailable)
     })
@@ -121,11 +157,11 @@ fn locate(
 fn respond(
     broker: &Broker,
     context: &RequestContext,
-    request: &FindCoordinatorRequest,
+    keys: &[RequestedKey],
     find: impl Fn(&str) -> Result<CoordinatorAddress, ErrorCode>,
 ) -> FindCoordinatorResponse {
-    let found = request.coordinator_keys.iter().map(|key| find(key));
-    let coordinators = found.zip(&request.coordinator_keys).map(|(found, key)| {
+    let coordinators = keys.iter().map(|RequestedKey { key, allowed }| {
+        let found = allowed.and_then(|()| find(key));
         let code = found.as_ref().err().copied().unwrap_or(ErrorCode::None);
         let error_code = context.error(&broker.metrics, code);
         coordinator(found).with_key(key.clone()).with_error_code(error_code)

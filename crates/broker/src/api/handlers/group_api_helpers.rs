@@ -1,11 +1,27 @@
-//! Conversions and error handling that the group API handlers share.
+//! Checks, conversions and error handling that the group API handlers share.
 
 use std::time::Duration;
 
 use kafka_protocol::protocol::StrBytes;
 use tidelog_coordinator::GroupResponse;
-use tidelog_types::{ErrorCode, TopicId, Uuid};
+use tidelog_types::{
+    ErrorCode, TopicId, Uuid,
+    acl::{AclOperation, Resource},
+};
 use tracing::error;
+
+use crate::api::{broker::Broker, request_context::RequestContext};
+
+/// Authorizes an operation on a group, and then rejects an empty group id.
+pub(crate) fn check_group(
+    broker: &Broker,
+    context: &RequestContext,
+    operation: AclOperation,
+    group_id: &str,
+) -> Result<(), ErrorCode> {
+    broker.require(context, operation, Resource::group(group_id))?;
+    if group_id.is_empty() { Err(ErrorCode::InvalidGroupId) } else { Ok(()) }
+}
 
 pub(crate) fn string(text: &StrBytes) -> String {
     text.as_str().to_owned()

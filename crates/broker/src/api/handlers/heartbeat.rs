@@ -7,12 +7,12 @@ use kafka_protocol::messages::{HeartbeatRequest, HeartbeatResponse};
 use tidelog_coordinator::{GroupRequest, GroupResponse, request::Heartbeat};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, acl::AclOperation};
 
 use crate::api::{
     broker::Broker,
     group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
-    handlers::group_api_helpers::{optional, string, unexpected},
+    handlers::group_api_helpers::{check_group, optional, string, unexpected},
     request_context::RequestContext,
 };
 
@@ -22,9 +22,9 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: HeartbeatRequest = request::decode(context.version(), body)?;
-    let call = match request.group_id.is_empty() {
-        true => GroupCall::Failed(ErrorCode::InvalidGroupId),
-        false => GroupCall::ForGroup(string(&request.group_id), heartbeat(&request)),
+    let call = match check_group(broker, &context, AclOperation::Read, &request.group_id) {
+        Err(code) => GroupCall::Failed(code),
+        Ok(()) => GroupCall::ForGroup(string(&request.group_id), heartbeat(&request)),
     };
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {

@@ -12,6 +12,7 @@ use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
     ErrorCode, ProducerEpoch, ProducerId, TopicIdPartition,
+    acl::{AclOperation, Resource, ResourceType},
     transaction_messages::ProducerIdAndEpoch,
 };
 use tokio::time::timeout;
@@ -42,6 +43,9 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: InitProducerIdRequest = request::decode(context.version(), body)?;
     let reject = |code| context.respond(&broker.metrics, &to_wire(broker, &context, Err(code)));
+    if let Err(code) = authorize(broker, &context, &request) {
+        return Ok(reject(code));
+    }
     let expected = match producer(request.producer_id, request.producer_epoch) {
         ProducerIdAndEpoch::NONE => None,
         given if given.id.0 >= 0 && given.epoch.0 >= 0 => Some(given),
@@ -82,6 +86,21 @@ pub(crate) async fn allocate_producer_id(broker: &Broker) -> Result<ProducerId, 
         Ok(Ok(Ok(id))) => Ok(id),
         _ => Err(NOT_ALLOCATED),
     }
+}
+
+/// Authorizes a producer. An idempotent one needs only Write on some topic (KIP-679), because
+/// clients are idempotent by default.
+fn authorize(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &InitProducerIdRequest,
+) -> Result<(), ErrorCode> {
+    if let Some(id) = &request.transactional_id {
+        return broker.require(context, AclOperation::Write, Resource::transactional_id(id));
+    }
+    let is_allowed = broker.is_granted(context, AclOperation::IdempotentWrite, Resource::CLUSTER)
+        || broker.authorize_any(context, AclOperation::Write, ResourceType::Topic);
+    if is_allowed { Ok(()) } else { Err(ErrorCode::ClusterAuthorizationFailed) }
 }
 
 fn init_idempotent(broker: &Arc<Broker>, context: RequestContext) -> Handled {

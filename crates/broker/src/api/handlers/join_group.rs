@@ -13,13 +13,13 @@ use tidelog_coordinator::{
 };
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::acl::AclOperation;
 
 use crate::{
     api::{
         broker::Broker,
         group_shard_routing::{GroupCall, ShardResult, call_shards},
-        handlers::group_api_helpers::{duration, optional, string, text, unexpected},
+        handlers::group_api_helpers::{check_group, duration, optional, string, text, unexpected},
         request_context::RequestContext,
     },
     common::random_uuid,
@@ -42,9 +42,9 @@ pub(crate) fn handle(
     let request: JoinGroupRequest = request::decode(context.version(), body)?;
     context.check_items(request.protocols.len())?;
     let member_id = request.member_id.clone();
-    let call = match request.group_id.is_empty() {
-        true => GroupCall::Failed(ErrorCode::InvalidGroupId),
-        false => {
+    let call = match check_group(broker, &context, AclOperation::Read, &request.group_id) {
+        Err(code) => GroupCall::Failed(code),
+        Ok(()) => {
             let join = join(&context, request);
             GroupCall::ForGroup(join.group_id.clone(), GroupRequest::Join(join))
         }

@@ -16,7 +16,7 @@ use tidelog_coordinator::{
 };
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, acl::Resource};
 
 use crate::api::{
     broker::Broker,
@@ -62,9 +62,11 @@ fn respond(
         results.into_iter().map(listed).collect();
     match groups {
         Ok(groups) => {
-            let groups =
-                groups.into_iter().flatten().map(|group| to_wire(context.version(), group));
-            response.with_groups(groups.collect())
+            let may_list_all = broker.may_list(context, Resource::CLUSTER);
+            let visible = groups.into_iter().flatten().filter(|group| {
+                may_list_all || broker.may_list(context, Resource::group(&group.group_id))
+            });
+            response.with_groups(visible.map(|group| to_wire(context.version(), group)).collect())
         }
         Err(code) => response.with_error_code(context.error(&broker.metrics, code)),
     }

@@ -23,7 +23,10 @@ use kafka_protocol::messages::{
 };
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{Outgoing, RequestError, record_iterator::RecordInfo, request};
-use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset};
+use tidelog_types::{
+    Entry, ErrorCode, LeaderEpoch, Offset,
+    acl::{AclOperation, Resource},
+};
 
 use self::timestamp_search::{NewLeaderBound, Search, SearchTarget};
 use crate::{
@@ -111,14 +114,20 @@ pub(crate) fn handle(
     for (topic, wanted) in partitions(&request) {
         *counts.entry((topic, wanted.partition_index)).or_default() += 1;
     }
-    let lookups = partitions(&request).map(|(topic, wanted)| {
-        match counts.get(&(topic, wanted.partition_index)) {
-            Some(1) => start_lookup(broker, &topics, topic, wanted, isolation, context.version())
-                .unwrap_or_else(|code| Lookup::Done(Err(code))),
-            Some(_) | None => Lookup::Done(Err(ErrorCode::InvalidRequest)),
+    let mut lookups = Vec::with_capacity(counts.len());
+    for topic in &request.topics {
+        let name = topic.name.as_str();
+        let allowed = broker.require(&context, AclOperation::Describe, Resource::topic(name));
+        for wanted in &topic.partitions {
+            let lookup = allowed.and_then(|()| match counts.get(&(name, wanted.partition_index)) {
+                Some(1) => {
+                    start_lookup(broker, &topics, name, wanted, isolation, context.version())
+                }
+                Some(_) | None => Err(ErrorCode::InvalidRequest),
+            });
+            lookups.push(lookup.unwrap_or_else(|code| Lookup::Done(Err(code))));
         }
-    });
-    let lookups = lookups.collect();
+    }
     drop(topics);
     let deadline = context.started().checked_add(SEARCH_TIMEOUT);
     let broker = Arc::clone(broker);

@@ -17,7 +17,7 @@ use tidelog_coordinator::transaction::{
 };
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::{ErrorCode, ProducerId, TopicIdPartition};
+use tidelog_types::{ErrorCode, ProducerId, TopicIdPartition, acl::Resource};
 
 use crate::{
     api::{
@@ -51,7 +51,9 @@ pub(crate) fn handle(
         let response =
             ListTransactionsResponse::default().with_unknown_state_filters(unknown.collect());
         let matches = |listing: &TransactionListing| {
-            pattern.as_ref().is_none_or(|it| it.is_match(listing.transactional_id.as_bytes()))
+            let id = &*listing.transactional_id;
+            owner.may_list(&context, Resource::transactional_id(id))
+                && pattern.as_ref().is_none_or(|it| it.is_match(id.as_bytes()))
         };
         let response = match results.into_iter().map(listed).collect::<Result<Vec<_>, _>>() {
             Ok(shards) => {

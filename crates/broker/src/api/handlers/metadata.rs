@@ -24,12 +24,14 @@ use tidelog_metadata::{
 };
 use tidelog_net::request_handler_trait::{CloseReason, Handled, Reply};
 use tidelog_protocol::{Outgoing, RequestError, request};
-use tidelog_types::{BrokerId, ErrorCode, TopicId, Uuid};
+use tidelog_types::{
+    BrokerId, ErrorCode, TopicId, Uuid,
+    acl::{AclOperation, Resource},
+};
 
 use crate::api::{
     broker::Broker,
     forwarding::forward,
-    handlers::describe_cluster::CLUSTER_OPERATIONS,
     partition_metadata::PartitionState,
     pending_reply::{WaitOutcome, park},
     reachable_brokers::ReachableBrokers,
@@ -45,8 +47,6 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of topics that one request creates automatically. The rest are reported as
 /// unknown, and are created when the client retries.
 const CREATED_MAX: usize = 100;
-/// The bit mask of all topic operations. Without an authorizer, all are allowed.
-pub(crate) const TOPIC_OPERATIONS: i32 = 0b1101_1111_1000;
 
 /// The error code for each topic whose automatic creation failed.
 type CreateErrors = BTreeMap<String, ErrorCode>;
@@ -65,6 +65,15 @@ enum RequestedTopic {
     Id(TopicId),
 }
 
+impl RequestedTopic {
+    fn find<'a>(&self, image: &'a MetadataImage) -> Option<&'a Arc<TopicImage>> {
+        match self {
+            RequestedTopic::Name(name) => image.topics().get(name),
+            RequestedTopic::Id(id) => image.topics().get_by_id(*id),
+        }
+    }
+}
+
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     mut context: RequestContext,
@@ -73,13 +82,12 @@ pub(crate) fn handle(
     let request: MetadataRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.as_ref().map_or(0, Vec::len))?;
     let wanted = requested_topics(&request, context.version());
-    let creatable = creatable(broker, &request, wanted.as_ref());
+    let (creatable, mut errors) = creatable(broker, &context, &request, wanted.as_ref());
     if creatable.is_empty() {
         let broker = Arc::clone(broker);
-        let elected = broker.await_new_leaders(|| known_topics(&broker, wanted.as_ref()));
+        let elected = broker.await_new_leaders(|| known_topics(&broker, &context, wanted.as_ref()));
         let build_response = move || {
-            let response =
-                respond(&broker, &context, &request, wanted.as_ref(), &CreateErrors::new());
+            let response = respond(&broker, &context, &request, wanted.as_ref(), &errors);
             finish(&broker, &context, response)
         };
         return Ok(match elected {
@@ -95,8 +103,8 @@ pub(crate) fn handle(
     let receiver = broker.controller_for(&context).create_topics(creatable, false);
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(CREATE_TIMEOUT), move |created| {
-        let response =
-            respond(&broker, &context, &request, wanted.as_ref(), &create_errors(created));
+        errors.extend(create_errors(created));
+        let response = respond(&broker, &context, &request, wanted.as_ref(), &errors);
         finish(&broker, &context, response)
     }))
 }
@@ -125,7 +133,7 @@ fn finish(
 /// over. Returns whether there are any such topics.
 fn hide_deposed_leader(broker: &Broker, response: &mut MetadataResponse) -> bool {
     let (me, mut found) = (broker.identity.node_id.0, false);
-    for topic in &mut response.topics {
+    for topic in response.topics.iter_mut().filter(|topic| topic.error_code == 0) {
         if !broker.may_have_stale_leaders(topic.name.as_deref().map(StrBytes::as_str)) {
             continue;
         }
@@ -156,16 +164,23 @@ fn is_librdkafka(software: &str) -> bool {
     software.contains("rdkafka") || software.starts_with("confluent-kafka")
 }
 
-/// Returns the ids of the requested topics, omitting unknown names.
-fn known_topics(broker: &Broker, wanted: Option<&BTreeSet<RequestedTopic>>) -> Vec<TopicId> {
+/// Returns the ids of the requested topics that exist. Forbidden topics are omitted, or the delay
+/// of the response would reveal them.
+fn known_topics(
+    broker: &Broker,
+    context: &RequestContext,
+    wanted: Option<&BTreeSet<RequestedTopic>>,
+) -> Vec<TopicId> {
     let image = broker.image.load();
-    let topics = image.topics();
-    let Some(wanted) = wanted else { return topics.iter().map(|it| it.topic_id()).collect() };
-    let known = wanted.iter().filter_map(|wanted| match wanted {
-        RequestedTopic::Name(name) => topics.get(name).map(|topic| topic.topic_id()),
-        RequestedTopic::Id(id) => Some(*id),
-    });
-    known.collect()
+    let visible_id = |topic: &Arc<TopicImage>| {
+        broker.may_list(context, Resource::topic(topic.name())).then(|| topic.topic_id())
+    };
+    match wanted {
+        None => image.topics().iter().filter_map(visible_id).collect(),
+        Some(wanted) => {
+            wanted.iter().filter_map(|it| it.find(&image)).filter_map(visible_id).collect()
+        }
+    }
 }
 
 /// Returns the requested topics, or `None` for all topics: a null list, or an empty list in version
@@ -177,34 +192,41 @@ fn requested_topics(request: &MetadataRequest, version: i16) -> Option<BTreeSet<
     }
     let name = |topic: &kafka_protocol::messages::metadata_request::MetadataRequestTopic| {
         match &topic.name {
-            Some(name) => RequestedTopic::Name(name.0.clone()),
-            None => RequestedTopic::Id(Uuid(topic.topic_id.into_bytes())),
+            // Java's admin client sends an empty name with an id.
+            Some(name) if !name.is_empty() || topic.topic_id.is_nil() => {
+                RequestedTopic::Name(name.0.clone())
+            }
+            _ => RequestedTopic::Id(Uuid(topic.topic_id.into_bytes())),
         }
     };
     Some(topics.iter().map(name).collect())
 }
 
 /// Returns the topics to create automatically: only those requested by name, and only if both
-/// client and broker allow it. A request for all topics creates none.
+/// client and broker allow it. A request for all topics creates none. Also returns the errors of
+/// those that the client may describe but not create.
 fn creatable(
     broker: &Broker,
+    context: &RequestContext,
     request: &MetadataRequest,
     wanted: Option<&BTreeSet<RequestedTopic>>,
-) -> Vec<CreateTopic> {
+) -> (Vec<CreateTopic>, CreateErrors) {
     let image = broker.image.load();
     let allowed = request.allow_auto_topic_creation
         && broker.effective_settings(&image).broker.auto_create_topics_enable;
-    let Some(wanted) = wanted.filter(|_| allowed) else { return Vec::new() };
-    let missing = wanted.iter().filter_map(|wanted| match wanted {
-        RequestedTopic::Name(name) => Some(name.as_str()),
-        RequestedTopic::Id(_) => None,
-    });
-    missing
-        .filter(|name| image.topics().get(name).is_none())
-        .filter(|name| is_valid_name(name) && !is_internal_topic(name))
-        .take(CREATED_MAX)
-        .map(CreateTopic::with_defaults)
-        .collect()
+    let (mut creatable, mut refused) = (Vec::new(), CreateErrors::new());
+    for wanted in wanted.filter(|_| allowed).into_iter().flatten() {
+        let RequestedTopic::Name(name) = wanted else { continue };
+        if wanted.find(&image).is_some() || !broker.may_list(context, Resource::topic(name)) {
+            continue;
+        }
+        if let Err(code) = broker.require_create(context, name) {
+            refused.insert(name.to_string(), code);
+        } else if is_valid_name(name) && !is_internal_topic(name) && creatable.len() < CREATED_MAX {
+            creatable.push(CreateTopic::with_defaults(name));
+        }
+    }
+    (creatable, refused)
 }
 
 /// Returns the errors of automatic topic creation. Kafka responds first and creates topics in the
@@ -238,15 +260,26 @@ fn respond(
     let reachable = ReachableBrokers::of(&image, context.listener());
     let view = ResponseInputs { image: &image, reachable, version: context.version() };
     let mut topics: Vec<MetadataResponseTopic> = match wanted {
-        None => image.topics().iter().map(|topic| describe_topic(&view, topic)).collect(),
+        None => {
+            let all = image.topics().iter();
+            let visible = all.filter(|it| broker.may_list(context, Resource::topic(it.name())));
+            visible.map(|topic| describe_topic(&view, topic)).collect()
+        }
         Some(wanted) => {
-            wanted.iter().map(|wanted| describe_requested(&view, wanted, errors)).collect()
+            let describe = |wanted| match find_authorized(broker, context, &image, wanted, errors) {
+                Ok(topic) => describe_topic(&view, topic),
+                Err(code) => failed_topic(wanted, code),
+            };
+            wanted.iter().map(describe).collect()
         }
     };
     for topic in &mut topics {
         broker.metrics.api(context.header.api_key).error(code_of(topic));
-        if request.include_topic_authorized_operations && topic.error_code == 0 {
-            topic.topic_authorized_operations = TOPIC_OPERATIONS;
+        if request.include_topic_authorized_operations
+            && let (0, Some(name)) = (topic.error_code, &topic.name)
+        {
+            topic.topic_authorized_operations =
+                broker.authorized_operations(context, Resource::topic(name));
         }
     }
     let mut response = MetadataResponse::default()
@@ -255,7 +288,7 @@ fn respond(
         .with_controller_id(view.reachable.some_controller(broker.identity.node_id))
         .with_topics(topics);
     if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = CLUSTER_OPERATIONS;
+        response.cluster_authorized_operations = broker.cluster_operations(context);
     }
     response
 }
@@ -268,31 +301,34 @@ fn to_wire_broker((broker, endpoint): (&BrokerRegistration, &Endpoint)) -> Metad
         .with_rack(broker.rack.clone().map(StrBytes::from_string))
 }
 
-fn describe_requested(
-    view: &ResponseInputs<'_>,
+/// Returns a requested topic if it exists and the client may describe it.
+fn find_authorized<'a>(
+    broker: &Broker,
+    context: &RequestContext,
+    image: &'a MetadataImage,
     wanted: &RequestedTopic,
     errors: &CreateErrors,
-) -> MetadataResponseTopic {
-    let topics = view.image.topics();
-    let (found, name, topic_id) = match wanted {
-        RequestedTopic::Name(name) => (topics.get(name), Some(name), TopicId::ZERO),
-        RequestedTopic::Id(id) => (topics.get_by_id(*id), None, *id),
+) -> Result<&'a Arc<TopicImage>, ErrorCode> {
+    let found = wanted.find(image);
+    let name = match wanted {
+        RequestedTopic::Name(name) => name.as_str(),
+        RequestedTopic::Id(_) => found.ok_or(ErrorCode::UnknownTopicId)?.name(),
     };
-    if let Some(topic) = found {
-        return describe_topic(view, topic);
+    broker.require(context, AclOperation::Describe, Resource::topic(name))?;
+    found.ok_or_else(|| match errors.get(name) {
+        Some(code) => *code,
+        None if is_valid_name(name) => ErrorCode::UnknownTopicOrPartition,
+        None => ErrorCode::InvalidTopicException,
+    })
+}
+
+/// Builds the entry for a topic with an error. It has only the name or id from the request.
+fn failed_topic(wanted: &RequestedTopic, code: ErrorCode) -> MetadataResponseTopic {
+    let failed = MetadataResponseTopic::default().with_error_code(code.code());
+    match wanted {
+        RequestedTopic::Name(name) => failed.with_name(Some(TopicName(name.clone()))),
+        RequestedTopic::Id(id) => failed.with_name(None).with_topic_id(uuid(*id)),
     }
-    let code = match name {
-        None => ErrorCode::UnknownTopicId,
-        Some(name) if !is_valid_name(name) => ErrorCode::InvalidTopicException,
-        Some(name) => {
-            let error = errors.get(name.as_str()).copied();
-            error.unwrap_or(ErrorCode::UnknownTopicOrPartition)
-        }
-    };
-    MetadataResponseTopic::default()
-        .with_error_code(code.code())
-        .with_name(name.map(|name| TopicName(name.clone())))
-        .with_topic_id(uuid(topic_id))
 }
 
 fn describe_topic(view: &ResponseInputs<'_>, topic: &TopicImage) -> MetadataResponseTopic {

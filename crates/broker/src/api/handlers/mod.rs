@@ -1,5 +1,5 @@
-//! The request handlers: one file per API or group of related APIs. Each handler validates, plans,
-//! acts and responds. No core below them knows an API version.
+//! The request handlers: one file per API or group of related APIs. Each handler validates,
+//! authorizes, plans, acts and responds. No core below them knows an API version.
 
 pub(crate) mod acls;
 pub(crate) mod add_partitions_to_txn;

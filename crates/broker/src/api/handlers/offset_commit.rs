@@ -15,7 +15,10 @@ use tidelog_coordinator::{
 use tidelog_metadata::{MetadataImage, image::TopicImage};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::{ErrorCode, LeaderEpoch, Offset};
+use tidelog_types::{
+    ErrorCode, LeaderEpoch, Offset,
+    acl::{AclOperation, Resource},
+};
 
 use crate::api::{
     broker::Broker,
@@ -36,7 +39,7 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: OffsetCommitRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
-    let (errors, offsets) = check(&broker.image.load(), context.version(), &request.topics);
+    let (errors, offsets) = check(broker, &context, &request);
     if offsets.is_empty() {
         let response = respond(broker, &context, &request, errors, &[]);
         return Ok(context.respond(&broker.metrics, &response));
@@ -54,32 +57,43 @@ pub(crate) fn handle(
     }))
 }
 
-/// Validates a commit. Returns each partition's error, if any, in request order, and the valid
-/// offsets.
+/// Authorizes and validates a commit. Returns each partition's error, if any, in request order, and
+/// the valid offsets.
 fn check(
-    image: &MetadataImage,
-    version: i16,
-    topics: &[OffsetCommitRequestTopic],
+    broker: &Broker,
+    context: &RequestContext,
+    request: &OffsetCommitRequest,
 ) -> (Vec<Option<ErrorCode>>, Vec<OffsetToCommit>) {
+    let image = broker.image.load();
+    let allowed = broker.require(context, AclOperation::Read, Resource::group(&request.group_id));
     let (mut errors, mut offsets) = (Vec::new(), Vec::new());
-    for wanted in topics {
-        let (topic, unknown) = match version {
-            TOPIC_IDS_FROM.. => {
-                let topic = image.topics().get_by_id(topic_id(wanted.topic_id));
-                (topic, ErrorCode::UnknownTopicId)
-            }
-            _ => (image.topics().get(&wanted.name), ErrorCode::UnknownTopicOrPartition),
-        };
+    for wanted in &request.topics {
+        let topic = allowed.and_then(|()| find_authorized(broker, context, &image, wanted));
         for partition in &wanted.partitions {
-            let checked = match topic {
-                None => Err(unknown),
-                Some(topic) => offset(topic, partition),
-            };
+            let checked = topic.and_then(|topic| offset(topic, partition));
             errors.push(checked.as_ref().err().copied());
             offsets.extend(checked);
         }
     }
     (errors, offsets)
+}
+
+/// Returns a topic if it exists and the client may read it.
+fn find_authorized<'a>(
+    broker: &Broker,
+    context: &RequestContext,
+    image: &'a MetadataImage,
+    wanted: &OffsetCommitRequestTopic,
+) -> Result<&'a Arc<TopicImage>, ErrorCode> {
+    let name = match context.version() {
+        TOPIC_IDS_FROM.. => {
+            let topic = image.topics().get_by_id(topic_id(wanted.topic_id));
+            topic.ok_or(ErrorCode::UnknownTopicId)?.name()
+        }
+        _ => wanted.name.as_str(),
+    };
+    broker.require(context, AclOperation::Read, Resource::topic(name))?;
+    image.topics().get(name).ok_or(ErrorCode::UnknownTopicOrPartition)
 }
 
 fn offset(

@@ -10,12 +10,15 @@ use kafka_protocol::messages::{
 use tidelog_coordinator::{GroupRequest, GroupResponse, request::DeleteOffsets};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode,
+    acl::{AclOperation, Resource},
+};
 
 use crate::api::{
     broker::Broker,
     group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
-    handlers::group_api_helpers::{string, unexpected},
+    handlers::group_api_helpers::{check_group, string, unexpected},
     request_context::RequestContext,
 };
 
@@ -26,36 +29,49 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: OffsetDeleteRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
-    let known = known(broker, &request);
-    let call = match request.group_id.is_empty() {
-        true => GroupCall::Failed(ErrorCode::InvalidGroupId),
-        false => GroupCall::ForGroup(string(&request.group_id), delete(&request, &known)),
-    };
+    let (call, checked) =
+        match check_group(broker, &context, AclOperation::Delete, &request.group_id) {
+            Err(code) => (GroupCall::Failed(code), Vec::new()),
+            Ok(()) => {
+                let checked = check_partitions(broker, &context, &request);
+                (
+                    GroupCall::ForGroup(string(&request.group_id), delete(&request, &checked)),
+                    checked,
+                )
+            }
+        };
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
         let deleted = codes(results.pop().expect("one answer to one question"));
-        context.encode(&owner.metrics, &respond(&owner, &context, &request, &known, deleted))
+        context.encode(&owner.metrics, &respond(&owner, &context, &request, &checked, deleted))
     }))
 }
 
-/// Returns whether each partition exists, in request order. Unknown partitions get an error, as in
-/// Kafka.
-fn known(broker: &Broker, request: &OffsetDeleteRequest) -> Vec<bool> {
+/// Checks that each partition may be read and exists, as in Kafka. The results are in request order.
+fn check_partitions(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &OffsetDeleteRequest,
+) -> Vec<Result<(), ErrorCode>> {
     let image = broker.image.load();
     let topics = request.topics.iter().flat_map(|topic| {
+        let allowed = broker.require(context, AclOperation::Read, Resource::topic(&topic.name));
         let count = image.topics().get(&topic.name).map_or(0, |known| known.partition_count());
-        let partitions = topic.partitions.iter();
-        partitions.map(move |partition| (0..count).contains(&partition.partition_index))
+        topic.partitions.iter().map(move |partition| {
+            allowed?;
+            let exists = (0..count).contains(&partition.partition_index);
+            if exists { Ok(()) } else { Err(ErrorCode::UnknownTopicOrPartition) }
+        })
     });
     topics.collect()
 }
 
-fn delete(request: &OffsetDeleteRequest, known: &[bool]) -> GroupRequest {
+fn delete(request: &OffsetDeleteRequest, checked: &[Result<(), ErrorCode>]) -> GroupRequest {
     let partitions = request.topics.iter().flat_map(|topic| {
         let partitions = topic.partitions.iter();
         partitions.map(|partition| (string(&topic.name), partition.partition_index))
     });
-    let partitions = partitions.zip(known).filter_map(|(named, known)| known.then_some(named));
+    let partitions = partitions.zip(checked).filter_map(|(named, it)| it.is_ok().then_some(named));
     let (group_id, partitions) = (string(&request.group_id), partitions.collect());
     GroupRequest::DeleteOffsets(DeleteOffsets { group_id, partitions })
 }
@@ -71,7 +87,7 @@ fn respond(
     broker: &Broker,
     context: &RequestContext,
     request: &OffsetDeleteRequest,
-    known: &[bool],
+    checked: &[Result<(), ErrorCode>],
     deleted: Result<Vec<ErrorCode>, ErrorCode>,
 ) -> OffsetDeleteResponse {
     let response = OffsetDeleteResponse::default();
@@ -79,12 +95,12 @@ fn respond(
         Ok(codes) => codes.into_iter(),
         Err(code) => return response.with_error_code(context.error(&broker.metrics, code)),
     };
-    let mut known = known.iter();
+    let mut checked = checked.iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
-            let code = match known.next() {
-                Some(true) => codes.next().unwrap_or(ErrorCode::UnknownTopicOrPartition),
-                Some(false) | None => ErrorCode::UnknownTopicOrPartition,
+            let code = match checked.next().expect("every partition was checked") {
+                Ok(()) => codes.next().unwrap_or(ErrorCode::UnknownTopicOrPartition),
+                Err(code) => *code,
             };
             OffsetDeleteResponsePartition::default()
                 .with_partition_index(partition.partition_index)

@@ -15,10 +15,12 @@ use tidelog_coordinator::{
     GroupRequest, GroupResponse,
     request::{FetchOffsets, FetchedOffset},
 };
-use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::{ErrorCode, LeaderEpoch, TopicId};
+use tidelog_types::{
+    ErrorCode, LeaderEpoch, TopicId,
+    acl::{AclOperation, Resource},
+};
 
 use crate::{
     api::{
@@ -45,9 +47,11 @@ const TOPIC_IDS_FROM: i16 = 10;
 /// One group in a request, with its topic names resolved.
 struct RequestedGroup {
     group: OffsetFetchRequestGroup,
-    /// The name of each requested topic, in order, or `None` for an unknown id. Empty if all of the
-    /// group's offsets are requested.
-    names: Vec<Option<String>>,
+    /// Whether the client may describe the group.
+    allowed: Result<(), ErrorCode>,
+    /// The name of each requested topic, in order, or its error. Empty if all of the group's
+    /// offsets are requested.
+    names: Vec<Result<String, ErrorCode>>,
 }
 
 pub(crate) fn handle(
@@ -60,12 +64,13 @@ pub(crate) fn handle(
         request.groups = vec![single_group(&mut request)];
     }
     context.check_items(request.groups.iter().map(items).sum())?;
-    let image = broker.image.load();
-    let by_id = context.version() >= TOPIC_IDS_FROM;
-    let wanted = request.groups.into_iter().map(|group| resolve_topics(&image, by_id, group));
+    let wanted = request.groups.into_iter().map(|group| authorize(broker, &context, group));
     let wanted: Vec<RequestedGroup> = wanted.collect();
     let mut seen = BTreeSet::new();
     let calls = wanted.iter().map(|wanted| {
+        if let Err(code) = wanted.allowed {
+            return GroupCall::Failed(code);
+        }
         // Reject duplicates, because each result may contain all of a group's offsets.
         match seen.insert(wanted.group.group_id.as_str()) {
             true => shard_call(wanted, request.require_stable),
@@ -80,7 +85,7 @@ pub(crate) fn handle(
         let topics = owner.replicas.topics();
         let groups = wanted.into_iter().zip(result);
         let groups = groups
-            .map(|(wanted, result)| group_result(&topics, &context, wanted, result))
+            .map(|(wanted, result)| group_result(&owner, &topics, &context, wanted, result))
             .collect();
         context.encode(&owner.metrics, &respond(&owner, &context, groups))
     }))
@@ -106,26 +111,37 @@ fn items(group: &OffsetFetchRequestGroup) -> usize {
     1 + topics.map(|topic| topic.partition_indexes.len()).sum::<usize>()
 }
 
-fn resolve_topics(
-    image: &MetadataImage,
-    by_id: bool,
+/// Authorizes a group and its requested topics, and resolves topic ids.
+fn authorize(
+    broker: &Broker,
+    context: &RequestContext,
     group: OffsetFetchRequestGroup,
 ) -> RequestedGroup {
-    let name = |topic: &OffsetFetchRequestTopics| match by_id {
-        true => {
-            let known = image.topics().get_by_id(topic_id(topic.topic_id));
-            known.map(|known| known.name().to_owned())
-        }
-        false => Some(string(&topic.name)),
+    let image = broker.image.load();
+    let allowed = broker.require(context, AclOperation::Describe, Resource::group(&group.group_id));
+    let name = |topic: &OffsetFetchRequestTopics| {
+        allowed?;
+        let name = match context.version() {
+            TOPIC_IDS_FROM.. => {
+                let known = image.topics().get_by_id(topic_id(topic.topic_id));
+                known.ok_or(ErrorCode::UnknownTopicId)?.name()
+            }
+            _ => topic.name.as_str(),
+        };
+        broker.require(context, AclOperation::Describe, Resource::topic(name))?;
+        Ok(name.to_owned())
     };
     let names = group.topics.iter().flatten().map(name).collect();
-    RequestedGroup { group, names }
+    RequestedGroup { group, allowed, names }
 }
 
-fn shard_call(RequestedGroup { group, names }: &RequestedGroup, require_stable: bool) -> GroupCall {
+fn shard_call(
+    RequestedGroup { group, names, .. }: &RequestedGroup,
+    require_stable: bool,
+) -> GroupCall {
     let partitions = group.topics.as_ref().map(|topics| {
         let known = topics.iter().zip(names).filter_map(|(topic, name)| {
-            let name = name.clone()?;
+            let name = name.clone().ok()?;
             Some(topic.partition_indexes.iter().map(move |index| (name.clone(), *index)))
         });
         known.flatten().collect()
@@ -154,12 +170,13 @@ struct TopicResult {
 }
 
 fn group_result(
+    broker: &Broker,
     known: &Topics,
     context: &RequestContext,
     wanted: RequestedGroup,
     result: ShardResult,
 ) -> GroupResult {
-    let RequestedGroup { group, names } = wanted;
+    let RequestedGroup { group, names, .. } = wanted;
     let group_id = group.group_id;
     let (fetched, code) = match result {
         Ok(GroupResponse::FetchOffsets(Ok(fetched))) => (fetched, ErrorCode::None),
@@ -172,7 +189,11 @@ fn group_result(
         Some(topics) if code == ErrorCode::None || context.version() < ERROR_FROM => {
             requested_offsets(known, topics, names, fetched, code)
         }
-        None if code == ErrorCode::None => all_offsets(known, fetched),
+        None if code == ErrorCode::None => {
+            let mut topics = all_offsets(known, fetched);
+            topics.retain(|topic| broker.may_list(context, Resource::topic(&topic.name)));
+            topics
+        }
         Some(_) | None => Vec::new(),
     };
     GroupResult { group_id, topics, code }
@@ -191,7 +212,7 @@ fn retriable_code(code: ErrorCode) -> ErrorCode {
 fn requested_offsets(
     known: &Topics,
     topics: Vec<OffsetFetchRequestTopics>,
-    names: Vec<Option<String>>,
+    names: Vec<Result<String, ErrorCode>>,
     fetched: Vec<FetchedOffset>,
     code: ErrorCode,
 ) -> Vec<TopicResult> {
@@ -200,12 +221,12 @@ fn requested_offsets(
         let wanted_id = topic_id(topic.topic_id);
         let partitions = topic.partition_indexes.into_iter().map(|index| {
             let result = match (&name, code) {
-                (None, _) => Err(ErrorCode::UnknownTopicId),
-                (Some(_), ErrorCode::None) => {
+                (Err(code), ErrorCode::None) => Err(*code),
+                (Ok(_), ErrorCode::None) => {
                     let offset = fetched.next().ok_or(ErrorCode::UnknownServerError);
                     offset.map(|offset| of_this_topic(known, offset, wanted_id))
                 }
-                (Some(_), code) => Err(code),
+                (_, code) => Err(code),
             };
             (index, result)
         });

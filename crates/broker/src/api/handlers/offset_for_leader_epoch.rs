@@ -11,7 +11,10 @@ use kafka_protocol::messages::{
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_replica::EpochEnd;
-use tidelog_types::{ErrorCode, LeaderEpoch};
+use tidelog_types::{
+    ErrorCode, LeaderEpoch,
+    acl::{AclOperation, Resource},
+};
 use tidelog_wal::ReadError;
 
 use crate::{
@@ -28,11 +31,20 @@ pub(crate) fn handle(
     context.check_items(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
     let topics = broker.replicas.topics();
     let mut results = Vec::with_capacity(request.topics.len());
+    // Kafka's followers send this request, with a right on the cluster.
+    let may_see_all = broker.is_granted(&context, AclOperation::ClusterAction, Resource::CLUSTER);
     for topic in request.topics {
+        let allowed = match may_see_all {
+            true => Ok(()),
+            false => {
+                broker.require(&context, AclOperation::Describe, Resource::topic(&topic.topic))
+            }
+        };
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for wanted in &topic.partitions {
             let entry = EpochEndOffset::default().with_partition(wanted.partition);
-            partitions.push(match epoch_end(broker, &topics, &topic.topic, wanted) {
+            let end = allowed.and_then(|()| epoch_end(broker, &topics, &topic.topic, wanted));
+            partitions.push(match end {
                 Ok(end) => {
                     entry.with_leader_epoch(end.leader_epoch.0).with_end_offset(end.end_offset.0)
                 }

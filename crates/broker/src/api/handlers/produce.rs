@@ -1,5 +1,5 @@
-//! Handles Produce: validates, verifies a new transaction, recompresses if needed, reserves memory,
-//! appends, and waits for acks.
+//! Handles Produce: authorizes, validates, verifies a new transaction, recompresses if needed,
+//! reserves memory, appends, and waits for acks.
 //!
 //! Unless it is verified, a request needs no task, channel or timer, only one counter that its
 //! partitions count down.
@@ -28,7 +28,7 @@ use tidelog_protocol::{
     },
     recompression::{StoredCodec, recompress, validate_compressed},
 };
-use tidelog_types::{Acks, BatchHeader, Compression, Entry, ErrorCode};
+use tidelog_types::{Acks, BatchHeader, Compression, Entry, ErrorCode, acl::AclOperation};
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 
 use crate::{
@@ -40,13 +40,16 @@ use crate::{
         AppendInfo, Partition, error_codes,
         purgatory::{OrderedBatches, ProduceWait, ProduceWaiter},
         rejected_batches::{BatchSequence, Rejections},
-        replica_manager::{Topic, Topics},
+        replica_manager::{LookupError, Topic},
     },
 };
 
 /// Batches may keep their request frame in memory if it exceeds their reservation by at most one
 /// part in this many.
 const PINNED_DIVISOR: u64 = 8;
+
+/// The partition that a batch is for, or the reason why the producer can't write to it.
+type Target<'a> = Result<(&'a Topic, &'a Arc<Partition>), ErrorCode>;
 
 /// A Produce request whose batches are validated and ready to append.
 struct ProducePlan {
@@ -102,6 +105,9 @@ pub(crate) fn handle(
     context.header.client_id = None;
     let frame = body.clone();
     let request = ProduceRequest::decode(context.version(), body)?;
+    if let Err(code) = transactional::authorize(broker, &context, &request) {
+        return Ok(reject_all(broker, context, &request, code));
+    }
     let Some(acks) = Acks::from_wire(request.acks) else {
         return Ok(reject_all(broker, context, &request, ErrorCode::InvalidRequiredAcks));
     };
@@ -141,7 +147,7 @@ fn execute(
     }
 }
 
-/// Validates every batch without changing any partition.
+/// Authorizes and validates every batch without changing any partition.
 fn plan(
     broker: &Broker,
     context: &RequestContext,
@@ -155,12 +161,14 @@ fn plan(
     let topics_planned = Vec::with_capacity(request.topics().len());
     let mut plan = ProducePlan { acks, timeout_ms, topics: topics_planned, bytes: 0 };
     for (topic, partitions) in request.topics() {
+        let hosted = broker.authorized_topic(context, AclOperation::Write, &topics, topic);
         let mut planned = Vec::with_capacity(partitions.len());
         for records in partitions {
-            let (sent, error) = check_earlier_rejection(&topics, rejections, topic, records);
+            let target = find(hosted, records.index);
+            let (sent, error) = check_earlier_rejection(rejections, topic, target, records);
             let one = match error {
                 Some(code) => PlannedPartition::failed(records.index, BatchFailure::new(code)),
-                None => plan_partition(&topics, topic, records, context.version(), now_ms),
+                None => plan_partition(target, records, context.version(), now_ms),
             };
             let one = PlannedPartition { sent, ..one };
             plan.bytes += one.memory_bytes();
@@ -174,31 +182,33 @@ fn plan(
 /// Returns a batch's position in its producer's sequence, and its error code if an earlier batch of
 /// that producer was rejected.
 fn check_earlier_rejection(
-    topics: &Topics,
     rejections: &Rejections,
     topic: &TopicRef,
+    target: Target<'_>,
     records: &PartitionRecords,
 ) -> (Option<BatchSequence>, Option<ErrorCode>) {
-    let header = records.records.as_ref().and_then(|records| records.first_chunk());
-    let Some(batch) = header.map(BatchHeader::decode) else { return (None, None) };
+    let Some(batch) = batch_header(records) else { return (None, None) };
     let sent = rejections.sequence_of(topic, records.index, &batch);
-    let partition = || find(topics, topic, records.index);
     // A batch for a partition that isn't writable here is rejected anyway, and is then recorded
     // again.
     let may_judge =
-        || partition().map_or(true, |(_, partition)| partition.ignores_earlier_rejection(&batch));
+        || target.map_or(true, |(_, partition)| partition.ignores_earlier_rejection(&batch));
     (sent, sent.and_then(|sent| rejections.check(&sent, may_judge)))
 }
 
+/// Returns the header of a partition's batch, which is not validated yet.
+fn batch_header(records: &PartitionRecords) -> Option<BatchHeader> {
+    records.records.as_ref()?.first_chunk().map(BatchHeader::decode)
+}
+
 fn plan_partition(
-    topics: &Topics,
-    topic: &TopicRef,
+    target: Target<'_>,
     records: &PartitionRecords,
     version: i16,
     now_ms: i64,
 ) -> PlannedPartition {
     let index = records.index;
-    let (topic, partition) = match find(topics, topic, index) {
+    let (topic, partition) = match target {
         Ok(found) => found,
         Err(code) => return PlannedPartition::failed(index, BatchFailure::new(code)),
     };
@@ -232,12 +242,8 @@ fn decompression_for(topic: &Topic, rules: BatchRules, entry: &Entry) -> Option<
 }
 
 /// Looks up a partition, and checks that a producer may write to it.
-fn find<'a>(
-    topics: &'a Topics,
-    topic: &TopicRef,
-    index: i32,
-) -> Result<(&'a Topic, &'a Arc<Partition>), ErrorCode> {
-    let topic = topics.find(topic).map_err(|error| error.error_code())?;
+fn find(topic: Result<&Arc<Topic>, LookupError>, index: i32) -> Target<'_> {
+    let topic = topic.map_err(|error| error.error_code())?;
     if is_internal_topic(&topic.name) {
         return Err(ErrorCode::InvalidTopicException);
     }

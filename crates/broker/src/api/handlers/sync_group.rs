@@ -10,12 +10,12 @@ use tidelog_coordinator::{
 };
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, acl::AclOperation};
 
 use crate::api::{
     broker::Broker,
     group_shard_routing::{GroupCall, ShardResult, call_shards},
-    handlers::group_api_helpers::{optional, string, text, unexpected},
+    handlers::group_api_helpers::{check_group, optional, string, text, unexpected},
     request_context::RequestContext,
 };
 
@@ -29,9 +29,9 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: SyncGroupRequest = request::decode(context.version(), body)?;
     context.check_items(request.assignments.len())?;
-    let call = match validation_error(context.version(), &request) {
-        Some(code) => GroupCall::Failed(code),
-        None => GroupCall::ForGroup(string(&request.group_id), GroupRequest::Sync(sync(request))),
+    let call = match check(broker, &context, &request) {
+        Err(code) => GroupCall::Failed(code),
+        Ok(()) => GroupCall::ForGroup(string(&request.group_id), GroupRequest::Sync(sync(request))),
     };
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, vec![call], None, move |mut results| {
@@ -40,12 +40,16 @@ pub(crate) fn handle(
     }))
 }
 
-fn validation_error(version: i16, request: &SyncGroupRequest) -> Option<ErrorCode> {
+fn check(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &SyncGroupRequest,
+) -> Result<(), ErrorCode> {
     let knows_protocol = request.protocol_type.is_some() && request.protocol_name.is_some();
-    if version >= PROTOCOL_FROM && !knows_protocol {
-        return Some(ErrorCode::InconsistentGroupProtocol);
+    if context.version() >= PROTOCOL_FROM && !knows_protocol {
+        return Err(ErrorCode::InconsistentGroupProtocol);
     }
-    request.group_id.is_empty().then_some(ErrorCode::InvalidGroupId)
+    check_group(broker, context, AclOperation::Read, &request.group_id)
 }
 
 fn sync(request: SyncGroupRequest) -> SyncGroup {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kafka_protocol::messages::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse,
-    txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
+    txn_offset_commit_request::TxnOffsetCommitRequestPartition,
     txn_offset_commit_response::{TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic},
 };
 use tidelog_coordinator::request::{CommitOffsets, OffsetToCommit};
@@ -14,6 +14,7 @@ use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
+    acl::{AclOperation, Resource},
     transaction_messages::{ProducerIdAndEpoch, TransactionVersion},
 };
 use tokio::time::timeout;
@@ -42,7 +43,7 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: TxnOffsetCommitRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.iter().map(|topic| 1 + topic.partitions.len()).sum())?;
-    let (errors, offsets) = check(&broker.image.load(), &request.topics);
+    let (errors, offsets) = check(broker, &context, &request);
     if offsets.is_empty() {
         return Ok(respond(broker, &context, request, errors, Vec::new()));
     }
@@ -58,16 +59,27 @@ pub(crate) fn handle(
     })))
 }
 
-/// Validates a commit. Returns each partition's error, if any, in request order, and the valid
-/// offsets.
+/// Authorizes and validates a commit. Returns each partition's error, if any, in request order, and
+/// the valid offsets.
 fn check(
-    image: &MetadataImage,
-    topics: &[TxnOffsetCommitRequestTopic],
+    broker: &Broker,
+    context: &RequestContext,
+    request: &TxnOffsetCommitRequest,
 ) -> (Vec<Option<ErrorCode>>, Vec<OffsetToCommit>) {
+    let image = broker.image.load();
+    let may_read = |resource| broker.require(context, AclOperation::Read, resource);
+    let allowed = broker
+        .require(
+            context,
+            AclOperation::Write,
+            Resource::transactional_id(&request.transactional_id),
+        )
+        .and_then(|()| may_read(Resource::group(&request.group_id)));
     let (mut errors, mut offsets) = (Vec::new(), Vec::new());
-    for topic in topics {
+    for topic in &request.topics {
+        let allowed = allowed.and_then(|()| may_read(Resource::topic(&topic.name)));
         for partition in &topic.partitions {
-            let checked = offset(image, &topic.name, partition);
+            let checked = allowed.and_then(|()| offset(&image, &topic.name, partition));
             errors.push(checked.as_ref().err().copied());
             offsets.extend(checked);
         }

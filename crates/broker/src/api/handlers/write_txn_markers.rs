@@ -16,7 +16,9 @@ use kafka_protocol::messages::{
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
-    ErrorCode, ProducerEpoch, ProducerId, transaction_messages::ProducerIdAndEpoch,
+    ErrorCode, ProducerEpoch, ProducerId,
+    acl::{AclOperation, Resource},
+    transaction_messages::ProducerIdAndEpoch,
 };
 
 use crate::api::{broker::Broker, request_context::RequestContext};
@@ -30,11 +32,16 @@ pub(crate) fn handle(
     let topics = request.markers.iter().flat_map(|marker| &marker.topics);
     let items: usize = topics.map(|topic| 1 + topic.partition_indexes.len()).sum();
     context.check_items(request.markers.len() + items)?;
+    let allowed = match broker.is_granted(&context, AclOperation::ClusterAction, Resource::CLUSTER)
+    {
+        true => Ok(()),
+        false => broker.require(&context, AclOperation::Alter, Resource::CLUSTER),
+    };
     let broker = Arc::clone(broker);
     Ok(Handled::Wait(Box::pin(async move {
         let mut response = WriteTxnMarkersResponse::default();
         for marker in &request.markers {
-            response.markers.push(write_marker(&broker, &context, marker).await);
+            response.markers.push(write_marker(&broker, &context, allowed, marker).await);
         }
         context.respond(&broker.metrics, &response)
     })))
@@ -43,13 +50,17 @@ pub(crate) fn handle(
 async fn write_marker(
     broker: &Broker,
     context: &RequestContext,
+    allowed: Result<(), ErrorCode>,
     marker: &WritableTxnMarker,
 ) -> WritableTxnMarkerResult {
     let mut result = WritableTxnMarkerResult::default().with_producer_id(marker.producer_id);
     for topic in &marker.topics {
         let mut of_topic = WritableTxnMarkerTopicResult::default().with_name(topic.name.clone());
         for &index in &topic.partition_indexes {
-            let code = abort(broker, marker, &topic.name, index).await;
+            let code = match allowed {
+                Ok(()) => abort(broker, marker, &topic.name, index).await,
+                Err(code) => code,
+            };
             let partition = WritableTxnMarkerPartitionResult::default().with_partition_index(index);
             of_topic
                 .partitions

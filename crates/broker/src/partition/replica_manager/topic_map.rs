@@ -75,6 +75,9 @@ pub enum LookupError {
     /// The request lists the partition more than once.
     #[error("the partition is named twice")]
     Duplicate,
+    /// The client lacks the right to use the topic, which may or may not exist.
+    #[error("the client is not authorized for the topic")]
+    Unauthorized,
 }
 
 impl LookupError {
@@ -87,6 +90,7 @@ impl LookupError {
             LookupError::NotLeader => ErrorCode::NotLeaderOrFollower,
             LookupError::Failed => ErrorCode::KafkaStorageError,
             LookupError::Duplicate => ErrorCode::InvalidRequest,
+            LookupError::Unauthorized => ErrorCode::TopicAuthorizationFailed,
         }
     }
 }

@@ -265,15 +265,20 @@ impl ReadRound {
 
 /// Returns whether an error must be reported immediately, because the client can act on it. Other
 /// errors are reported when the wait ends, or the client would retry in a tight loop. As in Kafka,
-/// that applies to unknown partitions. Here it also applies to unreadable ones, because there is no
-/// other replica to go to.
+/// that applies to unknown and forbidden partitions. Here it also applies to unreadable ones,
+/// because there is no other replica to go to.
 fn is_urgent(code: ErrorCode) -> bool {
     use ErrorCode::{
-        InvalidRequest, KafkaStorageError, None, UnknownTopicId, UnknownTopicOrPartition,
+        InvalidRequest, KafkaStorageError, None, TopicAuthorizationFailed, UnknownTopicId,
+        UnknownTopicOrPartition,
     };
     !matches!(
         code,
-        None | UnknownTopicOrPartition | UnknownTopicId | InvalidRequest | KafkaStorageError
+        None | UnknownTopicOrPartition
+            | UnknownTopicId
+            | TopicAuthorizationFailed
+            | InvalidRequest
+            | KafkaStorageError
     )
 }
 

@@ -17,19 +17,23 @@ use tidelog_replica::{
     SessionError, SessionId, SessionRequest,
     fetch_session::{ReadSummary, Slot},
 };
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode, Principal,
+    acl::{AclOperation, Resource},
+};
 
-use super::{FetchTarget, read_pass::ReadRound};
+use super::{FetchTarget, read_access::ReadAccess, read_pass::ReadRound};
 use crate::{
     api::{
         broker::Broker,
         fetch_sessions::{DirtyPartition, NewSession, SessionFetch, Superseded},
         replica_selector,
+        request_context::RequestContext,
     },
     partition::{
         Watch,
         purgatory::{FetchWait, FetchWaiter},
-        replica_manager::{LookupError, Topics},
+        replica_manager::LookupError,
     },
 };
 
@@ -51,8 +55,9 @@ pub(super) struct FullFetch {
     read_committed: bool,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct SessionParams {
+    owner: Principal,
     is_follower: bool,
     uses_topic_ids: bool,
 }
@@ -60,6 +65,7 @@ struct SessionParams {
 /// An incremental fetch, with the session slots that its current round reads.
 pub(super) struct IncrementalFetch {
     fetch: SessionFetch,
+    access: ReadAccess,
     slots: Vec<(Slot, TopicRef)>,
     /// The partitions that didn't exist in the first round. `None` before that round.
     unknown: Option<BTreeSet<Slot>>,
@@ -78,34 +84,45 @@ impl FetchScope {
     /// incremental fetch, that list is empty until the first round.
     pub(super) fn of(
         broker: &Broker,
+        context: &RequestContext,
         request: &FetchRequest,
-        version: i16,
     ) -> Result<(FetchScope, Vec<FetchTarget>), SessionError> {
-        let uses_topic_ids = version >= TOPIC_ID_VERSION;
+        let uses_topic_ids = context.version() >= TOPIC_ID_VERSION;
+        let (sessions, owner) = (&broker.fetch_sessions, &context.principal);
+        let access = ReadAccess::of(broker, context, request);
         let new_session = match SessionRequest::classify(request.session_id, request.session_epoch)
         {
             SessionRequest::Incremental(id, epoch) => {
-                let begun = broker.fetch_sessions.begin(id, epoch, request, uses_topic_ids)?;
-                if let Some(fetch) = begun {
-                    let incremental = IncrementalFetch { fetch, slots: Vec::new(), unknown: None };
+                if let Some(fetch) = sessions.begin(id, owner, epoch, request, uses_topic_ids)? {
+                    if broker.has_authorizer() {
+                        fetch.reread_after_metadata_change(broker.image.load().index());
+                    }
+                    let incremental =
+                        IncrementalFetch { fetch, access, slots: Vec::new(), unknown: None };
                     return Ok((FetchScope::Incremental(incremental), Vec::new()));
                 }
                 None
             }
             SessionRequest::Sessionless(id) => {
-                broker.fetch_sessions.remove(id);
+                sessions.close(id, owner);
                 None
             }
             SessionRequest::Full(id) => {
-                broker.fetch_sessions.remove(id);
-                let is_follower = request.replica_id != FetchRequest::CONSUMER;
-                Some(SessionParams { is_follower, uses_topic_ids })
+                sessions.close(id, owner);
+                // A follower's session may evict those of consumers.
+                let is_follower = request.replica_id != FetchRequest::CONSUMER
+                    && broker.is_authorized(
+                        context,
+                        AclOperation::ClusterAction,
+                        Resource::CLUSTER,
+                    );
+                Some(SessionParams { owner: owner.clone(), is_follower, uses_topic_ids })
             }
         };
         let topics = request.topics().map(|(topic, partitions)| (topic.clone(), partitions.len()));
         let read_committed = request.read_committed;
         let full = FullFetch { topics: topics.collect(), new_session, read_committed };
-        Ok((FetchScope::Full(full), find_all(&broker.replicas.topics(), request)))
+        Ok((FetchScope::Full(full), find_all(broker, context, access, request)))
     }
 
     /// Returns roughly how many partitions the next round reads that the request doesn't list.
@@ -129,10 +146,13 @@ impl FetchScope {
     pub(super) fn begin_round(
         &mut self,
         broker: &Broker,
+        context: &RequestContext,
     ) -> Result<Option<Vec<FetchTarget>>, Superseded> {
         match self {
             FetchScope::Full(_) => Ok(None),
-            FetchScope::Incremental(incremental) => incremental.begin_read(broker).map(Some),
+            FetchScope::Incremental(incremental) => {
+                incremental.begin_read(broker, context).map(Some)
+            }
         }
     }
 
@@ -217,7 +237,8 @@ impl FullFetch {
         wanted: &[FetchTarget],
         round: &ReadRound,
     ) -> SessionId {
-        let Some(SessionParams { is_follower, uses_topic_ids }) = self.new_session else {
+        let Some(SessionParams { ref owner, is_follower, uses_topic_ids }) = self.new_session
+        else {
             return SessionId::NONE;
         };
         if !broker.fetch_sessions.would_admit(is_follower, wanted.len()) {
@@ -232,13 +253,19 @@ impl FullFetch {
                 found.map(|(w, response)| (&w.request, summarize(&w.request, response))),
             );
         }
-        broker.fetch_sessions.create(session, is_follower)
+        broker.fetch_sessions.create(session, owner.clone(), is_follower)
     }
 }
 
 impl IncrementalFetch {
-    fn begin_read(&mut self, broker: &Broker) -> Result<Vec<FetchTarget>, Superseded> {
-        let dirty = self.fetch.begin_read(&broker.replicas.topics())?;
+    fn begin_read(
+        &mut self,
+        broker: &Broker,
+        context: &RequestContext,
+    ) -> Result<Vec<FetchTarget>, Superseded> {
+        let topics = broker.replicas.topics();
+        let dirty =
+            self.fetch.begin_read(|topic| self.access.topic(broker, context, &topics, topic))?;
         let unknown = self.unknown.get_or_insert_with(|| {
             let missing = dirty.iter().filter(|found| found.partition.is_err());
             missing.map(|missing| missing.slot).collect()
@@ -290,11 +317,17 @@ impl IncrementalFetch {
 }
 
 /// Looks up the partitions in the request. A duplicate gets an error.
-fn find_all(topics: &Topics, request: &FetchRequest) -> Vec<FetchTarget> {
+fn find_all(
+    broker: &Broker,
+    context: &RequestContext,
+    access: ReadAccess,
+    request: &FetchRequest,
+) -> Vec<FetchTarget> {
+    let topics = broker.replicas.topics();
     let mut wanted = Vec::new();
     let mut seen = BTreeSet::new();
     for (topic, partitions) in request.topics() {
-        let hosted = topics.find(topic);
+        let hosted = access.topic(broker, context, &topics, topic);
         for partition in partitions {
             let hosted =
                 hosted.and_then(|topic| replica_selector::readable(topic, partition.partition));

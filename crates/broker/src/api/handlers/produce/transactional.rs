@@ -1,15 +1,21 @@
-//! Has the coordinator confirm the first batch that a transaction writes to each partition.
+//! Authorizes transactional batches, and has the coordinator confirm the first batch that a
+//! transaction writes to each partition.
 
 use std::sync::Arc;
 
 use tidelog_protocol::produce::ProduceRequest;
 use tidelog_types::{
     ErrorCode,
+    acl::{AclOperation, Resource},
     transaction_messages::{ProducerIdAndEpoch, TransactionVersion},
 };
 
-use super::{BatchFailure, PlannedPartition, ProducePlan};
-use crate::{api::broker::Broker, partition::Partition, transactions::client_error};
+use super::{BatchFailure, PlannedPartition, ProducePlan, batch_header};
+use crate::{
+    api::{broker::Broker, request_context::RequestContext},
+    partition::Partition,
+    transactions::client_error,
+};
 
 /// The first version of Produce whose clients know `TRANSACTION_ABORTABLE`.
 const ABORTABLE_FROM: i16 = 11;
@@ -20,6 +26,21 @@ const ADDS_PARTITIONS_FROM: i16 = 12;
 pub(super) struct TransactionalProducer {
     transactional_id: String,
     producer: ProducerIdAndEpoch,
+}
+
+/// Authorizes the request's transactional id, if one of its batches is transactional. Such a batch
+/// without an id fails in [`unverified_producer`].
+pub(super) fn authorize(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &ProduceRequest,
+) -> Result<(), ErrorCode> {
+    let Some(id) = &request.transactional_id else { return Ok(()) };
+    let partitions = request.topics().flat_map(|(_, partitions)| partitions);
+    match partitions.filter_map(batch_header).any(|header| header.is_transactional()) {
+        true => broker.require(context, AclOperation::Write, Resource::transactional_id(id)),
+        false => Ok(()),
+    }
 }
 
 /// Returns the producer if one of its transactional batches needs verification. An error applies to
