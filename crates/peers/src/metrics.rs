@@ -1,9 +1,13 @@
 //! Metrics of the connections between nodes. The `peer` label is the other node's `node.id`.
 
+use std::sync::{Arc, Mutex};
+
 use prometheus::{
     Gauge, GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 use tidelog_types::BrokerId;
+
+use crate::shared_state::lock;
 
 /// Handles of every metric of the connections between nodes; clones share them.
 #[derive(Debug, Clone)]
@@ -11,6 +15,10 @@ pub struct PeerMetrics {
     connections: IntGaugeVec,
     messages_dropped: IntCounterVec,
     round_trip: GaugeVec,
+    /// Locked, so that a series isn't removed while another thread counts a connection in it.
+    plaintext_connections: Arc<Mutex<IntGaugeVec>>,
+    pub(crate) tls_enabled: IntGauge,
+    pub(crate) tls_required: IntGauge,
     pub(crate) received_bytes: IntCounter,
     pub(crate) sent_bytes: IntCounter,
     pub(crate) refused: IntCounter,
@@ -49,6 +57,22 @@ impl PeerMetrics {
                 ),
                 &["peer"],
             )?,
+            plaintext_connections: Arc::new(Mutex::new(IntGaugeVec::new(
+                Opts::new(
+                    "tidelog_peer_plaintext_connections",
+                    "Open plaintext connections to and from another node. Counted only if this \
+                     node has TLS.",
+                ),
+                &["peer"],
+            )?)),
+            tls_enabled: IntGauge::new(
+                "tidelog_peer_tls_enabled",
+                "1 if this node uses mutual TLS with the other nodes that have it.",
+            )?,
+            tls_required: IntGauge::new(
+                "tidelog_peer_tls_required",
+                "1 if this node refuses nodes without TLS.",
+            )?,
             received_bytes: IntCounter::new(
                 "tidelog_peer_received_bytes_total",
                 "Bytes received from other nodes.",
@@ -74,6 +98,9 @@ impl PeerMetrics {
         registry.register(Box::new(metrics.connections.clone()))?;
         registry.register(Box::new(metrics.messages_dropped.clone()))?;
         registry.register(Box::new(metrics.round_trip.clone()))?;
+        registry.register(Box::new(lock(&metrics.plaintext_connections).clone()))?;
+        registry.register(Box::new(metrics.tls_enabled.clone()))?;
+        registry.register(Box::new(metrics.tls_required.clone()))?;
         for counter in [
             &metrics.received_bytes,
             &metrics.sent_bytes,
@@ -96,5 +123,29 @@ impl PeerMetrics {
 
     pub(crate) fn round_trip(&self, peer: BrokerId) -> Gauge {
         self.round_trip.with_label_values(&[peer.to_string()])
+    }
+
+    /// Counts a plaintext connection until the returned guard is dropped.
+    pub(crate) fn count_plaintext_connection(&self, peer: BrokerId) -> PlaintextConnection<'_> {
+        let label = [peer.to_string()];
+        lock(&self.plaintext_connections).with_label_values(&label).inc();
+        PlaintextConnection { gauges: &self.plaintext_connections, label }
+    }
+}
+
+/// A guard that counts a plaintext connection. A peer's series ends with its last connection.
+pub(crate) struct PlaintextConnection<'a> {
+    gauges: &'a Mutex<IntGaugeVec>,
+    label: [String; 1],
+}
+
+impl Drop for PlaintextConnection<'_> {
+    fn drop(&mut self) {
+        let gauges = lock(self.gauges);
+        let gauge = gauges.with_label_values(&self.label);
+        gauge.dec();
+        if gauge.get() == 0 {
+            gauges.remove_label_values(&self.label).expect("the series exists");
+        }
     }
 }

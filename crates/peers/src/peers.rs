@@ -24,7 +24,10 @@ use crate::{
         stale_directory::StaleDirectory,
     },
     metrics::PeerMetrics,
-    network::incoming_connections,
+    network::{
+        incoming_connections,
+        tls::{PeerTls, TlsEndpoint},
+    },
     raft::raft_transport::PeerTransport,
     requests::{
         request::{PeerService, Request, Response, RpcError},
@@ -79,12 +82,18 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Starts the network thread, which accepts and opens peer connections.
+    /// Starts the network thread, which accepts and opens peer connections. Without `tls`, they are
+    /// all plaintext.
     ///
     /// # Errors
     /// If the operating system reports an error, or if `me` is too large for a hello frame.
-    pub fn start(me: NodeInfo, listener: TcpListener, metrics: PeerMetrics) -> io::Result<Peers> {
-        Peers::start_with_options(PeersOptions::default(), me, listener, metrics)
+    pub fn start(
+        me: NodeInfo,
+        listener: TcpListener,
+        tls: Option<PeerTls>,
+        metrics: PeerMetrics,
+    ) -> io::Result<Peers> {
+        Peers::start_with_options(PeersOptions::default(), me, listener, tls, metrics)
     }
 
     /// As [`Peers::start`], for a node that has metadata on disk. `incarnations` are those that
@@ -96,17 +105,19 @@ impl Peers {
         me: NodeInfo,
         (stored, incarnations): (StoredState, BTreeMap<u64, Uuid>),
         listener: TcpListener,
+        tls: Option<PeerTls>,
         metrics: PeerMetrics,
     ) -> io::Result<Peers> {
         let options =
             PeersOptions { stored: Some(stored), incarnations, ..PeersOptions::default() };
-        Peers::start_with_options(options, me, listener, metrics)
+        Peers::start_with_options(options, me, listener, tls, metrics)
     }
 
     pub(crate) fn start_with_options(
         options: PeersOptions,
         me: NodeInfo,
         listener: TcpListener,
+        tls: Option<PeerTls>,
         metrics: PeerMetrics,
     ) -> io::Result<Peers> {
         if !fits_in_hello(&me) {
@@ -123,6 +134,9 @@ impl Peers {
             let _entered = runtime.enter();
             tokio::net::TcpListener::from_std(listener)?
         };
+        let started = tls.map(|tls| TlsEndpoint::start(tls, &metrics));
+        let (tls, handshakes) = started.transpose()?.unzip();
+        let options = PeersOptions { tls, ..options };
         let has_cluster = me.cluster_id.is_some();
         let shared = Arc::new(PeersInner::new(me, metrics, runtime.handle().clone(), options));
         let listening = incoming_connections::listen(Arc::clone(&shared), listener);
@@ -138,6 +152,7 @@ impl Peers {
                 }
             });
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            drop(handshakes);
         })?;
         let peers = Peers::new(shared, Some(thread));
         if has_cluster {
@@ -314,6 +329,14 @@ impl Peers {
         let mut book = self.shared.book();
         starts.into_iter().for_each(|(raft_id, start)| book.set_incarnation(raft_id, start));
         self.shared.inbound.close_rolled_back(&book);
+    }
+
+    /// Applies `cluster.plaintext.allowed`; `false` closes the open plaintext connections. Has no
+    /// effect on a node without TLS.
+    pub fn set_plaintext_allowed(&self, is_allowed: bool) {
+        if let Some(tls) = &self.shared.options.tls {
+            tls.set_plaintext_allowed(is_allowed, &self.shared.metrics);
+        }
     }
 
     /// The `node.id` of another member of the metadata group, if its address is known.

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     mem,
+    net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::{Duration, Instant},
 };
@@ -14,6 +15,7 @@ use tokio::{
     sync::{Notify, Semaphore, watch},
 };
 use tokio_util::sync::CancellationToken;
+use tracing::warn;
 
 use crate::{
     discovery::{
@@ -26,7 +28,7 @@ use crate::{
     metrics::PeerMetrics,
     network::{
         backoff_and_log_limits::RejectionLogLimiter, incoming_connections::InboundConnections,
-        outgoing_connections::PeerClient, simulated_network::SimulatedNetwork,
+        outgoing_connections::PeerClient, simulated_network::SimulatedNetwork, tls::TlsEndpoint,
     },
     raft::snapshot_receiver::SnapshotReceiver,
     requests::request::PeerService,
@@ -40,6 +42,8 @@ const REQUESTS_MAX: usize = 4096;
 /// The initial state of a node's networking, and the dependencies and timeouts that tests override.
 pub(crate) struct PeersOptions {
     pub(crate) resolver: Resolver,
+    /// `None` if this node has only plaintext.
+    pub(crate) tls: Option<TlsEndpoint>,
     /// How long a snapshot transfer may go without progress.
     pub(crate) snapshot_timeout: Duration,
     /// How long this node keeps dialing an unreachable peer that is not a member.
@@ -56,6 +60,7 @@ impl Default for PeersOptions {
     fn default() -> PeersOptions {
         PeersOptions {
             resolver: Resolver::default(),
+            tls: None,
             snapshot_timeout: Duration::from_secs(10),
             non_member_timeout: Duration::from_secs(60),
             simulated_network: None,
@@ -117,7 +122,7 @@ pub(crate) struct PeersInner {
     /// Limits the number of requests that are handled concurrently.
     pub(crate) requests: Semaphore,
     pub(crate) options: PeersOptions,
-    pub(crate) rejection_log: RejectionLogLimiter,
+    rejection_log: RejectionLogLimiter,
     pub(crate) metrics: PeerMetrics,
     pub(crate) runtime: Handle,
     pub(crate) stopping: CancellationToken,
@@ -185,6 +190,29 @@ impl PeersInner {
 
     pub(crate) fn report(&self, report: TransportReport) {
         self.attached().iter().for_each(|attached| attached.group.report(report));
+    }
+
+    /// Counts and logs a rejected connection, at most once a minute per address and reason.
+    pub(crate) fn log_rejection(&self, from: SocketAddr, why: &str) {
+        self.metrics.refused.inc();
+        if self.rejection_log.should_log(from.ip(), why, Instant::now()) {
+            warn!(%from, why, "ended a connection to the controller listener");
+        }
+    }
+
+    /// Runs an open connection. If it is plaintext although this node has TLS, it is counted, and
+    /// ends once plaintext is no longer allowed.
+    pub(crate) async fn run_connection<T>(
+        &self,
+        peer: Option<BrokerId>,
+        is_plaintext: bool,
+        running: impl Future<Output = Result<T, ConnectionError>>,
+    ) -> Result<T, ConnectionError> {
+        let Some(tls) = self.options.tls.as_ref().filter(|_| is_plaintext) else {
+            return running.await;
+        };
+        let _counted = peer.map(|peer| self.metrics.count_plaintext_connection(peer));
+        tls.while_plaintext_allowed(running).await
     }
 
     /// Returns the client for a peer, and creates it if necessary. Its connections open on demand.

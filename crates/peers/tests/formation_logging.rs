@@ -93,7 +93,7 @@ fn start(number: u8, node_id: i32, listener: &TcpListener, seeds: &[&str]) -> Pe
         version_max: tidelog_peers::PROTOCOL_VERSION,
     };
     let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
-    Peers::start(me, listener.try_clone().expect("a socket"), metrics).expect("a thread")
+    Peers::start(me, listener.try_clone().expect("a socket"), None, metrics).expect("a thread")
 }
 
 #[test]

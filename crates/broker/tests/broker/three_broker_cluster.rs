@@ -104,7 +104,7 @@ fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>, set: &[(&str, 
         version_max: tidelog_peers::PROTOCOL_VERSION,
     };
     let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
-    let peers = Peers::start(me, listener, metrics).expect("a thread");
+    let peers = Peers::start(me, listener, None, metrics).expect("a thread");
     let (cluster_id, begins) = match peers.form(&mut random_uuid).expect("a cluster") {
         Formed::Founded { cluster_id } => (cluster_id, Bootstrap::Founder),
         Formed::Joined { cluster_id } => (cluster_id, Bootstrap::Joiner),

@@ -8,7 +8,7 @@ use tidelog_client::{
     request_builders::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
 };
 
-use super::brokers;
+use super::{brokers, peer_security::PeerSecurity};
 use crate::command_error::Failure;
 
 /// The timeout for each admin page. It is short because a status check must be quick.
@@ -35,6 +35,8 @@ pub(super) struct AdminPages {
     pub total_bytes: Option<u64>,
     /// The number of open connections, and the connection limit.
     pub connections: (u64, u64),
+    /// `None` if the node has no TLS between nodes.
+    pub peers: Option<PeerSecurity>,
     pub problems: Vec<String>,
 }
 
@@ -97,6 +99,7 @@ pub(super) fn query(address: &str) -> Result<AdminPages, String> {
         free_bytes: metrics.get("tidelog_storage_free_bytes").map(|bytes| *bytes as u64),
         total_bytes: metrics.get("tidelog_storage_total_bytes").map(|bytes| *bytes as u64),
         connections: connections(&metrics),
+        peers: PeerSecurity::of(&metrics),
         problems: readiness(is_ready, &ready).into_iter().chain(problems(&metrics)).collect(),
     })
 }

@@ -5,6 +5,7 @@ mod blocking_transactions;
 mod brokers;
 mod data_loss;
 mod partition_health;
+mod peer_security;
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -21,6 +22,7 @@ use crate::{
 use admin_port::AdminPages;
 use blocking_transactions::BlockingTransaction;
 use brokers::Broker;
+use peer_security::PeerSecurity;
 
 const EXIT_CODES: &str = "Exits with 0 if all is well, 5 if there are problems, and 4 if no broker \
                           answers.";
@@ -251,6 +253,7 @@ impl Status {
                 "address": admin.address,
                 "free_bytes": admin.free_bytes,
                 "total_bytes": admin.total_bytes,
+                "peers": admin.peers.as_ref().map(PeerSecurity::to_json),
             })
         });
         json!({
@@ -299,6 +302,9 @@ impl Status {
             && let (Some(free), Some(total)) = (admin.free_bytes, admin.total_bytes)
         {
             text += &format!("disk     {} of {} free\n", size(free), size(total));
+        }
+        if let Some(peers) = self.admin.as_ref().and_then(|admin| admin.peers.as_ref()) {
+            text += &format!("peers    {}\n", peers.to_text());
         }
         let lags: Vec<Option<i64>> = self.groups.iter().map(|(_, lag)| *lag).collect();
         text += &format!("groups   {}\n", lag_summary(&lags));

@@ -432,9 +432,7 @@ mod tests {
             (NodeInfo { generation: 1, ..start(5) }, Purpose::Urgent, false),
             (NodeInfo { generation: 1, ..start(5) }, Purpose::Greeting, true),
         ] {
-            let me = peer.clone();
-            let hello =
-                Hello { version: PROTOCOL_VERSION_MIN, purpose: Some(purpose), me, wanted: None };
+            let hello = Hello::new(peer.clone(), purpose);
             assert_eq!(
                 book.validate_hello(&node(1), &hello).is_ok(),
                 may,
@@ -499,7 +497,7 @@ mod tests {
             (&without_cluster, Purpose::Greeting, false),
         ] {
             let (version, me) = (PROTOCOL_VERSION_MIN, peer.clone());
-            let hello = Hello { version, purpose: Some(purpose), me, wanted: None };
+            let hello = Hello { version, ..Hello::new(me, purpose) };
             let judged = book.validate_hello(&node(1), &hello);
             assert_eq!(judged.is_ok(), may, "{purpose:?} of {peer:?}: {judged:?}");
         }
@@ -511,12 +509,7 @@ mod tests {
         book.update_advertised(&node(2));
         book.count_connection(102, true);
         book.update_advertised(&node(3)); // no longer connected
-        let hello = |me: NodeInfo| Hello {
-            version: PROTOCOL_VERSION_MIN,
-            purpose: Some(Purpose::Urgent),
-            me,
-            wanted: None,
-        };
+        let hello = |me| Hello::new(me, Purpose::Urgent);
         let moved = |number, directory| NodeInfo {
             directory_id: Uuid([directory; 16]),
             address: "new:1".to_owned(),

@@ -1,6 +1,8 @@
 //! The read and write halves of a framed connection to a peer, inbound or outbound.
 
 use std::{
+    io,
+    os::fd::AsFd as _,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -8,20 +10,20 @@ use std::{
 use bytes::Buf as _;
 use futures_util::StreamExt as _;
 use tokio::{
-    io::AsyncWriteExt as _,
-    net::{
-        TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
+    io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf},
+    net::TcpStream,
     time::{Instant, timeout, timeout_at},
 };
+use tokio_rustls::TlsStream;
 use tokio_util::{
     codec::FramedRead,
+    either::Either,
     io::{InspectReader, InspectWriter},
 };
 
 use crate::{
     metrics::PeerMetrics,
+    network::tls,
     wire::{
         ConnectionError, FETCH_BYTES_MAX, Frame, FrameCodec, FrameKind, PROTOCOL_VERSION_MIN,
         Purpose, WriteBuffer,
@@ -34,6 +36,8 @@ use crate::{
 pub(crate) const OUTBOUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The read timeout of an accepted connection, on which the peer pings at least once a second.
 const INBOUND_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a rejected peer may take to close its connection.
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The lowest throughput at which a link counts as alive, in bytes per second. Large frames get a
 /// longer timeout.
 const BYTES_PER_SECOND_MIN: usize = 1 << 20;
@@ -43,17 +47,21 @@ const FETCH_OVERHEAD_BYTES: usize = 64 << 10;
 
 type Inspect = Box<dyn FnMut(&[u8]) + Send>;
 
+/// A connection's bytes: plaintext on the left, TLS on the right.
+pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
 /// The read half of a peer connection, which decodes frames.
 pub(crate) struct Reader {
-    frames: FramedRead<InspectReader<OwnedReadHalf, Inspect>, FrameCodec>,
+    frames: FramedRead<InspectReader<ReadHalf<Stream>, Inspect>, FrameCodec>,
     last_received: LastReceived,
     /// The protocol version of the connection, which hello and welcome determine.
     pub(crate) version: u32,
+    pub(crate) is_plaintext: bool,
 }
 
 /// The write half of a peer connection, which sends frames.
 pub(crate) struct Writer {
-    socket: InspectWriter<OwnedWriteHalf, Inspect>,
+    socket: InspectWriter<WriteHalf<Stream>, Inspect>,
 }
 
 /// The time at which the last byte was received on a connection. Clones share the value.
@@ -70,16 +78,16 @@ impl LastReceived {
     }
 }
 
-/// Splits a socket into a frame reader and a frame writer. `accepts` lists the frame kinds that the
+/// Splits a stream into a frame reader and a frame writer. `accepts` lists the frame kinds that the
 /// peer may send first.
 pub(crate) fn split(
-    socket: TcpStream,
+    stream: Stream,
     accepts: &'static [FrameKind],
     metrics: &PeerMetrics,
-) -> Result<(Reader, Writer), ConnectionError> {
-    socket.set_nodelay(true)?;
+) -> (Reader, Writer) {
+    let is_plaintext = matches!(stream, Either::Left(_));
     let last_received = LastReceived(Arc::new(Mutex::new(Instant::now())));
-    let (read_half, write_half) = socket.into_split();
+    let (read_half, write_half) = tokio::io::split(stream);
     let (received, sent) = (metrics.received_bytes.clone(), metrics.sent_bytes.clone());
     let updater = last_received.clone();
     let on_read: Inspect = Box::new(move |bytes| {
@@ -92,8 +100,8 @@ pub(crate) fn split(
     let read_half = InspectReader::new(read_half, on_read);
     let write_half = InspectWriter::new(write_half, on_write);
     let frames = FramedRead::new(read_half, FrameCodec::new(accepts));
-    let reader = Reader { frames, last_received, version: PROTOCOL_VERSION_MIN };
-    Ok((reader, Writer { socket: write_half }))
+    let reader = Reader { frames, last_received, version: PROTOCOL_VERSION_MIN, is_plaintext };
+    (reader, Writer { socket: write_half })
 }
 
 /// Returns the timeout for transferring `bytes` at the lowest accepted throughput.
@@ -101,7 +109,7 @@ pub(crate) fn transfer_timeout(base_timeout: Duration, bytes: usize) -> Duration
     base_timeout + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN as f64)
 }
 
-/// Moves a connection to the tokio runtime of the calling task.
+/// Moves a connection, with its TLS session, to the tokio runtime of the calling task.
 pub(crate) fn move_to_current_runtime(
     (reader, writer): (Reader, Writer),
     metrics: &PeerMetrics,
@@ -110,9 +118,40 @@ pub(crate) fn move_to_current_runtime(
         return Err(ConnectionError::Protocol("spoke before it was welcome".to_owned()));
     }
     let read_half = reader.frames.into_inner().into_inner();
-    let socket = read_half.reunite(writer.socket.into_inner()).expect("two halves of one socket");
-    let (moved, writer) = split(TcpStream::from_std(socket.into_std()?)?, &[], metrics)?;
+    let mut stream = read_half.unsplit(writer.socket.into_inner());
+    let socket = match &mut stream {
+        Either::Left(socket) => socket,
+        Either::Right(tls) => tls.get_mut().0,
+    };
+    // A TLS stream only lends its socket, so replace the socket with a duplicate.
+    *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+    let (moved, writer) = split(stream, &[], metrics);
     Ok((Reader { version: reader.version, ..moved }, writer))
+}
+
+/// Sends a rejection, and waits until the peer has closed the connection.
+pub(crate) async fn reject(mut stream: Stream, rejection: Frame) {
+    let _ = stream.write_all_buf(&mut WriteBuffer::from(rejection)).await; // the peer may be gone
+    linger(stream).await;
+}
+
+/// Ends this side of a connection, and discards what the peer still sends. Closing a socket with
+/// unread bytes would reset it: the peer might miss the reason, and take this node for dead.
+pub(crate) async fn linger(mut stream: Stream) {
+    let _ = stream.shutdown().await;
+    let mut unread = stream.take(FrameKind::Hello.bytes_max() as u64);
+    let _ = timeout(LINGER_TIMEOUT, tokio::io::copy(&mut unread, &mut tokio::io::sink())).await;
+}
+
+impl From<io::Error> for ConnectionError {
+    fn from(error: io::Error) -> ConnectionError {
+        match tls::explain(&error) {
+            Some(why) => ConnectionError::Rejected(why),
+            // Frames have lengths, so nodes don't end TLS with `close_notify`.
+            None if error.kind() == io::ErrorKind::UnexpectedEof => ConnectionError::Closed,
+            None => ConnectionError::Io(error),
+        }
+    }
 }
 
 impl Reader {
@@ -162,7 +201,8 @@ impl Writer {
         &mut self,
         frames: impl Into<WriteBuffer>,
     ) -> Result<(), ConnectionError> {
-        Ok(self.socket.write_all_buf(&mut frames.into()).await?)
+        self.socket.write_all_buf(&mut frames.into()).await?;
+        Ok(self.socket.flush().await?) // TLS holds what a full socket did not take
     }
 
     /// Writes frames to a peer that reads continuously, and fails if the write takes too long.
@@ -170,11 +210,8 @@ impl Writer {
         &mut self,
         frames: impl Into<WriteBuffer>,
     ) -> Result<(), ConnectionError> {
-        let mut frames = frames.into();
+        let frames = frames.into();
         let limit = transfer_timeout(INBOUND_TIMEOUT, frames.remaining());
-        match timeout(limit, self.socket.write_all_buf(&mut frames)).await {
-            Ok(written) => Ok(written?),
-            Err(_) => Err(ConnectionError::TimedOut(limit)),
-        }
+        timeout(limit, self.write(frames)).await.unwrap_or(Err(ConnectionError::TimedOut(limit)))
     }
 }

@@ -3,19 +3,25 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{net::TcpStream, time::timeout};
+use tokio_util::either::Either;
 
 use crate::{
     discovery::{
         backup_restore_detection::StoredState, node_info::NodeInfo, stale_directory::StaleDirectory,
     },
-    network::connection::{Reader, Writer, split},
+    network::{
+        connection::{Reader, Stream, Writer, reject, split},
+        tls::TlsEndpoint,
+    },
     shared_state::PeersInner,
-    wire::{ConnectionError, FrameKind, Hello, PROTOCOL_VERSION_MIN, Purpose, Welcome},
+    wire::{ConnectionError, FrameKind, Hello, Purpose, Welcome, rejection_frame},
 };
 
 /// The TCP connect timeout. It is shorter than the kernel's SYN retransmission delay, so that a
 /// recovered link is retried sooner.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long a peer may take for its part of a TLS handshake.
+const TLS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a peer may take to respond to a hello.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -74,18 +80,10 @@ async fn open(
     purpose: Purpose,
     wanted: Option<u64>,
 ) -> Result<((Reader, Writer), NodeInfo, Option<StoredState>), ConnectionError> {
-    let socket = connect(shared, address).await?;
-    let (mut reader, mut writer) =
-        split(socket, &[FrameKind::Welcome, FrameKind::Refusal], &shared.metrics)?;
     let me = shared.me();
-    let hello =
-        Hello { version: PROTOCOL_VERSION_MIN, purpose: Some(purpose), me: me.clone(), wanted };
-    let exchange = async {
-        writer.write(hello.frame()).await?;
-        Welcome::parse(&reader.read().await?)
-    };
-    let silent = ConnectionError::TimedOut(WELCOME_TIMEOUT);
-    let welcome = timeout(WELCOME_TIMEOUT, exchange).await.unwrap_or(Err(silent))?;
+    let supports_tls = shared.options.tls.is_some();
+    let hello = Hello { wanted, supports_tls, ..Hello::new(me.clone(), purpose) };
+    let ((mut reader, writer), welcome) = negotiate(shared, address, &hello).await?;
     // Ignore the rollback claim of a peer that was excluded from the current generation.
     if welcome.is_rolled_back && welcome.me.generation >= me.generation {
         shared.mark_stale(&me, StaleDirectory::Restored { by: welcome.me.address.clone() });
@@ -100,11 +98,68 @@ async fn open(
     Ok(((reader, writer), welcome.me, welcome.stored))
 }
 
+/// Sends the hello over TLS if both nodes have it. While plaintext is allowed, a plaintext hello
+/// finds that out: a node without TLS would reset a handshake, and then count as dead.
+async fn negotiate(
+    shared: &Arc<PeersInner>,
+    address: &str,
+    hello: &Hello,
+) -> Result<((Reader, Writer), Welcome), ConnectionError> {
+    let in_plaintext =
+        async { send_hello(shared, Either::Left(connect(shared, address).await?), hello).await };
+    let Some(tls) = &shared.options.tls else {
+        return in_plaintext.await.map_err(|broken| match broken {
+            ConnectionError::TlsOffered(why) => ConnectionError::Rejected(why),
+            broken => broken,
+        });
+    };
+    if tls.is_plaintext_allowed() {
+        match tls.while_plaintext_allowed(in_plaintext).await {
+            Err(ConnectionError::TlsOffered(_)) => {}
+            result => return result,
+        }
+    }
+    let stream = authenticate(tls, connect(shared, address).await?).await?;
+    send_hello(shared, stream, hello).await
+}
+
+/// Performs the TLS handshake, and checks that the server is a node.
+async fn authenticate(tls: &TlsEndpoint, socket: TcpStream) -> Result<Stream, ConnectionError> {
+    let handshake = timeout(TLS_TIMEOUT, tls.connect(socket)).await;
+    let stream = handshake.map_err(|_| ConnectionError::TimedOut(TLS_TIMEOUT))??;
+    let verdict = tls.authorize(&stream);
+    let stream = Either::Right(Box::new(stream));
+    if let Err(why) = verdict {
+        reject(stream, rejection_frame(&why)).await;
+        return Err(ConnectionError::Rejected(why));
+    }
+    Ok(stream)
+}
+
+async fn send_hello(
+    shared: &PeersInner,
+    stream: Stream,
+    hello: &Hello,
+) -> Result<((Reader, Writer), Welcome), ConnectionError> {
+    let (mut reader, mut writer) =
+        split(stream, &[FrameKind::Welcome, FrameKind::Refusal], &shared.metrics);
+    let exchange = async {
+        writer.write(hello.frame()).await?;
+        Welcome::parse(&reader.read().await?)
+    };
+    let silent = ConnectionError::TimedOut(WELCOME_TIMEOUT);
+    let welcome = timeout(WELCOME_TIMEOUT, exchange).await.unwrap_or(Err(silent))?;
+    Ok(((reader, writer), welcome))
+}
+
 async fn connect(shared: &Arc<PeersInner>, address: &str) -> Result<TcpStream, ConnectionError> {
     let mut broken = ConnectionError::PeerNotFound(format!("{address} has no address"));
     for socket in shared.options.resolver.resolve(address).await? {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(socket)).await {
-            Ok(Ok(socket)) => return Ok(socket),
+            Ok(Ok(socket)) => {
+                socket.set_nodelay(true)?;
+                return Ok(socket);
+            }
             Ok(Err(error)) => broken = error.into(),
             Err(_) => broken = ConnectionError::TimedOut(CONNECT_TIMEOUT),
         }

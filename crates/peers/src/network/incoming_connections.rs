@@ -6,7 +6,7 @@ use std::{
     mem,
     net::SocketAddr,
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Buf as _;
@@ -15,8 +15,8 @@ use tidelog_types::{ErrorCode, Uuid};
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
-    task::JoinHandle,
+    sync::oneshot,
+    task::{JoinHandle, yield_now},
     time::{sleep, timeout},
 };
 use tracing::{error, warn};
@@ -24,11 +24,10 @@ use tracing::{error, warn};
 use crate::{
     discovery::{address_book::AddressBook, node_info::NodeInfo},
     network::{
-        connection::{
-            LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, move_to_current_runtime, split,
-        },
-        kafka_client_rejection::{WRONG_LISTENER, is_kafka_client, offer_no_apis},
+        connection::{LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, move_to_current_runtime},
+        inbound_security::read_hello,
         outbound_write_loop::PING_INTERVAL,
+        pending_handshakes::PendingHandshakes,
     },
     requests::{
         follower_connection::serve_follower,
@@ -42,9 +41,7 @@ use crate::{
     },
 };
 
-/// The maximum number of connections that have not completed the handshake.
-const HANDSHAKES_MAX: usize = 64;
-/// How long an accepted connection may take to complete the handshake.
+/// How long an accepted connection may take for its TLS handshake and its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of inbound connections from peers.
 const CONNECTIONS_MAX: usize = 4096;
@@ -128,15 +125,17 @@ impl InboundConnections {
 /// Accepts connections until the node stops.
 pub(crate) async fn listen(shared: Arc<PeersInner>, listener: TcpListener) {
     tokio::spawn(expire_partial_snapshots(Arc::clone(&shared)));
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    let mut handshakes = PendingHandshakes::default();
     loop {
         match listener.accept().await {
-            Ok((socket, from)) => match Arc::clone(&handshakes).try_acquire_owned() {
-                Ok(permit) => {
-                    drop(tokio::spawn(handshake(Arc::clone(&shared), socket, from, permit)))
+            Ok((socket, from)) => {
+                let task = tokio::spawn(handshake(Arc::clone(&shared), socket, from));
+                if let Some(evicted) = handshakes.add(from, task.abort_handle()) {
+                    shared.log_rejection(evicted, "too many connections say nothing");
+                    // Let the evicted task close its socket, and the others read their hellos.
+                    yield_now().await;
                 }
-                Err(_) => log_rejection(&shared, from, "too many connections say nothing"),
-            },
+            }
             Err(error) => {
                 warn!(%error, "can't accept a connection of another node");
                 sleep(ACCEPT_BACKOFF).await;
@@ -156,22 +155,10 @@ async fn expire_partial_snapshots(shared: Arc<PeersInner>) {
 }
 
 /// Performs the handshake on an accepted socket, and starts serving the peer if it is admitted.
-async fn handshake(
-    shared: Arc<PeersInner>,
-    socket: TcpStream,
-    from: SocketAddr,
-    permit: OwnedSemaphorePermit,
-) {
-    let mut is_client = false;
+async fn handshake(shared: Arc<PeersInner>, socket: TcpStream, from: SocketAddr) {
     let exchange = async {
-        is_client = is_kafka_client(&socket).await;
-        if is_client {
-            log_rejection(&shared, from, WRONG_LISTENER);
-            offer_no_apis(socket).await?;
-            return Err(ConnectionError::Closed);
-        }
-        let (mut reader, mut writer) = split(socket, &[FrameKind::Hello], &shared.metrics)?;
-        let hello = Hello::parse(&reader.read().await?)?;
+        let greeted = read_hello(&shared, socket, from).await?;
+        let ((mut reader, mut writer), hello) = greeted.ok_or(ConnectionError::Closed)?;
         let purpose = admit(&shared, &hello, from, &mut writer).await?;
         reader.version = shared.me().version_with(&hello.me);
         Ok((reader, writer, hello.me, purpose))
@@ -179,7 +166,6 @@ async fn handshake(
     let silent = ConnectionError::TimedOut(HELLO_TIMEOUT);
     match timeout(HELLO_TIMEOUT, exchange).await.unwrap_or(Err(silent)) {
         Ok((_, _, _, Purpose::Greeting)) | Err(ConnectionError::Closed) => {}
-        Err(_) if is_client => {} // already logged
         Ok((reader, writer, peer, purpose)) => {
             let runtime = match (purpose, shared.attached()) {
                 (Purpose::Records, Some(attached)) => attached.runtime.clone(),
@@ -205,9 +191,8 @@ async fn handshake(
             // Check again: the metadata may have been loaded since the welcome was sent.
             shared.inbound.close_rolled_back(&shared.book());
         }
-        Err(broken) => log_rejection(&shared, from, &broken.to_string()),
+        Err(broken) => shared.log_rejection(from, &broken.to_string()),
     }
-    drop(permit);
 }
 
 /// Responds to a hello. If the peer wanted a different node, it only receives this node's identity,
@@ -274,25 +259,23 @@ async fn serve_connection(
     from: SocketAddr,
 ) {
     let _guard = ConnectionGuard::new(Arc::clone(&shared), peer.raft_id);
-    let broken = match purpose {
-        Purpose::Greeting => return,
-        Purpose::Urgent | Purpose::Appends => serve_raft(&shared, connection, &peer).await,
-        Purpose::Requests | Purpose::Snapshots => serve_requests(&shared, connection, &peer).await,
-        Purpose::Records => {
-            let serving = serve_replication(&shared, connection, &peer);
-            shared.stopping.run_until_cancelled(serving).await.unwrap_or(Ok(()))
+    let is_plaintext = connection.0.is_plaintext;
+    let serving = async {
+        match purpose {
+            Purpose::Greeting => Ok(()),
+            Purpose::Urgent | Purpose::Appends => serve_raft(&shared, connection, &peer).await,
+            Purpose::Requests | Purpose::Snapshots => {
+                serve_requests(&shared, connection, &peer).await
+            }
+            Purpose::Records => {
+                let serving = serve_replication(&shared, connection, &peer);
+                shared.stopping.run_until_cancelled(serving).await.unwrap_or(Ok(()))
+            }
         }
     };
-    if let Err(ConnectionError::Protocol(why)) = broken {
-        log_rejection(&shared, from, &why);
-    }
-}
-
-/// Counts and logs a rejected connection, at most once a minute per address and reason.
-fn log_rejection(shared: &PeersInner, from: SocketAddr, why: &str) {
-    shared.metrics.refused.inc();
-    if shared.rejection_log.should_log(from.ip(), why, Instant::now()) {
-        warn!(%from, why, "ended a connection to the controller listener");
+    let ended = shared.run_connection(Some(peer.node_id), is_plaintext, serving).await;
+    if let Err(ConnectionError::Protocol(why) | ConnectionError::Rejected(why)) = ended {
+        shared.log_rejection(from, &why);
     }
 }
 

@@ -3,9 +3,12 @@
 pub(crate) mod backoff_and_log_limits;
 pub(crate) mod connection;
 pub(crate) mod dial;
+pub(crate) mod inbound_security;
 pub(crate) mod incoming_connections;
 pub(crate) mod kafka_client_rejection;
 pub(crate) mod outbound_write_loop;
 pub(crate) mod outgoing_connections;
+pub(crate) mod pending_handshakes;
 pub(crate) mod round_trip_times;
 pub(crate) mod simulated_network;
+pub(crate) mod tls;

@@ -3,6 +3,7 @@
 
 use std::{
     collections::VecDeque,
+    convert::Infallible,
     future::Future,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -46,25 +47,23 @@ pub(crate) async fn run(
     source: &mut impl FrameSource,
     handler: &impl ResponseHandler,
     close_when_idle: bool,
-) -> ConnectionError {
+) -> Result<Infallible, ConnectionError> {
     let acks =
         AckTracker { last_received: reader.last_received(), unacknowledged: Mutex::default() };
     let version = reader.version;
-    let broken = tokio::select! {
+    tokio::select! {
         biased; // process received acks before checking the timeout
         broken = read(&mut reader, handler, &acks) => broken,
         broken = write(&mut writer, version, source, &acks, close_when_idle) => broken,
         broken = acks.timed_out() => Err(broken),
-    };
-    let Err(broken) = broken;
-    broken
+    }
 }
 
 async fn read(
     reader: &mut Reader,
     handler: &impl ResponseHandler,
     acks: &AckTracker,
-) -> Result<std::convert::Infallible, ConnectionError> {
+) -> Result<Infallible, ConnectionError> {
     loop {
         let frame = reader.read().await?;
         match frame.kind {
@@ -81,7 +80,7 @@ async fn write(
     source: &mut impl FrameSource,
     acks: &AckTracker,
     close_when_idle: bool,
-) -> Result<std::convert::Infallible, ConnectionError> {
+) -> Result<Infallible, ConnectionError> {
     let mut last_used = Instant::now();
     loop {
         let frame = match timeout(PING_INTERVAL, source.next(version)).await {

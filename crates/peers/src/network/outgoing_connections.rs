@@ -247,7 +247,9 @@ impl ConnectionTask {
             *lock(&self.link.last_received) = Some(connection.0.last_received());
             self.log.up(&self.shared, self.link.raft_id);
         }
-        let broken = outbound_write_loop::run(connection, queue, handler, close_when_idle).await;
+        let is_plaintext = connection.0.is_plaintext;
+        let running = outbound_write_loop::run(connection, queue, handler, close_when_idle);
+        let Err(broken) = self.shared.run_connection(node_id, is_plaintext, running).await;
         connections.iter().for_each(IntGauge::dec);
         self.last_up = Instant::now();
         broken

@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use crate::{
-    ClientRequest, NodeInfo, PeerMetrics, PeerService, Peers, Request, Response,
+    ClientRequest, NodeInfo, PeerMetrics, PeerService, PeerTls, Peers, Request, Response,
     discovery::dns::Resolver,
     shared_state::{PeersOptions, RaftGroup, lock},
 };
@@ -107,6 +107,7 @@ pub(super) struct Node {
     pub(super) peers: Peers,
     pub(super) group: Arc<Recorder>,
     pub(super) metrics: PeerMetrics,
+    pub(super) registry: Registry,
     pub(super) me: NodeInfo,
 }
 
@@ -129,10 +130,33 @@ impl Node {
         me: NodeInfo,
         listener: TcpListener,
     ) -> Node {
-        let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
-        let started = Peers::start_with_options(options, me.clone(), listener, metrics.clone());
+        Node::launch(options, me, listener, None)
+    }
+
+    /// As [`Node::start`], with TLS.
+    pub(super) fn start_with_tls(
+        me: NodeInfo,
+        listener: TcpListener,
+        tls: Option<PeerTls>,
+    ) -> Node {
+        let node = Node::launch(PeersOptions::default(), me, listener, tls);
+        node.attach();
+        node
+    }
+
+    /// Starts a node that has no metadata group yet, with custom options and TLS.
+    pub(super) fn launch(
+        options: PeersOptions,
+        me: NodeInfo,
+        listener: TcpListener,
+        tls: Option<PeerTls>,
+    ) -> Node {
+        let registry = Registry::new();
+        let metrics = PeerMetrics::register(&registry).expect("new names");
+        let started =
+            Peers::start_with_options(options, me.clone(), listener, tls, metrics.clone());
         let recorder = Recorder { number: me.node_id.0, ..Recorder::default() };
-        Node { peers: started.expect("a thread"), group: Arc::new(recorder), metrics, me }
+        Node { peers: started.expect("a thread"), group: Arc::new(recorder), metrics, registry, me }
     }
 
     pub(super) fn attach(&self) {

@@ -19,8 +19,8 @@ use super::harness::{Node, client_request, listener, member, refusing_address};
 use crate::{
     KnownPeer, NodeInfo, Request, RpcError,
     wire::{
-        Frame, FrameCodec, FrameKind, GROUP, Hello, PROTOCOL_VERSION_MIN, Purpose, RpcRequest,
-        Welcome, WriteBuffer, raft_frame,
+        Frame, FrameCodec, FrameKind, GROUP, Hello, Purpose, RpcRequest, Welcome, WriteBuffer,
+        raft_frame,
     },
 };
 
@@ -28,7 +28,7 @@ use crate::{
 const DEFAULT_SEED_COUNT: u64 = 300;
 
 pub(super) fn hello(me: NodeInfo, purpose: Purpose) -> Frame {
-    Hello { version: PROTOCOL_VERSION_MIN, purpose: Some(purpose), me, wanted: None }.frame()
+    Hello::new(me, purpose).frame()
 }
 
 pub(super) fn encode_frames(frames: &[Frame]) -> Vec<u8> {
@@ -39,7 +39,7 @@ pub(super) fn encode_frames(frames: &[Frame]) -> Vec<u8> {
     bytes.to_vec()
 }
 
-fn connect(address: &str) -> TcpStream {
+pub(super) fn connect(address: &str) -> TcpStream {
     let socket = TcpStream::connect(address).expect("it listens");
     socket.set_read_timeout(Some(Duration::from_secs(10))).expect("a socket");
     socket
@@ -58,7 +58,7 @@ pub(super) fn connect_with_handshake(address: &str, hello: &[u8]) -> TcpStream {
 }
 
 /// Returns everything that the node sends before it closes the connection.
-fn read_until_closed(mut socket: TcpStream) -> Vec<u8> {
+pub(super) fn read_until_closed(mut socket: TcpStream) -> Vec<u8> {
     let mut response = Vec::new();
     match socket.read_to_end(&mut response) {
         Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => panic!("not ended"),
@@ -307,7 +307,8 @@ async fn a_rejected_handshake_reports_its_reason() {
     for part in [Uuid([1; 16]).to_string(), other_cluster.to_string(), first.clone(), second] {
         assert!(why.contains(&part), "{why}");
     }
-    let old = Hello { version: 99, purpose: None, me: member(9, "old:1"), wanted: None };
+    let old =
+        Hello { version: 99, purpose: None, ..Hello::new(member(9, "old:1"), Purpose::Urgent) };
     let mut socket = connect(&first);
     socket.write_all(&encode_frames(&[old.frame()])).expect("an open connection");
     let told = read_until_closed(socket);

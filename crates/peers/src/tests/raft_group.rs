@@ -70,7 +70,7 @@ impl Node {
             version_max: tidelog_peers::PROTOCOL_VERSION,
         };
         let metrics = PeerMetrics::register(&Registry::new()).expect("new names");
-        let peers = Peers::start(me, listener, metrics).expect("a thread");
+        let peers = Peers::start(me, listener, None, metrics).expect("a thread");
         let begins = match peers.form(&mut || Uuid([9; 16])).expect("a cluster") {
             Formed::Founded { .. } => Bootstrap::Founder,
             Formed::Joined { .. } => Bootstrap::Joiner,

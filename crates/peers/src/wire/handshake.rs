@@ -64,25 +64,39 @@ pub(crate) struct Hello {
     pub(crate) me: NodeInfo,
     /// The Raft id that the connecting node expects to reach.
     pub(crate) wanted: Option<u64>,
+    /// Whether the connecting node can use TLS.
+    pub(crate) supports_tls: bool,
 }
 
 impl Hello {
+    /// Returns the hello of a node without TLS, meant for any node.
+    pub(crate) fn new(me: NodeInfo, purpose: Purpose) -> Hello {
+        let (version, purpose) = (PROTOCOL_VERSION_MIN, Some(purpose));
+        Hello { version, purpose, me, wanted: None, supports_tls: false }
+    }
+
     pub(crate) fn frame(&self) -> Frame {
         let mut hello = proto::Hello::new();
         hello.set_version(self.version);
         hello.set_purpose(self.purpose.map_or(u32::MAX, |purpose| purpose as u32));
         hello.set_me(node_info_to_proto(&self.me));
         self.wanted.iter().for_each(|wanted| hello.set_wanted(*wanted));
+        if self.supports_tls {
+            hello.set_supports_tls(true);
+        }
         Frame::new(FrameKind::Hello, &hello)
     }
 
+    /// Parses a hello. A rejection frame is returned as an error.
     pub(crate) fn parse(frame: &Frame) -> Result<Hello, ConnectionError> {
+        check_not_refused(frame)?;
         let mut hello: proto::Hello = frame.parse(HELLO)?;
         let purpose = hello.get_purpose();
         Ok(Hello {
             version: hello.get_version(),
             purpose: Purpose::ALL.into_iter().find(|known| *known as u32 == purpose),
             wanted: hello.has_wanted().then(|| hello.get_wanted()),
+            supports_tls: hello.get_supports_tls(),
             me: node_info_from_proto(hello.take_me())?,
         })
     }
@@ -90,8 +104,8 @@ impl Hello {
 
 /// Returns whether this node's identity fits in a hello that peers will accept.
 pub(crate) fn fits_in_hello(me: &NodeInfo) -> bool {
-    let purpose = Some(Purpose::Greeting);
-    let hello = Hello { version: PROTOCOL_VERSION_MIN, purpose, me: me.clone(), wanted: Some(0) };
+    let hello = Hello::new(me.clone(), Purpose::Greeting);
+    let hello = Hello { wanted: Some(u64::MAX), supports_tls: true, ..hello };
     let frame = hello.frame();
     frame.body.len() <= FrameKind::Hello.bytes_max() && Hello::parse(&frame).is_ok()
 }
@@ -125,10 +139,7 @@ impl Welcome {
 
     /// Parses a welcome. A rejection frame is returned as an error.
     pub(crate) fn parse(frame: &Frame) -> Result<Welcome, ConnectionError> {
-        if frame.kind == FrameKind::Refusal {
-            let mut refusal: proto::Refusal = frame.parse(FLAT)?;
-            return Err(ConnectionError::Rejected(refusal.take_why()));
-        }
+        check_not_refused(frame)?;
         let mut welcome: proto::Welcome = frame.parse(WELCOME)?;
         let known = welcome.take_known().into_iter().map(|mut peer| {
             Ok(KnownPeer {
@@ -148,10 +159,33 @@ impl Welcome {
 
 /// Builds the frame that rejects a hello, with the reason.
 pub(crate) fn rejection_frame(why: &str) -> Frame {
+    Frame::new(FrameKind::Refusal, &refusal(why))
+}
+
+/// Builds the frame that rejects a plaintext hello and offers TLS. Only a node without TLS logs the
+/// reason.
+pub(crate) fn tls_offer_frame(why: &str) -> Frame {
+    let mut refusal = refusal(why);
+    refusal.set_offers_tls(true);
+    Frame::new(FrameKind::Refusal, &refusal)
+}
+
+fn refusal(why: &str) -> proto::Refusal {
     let mut refusal = proto::Refusal::new();
     let end = why.floor_char_boundary(FrameKind::Refusal.bytes_max() - 16);
     refusal.set_why(why[..end].to_owned());
-    Frame::new(FrameKind::Refusal, &refusal)
+    refusal
+}
+
+fn check_not_refused(frame: &Frame) -> Result<(), ConnectionError> {
+    if frame.kind != FrameKind::Refusal {
+        return Ok(());
+    }
+    let mut refusal: proto::Refusal = frame.parse(FLAT)?;
+    Err(match refusal.get_offers_tls() {
+        true => ConnectionError::TlsOffered(refusal.take_why()),
+        false => ConnectionError::Rejected(refusal.take_why()),
+    })
 }
 
 fn node_info_to_proto(me: &NodeInfo) -> proto::Introduction {

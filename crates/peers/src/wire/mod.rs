@@ -14,7 +14,7 @@ pub use frame_codec::FETCH_BYTES_MAX;
 pub(crate) use frame_codec::{Frame, FrameCodec, FrameKind};
 pub use handshake::PROTOCOL_VERSION;
 pub(crate) use handshake::{
-    Hello, PROTOCOL_VERSION_MIN, Purpose, Welcome, fits_in_hello, rejection_frame,
+    Hello, PROTOCOL_VERSION_MIN, Purpose, Welcome, fits_in_hello, rejection_frame, tls_offer_frame,
 };
 pub(crate) use raft_frames::{
     GROUP, Lane, RAFT_BYTES_MAX, RAFT_MESSAGES_MAX, raft_frame, raft_messages, snapshot_message,
@@ -26,7 +26,7 @@ pub(crate) use write_buffer::WriteBuffer;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
     #[error(transparent)]
-    Io(#[from] io::Error),
+    Io(io::Error),
     #[error("the other side closed the connection")]
     Closed,
     #[error("no sign of life for {0:?}")]
@@ -34,9 +34,12 @@ pub(crate) enum ConnectionError {
     /// The peer violated the protocol.
     #[error("{0}")]
     Protocol(String),
-    /// The peer rejected this node's hello.
+    /// One of the two nodes rejected the other's hello or certificate.
     #[error("{0}")]
     Rejected(String),
+    /// The peer rejected a plaintext hello, and accepts TLS instead.
+    #[error("{0}")]
+    TlsOffered(String),
     /// The peer's address is unknown, does not resolve, or belongs to a different node.
     #[error("{0}")]
     PeerNotFound(String),

@@ -149,13 +149,13 @@ pub fn join_cluster(
     let metrics = PeerMetrics::register(registry)?;
     if let Some(stored) = stored {
         let state = (stored.state.clone(), stored.incarnations());
-        let peers = Peers::start_with_state(me, state, nodes.socket, metrics)?;
+        let peers = Peers::start_with_state(me, state, nodes.socket, None, metrics)?;
         return Ok((
             restore_from_backup::resume(data_dir, (current, stored), &peers, (start, stage))?,
             peers,
         ));
     }
-    let peers = Peers::start(me, nodes.socket, metrics)?;
+    let peers = Peers::start(me, nodes.socket, None, metrics)?;
     let form = || found_or_join(data_dir, current, &peers, start);
     let identity = if data_dir.known.is_some() {
         form()?

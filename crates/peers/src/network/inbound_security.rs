@@ -1,0 +1,110 @@
+//! Reads the hello of an accepted connection, over TLS or in plaintext as this node permits.
+//!
+//! Nothing here changes the node's state. A hello can: one that claims a later generation stops the
+//! node. So where TLS is required, only an authenticated node's hello gets past this file.
+
+use std::{net::SocketAddr, time::Duration};
+
+use tokio::{net::TcpStream, time::timeout};
+use tokio_util::either::Either;
+
+use crate::{
+    network::{
+        connection::{Reader, Writer, linger, reject, split},
+        kafka_client_rejection::{WRONG_LISTENER, is_kafka_client, offer_no_apis},
+        tls::{HANDSHAKE_RECORD, TlsEndpoint},
+    },
+    shared_state::PeersInner,
+    wire::{ConnectionError, FrameKind, Hello, rejection_frame, tls_offer_frame},
+};
+
+/// How long a Kafka client gets to learn that this listener serves no API. It ends before the
+/// timeout for a hello, which would log the connection again.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(1500);
+const NO_TLS_HERE: &str = "the peer uses TLS, but this node's controller listener is PLAINTEXT. \
+    Until all nodes use TLS, set cluster.plaintext.allowed=true on those that do";
+
+/// A connection that may proceed, and its hello.
+type Greeted = ((Reader, Writer), Hello);
+
+/// Reads the hello. Returns `None` for a connection that was rejected and needs no further log
+/// line.
+pub(crate) async fn read_hello(
+    shared: &PeersInner,
+    socket: TcpStream,
+    from: SocketAddr,
+) -> Result<Option<Greeted>, ConnectionError> {
+    socket.set_nodelay(true)?;
+    let mut first_byte = [0];
+    socket.peek(&mut first_byte).await?;
+    match (first_byte, &shared.options.tls) {
+        ([HANDSHAKE_RECORD], Some(tls)) => over_tls(shared, tls, socket, from).await,
+        ([HANDSHAKE_RECORD], None) => {
+            shared.log_rejection(from, NO_TLS_HERE);
+            // The peer can't read the frame, but sees that it isn't TLS.
+            reject(Either::Left(socket), rejection_frame(NO_TLS_HERE)).await;
+            Ok(None)
+        }
+        _ => in_plaintext(shared, socket, from).await,
+    }
+}
+
+async fn over_tls(
+    shared: &PeersInner,
+    tls: &TlsEndpoint,
+    socket: TcpStream,
+    from: SocketAddr,
+) -> Result<Option<Greeted>, ConnectionError> {
+    let stream = match tls.accept(socket).await {
+        Ok(stream) => stream,
+        Err((error, socket)) => {
+            let broken = ConnectionError::from(error);
+            let (ConnectionError::Rejected(why), Some(socket)) = (&broken, socket) else {
+                return Err(broken);
+            };
+            shared.log_rejection(from, why);
+            linger(Either::Left(socket)).await;
+            return Ok(None);
+        }
+    };
+    let verdict = tls.authorize(&stream);
+    let stream = Either::Right(Box::new(stream));
+    if let Err(why) = verdict {
+        shared.log_rejection(from, &why);
+        reject(stream, rejection_frame(&why)).await;
+        return Ok(None);
+    }
+    let (mut reader, writer) =
+        split(stream, &[FrameKind::Hello, FrameKind::Refusal], &shared.metrics);
+    let hello = Hello::parse(&reader.read().await?)?;
+    Ok(Some(((reader, writer), hello)))
+}
+
+async fn in_plaintext(
+    shared: &PeersInner,
+    socket: TcpStream,
+    from: SocketAddr,
+) -> Result<Option<Greeted>, ConnectionError> {
+    if is_kafka_client(&socket).await {
+        shared.log_rejection(from, WRONG_LISTENER);
+        let _ = timeout(CLIENT_TIMEOUT, offer_no_apis(socket)).await;
+        return Ok(None);
+    }
+    let (mut reader, mut writer) =
+        split(Either::Left(socket), &[FrameKind::Hello], &shared.metrics);
+    let hello = Hello::parse(&reader.read().await?)?;
+    let tls = shared.options.tls.as_ref();
+    if tls.is_none_or(|tls| tls.is_plaintext_allowed() && !hello.supports_tls) {
+        return Ok(Some(((reader, writer), hello)));
+    }
+    let (mine, its) = (shared.me().node_id, hello.me.node_id);
+    let why = format!(
+        "node.id {mine} requires TLS between nodes, and node.id {its} has none. Give node.id \
+         {its} a certificate and an SSL controller listener, or set cluster.plaintext.allowed=true"
+    );
+    if !hello.supports_tls {
+        shared.log_rejection(from, &why);
+    }
+    writer.write(tls_offer_frame(&why)).await?;
+    Ok(None)
+}
