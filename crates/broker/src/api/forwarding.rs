@@ -159,7 +159,8 @@ async fn forward_and_respond(
     original: RawRequest,
 ) -> Result<Outgoing, CloseReason> {
     let cluster = broker.cluster.as_ref().expect("whoever is alone forwards nothing");
-    match send_to_controller(cluster, &context, &original).await {
+    let request = peer_request(broker, &context, &original);
+    match send_to_controller(cluster, context.header.api_key, request).await {
         Ok(response) => Ok(context.finish(&broker.metrics, Outgoing::from_forwarded(&response))),
         // The API's own handler builds the error response.
         Err(code) => {
@@ -175,12 +176,10 @@ async fn forward_and_respond(
 
 async fn send_to_controller(
     cluster: &Cluster,
-    context: &RequestContext,
-    original: &RawRequest,
+    api_key: ApiKey,
+    request: Request,
 ) -> Result<Bytes, ErrorCode> {
-    let api_key = context.header.api_key;
     let deadline = Instant::now() + forward_timeout(api_key);
-    let request = peer_request(context, original);
     loop {
         match cluster.peers.send_to_controller(request.clone(), deadline).await {
             Ok(Response::Forwarded { frame, index }) => {
@@ -214,14 +213,15 @@ async fn send_to_controller(
     }
 }
 
-/// Wraps a client's request for the controller, with the principal that it is authorized for.
-fn peer_request(context: &RequestContext, original: &RawRequest) -> Request {
+/// Wraps a client's request for the controller. Only a request that this broker would allow without
+/// any check may reach a release that has no authorizer.
+fn peer_request(broker: &Broker, context: &RequestContext, original: &RawRequest) -> Request {
     let request = ClientRequest {
         frame: original.frame.clone(),
         listener: context.listener().to_string(),
         client: context.client_address(),
     };
-    match context.principal.is_anonymous() {
+    match context.principal.is_anonymous() && !broker.has_authorizer() {
         true => Request::Forward(request),
         false => Request::ForwardAs { principal: context.principal.clone(), request },
     }
