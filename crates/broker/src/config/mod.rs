@@ -10,6 +10,7 @@ pub(crate) mod heartbeat_fencing_timeouts;
 mod listener_security;
 pub mod listener_settings;
 pub mod listeners;
+mod node_authentication;
 pub mod seeds;
 pub mod topic_defaults;
 
@@ -64,6 +65,14 @@ settings! {
         /// Where the nodes of the cluster find each other: HOST:PORT of their controller listeners,
         /// separated by commas, the same on every node. If empty, this node is alone.
         cluster_seeds: String = "cluster.seeds", Kind::Text, "";
+        /// The principals whose certificates may act as nodes, separated by semicolons. If empty,
+        /// those of `super.users`; if that is empty too, every certificate that the truststore
+        /// accepts.
+        cluster_node_principals: PrincipalList = "cluster.node.principals", PrincipalList::KIND, "";
+        /// Lets a node with TLS between nodes also connect with nodes that don't have it yet.
+        /// While it is true, anyone who reaches the controller listener can act as a node.
+        cluster_plaintext_allowed: bool = "cluster.plaintext.allowed",
+            Kind::Boolean, "false", dynamic;
         /// The listener of `listeners` that other nodes connect to; CONTROLLER if empty. It is
         /// opened only if `cluster.seeds` is set, on port 9093 if `listeners` does not have it.
         controller_listener_names: String = "controller.listener.names", Kind::Text, "";

@@ -186,6 +186,7 @@ mod tests {
                 free_bytes: None,
                 total_bytes: None,
                 connections: connections(&read_metrics(&page)),
+                peers: None,
                 problems: Vec::new(),
             };
             assert_eq!(pages.connection_limit_problem().as_deref(), expected, "{page}");

@@ -214,7 +214,7 @@ fn a_seed_that_times_out_keeps_its_last_reported_cluster() {
     let seeds = vec![first.clone(), second.clone()];
     let one = Node::start(NodeInfo { seeds, ..member(1, &first) }, one);
     let mut greeted = Vec::new();
-    let mut wait_for_greetings = |count| {
+    let mut wait_for_greetings = |count: usize| {
         eventually("the seed is asked who it is", || {
             greeted.extend(slow.accept().map(|(socket, _)| socket));
             greeted.len() == count

@@ -179,7 +179,7 @@ fn only_an_authenticated_hello_can_exclude_a_node_that_requires_tls() {
         let node = start(1, tls);
         let mut socket = connect(&node.me.address);
         socket.write_all(&encode_frames(&[hello(later.clone(), Purpose::Greeting)])).unwrap();
-        assert_ne!(read_until_closed(socket), []);
+        assert!(!read_until_closed(socket).is_empty(), "the hello gets a response");
         assert_eq!(node.peers.stale_directory(), expected);
     }
     let node = start(1, required());

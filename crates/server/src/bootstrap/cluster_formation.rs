@@ -7,11 +7,12 @@ use anyhow::{anyhow, bail};
 use prometheus::Registry;
 use tidelog_broker::{NodeSettings, random_uuid};
 use tidelog_journal::env::{FileSystem, thread_priority};
-use tidelog_peers::{FormError, Formed, NodeInfo, PeerMetrics, Peers};
+use tidelog_peers::{FormError, Formed, NodeInfo, PeerMetrics, PeerTls, Peers};
 use tidelog_raft::{RaftHandle, Transport, eraftpb::Message};
+use tidelog_security::tls::NodeTls;
 use tidelog_types::BrokerId;
 use tokio::time::{Duration, sleep};
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::{
     bootstrap::{
@@ -147,15 +148,16 @@ pub fn join_cluster(
         version_max: tidelog_peers::PROTOCOL_VERSION,
     };
     let metrics = PeerMetrics::register(registry)?;
+    let tls = nodes.tls.map(|keys| peer_tls(keys, settings, stored.as_ref()));
     if let Some(stored) = stored {
         let state = (stored.state.clone(), stored.incarnations());
-        let peers = Peers::start_with_state(me, state, nodes.socket, None, metrics)?;
+        let peers = Peers::start_with_state(me, state, nodes.socket, tls, metrics)?;
         return Ok((
             restore_from_backup::resume(data_dir, (current, stored), &peers, (start, stage))?,
             peers,
         ));
     }
-    let peers = Peers::start(me, nodes.socket, None, metrics)?;
+    let peers = Peers::start(me, nodes.socket, tls, metrics)?;
     let form = || found_or_join(data_dir, current, &peers, start);
     let identity = if data_dir.known.is_some() {
         form()?
@@ -163,6 +165,33 @@ pub fn join_cluster(
         standalone_seed_check::watch(settings, &peers, form)??
     };
     Ok((identity, peers))
+}
+
+/// Returns the settings for TLS between nodes. A cluster that has forbidden plaintext has that in
+/// the `stored` metadata, so a restart doesn't open this node again.
+fn peer_tls(
+    keys: Arc<NodeTls>,
+    settings: &NodeSettings,
+    stored: Option<&StoredMetadata>,
+) -> PeerTls {
+    let principals = settings.broker.node_principals();
+    if principals.0.is_empty() {
+        warn!(
+            "every certificate that the truststore accepts can act as a node, and so as any user; \
+             list the nodes' principals in cluster.node.principals"
+        );
+    }
+    let is_plaintext_allowed = match stored {
+        Some(stored) => settings.is_plaintext_allowed(&stored.image),
+        None => settings.broker.cluster_plaintext_allowed,
+    };
+    if is_plaintext_allowed {
+        warn!(
+            "cluster.plaintext.allowed is true, so anyone who reaches the controller listener can \
+             act as a node; set it to false once all nodes have TLS"
+        );
+    }
+    PeerTls { keys, principals, is_plaintext_allowed }
 }
 
 /// Waits until a node without metadata has founded or joined a cluster, and persists its identity.

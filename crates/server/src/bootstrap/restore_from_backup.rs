@@ -57,7 +57,8 @@ const SNAPSHOTS: &str = "a majority of the voters lacks committed metadata";
 pub struct StoredMetadata {
     /// The state that the node reports to its peers.
     pub state: StoredState,
-    image: MetadataImage,
+    /// The metadata itself. It is empty if it can't be read.
+    pub image: MetadataImage,
     /// The evidence that the directory was restored, if any.
     evidence: Option<&'static str>,
 }

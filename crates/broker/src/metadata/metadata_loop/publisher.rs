@@ -108,6 +108,9 @@ impl Publisher {
         if !self.is_registered {
             return; // an unregistered broker serves nothing, so it opens no logs
         }
+        if !was_registered || has_broker_settings(delta) {
+            self.apply_plaintext_allowed();
+        }
         let (mut specs, removed) = match was_registered {
             true => self.changed(delta),
             false => (Vec::new(), Vec::new()),
@@ -171,7 +174,7 @@ impl Publisher {
 
     /// Applies changes of the dynamic broker settings. Returns whether they affect topics.
     fn apply_broker_settings(&mut self, delta: &MetadataDelta) -> bool {
-        if !delta.configs.iter().any(|changed| matches!(changed, ConfigResource::Broker(_))) {
+        if !has_broker_settings(delta) {
             return false;
         }
         let before = mem::replace(&mut self.overrides, DynamicOverrides::of(&self.image, self.me));
@@ -186,6 +189,15 @@ impl Publisher {
         let is_other_minimum = before.min_insync() != self.overrides.min_insync();
         let before = mem::replace(&mut self.topic_defaults, topic_defaults(&settings));
         before != self.topic_defaults || is_other_minimum
+    }
+
+    /// Applies `cluster.plaintext.allowed`. Only for a registered broker: an image that is replayed
+    /// before that may have an outdated value, which would open the controller listener again.
+    fn apply_plaintext_allowed(&self) {
+        if let Some(cluster) = &self.parts.cluster {
+            let is_allowed = self.parts.settings.is_plaintext_allowed(&self.image);
+            cluster.peers.set_plaintext_allowed(is_allowed);
+        }
     }
 
     /// Returns whether this process is registered and unfenced. From then on, its leader epochs
@@ -299,4 +311,8 @@ fn role(state: &PartitionRegistration, me: BrokerId, min_insync: MinInsync) -> R
         Some(leader) => Role::Follower(LeaderAndEpoch { leader, leader_epoch }),
         None => Role::Leaderless,
     }
+}
+
+fn has_broker_settings(delta: &MetadataDelta) -> bool {
+    delta.configs.iter().any(|changed| matches!(changed, ConfigResource::Broker(_)))
 }
