@@ -8,6 +8,7 @@ use serde::{Serialize, Serializer};
 use tidelog_types::{Compression, transaction_messages::TransactionVersion};
 
 use crate::{
+    command_config::{self, SecurityArgs},
     concurrency_sweep::SweepArgs,
     report::{compare_command::CompareArgs, report_command::ReportArgs},
     run::RunArgs,
@@ -56,6 +57,10 @@ pub struct LoadArgs {
         value_delimiter = ','
     )]
     pub bootstrap_servers: Vec<String>,
+    /// TLS and the login.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub security: SecurityArgs,
     /// The topic. A load that writes creates it if it is missing, and deletes it afterwards.
     #[arg(long, default_value = "bench")]
     pub topic: String,
@@ -329,6 +334,7 @@ impl LoadArgs {
             "--acks 0 with --mode round-trip: records are known by their acknowledged offsets",
         );
         ensure!(!self.duration.is_zero(), "--duration 0: there is nothing to measure");
+        command_config::check_servers(&self.bootstrap_servers)?;
         crate::load::transactions::check(self)?;
         #[cfg(feature = "rdkafka")]
         if !self.client.is_own() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use kafka_protocol::messages::DescribeConfigsRequest;
-use tidelog_client::{Client, ClientConfig, resolve};
+use tidelog_client::{Client, ClientConfig};
 
 use crate::{
     measure::process_usage,
@@ -24,7 +24,12 @@ const BROKER_SETTINGS: &[&str] =
 ///
 /// # Errors
 /// When a broker is unreachable, or the partition has no leader yet.
-pub(crate) async fn probe(client: &Client, topic: &str, pid: Option<u32>) -> Result<Storage> {
+pub(crate) async fn probe(
+    client: &Client,
+    config: &ClientConfig,
+    topic: &str,
+    pid: Option<u32>,
+) -> Result<Storage> {
     if !client.serves::<DescribeConfigsRequest>().await? {
         return Ok(Storage::default());
     }
@@ -32,7 +37,7 @@ pub(crate) async fn probe(client: &Client, topic: &str, pid: Option<u32>) -> Res
     let partition = metadata.topics.first().and_then(|topic| topic.partitions.first());
     let leader = partition.map(|partition| partition.leader_id);
     let server = leader.and_then(|leader| request_builders::server_of(&metadata, leader));
-    let address = resolve(&server.context("the topic's first partition has no leader")?)?;
+    let server = server.context("the topic's first partition has no leader")?;
     let request = DescribeConfigsRequest::default().with_resources(vec![
         config_resource(TOPIC_RESOURCE, topic, Some(&["flush.messages"])),
         config_resource(
@@ -41,7 +46,7 @@ pub(crate) async fn probe(client: &Client, topic: &str, pid: Option<u32>) -> Res
             Some(BROKER_SETTINGS),
         ),
     ]);
-    let client = Client::connect(address, ClientConfig::default()).await?;
+    let client = Client::connect(&server, config).await?;
     let response = client.call(&request, DESCRIBE_CONFIGS_VERSION).await?;
     let configs = response.results.iter().flat_map(|resource| &resource.configs);
     let settings =

@@ -10,6 +10,7 @@
 //! `protocol`, `net` and `client`.
 
 mod args;
+mod command_config;
 mod concurrency_sweep;
 mod durability_probe;
 mod load;
@@ -24,5 +25,6 @@ pub mod verify;
 use tidelog_client::{request_builders, shutdown_signal};
 
 pub use args::{BenchArgs, BrokerArgs, Command, LoadArgs, OutputArgs};
+pub use command_config::SecurityArgs;
 pub use concurrency_sweep::{SweepArgs, measure as measure_sweep};
 pub use run::{RunArgs, measure, run};

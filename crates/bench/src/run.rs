@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::{
     args::{BenchArgs, BrokerArgs, Command, LoadArgs, OutputArgs, PARTITIONS},
-    concurrency_sweep,
+    command_config, concurrency_sweep,
     load::{self, topic_admin},
     measure::machine_info,
     progress_display::Progress,
@@ -56,13 +56,16 @@ pub fn run(args: BenchArgs) -> Result<ExitCode> {
             drop(writeln!(io::stderr(), "stopping; once more ends it at once"))
         })?;
     }
-    match args.command {
+    let ended = match args.command {
         Some(Command::Sweep(sweep)) => concurrency_sweep::run(&sweep),
         Some(Command::Verify(args)) => verify::run(*args),
         Some(Command::Report(args)) => report_command::run(&args),
         Some(Command::Compare(args)) => compare_command::run(&args),
-        None => report_output::finish(&measure(&args.run)?, &args.run.output),
-    }
+        None => {
+            measure(&args.run).and_then(|report| report_output::finish(&report, &args.run.output))
+        }
+    };
+    ended.map_err(command_config::explain_close)
 }
 
 /// Runs one workload and returns its report.
@@ -90,7 +93,7 @@ pub(crate) fn measure_steps(
     steps.iter().try_for_each(|concurrency| load.check(*concurrency))?;
     report_output::check(&output.files())?;
     let features = runtime()?.block_on(async {
-        let client = topic_admin::connect(&load.bootstrap_servers).await?;
+        let client = topic_admin::connect(load).await?;
         anyhow::Ok(topic_admin::features(&client).await?)
     })?;
     let started_ms = now_ms();

@@ -303,7 +303,10 @@ impl TransactionalClient {
                 .collect();
             if !batches.is_empty() {
                 let (leader, request) = (leader.clone(), self.produce_request(batches));
-                calls.spawn(async move { leader.call(&request, version).await });
+                calls.spawn(async move {
+                    let response = leader.call(&request, version).await;
+                    response.inspect(|response| leader.throttle(response.throttle_time_ms))
+                });
             }
         }
         let mut outcome = Ok(());
@@ -393,7 +396,7 @@ impl TransactionalClient {
             }
             let mut leaders = Vec::new();
             for (address, partitions) in partitions {
-                leaders.push((Client::connect(address, brokers.config.clone()).await?, partitions));
+                leaders.push((Client::connect(&address, &brokers.config).await?, partitions));
             }
             Ok(leaders)
         });

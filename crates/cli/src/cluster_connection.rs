@@ -3,8 +3,8 @@
 use std::{io, time::Duration};
 
 use tidelog_client::{
-    ClientConfig, ClientError, Cluster, ClusterError, ConnectError, Retries, RetryPolicy,
-    is_retriable_code,
+    ClientConfig, ClientError, ClientSecurity, Cluster, ClusterError, ConnectError, Retries,
+    RetryPolicy, is_closed_by_peer, is_retriable_code, operator_socket,
 };
 
 use crate::{
@@ -31,11 +31,22 @@ pub(crate) async fn connect(args: &BrokerArgs) -> Result<Cluster, Failure> {
         client_id: "tidelog-cli".to_owned(),
         connect_timeout: args.timeout.min(ClientConfig::default().connect_timeout),
         request_timeout: args.timeout,
+        security: load_security(args)?,
         ..ClientConfig::default()
     };
     let retry =
         RetryPolicy { timeout: args.timeout, backoff: RETRY_BACKOFF, is_interruptible: true };
     Ok(Cluster::connect(args.bootstrap_servers.clone(), config, retry).await?)
+}
+
+/// Reads `--command-config`. The operator socket must work whatever is in that file.
+pub(crate) fn load_security(args: &BrokerArgs) -> Result<ClientSecurity, Failure> {
+    let has_tcp = args.bootstrap_servers.iter().any(|server| operator_socket(server).is_none());
+    match args.command_config.as_ref().filter(|_| has_tcp) {
+        Some(path) => ClientSecurity::load(path)
+            .map_err(|error| Failure::new(Exit::Usage, format!("--command-config {error}"))),
+        None => Ok(ClientSecurity::default()),
+    }
 }
 
 /// Sleeps before the next attempt if `code` is retriable and time remains. Fails otherwise.
@@ -58,8 +69,9 @@ impl From<ClusterError> for Failure {
                 server,
                 source: source @ ClientError::Disconnected(_),
             } => Failure::from(&source).context(&server).tip(
-                "it may have lost touch with its cluster: ask another broker. Or it wants its \
-                     clients to log in (SASL), which these commands cannot",
+                "if this port requires a login (SASL), pass --command-config FILE with \
+                 security.protocol=SASL_PLAINTEXT or SASL_SSL. Otherwise the broker may have lost \
+                 its cluster: try another one",
             ),
             ClusterError::BootstrapRequest { server, source }
             | ClusterError::Request { server, source } => Failure::from(&source).context(&server),
@@ -102,6 +114,10 @@ impl From<&ClientError> for Failure {
         let (exit, what) = match error {
             ClientError::Disconnected(cause) => (Exit::Unavailable, describe_io_error(cause)),
             ClientError::TimedOut(_) => (Exit::Unavailable, error.to_string()),
+            ClientError::Security(error) => {
+                let exit = if error.is_retriable { Exit::Unavailable } else { Exit::Refused };
+                return Failure::new(exit, &error.problem).tip(error.remedy);
+            }
             _ => (Exit::Failed, error.to_string()),
         };
         Failure::new(exit, what)
@@ -150,6 +166,12 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
         ConnectError::Malformed { server } => {
             return Failure::new(Exit::Usage, format!("{server:?}: {}", reason(error)));
         }
+        ConnectError::Unreachable { server, .. } if operator_socket(server).is_some() => {
+            return Failure::new(Exit::Unavailable, format!("{server}: {}", reason(error))).tip(
+                "expected the data directory of a running node. Only the node's own user and root \
+                 may open its operator socket",
+            );
+        }
         ConnectError::Unresolved { server, .. } | ConnectError::Unreachable { server, .. } => {
             return Failure::new(Exit::Unavailable, format!("{server}: {}", reason(error))).tip(
                 "if a node ran there, start it again with its own settings; for a first try, \
@@ -165,9 +187,10 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
             failure.tip("Kafka's clients have a port of their own: 9092 unless it was set")
         }
         ClientError::Disconnected(_) => failure.tip(
-            "it may be Tidelog's admin port, or a port for TLS, which these commands do not \
-             speak. Or all connections are in use: `tidelog status --admin HOST:PORT` tells, \
-             and so do tidelog_connections and tidelog_connections_limit in /metrics",
+            "if this port has TLS, pass --command-config FILE with security.protocol=SSL or \
+             SASL_SSL. It may also be Tidelog's admin port. Or all connections are in use: \
+             `tidelog status --admin HOST:PORT` tells, and so do tidelog_connections and \
+             tidelog_connections_limit in /metrics",
         ),
         ClientError::TimedOut(_) => failure.tip(NO_RESPONSE_TIP),
         _ => failure,
@@ -191,9 +214,7 @@ fn reason(error: &ConnectError) -> String {
 fn describe_io_error(cause: &io::Error) -> String {
     match cause.kind() {
         io::ErrorKind::ConnectionRefused => "nothing listens there".to_owned(),
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-            "it closed the connection without an answer".to_owned()
-        }
+        _ if is_closed_by_peer(cause) => "it closed the connection without an answer".to_owned(),
         io::ErrorKind::NotConnected => "the connection has ended".to_owned(),
         _ => cause.to_string(),
     }
@@ -201,6 +222,10 @@ fn describe_io_error(cause: &io::Error) -> String {
 
 /// Combines the errors of all bootstrap servers when none of them responded.
 fn all_bootstrap_servers_failed(mut failures: Vec<Failure>) -> Failure {
+    // The other servers would refuse too, or are down.
+    if let Some(index) = failures.iter().position(Failure::is_refusal) {
+        return failures.remove(index);
+    }
     if failures.len() == 1 {
         return failures.remove(0);
     }
@@ -211,11 +236,16 @@ fn all_bootstrap_servers_failed(mut failures: Vec<Failure>) -> Failure {
     let messages: Vec<&str> = messages.collect();
     let failure =
         Failure::new(Exit::Unavailable, format!("no broker answers: {}", messages.join("; ")));
-    let is_silent = |failure: &Failure| match failure {
-        Failure::Message { tip: Some(tip), .. } => tip == NO_RESPONSE_TIP,
-        _ => false,
-    };
-    if failures.iter().any(is_silent) { failure.tip(NO_RESPONSE_TIP) } else { failure }
+    let tips = failures.iter().filter_map(|failure| match failure {
+        Failure::Message { tip, .. } => tip.as_deref(),
+        _ => None,
+    });
+    let tips: Vec<&str> = tips.collect();
+    match tips.as_slice() {
+        _ if tips.contains(&NO_RESPONSE_TIP) => failure.tip(NO_RESPONSE_TIP),
+        [first, rest @ ..] if rest.iter().all(|tip| tip == first) => failure.tip(*first),
+        _ => failure,
+    }
 }
 
 #[cfg(test)]

@@ -2,24 +2,39 @@
 
 use std::{fmt, io, process::ExitCode};
 
+use tidelog_client::{MISSING_RIGHT_REMEDY, is_authorization_code};
 use tidelog_types::ErrorCode;
 
 /// Exit codes, as documented in `docs/command-line.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
 pub(crate) enum Exit {
     /// The broker returned an error, an operation failed, or the user declined a prompt.
-    Failed = 1,
+    Failed,
+    /// TLS or the login failed, or the user lacks a right.
+    Refused,
     /// The command line is invalid.
-    Usage = 2,
+    Usage,
     /// There is no such topic, partition or group.
-    NotFound = 3,
+    NotFound,
     /// No broker was reachable, or none responded in time.
-    Unavailable = 4,
+    Unavailable,
     /// `status` found a problem.
-    Unhealthy = 5,
+    Unhealthy,
     /// Ctrl-C interrupted the command.
-    Interrupted = 130,
+    Interrupted,
+}
+
+impl Exit {
+    fn code(self) -> u8 {
+        match self {
+            Exit::Failed | Exit::Refused => 1,
+            Exit::Usage => 2,
+            Exit::NotFound => 3,
+            Exit::Unavailable => 4,
+            Exit::Unhealthy => 5,
+            Exit::Interrupted => 130,
+        }
+    }
 }
 
 /// The reason why a command ended early.
@@ -46,18 +61,25 @@ impl Failure {
         context: impl fmt::Display,
         broker_message: Option<&str>,
     ) -> Failure {
-        let known = ErrorCode::from_wire(code);
-        let exit = match known {
+        let message = format!("{context}: {}", explain(code, broker_message));
+        if is_authorization_code(code) {
+            return Failure::new(Exit::Refused, message).tip(MISSING_RIGHT_REMEDY);
+        }
+        let exit = match ErrorCode::from_wire(code) {
             Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::GroupIdNotFound) => Exit::NotFound,
             Some(ErrorCode::RequestTimedOut) => Exit::Unavailable,
             _ => Exit::Failed,
         };
-        Failure::new(exit, format!("{context}: {}", explain(code, broker_message)))
+        Failure::new(exit, message)
     }
 
-    /// Sets the tip that tells the user what to do.
+    /// Sets the tip that tells the user what to do. A refusal keeps its remedy as a first tip.
     pub fn tip(self, text: impl Into<String>) -> Failure {
         match self {
+            Failure::Message { exit: exit @ Exit::Refused, message, tip: Some(remedy) } => {
+                let tip = Some(format!("{remedy}\n  tip: {}", text.into()));
+                Failure::Message { exit, message, tip }
+            }
             Failure::Message { exit, message, .. } => {
                 Failure::Message { exit, message, tip: Some(text.into()) }
             }
@@ -76,10 +98,15 @@ impl Failure {
         }
     }
 
+    /// Returns whether TLS or the login failed, or the user lacks a right. No retry changes that.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Failure::Message { exit: Exit::Refused, .. })
+    }
+
     pub fn exit_code(&self) -> ExitCode {
         match self {
             Failure::BrokenPipe => ExitCode::SUCCESS,
-            Failure::Silent(exit) | Failure::Message { exit, .. } => ExitCode::from(*exit as u8),
+            Failure::Silent(exit) | Failure::Message { exit, .. } => ExitCode::from(exit.code()),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Arguments shared by all commands: the bootstrap servers and the output format.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -33,10 +33,11 @@ pub enum ClientCommand {
     Cluster(LazyArgs<ClusterCommand>),
 }
 
-/// Connection arguments: the bootstrap servers and the request timeout.
+/// Connection arguments: the bootstrap servers, the credentials and the request timeout.
 #[derive(Debug, Clone, Args)]
 pub struct BrokerArgs {
-    /// Brokers to connect to first, separated by commas; they know the others
+    /// Brokers to connect to first, separated by commas; they know the others. unix:DATA_DIR is a
+    /// node's operator socket
     #[arg(
         long,
         short,
@@ -48,6 +49,9 @@ pub struct BrokerArgs {
         value_delimiter = ','
     )]
     pub bootstrap_servers: Vec<String>,
+    /// A client.properties file with the settings for TLS and SASL
+    #[arg(long, value_name = "FILE", env = "TIDELOG_COMMAND_CONFIG", hide_env_values = true)]
+    pub command_config: Option<PathBuf>,
     /// How long to wait for an answer, such as 500ms or 1m
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
     pub timeout: Duration,

@@ -91,8 +91,9 @@ async fn update(cluster: &Cluster, level: i16, validate_only: bool) -> Result<()
         0 => Ok(()),
         code => {
             let message = response.error_message.as_deref();
-            Err(Failure::from_code(code, "cannot finalize the upgrade", message)
-                .tip("every registered node must run the new release"))
+            let failure = Failure::from_code(code, "cannot finalize the upgrade", message);
+            let tip = "every registered node must run the new release";
+            Err(if failure.is_refusal() { failure } else { failure.tip(tip) })
         }
     }
 }

@@ -144,7 +144,7 @@ async fn list_with_retries(
 #[derive(Debug, Default)]
 pub(crate) struct OffsetLookup {
     pub offsets: Offsets,
-    /// The error of a partition that is missing from `offsets`; the last one if there are several.
+    /// The error of a partition that is missing from `offsets`: a refusal, or else the last one.
     error: Option<LookupError>,
 }
 
@@ -157,7 +157,10 @@ struct LookupError {
 
 impl OffsetLookup {
     fn set_error(&mut self, failure: Failure, retry_timeout: Duration) {
-        self.error = Some(LookupError { failure, retry_timeout });
+        if !self.error.as_ref().is_some_and(|earlier| earlier.failure.is_refusal()) {
+            let retry_timeout = if failure.is_refusal() { Duration::ZERO } else { retry_timeout };
+            self.error = Some(LookupError { failure, retry_timeout });
+        }
     }
 
     fn add_response(&mut self, response: &ListOffsetsResponse) {

@@ -271,7 +271,11 @@ mod tests {
         };
         let _broker = ScriptedBroker::start(listener, Arc::new(script));
         let bootstrap_servers = vec![format!("127.0.0.1:{port}")];
-        let args = BrokerArgs { bootstrap_servers, timeout: Duration::from_secs(60) };
+        let args = BrokerArgs {
+            bootstrap_servers,
+            command_config: None,
+            timeout: Duration::from_secs(60),
+        };
         let failure = describe_quorum(&args).await.expect_err("there is no leader");
         assert!(failure.to_string().contains(message), "{failure}");
         assert_eq!(requests.load(Ordering::Relaxed), 1);

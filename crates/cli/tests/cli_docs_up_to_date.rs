@@ -10,7 +10,7 @@ const END: &str = "<!-- generated: end -->\n";
 const REGENERATE: &str =
     "TIDELOG_REGENERATE=1 cargo test -p tidelog-cli --test cli_docs_up_to_date";
 /// Flags that every command has. The document describes them once, in prose.
-const SHARED: [&str; 3] = ["bootstrap_servers", "timeout", "help"];
+const SHARED: [&str; 4] = ["bootstrap_servers", "command_config", "timeout", "help"];
 
 #[test]
 fn the_documentation_lists_every_command_and_flag() {

@@ -6,10 +6,9 @@ use std::{
     collections::{BTreeMap, VecDeque},
     future::poll_fn,
     io,
-    net::SocketAddr,
     ops::RangeInclusive,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicI32, Ordering},
     },
     task::{Context, Poll},
@@ -23,25 +22,27 @@ use kafka_protocol::{
 };
 use tokio::{
     sync::{mpsc, oneshot},
-    time::timeout,
+    time::{Instant, sleep_until, timeout},
 };
 
-use crate::Wire;
+use crate::{ClientSecurity, ConnectError, SecurityError, Wire};
 
 /// The maximum number of requests queued for sending.
 const CALLS_MAX: usize = 1024;
 
-/// The client's id, timeouts and response size limit.
+/// The client's id, timeouts, response size limit and credentials.
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
     /// Sent with every request.
     pub client_id: String,
-    /// The timeout for establishing the connection.
+    /// The timeout for establishing the connection, and again for TLS and the login.
     pub connect_timeout: Duration,
     /// The timeout for each response.
     pub request_timeout: Duration,
     /// The maximum response size. A larger response closes the connection.
     pub response_bytes_max: usize,
+    /// How to encrypt and to log in.
+    pub security: ClientSecurity,
 }
 
 impl Default for ClientConfig {
@@ -51,6 +52,7 @@ impl Default for ClientConfig {
             connect_timeout: Duration::from_secs(10),
             request_timeout: Duration::from_secs(30),
             response_bytes_max: 256 << 20,
+            security: ClientSecurity::default(),
         }
     }
 }
@@ -94,6 +96,39 @@ pub enum ClientError {
     /// The broker responded to ApiVersions with this error code.
     #[error("the broker answered ApiVersions with error code {0}")]
     Refused(i16),
+    /// TLS or a login failed, which has closed the connection.
+    #[error(transparent)]
+    Security(Box<SecurityError>),
+}
+
+impl ClientError {
+    /// Returns whether a later attempt on a new connection may succeed.
+    #[must_use]
+    pub fn is_retriable(&self) -> bool {
+        match self {
+            ClientError::Disconnected(_) | ClientError::TimedOut(_) => true,
+            ClientError::Security(error) => error.is_retriable,
+            ClientError::Unencodable { .. }
+            | ClientError::Undecodable { .. }
+            | ClientError::Refused(_) => false,
+        }
+    }
+
+    /// Returns whether TLS or the login failed in a way that another attempt won't change.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, ClientError::Security(error) if !error.is_retriable)
+    }
+}
+
+/// Converts an error of a [`Wire`].
+impl From<io::Error> for ClientError {
+    fn from(error: io::Error) -> ClientError {
+        match error.downcast() {
+            Ok(error) => ClientError::Security(Box::new(error)),
+            Err(error) => ClientError::Disconnected(Arc::new(error)),
+        }
+    }
 }
 
 /// One connection to a broker, shared by its clones. Calls are pipelined: several may be in
@@ -103,6 +138,8 @@ pub struct Client {
     config: Arc<ClientConfig>,
     calls: mpsc::Sender<Call>,
     correlation_ids: Arc<AtomicI32>,
+    /// The time until which the broker has asked for no requests.
+    throttled_until: Arc<Mutex<Instant>>,
     is_local: bool,
 }
 
@@ -117,25 +154,33 @@ struct Call {
     response_sender: ResponseSender,
 }
 
-type ResponseSender = oneshot::Sender<Result<Bytes, Arc<io::Error>>>;
+type ResponseSender = oneshot::Sender<Result<Bytes, ClientError>>;
 
 impl Client {
-    /// Connects to the broker at `address`.
+    /// Connects as [`Wire::connect`] does.
     ///
     /// # Errors
-    /// [`ClientError::Disconnected`] or [`ClientError::TimedOut`].
-    pub async fn connect(address: SocketAddr, config: ClientConfig) -> Result<Client, ClientError> {
-        let connecting = Wire::connect(address, config.response_bytes_max);
-        let wire = timeout(config.connect_timeout, connecting)
-            .await
-            .map_err(|_| ClientError::TimedOut(config.connect_timeout))?
-            .map_err(|error| ClientError::Disconnected(Arc::new(error)))?;
-        let own = wire.socket().local_addr().map(|own| own.ip());
-        let is_local = own.is_ok_and(|own| own == address.ip());
+    /// [`ConnectError`].
+    pub async fn connect(server: &str, config: &ClientConfig) -> Result<Client, ConnectError> {
+        let wire = Wire::connect(server, config).await?;
+        let is_local = wire.is_local();
         let (calls, waiting) = mpsc::channel(CALLS_MAX);
         tokio::spawn(run_client(wire, waiting));
-        let correlation_ids = Arc::new(AtomicI32::new(0));
-        Ok(Client { config: Arc::new(config), calls, correlation_ids, is_local })
+        Ok(Client {
+            config: Arc::new(config.clone()),
+            calls,
+            correlation_ids: Arc::default(),
+            throttled_until: Arc::new(Mutex::new(Instant::now())),
+            is_local,
+        })
+    }
+
+    /// Delays later calls by a response's `throttle_time_ms` (KIP-219). The broker doesn't read the
+    /// connection for so long, and that must not count towards a request's timeout.
+    pub fn throttle(&self, throttle_time_ms: i32) {
+        let end = Instant::now() + throttle_time(throttle_time_ms);
+        let mut until = self.throttled_until.lock().expect("no holder panics");
+        *until = end.max(*until);
     }
 
     /// Returns whether the connection has closed, for example after an idle timeout.
@@ -144,7 +189,7 @@ impl Client {
         self.calls.is_closed()
     }
 
-    /// Returns whether the broker's IP address is the local address of this connection.
+    /// Returns whether the broker is on this machine.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.is_local
@@ -169,13 +214,17 @@ impl Client {
     /// response frame without its length prefix.
     ///
     /// # Errors
-    /// [`ClientError::Disconnected`] or [`ClientError::TimedOut`].
+    /// [`ClientError::Disconnected`], [`ClientError::TimedOut`] or [`ClientError::Security`].
     pub async fn exchange(&self, frame: Bytes, correlation_id: i32) -> Result<Bytes, ClientError> {
+        let throttled_until = *self.throttled_until.lock().expect("no holder panics");
+        if throttled_until > Instant::now() {
+            sleep_until(throttled_until).await;
+        }
         let (sender, receiver) = oneshot::channel();
         let call = Call { frame, correlation_id, response_sender: sender };
         let exchange = async {
             self.calls.send(call).await.map_err(|_| disconnected())?;
-            receiver.await.map_err(|_| disconnected())?.map_err(ClientError::Disconnected)
+            receiver.await.map_err(|_| disconnected())?
         };
         let request_timeout = self.config.request_timeout;
         timeout(request_timeout, exchange)
@@ -211,6 +260,12 @@ impl ServedVersions {
         let newest = *served.end().min(ours.end());
         (newest >= *served.start() && newest >= *ours.start()).then_some(newest)
     }
+}
+
+/// Converts a response's `throttle_time_ms`.
+#[must_use]
+pub fn throttle_time(throttle_time_ms: i32) -> Duration {
+    Duration::from_millis(u64::try_from(throttle_time_ms).unwrap_or(0))
 }
 
 /// Encodes a request as a length-prefixed frame.
@@ -262,10 +317,10 @@ pub fn decode_response<R: Request>(
 async fn run_client(mut wire: Wire, mut calls: mpsc::Receiver<Call>) {
     let mut in_flight: VecDeque<(i32, ResponseSender)> = VecDeque::new();
     let ended = poll_fn(|cx| poll_client(&mut wire, &mut calls, &mut in_flight, cx)).await;
-    let error = Arc::new(ended.err().unwrap_or_else(|| io::ErrorKind::NotConnected.into()));
+    let error = ended.err().map_or_else(disconnected, ClientError::from);
     // A send fails only if the caller has stopped waiting.
     for (_, answer) in in_flight {
-        let _ = answer.send(Err(Arc::clone(&error)));
+        let _ = answer.send(Err(error.clone()));
     }
 }
 

@@ -1,15 +1,21 @@
-//! A client socket that sends and receives frames, with no task or allocation of its own.
+//! A client socket that sends and receives frames, with no task of its own.
 
 use std::{
     cell::RefCell,
     collections::VecDeque,
-    io::{self, IoSlice},
-    net::SocketAddr,
+    future::poll_fn,
+    io::{self, IoSlice, Write as _},
     task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
-use tokio::{io::Interest, net::TcpStream};
+use tidelog_security::tls::TlsSession;
+
+use crate::{
+    login::Login,
+    security_error::{NO_TLS_REMEDY, SecurityError},
+    socket::Socket,
+};
 
 /// The maximum size of one read, except for direct reads into a response's buffer.
 const SCRATCH_BYTES: usize = 256 * 1024;
@@ -25,12 +31,21 @@ thread_local! {
 }
 
 /// One connection to a broker. Frames are sent unchanged and received without their length prefix.
-#[derive(Debug)]
+///
+/// A SASL session is renewed between two requests, unseen by the caller. That takes responses, so
+/// the caller must poll [`Wire::poll_frames`] while [`Wire::poll_flush`] is pending.
 pub struct Wire {
-    socket: TcpStream,
+    server: String,
+    socket: Socket,
+    tls: Option<Box<TlsSession>>,
+    login: Option<Box<Login>>,
     outgoing: VecDeque<Bytes>,
     /// The number of bytes already written from the first outgoing buffer.
     position: usize,
+    /// The buffers that wait for the end of a login.
+    held: VecDeque<Bytes>,
+    /// Whether the next buffer begins a frame, as the first one after a flush does.
+    is_at_frame_start: bool,
     incoming: Incoming,
 }
 
@@ -45,34 +60,79 @@ struct Incoming {
 }
 
 impl Wire {
-    /// Connects to `address`. Responses larger than `response_bytes_max` are rejected.
-    ///
-    /// # Errors
-    /// If the TCP connection fails.
-    pub async fn connect(address: SocketAddr, response_bytes_max: usize) -> io::Result<Wire> {
-        let socket = TcpStream::connect(address).await?;
-        socket.set_nodelay(true)?;
-        let incoming = Incoming::new(response_bytes_max);
-        Ok(Wire { socket, outgoing: VecDeque::new(), position: 0, incoming })
-    }
-
-    /// Returns the underlying socket, for access to its options.
-    #[must_use]
-    pub(crate) fn socket(&self) -> &TcpStream {
-        &self.socket
-    }
-
-    /// Queues a frame, or part of one, for sending.
-    pub fn push(&mut self, piece: Bytes) {
-        if !piece.is_empty() {
-            self.outgoing.push_back(piece);
+    pub(crate) fn new(server: &str, socket: Socket, response_bytes_max: usize) -> Wire {
+        Wire {
+            server: server.to_owned(),
+            socket,
+            tls: None,
+            login: None,
+            outgoing: VecDeque::new(),
+            position: 0,
+            held: VecDeque::new(),
+            is_at_frame_start: true,
+            incoming: Incoming::new(response_bytes_max),
         }
+    }
+
+    /// Runs the TLS handshake. All later frames are encrypted.
+    pub(crate) async fn start_tls(&mut self, session: TlsSession) -> io::Result<()> {
+        self.tls = Some(Box::new(session));
+        let handshake = poll_fn(|cx| {
+            loop {
+                let tls = self.tls.as_mut().expect("it was just set");
+                ready!(self.socket.poll_write(cx, |mut socket| tls.flush(&mut socket)))?;
+                if !tls.is_handshaking() {
+                    return Poll::Ready(Ok(()));
+                }
+                ready!(self.poll_read(cx, &mut |_| {}))?;
+            }
+        });
+        handshake
+            .await
+            .map_err(|error| self.explain_close(error, "the TLS handshake", NO_TLS_REMEDY))
+    }
+
+    /// Runs the first SASL login.
+    pub(crate) async fn log_in(&mut self, mut login: Login) -> io::Result<()> {
+        login.start();
+        self.login = Some(Box::new(login));
+        let remedy = match self.tls {
+            Some(_) => "a broker does that until it can check logins; its log says why",
+            None => "if this port has TLS, set security.protocol=SASL_SSL in --command-config",
+        };
+        let exchange = poll_fn(|cx| {
+            while self.is_logging_in() {
+                let _ = self.poll_flush(cx)?;
+                ready!(self.poll_frames(cx, |_| {}))?;
+            }
+            Poll::Ready(Ok(()))
+        });
+        exchange.await.map_err(|error| self.explain_close(error, "the SASL login", remedy))
+    }
+
+    /// Returns whether the broker is on this machine.
+    pub(crate) fn is_local(&self) -> bool {
+        self.socket.is_local
+    }
+
+    /// Queues a frame, or part of one, for sending. All parts must be queued before the next poll.
+    pub fn push(&mut self, piece: Bytes) {
+        if piece.is_empty() {
+            return;
+        }
+        if std::mem::take(&mut self.is_at_frame_start)
+            && let Some(login) = self.login.as_mut().filter(|login| login.needs_renewal())
+        {
+            login.start();
+        }
+        let queue = if self.is_logging_in() { &mut self.held } else { &mut self.outgoing };
+        queue.push_back(piece);
     }
 
     /// Returns the number of queued buffers that are not fully sent.
     #[must_use]
     pub fn unsent(&self) -> usize {
-        self.outgoing.len()
+        self.outgoing.len() + self.held.len()
     }
 
     /// Writes the queued buffers with vectored writes. Ready once the kernel has accepted them all.
@@ -80,48 +140,67 @@ impl Wire {
     /// # Errors
     /// If a write fails. The connection is then unusable.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.is_at_frame_start = true;
+        if let Some(login) = &mut self.login {
+            self.outgoing.extend(login.first_request(cx)?);
+        }
         while !self.outgoing.is_empty() {
-            match self.write() {
-                Ok(count) => self.sent(count),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    ready!(self.socket.poll_write_ready(cx))?;
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Poll::Ready(Err(error)),
+            let count = ready!(self.poll_write(cx))?;
+            self.sent(count);
+        }
+        if self.held.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    /// Reads once, and passes each complete response to `on_frame`. Pending if the socket has no
+    /// data. After `Ready`, there may be more to flush.
+    ///
+    /// # Errors
+    /// `UnexpectedEof` if the broker closed the connection, `InvalidData` for an invalid length
+    /// prefix, a wrapped [`SecurityError`], or any other I/O error.
+    pub fn poll_frames(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut on_frame: impl FnMut(&[u8]),
+    ) -> Poll<io::Result<()>> {
+        if !self.is_logging_in() {
+            return self.poll_read(cx, &mut on_frame);
+        }
+        let mut response = None;
+        ready!(self.poll_read(cx, &mut |frame| match Login::is_response(frame) {
+            true => response = Some(Bytes::copy_from_slice(frame)),
+            false => on_frame(frame),
+        }))?;
+        if let Some((login, response)) = self.login.as_mut().zip(response) {
+            match login.on_response(response)? {
+                Some(request) => self.outgoing.push_back(request),
+                None => self.outgoing.append(&mut self.held),
             }
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Reads once, passes each complete response to `on_frame`, and returns their count. Pending if
-    /// the socket has no data.
-    ///
-    /// # Errors
-    /// `UnexpectedEof` if the broker closed the connection, `InvalidData` for an invalid length
-    /// prefix, or any other I/O error.
-    pub fn poll_frames(
-        &mut self,
-        cx: &mut Context<'_>,
-        mut on_frame: impl FnMut(&[u8]),
-    ) -> Poll<io::Result<usize>> {
-        loop {
-            ready!(self.socket.poll_read_ready(cx))?;
-            match self.read(&mut on_frame) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                read => return Poll::Ready(read),
-            }
+    fn is_logging_in(&self) -> bool {
+        self.login.as_ref().is_some_and(|login| login.is_in_progress())
+    }
+
+    fn explain_close(&self, error: io::Error, phase: &str, remedy: &'static str) -> io::Error {
+        match is_closed_by_peer(&error) {
+            true => SecurityError::closed(&self.server, phase, remedy).into(),
+            false => error,
         }
     }
 
-    fn write(&self) -> io::Result<usize> {
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let mut filled = 0;
         for (slice, piece) in slices.iter_mut().zip(&self.outgoing) {
             *slice = IoSlice::new(if filled == 0 { &piece[self.position..] } else { piece });
             filled += 1;
         }
-        self.socket.try_write_vectored(&slices[..filled])
+        self.socket.poll_write(cx, |mut socket| match &mut self.tls {
+            Some(tls) => tls.write(&mut socket, &slices[..filled]),
+            None => socket.write_vectored(&slices[..filled]),
+        })
     }
 
     fn sent(&mut self, count: usize) {
@@ -135,45 +214,63 @@ impl Wire {
         }
     }
 
-    fn read(&mut self, on_frame: &mut impl FnMut(&[u8])) -> io::Result<usize> {
-        if self.incoming.missing() >= DIRECT_BYTES_MIN {
-            return self.read_direct(on_frame);
+    fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        on_frame: &mut impl FnMut(&[u8]),
+    ) -> Poll<io::Result<()>> {
+        match &self.tls {
+            Some(tls) if tls.is_peer_closed() => {
+                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+            }
+            None if self.incoming.missing() >= DIRECT_BYTES_MIN => {
+                return self.poll_read_direct(cx, on_frame);
+            }
+            _ => {}
         }
         SCRATCH.with_borrow_mut(|scratch| {
-            let (mut count, requested) = (0, scratch.len());
-            let result = self.socket.try_io(Interest::READABLE, || {
-                count = rustix::io::read(&self.socket, scratch.as_mut_slice())?;
-                would_block_if_drained(count, requested)
-            });
-            if count == 0 {
-                return Err(result.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()));
-            }
-            self.incoming.take(&scratch[..count], on_frame)
+            let count = ready!(self.socket.poll_read(cx, scratch))?;
+            Poll::Ready(self.receive(&scratch[..count], on_frame))
         })
     }
 
-    fn read_direct(&mut self, on_frame: &mut impl FnMut(&[u8])) -> io::Result<usize> {
-        let (filled, missing) = (self.incoming.body.len(), self.incoming.missing());
-        let step = missing.min(4 * SCRATCH_BYTES);
-        self.incoming.body.resize(filled + step, 0);
-        let mut count = 0;
-        let body = &mut self.incoming.body;
-        let result = self.socket.try_io(Interest::READABLE, || {
-            count = rustix::io::read(&self.socket, &mut body[filled..])?;
-            would_block_if_drained(count, step)
+    fn receive(&mut self, received: &[u8], on_frame: &mut impl FnMut(&[u8])) -> io::Result<()> {
+        let Some(tls) = &mut self.tls else { return self.incoming.take(received, on_frame) };
+        let mut taken = Ok(());
+        let decrypted = tls.decrypt(received, |plaintext| {
+            if taken.is_ok() {
+                taken = self.incoming.take(plaintext, on_frame);
+            }
         });
-        self.incoming.body.truncate(filled + count);
-        if count == 0 {
-            return Err(result.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()));
+        if let Err(error) = decrypted {
+            // The alert lets the broker log the reason too.
+            tls.close(&mut self.socket.file());
+            return Err(SecurityError::from_tls(&self.server, &error).into());
         }
-        Ok(self.incoming.deliver(on_frame))
+        taken
+    }
+
+    fn poll_read_direct(
+        &mut self,
+        cx: &mut Context<'_>,
+        on_frame: &mut impl FnMut(&[u8]),
+    ) -> Poll<io::Result<()>> {
+        // Zeroing the buffer is wasted while there is nothing to read.
+        ready!(self.socket.poll_readable(cx))?;
+        let (filled, missing) = (self.incoming.body.len(), self.incoming.missing());
+        let body = &mut self.incoming.body;
+        body.resize(filled + missing.min(4 * SCRATCH_BYTES), 0);
+        let read = self.socket.poll_read(cx, &mut body[filled..]);
+        body.truncate(filled + if let Poll::Ready(Ok(count)) = read { count } else { 0 });
+        read.map_ok(|_| self.incoming.deliver(on_frame))
     }
 }
 
-/// Maps a short read to `WouldBlock`. The socket is drained, so tokio can skip the next read.
-fn would_block_if_drained(count: usize, requested: usize) -> io::Result<()> {
-    let more = count == 0 || count == requested;
-    if more { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
+/// Returns whether an error says that the other end has closed the connection.
+#[must_use]
+pub fn is_closed_by_peer(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 impl Incoming {
@@ -187,8 +284,7 @@ impl Incoming {
         if self.length_filled < LENGTH_LEN { 0 } else { self.body_len - self.body.len() }
     }
 
-    fn take(&mut self, mut input: &[u8], on_frame: &mut impl FnMut(&[u8])) -> io::Result<usize> {
-        let mut frames = 0;
+    fn take(&mut self, mut input: &[u8], on_frame: &mut impl FnMut(&[u8])) -> io::Result<()> {
         while !input.is_empty() {
             if self.length_filled < LENGTH_LEN {
                 self.take_length(&mut input)?;
@@ -202,15 +298,14 @@ impl Incoming {
                 on_frame(&input[..missing]);
                 input = &input[missing..];
                 self.length_filled = 0;
-                frames += 1;
                 continue;
             }
             let (part, rest) = input.split_at(missing.min(input.len()));
             self.body.extend_from_slice(part);
             input = rest;
-            frames += self.deliver(on_frame);
+            self.deliver(on_frame);
         }
-        Ok(frames)
+        Ok(())
     }
 
     fn take_length(&mut self, input: &mut &[u8]) -> io::Result<()> {
@@ -227,7 +322,11 @@ impl Incoming {
                     let message = match &self.length {
                         b"HTTP" => "it speaks HTTP, not Kafka's protocol".to_owned(),
                         // A TLS record header (such as an alert) of any version.
-                        [20..=23, 3, ..] => "it speaks TLS".to_owned(),
+                        [20..=23, 3, ..] => {
+                            "it speaks TLS, which needs security.protocol=SSL or SASL_SSL in \
+                             --command-config"
+                                .to_owned()
+                        }
                         _ => format!(
                             "it does not speak Kafka's protocol: a response of {length} bytes"
                         ),
@@ -238,15 +337,13 @@ impl Incoming {
         Ok(())
     }
 
-    /// Passes the body to `on_frame` if it is complete. Returns the number of responses delivered.
-    fn deliver(&mut self, on_frame: &mut impl FnMut(&[u8])) -> usize {
-        if self.body.len() < self.body_len {
-            return 0;
+    /// Passes the body to `on_frame` if it is complete.
+    fn deliver(&mut self, on_frame: &mut impl FnMut(&[u8])) {
+        if self.body.len() == self.body_len {
+            on_frame(&self.body);
+            self.body.clear();
+            self.length_filled = 0;
         }
-        on_frame(&self.body);
-        self.body.clear();
-        self.length_filled = 0;
-        1
     }
 }
 

@@ -1,15 +1,12 @@
 //! Single attempts to find leaders and offsets, for callers that cache no metadata.
 
-use std::{
-    collections::{BTreeMap, btree_map::Entry},
-    io,
-    net::{SocketAddr, ToSocketAddrs},
-};
+use std::collections::BTreeMap;
 
 use tidelog_types::ErrorCode;
 
 use crate::{
-    Client, ClientConfig, ClientError, is_retriable_code,
+    Client, ClientConfig, ClientError, ConnectError, explain_code, is_authorization_code,
+    is_retriable_code,
     request_builders::{
         self, LIST_OFFSETS_VERSION, METADATA_VERSION, OffsetSpec, server_of, topic_name,
     },
@@ -22,14 +19,27 @@ pub enum AttemptError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The response has this error code.
-    #[error("{}", ErrorCode::from_wire(*.0).map_or(format!("error code {}", .0), ErrorCode::name))]
+    #[error("{}", explain_code(*.0))]
     Code(i16),
     /// The response omits something that was requested.
     #[error("{0}")]
     Incomplete(&'static str),
-    /// A broker's name does not resolve.
-    #[error("{0} is no address of a broker (host:port)")]
-    Unresolved(String, #[source] Option<io::Error>),
+    /// A broker's address is malformed, or its name does not resolve.
+    #[error(transparent)]
+    Unresolved(ConnectError),
+}
+
+impl From<ConnectError> for AttemptError {
+    fn from(error: ConnectError) -> AttemptError {
+        match error {
+            ConnectError::Unreachable { source, .. } | ConnectError::Handshake { source, .. } => {
+                AttemptError::Client(source)
+            }
+            ConnectError::Malformed { .. } | ConnectError::Unresolved { .. } => {
+                AttemptError::Unresolved(error)
+            }
+        }
+    }
 }
 
 type Result<T> = std::result::Result<T, AttemptError>;
@@ -41,11 +51,18 @@ impl AttemptError {
     /// Returns whether a later attempt may succeed, on a new connection if necessary.
     pub fn is_retriable(&self) -> bool {
         match self {
-            AttemptError::Client(error) => {
-                matches!(error, ClientError::Disconnected(_) | ClientError::TimedOut(_))
-            }
+            AttemptError::Client(error) => error.is_retriable(),
             AttemptError::Code(code) => is_retriable_code(*code),
-            AttemptError::Incomplete(_) | AttemptError::Unresolved(..) => false,
+            AttemptError::Incomplete(_) | AttemptError::Unresolved(_) => false,
+        }
+    }
+
+    /// Returns whether the client lacks a right, or TLS or its login fails permanently.
+    pub fn is_refusal(&self) -> bool {
+        match self {
+            AttemptError::Client(error) => error.is_refusal(),
+            AttemptError::Code(code) => is_authorization_code(*code),
+            AttemptError::Incomplete(_) | AttemptError::Unresolved(_) => false,
         }
     }
 }
@@ -56,12 +73,12 @@ pub fn check_code(code: i16) -> Result<()> {
 }
 
 /// One partition's leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leader {
     /// The partition's index.
     pub partition: i32,
-    /// The leader's advertised address.
-    pub address: SocketAddr,
+    /// The leader's advertised `host:port`.
+    pub address: String,
     /// The partition's replication factor.
     pub replicas: usize,
 }
@@ -72,7 +89,7 @@ pub async fn find_leaders(client: &Client, topic: &str, only: Option<i32>) -> Re
     let topic = response.topics.first();
     let topic = topic.ok_or(AttemptError::Incomplete("Metadata answers for no topic"))?;
     check_code(topic.error_code)?;
-    let (mut leaders, mut addresses) = (Vec::new(), BTreeMap::new());
+    let mut leaders = Vec::new();
     for found in &topic.partitions {
         let (partition, replicas) = (found.partition_index, found.replica_nodes.len());
         match only {
@@ -80,14 +97,7 @@ pub async fn find_leaders(client: &Client, topic: &str, only: Option<i32>) -> Re
             Some(_) => check_code(found.error_code)?,
             None => check_code(found.error_code).or(Err(AttemptError::NO_LEADER))?,
         }
-        let server = server_of(&response, found.leader_id).ok_or(AttemptError::NO_LEADER)?;
-        let address = match addresses.entry(server) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(new) => {
-                let address = resolve(new.key())?;
-                *new.insert(address)
-            }
-        };
+        let address = server_of(&response, found.leader_id).ok_or(AttemptError::NO_LEADER)?;
         leaders.push(Leader { partition, address, replicas });
     }
     leaders.sort_by_key(|leader| leader.partition);
@@ -107,12 +117,12 @@ pub async fn list_offsets(
     config: &ClientConfig,
 ) -> Result<BTreeMap<i32, i64>> {
     let mut offsets = BTreeMap::new();
-    let mut by_address: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
+    let mut by_address: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
     for leader in leaders {
-        by_address.entry(leader.address).or_default().push(leader.partition);
+        by_address.entry(&leader.address).or_default().push(leader.partition);
     }
     for (address, partitions) in by_address {
-        let client = Client::connect(address, config.clone()).await?;
+        let client = Client::connect(address, config).await?;
         let request = request_builders::list_offsets(topic_name(topic), partitions, spec);
         let response = client.call(&request, LIST_OFFSETS_VERSION).await?;
         for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
@@ -121,11 +131,4 @@ pub async fn list_offsets(
         }
     }
     Ok(offsets)
-}
-
-/// Resolves `host:port` to its first address. Blocks while the resolver runs.
-pub fn resolve(server: &str) -> Result<SocketAddr> {
-    let unresolved = |source| AttemptError::Unresolved(server.to_owned(), source);
-    let mut addresses = server.to_socket_addrs().map_err(|error| unresolved(Some(error)))?;
-    addresses.next().ok_or_else(|| unresolved(None))
 }

@@ -4,30 +4,40 @@
 //! [`RetryingClient`] caches neither, and retries on the next bootstrap server, so it survives
 //! broker restarts. Both take a [`RetryPolicy`].
 //!
-//! Architecture invariant: every connection to a broker is opened by [`Wire::connect`].
+//! Architecture invariant: every connection to a broker is opened by [`Wire::connect`], so each
+//! has the TLS and the login of its [`ClientSecurity`].
 //!
 //! This crate contains no group membership, no record batching and no code that a broker needs.
 
+mod client_security;
 mod cluster;
 mod connection;
 mod framed_socket;
 mod leader_and_offset_lookup;
+mod login;
 mod partitioner;
 pub mod request_builders;
 mod resolve_and_connect;
 mod retry;
 mod retrying_client;
+mod security_error;
 pub mod shutdown_signal;
+mod socket;
 
+pub use client_security::{ClientSecurity, CommandConfigError};
 pub use cluster::{Cluster, ClusterError};
 pub use connection::{
     Client, ClientConfig, ClientError, ServedVersions, decode_response, encode_request,
+    throttle_time,
 };
-pub use framed_socket::Wire;
+pub use framed_socket::{Wire, is_closed_by_peer};
 pub use leader_and_offset_lookup::{
-    AttemptError, Leader, check_code, find_leader, find_leaders, list_offsets, resolve,
+    AttemptError, Leader, check_code, find_leader, find_leaders, list_offsets,
 };
 pub use partitioner::partition_of_key;
-pub use resolve_and_connect::{ConnectError, connect_any};
+pub use resolve_and_connect::{ConnectError, connect_any, operator_socket};
 pub use retry::{Retries, RetryPolicy, is_retriable_code};
 pub use retrying_client::{OperationError, RetryingClient};
+pub use security_error::{
+    MISSING_RIGHT_REMEDY, SecurityError, explain_code, is_authorization_code,
+};

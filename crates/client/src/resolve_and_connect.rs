@@ -1,15 +1,20 @@
-//! Connects to brokers by host name, trying each resolved address in turn.
+//! Connects to brokers by host name or through the operator socket, with TLS and a login.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
+use rustls::{ClientConnection, pki_types::ServerName};
+use tidelog_security::tls::TlsSession;
 use tokio::{net::lookup_host, task::JoinSet, time::timeout};
 
-use crate::{Client, ClientConfig, ClientError, ServedVersions};
+use crate::{
+    Client, ClientConfig, ClientError, SecurityError, ServedVersions, Wire, login::Login,
+    socket::Socket,
+};
 
 /// How long to wait for a bootstrap server before also trying the next one in parallel.
 const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
 
-/// A failure to connect to a broker given as `host:port`.
+/// A failure to connect to a broker given as `host:port` or `unix:path`.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The address is not of the form `host:port`.
@@ -36,14 +41,22 @@ pub enum ConnectError {
         #[source]
         source: ClientError,
     },
-    /// The server accepts the connection, but the first request fails.
-    #[error("{server} does not respond like a broker")]
+    /// The server accepts the connection, but TLS, the login or the first request fails.
+    #[error("cannot use the connection to {server}")]
     Handshake {
         /// The address as the caller gave it.
         server: String,
-        /// Why ApiVersions failed.
+        /// What failed.
         source: ClientError,
     },
+}
+
+impl ConnectError {
+    /// Returns whether TLS or the login failed in a way that another attempt won't change.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, ConnectError::Handshake { source, .. } if source.is_refusal())
+    }
 }
 
 /// A server's address, the connection to it, and the API versions that it supports.
@@ -52,7 +65,7 @@ type Handshake = (String, Client, ServedVersions);
 /// Connects to the first reachable broker in `servers`.
 ///
 /// # Errors
-/// Returns the error for the last broker tried.
+/// Returns the first refusal, or else the error for the last broker.
 ///
 /// # Panics
 /// If `servers` is empty.
@@ -62,35 +75,85 @@ pub async fn connect_any(
 ) -> Result<Client, ConnectError> {
     let mut failure = None;
     for server in servers {
-        match connect(server, config).await {
+        match Client::connect(server, config).await {
             Ok(client) => return Ok(client),
+            Err(error) if error.is_refusal() => return Err(error),
             Err(error) => failure = Some(error),
         }
     }
     Err(failure.expect("a broker is named"))
 }
 
-/// Connects to a broker by `host:port`.
-///
-/// # Errors
-/// [`ConnectError`].
-pub async fn connect(server: &str, config: &ClientConfig) -> Result<Client, ConnectError> {
-    let owned = || server.to_owned();
-    let port = server.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-    if port.is_none() {
-        return Err(ConnectError::Malformed { server: owned() });
-    }
-    let unresolved = |source| ConnectError::Unresolved { server: owned(), source };
-    let mut failure = None;
-    for address in lookup_host(server).await.map_err(unresolved)? {
-        match Client::connect(address, config.clone()).await {
-            Ok(client) => return Ok(client),
-            Err(error) => failure = Some(error),
+/// Returns the path in an address of the form `unix:PATH`.
+#[must_use]
+pub fn operator_socket(server: &str) -> Option<&Path> {
+    server.strip_prefix("unix:").map(Path::new)
+}
+
+impl Wire {
+    /// Connects to `host:port`, and runs the TLS handshake and the login that `config` asks for. An
+    /// operator socket needs neither.
+    ///
+    /// # Errors
+    /// [`ConnectError`].
+    pub async fn connect(server: &str, config: &ClientConfig) -> Result<Wire, ConnectError> {
+        let owned = || server.to_owned();
+        let new_wire = |socket| Wire::new(server, socket, config.response_bytes_max);
+        let unreachable = |source| ConnectError::Unreachable { server: owned(), source };
+        if let Some(path) = operator_socket(server) {
+            let connected = in_time(config, Socket::connect_unix(path)).await;
+            return connected.map(new_wire).map_err(unreachable);
+        }
+        let host = host_of(server).ok_or_else(|| ConnectError::Malformed { server: owned() })?;
+        let unresolved = |source| ConnectError::Unresolved { server: owned(), source };
+        let mut connected = Err(io::Error::from(io::ErrorKind::NotFound).into());
+        for address in lookup_host(server).await.map_err(unresolved)? {
+            connected = in_time(config, Socket::connect_tcp(address)).await;
+            if connected.is_ok() {
+                break;
+            }
+        }
+        let mut wire = new_wire(connected.map_err(unreachable)?);
+        match in_time(config, secure(&mut wire, server, host, config)).await {
+            Ok(()) => Ok(wire),
+            Err(source) => Err(ConnectError::Handshake { server: owned(), source }),
         }
     }
-    let source = failure
-        .unwrap_or_else(|| ClientError::Disconnected(Arc::new(io::ErrorKind::NotFound.into())));
-    Err(ConnectError::Unreachable { server: owned(), source })
+}
+
+/// Returns the host of `host:port`, without the brackets of an IPv6 address.
+fn host_of(server: &str) -> Option<&str> {
+    let (host, port) = server.rsplit_once(':')?;
+    port.parse::<u16>().ok().map(|_| host.trim_start_matches('[').trim_end_matches(']'))
+}
+
+async fn in_time<T>(
+    config: &ClientConfig,
+    step: impl Future<Output = io::Result<T>>,
+) -> Result<T, ClientError> {
+    let ended = timeout(config.connect_timeout, step).await;
+    Ok(ended.map_err(|_| ClientError::TimedOut(config.connect_timeout))??)
+}
+
+async fn secure(
+    wire: &mut Wire,
+    server: &str,
+    host: &str,
+    config: &ClientConfig,
+) -> io::Result<()> {
+    if let Some(tls) = &config.security.tls {
+        let name = ServerName::try_from(host.to_owned()).map_err(|_| {
+            let problem = "no certificate can have this host name".to_owned();
+            SecurityError::permanent(server, problem, "use a DNS name or an IP address")
+        })?;
+        let connection = ClientConnection::new(Arc::clone(tls), name);
+        let connection = connection.map_err(|error| SecurityError::from_tls(server, &error))?;
+        wire.start_tls(TlsSession::new(connection)).await?;
+    }
+    if let Some(sasl) = &config.security.sasl {
+        wire.log_in(Login::new(Arc::clone(sasl), server, &config.client_id)).await?;
+    }
+    Ok(())
 }
 
 /// Connects to the first server that responds. On failure, returns the errors of all servers; there
@@ -121,7 +184,7 @@ pub(crate) async fn handshake_any(
 
 /// Connects and sends ApiVersions. A server that responds to it is a broker.
 async fn greet(server: String, config: ClientConfig) -> Result<Handshake, ConnectError> {
-    let client = connect(&server, &config).await?;
+    let client = Client::connect(&server, &config).await?;
     match client.served_versions().await {
         Ok(versions) => Ok((server, client, versions)),
         Err(source) => Err(ConnectError::Handshake { server, source }),

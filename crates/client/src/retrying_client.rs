@@ -1,7 +1,7 @@
 //! A cluster client that retries admin and lookup requests until a timeout, because brokers may be
 //! down.
 
-use std::{cell::Cell, net::SocketAddr, rc::Rc};
+use std::{cell::Cell, rc::Rc};
 
 use kafka_protocol::messages::ApiKey;
 use tidelog_types::{
@@ -10,7 +10,7 @@ use tidelog_types::{
 
 use crate::{
     Client, ClientConfig, RetryPolicy,
-    leader_and_offset_lookup::{AttemptError, check_code, find_leader, list_offsets, resolve},
+    leader_and_offset_lookup::{AttemptError, check_code, find_leader, list_offsets},
     request_builders::{
         self, CREATE_TOPICS_VERSION, CoordinatorType, DELETE_TOPICS_VERSION,
         FIND_COORDINATOR_VERSION, INIT_PRODUCER_ID_VERSION, NewTopic, OffsetSpec,
@@ -90,8 +90,8 @@ impl RetryingClient {
         .await
     }
 
-    /// Returns the address of a partition's leader.
-    pub async fn leader(&self, topic: &str, partition: i32) -> Result<SocketAddr> {
+    /// Returns the `host:port` of a partition's leader.
+    pub async fn leader(&self, topic: &str, partition: i32) -> Result<String> {
         let what = format!("partition {partition} of {topic} has no leader");
         self.with_retries(&what, async |client| {
             Ok(find_leader(client, topic, partition).await?.address)
@@ -127,8 +127,7 @@ impl RetryingClient {
         self.with_retries(&format!("{name} has no coordinator"), async |client| {
             let found = client.call(&request, FIND_COORDINATOR_VERSION).await?;
             check_code(found.error_code)?;
-            let address = resolve(&format!("{}:{}", found.host, found.port))?;
-            Ok(Client::connect(address, self.config.clone()).await?)
+            Ok(Client::connect(&format!("{}:{}", found.host, found.port), &self.config).await?)
         })
         .await
     }
@@ -145,7 +144,7 @@ impl RetryingClient {
         let try_next_server = async || {
             let number = next;
             next = (next + 1) % servers.len();
-            let client = Client::connect(resolve(&servers[number])?, self.config.clone()).await?;
+            let client = Client::connect(&servers[number], &self.config).await?;
             attempt(&client).await.inspect(|_| self.preferred.set(number))
         };
         self.retry.run(AttemptError::is_retriable, try_next_server).await.map_err(|source| {

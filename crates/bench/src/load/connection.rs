@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tidelog_client::Wire;
+use tidelog_client::{Wire, throttle_time};
 use tokio::time::{Sleep, sleep};
 
 use super::{pacer::Schedule, response_parser::correlation_id};
@@ -50,6 +50,9 @@ pub(crate) trait ClientLoop: Send {
         response: TimedResponse<'_>,
         stats: &mut Stats,
     ) -> Result<ResponseOutcome>;
+
+    /// Returns the `throttle_time_ms` of the response to the request with this ticket.
+    fn throttle_time_ms(&self, ticket: u64, frame: &[u8]) -> i32;
 
     /// Notifies the client that the request with this ticket will never get a response.
     fn on_abandoned(&mut self, ticket: u64, stats: &mut Stats);
@@ -110,6 +113,7 @@ pub(crate) struct Connection {
     /// The time since which the connection has had both a free in-flight slot and a client ready to
     /// send.
     sendable_since: Instant,
+    /// The delay after an error response, or a response's throttle time (KIP-219).
     backoff: Option<Pin<Box<Sleep>>>,
     /// Whether the connection failed before the end of the run.
     is_lost: bool,
@@ -216,7 +220,7 @@ impl Connection {
             self.in_flight.len() >= self.options.in_flight_max || self.ready.is_empty();
         let Connection { wire, clients, ready, in_flight, stats, .. } = self;
         let mut stats = stats.borrow_mut();
-        let (mut outcome, mut rejected, mut received) = (Ok(()), false, None);
+        let (mut outcome, mut backoff, mut received) = (Ok(()), Duration::ZERO, None);
         let polled = wire.poll_frames(cx, |frame| {
             if outcome.is_ok() {
                 let now = *received.get_or_insert_with(Instant::now);
@@ -224,8 +228,8 @@ impl Connection {
                     handle_response(frame, now, clients, in_flight, &mut stats).map(|handled| {
                         if !clients[handled.client].pipelines() {
                             ready.push_back(handled.client);
-                            rejected |= handled.rejected;
                         }
+                        backoff = backoff.max(handled.backoff);
                     });
             }
         });
@@ -233,12 +237,12 @@ impl Connection {
         if was_blocked && let Some(received) = received {
             self.sendable_since = received;
         }
-        if rejected {
-            self.backoff = Some(Box::pin(sleep(ERROR_BACKOFF)));
+        if !backoff.is_zero() {
+            self.backoff = Some(Box::pin(sleep(backoff)));
         }
         match polled {
             Poll::Pending => Ok(false),
-            Poll::Ready(Ok(_)) => Ok(true),
+            Poll::Ready(Ok(())) => Ok(true),
             Poll::Ready(Err(error)) => Err(connection_lost(error)),
         }
     }
@@ -289,7 +293,8 @@ fn count_unanswered(
 
 struct HandledResponse {
     client: usize,
-    rejected: bool,
+    /// How long the connection must send nothing.
+    backoff: Duration,
 }
 
 fn handle_response(
@@ -310,7 +315,13 @@ fn handle_response(
     if let ResponseOutcome::Done(volume) = outcome {
         stats.record_success(client.operation(), request.intended, now, volume);
     }
-    Ok(HandledResponse { client: request.client, rejected: outcome == ResponseOutcome::Rejected })
+    let mut backoff = throttle_time(client.throttle_time_ms(ticket, frame));
+    if !backoff.is_zero() {
+        stats.throttled();
+    } else if outcome == ResponseOutcome::Rejected && !client.pipelines() {
+        backoff = ERROR_BACKOFF;
+    }
+    Ok(HandledResponse { client: request.client, backoff })
 }
 
 impl Future for Connection {

@@ -1,13 +1,11 @@
 //! Assigns client loops to connections, connections to brokers, and partitions to consumers.
 
-use std::net::SocketAddr;
-
 use tidelog_client::Leader;
 
 /// The broker, client loops and partitions assigned to one connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConnectionAssignment {
-    pub address: SocketAddr,
+    pub address: String,
     /// The ids of the connection's client loops, unique within the run.
     pub clients: Vec<usize>,
     /// The partitions that the connection's broker leads.
@@ -22,7 +20,7 @@ pub(crate) fn assign_connections(
     concurrency: usize,
     connections: usize,
 ) -> Vec<ConnectionAssignment> {
-    let mut brokers: Vec<SocketAddr> = leaders.iter().map(|leader| leader.address).collect();
+    let mut brokers: Vec<&str> = leaders.iter().map(|leader| leader.address.as_str()).collect();
     brokers.sort();
     brokers.dedup();
     let connections = connections.max(brokers.len());
@@ -31,7 +29,7 @@ pub(crate) fn assign_connections(
         let led = leaders.iter().filter(|leader| leader.address == address);
         let first = connection % concurrency;
         ConnectionAssignment {
-            address,
+            address: address.to_owned(),
             clients: (first..concurrency).step_by(connections).collect(),
             partitions: led.map(|leader| leader.partition).collect(),
         }
@@ -66,7 +64,7 @@ mod tests {
 
     /// Partition 0 is led by the first broker, 1 by the second, 2 by the first.
     fn leaders() -> Vec<Leader> {
-        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let address = |port| format!("broker:{port}");
         [1, 2, 1]
             .into_iter()
             .zip(0..)
@@ -81,13 +79,16 @@ mod tests {
             .iter()
             .map(|assignment| {
                 (
-                    assignment.address.port(),
+                    assignment.address.as_str(),
                     assignment.clients.clone(),
                     assignment.partitions.clone(),
                 )
             })
             .collect();
-        assert_eq!(facts, [(1, vec![0, 2, 4], vec![0, 2]), (2, vec![1, 3], vec![1])]);
+        assert_eq!(
+            facts,
+            [("broker:1", vec![0, 2, 4], vec![0, 2]), ("broker:2", vec![1, 3], vec![1])]
+        );
     }
 
     #[test]
@@ -122,7 +123,7 @@ mod tests {
         assert_eq!(shares_of(&leaders(), 3), [vec![0], vec![1], vec![2]]);
         assert_eq!(shares_of(&leaders(), 5), [vec![0], vec![1], vec![2], vec![1], vec![0]]);
         // The first broker leads three partitions, the second broker leads one.
-        let uneven = [leaders(), vec![Leader { partition: 3, ..leaders()[0] }]].concat();
+        let uneven = [leaders(), vec![Leader { partition: 3, ..leaders().remove(0) }]].concat();
         assert_eq!(shares_of(&uneven, 4), [vec![0, 3], vec![1], vec![2], vec![]]);
     }
 }

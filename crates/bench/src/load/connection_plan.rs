@@ -1,6 +1,6 @@
 //! Plans a workload's connections and creates the client loops on each.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Instant};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use anyhow::{Result, ensure};
 use kafka_protocol::messages::TopicName;
@@ -100,7 +100,7 @@ impl LoadPlan<'_> {
     fn templates(
         &self,
         assignments: &[ConnectionAssignment],
-    ) -> Result<BTreeMap<SocketAddr, Arc<[ProduceTemplate]>>> {
+    ) -> Result<BTreeMap<String, Arc<[ProduceTemplate]>>> {
         let partitions: Vec<i32> = self.ends.keys().copied().collect();
         let all = templates(self.args, &self.name(), &partitions)?;
         let mut by_broker = BTreeMap::new();
@@ -112,7 +112,7 @@ impl LoadPlan<'_> {
                 "--key-range {}: no key goes to a partition that {address} leads",
                 self.args.key_range,
             );
-            by_broker.insert(*address, led);
+            by_broker.insert(address.clone(), led);
         }
         Ok(by_broker)
     }
@@ -184,7 +184,7 @@ impl LoadPlan<'_> {
             Box::new(client(assignment, *number)) as Box<dyn ClientLoop>
         };
         let spec = |(index, assignment): (usize, &ConnectionAssignment)| ConnectionSpec {
-            address: assignment.address,
+            address: assignment.address.clone(),
             clients: assignment.clients.iter().map(|number| boxed(assignment, number)).collect(),
             options: ConnectionOptions {
                 in_flight_max: self.args.inflight,

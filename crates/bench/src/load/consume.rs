@@ -11,7 +11,9 @@ use tidelog_types::ErrorCode;
 use super::{
     connection::{ClientLoop, ResponseOutcome, TimedResponse},
     produce_progress::ProduceProgress,
-    response_parser::{BatchChecks, FetchedPartition, parse_fetch_response, walk_batches},
+    response_parser::{
+        BatchChecks, FetchedPartition, leading_throttle_time_ms, parse_fetch_response, walk_batches,
+    },
     topic_admin::CATCH_UP_TIMEOUT,
 };
 use crate::{
@@ -204,10 +206,16 @@ impl ClientLoop for Consumer {
             return Ok(ResponseOutcome::Rejected);
         }
         self.remove_finished_partitions();
-        let is_quiet =
-            response.ticket == FINAL_FETCH && self.out_of_range.is_empty() && volume.records == 0;
+        // A throttled fetch is empty even if there are records.
+        let is_empty = volume.records == 0 && leading_throttle_time_ms(frame) == 0;
+        let is_quiet = response.ticket == FINAL_FETCH && self.out_of_range.is_empty() && is_empty;
         self.stop_if_caught_up(is_quiet, response.now);
         Ok(if volume.records == 0 { ResponseOutcome::Empty } else { ResponseOutcome::Done(volume) })
+    }
+
+    fn throttle_time_ms(&self, ticket: u64, frame: &[u8]) -> i32 {
+        // This version of ListOffsets has none.
+        if ticket == LIST_START_OFFSETS { 0 } else { leading_throttle_time_ms(frame) }
     }
 
     fn on_abandoned(&mut self, _: u64, _: &mut Stats) {}

@@ -3,7 +3,6 @@
 
 use std::{
     cell::RefCell,
-    net::SocketAddr,
     rc::Rc,
     sync::mpsc::{Receiver, SyncSender, sync_channel},
     thread,
@@ -11,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use tidelog_client::Wire;
+use tidelog_client::{ClientConfig, Wire};
 use tokio::{
     task::{JoinHandle, JoinSet, LocalSet, spawn_local},
     time::{sleep_until, timeout_at},
@@ -37,6 +36,8 @@ use crate::{
 /// The maximum number of concurrent connection attempts per thread. More would overflow a broker's
 /// listen backlog.
 const CONNECTS_MAX: usize = 64;
+/// The timeout for one connection. It allows for the retries after a listen backlog has overflowed.
+const CONNECT_TIMEOUT: Duration = Duration::from_mins(2);
 /// The delay between establishing the last connection and sending the first request.
 const START_DELAY: Duration = Duration::from_millis(20);
 /// How long to wait for outstanding responses after the measurement window ends.
@@ -49,7 +50,7 @@ const STATS_UPDATES_MAX: usize = 64;
 
 /// A connection to open, with the client loops that will use it.
 pub(crate) struct ConnectionSpec {
-    pub address: SocketAddr,
+    pub address: String,
     pub clients: Vec<Box<dyn ClientLoop>>,
     pub options: ConnectionOptions,
     /// The target rate and this connection's index in the schedule. `None` in a closed loop.
@@ -82,7 +83,13 @@ pub(crate) fn drive(
     progress: Progress,
 ) -> Result<LoadResult> {
     let threads = args.threads.min(specs.len());
-    run_workers(split(specs, threads), run_thread, args, broker, progress)
+    let config = ClientConfig {
+        connect_timeout: CONNECT_TIMEOUT,
+        response_bytes_max: RESPONSE_BYTES_MAX,
+        ..args.security.client_config()
+    };
+    let specs = split(specs, threads).into_iter().map(|specs| (specs, config.clone()));
+    run_workers(specs.collect(), run_thread, args, broker, progress)
 }
 
 /// Spawns one thread per spec, starts all threads at the same instant, and collects their
@@ -170,9 +177,12 @@ impl WorkerChannels {
 
 /// Runs a load thread: connects, reports readiness, and generates load once it receives the
 /// measurement window.
-fn run_thread(specs: Vec<ConnectionSpec>, channels: WorkerChannels) -> Result<()> {
+fn run_thread(
+    (specs, config): (Vec<ConnectionSpec>, ClientConfig),
+    channels: WorkerChannels,
+) -> Result<()> {
     let (runtime, tasks) = (runtime()?, LocalSet::new());
-    let connected = tasks.block_on(&runtime, connect_all(specs));
+    let connected = tasks.block_on(&runtime, connect_all(specs, &config));
     let Some((connected, window, stats)) = channels.begin(connected)? else { return Ok(()) };
     let stats = Rc::new(RefCell::new(stats));
     tasks.block_on(&runtime, run_connections(connected, window, &stats))?;
@@ -180,7 +190,7 @@ fn run_thread(specs: Vec<ConnectionSpec>, channels: WorkerChannels) -> Result<()
     Ok(())
 }
 
-async fn connect_all(specs: Vec<ConnectionSpec>) -> Result<Connected> {
+async fn connect_all(specs: Vec<ConnectionSpec>, config: &ClientConfig) -> Result<Connected> {
     let mut specs = specs.into_iter();
     let mut connecting = JoinSet::new();
     let mut connected = Vec::new();
@@ -188,16 +198,15 @@ async fn connect_all(specs: Vec<ConnectionSpec>) -> Result<Connected> {
         while connecting.len() < CONNECTS_MAX
             && let Some(spec) = specs.next()
         {
-            connecting.spawn_local(connect(spec));
+            connecting.spawn_local(connect(spec, config.clone()));
         }
         let Some(result) = connecting.join_next().await else { return Ok(connected) };
         connected.push(result??);
     }
 }
 
-async fn connect(spec: ConnectionSpec) -> Result<(ConnectionSpec, Wire)> {
-    let wire = Wire::connect(spec.address, RESPONSE_BYTES_MAX).await;
-    let wire = wire.with_context(|| format!("cannot connect to {}", spec.address))?;
+async fn connect(spec: ConnectionSpec, config: ClientConfig) -> Result<(ConnectionSpec, Wire)> {
+    let wire = Wire::connect(&spec.address, &config).await?;
     Ok((spec, wire))
 }
 

@@ -7,7 +7,7 @@ use tidelog_client::Wire;
 
 use super::{
     connection::{ClientLoop, ResponseOutcome, TimedResponse},
-    response_parser::{CORRELATION_ID_START, parse_metadata_response},
+    response_parser::{CORRELATION_ID_START, leading_throttle_time_ms, parse_metadata_response},
 };
 use crate::{
     measure::thread_stats::{Stats, Volume},
@@ -52,6 +52,10 @@ impl ClientLoop for MetadataClient {
             return Ok(ResponseOutcome::Rejected);
         }
         Ok(ResponseOutcome::Done(Volume { records: 0, bytes: frame.len() as u64 }))
+    }
+
+    fn throttle_time_ms(&self, _: u64, frame: &[u8]) -> i32 {
+        leading_throttle_time_ms(frame)
     }
 
     fn on_abandoned(&mut self, _: u64, _: &mut Stats) {}

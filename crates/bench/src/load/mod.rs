@@ -25,6 +25,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use tidelog_client::MISSING_RIGHT_REMEDY;
 
 use crate::{
     args::{AcksArg, BrokerArgs, LoadArgs, Mode},
@@ -72,12 +73,8 @@ pub(crate) fn measure(
 }
 
 async fn storage_of(args: &LoadArgs, topic: &str, broker: &BrokerArgs) -> Result<Storage> {
-    durability_probe::probe(
-        &topic_admin::connect(&args.bootstrap_servers).await?,
-        topic,
-        broker.pid,
-    )
-    .await
+    let client = topic_admin::connect(args).await?;
+    durability_probe::probe(&client, &args.security.client_config(), topic, broker.pid).await
 }
 
 fn measure_on(
@@ -87,8 +84,7 @@ fn measure_on(
     broker: &BrokerArgs,
     progress: Progress,
 ) -> Result<Run> {
-    let offsets =
-        |spec| runtime()?.block_on(topic_admin::offsets(&topic.leaders, &topic.name, spec));
+    let offsets = |spec| runtime()?.block_on(topic_admin::offsets(args, topic, spec));
     let (starts, ends) = (offsets(OffsetSpec::Start)?, offsets(OffsetSpec::End)?);
     let empty = args.mode == Mode::Consume && starts == ends;
     ensure!(!empty, "topic {} is empty: there is nothing to read", topic.name);
@@ -135,6 +131,9 @@ fn problems(
         let (measured, planned) = (result.seconds, args.duration.as_secs_f64());
         problems.push(format!("stopped after {measured:.1} of {planned:.1} s"));
     }
+    if counts.errors.keys().any(|name| name.ends_with("AUTHORIZATION_FAILED")) {
+        problems.push(format!("the client lacks a right; {MISSING_RIGHT_REMEDY}"));
+    }
     if args.mode.writes() && args.acks != AcksArg::None {
         problems.extend(match await_end_offsets(&counts.acknowledged, plan.ends, ends_now) {
             Ok(ends_now) => check_offsets(counts, plan.ends, &ends_now),
@@ -160,6 +159,9 @@ fn notes(args: &LoadArgs, result: &LoadResult) -> Vec<String> {
             "the load tool may be the limit and not the broker: {who} used {cpu_percent:.0} % of a \
              processor"
         ));
+    }
+    if let throttled @ 1.. = result.collector.totals().throttled {
+        notes.push(format!("a quota limits this load: the broker throttled {throttled} responses"));
     }
     let (left, seconds) = (result.collector.totals().unread, result.seconds);
     if args.reads_once() && left > 0 {

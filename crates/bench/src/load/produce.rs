@@ -10,7 +10,7 @@ use super::{
     connection::{ClientLoop, ResponseOutcome, TimedResponse},
     produce_progress::ProduceTracker,
     produce_template::{IdempotenceFields, ProduceTemplate},
-    response_parser::parse_produce_response,
+    response_parser::{parse_produce_response, trailing_throttle_time_ms},
 };
 use crate::{
     measure::thread_stats::{Stats, TimedBatch, Volume},
@@ -128,6 +128,10 @@ impl ClientLoop for Producer {
             stats.sent(TimedBatch { partition, base_offset, time: response.intended, volume });
         }
         Ok(ResponseOutcome::Done(volume))
+    }
+
+    fn throttle_time_ms(&self, _: u64, frame: &[u8]) -> i32 {
+        trailing_throttle_time_ms(frame)
     }
 
     fn on_abandoned(&mut self, ticket: u64, stats: &mut Stats) {

@@ -53,6 +53,11 @@ pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
     let own = "leave it out, or use --client own";
     ensure!(args.mode == Mode::Produce, "--client rdkafka only produces (--mode produce): {own}");
     ensure!(
+        args.security.client_config().security.is_plaintext(),
+        "--command-config with --client rdkafka, which is built without OpenSSL and so has no TLS \
+         and no login: {own}",
+    );
+    ensure!(
         args.key_distribution == KeyDistribution::None,
         "--key-distribution with --client rdkafka, which sends records without keys: {own}",
     );
@@ -104,7 +109,7 @@ pub(super) fn drive(
     let pace = args.rate.map(|rate| Pace { rate, connections: concurrency });
     let spec = |index| ProducerSpec { load: Arc::clone(&load), pace, index };
     let specs = (0..concurrency).map(spec).collect();
-    let leaders: BTreeSet<_> = topic.leaders.iter().map(|leader| leader.address).collect();
+    let leaders: BTreeSet<_> = topic.leaders.iter().map(|leader| &leader.address).collect();
     Ok((concurrency * leaders.len(), run_workers(specs, run_producer, args, broker, progress)?))
 }
 
@@ -346,6 +351,17 @@ mod tests {
             assert!(error.contains(flag) && error.contains("--client own"), "{flags}: {error}");
         }
         load("--connections 4").check(4).expect("as many as there are producers");
+    }
+
+    #[test]
+    fn tls_is_rejected_with_librdkafka() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let authority = tidelog_security::tls::CertificateAuthority::generate("ca").unwrap();
+        let pem = authority.certificate_pem().replace('\n', "\\n");
+        std::fs::write(&file, format!("security.protocol=ssl\nssl.ca.pem={pem}")).unwrap();
+        let flags = format!("--command-config {}", file.path().display());
+        let error = load(&flags).check(1).unwrap_err().to_string();
+        assert!(error.contains("has no TLS") && error.contains("--client own"), "{error}");
     }
 
     #[test]

@@ -40,6 +40,17 @@ pub(crate) fn correlation_id(frame: &[u8]) -> Result<i32> {
     Reader(frame).int32()
 }
 
+/// Returns the `throttle_time_ms` with which a Fetch or Metadata response begins.
+pub(crate) fn leading_throttle_time_ms(frame: &[u8]) -> i32 {
+    let field = frame.get(4..).and_then(<[u8]>::first_chunk);
+    field.map_or(0, |field| i32::from_be_bytes(*field))
+}
+
+/// Returns the `throttle_time_ms` with which a Produce response of [`PRODUCE_VERSION`] ends.
+pub(crate) fn trailing_throttle_time_ms(frame: &[u8]) -> i32 {
+    frame.last_chunk().map_or(0, |field| i32::from_be_bytes(*field))
+}
+
 /// Parses a Produce response of [`PRODUCE_VERSION`] for a single partition.
 pub(crate) fn parse_produce_response(frame: &[u8]) -> Result<ProduceResult> {
     let mut reader = Reader(frame);
@@ -211,8 +222,10 @@ mod tests {
         let topic = produce_response::TopicProduceResponse::default()
             .with_name(name())
             .with_partition_responses(vec![partition]);
-        let response = ProduceResponse::default().with_responses(vec![topic]);
+        let response =
+            ProduceResponse::default().with_responses(vec![topic]).with_throttle_time_ms(250);
         let frame = frame(&response, PRODUCE_VERSION);
+        assert_eq!(trailing_throttle_time_ms(&frame), 250);
         assert_eq!(correlation_id(&frame).ok(), Some(9));
         let expected = ProduceResult { error_code: 6, base_offset: 77 };
         assert_eq!(parse_produce_response(&frame).ok(), Some(expected));
@@ -231,7 +244,8 @@ mod tests {
             .with_topic(name())
             .with_partitions(vec![partition]);
         let response = FetchResponse::default().with_error_code(5).with_responses(vec![topic]);
-        let frame = frame(&response, FETCH_VERSION);
+        let frame = frame(&response.with_throttle_time_ms(250), FETCH_VERSION);
+        assert_eq!(leading_throttle_time_ms(&frame), 250);
         let mut seen = Vec::new();
         let error_code = parse_fetch_response(&frame, |partition| {
             seen.push((partition.partition, partition.records.len()));

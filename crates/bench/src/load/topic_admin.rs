@@ -13,10 +13,10 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_client::{
-    AttemptError, Client, ClientConfig, ClientError, ConnectError, Leader, RetryPolicy,
-    connect_any, find_leaders, is_retriable_code, list_offsets,
+    AttemptError, Client, ClientError, ConnectError, Leader, RetryPolicy, connect_any,
+    explain_code, find_leaders, is_authorization_code, is_retriable_code, list_offsets,
 };
-use tidelog_types::{ErrorCode, ProducerId};
+use tidelog_types::ProducerId;
 
 use super::{produce_template::templates, response_parser::parse_produce_response};
 use crate::{
@@ -58,15 +58,16 @@ pub(crate) struct Topic {
 }
 
 /// Connects to the first reachable bootstrap server.
-pub(crate) async fn connect(servers: &[String]) -> Result<Client> {
+pub(crate) async fn connect(args: &LoadArgs) -> Result<Client> {
+    let servers = &args.bootstrap_servers;
     let unreachable =
         || format!("no broker answers at {} (--bootstrap-servers)", servers.join(", "));
-    let connected = connect_any(servers, &ClientConfig::default()).await;
-    let reason = |error| match error {
-        ConnectError::Unreachable { source, .. } => anyhow::Error::new(source),
-        other => other.into(),
-    };
-    connected.map_err(reason).with_context(unreachable)
+    let connected = connect_any(servers, &args.security.client_config()).await;
+    connected.map_err(|error| match error {
+        ConnectError::Handshake { source: source @ ClientError::Security(_), .. } => source.into(),
+        ConnectError::Unreachable { source, .. } => anyhow!(source).context(unreachable()),
+        other => anyhow!(other).context(unreachable()),
+    })
 }
 
 /// Returns the cluster's finalized feature levels, or an empty map if the broker does not report
@@ -87,7 +88,7 @@ pub(crate) async fn features(client: &Client) -> Result<BTreeMap<String, i16>, C
 /// Looks up a topic. Unless the run only consumes, creates a missing topic and waits until it
 /// accepts a record.
 pub(crate) async fn open_topic(args: &LoadArgs, name: &str) -> Result<Topic> {
-    let client = connect(&args.bootstrap_servers).await?;
+    let client = connect(args).await?;
     let (leaders, first_produce_ms) = match find_leaders(&client, name, None).await {
         Err(AttemptError::Code(UNKNOWN_TOPIC)) if args.mode != Mode::Consume => {
             let start = Instant::now();
@@ -127,19 +128,19 @@ async fn is_compacted(client: &Client, topic: &str) -> bool {
 /// Waits until all partitions of a new topic have leaders and the first one has accepted a record.
 async fn wait_until_writable(client: &Client, args: &LoadArgs, topic: &str) -> Result<Vec<Leader>> {
     let leaders = leaders(client, args, topic).await?;
-    first_produce(args, topic, leaders[0]).await?;
+    first_produce(args, topic, &leaders[0]).await?;
     Ok(leaders)
 }
 
 /// Allocates `count` producer ids for idempotent producers.
 pub(crate) async fn producer_ids(args: &LoadArgs, count: usize) -> Result<Vec<ProducerId>> {
-    let client = connect(&args.bootstrap_servers).await?;
+    let client = connect(args).await?;
     let mut ids = Vec::with_capacity(count);
     for _ in 0..count {
         let request = request_builders::init_producer_id(None, i32::MAX);
         let response = client.call(&request, INIT_PRODUCER_ID_VERSION).await?;
         let code = response.error_code;
-        ensure!(code == 0, "--idempotent: InitProducerId answers {}", error_name(code));
+        ensure!(code == 0, "--idempotent: InitProducerId answers {}", explain_code(code));
         ids.push(ProducerId(response.producer_id.0));
     }
     Ok(ids)
@@ -147,7 +148,7 @@ pub(crate) async fn producer_ids(args: &LoadArgs, count: usize) -> Result<Vec<Pr
 
 /// Deletes a topic that [`open_topic`] created, if the broker supports DeleteTopics.
 pub(crate) async fn delete_topic(args: &LoadArgs, name: &str) -> Result<()> {
-    let client = connect(&args.bootstrap_servers).await?;
+    let client = connect(args).await?;
     if !client.serves::<DeleteTopicsRequest>().await? {
         return Ok(());
     }
@@ -155,7 +156,11 @@ pub(crate) async fn delete_topic(args: &LoadArgs, name: &str) -> Result<()> {
     let response = client.call(&request, DELETE_TOPICS_VERSION).await?;
     let topic = response.responses.first().context("DeleteTopics answered for no topic")?;
     let code = topic.error_code;
-    ensure!(code == 0, "cannot delete topic {name}, which was created here: {}", error_name(code));
+    ensure!(
+        code == 0,
+        "cannot delete topic {name}, which was created here: {}",
+        explain_code(code)
+    );
     Ok(())
 }
 
@@ -178,18 +183,20 @@ async fn create_topic(client: &Client, args: &LoadArgs, name: &str) -> Result<()
     let topic = response.topics.first().context("CreateTopics answered for no topic")?;
     let why = topic.error_message.as_ref().map_or("", StrBytes::as_str);
     let code = topic.error_code;
-    ensure!(code == 0, "cannot create topic {name}: {} {why}", error_name(code));
+    ensure!(code == 0, "cannot create topic {name}: {} {why}", explain_code(code));
     Ok(())
 }
 
 /// Returns the leaders of all partitions of a topic. Retries, because a new topic's metadata
 /// reaches the brokers one by one.
 async fn leaders(client: &Client, args: &LoadArgs, topic: &str) -> Result<Vec<Leader>> {
-    let has_code = |error: &AttemptError| matches!(error, AttemptError::Code(_));
-    let leaders = match RETRY.run(has_code, async || find_leaders(client, topic, None).await).await
+    let may_pass =
+        |error: &AttemptError| matches!(error, AttemptError::Code(_)) && !error.is_refusal();
+    let leaders = match RETRY.run(may_pass, async || find_leaders(client, topic, None).await).await
     {
+        Err(error) if error.is_refusal() => bail!("topic {topic}: {error}"),
         Err(AttemptError::Code(code)) => {
-            bail!("topic {topic} has not all its leaders: {}", error_name(code))
+            bail!("topic {topic} has not all its leaders: {}", explain_code(code))
         }
         found => found?,
     };
@@ -215,9 +222,9 @@ fn check_shape(args: &LoadArgs, name: &str, leaders: &[Leader]) -> Result<()> {
 }
 
 /// Writes one batch to one partition, and retries until the leader accepts it.
-async fn first_produce(args: &LoadArgs, topic: &str, leader: Leader) -> Result<()> {
+async fn first_produce(args: &LoadArgs, topic: &str, leader: &Leader) -> Result<()> {
     let retries = RETRY.start();
-    let client = Client::connect(leader.address, ClientConfig::default()).await?;
+    let client = Client::connect(&leader.address, &args.security.client_config()).await?;
     let args = LoadArgs {
         acks: AcksArg::All,
         batch_records: 1,
@@ -231,8 +238,12 @@ async fn first_produce(args: &LoadArgs, topic: &str, leader: Leader) -> Result<(
         if response.error_code == 0 {
             break;
         }
-        let name = error_name(response.error_code);
-        retries.backoff(anyhow!("topic {topic} was created and takes no record: {name}")).await?;
+        let name = explain_code(response.error_code);
+        let error = anyhow!("topic {topic} was created and takes no record: {name}");
+        if is_authorization_code(response.error_code) {
+            return Err(error);
+        }
+        retries.backoff(error).await?;
     }
     Ok(())
 }
@@ -240,23 +251,18 @@ async fn first_produce(args: &LoadArgs, topic: &str, leader: Leader) -> Result<(
 /// Returns the start or end offset of each partition. Retries, because the brokers may not yet know
 /// that they lead a new topic's partitions.
 pub(crate) async fn offsets(
-    leaders: &[Leader],
-    topic: &str,
+    args: &LoadArgs,
+    Topic { name, leaders, .. }: &Topic,
     spec: OffsetSpec,
 ) -> Result<BTreeMap<i32, i64>> {
-    let config = ClientConfig::default();
+    let config = args.security.client_config();
     let should_retry =
         |error: &_| matches!(error, AttemptError::Code(code) if is_retriable_code(*code));
-    let attempt = async || list_offsets(leaders, topic, spec, &config).await;
+    let attempt = async || list_offsets(leaders, name, spec, &config).await;
     let offsets = match RETRY.run(should_retry, attempt).await {
-        Err(AttemptError::Code(code)) => bail!("ListOffsets answers {}", error_name(code)),
+        Err(AttemptError::Code(code)) => bail!("ListOffsets answers {}", explain_code(code)),
         found => found?,
     };
     ensure!(offsets.len() == leaders.len(), "ListOffsets leaves partitions out");
     Ok(offsets)
-}
-
-/// Returns Kafka's name for an error code, or the number if the code is unknown.
-fn error_name(code: i16) -> String {
-    ErrorCode::from_wire(code).map_or_else(|| format!("error {code}"), ErrorCode::name)
 }

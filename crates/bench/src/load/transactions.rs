@@ -80,7 +80,7 @@ pub(super) fn drive(
         producers: (thread..concurrency).step_by(threads).collect(),
     };
     let specs = (0..threads).map(spec).collect();
-    let leaders: BTreeSet<_> = topic.leaders.iter().map(|leader| leader.address).collect();
+    let leaders: BTreeSet<_> = topic.leaders.iter().map(|leader| &leader.address).collect();
     let connections = concurrency * (leaders.len() + 1);
     Ok((connections, run_workers(specs, run_thread, args, broker, progress)?))
 }
@@ -108,7 +108,7 @@ struct BatchTemplate {
 }
 
 fn brokers(args: &LoadArgs) -> RetryingClient {
-    let config = ClientConfig { client_id: CLIENT_ID.to_owned(), ..ClientConfig::default() };
+    let config = ClientConfig { client_id: CLIENT_ID.to_owned(), ..args.security.client_config() };
     RetryingClient::new(args.bootstrap_servers.clone(), config, RETRY)
 }
 

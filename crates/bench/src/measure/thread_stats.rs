@@ -88,6 +88,8 @@ pub(crate) struct Counts {
     pub skipped: BTreeMap<i32, u64>,
     /// The number of offsets that consumers had not yet read when they stopped.
     pub unread: u64,
+    /// The number of responses with a throttle time.
+    pub throttled: u64,
     /// Acknowledged batches with their scheduled send times. Filled only if round trips are timed.
     pub sent: Vec<TimedBatch>,
     /// Batches that consumers received, with their arrival times.
@@ -223,6 +225,11 @@ impl Stats {
     /// Records the number of offsets that a consumer had not yet read when it stopped.
     pub fn unread(&mut self, offsets: u64) {
         self.counts.unread += offsets;
+    }
+
+    /// Counts a response with a throttle time.
+    pub fn throttled(&mut self) {
+        self.counts.throttled += 1;
     }
 
     /// Counts a request that the broker rejected with an error code.
@@ -363,6 +370,7 @@ impl Counts {
         add_all(&mut self.read, &other.read);
         add_all(&mut self.skipped, &other.skipped);
         self.unread += other.unread;
+        self.throttled += other.throttled;
         for (total, added) in [
             (&mut self.late_us, &other.late_us),
             (&mut self.first_produce_us, &other.first_produce_us),

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use anyhow::{Result, ensure};
 use clap::Args;
 
-use crate::args::{AcksArg, TransactionVersionArg, parse_duration};
+use crate::{
+    args::{AcksArg, TransactionVersionArg, parse_duration},
+    command_config::{self, SecurityArgs},
+};
 
 /// Produces and consumes while a broker fails, and checks that each acknowledged record is there,
 /// once and in order.
@@ -19,6 +22,9 @@ pub struct VerifyArgs {
         value_delimiter = ','
     )]
     pub bootstrap_servers: Vec<String>,
+    /// TLS and the login.
+    #[command(flatten)]
+    pub security: SecurityArgs,
     /// Beginning of the topics' names. The test creates them, and deletes those without a finding.
     #[arg(long, default_value = "bench-verify")]
     pub topic: String,
@@ -93,6 +99,7 @@ impl VerifyArgs {
     /// # Errors
     /// When flags contradict each other.
     pub fn check(&self) -> Result<()> {
+        command_config::check_servers(&self.bootstrap_servers)?;
         let partitions = u32::try_from(self.partitions)?;
         ensure!(
             self.transactions || self.concurrency >= partitions,
@@ -151,6 +158,11 @@ impl VerifyArgs {
             ("transactions", self.transactions.to_string()),
             ("patience", seconds(self.patience)),
         ];
-        settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        let command_config = self.security.path().map(|path| ("command-config", path.to_owned()));
+        settings
+            .into_iter()
+            .chain(command_config)
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
     }
 }

@@ -14,6 +14,7 @@ use super::{
     round::RoundContext,
 };
 use crate::{
+    command_config::is_refusal,
     load::topic_admin::CATCH_UP_TIMEOUT,
     request_builders::{self, FETCH_VERSION, OffsetSpec, topic_name},
 };
@@ -71,6 +72,11 @@ impl Consumer {
         let load = Rc::clone(&self.load);
         while !load.is_over() {
             if let Err(error) = self.connect_and_read(StopCondition::LoadIsOver).await {
+                let partition = self.partition;
+                if load.record_refusal(format_args!("a consumer of partition {partition}"), &error)
+                {
+                    break;
+                }
                 load.record_retry(&error);
             }
             tokio::time::sleep(RETRY_BACKOFF).await;
@@ -92,7 +98,9 @@ impl Consumer {
                     return Ok((self.partition, self.reading));
                 }
                 Ok(StopReason::Finished) => {}
-                Err(error) if self.last_progress.elapsed() > load.args.patience => {
+                Err(error)
+                    if is_refusal(&error) || self.last_progress.elapsed() > load.args.patience =>
+                {
                     return Err(error);
                 }
                 Err(error) => load.record_retry(&error),
@@ -108,11 +116,12 @@ impl Consumer {
         }
         let load = Rc::clone(&self.load);
         let leader = load.brokers.leader(&load.topic, self.partition).await?;
-        let client = Client::connect(leader, load.brokers.config.clone()).await?;
+        let client = Client::connect(&leader, &load.brokers.config).await?;
         self.connection += 1;
         while !self.should_stop(until)? {
             let requested_ns = load.nanoseconds(Instant::now());
             let response = client.call(&self.request(), FETCH_VERSION).await?;
+            client.throttle(response.throttle_time_ms);
             check_code(response.error_code)?;
             for fetched in response.responses.iter().flat_map(|topic| &topic.partitions) {
                 if fetched.error_code != ErrorCode::OffsetOutOfRange.code() {

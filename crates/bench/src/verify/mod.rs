@@ -72,7 +72,7 @@ async fn run_rounds(args: &Rc<VerifyArgs>) -> Result<Verdict> {
         client_id: CLIENT_ID.to_owned(),
         connect_timeout: args.request_timeout,
         request_timeout: args.request_timeout,
-        ..ClientConfig::default()
+        ..args.security.client_config()
     };
     let retry =
         RetryPolicy { timeout: args.patience, backoff: RETRY_BACKOFF, is_interruptible: false };

@@ -14,8 +14,11 @@ use super::{
     history::{GroupOffsets, OffsetCommit, OffsetFetch, Reader},
     round::RoundContext,
 };
-use crate::request_builders::{
-    self, CoordinatorType, OFFSET_COMMIT_VERSION, OFFSET_FETCH_VERSION, topic_name,
+use crate::{
+    command_config::is_refusal,
+    request_builders::{
+        self, CoordinatorType, OFFSET_COMMIT_VERSION, OFFSET_FETCH_VERSION, topic_name,
+    },
 };
 
 /// The interval between offset commits. It is short so that a broker has usually just acknowledged
@@ -56,7 +59,7 @@ impl Committer {
         while let Err(error) = self.connect_and_commit().await {
             load.record_retry(&error);
             let waited = self.last_response.elapsed();
-            if waited > load.args.patience {
+            if waited > load.args.patience || is_refusal(&error) {
                 let (group, waited) = (&self.group, waited.as_secs_f64());
                 if !self.was_served() {
                     // Not a failure: a single broker may require three replicas for its offsets

@@ -1,12 +1,19 @@
 //! The verifying producer, which retries each batch until it is acknowledged, across broker and
 //! connection failures.
 
-use std::{collections::VecDeque, future::poll_fn, rc::Rc, time::Instant};
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    rc::Rc,
+    time::{Duration, Instant},
+};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use kafka_protocol::messages::ProduceRequest;
-use tidelog_client::{Wire, decode_response, encode_request};
+use tidelog_client::{
+    AttemptError, ClientConfig, ClientError, Wire, decode_response, encode_request, throttle_time,
+};
 use tidelog_types::{ErrorCode, transaction_messages::ProducerIdAndEpoch};
 use tokio::{select, time::timeout_at};
 
@@ -90,6 +97,9 @@ impl Producer {
         while !self.is_done() {
             let began = Instant::now();
             let Err(error) = self.connect_and_send().await else { break };
+            if self.load.record_refusal(format_args!("producer {}", self.number), &error) {
+                break;
+            }
             self.load.record_retry(&error);
             let waited = self.waiting_since().elapsed();
             if waited > self.load.args.patience {
@@ -136,9 +146,9 @@ impl Producer {
             (self.identity, self.next_sequence) = (Some(identity), 0);
         }
         let leader = load.brokers.leader(&load.topic, self.partition).await?;
-        let connecting = Wire::connect(leader, RESPONSE_BYTES_MAX);
-        let deadline = Instant::now() + load.args.request_timeout;
-        let wire = timeout_at(deadline.into(), connecting).await.context(TIMED_OUT)??;
+        let config =
+            ClientConfig { response_bytes_max: RESPONSE_BYTES_MAX, ..load.brokers.config.clone() };
+        let wire = Wire::connect(&leader, &config).await.map_err(AttemptError::from)?;
         let in_flight = VecDeque::new();
         let mut session =
             LeaderConnection { wire, in_flight, next_correlation_id: 0, first_error: None };
@@ -171,7 +181,9 @@ impl Producer {
             let until = until.map_or(deadline, |due| due.min(deadline));
             match timeout_at(until.into(), session.receive()).await {
                 Ok(frames) => {
-                    for frame in frames.context("the connection is lost")? {
+                    for frame in
+                        frames.map_err(ClientError::from).context("the connection is lost")?
+                    {
                         self.handle_response(session, frame)?;
                     }
                 }
@@ -221,13 +233,18 @@ impl Producer {
         // If the response cannot be parsed, the batch may have been written, so the request stays
         // in flight.
         let read = parse_response(frame, request.correlation_id);
-        let (code, base_offset) = match read {
+        let (code, base_offset, throttle_time) = match read {
             Ok(read) => read,
             Err(error) => {
                 session.in_flight.push_front(request);
                 return Err(error);
             }
         };
+        if !throttle_time.is_zero() {
+            // The broker doesn't read the connection for so long (KIP-219).
+            self.next_due = self.next_due.max(Instant::now() + throttle_time);
+            session.in_flight.iter_mut().for_each(|request| request.deadline += throttle_time);
+        }
         let outcome = match code {
             0 => SendOutcome::Ok { base_offset: (base_offset >= 0).then_some(base_offset) },
             _ => SendOutcome::of_error(code),
@@ -250,13 +267,12 @@ impl Producer {
     /// may still be written after the new ones.
     fn handle_rejection(&mut self, error_code: Option<i16>) -> Result<()> {
         let Some(code) = error_code else { return Ok(()) };
-        let known = ErrorCode::from_wire(code);
-        if !known.is_some_and(ErrorCode::is_retriable) {
+        if !ErrorCode::from_wire(code).is_some_and(ErrorCode::is_retriable) {
             self.abandon();
             self.number += self.load.args.concurrency;
             (self.identity, self.next_number) = (None, 0);
         }
-        Err(anyhow!(known.map_or_else(|| format!("error code {code}"), ErrorCode::name)))
+        Err(AttemptError::Code(code).into())
     }
 
     /// Records all pending batches with their current outcomes, and stops retrying them.
@@ -321,19 +337,19 @@ impl LeaderConnection {
             let on_frame = |frame: &[u8]| frames.push(Bytes::copy_from_slice(frame));
             match self.wire.poll_frames(cx, on_frame) {
                 std::task::Poll::Pending => std::task::Poll::Pending,
-                std::task::Poll::Ready(read) => std::task::Poll::Ready(read.map(|_| frames)),
+                std::task::Poll::Ready(read) => std::task::Poll::Ready(read.map(|()| frames)),
             }
         })
         .await
     }
 }
 
-/// Parses a Produce response, and returns its error code and base offset.
-fn parse_response(frame: Bytes, expected: i32) -> Result<(i16, i64)> {
+/// Parses a Produce response, and returns its error code, base offset and throttle time.
+fn parse_response(frame: Bytes, expected: i32) -> Result<(i16, i64, Duration)> {
     let correlation_id = frame.first_chunk().map(|id| i32::from_be_bytes(*id));
     ensure!(correlation_id == Some(expected), "an answer is missing");
     let response = decode_response::<ProduceRequest>(frame, PRODUCE_VERSION)?;
     let partition = response.responses.first().and_then(|topic| topic.partition_responses.first());
     let partition = partition.context("Produce answers for no partition")?;
-    Ok((partition.error_code, partition.base_offset))
+    Ok((partition.error_code, partition.base_offset, throttle_time(response.throttle_time_ms)))
 }

@@ -4,6 +4,7 @@
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    fmt,
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -23,6 +24,7 @@ use super::{
     transactional_producer::TransactionalProducer,
 };
 use crate::{
+    command_config::is_refusal,
     durability_probe,
     report::Storage,
     request_builders::{self, NewTopic},
@@ -105,7 +107,9 @@ pub(super) async fn run_round(
     // The durability settings are informational, so a failed lookup does not stop the round.
     let storage = brokers.with_retries("DescribeConfigs is not answered", async |client| {
         // Every failure is retried, as if the new topic had no leader yet.
-        durability_probe::probe(client, &topic, None).await.or(Err(AttemptError::NO_LEADER))
+        durability_probe::probe(client, &brokers.config, &topic, None)
+            .await
+            .or(Err(AttemptError::NO_LEADER))
     });
     let storage = storage.await.unwrap_or_default();
     let mut load = RoundContext::new(args, brokers.clone(), topic, duration);
@@ -187,6 +191,16 @@ impl RoundContext {
         if retried_errors.len() < RETRIED_ERRORS_MAX || retried_errors.contains_key(&name) {
             *retried_errors.entry(name).or_default() += 1;
         }
+    }
+
+    /// Records a missing right or a failed login as a problem, and returns whether `error` is one.
+    /// Retrying would not help.
+    pub fn record_refusal(&self, client: fmt::Arguments<'_>, error: &anyhow::Error) -> bool {
+        let is_refusal = is_refusal(error);
+        if is_refusal {
+            self.record_problem(format!("{client} was refused: {error:#}"));
+        }
+        is_refusal
     }
 
     /// Records an unrecoverable error, which fails the verification.

@@ -129,6 +129,12 @@ impl TransactionalProducer {
                 last_end = Instant::now();
                 continue;
             };
+            if self
+                .load
+                .record_refusal(format_args!("transactional id {}", self.client.id()), &error)
+            {
+                return self.seen;
+            }
             self.needs_commit = true;
             self.load.record_retry(&error);
             let waited = waiting_since.elapsed();

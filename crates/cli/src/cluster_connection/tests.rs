@@ -11,7 +11,9 @@ use crate::scripted_broker::{ScriptedBroker, bind, encoded, metadata, reserve};
 
 async fn connect_to(ports: &[u16], timeout: Duration) -> Cluster {
     let bootstrap_servers = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    connect(&BrokerArgs { bootstrap_servers, timeout }).await.expect("a broker")
+    connect(&BrokerArgs { bootstrap_servers, command_config: None, timeout })
+        .await
+        .expect("a broker")
 }
 
 /// A test case: each partition's leader, the partitions used, and the expected result.
@@ -88,7 +90,8 @@ async fn a_broker_of_another_cluster_is_detected() {
 async fn a_refused_connection_suggests_restarting_the_node_first() {
     let (_reserved, port) = reserve(0);
     let bootstrap_servers = vec![format!("127.0.0.1:{port}")];
-    let args = BrokerArgs { bootstrap_servers, timeout: Duration::from_secs(30) };
+    let args =
+        BrokerArgs { bootstrap_servers, command_config: None, timeout: Duration::from_secs(30) };
     let text = connect(&args).await.expect_err("nobody").to_string();
     let expected = format!(
         "tidelog: 127.0.0.1:{port}: nothing listens there\n  tip: if a node ran there, start it \

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use kafka_protocol::messages::{BrokerId, FetchResponse, fetch_response::PartitionData};
 use tidelog_client::{
     ClientError, Cluster, Retries, is_retriable_code,
@@ -226,6 +227,7 @@ impl Reader {
         for (leader, positions) in wanted {
             let client = match self.cluster.broker(leader).await {
                 Ok(client) => client,
+                Err(refusal) if refusal.is_refusal() => return Err(refusal.into()),
                 // The broker was reachable before, and may come back.
                 Err(failure) => return self.backoff_and_refresh(failure.into()).await,
             };
@@ -238,7 +240,9 @@ impl Reader {
             self.busy.insert(leader);
             self.fetches.spawn(async move {
                 let response = client.call(&request, FETCH_VERSION).await;
-                CompletedFetch { leader, response }
+                let throttle =
+                    |response: &FetchResponse| client.throttle(response.throttle_time_ms);
+                CompletedFetch { leader, response: response.inspect(throttle) }
             });
         }
         Ok(())
@@ -255,6 +259,9 @@ impl Reader {
         let mut retriable = None;
         for partition in &mut partitions {
             match partition.error_code {
+                // A throttled fetch is empty even if there are records.
+                0 if response.throttle_time_ms > 0
+                    && partition.records.iter().all(Bytes::is_empty) => {}
                 0 => self.buffer_records(partition),
                 code if code == ErrorCode::OffsetOutOfRange.code() => {
                     self.skip_to_log_start(partition.partition_index).await?;

@@ -255,6 +255,7 @@ mod tests {
             let _broker = ScriptedBroker::start(listener, Arc::new(script));
             let brokers = BrokerArgs {
                 bootstrap_servers: vec![format!("127.0.0.1:{port}")],
+                command_config: None,
                 timeout: Duration::from_secs(1),
             };
             let exit = match list(&ListArgs { output: Output::Table, brokers }).await {

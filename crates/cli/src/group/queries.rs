@@ -453,6 +453,7 @@ mod tests {
         let _broker = ScriptedBroker::start(listener, Arc::new(script));
         let brokers = BrokerArgs {
             bootstrap_servers: vec![format!("127.0.0.1:{port}")],
+            command_config: None,
             timeout: Duration::from_secs(5),
         };
         let mut cluster = crate::cluster_connection::connect(&brokers).await.expect("a broker");

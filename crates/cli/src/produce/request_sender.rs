@@ -148,6 +148,10 @@ impl Writer {
             };
             let client = match self.cluster.broker(leader).await {
                 Ok(client) => client,
+                Err(refusal) if refusal.is_refusal() => {
+                    outcomes.push((partition, ProduceOutcome::Rejected(refusal.into())));
+                    continue;
+                }
                 Err(failure) => {
                     outcomes.push((partition, ProduceOutcome::Retriable(failure.into())));
                     continue;
@@ -160,7 +164,10 @@ impl Writer {
             let (topic, timeout_ms) = (topic_name(&self.topic), self.cluster.config.timeout_ms());
             let request = produce(topic, partition, batch, ACKS_ALL, timeout_ms);
             sending.spawn(async move {
-                (partition, leader, client.call(&request, PRODUCE_VERSION).await)
+                let response = client.call(&request, PRODUCE_VERSION).await;
+                let throttle =
+                    |response: &ProduceResponse| client.throttle(response.throttle_time_ms);
+                (partition, leader, response.inspect(throttle))
             });
         }
         while let Some(joined) = sending.join_next().await {

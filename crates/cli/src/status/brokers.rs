@@ -6,6 +6,7 @@ use kafka_protocol::messages::{
     DescribeClusterRequest, describe_cluster_response::DescribeClusterBroker,
 };
 use tidelog_client::Cluster;
+use tidelog_types::acl::AclOperation;
 
 use crate::command_error::Failure;
 
@@ -29,7 +30,11 @@ pub(super) struct Broker {
 pub(super) async fn find(cluster: &mut Cluster, problems: &mut Vec<String>) -> Vec<Broker> {
     let mut brokers = Vec::new();
     for broker in cluster.metadata.brokers.clone() {
-        let checked = cluster.check(broker.node_id).await.map_err(Failure::from);
+        // Behind an operator socket, the other brokers count as alive because they are not fenced.
+        let checked = match cluster.can_reach(broker.node_id) {
+            true => cluster.check(broker.node_id).await.map_err(Failure::from),
+            false => Ok(()),
+        };
         if let Err(Failure::Message { message, .. }) = &checked {
             problems.push(message.clone());
         }
@@ -64,6 +69,16 @@ pub(super) async fn registered(cluster: &Cluster) -> BTreeMap<i32, String> {
         (broker.broker_id.0, format!("{}:{}", broker.host, broker.port))
     };
     brokers.iter().map(address).collect()
+}
+
+/// Returns whether the user may describe the cluster. True if the broker doesn't say.
+pub(super) async fn may_describe_cluster(cluster: &Cluster) -> bool {
+    let Some(version) = cluster.version::<DescribeClusterRequest>(0..=0) else { return true };
+    let request =
+        DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
+    let Ok(response) = cluster.bootstrap.call(&request, version).await else { return true };
+    let operations = response.cluster_authorized_operations;
+    operations < 0 || operations & (1 << AclOperation::Describe.code()) != 0
 }
 
 /// Returns the brokers that are registered or host replicas but are not in `present`.

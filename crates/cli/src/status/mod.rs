@@ -63,6 +63,8 @@ struct Status {
     /// Groups with their lag, highest first and unknown last.
     groups: Vec<(ListedGroupInfo, Option<i64>)>,
     problems: Vec<String>,
+    /// What was left out, because the user lacks a right or the connection doesn't reach it.
+    unchecked: Vec<String>,
 }
 
 pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
@@ -85,7 +87,7 @@ async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
     if let Err(failure) = cluster.refresh(None).await.map_err(Failure::from) {
         return Err(explain_unavailable(failure, args.admin.as_deref()).await);
     }
-    let mut problems = Vec::new();
+    let (mut problems, mut unchecked) = (Vec::new(), unchecked(&cluster).await);
     let brokers = brokers::find(&mut cluster, &mut problems).await;
     let missing = brokers.iter().filter(|broker| !broker.is_responsive);
     let missing = missing.filter_map(|broker| broker.address.clone());
@@ -124,7 +126,8 @@ async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
             }
         }
     };
-    let blocking_transactions = blocking_transactions(&mut cluster, &mut problems).await?;
+    let blocking_transactions =
+        blocking_transactions(&mut cluster, &mut problems, &mut unchecked).await?;
     let groups = match groups(&mut cluster, &mut problems).await {
         Ok(groups) => groups,
         Err(Failure::Message { message, .. }) => {
@@ -146,7 +149,23 @@ async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
         blocking_transactions,
         groups,
         problems,
+        unchecked,
     })
+}
+
+/// Describes the checks that this connection can't make.
+async fn unchecked(cluster: &Cluster) -> Vec<String> {
+    let mut unchecked = Vec::new();
+    if cluster.is_operator() && cluster.metadata.brokers.len() > 1 {
+        let what = "the other nodes and their groups: the operator socket reaches only its own";
+        unchecked.push(what.to_owned());
+    }
+    if !brokers::may_describe_cluster(cluster).await {
+        let what = "lost records, and topics and groups that this user may not describe: it lacks \
+                    Describe on the cluster";
+        unchecked.push(what.to_owned());
+    }
+    unchecked
 }
 
 async fn query_admin(address: String) -> Result<AdminPages, String> {
@@ -182,11 +201,16 @@ async fn explain_unavailable(failure: Failure, admin: Option<&str>) -> Failure {
 async fn blocking_transactions(
     cluster: &mut Cluster,
     problems: &mut Vec<String>,
+    unchecked: &mut Vec<String>,
 ) -> Result<Vec<BlockingTransaction>, Failure> {
     match blocking_transactions::find(cluster).await {
         Ok(found) => {
             problems.extend(transaction_lines(found.iter().filter(|of| of.is_problem())));
             Ok(found)
+        }
+        Err(Failure::Message { exit: Exit::Refused, message, .. }) => {
+            unchecked.push(format!("open transactions: {message}"));
+            Ok(Vec::new())
         }
         Err(Failure::Message { message, .. }) => {
             problems.push(format!("cannot check the open transactions: {message}"));
@@ -216,7 +240,7 @@ async fn groups(
     let Listing { groups, gaps } = queries::list(cluster).await?;
     for gap in gaps {
         // An unreachable broker has already been reported.
-        if !problems.contains(&gap) {
+        if !problems.contains(&gap) && !cluster.is_operator() {
             problems.push(format!("some groups may be missing: {gap}"));
         }
     }
@@ -259,6 +283,7 @@ impl Status {
         json!({
             "well": self.problems.is_empty(),
             "problems": self.problems,
+            "unchecked": self.unchecked,
             "brokers": self.brokers.iter().map(broker).collect::<Vec<_>>(),
             "level": self.level.map(Level::to_json),
             "topics": self.topics,
@@ -297,6 +322,9 @@ impl Status {
             transaction_lines(self.blocking_transactions.iter().filter(|of| !of.is_problem()))
         {
             text += &format!("note     {line}\n");
+        }
+        for what in &self.unchecked {
+            text += &format!("note     not checked: {what}\n");
         }
         if let Some(admin) = &self.admin
             && let (Some(free), Some(total)) = (admin.free_bytes, admin.total_bytes)

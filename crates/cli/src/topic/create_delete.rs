@@ -230,6 +230,7 @@ mod tests {
         let _broker = ScriptedBroker::start(listener, Arc::new(script));
         let brokers = BrokerArgs {
             bootstrap_servers: vec![format!("127.0.0.1:{port}")],
+            command_config: None,
             timeout: Duration::from_secs(5),
         };
         let mut cluster = connect(&brokers).await.expect("a broker");
@@ -254,6 +255,7 @@ mod tests {
         let _broker = ScriptedBroker::start(listener, Arc::new(script));
         let brokers = BrokerArgs {
             bootstrap_servers: vec![format!("127.0.0.1:{port}")],
+            command_config: None,
             timeout: Duration::from_secs(30),
         };
         let mut cluster = connect(&brokers).await.expect("a broker");

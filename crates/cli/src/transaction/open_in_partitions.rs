@@ -48,8 +48,11 @@ pub(crate) async fn find(
     if open.is_empty() {
         return Ok(OpenTransactions::default());
     }
-    let listing = queries::list(cluster, Filter::Open).await?;
+    let mut listing = queries::list(cluster, Filter::Open).await?;
     let (known, mut hanging) = match_with_coordinators(open, listing.transactions);
+    if !hanging.is_empty() && !queries::may_describe_all(cluster).await? {
+        listing.gaps.push("this user may not describe all transactional ids".to_owned());
+    }
     if !listing.gaps.is_empty() {
         hanging.clear();
     }

@@ -12,7 +12,7 @@ use kafka_protocol::{
 };
 use serde_json::{Value, json};
 use tidelog_client::{
-    Cluster, ClusterError,
+    Cluster, ClusterError, is_authorization_code,
     request_builders::{CoordinatorType, transactional_id},
 };
 use tidelog_types::ErrorCode;
@@ -33,6 +33,8 @@ const VERSION: i16 = 0;
 const ONGOING: &str = "Ongoing";
 /// The states in which some partitions may still lack the transaction's marker.
 const OPEN_STATES: [&str; 4] = [ONGOING, "PrepareCommit", "PrepareAbort", "PrepareEpochFence"];
+/// A transactional id that only an ACL for all ids is likely to cover.
+const PROBE_ID: &str = "(any transactional id)";
 /// The total size of the ids in one DescribeTransactions request, which bounds its frame.
 const ID_BYTES_MAX: usize = 64 << 10;
 
@@ -163,6 +165,13 @@ pub(super) async fn describe(cluster: &mut Cluster, id: &str) -> Result<Transact
     let known = list(cluster, Filter::All).await?.transactions;
     let known = known.iter().map(|known| known.id.as_str());
     Err(name_suggestions::unknown("transactional id", id, known))
+}
+
+/// Returns whether the user may describe an id that no ACL names. If not, a listing may omit ids.
+pub(super) async fn may_describe_all(cluster: &Cluster) -> Result<bool, Failure> {
+    let request = describe_request(vec![transactional_id(PROBE_ID)]);
+    let states = cluster.send(&request, VERSION).await?.transaction_states;
+    Ok(!states.iter().any(|state| is_authorization_code(state.error_code)))
 }
 
 /// Sends a request to the coordinator of an id until `code` finds no error in the response. The

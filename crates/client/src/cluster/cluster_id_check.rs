@@ -9,7 +9,6 @@ use super::{Cluster, ClusterError};
 use crate::{
     Client, ClientError,
     request_builders::{METADATA_VERSION, metadata_of, server_of},
-    resolve_and_connect::connect,
 };
 
 /// The time within which a healthy broker responds.
@@ -57,7 +56,7 @@ impl Cluster {
         for server in candidates.difference(&own).cloned() {
             let config = self.config.clone();
             probes.spawn(timeout(FOREIGN_PROBE_TIMEOUT, async move {
-                let client = connect(&server, &config).await.ok()?;
+                let client = Client::connect(&server, &config).await.ok()?;
                 Some((server, cluster_id(&client).await.ok()?))
             }));
         }

@@ -14,12 +14,12 @@ use kafka_protocol::{
 
 use crate::{
     Client, ClientConfig, ClientError, ConnectError, RetryPolicy, ServedVersions,
-    is_retriable_code,
+    is_authorization_code, is_retriable_code,
     request_builders::{
         CoordinatorType, FIND_COORDINATOR_VERSION, METADATA_VERSION, find_coordinator, metadata_of,
         server_of,
     },
-    resolve_and_connect::{connect, handshake_any},
+    resolve_and_connect::{handshake_any, operator_socket},
 };
 
 const UNKNOWN_TOPIC: i16 = 3;
@@ -60,6 +60,11 @@ type Result<T> = std::result::Result<T, ClusterError>;
 impl ClusterError {
     fn is_retriable(&self) -> bool {
         matches!(self, ClusterError::Code { code, .. } if is_retriable_code(*code))
+    }
+
+    /// Returns whether TLS or the login failed in a way that another attempt won't change.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, ClusterError::Request { source, .. } if source.is_refusal())
     }
 }
 
@@ -137,7 +142,7 @@ impl Cluster {
 
     /// Reconnects to the bootstrap broker, or to any other known broker.
     async fn reconnect(&mut self) -> Result<()> {
-        let advertised = self.metadata.brokers.iter();
+        let advertised = self.metadata.brokers.iter().filter(|_| !self.is_operator());
         let advertised = advertised.filter_map(|broker| server_of(&self.metadata, broker.node_id));
         let mut servers = vec![self.server.clone()];
         for server in self.servers.iter().cloned().chain(advertised) {
@@ -274,6 +279,7 @@ impl Cluster {
         loop {
             let (failure, retries) = match self.reachable_now(topic, partitions).await {
                 (reachable, _) if !reachable.is_empty() => return Ok(reachable),
+                (_, Some(refusal)) if refusal.is_refusal() => return Err(refusal),
                 (_, Some(unreachable)) => (unreachable, retries.within(self.failover_timeout())),
                 (_, None) => {
                     let (topic, partitions) = (topic.to_owned(), partitions.to_vec());
@@ -338,6 +344,9 @@ impl Cluster {
                 return self.broker(response.node_id).await;
             }
             let context = match kind {
+                _ if is_authorization_code(response.error_code) => {
+                    format!("cannot look up the coordinator of {}", name.escape_debug())
+                }
                 CoordinatorType::Group => format!("group {name} has no coordinator"),
                 CoordinatorType::TransactionalId => {
                     format!("transactional id {} has no coordinator", name.escape_debug())
@@ -357,25 +366,49 @@ impl Cluster {
         if let Some(client) = self.clients.get(&id.0).filter(|client| !client.is_closed()) {
             return Ok(client.clone());
         }
-        let server = server_of(&self.metadata, id).ok_or_else(|| {
-            ClusterError::Unavailable(format!("broker {} is not available", id.0))
-        })?;
+        let server = self.address_of(id)?;
         let client = if server == self.server && !self.bootstrap.is_closed() {
             self.bootstrap.clone()
         } else {
-            connect(&server, &self.config).await.map_err(|source| {
-                let (bootstrap, is_only_broker) =
-                    (self.server.clone(), self.metadata.brokers.len() == 1);
-                ClusterError::Unreachable { id, server, bootstrap, is_only_broker, source }
+            Client::connect(&server, &self.config).await.map_err(|source| match source {
+                ConnectError::Handshake { source: source @ ClientError::Security(_), .. } => {
+                    ClusterError::Request { server, source }
+                }
+                _ => {
+                    let (bootstrap, is_only_broker) =
+                        (self.server.clone(), self.metadata.brokers.len() == 1);
+                    ClusterError::Unreachable { id, server, bootstrap, is_only_broker, source }
+                }
             })?
         };
         self.clients.insert(id.0, client.clone());
         Ok(client)
     }
 
+    fn address_of(&self, id: BrokerId) -> Result<String> {
+        let address = match self.is_operator() {
+            true => self.can_reach(id).then(|| self.server.clone()).ok_or(
+                "is on another node, and the operator socket reaches only its own: use -b HOST:PORT",
+            ),
+            false => server_of(&self.metadata, id).ok_or("is not available"),
+        };
+        address.map_err(|why| ClusterError::Unavailable(format!("broker {} {why}", id.0)))
+    }
+
+    /// Returns whether the connection goes through a node's operator socket.
+    pub fn is_operator(&self) -> bool {
+        operator_socket(&self.server).is_some()
+    }
+
+    /// Returns false for the other nodes of an operator socket's cluster.
+    pub fn can_reach(&self, id: BrokerId) -> bool {
+        // Every Tidelog broker reports itself as the controller.
+        !self.is_operator() || id == self.metadata.controller_id
+    }
+
     /// Builds the error for a request to a broker that got no response.
     pub fn request_failure(&self, id: BrokerId, error: &ClientError) -> ClusterError {
-        let server = server_of(&self.metadata, id).unwrap_or_else(|| format!("broker {}", id.0));
+        let server = self.address_of(id).unwrap_or_else(|_| format!("broker {}", id.0));
         ClusterError::Request { server, source: error.clone() }
     }
 

@@ -70,6 +70,9 @@ pub struct Status {
         conflicts_with = "data_dir"
     )]
     bootstrap_servers: Vec<String>,
+    /// A client.properties file with the settings for TLS and SASL
+    #[arg(long, value_name = "FILE", env = "TIDELOG_COMMAND_CONFIG", hide_env_values = true)]
+    command_config: Option<PathBuf>,
     /// The data directory and output format.
     #[command(flatten)]
     place: DataDirArgs,
@@ -143,15 +146,17 @@ pub fn wal(command: &WalCommand) -> anyhow::Result<bool> {
 impl RaftCommand {
     /// Returns the brokers to query, if `--bootstrap-servers` was given instead of a directory.
     pub fn brokers(&self) -> Option<(BrokerArgs, tidelog_cli::Output)> {
-        let RaftCommand::Status(Status { bootstrap_servers, place: target }) = self else {
+        let RaftCommand::Status(Status { bootstrap_servers, command_config, place: target }) = self
+        else {
             return None;
         };
         let output = match target.output {
             Output::Table => tidelog_cli::Output::Table,
             Output::Json => tidelog_cli::Output::Json,
         };
-        let bootstrap_servers = bootstrap_servers.clone();
-        let brokers = BrokerArgs { bootstrap_servers, timeout: REQUEST_TIMEOUT };
+        let (bootstrap_servers, command_config) =
+            (bootstrap_servers.clone(), command_config.clone());
+        let brokers = BrokerArgs { bootstrap_servers, command_config, timeout: REQUEST_TIMEOUT };
         (!brokers.bootstrap_servers.is_empty()).then_some((brokers, output))
     }
 }

@@ -1,26 +1,25 @@
 //! Tests the client against a listener: pipelining, ordering and error reporting.
 
-use std::time::Duration;
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
-use bytes::Bytes;
 use tidelog_client::{Client, ClientConfig, ClientError};
+use tidelog_types::OPERATOR_SOCKET;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, UnixListener},
 };
+
+use crate::{config_from, frame};
 
 /// Returns a client and the broker's end of its connection.
 async fn connect(config: ClientConfig) -> (Client, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
-    let client = Client::connect(address, config).await.expect("a listener");
+    let client = Client::connect(&address.to_string(), &config).await.expect("a listener");
     (client, listener.accept().await.expect("a client").0)
-}
-
-/// A request or a response: its length, its correlation id and padding.
-fn frame(correlation_id: i32, padding: usize) -> Bytes {
-    let length = (4 + padding as u32).to_be_bytes();
-    [&length[..], &correlation_id.to_be_bytes(), &vec![7; padding]].concat().into()
 }
 
 /// Reads a request without padding and returns its correlation id.
@@ -95,4 +94,33 @@ async fn a_call_times_out() {
         }
     }
     panic!("no later request got a response");
+}
+
+#[tokio::test]
+async fn a_throttle_time_delays_the_next_request() {
+    let (client, mut broker) = connect(ClientConfig::default()).await;
+    let start = Instant::now();
+    client.throttle(100);
+    client.throttle(0);
+    tokio::spawn(async move { client.exchange(frame(1, 0), 1).await });
+    assert_eq!(receive(&mut broker).await, 1);
+    assert!(start.elapsed() >= Duration::from_millis(100));
+}
+
+#[tokio::test]
+async fn the_operator_socket_is_found_in_a_directory_with_a_long_path_and_needs_no_login() {
+    let root = tempfile::tempdir().unwrap();
+    let (short, long) = (root.path().join("s"), root.path().join("l".repeat(200)));
+    fs::create_dir(&short).unwrap();
+    let listener = UnixListener::bind(short.join(OPERATOR_SOCKET)).unwrap();
+    fs::rename(&short, &long).unwrap();
+    let config = config_from(
+        "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\nsasl.username=u\nsasl.password=p",
+    );
+    for path in [long.join(OPERATOR_SOCKET), long] {
+        let client = Client::connect(&format!("unix:{}", path.display()), &config).await.unwrap();
+        let mut broker = listener.accept().await.unwrap().0;
+        tokio::spawn(async move { client.exchange(frame(9, 0), 9).await });
+        assert_eq!(broker.read_u64().await.unwrap(), 4 << 32 | 9);
+    }
 }
