@@ -46,12 +46,6 @@ settings! {
         /// New connections that the whole node accepts per second. Others wait.
         creation_rate_max: u32 = "max.connection.creation.rate",
             Kind::Int { min: 1, max: 2_147_483_647 }, "2147483647", dynamic;
-        /// Connections to the listener PLAINTEXT.
-        plaintext_connections_max: u32 = "listener.name.plaintext.max.connections",
-            Kind::Int { min: 0, max: 2_147_483_647 }, "2147483647", dynamic;
-        /// New connections that the listener PLAINTEXT accepts per second. Others wait.
-        plaintext_creation_rate_max: u32 = "listener.name.plaintext.max.connection.creation.rate",
-            Kind::Int { min: 1, max: 2_147_483_647 }, "2147483647", dynamic;
         /// Connections that have not finished their TLS handshake and login. A further one closes
         /// an old one of the busiest address. Raise it if more clients than this connect at once.
         pending_logins_max: u32 = "max.connections.before.login",
@@ -112,15 +106,6 @@ settings! {
 }
 
 impl NetConfig {
-    /// Returns the limits of the named listener.
-    pub(crate) fn listener_limits(&self, name: &str) -> ListenerLimits {
-        let (connections_max, creation_rate_max) = match name {
-            "PLAINTEXT" => (self.plaintext_connections_max, self.plaintext_creation_rate_max),
-            _ => (u32::MAX, u32::MAX),
-        };
-        ListenerLimits { connections_max, creation_rate_max }
-    }
-
     /// Returns the connection limit for an IP address.
     pub(crate) fn connections_from(&self, ip: IpAddr) -> usize {
         let PerIpOverrides(overrides) = &self.connections_per_ip_overrides;
@@ -212,12 +197,5 @@ mod tests {
             let expected = "addresses and numbers, such as 127.0.0.1:200,::1:50";
             assert_eq!(refused, format!("{KEY} = {text:?}: expected {expected}"));
         }
-    }
-
-    #[test]
-    fn listener_limits_apply_only_to_that_listener() {
-        let config = NetConfig { plaintext_connections_max: 3, ..NetConfig::default() };
-        let bounds = ["PLAINTEXT", "OTHER"].map(|name| config.listener_limits(name));
-        assert_eq!(bounds.map(|bounds| bounds.connections_max), [3, u32::MAX]);
     }
 }

@@ -102,7 +102,7 @@ struct Admission {
 
 impl Admission {
     fn listener_limits(&self, name: &str) -> ListenerLimits {
-        self.listeners.get(name).cloned().unwrap_or_else(|| self.config.listener_limits(name))
+        self.listeners.get(name).cloned().unwrap_or_default()
     }
 }
 
@@ -541,6 +541,16 @@ mod tests {
         let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let extra = |is_local| test.limits.admission_bounds("PLAINTEXT", ip, is_local).extra;
         assert_eq!([extra(true), extra(false)], [LOCAL_MIN, 0]);
+    }
+
+    #[test]
+    fn listener_limits_apply_only_to_that_listener() {
+        let LimitsTest { limits } = LimitsTest::new(1000);
+        let three = ListenerLimits { connections_max: 3, ..ListenerLimits::default() };
+        limits.set_listener_limits(BTreeMap::from([("OUTSIDE".to_owned(), three)]));
+        let limit =
+            |name| limits.admission_bounds(name, Ipv4Addr::LOCALHOST.into(), false).listener;
+        assert_eq!(["OUTSIDE", "INSIDE"].map(limit), [3, i32::MAX as usize]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use tidelog_net::NetConfig;
+use tidelog_net::{ListenerLimits, NetConfig};
 use tokio::time::sleep;
 
 use crate::common::{Action, NetTest, Peer, padded_request, repeat_if_stalled, request};
@@ -30,6 +30,17 @@ fn with(key: &str, value: &str) -> NetConfig {
     config
 }
 
+/// Starts a listener with one setting of the node or of the listener overridden.
+fn start_with(key: &str, value: &str) -> NetTest {
+    let Some(key) = key.strip_prefix("listener.name.plaintext.") else {
+        return NetTest::start(with(key, value));
+    };
+    let (test, mut limits) = (NetTest::start(NetConfig::default()), ListenerLimits::default());
+    limits.set(key, value).expect("a valid value");
+    test.limits.set_listener_limits([("PLAINTEXT".to_owned(), limits)].into());
+    test
+}
+
 #[tokio::test]
 async fn connections_over_a_limit_are_closed_and_counted() {
     for (key, reason) in [
@@ -37,7 +48,7 @@ async fn connections_over_a_limit_are_closed_and_counted() {
         ("listener.name.plaintext.max.connections", "listener_max_connections"),
         ("max.connections.per.ip", "max_connections_per_ip"),
     ] {
-        let test = NetTest::start(with(key, "2"));
+        let test = start_with(key, "2");
         let mut served = served(&test, 2 + LOCAL_MIN).await;
         assert!(test.connect().await.ended().await, "{key}");
         assert_eq!(test.metric("tidelog_connections_refused_total", reason), 1.0, "{key}");
@@ -127,7 +138,7 @@ async fn connections_over_the_creation_rate_are_delayed_and_served() {
         for key in
             ["max.connection.creation.rate", "listener.name.plaintext.max.connection.creation.rate"]
         {
-            let test = NetTest::start(with(key, "20"));
+            let test = start_with(key, "20");
             let start = Instant::now();
             let mut peers = Vec::new();
             for _ in 0..30 {

@@ -7,7 +7,7 @@ use prometheus::Registry;
 use tidelog_broker::NodeSettings;
 use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_net::limits::DescriptorLimits;
-use tidelog_types::BrokerId;
+use tidelog_types::{BrokerId, OPERATOR_SOCKET};
 
 use crate::{
     data_dir::identity::{self, Identity},
@@ -51,9 +51,12 @@ impl ExclusiveResources {
         // If the node was started twice, both the ports and the directory are taken. The
         // directory's error is clearer, so check it first.
         let locked = if dir.join(LOCKED).exists() { Some(lock()?) } else { None };
-        let sockets = Sockets::bind(settings, tls, registry, connection_slots)?;
+        let mut sockets = Sockets::bind(settings, tls, registry, connection_slots)?;
         let lock = locked.map_or_else(lock, Ok)?;
         let known = Identity::find(fs, dir, BrokerId(settings.broker.node_id))?;
+        if settings.has_security() {
+            sockets.bind_operator(dir);
+        }
         Ok(ExclusiveResources { lock, known, sockets })
     }
 }
@@ -76,8 +79,11 @@ pub fn reject_foreign_dir(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<()>
     if names.iter().any(|name| DATA_DIR_ENTRIES.contains(&&**name)) {
         return Ok(());
     }
-    // Ignore hidden files and `lost+found`, which desktops and file systems create.
-    let others = names.iter().filter(|name| !name.starts_with('.') && *name != "lost+found");
+    // Ignore hidden files and `lost+found`, which desktops and file systems create, and the
+    // socket of a killed node.
+    let is_ignored =
+        |name: &str| name.starts_with('.') || ["lost+found", OPERATOR_SOCKET].contains(&name);
+    let others = names.iter().filter(|name| !is_ignored(name));
     let mut others: Vec<&str> = others.map(|name| &**name).collect();
     if others.len() > NAMED_MAX {
         others.truncate(NAMED_MAX);
@@ -222,6 +228,7 @@ mod tests {
         for (name, expected) in [
             (".hidden", None),
             ("lost+found", None),
+            ("operator.sock", None),
             ("b", Some("(b)")),
             ("a", Some("(a, b)")),
             ("c", Some("(a, b, c)")),

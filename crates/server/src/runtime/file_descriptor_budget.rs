@@ -4,7 +4,7 @@
 //! node needs.
 
 use tidelog_broker::NodeSettings;
-use tidelog_net::limits::DescriptorLimits;
+use tidelog_net::{OperatorSocket, limits::DescriptorLimits};
 use tidelog_wal::{SegmentFilesMax, WalConfig};
 
 /// Descriptors that are always open: standard streams, event queues, signals, locks, disks.
@@ -34,6 +34,8 @@ const NODES: u64 = 64;
 const PER_PEER: u64 = 10;
 /// The part of [`NODES`] for the listener, DNS lookups and connections that are being replaced.
 const PEER_OVERHEAD: u64 = 14;
+/// The operator socket, its connections, and one more that is being refused.
+const OPERATOR: u64 = OperatorSocket::CONNECTIONS_MAX as u64 + 2;
 /// The minimum number of client connections that a node needs.
 const CLIENTS_MIN: u64 = 8;
 
@@ -44,6 +46,8 @@ pub struct DescriptorNeeds {
     pub listeners: u64,
     /// Connections to other nodes; 0 on a standalone node.
     pub nodes: u64,
+    /// The operator socket and its connections; 0 on a node without security settings.
+    pub operator: u64,
     /// WAL files: `wal.max.bytes` divided by `wal.file.bytes`.
     pub wal_files: u64,
     /// Metadata log files: `raft.log.tail.bytes` divided by `raft.segment.bytes`.
@@ -61,6 +65,7 @@ impl DescriptorNeeds {
         DescriptorNeeds {
             listeners: listeners + u64::from(!settings.broker.admin_listener.is_empty()),
             nodes: if settings.broker.is_standalone() { 0 } else { NODES },
+            operator: if settings.has_security() { OPERATOR } else { 0 },
             wal_files: wal.files_max() as u64,
             // A ratio above the cap means small files that are seldom full.
             raft_files: (raft.tail_bytes / raft.segment_bytes).min(RAFT_TAIL_MAX) + RAFT_EXTRA,
@@ -114,7 +119,8 @@ impl OpenFiles {
     /// # Errors
     /// If `allowed` is too low for the node itself and a few clients.
     pub fn share(allowed: u64, needs: DescriptorNeeds) -> Result<OpenFiles, TooFewFiles> {
-        let always = ALWAYS + TRANSIENT + 2 * needs.listeners + needs.nodes + WAL_EXTRA;
+        let always =
+            ALWAYS + TRANSIENT + 2 * needs.listeners + needs.nodes + needs.operator + WAL_EXTRA;
         // If the WAL has no descriptor for a new file, producers wait until one is free.
         let wal = Share { divisor: 4, min: needs.wal_files.min(WAL_MIN), max: needs.wal_files };
         let admin = Share { divisor: 16, min: 4, max: 64 };
@@ -164,8 +170,14 @@ impl OpenFiles {
 mod tests {
     use super::*;
 
-    const NEEDS: DescriptorNeeds =
-        DescriptorNeeds { listeners: 2, nodes: 0, wal_files: 16, raft_files: 72, reading: 1024 };
+    const NEEDS: DescriptorNeeds = DescriptorNeeds {
+        listeners: 2,
+        nodes: 0,
+        operator: 0,
+        wal_files: 16,
+        raft_files: 72,
+        reading: 1024,
+    };
 
     fn share(allowed: u64) -> OpenFiles {
         OpenFiles::share(allowed, NEEDS).expect("enough for a node")

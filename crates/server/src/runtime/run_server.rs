@@ -3,7 +3,7 @@
 use std::{io, net::TcpListener as StdListener, path::Path, sync::Arc, thread, time::Duration};
 
 use anyhow::{Context as _, bail};
-use futures_util::future::try_join_all;
+use futures_util::future::{try_join, try_join_all};
 use prometheus::{IntGauge, Opts, Registry, process_collector::ProcessCollector};
 use rustix::fs::statvfs;
 use tidelog_broker::{Broker, BrokerService, NodeSettings, ReconfigureCallback, random_uuid};
@@ -83,8 +83,9 @@ fn start_and_serve(
         warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
     }
     let limits = Arc::clone(&sockets.limits);
-    let on_settings: ReconfigureCallback = Box::new(move |net, changed_level| {
-        limits.reconfigure(net);
+    let on_settings: ReconfigureCallback = Box::new(move |effective, changed_level| {
+        limits.reconfigure(&effective.net);
+        limits.set_listener_limits(effective.listener_limits());
         level.apply(changed_level);
     });
     let runtime = runtime()?;
@@ -164,17 +165,19 @@ async fn serve(
     let (watched, limits) = (Arc::clone(&broker), Arc::clone(&sockets.limits));
     let leaving = Arc::clone(&broker);
     let service = Arc::new(BrokerService(broker));
-    let serving = sockets.clients.into_iter().map(|listener| {
-        let (service, mut stopping) = (Arc::clone(&service), stopping.clone());
-        async move {
-            let name = listener.name().to_owned();
-            let stopped = async move {
-                let _ = stopping.wait_for(|stop| *stop).await;
-            };
-            let drained = listener.serve(service, stopped).await;
-            drained.with_context(|| format!("the listener {name} failed"))
-        }
-    });
+    let stopped = || async {
+        let _ = stopping.clone().wait_for(|stop| *stop).await;
+    };
+    let clients = try_join_all(sockets.clients.into_iter().map(|listener| async {
+        let name = listener.name().to_owned();
+        let drained = listener.serve(Arc::clone(&service), stopped()).await;
+        drained.with_context(|| format!("the listener {name} failed"))
+    }));
+    let operator = async {
+        let Some(socket) = sockets.operator else { return Ok(()) };
+        let drained = socket.serve(Arc::clone(&service), stopped()).await;
+        drained.map(|_| ()).context("the operator socket failed")
+    };
     let second_signal = async {
         // Await outside of `info!`, whose arguments are evaluated only if INFO is enabled.
         let signal = signals.next().await;
@@ -190,7 +193,7 @@ async fn serve(
         signals.again().await
     };
     tokio::select! {
-        drained = try_join_all(serving) => drained.map(|_| ()),
+        drained = try_join(clients, operator) => drained.map(|_| ()),
         never = watched.watch_lease(|| limits.abort_all_connections()) => match never {},
         signal = second_signal => {
             bail!("{signal} again; what was not written is recovered next time")

@@ -4,6 +4,7 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener as StdListener, ToSocketAddrs as _},
+    path::Path,
     sync::Arc,
 };
 
@@ -19,9 +20,11 @@ use tidelog_broker::{
 };
 use tidelog_metadata::record;
 use tidelog_net::{
-    Limits, Listener, ListenerSecurity, NetMetrics, limits::DescriptorLimits, listener,
+    Limits, Listener, ListenerSecurity, NetMetrics, OperatorSocket, limits::DescriptorLimits,
+    listener,
 };
 use tidelog_security::tls::NodeTls;
+use tidelog_types::OPERATOR_SOCKET;
 use tracing::{info, warn};
 
 use crate::runtime::listener_tls::ListenerTls;
@@ -34,6 +37,8 @@ pub struct Sockets {
     pub addresses: Vec<ListenerAddresses>,
     /// The controller listener for other nodes; `None` on a standalone node.
     pub nodes: Option<NodeSocket>,
+    /// The operator socket, once [`Sockets::bind_operator`] has created it.
+    pub operator: Option<OperatorSocket>,
     /// The limits that all connections share.
     pub limits: Arc<Limits>,
     /// The listener for metrics and health checks.
@@ -80,6 +85,7 @@ impl Sockets {
         addresses: DescriptorLimits,
     ) -> anyhow::Result<Sockets> {
         let limits = Limits::new(settings.net.clone(), NetMetrics::register(registry)?, addresses);
+        limits.set_listener_limits(settings.listener_limits());
         let listeners = Listeners::read(&settings.broker).map_err(|problems| {
             let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
             anyhow!(problems.join("; "))
@@ -119,7 +125,19 @@ impl Sockets {
         let admin = admin.as_ref().map(bind).transpose();
         let admin = admin.map_err(|error| with_remedy(error, "--admin"));
         let admin = admin.context("admin.listener (--admin)")?;
-        Ok(Sockets { clients, addresses, nodes, limits, admin })
+        Ok(Sockets { clients, addresses, nodes, operator: None, limits, admin })
+    }
+
+    /// Creates the operator socket in the locked data directory. Clients don't need it, so a
+    /// failure doesn't stop the start.
+    pub fn bind_operator(&mut self, dir: &Path) {
+        match OperatorSocket::bind(dir, &self.limits) {
+            Ok(socket) => self.operator = Some(socket),
+            Err(error) => warn!(
+                path = %dir.join(OPERATOR_SOCKET).display(), %error,
+                "cannot create the operator socket; only a restart can end a lock-out"
+            ),
+        }
     }
 
     /// Returns the advertised endpoints for the broker's registration.

@@ -14,7 +14,6 @@ use tidelog_metadata::{
     image::{BrokerRegistration, TopicImage},
     record::{ConfigResource, PartitionRegistration},
 };
-use tidelog_net::NetConfig;
 use tidelog_types::{BrokerId, TopicId, TopicIdPartition, Uuid, topic_settings::TopicSettings};
 use tidelog_wal::{RecoveredPartition, Wal};
 use tracing::{debug, error, info};
@@ -35,9 +34,9 @@ use crate::{
 
 /// A callback that the metadata publisher calls after each dynamic broker configuration change.
 ///
-/// It receives the effective network settings and the new `logging.level`. The level is `None` if
+/// It receives the effective settings and the new `logging.level`. The level is `None` if
 /// the level from startup applies.
-pub type ReconfigureCallback = Box<dyn Fn(&NetConfig, Option<&str>) + Send>;
+pub type ReconfigureCallback = Box<dyn Fn(&NodeSettings, Option<&str>) + Send>;
 
 /// The broker components that the publisher updates.
 pub(crate) struct PublisherParts {
@@ -184,7 +183,7 @@ impl Publisher {
         }
         let settings = dynamic_config::effective(&self.parts.settings, &self.image, self.me);
         let changed_level = dynamic_config::dynamic_override(&self.image, self.me, "logging.level");
-        (self.parts.on_reconfigure)(&settings.net, changed_level);
+        (self.parts.on_reconfigure)(&settings, changed_level);
         self.parts.replicas.throttles().configure(&settings.broker);
         let is_other_minimum = before.min_insync() != self.overrides.min_insync();
         let before = mem::replace(&mut self.topic_defaults, topic_defaults(&settings));
