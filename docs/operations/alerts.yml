@@ -238,6 +238,18 @@ groups:
           description: "It has been open for {{ $value | humanizeDuration }}. Consumers with read_committed read nothing after its first record."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#oldestopentransaction"
 
+  - name: tidelog-logins
+    rules:
+      # A mistyped password is no incident. A client that keeps retrying is one.
+      - alert: LoginsFailing
+        expr: increase(tidelog_logins_total{job="tidelog",result!="accepted"}[5m]) > 10
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Logins keep failing on {{ $labels.instance }}"
+          description: "More than 10 logins in 5 minutes were {{ $labels.result }} on the listener {{ $labels.listener }}."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#loginsfailing"
+
   - name: tidelog-watchdog
     rules:
       - alert: Watchdog

@@ -553,6 +553,24 @@ tests:
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftwalfallbackslow
       - {alertname: RaftWalFallbackSlow, eval_time: 20m, exp_alerts: []}
 
+  - name: LoginsFailing ignores a burst and accepted logins, and ends with the failures
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_logins_total{job="tidelog",instance="a",listener="L",result="rejected"}', values: '0+6x20 120x10'}
+      - {series: 'tidelog_logins_total{job="tidelog",instance="b",listener="L",result="rejected"}', values: '0 50x29'}
+      - {series: 'tidelog_logins_total{job="tidelog",instance="b",listener="L",result="accepted"}', values: '0+100x30'}
+    alert_rule_test:
+      - {alertname: LoginsFailing, eval_time: 9m, exp_alerts: []}
+      - alertname: LoginsFailing
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a, listener: L, result: rejected}
+            exp_annotations:
+              summary: Logins keep failing on a
+              description: More than 10 logins in 5 minutes were rejected on the listener L.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#loginsfailing
+      - {alertname: LoginsFailing, eval_time: 26m, exp_alerts: []}
+
   - name: Watchdog always fires
     interval: 1m
     input_series: []

@@ -11,7 +11,7 @@ use kafka_protocol::{
     messages::{
         ApiVersionsRequest, BrokerId, CreateTopicsRequest, DeleteTopicsRequest, FetchRequest,
         InitProducerIdRequest, ListOffsetsRequest, MetadataRequest, ProduceRequest, RequestHeader,
-        ResponseHeader, TopicName,
+        ResponseHeader, SaslAuthenticateRequest, SaslHandshakeRequest, TopicName,
         create_topics_request::{CreatableTopic, CreatableTopicConfig},
         fetch_request::{FetchPartition, FetchTopic},
         list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
@@ -148,6 +148,23 @@ impl Wire {
         let response = R::Response::decode(&mut frame, version).map_err(io::Error::other)?;
         assert_eq!(frame.remaining(), 0, "nothing follows the answer");
         Ok(response)
+    }
+
+    /// Logs in with PLAIN.
+    ///
+    /// # Errors
+    /// `PermissionDenied` if the broker rejects the login, else as [`Wire::call`].
+    pub fn log_in(&mut self, user: &str, password: &str) -> io::Result<()> {
+        let handshake = SaslHandshakeRequest::default().with_mechanism(text("PLAIN"));
+        assert_eq!(self.call(&handshake, 1)?.error_code, 0, "the listener offers PLAIN");
+        let message = format!("\0{user}\0{password}").into();
+        let response =
+            self.call(&SaslAuthenticateRequest::default().with_auth_bytes(message), 1)?;
+        let message = response.error_message.unwrap_or_default().to_string();
+        match response.error_code {
+            0 => Ok(()),
+            _ => Err(io::Error::new(io::ErrorKind::PermissionDenied, message)),
+        }
     }
 
     /// Every API that the broker offers: key, lowest and highest version.

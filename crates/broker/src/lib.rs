@@ -52,6 +52,7 @@ pub use metadata::metadata_loop::ReconfigureCallback;
 pub use metrics::BrokerMetrics;
 pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames};
 pub use security::audit_log::{AuditSink, AuditStream};
+pub use security::logins::LoginStartError;
 pub use startup::{BrokerParts, StartError, metadata_events, simulated_broker::SteppedBroker};
 pub use tokio::runtime;
 pub use transactions::{Transactions, TxnOffsetCommit};

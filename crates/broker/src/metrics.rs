@@ -2,6 +2,7 @@
 
 pub(crate) mod coordinator;
 pub(crate) mod groups;
+pub(crate) mod logins;
 pub(crate) mod transaction_coordinator;
 
 use std::{
@@ -18,7 +19,10 @@ use tidelog_net::request_handler_trait::Phase;
 use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;
 
-use self::{groups::GroupMetrics, transaction_coordinator::TransactionCoordinatorMetrics};
+use self::{
+    groups::GroupMetrics, logins::LoginMetrics,
+    transaction_coordinator::TransactionCoordinatorMetrics,
+};
 
 /// Histogram buckets for request durations, in seconds.
 const SECONDS: &[f64] = &[
@@ -46,6 +50,8 @@ pub struct BrokerMetrics {
     pub open_transactions: OpenTransactionMetrics,
     /// The metrics of the authorizer.
     pub authorizer: AuthorizerMetrics,
+    /// The metrics of logins.
+    pub logins: LoginMetrics,
     /// Whether this broker is the active controller.
     pub is_controller: IntGauge,
     /// The number of seconds by which this node's clock is ahead of the trusted time.
@@ -187,6 +193,7 @@ impl BrokerMetrics {
             replication: ReplicationMetrics::register(registry)?,
             open_transactions: OpenTransactionMetrics::register(registry)?,
             authorizer: AuthorizerMetrics::register(registry)?,
+            logins: LoginMetrics::register(registry)?,
             is_controller: gauge(registry, "tidelog_controller_active", help)?,
             clock_skew_seconds: gauge(registry, "tidelog_clock_skew_seconds", skew_help)?,
             coordinator: Arc::new(GroupMetrics::register(registry)?),

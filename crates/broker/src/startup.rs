@@ -54,7 +54,7 @@ use crate::{
         coordinator_mailbox::CoordinatorMailbox,
         metadata_loop::{
             Members, MembersConfig, MetadataLoop, PublishMode, Publisher, PublisherParts,
-            ReconfigureCallback, run_metadata_loop,
+            ReconfigureCallback, initial_users, run_metadata_loop,
         },
     },
     metrics::BrokerMetrics,
@@ -67,6 +67,7 @@ use crate::{
     security::{
         audit_log::{AuditLog, AuditSink},
         authorizer::Authorizer,
+        logins::{LoginStartError, Logins, LoginsParts, SaslListeners},
     },
     transactions::{MarkerQueue, TransactionTasks, Transactions, TransactionsParts},
 };
@@ -108,6 +109,9 @@ pub enum StartError {
     /// The metadata loop failed.
     #[error(transparent)]
     Metadata(#[from] MetadataLoopError),
+    /// Logins can't be offered.
+    #[error(transparent)]
+    Logins(#[from] LoginStartError),
     /// A thread could not be spawned.
     #[error("the system gives no thread")]
     Thread(#[source] io::Error),
@@ -121,6 +125,7 @@ impl Broker {
     /// # Errors
     /// See [`StartError`].
     pub fn start(parts: BrokerParts) -> Result<Arc<Broker>, StartError> {
+        let sasl_listeners = SaslListeners::start(&parts.settings)?;
         let walker = RecordWalker::start().map_err(StartError::Thread)?;
         let recompressor = Recompressor::start().map_err(StartError::Thread)?;
         let BrokerParts { settings, identity, wal, raft, .. } = &parts;
@@ -140,6 +145,14 @@ impl Broker {
         let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
         let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
         let authorizer = Authorizer::new(&settings.broker, &image, &clock, &metrics, &audit);
+        let logins_parts = LoginsParts {
+            image: Arc::clone(&image),
+            cluster: cluster.clone(),
+            clock: Arc::clone(&clock),
+            metrics: Arc::clone(&metrics),
+            audit: Arc::clone(&audit),
+        };
+        let logins = Logins::new(sasl_listeners, &settings, logins_parts);
         let broker = Arc::new(Broker {
             settings,
             identity,
@@ -152,6 +165,7 @@ impl Broker {
             clock,
             metrics,
             unsupported: UnsupportedFeatureLog::default(),
+            logins,
             authorizer,
             audit,
             walker,
@@ -337,6 +351,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
         registration: registration.clone(),
         controller: controller_config(&settings),
         settings: Arc::clone(&settings),
+        initial_users: initial_users(&settings.broker),
         logs_found: recovered.len(),
         startup: Arc::clone(&startup),
         members,

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use crate::{
     consume::ConsumeArgs, finalize_upgrade::ClusterCommand, group::GroupCommand,
     lazy_args::LazyArgs, produce::ProduceArgs, status::StatusArgs, topic::TopicCommand,
-    transaction::TransactionCommand,
+    transaction::TransactionCommand, user::UserCommand,
 };
 
 /// The subcommands that act as a Kafka client.
@@ -26,6 +26,9 @@ pub enum ClientCommand {
     /// Lists, describes and aborts transactions.
     #[command(subcommand)]
     Transaction(LazyArgs<TransactionCommand>),
+    /// Lists, creates and deletes users, and changes their passwords.
+    #[command(subcommand)]
+    User(LazyArgs<UserCommand>),
     /// Checks a broker: problems, free disk space, and groups that lag.
     Status(LazyArgs<StatusArgs>),
     /// Finalizes the upgrade of a cluster.

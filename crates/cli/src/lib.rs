@@ -29,6 +29,7 @@ mod scripted_broker;
 mod status;
 mod topic;
 mod transaction;
+mod user;
 
 use std::{
     io::{self, Write as _},
@@ -88,6 +89,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Topic(command) => interruptible(topic::run(&command.0)).await,
         ClientCommand::Group(command) => interruptible(group::run(&command.0)).await,
         ClientCommand::Transaction(command) => interruptible(transaction::run(&command.0)).await,
+        ClientCommand::User(command) => user::run(&command.0).await,
         ClientCommand::Cluster(command) => interruptible(finalize_upgrade::run(&command.0)).await,
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,
     }

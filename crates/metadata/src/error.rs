@@ -89,6 +89,18 @@ pub enum ControllerError {
     /// Every broker that the partition is assigned to is fenced.
     #[error("No replica of the partition is alive.")]
     NoReplicaAlive,
+    /// The request's SCRAM mechanism code is unknown.
+    #[error("Unknown SCRAM mechanism")]
+    UnknownScramMechanism,
+    /// The user's name or new credential is invalid.
+    #[error("{0}")]
+    UnacceptableCredential(&'static str),
+    /// The credential to delete doesn't exist.
+    #[error("The user has no credential for this mechanism.")]
+    UnknownCredential,
+    /// A request names one user more than once.
+    #[error("A request can change only one credential of each user.")]
+    CredentialAlteredTwice,
     /// The producer id space is exhausted.
     #[error("All producer ids were given out.")]
     ProducerIdsExhausted,
@@ -122,6 +134,10 @@ impl ControllerError {
             ControllerError::NoReassignment => ErrorCode::NoReassignmentInProgress,
             ControllerError::NoReplicaAlive => ErrorCode::EligibleLeadersNotAvailable,
             ControllerError::NotBootstrapped => ErrorCode::NotController,
+            ControllerError::UnknownScramMechanism => ErrorCode::UnsupportedSaslMechanism,
+            ControllerError::UnacceptableCredential(_) => ErrorCode::UnacceptableCredential,
+            ControllerError::UnknownCredential => ErrorCode::ResourceNotFound,
+            ControllerError::CredentialAlteredTwice => ErrorCode::DuplicateResource,
             ControllerError::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }

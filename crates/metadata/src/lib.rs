@@ -38,6 +38,7 @@ pub use control::{
         DeleteTopicResult, DeletedTopic, Election, ElectionReason, LeaderChange, LeaderIsolation,
         MIN_INSYNC, MinInsync, Reassignment, ReplicaAssignment, TopicReference, is_internal_topic,
     },
+    scram_credentials::{AlterScramCredential, ScramChange, ScramResults},
 };
 pub use controller::{Controller, ControllerConfig, ControllerResult};
 pub use delta::{MetadataDelta, TopicDelta};

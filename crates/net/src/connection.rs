@@ -541,6 +541,10 @@ impl<S: Service> Connection<S> {
     fn accept(&mut self, handled: Handled, request: InFlightRequest) {
         match handled {
             Handled::Reply(reply) => self.replies.push(reply, request),
+            Handled::ReplyAndClose(outgoing, reason) => {
+                self.replies.push(Reply::Ready(outgoing), request);
+                self.close(reason);
+            }
             Handled::NoReply => {}
             Handled::Close(reason) => self.close(reason),
             Handled::Wait(waiting) => self.waiting = Some((waiting, request)),

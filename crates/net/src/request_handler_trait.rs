@@ -96,6 +96,8 @@ pub enum Handled {
     NoReply,
     /// The connection closes after the responses to earlier requests.
     Close(CloseReason),
+    /// The request gets this response, and then the connection closes.
+    ReplyAndClose(Outgoing, CloseReason),
     /// The connection handles and reads nothing more until this resolves. Replies to requests
     /// before it still go out.
     Wait(Pin<Box<dyn Future<Output = Handled> + Send>>),

@@ -137,7 +137,7 @@ apis! {
     DescribeClientQuotas = 48, advertised 0, served 0 to 1, flexible 1, frame MIB, Local;
     AlterClientQuotas = 49, advertised 0, served 0 to 1, flexible 1, frame MIB, Local;
     DescribeUserScramCredentials = 50, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
-    AlterUserScramCredentials = 51, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    AlterUserScramCredentials = 51, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
     DescribeQuorum = 55, advertised 0, served 0 to 2, flexible 0, frame MIB, Forward;
     UpdateFeatures = 57, advertised 0, served 0 to 2, flexible 0, frame MIB, Forward;
     DescribeCluster = 60, advertised 0, served 0 to 2, flexible 0, frame MIB, Local;

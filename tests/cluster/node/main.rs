@@ -20,6 +20,7 @@ mod kill_under_load;
 mod kill_with_large_batches;
 mod large_requests;
 mod lifecycle;
+mod logins;
 mod lost_transaction_records;
 mod malformed_requests;
 mod many_partitions;

@@ -18,6 +18,7 @@ mod rejoining_nodes;
 mod released_formats;
 mod replication_defaults;
 mod restored_directories;
+mod scram_users;
 mod sole_voter;
 mod voter_changes;
 

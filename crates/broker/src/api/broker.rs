@@ -4,6 +4,7 @@ use std::{
     borrow::Cow,
     convert::Infallible,
     future::pending,
+    net::SocketAddr,
     process,
     sync::{
         Arc, Mutex, PoisonError,
@@ -19,7 +20,8 @@ use tidelog_metadata::{
     record::{Endpoint, PartitionRegistration},
 };
 use tidelog_raft::RaftHandle;
-use tidelog_types::{BrokerId, Clock, TopicIdPartition, Uuid};
+use tidelog_security::sasl::LoginError;
+use tidelog_types::{BrokerId, Clock, Principal, Secret, TopicIdPartition, Uuid};
 use tidelog_wal::Wal;
 
 use super::{
@@ -37,7 +39,7 @@ use crate::{
         replica_manager::ReplicaManager, retention_scheduler::RetentionTimer,
     },
     replication::Replication,
-    security::{audit_log::AuditLog, authorizer::Authorizer},
+    security::{audit_log::AuditLog, authorizer::Authorizer, logins::Logins},
     transactions::{TransactionTasks, Transactions},
 };
 
@@ -56,6 +58,7 @@ pub struct Broker {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Arc<BrokerMetrics>,
     pub(crate) unsupported: UnsupportedFeatureLog,
+    pub(crate) logins: Logins,
     /// `None` without `authorizer.class.name`.
     pub(crate) authorizer: Option<Authorizer>,
     pub(crate) audit: Arc<AuditLog>,
@@ -113,6 +116,31 @@ impl Broker {
                 return;
             }
         }
+    }
+
+    /// Verifies a password for the admin port, which admits the users of all SASL listeners.
+    ///
+    /// # Errors
+    /// A failure is delayed, counted and audited like that of a SASL login.
+    pub async fn authenticate_password(
+        &self,
+        user: &str,
+        password: Secret,
+        client: SocketAddr,
+    ) -> Result<Principal, LoginError> {
+        self.logins.authenticate_password(user, password, client).await
+    }
+
+    /// Verifies a bearer token for the admin port.
+    ///
+    /// # Errors
+    /// As [`Broker::authenticate_password`].
+    pub async fn authenticate_token(
+        &self,
+        token: Secret,
+        client: SocketAddr,
+    ) -> Result<Principal, LoginError> {
+        self.logins.authenticate_token(token, client).await
     }
 
     /// Returns the controller handle to use for this request.

@@ -86,7 +86,7 @@ impl AuditedRequest {
             Handled::Wait(later) => {
                 return Handled::Wait(Box::pin(async move { self.watch(later.await) }));
             }
-            Handled::NoReply | Handled::Close(_) => {}
+            Handled::NoReply | Handled::Close(_) | Handled::ReplyAndClose(..) => {}
         }
         handled
     }

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use kafka_protocol::messages as codec;
-use tidelog_net::request_handler_trait::{ConnectionInfo, Handled, Phase, Service};
+use tidelog_net::request_handler_trait::{CloseReason, ConnectionInfo, Handled, Phase, Service};
 use tidelog_peers::ClientRequest;
 use tidelog_protocol::{ApiKey, RequestError, header::decode_request_header, request};
 use tidelog_types::{
@@ -25,19 +25,19 @@ use super::{
     forwarding::{self, RawRequest},
     handlers::{
         acls, add_partitions_to_txn, alter_configs, alter_replica_log_dirs, api_versions,
-        authentication, client_quotas, create_partitions, create_topics, delete_groups,
+        client_quotas, create_partitions, create_topics, delegation_tokens, delete_groups,
         delete_records, delete_topics, describe_cluster, describe_configs, describe_groups,
         describe_log_dirs, describe_producers, describe_quorum, describe_topic_partitions,
         describe_transactions, elect_leaders, end_txn, fetch, find_coordinator, heartbeat,
         incremental_alter_configs, init_producer_id, join_group, leave_group,
         list_config_resources, list_groups, list_offsets, list_transactions, metadata,
         offset_commit, offset_delete, offset_fetch, offset_for_leader_epoch, produce, raft_voters,
-        reassignments, sync_group, txn_offset_commit, unregister_broker, unsupported_group_apis,
-        update_features, write_txn_markers,
+        reassignments, sasl, scram_credentials, sync_group, txn_offset_commit, unregister_broker,
+        unsupported_group_apis, update_features, write_txn_markers,
     },
-    request_context::{ClientConnection, Origin, RequestContext, close_reason},
+    request_context::{ClientConnection, ConnectionState, Origin, RequestContext, close_reason},
 };
-use crate::{metadata::controller_handle::FailureSlot, partition::rejected_batches::Rejections};
+use crate::metadata::controller_handle::FailureSlot;
 
 /// The signature of every handler. The last argument is the request's body.
 pub(super) type Handler = fn(&Arc<Broker>, RequestContext, Bytes) -> Result<Handled, RequestError>;
@@ -56,7 +56,7 @@ enum AccessRule {
 pub struct BrokerService(pub Arc<Broker>);
 
 impl Service for BrokerService {
-    type ConnectionState = Rejections;
+    type ConnectionState = ConnectionState;
 
     fn cost(&self, frame: &Bytes) -> u64 {
         request::cost(frame)
@@ -79,12 +79,15 @@ impl Service for BrokerService {
     fn handle(
         &self,
         connection: &Arc<ConnectionInfo>,
-        rejections: &Arc<Rejections>,
+        state: &Arc<ConnectionState>,
         frame: Bytes,
         now: Instant,
     ) -> Handled {
-        let (info, rejections) = (Arc::clone(connection), Arc::clone(rejections));
-        match dispatch(&self.0, ClientConnection { info, rejections }, frame, now) {
+        let client = ClientConnection { info: Arc::clone(connection), state: Arc::clone(state) };
+        if connection.expects_bare_tokens() {
+            return sasl::bare_token(&self.0, client, frame);
+        }
+        match dispatch(&self.0, client, frame, now) {
             Ok(handled) => handled,
             Err(error) => {
                 debug!(peer = %connection.peer, %error, "closing a connection");
@@ -105,8 +108,11 @@ fn dispatch(
     let (header, body) = decode_request_header(frame)?;
     let api_key = header.api_key;
     broker.metrics.api(api_key).received(bytes);
-    let mut context =
-        RequestContext::new(header, Origin::Connection(connection), Principal::anonymous(), now);
+    let Some(principal) = broker.logins.admit(&connection.info, &connection.state.login, api_key)
+    else {
+        return Ok(Handled::Close(CloseReason::Unauthorized));
+    };
+    let mut context = RequestContext::new(header, Origin::Connection(connection), principal, now);
     broker.record_if_anonymous(&context);
     match original {
         Some(original) if forwarding::is_controller_only(api_key) => {
@@ -282,14 +288,14 @@ fn handler_for(api_key: ApiKey) -> Handler {
         ApiKey::DescribeProducers => describe_producers::handle,
         ApiKey::ListConfigResources => list_config_resources::handle,
         ApiKey::DescribeTopicPartitions => describe_topic_partitions::handle,
-        ApiKey::SaslHandshake => authentication::sasl_handshake,
-        ApiKey::SaslAuthenticate => authentication::sasl_authenticate,
-        ApiKey::CreateDelegationToken => authentication::create_token,
-        ApiKey::RenewDelegationToken => authentication::renew_token,
-        ApiKey::ExpireDelegationToken => authentication::expire_token,
-        ApiKey::DescribeDelegationToken => authentication::describe_tokens,
-        ApiKey::DescribeUserScramCredentials => authentication::describe_credentials,
-        ApiKey::AlterUserScramCredentials => authentication::alter_credentials,
+        ApiKey::SaslHandshake => sasl::handshake,
+        ApiKey::SaslAuthenticate => sasl::authenticate,
+        ApiKey::CreateDelegationToken => delegation_tokens::create,
+        ApiKey::RenewDelegationToken => delegation_tokens::renew,
+        ApiKey::ExpireDelegationToken => delegation_tokens::expire,
+        ApiKey::DescribeDelegationToken => delegation_tokens::describe,
+        ApiKey::DescribeUserScramCredentials => scram_credentials::describe,
+        ApiKey::AlterUserScramCredentials => scram_credentials::alter,
         ApiKey::DescribeAcls => acls::describe,
         ApiKey::CreateAcls => acls::create,
         ApiKey::DeleteAcls => acls::delete,

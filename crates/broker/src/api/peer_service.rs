@@ -246,7 +246,7 @@ pub(crate) async fn complete(mut handled: Handled) -> Result<Outgoing, CloseReas
             Handled::Reply(Reply::Ready(outgoing)) => return Ok(outgoing),
             Handled::Reply(Reply::Pending(pending)) => return await_reply(pending).await,
             Handled::Wait(later) => handled = later.await,
-            Handled::Close(reason) => return Err(reason),
+            Handled::Close(reason) | Handled::ReplyAndClose(_, reason) => return Err(reason),
             Handled::NoReply => return Err(CloseReason::Internal),
         }
     }

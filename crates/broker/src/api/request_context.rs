@@ -1,7 +1,11 @@
 //! The context of a request: its header and listener, and helpers that encode and count the
 //! response.
 
-use std::{net::SocketAddr, sync::Arc, time::Instant};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Instant,
+};
 
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use tidelog_net::request_handler_trait::{CloseReason, ConnectionInfo, Handled, Reply};
@@ -12,7 +16,7 @@ use tracing::error;
 use super::forwarding::RawRequest;
 use crate::{
     metadata::controller_handle::FailureSlot, metrics::BrokerMetrics,
-    partition::rejected_batches::Rejections,
+    partition::rejected_batches::Rejections, security::connection_login::ConnectionLogin,
 };
 
 /// The maximum number of topics, partitions or other items in a request that the generic codec
@@ -53,7 +57,15 @@ pub(crate) enum Origin {
 #[derive(Debug, Clone)]
 pub(crate) struct ClientConnection {
     pub info: Arc<ConnectionInfo>,
-    pub rejections: Arc<Rejections>,
+    pub state: Arc<ConnectionState>,
+}
+
+/// The state that the broker keeps for each client connection.
+#[derive(Debug, Default)]
+pub struct ConnectionState {
+    pub(crate) rejections: Arc<Rejections>,
+    /// Unused on a listener without SASL.
+    pub(crate) login: Mutex<ConnectionLogin>,
 }
 
 impl RequestContext {
@@ -110,7 +122,7 @@ impl RequestContext {
     /// As [`Rejections::on_stale_request`]. A forwarded request has no connection to close.
     pub fn note_cut_off(&self) -> Result<(), CloseReason> {
         match &self.origin {
-            Origin::Connection(connection) => connection.rejections.on_stale_request(),
+            Origin::Connection(connection) => connection.state.rejections.on_stale_request(),
             Origin::Forwarded { .. } => Ok(()),
         }
     }

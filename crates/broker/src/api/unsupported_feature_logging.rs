@@ -1,5 +1,5 @@
-//! Logs when clients use what the cluster doesn't support: SASL, transactions during an upgrade,
-//! or a transaction timeout that is out of range.
+//! Logs when clients use what the cluster doesn't support: SASL on a listener without it,
+//! transactions during an upgrade, or a transaction timeout that is out of range.
 
 use std::{
     net::SocketAddr,
@@ -47,8 +47,7 @@ impl UnsupportedFeatureLog {
         }
     }
 
-    /// Logs that a client attempted SASL authentication, which is unsupported. Rate-limited per
-    /// client.
+    /// Logs that a client attempted SASL on a listener without it. Rate-limited per client.
     pub fn on_sasl_request(&self, context: &RequestContext, mechanism: &str) {
         let peer = context.client_address();
         let Some(suppressed) = self.logins.should_log(peer.ip(), (), Instant::now()) else {
@@ -61,7 +60,7 @@ impl UnsupportedFeatureLog {
         info!(
             %peer, client_id, software, mechanism = quoted(mechanism), suppressed,
             "a client logs in with SASL, and this listener has no logins: set the client's \
-             security.protocol to PLAINTEXT"
+             security.protocol to PLAINTEXT or SSL, as on this listener"
         );
     }
 }

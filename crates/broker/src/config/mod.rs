@@ -62,6 +62,15 @@ settings! {
         /// named after a protocol.
         listener_security_protocol_map: String = "listener.security.protocol.map", Kind::Text,
             "PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL";
+        /// The users with which a cluster starts, as for `kafka-storage format --add-scram`:
+        /// `SCRAM-SHA-256=[name=admin,password=secret]`, separated by spaces. They are created only
+        /// if the cluster has never had a SCRAM user. Set the same on every node.
+        sasl_scram_initial_users: Secret = "sasl.scram.initial.users", Kind::Secret, "";
+        /// A file with further entries for `sasl.scram.initial.users`.
+        sasl_scram_initial_users_file: String = "sasl.scram.initial.users.file", Kind::Text, "";
+        /// How long after its last message a failed login gets its response, in milliseconds.
+        failed_authentication_delay_ms: u64 = "connection.failed.authentication.delay.ms",
+            Kind::Long { min: 0, max: INT_MAX }, "100";
         /// Where the nodes of the cluster find each other: HOST:PORT of their controller listeners,
         /// separated by commas, the same on every node. If empty, this node is alone.
         cluster_seeds: String = "cluster.seeds", Kind::Text, "";

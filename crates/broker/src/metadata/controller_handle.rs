@@ -4,10 +4,12 @@ use std::sync::{Arc, OnceLock};
 
 use crossbeam::channel::{Sender, TrySendError};
 use tidelog_metadata::{
-    AlterConfigs, Controller, ControllerError, ControllerResult, CreatePartitions,
-    CreatePartitionsResult, CreateTopic, CreateTopicResult, DeleteTopicResult, Election,
-    FeatureUpdate, MetadataRecord, Reassignment, TopicReference, control::acls::AclResults,
+    AlterConfigs, AlterScramCredential, Controller, ControllerError, ControllerResult,
+    CreatePartitions, CreatePartitionsResult, CreateTopic, CreateTopicResult, DeleteTopicResult,
+    Election, FeatureUpdate, MetadataRecord, Reassignment, ScramResults, TopicReference,
+    control::acls::AclResults,
 };
+use tidelog_security::sasl::scram::generate_salt_secret;
 use tidelog_types::{BrokerId, ErrorCode, ProducerId, Uuid, acl::Acl, acl_filter::AclFilter};
 use tokio::sync::oneshot;
 
@@ -267,6 +269,15 @@ impl ControllerHandle {
     ) -> ResponseReceiver<Result<(), ControllerError>> {
         let items = updates.len();
         self.plan(items, move |controller| controller.update_features(&updates, validate_only))
+    }
+
+    pub fn alter_scram_credentials(
+        &self,
+        alterations: Vec<AlterScramCredential>,
+    ) -> ResponseReceiver<ScramResults> {
+        self.plan(alterations.len(), move |controller| {
+            controller.alter_scram_credentials(&alterations, generate_salt_secret())
+        })
     }
 
     /// Removes the registration of a broker that is permanently gone.

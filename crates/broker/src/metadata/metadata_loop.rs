@@ -10,6 +10,7 @@ mod broker_lifecycle_requests;
 mod broker_membership;
 mod controller_handover;
 mod failure_detector;
+mod initial_users;
 mod leader_change_logging;
 mod periodic_tasks;
 mod producer_ids;
@@ -26,9 +27,10 @@ use crossbeam::{
     select,
 };
 use tidelog_metadata::{
-    Controller, ControllerConfig, ControllerResult, ElectionReason, LeaderChange, MetadataDelta,
-    MetadataImage, MetadataRecord, ProducerIdBlock, RegisterBrokerRequest, decode_records,
-    encode_records, record::ConfigResource, snapshot, split_records,
+    AlterScramCredential, Controller, ControllerConfig, ControllerResult, ElectionReason,
+    LeaderChange, MetadataDelta, MetadataImage, MetadataRecord, ProducerIdBlock,
+    RegisterBrokerRequest, decode_records, encode_records, record::ConfigResource, snapshot,
+    split_records,
 };
 use tidelog_raft::{ProposeError, RaftEvent, RaftHandle};
 use tidelog_types::{ErrorCode, ProducerId};
@@ -38,6 +40,7 @@ pub use self::publisher::ReconfigureCallback;
 use self::{best_log_election::BestLogs, producer_ids::ProducerIds};
 pub(crate) use self::{
     broker_membership::{Members, MembersConfig},
+    initial_users::initial_users,
     publisher::{Publisher, PublisherParts},
     publisher_thread::PublishMode,
     simulated_loop::SteppedLoop,
@@ -62,6 +65,8 @@ pub(crate) struct MetadataLoop {
     pub controller: ControllerConfig,
     /// The broker's static settings.
     pub settings: Arc<NodeSettings>,
+    /// The users to create if the cluster has never had one.
+    pub initial_users: Vec<AlterScramCredential>,
     /// The number of partition logs found on disk.
     pub logs_found: usize,
     /// Receives the startup result: success once this broker is registered and leads its
@@ -195,7 +200,11 @@ impl RunningLoop {
         self.active =
             Some(ActiveController { term, controller, parked: VecDeque::new(), best_logs });
         self.bootstrap()?;
+        // Before the registration, so that the users exist when the node becomes ready.
+        self.create_initial_users();
         self.register()?;
+        // And after it, because an earlier release's registration doesn't allow users.
+        self.create_initial_users();
         if let Some(members) = &mut self.inputs.members {
             members.on_activated(term, &self.image);
             self.fence_dead();

@@ -1,4 +1,7 @@
 //! Logins, the authorizer, quotas and the audit log.
 pub(crate) mod audit_log;
 pub(crate) mod authorizer;
+pub(crate) mod connection_login;
+mod login_threads;
+pub(crate) mod logins;
 mod recent_events;

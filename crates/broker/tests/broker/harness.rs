@@ -333,7 +333,7 @@ pub fn text(text: &str) -> StrBytes {
 pub fn resolve(handled: Handled) -> Result<Option<Bytes>, CloseReason> {
     match handled {
         Handled::NoReply => Ok(None),
-        Handled::Close(reason) => Err(reason),
+        Handled::Close(reason) | Handled::ReplyAndClose(_, reason) => Err(reason),
         Handled::Reply(Reply::Ready(outgoing)) => Ok(Some(outgoing.to_bytes())),
         Handled::Reply(Reply::Pending(pending)) => {
             let outgoing = drive(pending)?;

@@ -23,6 +23,7 @@ mod produce;
 mod read_committed;
 mod record_helpers;
 mod restart_durability;
+mod scram_credentials;
 mod sync_blocking_fs;
 mod three_broker_cluster;
 mod topics;

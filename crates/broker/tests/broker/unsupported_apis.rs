@@ -20,7 +20,6 @@ use tidelog_protocol::{
         alter_client_quotas_request::{EntityData, EntryData, OpData},
         alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
         alter_replica_log_dirs_request::{AlterReplicaLogDir, AlterReplicaLogDirTopic},
-        alter_user_scram_credentials_request::{ScramCredentialDeletion, ScramCredentialUpsertion},
         create_acls_request::AclCreation,
         delete_acls_request::DeleteAclsFilter,
         describe_client_quotas_request::ComponentData,
@@ -28,7 +27,6 @@ use tidelog_protocol::{
         describe_share_group_offsets_request::{
             DescribeShareGroupOffsetsRequestGroup, DescribeShareGroupOffsetsRequestTopic,
         },
-        describe_user_scram_credentials_request::UserName,
         elect_leaders_request::TopicPartitions,
     },
 };
@@ -48,8 +46,6 @@ const DELEGATION_TOKEN_REQUEST_NOT_ALLOWED: i16 = 64;
 const GROUP_ID_NOT_FOUND: i16 = 69;
 const ELECTION_NOT_NEEDED: i16 = 84;
 const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
-const RESOURCE_NOT_FOUND: i16 = 91;
-const DUPLICATE_RESOURCE: i16 = 92;
 const BROKER_ID_NOT_REGISTERED: i16 = 102;
 const VOTER_NOT_FOUND: i16 = 127;
 
@@ -289,22 +285,6 @@ fn a_quota_can_be_removed_because_there_is_none_and_none_can_be_set() {
         let request = DescribeClientQuotasRequest::default().with_components(filter.clone());
         assert_eq!(test.call(1, &request).error_code, expected, "{filter:?}");
     }
-}
-
-#[test]
-fn no_user_has_credentials_and_none_gets_any() {
-    let test = BrokerTest::new();
-    let users = ["al", "bo", "al"].map(|user| UserName::default().with_name(text(user)));
-    let request = DescribeUserScramCredentialsRequest::default().with_users(Some(users.to_vec()));
-    let results = test.call(0, &request).results;
-    let results: Vec<_> = results.iter().map(|user| (&*user.user, user.error_code)).collect();
-    assert_eq!(results, [("al", DUPLICATE_RESOURCE), ("bo", RESOURCE_NOT_FOUND)]);
-    let request = AlterUserScramCredentialsRequest::default()
-        .with_deletions(vec![ScramCredentialDeletion::default().with_name(text("al"))])
-        .with_upsertions(vec![ScramCredentialUpsertion::default().with_name(text("bo"))]);
-    let results = test.call(0, &request).results;
-    let results: Vec<_> = results.iter().map(|user| (&*user.user, user.error_code)).collect();
-    assert_eq!(results, [("al", RESOURCE_NOT_FOUND), ("bo", UNSUPPORTED_VERSION)]);
 }
 
 #[test]

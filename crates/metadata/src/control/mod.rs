@@ -10,3 +10,4 @@ pub mod leadership_handoff;
 pub mod producer_ids;
 pub mod quorum_settings;
 pub mod replication;
+pub mod scram_credentials;

@@ -1,5 +1,7 @@
 //! The broker's side of one login.
 
+use std::fmt;
+
 use subtle::ConstantTimeEq as _;
 use tidelog_types::{
     Secret,
@@ -29,6 +31,12 @@ pub trait CredentialStore {
 
 /// A login that waits for the client's next message.
 pub struct SaslServer(AwaitedMessage);
+
+impl fmt::Debug for SaslServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SaslServer").finish_non_exhaustive()
+    }
+}
 
 enum AwaitedMessage {
     First(Mechanism),

@@ -11,7 +11,7 @@ use tidelog_broker::{
 };
 use tidelog_metadata::record::SecurityProtocol;
 use tidelog_security::{
-    sasl::{SaslConfigError, SaslServerConfig, SaslSettings},
+    sasl::{SaslConfigError, SaslServerConfig, SaslSettings, parse_initial_users},
     tls::TlsSettings,
 };
 use tidelog_types::Secret;
@@ -24,6 +24,8 @@ use crate::runtime::listener_tls::ListenerTls;
 /// The key that turns ACLs on.
 pub const AUTHORIZER: &str = "authorizer.class.name";
 const CLIENT_AUTH: &str = "ssl.client.auth";
+const INITIAL_USERS: &str = "sasl.scram.initial.users";
+const INITIAL_USERS_FILE: &str = "sasl.scram.initial.users.file";
 const JAAS_FILE: &str = "java.security.auth.login.config";
 /// The name under which the admin port has TLS settings.
 const ADMIN_LISTENER: &str = "admin";
@@ -82,6 +84,7 @@ impl LoadedSettings {
             self.read_jaas_file(path, &listeners);
         }
         self.check_sasl(&listeners, jaas_file);
+        self.read_initial_users();
         self.report_unused_keys(&listeners);
         self.report_unread_variables();
         self.warn_about_weak_listeners(&listeners);
@@ -115,6 +118,27 @@ impl LoadedSettings {
                 let text = format!("listener {name}: {key}: {problem}");
                 self.problems.push(Diagnostic { origin, text });
             }
+        }
+    }
+
+    /// Checks the initial users, and adds those of their file to the setting.
+    fn read_initial_users(&mut self) {
+        let broker = &mut self.settings.broker;
+        let (users, path) =
+            (&mut broker.sasl_scram_initial_users, &broker.sasl_scram_initial_users_file);
+        let mut problem = parse_initial_users(users).err().map(|text| (INITIAL_USERS, text));
+        if problem.is_none() && !path.is_empty() {
+            let appended = file::read_text(Path::new(path)).and_then(|text| {
+                *users = Secret::new(format!("{text}\n{}", users.expose()));
+                let parsed =
+                    parse_initial_users(users).map_err(|text| format!("{path}: {text}"))?;
+                if parsed.is_empty() { Err(format!("{path}: it has no user")) } else { Ok(()) }
+            });
+            problem = appended.err().map(|text| (INITIAL_USERS_FILE, text));
+        }
+        if let Some((key, text)) = problem {
+            let origin = self.origin(key).clone();
+            self.problems.push(Diagnostic { origin, text: format!("{key}: {text}") });
         }
     }
 

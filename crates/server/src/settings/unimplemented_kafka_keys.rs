@@ -109,7 +109,6 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("advertised.port", Replaced(TO_ADVERTISE)),
     ("early.start.listeners", Satisfied),
     // Authentication and authorization.
-    ("connection.failed.authentication.delay.ms", NoEffect(NO_LOGIN)),
     ("delegation.token.master.key", UnsupportedSecurity(is_set, NO_TOKENS)),
     ("delegation.token.secret.key", UnsupportedSecurity(is_set, NO_TOKENS)),
     ("delegation.token.*", NoEffect("there are no delegation tokens")),

@@ -157,7 +157,7 @@ fn plan(
     let topics = broker.replicas.topics();
     let now_ms = broker.clock.wall_ms();
     let timeout_ms = request.timeout_ms;
-    let rejections = &context.connection().rejections;
+    let rejections = &context.connection().state.rejections;
     let topics_planned = Vec::with_capacity(request.topics().len());
     let mut plan = ProducePlan { acks, timeout_ms, topics: topics_planned, bytes: 0 };
     for (topic, partitions) in request.topics() {
@@ -358,7 +358,7 @@ fn append_all(
     plan: ProducePlan,
     mut reservation: Option<Reservation>,
 ) -> Handled {
-    let wait = wait_for(&plan, &context.connection().rejections);
+    let wait = wait_for(&plan, &context.connection().state.rejections);
     let topics = Vec::with_capacity(plan.topics.len());
     let mut response = ProduceResponse { topics, ..ProduceResponse::default() };
     let mut slot = 0;

@@ -237,6 +237,7 @@ impl RunningLoop {
         self.advance_elections();
         self.adapt_tick_length();
         self.run_periodic_tasks();
+        self.create_initial_users();
         self.hand_over_to_better_controller();
     }
 

@@ -77,6 +77,7 @@ impl LoopTest {
             registration: registration(me),
             controller: ControllerConfig::default(),
             settings: Arc::default(),
+            initial_users: Vec::new(),
             logs_found: recovered.len(),
             startup: Arc::clone(&startup),
             members: None,

@@ -232,3 +232,23 @@ fn no_report_shows_a_secret_however_it_was_miswritten() {
         assert_eq!(out.lines().find(|line| line.contains("hunter2")), None);
     }
 }
+
+#[test]
+fn unusable_initial_users_stop_the_start_with_their_source_and_without_their_password() {
+    let dir = tempfile::tempdir().unwrap();
+    let [broken, empty, missing] =
+        ["a", "b", "c"].map(|it| dir.path().join(it).display().to_string());
+    let entry = "SCRAM-SHA-256=[password=hunter2]";
+    fs::write(&broken, entry).unwrap();
+    fs::write(&empty, "\n").unwrap();
+    for (key, value, problem) in [
+        (INITIAL_USERS, entry, "entry 1: add name=NAME".to_owned()),
+        (INITIAL_USERS_FILE, &broken, format!("{broken}: entry 1: add name=NAME")),
+        (INITIAL_USERS_FILE, &empty, format!("{empty}: it has no user")),
+        (INITIAL_USERS_FILE, &missing, format!("{missing}: no such file")),
+    ] {
+        let (loaded, _) = properties(&format!("{key}={value}")).load();
+        let problems: Vec<_> = loaded.problems.into_iter().map(|it| it.text).collect();
+        assert_eq!(problems, [format!("{key}: {problem}")]);
+    }
+}

@@ -1,0 +1,311 @@
+//! `tidelog user`: lists, creates and deletes SCRAM users, and changes their passwords.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{self, IsTerminal as _},
+    path::PathBuf,
+};
+
+use clap::{Args, Subcommand, value_parser};
+use dialoguer::console::Term;
+use kafka_protocol::{
+    messages::{
+        AlterUserScramCredentialsRequest, DescribeUserScramCredentialsRequest,
+        alter_user_scram_credentials_request::{ScramCredentialDeletion, ScramCredentialUpsertion},
+        describe_user_scram_credentials_request::UserName,
+        describe_user_scram_credentials_response::DescribeUserScramCredentialsResult,
+    },
+    protocol::StrBytes,
+};
+use serde_json::json;
+use tidelog_client::Cluster;
+use tidelog_security::sasl::{generate_password, scram};
+use tidelog_types::{
+    ErrorCode, Secret,
+    scram_credential::{ITERATIONS, ScramMechanism},
+};
+
+use crate::{
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::{BrokerArgs, Output},
+    interruptible,
+    output::{self, Align, printable, shell_word},
+    prompt,
+};
+
+/// The only version of both SCRAM APIs.
+const VERSION: i16 = 0;
+
+const CREATE_EXAMPLES: &str = "\
+No flag takes the password itself, because other programs can read a command line.
+
+Examples:
+  tidelog user create alice                  asks for the password
+  tidelog user create orders --generate > orders.password
+  tidelog user create orders --password-file orders.password";
+
+/// The subcommands of `tidelog user`.
+#[derive(Debug, Subcommand)]
+pub enum UserCommand {
+    /// Lists the users and their mechanisms
+    List(ListArgs),
+    /// Creates a user
+    #[command(after_help = CREATE_EXAMPLES)]
+    Create(PasswordArgs),
+    /// Changes a user's password; open connections stay open
+    ChangePassword(PasswordArgs),
+    /// Deletes a user; its ACLs and quotas stay
+    Delete(DeleteArgs),
+}
+
+/// Arguments of `tidelog user list`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// How to print
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog user create` and `tidelog user change-password`.
+#[derive(Debug, Args)]
+pub struct PasswordArgs {
+    /// The user's name, without "User:"
+    #[arg(value_name = "NAME", value_parser = parse_name)]
+    pub name: String,
+    /// Reads the password from standard input
+    #[arg(long, group = "source")]
+    pub password_stdin: bool,
+    /// Reads the password from a file
+    #[arg(long, value_name = "FILE", group = "source")]
+    pub password_file: Option<PathBuf>,
+    /// Generates a password and prints it
+    #[arg(long, group = "source")]
+    pub generate: bool,
+    /// SCRAM-SHA-256 or SCRAM-SHA-512. A new user gets both by default; an existing one keeps its
+    /// own and gains this one
+    #[arg(long, value_parser = parse_mechanism)]
+    pub mechanism: Option<ScramMechanism>,
+    /// Rounds of hashing, from 4096 to 16384
+    #[arg(long, value_name = "COUNT", default_value_t = *ITERATIONS.start())]
+    #[arg(value_parser = value_parser!(u32).range(4096..=16384))]
+    pub iterations: u32,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog user delete`.
+#[derive(Debug, Args)]
+pub struct DeleteArgs {
+    /// The user's name, without "User:"
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    /// Does not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Reads the password before Ctrl-C is handled, because that read can't be cancelled.
+pub(crate) async fn run(command: &UserCommand) -> Result<(), Failure> {
+    match command {
+        UserCommand::List(args) => interruptible(list(args)).await,
+        UserCommand::Create(args) => interruptible(create(args, password(args)?)).await,
+        UserCommand::ChangePassword(args) => interruptible(change(args, password(args)?)).await,
+        UserCommand::Delete(args) => interruptible(delete(args)).await,
+    }
+}
+
+async fn list(args: &ListArgs) -> Result<(), Failure> {
+    let mut users = describe(&connect(&args.brokers).await?, None).await?;
+    users.sort_by(|one, other| one.user.cmp(&other.user));
+    let names = |user| mechanisms(user).into_iter().map(ScramMechanism::name).collect::<Vec<_>>();
+    if args.output == Output::Json {
+        let users = users.iter().map(|it| json!({ "name": &*it.user, "mechanisms": names(it) }));
+        return output::json(&users.collect());
+    }
+    let rows = users.iter().map(|it| vec![it.user.to_string(), names(it).join(",")]);
+    output::table(&[("name", Align::Left), ("mechanisms", Align::Left)], rows)
+}
+
+async fn create(args: &PasswordArgs, password: Secret) -> Result<(), Failure> {
+    let cluster = connect(&args.brokers).await?;
+    let (name, word) = (printable(&args.name), shell_word(&args.name));
+    if describe(&cluster, Some(&args.name)).await?.iter().any(|it| !mechanisms(it).is_empty()) {
+        return Err(Failure::new(Exit::Failed, format!("the user {name} already exists"))
+            .tip(format!("`tidelog user change-password {word}` changes its password")));
+    }
+    let wanted = args.mechanism.map_or(ScramMechanism::ALL.into(), |only| BTreeSet::from([only]));
+    set_password(&cluster, args, &password, wanted, &format!("created the user {name}")).await
+}
+
+async fn change(args: &PasswordArgs, password: Secret) -> Result<(), Failure> {
+    let cluster = connect(&args.brokers).await?;
+    let mut wanted = mechanisms_of_existing(&cluster, &args.name).await?;
+    wanted.extend(args.mechanism);
+    let done = format!("changed the password of {}", printable(&args.name));
+    set_password(&cluster, args, &password, wanted, &done).await
+}
+
+async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
+    let (cluster, name) = (connect(&args.brokers).await?, printable(&args.name));
+    let existing = mechanisms_of_existing(&cluster, &args.name).await?;
+    if !args.yes {
+        prompt::confirm(&format!("Delete the user {name}?"), "the user was not deleted")?;
+    }
+    let request = |mechanism: ScramMechanism| {
+        let deletion = ScramCredentialDeletion::default()
+            .with_name(StrBytes::from_string(args.name.clone()))
+            .with_mechanism(mechanism.code());
+        AlterUserScramCredentialsRequest::default().with_deletions(vec![deletion])
+    };
+    alter_each(&cluster, existing, request, &format!("cannot delete the user {name}")).await?;
+    output::text(&format!("deleted the user {name}\n"))
+}
+
+/// Sends only salted passwords. A generated password is the command's only output.
+async fn set_password(
+    cluster: &Cluster,
+    args: &PasswordArgs,
+    password: &Secret,
+    mechanisms: BTreeSet<ScramMechanism>,
+    done: &str,
+) -> Result<(), Failure> {
+    let request = |mechanism: ScramMechanism| {
+        let salt = scram::generate_salt();
+        let salted_password = scram::salt_password(mechanism, password, &salt, args.iterations);
+        let upsertion = ScramCredentialUpsertion::default()
+            .with_name(StrBytes::from_string(args.name.clone()))
+            .with_mechanism(mechanism.code())
+            .with_iterations(args.iterations.cast_signed())
+            .with_salt(salt.into())
+            .with_salted_password(salted_password.into());
+        AlterUserScramCredentialsRequest::default().with_upsertions(vec![upsertion])
+    };
+    let failed = format!("cannot set the password of {}", printable(&args.name));
+    alter_each(cluster, mechanisms, request, &failed).await?;
+    if !args.generate {
+        return output::text(&format!("{done}\n"));
+    }
+    output::note(&format!("{done}; the password can't be shown again"));
+    output::text(&format!("{}\n", password.expose()))
+}
+
+/// Sends one request for each mechanism, because a request may name a user only once.
+async fn alter_each(
+    cluster: &Cluster,
+    mechanisms: BTreeSet<ScramMechanism>,
+    request: impl Fn(ScramMechanism) -> AlterUserScramCredentialsRequest,
+    failed: &str,
+) -> Result<(), Failure> {
+    let mut changed: Option<ScramMechanism> = None;
+    for mechanism in mechanisms {
+        alter(cluster, &request(mechanism), failed).await.map_err(|failure| match changed {
+            Some(it) => failure.append_tip(&format!("The change applies to {} only.", it.name())),
+            None => failure,
+        })?;
+        changed = Some(mechanism);
+    }
+    Ok(())
+}
+
+async fn alter(
+    cluster: &Cluster,
+    request: &AlterUserScramCredentialsRequest,
+    failed: &str,
+) -> Result<(), Failure> {
+    let response = cluster.send(request, VERSION).await?;
+    match response.results.iter().find(|result| result.error_code != 0) {
+        Some(it) => Err(Failure::from_code(it.error_code, failed, it.error_message.as_deref())),
+        None => Ok(()),
+    }
+}
+
+/// Describes one user, or all.
+async fn describe(
+    cluster: &Cluster,
+    name: Option<&str>,
+) -> Result<Vec<DescribeUserScramCredentialsResult>, Failure> {
+    let user = |name: &str| vec![UserName::default().with_name(name.to_owned().into())];
+    let request = DescribeUserScramCredentialsRequest::default().with_users(name.map(user));
+    let response = cluster.send(&request, VERSION).await?;
+    let of_users = response.results.iter().map(|it| (it.error_code, &it.error_message));
+    for (code, text) in [(response.error_code, &response.error_message)].into_iter().chain(of_users)
+    {
+        if code != 0 && code != ErrorCode::ResourceNotFound.code() {
+            return Err(Failure::from_code(code, "cannot read the users", text.as_deref()));
+        }
+    }
+    Ok(response.results)
+}
+
+async fn mechanisms_of_existing(
+    cluster: &Cluster,
+    name: &str,
+) -> Result<BTreeSet<ScramMechanism>, Failure> {
+    let found: BTreeSet<_> =
+        describe(cluster, Some(name)).await?.iter().flat_map(mechanisms).collect();
+    if found.is_empty() {
+        return Err(Failure::new(Exit::NotFound, format!("there is no user {}", printable(name)))
+            .tip("`tidelog user list` shows the users, except those in JAAS settings"));
+    }
+    Ok(found)
+}
+
+fn mechanisms(user: &DescribeUserScramCredentialsResult) -> BTreeSet<ScramMechanism> {
+    user.credential_infos.iter().filter_map(|it| ScramMechanism::from_code(it.mechanism)).collect()
+}
+
+fn password(args: &PasswordArgs) -> Result<Secret, Failure> {
+    let (text, source) = match &args.password_file {
+        Some(path) => (fs::read_to_string(path), path.display().to_string()),
+        None if args.generate => return Ok(generate_password()),
+        None if args.password_stdin => (io::read_to_string(io::stdin()), "standard input".into()),
+        None if io::stdin().is_terminal() && io::stderr().is_terminal() => {
+            (ask_twice(), "the terminal".into())
+        }
+        None => {
+            return Err(Failure::new(
+                Exit::Usage,
+                "there is no terminal to ask for the password on",
+            )
+            .tip("add --password-stdin, --password-file FILE or --generate"));
+        }
+    };
+    let failed =
+        |problem| Failure::new(Exit::Usage, format!("no password from {source}: {problem}"));
+    let text = text.map_err(|error| failed(error.to_string()))?;
+    match text.lines().collect::<Vec<_>>()[..] {
+        [line] if !line.is_empty() && !line.contains('\0') => Ok(Secret::new(line)),
+        _ => Err(failed("expected one line of text".to_owned())),
+    }
+}
+
+fn ask_twice() -> io::Result<String> {
+    let terminal = Term::stderr();
+    let ask = |question| terminal.write_str(question).and_then(|()| terminal.read_secure_line());
+    let password = ask("Password: ")?;
+    match ask("Repeat the password: ")? == password {
+        true => Ok(password),
+        false => Err(io::Error::other("the two entries differ")),
+    }
+}
+
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    match text.is_empty() || text.starts_with("User:") {
+        true => Err("expected a name without the prefix User:"),
+        false => Ok(text.to_owned()),
+    }
+}
+
+fn parse_mechanism(text: &str) -> Result<ScramMechanism, &'static str> {
+    let found = ScramMechanism::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(text));
+    found.ok_or("expected SCRAM-SHA-256 or SCRAM-SHA-512")
+}

@@ -1,0 +1,199 @@
+//! Plans changes of SCRAM credentials (KIP-554), and a cluster's initial users.
+
+use std::collections::BTreeMap;
+
+use tidelog_types::scram_credential::{ITERATIONS, SaltSecret, ScramCredential, ScramMechanism};
+
+use crate::{Controller, ControllerError, ControllerResult, MetadataRecord};
+
+/// The most credentials that a cluster stores. Every node keeps all of them in memory.
+const CREDENTIALS_MAX: usize = 100_000;
+/// The longest user name and the longest salt. Both must fit into a login's messages.
+const FIELD_BYTES_MAX: usize = 1024;
+
+/// A request to change one credential.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AlterScramCredential {
+    /// The user's name.
+    pub user: String,
+    /// The change, or the reason why the request describes none.
+    pub change: Result<ScramChange, ControllerError>,
+}
+
+/// A change of a user's credential for one mechanism.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScramChange {
+    /// The mechanism.
+    pub mechanism: ScramMechanism,
+    /// The new credential, or `None` to delete the current one.
+    pub credential: Option<ScramCredential>,
+}
+
+/// The result for each user that a request names.
+pub type ScramResults = BTreeMap<String, Result<(), ControllerError>>;
+
+impl Controller {
+    /// Plans each user's change on its own. As in Kafka, a request may name a user only once.
+    /// `salt_secret` is stored with the cluster's first credential.
+    pub fn alter_scram_credentials(
+        &self,
+        alterations: &[AlterScramCredential],
+        salt_secret: SaltSecret,
+    ) -> ControllerResult<ScramResults> {
+        let mut room = CREDENTIALS_MAX.saturating_sub(self.image.scram().iter().count());
+        let mut planned: BTreeMap<&str, Result<MetadataRecord, ControllerError>> = BTreeMap::new();
+        for alteration in alterations {
+            let result = match planned.remove(alteration.user.as_str()) {
+                None => self.plan_credential(alteration, &mut room),
+                Some(Ok(_)) => Err(ControllerError::CredentialAlteredTwice),
+                Some(failed) => failed,
+            };
+            planned.insert(&alteration.user, result);
+        }
+        let records = planned.values().flatten().cloned().collect();
+        let (records, outcome) = match self.with_salt_secret(records, salt_secret) {
+            Ok(records) => (records, Ok(())),
+            Err(error) => (Vec::new(), Err(error)),
+        };
+        let results =
+            planned.into_iter().map(|(user, it)| (user.to_owned(), it.and(outcome.clone())));
+        ControllerResult { records, response: results.collect() }
+    }
+
+    /// Returns whether initial users may be created now: the cluster has never had a user, so none
+    /// that was deleted returns, and every broker can read the records.
+    #[must_use]
+    pub fn accepts_initial_users(&self) -> bool {
+        self.image.scram().salt_secret().is_none() && self.image.all_brokers_support_security()
+    }
+
+    /// Plans all of a cluster's initial users, or none.
+    ///
+    /// # Errors
+    /// If one of them is unacceptable, or the cluster can't store users.
+    pub fn create_initial_users(
+        &self,
+        users: &[AlterScramCredential],
+        salt_secret: SaltSecret,
+    ) -> Result<Vec<MetadataRecord>, ControllerError> {
+        assert!(self.accepts_initial_users(), "the caller checks this first");
+        let mut room = CREDENTIALS_MAX;
+        let records = users.iter().map(|user| self.plan_credential(user, &mut room));
+        self.with_salt_secret(records.collect::<Result<_, _>>()?, salt_secret)
+    }
+
+    /// `room` is the number of credentials that may still be added.
+    fn plan_credential(
+        &self,
+        AlterScramCredential { user, change }: &AlterScramCredential,
+        room: &mut usize,
+    ) -> Result<MetadataRecord, ControllerError> {
+        let unacceptable = |reason| Err(ControllerError::UnacceptableCredential(reason));
+        if user.is_empty() {
+            return unacceptable("Username must not be empty");
+        }
+        let ScramChange { mechanism, credential } = change.clone()?;
+        let exists = self.image.scram().credential(user, mechanism).is_some();
+        match &credential {
+            None if exists => {}
+            None => return Err(ControllerError::UnknownCredential),
+            Some(new) if new.iterations < *ITERATIONS.start() => {
+                return unacceptable("Too few iterations");
+            }
+            Some(new) if new.iterations > *ITERATIONS.end() => {
+                return unacceptable("Too many iterations");
+            }
+            Some(new) if user.len().max(new.salt.len()) > FIELD_BYTES_MAX => {
+                return unacceptable("The username and the salt must have at most 1024 bytes each");
+            }
+            Some(_) if exists => {}
+            Some(_) => {
+                *room = room.checked_sub(1).ok_or_else(|| {
+                    let text = format!("A cluster stores at most {CREDENTIALS_MAX} credentials.");
+                    ControllerError::PolicyViolation(text)
+                })?;
+            }
+        }
+        Ok(MetadataRecord::ScramCredential { user: user.clone(), mechanism, credential })
+    }
+
+    fn with_salt_secret(
+        &self,
+        mut records: Vec<MetadataRecord>,
+        salt_secret: SaltSecret,
+    ) -> Result<Vec<MetadataRecord>, ControllerError> {
+        if !records.is_empty() && self.image.scram().salt_secret().is_none() {
+            assert!(self.image.scram().iter().next().is_none(), "a credential without the secret");
+            records.insert(0, MetadataRecord::SaltSecret(salt_secret));
+        }
+        self.behind_security_feature(records)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::ErrorCode;
+
+    use super::*;
+    use crate::test_controller::ControllerTest;
+
+    const SECRET: SaltSecret = SaltSecret([1; 32]);
+
+    /// Sets a credential with this iteration count, or deletes it.
+    fn change(user: &str, iterations: Option<u32>) -> AlterScramCredential {
+        let (salt, stored_key, server_key) = (vec![1], vec![2; 32], vec![3; 32]);
+        let credential = iterations.map(|iterations| ScramCredential {
+            salt,
+            stored_key,
+            server_key,
+            iterations,
+        });
+        let change = Ok(ScramChange { mechanism: ScramMechanism::Sha256, credential });
+        AlterScramCredential { user: user.to_owned(), change }
+    }
+
+    fn alter(test: &mut ControllerTest, changes: &[AlterScramCredential]) -> Vec<ErrorCode> {
+        let results = test.play(test.controller.alter_scram_credentials(changes, SECRET));
+        let code =
+            |result: Result<_, ControllerError>| result.err().map(|error| error.error_code());
+        results.into_values().map(|result| code(result).unwrap_or(ErrorCode::None)).collect()
+    }
+
+    fn users(test: &ControllerTest) -> Vec<&str> {
+        test.image.scram().iter().map(|(user, ..)| user).collect()
+    }
+
+    #[test]
+    fn each_user_gets_kafkas_error_and_only_valid_changes_are_stored() {
+        let mut test = ControllerTest::with_brokers(1);
+        let unknown_mechanism = Err(ControllerError::UnknownScramMechanism);
+        let cases = [
+            (vec![change("", Some(4096))], ErrorCode::UnacceptableCredential),
+            (vec![change("a", Some(4095))], ErrorCode::UnacceptableCredential),
+            (vec![change("b", Some(16_385))], ErrorCode::UnacceptableCredential),
+            (vec![change("c", Some(16_384))], ErrorCode::None),
+            (vec![change("d", None), change("d", Some(4096))], ErrorCode::ResourceNotFound),
+            (vec![change("e", Some(4096)); 3], ErrorCode::DuplicateResource),
+            (
+                vec![AlterScramCredential { user: "f".to_owned(), change: unknown_mechanism }],
+                ErrorCode::UnsupportedSaslMechanism,
+            ),
+            (vec![change(&"g".repeat(1025), Some(4096))], ErrorCode::UnacceptableCredential),
+        ];
+        let (changes, codes): (Vec<_>, Vec<_>) = cases.into_iter().unzip();
+        assert_eq!(alter(&mut test, &changes.concat()), codes);
+        assert_eq!(users(&test), ["c"]);
+    }
+
+    #[test]
+    fn initial_users_are_accepted_only_until_a_user_has_existed() {
+        let mut test = ControllerTest::with_brokers(1);
+        assert_eq!(alter(&mut test, &[change("a", None)]), [ErrorCode::ResourceNotFound]);
+        let records = test.controller.create_initial_users(&[change("a", Some(4096))], SECRET);
+        test.play(ControllerResult { records: records.unwrap(), response: () });
+        assert_eq!(users(&test), ["a"]);
+        assert_eq!(alter(&mut test, &[change("a", None)]), [ErrorCode::None]);
+        test.restart();
+        assert!(users(&test).is_empty() && !test.controller.accepts_initial_users());
+    }
+}
