@@ -42,6 +42,8 @@ pub struct BrokerMetrics {
     pub produce: ProduceMetrics,
     /// The metrics of Fetch requests.
     pub fetch: FetchMetrics,
+    /// The metrics of client quotas.
+    pub quotas: QuotaMetrics,
     /// The metrics of topics, partitions and logs.
     pub logs: LogMetrics,
     /// The metrics of replication between brokers.
@@ -73,6 +75,14 @@ metrics_table! {
         pub duplicates: IntCounter = counter("tidelog_produce_duplicate_batches_total");
         /// Batches that the broker compressed again, because compression.type asks for it.
         pub recompressed: IntCounter = counter("tidelog_produce_recompressed_batches_total");
+    }
+}
+
+metrics_table! {
+    /// The metrics of client quotas.
+    pub struct QuotaMetrics {
+        /// Responses that made a client pause, by the quota that it had exceeded.
+        pub throttled: IntCounterVec = counters("tidelog_quota_throttled_total", &["quota"]);
     }
 }
 
@@ -189,6 +199,7 @@ impl BrokerMetrics {
             last_unclean_election: Mutex::default(),
             produce: ProduceMetrics::register(registry)?,
             fetch: FetchMetrics::register(registry)?,
+            quotas: QuotaMetrics::register(registry)?,
             logs: LogMetrics::register(registry)?,
             replication: ReplicationMetrics::register(registry)?,
             open_transactions: OpenTransactionMetrics::register(registry)?,

@@ -68,6 +68,7 @@ use crate::{
         audit_log::{AuditLog, AuditSink},
         authorizer::Authorizer,
         logins::{LoginStartError, Logins, LoginsParts, SaslListeners},
+        quotas::Quotas,
     },
     transactions::{MarkerQueue, TransactionTasks, Transactions, TransactionsParts},
 };
@@ -153,6 +154,7 @@ impl Broker {
             audit: Arc::clone(&audit),
         };
         let logins = Logins::new(sasl_listeners, &settings, logins_parts);
+        let quotas = Quotas::new(&settings.broker, Arc::clone(&clock), metrics.quotas.clone());
         let broker = Arc::new(Broker {
             settings,
             identity,
@@ -171,6 +173,7 @@ impl Broker {
             walker,
             raft,
             fetch_sessions,
+            quotas,
             recompressor,
             groups,
             transaction_coordinator,

@@ -6,8 +6,8 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use crate::{
     consume::ConsumeArgs, finalize_upgrade::ClusterCommand, group::GroupCommand,
-    lazy_args::LazyArgs, produce::ProduceArgs, status::StatusArgs, topic::TopicCommand,
-    transaction::TransactionCommand, user::UserCommand,
+    lazy_args::LazyArgs, produce::ProduceArgs, quota::QuotaCommand, status::StatusArgs,
+    topic::TopicCommand, transaction::TransactionCommand, user::UserCommand,
 };
 
 /// The subcommands that act as a Kafka client.
@@ -29,6 +29,9 @@ pub enum ClientCommand {
     /// Lists, creates and deletes users, and changes their passwords.
     #[command(subcommand)]
     User(LazyArgs<UserCommand>),
+    /// Lists, sets and removes the quotas of users, client ids and addresses.
+    #[command(subcommand)]
+    Quota(LazyArgs<QuotaCommand>),
     /// Checks a broker: problems, free disk space, and groups that lag.
     Status(LazyArgs<StatusArgs>),
     /// Finalizes the upgrade of a cluster.

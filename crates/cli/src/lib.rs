@@ -23,6 +23,7 @@ mod offset_lookup;
 mod output;
 mod produce;
 mod prompt;
+mod quota;
 mod raft_status;
 #[cfg(test)]
 mod scripted_broker;
@@ -90,6 +91,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Group(command) => interruptible(group::run(&command.0)).await,
         ClientCommand::Transaction(command) => interruptible(transaction::run(&command.0)).await,
         ClientCommand::User(command) => user::run(&command.0).await,
+        ClientCommand::Quota(command) => interruptible(quota::run(&command.0)).await,
         ClientCommand::Cluster(command) => interruptible(finalize_upgrade::run(&command.0)).await,
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,
     }

@@ -29,6 +29,7 @@ pub use broker_connectivity::Reachability;
 pub use broker_sessions::{BrokerSessions, Death};
 pub use control::{
     broker_registration::RegisterBrokerRequest,
+    client_quotas::AlterClientQuota,
     configs::{AlterConfigs, Alteration, BrokerSetting, ConfigOperation},
     features::{FeatureUpdate, UpgradeType},
     producer_ids::ProducerIdBlock,

@@ -200,6 +200,9 @@ fn covers(delta: &MetadataDelta, between: &MetadataDelta) -> bool {
         && (delta.cluster_id || !between.cluster_id)
         && (delta.producer_ids || !between.producer_ids)
         && (delta.tick_length || !between.tick_length)
+        && (delta.acls || !between.acls)
+        && (delta.scram_credentials || !between.scram_credentials)
+        && (delta.client_quotas || !between.client_quotas)
 }
 
 /// The result of a broker registration.

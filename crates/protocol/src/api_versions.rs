@@ -135,7 +135,7 @@ apis! {
     ListPartitionReassignments = 46, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
     OffsetDelete = 47, advertised 0, served 0 to 0, flexible NEVER, frame MIB, Local;
     DescribeClientQuotas = 48, advertised 0, served 0 to 1, flexible 1, frame MIB, Local;
-    AlterClientQuotas = 49, advertised 0, served 0 to 1, flexible 1, frame MIB, Local;
+    AlterClientQuotas = 49, advertised 0, served 0 to 1, flexible 1, frame MIB, Forward;
     DescribeUserScramCredentials = 50, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
     AlterUserScramCredentials = 51, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
     DescribeQuorum = 55, advertised 0, served 0 to 2, flexible 0, frame MIB, Forward;

@@ -151,6 +151,12 @@ impl Outgoing {
         self.to_bytes().slice(LENGTH_PREFIX_LEN..)
     }
 
+    /// Returns the integer at `position` behind the length prefix, if the first chunk has it.
+    pub(crate) fn int32_at(&self, position: usize) -> Option<i32> {
+        let bytes = self.front.in_memory()?.get(LENGTH_PREFIX_LEN + position..)?;
+        Some(i32::from_be_bytes(*bytes.first_chunk()?))
+    }
+
     /// Wraps a complete frame that was started with [`begin_frame`].
     pub(crate) fn from_frame(frame: Vec<u8>) -> Outgoing {
         Outgoing::from_parts(frame, Vec::new())

@@ -26,7 +26,8 @@ use tidelog_wal::Wal;
 
 use super::{
     fetch_sessions::FetchSessions, recompressor::Recompressor, request_context::RequestContext,
-    timestamp_scan_thread::RecordWalker, unsupported_feature_logging::UnsupportedFeatureLog,
+    throttling, timestamp_scan_thread::RecordWalker,
+    unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
     config::{NodeSettings, dynamic_config},
@@ -39,7 +40,7 @@ use crate::{
         replica_manager::ReplicaManager, retention_scheduler::RetentionTimer,
     },
     replication::Replication,
-    security::{audit_log::AuditLog, authorizer::Authorizer, logins::Logins},
+    security::{audit_log::AuditLog, authorizer::Authorizer, logins::Logins, quotas::Quotas},
     transactions::{TransactionTasks, Transactions},
 };
 
@@ -65,6 +66,7 @@ pub struct Broker {
     pub(crate) walker: RecordWalker,
     pub(crate) raft: RaftHandle,
     pub(crate) fetch_sessions: FetchSessions,
+    pub(crate) quotas: Quotas,
     pub(crate) recompressor: Recompressor,
     pub(crate) groups: GroupCoordinator,
     pub(crate) transaction_coordinator: TransactionCoordinator,
@@ -145,11 +147,12 @@ impl Broker {
 
     /// Returns the controller handle to use for this request.
     pub(crate) fn controller_for(&self, context: &RequestContext) -> Cow<'_, ControllerHandle> {
-        match (context.forward_error, &context.failure_slot) {
+        let controller = match (context.forward_error, &context.failure_slot) {
             (None, None) => Cow::Borrowed(&self.controller),
             (None, Some(slot)) => Cow::Owned(self.controller.reporting_to(slot)),
-            (Some(code), _) => Cow::Owned(self.controller.failing_with(code)),
-        }
+            (Some(code), _) => return Cow::Owned(self.controller.failing_with(code)),
+        };
+        throttling::with_mutation_quota(&controller, context).map_or(controller, Cow::Owned)
     }
 
     /// Returns why this broker is not ready, if its replicas have not all been in sync since

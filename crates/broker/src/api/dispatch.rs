@@ -36,8 +36,9 @@ use super::{
         unsupported_group_apis, update_features, write_txn_markers,
     },
     request_context::{ClientConnection, ConnectionState, Origin, RequestContext, close_reason},
+    throttling,
 };
-use crate::metadata::controller_handle::FailureSlot;
+use crate::{metadata::controller_handle::FailureSlot, security::quotas::QuotaCache};
 
 /// The signature of every handler. The last argument is the request's body.
 pub(super) type Handler = fn(&Arc<Broker>, RequestContext, Bytes) -> Result<Handled, RequestError>;
@@ -112,7 +113,9 @@ fn dispatch(
     else {
         return Ok(Handled::Close(CloseReason::Unauthorized));
     };
+    let quotas = throttling::quotas_of(broker, &header, &principal, &connection.state.quotas);
     let mut context = RequestContext::new(header, Origin::Connection(connection), principal, now);
+    context.quotas = quotas;
     broker.record_if_anonymous(&context);
     match original {
         Some(original) if forwarding::is_controller_only(api_key) => {
@@ -138,7 +141,9 @@ pub(crate) fn handle_forwarded(
     broker.metrics.api(header.api_key).received(body.len());
     let origin =
         Origin::Forwarded { listener: request.listener.as_str().into(), client: request.client };
+    let quotas = throttling::quotas_of(broker, &header, &principal, &QuotaCache::default());
     let mut context = RequestContext::new(header, origin, principal, Instant::now());
+    context.quotas = quotas;
     context.failure_slot = Some(Arc::clone(failure_slot));
     handle(broker, context, body)
 }
@@ -160,12 +165,14 @@ fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let api_key = context.header.api_key;
-    if let AccessRule::Cluster(operation, refuse) = access_rule_for(api_key)
-        && !broker.authorize(&context, operation, Resource::CLUSTER)
-    {
-        return refuse(broker, context, body);
-    }
-    AuditedRequest::run(broker, context, body, handler_for(api_key))
+    throttling::metered(context, body.len(), |context| {
+        if let AccessRule::Cluster(operation, refuse) = access_rule_for(api_key)
+            && !broker.authorize(&context, operation, Resource::CLUSTER)
+        {
+            return refuse(broker, context, body);
+        }
+        AuditedRequest::run(broker, context, body, handler_for(api_key))
+    })
 }
 
 fn access_rule_for(api_key: ApiKey) -> AccessRule {

@@ -81,6 +81,7 @@ fn is_idempotent(api_key: ApiKey) -> bool {
         ApiKey::AlterConfigs
             | ApiKey::IncrementalAlterConfigs
             | ApiKey::CreateAcls
+            | ApiKey::AlterClientQuotas
             | ApiKey::DescribeQuorum
             | ApiKey::Metadata
             | ApiKey::FindCoordinator

@@ -23,6 +23,7 @@ pub(crate) mod recompressor;
 mod replica_selector;
 mod request_context;
 mod shard_routing;
-pub(crate) mod timestamp_scan_thread;
+pub(crate) mod throttling;
+mod timestamp_scan_thread;
 mod transaction_shard_routing;
 pub(crate) mod unsupported_feature_logging;

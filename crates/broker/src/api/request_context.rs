@@ -15,8 +15,13 @@ use tracing::error;
 
 use super::forwarding::RawRequest;
 use crate::{
-    metadata::controller_handle::FailureSlot, metrics::BrokerMetrics,
-    partition::rejected_batches::Rejections, security::connection_login::ConnectionLogin,
+    metadata::controller_handle::FailureSlot,
+    metrics::BrokerMetrics,
+    partition::rejected_batches::Rejections,
+    security::{
+        connection_login::ConnectionLogin,
+        quotas::{ClientQuotas, QuotaCache},
+    },
 };
 
 /// The maximum number of topics, partitions or other items in a request that the generic codec
@@ -34,6 +39,8 @@ pub(crate) struct RequestContext {
     pub origin: Origin,
     /// The client's identity.
     pub principal: Principal,
+    /// The client's quotas, if it has any.
+    pub quotas: Option<Arc<ClientQuotas>>,
     /// The raw request, kept in case it must be forwarded to the controller.
     pub raw_request: Option<RawRequest>,
     /// Set if forwarding failed. Controller operations then fail with this error code.
@@ -66,6 +73,7 @@ pub struct ConnectionState {
     pub(crate) rejections: Arc<Rejections>,
     /// Unused on a listener without SASL.
     pub(crate) login: Mutex<ConnectionLogin>,
+    pub(crate) quotas: QuotaCache,
 }
 
 impl RequestContext {
@@ -80,6 +88,7 @@ impl RequestContext {
             header,
             origin,
             principal,
+            quotas: None,
             raw_request: None,
             forward_error: None,
             failure_slot: None,
@@ -173,8 +182,9 @@ impl RequestContext {
         }
     }
 
-    /// Records the metrics of an encoded response.
-    pub fn finish(&self, metrics: &BrokerMetrics, outgoing: Outgoing) -> Outgoing {
+    /// Throttles the client if it is over a quota, and records the metrics of an encoded response.
+    pub fn finish(&self, metrics: &BrokerMetrics, mut outgoing: Outgoing) -> Outgoing {
+        self.throttle_response(&mut outgoing);
         let bytes = outgoing.remaining();
         metrics.api(self.header.api_key).responded(bytes, self.started.elapsed());
         outgoing

@@ -309,6 +309,19 @@ settings! {
             Kind::Long { min: 0, max: i64::MAX }, "3600000", dynamic;
         /// Most bytes of records in one response to a consumer, even if it asks for more.
         fetch_max_bytes: i32 = "fetch.max.bytes", Kind::Int { min: 1024, max: INT_MAX }, "57671680";
+        /// With `quota.window.size.seconds`, Kafka's quota window. A client that has used less than
+        /// its quota can save up a third of the window for a burst.
+        quota_window_num: u32 = "quota.window.num", Kind::Int { min: 1, max: INT_MAX }, "11";
+        /// See `quota.window.num`.
+        quota_window_size_seconds: u32 = "quota.window.size.seconds",
+            Kind::Int { min: 1, max: INT_MAX }, "1";
+        /// With `controller.quota.window.size.seconds`, the time for which a client can save up its
+        /// `controller_mutation_rate`.
+        controller_quota_window_num: u32 = "controller.quota.window.num",
+            Kind::Int { min: 1, max: INT_MAX }, "11";
+        /// See `controller.quota.window.num`.
+        controller_quota_window_size_seconds: u32 = "controller.quota.window.size.seconds",
+            Kind::Int { min: 1, max: INT_MAX }, "1";
         /// Fetch sessions that are kept. With a session a consumer names only what changed, not
         /// every partition in every request. Raise it if `tidelog_fetch_session_evictions_total`
         /// keeps rising.

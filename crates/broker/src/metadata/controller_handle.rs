@@ -4,10 +4,10 @@ use std::sync::{Arc, OnceLock};
 
 use crossbeam::channel::{Sender, TrySendError};
 use tidelog_metadata::{
-    AlterConfigs, AlterScramCredential, Controller, ControllerError, ControllerResult,
-    CreatePartitions, CreatePartitionsResult, CreateTopic, CreateTopicResult, DeleteTopicResult,
-    Election, FeatureUpdate, MetadataRecord, Reassignment, ScramResults, TopicReference,
-    control::acls::AclResults,
+    AlterClientQuota, AlterConfigs, AlterScramCredential, Controller, ControllerError,
+    ControllerResult, CreatePartitions, CreatePartitionsResult, CreateTopic, CreateTopicResult,
+    DeleteTopicResult, Election, FeatureUpdate, MetadataRecord, Reassignment, ScramResults,
+    TopicReference, control::acls::AclResults,
 };
 use tidelog_security::sasl::scram::generate_salt_secret;
 use tidelog_types::{BrokerId, ErrorCode, ProducerId, Uuid, acl::Acl, acl_filter::AclFilter};
@@ -138,6 +138,8 @@ pub(crate) struct ControllerHandle {
     /// If set, every request fails with this error code instead of being executed.
     forced_error: Option<ErrorCode>,
     failure_slot: Option<FailureSlot>,
+    /// Receives the number of partitions that each plan creates or deletes.
+    mutation_counter: Option<Arc<dyn Fn(usize) + Send + Sync>>,
 }
 
 /// The result of a leader election for one partition.
@@ -158,6 +160,7 @@ impl ControllerHandle {
             limiter: QueueLimiter::new(ITEMS_MAX),
             forced_error: None,
             failure_slot: None,
+            mutation_counter: None,
         }
     }
 
@@ -170,6 +173,14 @@ impl ControllerHandle {
     /// Returns a handle for one request, which reports in `slot` why its plan failed.
     pub fn reporting_to(&self, slot: &FailureSlot) -> ControllerHandle {
         ControllerHandle { failure_slot: Some(Arc::clone(slot)), ..self.clone() }
+    }
+
+    /// Returns a handle that reports how many partitions each of its plans creates or deletes.
+    pub fn counting_mutations(
+        &self,
+        counter: impl Fn(usize) + Send + Sync + 'static,
+    ) -> ControllerHandle {
+        ControllerHandle { mutation_counter: Some(Arc::new(counter)), ..self.clone() }
     }
 
     pub fn create_topics(
@@ -262,6 +273,15 @@ impl ControllerHandle {
         self.plan(filters.len(), move |controller| controller.delete_acls(&filters))
     }
 
+    pub fn alter_client_quotas(
+        &self,
+        entries: Vec<AlterClientQuota>,
+        validate_only: bool,
+    ) -> ResponseReceiver<Vec<Result<(), ControllerError>>> {
+        let items = entries.iter().map(|entry| 1 + entry.changes.len()).sum();
+        self.plan(items, move |controller| controller.alter_client_quotas(&entries, validate_only))
+    }
+
     pub fn update_features(
         &self,
         updates: Vec<FeatureUpdate>,
@@ -313,7 +333,14 @@ impl ControllerHandle {
         items: usize,
         planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
     ) -> ResponseReceiver<T> {
-        self.plan_as(Command::Plan, items, planning)
+        let counter = self.mutation_counter.clone();
+        self.plan_as(Command::Plan, items, move |controller| {
+            let planned = planning(controller);
+            if let Some(counter) = counter {
+                counter(planned.records.iter().map(|it| mutated_partitions(controller, it)).sum());
+            }
+            planned
+        })
     }
 
     fn plan_as<T: Send + 'static>(
@@ -342,6 +369,17 @@ impl ControllerHandle {
             Err(TrySendError::Full(command)) => command.reject(ErrorCode::RequestTimedOut),
             Err(TrySendError::Disconnected(command)) => command.reject(ErrorCode::NotController),
         }
+    }
+}
+
+/// Returns the number of partitions that a planned record creates or deletes.
+fn mutated_partitions(controller: &Controller, record: &MetadataRecord) -> usize {
+    match record {
+        MetadataRecord::Partition { .. } => 1,
+        MetadataRecord::RemoveTopic { topic_id } => {
+            controller.image().topics().get_by_id(*topic_id).map_or(0, |it| it.partitions().len())
+        }
+        _ => 0,
     }
 }
 

@@ -1,7 +1,10 @@
 //! Logins, the authorizer, quotas and the audit log.
+
 pub(crate) mod audit_log;
 pub(crate) mod authorizer;
 pub(crate) mod connection_login;
 mod login_threads;
 pub(crate) mod logins;
+pub(crate) mod quotas;
 mod recent_events;
+mod token_bucket;

@@ -30,11 +30,25 @@ use tidelog_protocol::{
 use crate::{
     groups,
     harness::{BrokerTest, resolve, text},
+    quotas,
     record_helpers::{Fetch, batch, batches, first, partition_of, produce_request},
     transaction_coordinator_apis,
     transactional_writes::write_marker,
     unsupported_apis,
 };
+
+#[test]
+fn every_response_stays_intact_while_its_client_is_throttled() {
+    let test = groups::with_groups();
+    let id = test.create_topic("topic", 1, &[]);
+    quotas::set(&test, &["client-id=test"], "request_percentage", Some(1e-9));
+    for api in TABLE {
+        for version in api.served_min..=api.max {
+            check_api(&test, api.key, version, uuid::Uuid::from_bytes(id.0));
+        }
+    }
+    assert_eq!([2, 3, 12].map(|version| test.metadata(version).throttle_time_ms), [0, 5000, 5000]);
+}
 
 #[test]
 fn every_advertised_version_gets_a_response() {
@@ -105,8 +119,10 @@ fn check_api(test: &BrokerTest, key: ApiKey, version: i16, id: uuid::Uuid) {
         | ApiKey::EndTxn
         | ApiKey::ListTransactions
         | ApiKey::TxnOffsetCommit => transaction_coordinator_apis::check_api(test, key, version),
+        ApiKey::AlterClientQuotas | ApiKey::DescribeClientQuotas => {
+            quotas::check_api(test, version)
+        }
         ApiKey::AddRaftVoter
-        | ApiKey::AlterClientQuotas
         | ApiKey::AlterPartitionReassignments
         | ApiKey::AlterReplicaLogDirs
         | ApiKey::AlterUserScramCredentials
@@ -116,7 +132,6 @@ fn check_api(test: &BrokerTest, key: ApiKey, version: i16, id: uuid::Uuid) {
         | ApiKey::DeleteAcls
         | ApiKey::DeleteShareGroupOffsets
         | ApiKey::DescribeAcls
-        | ApiKey::DescribeClientQuotas
         | ApiKey::DescribeDelegationToken
         | ApiKey::DescribeShareGroupOffsets
         | ApiKey::DescribeUserScramCredentials

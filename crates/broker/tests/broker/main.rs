@@ -20,6 +20,7 @@ mod list_offsets;
 mod listeners;
 mod peer_failures;
 mod produce;
+mod quotas;
 mod read_committed;
 mod record_helpers;
 mod restart_durability;

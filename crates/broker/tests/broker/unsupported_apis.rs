@@ -1,4 +1,4 @@
-//! Tests of the APIs for security, quotas, elections and newer group types on one node.
+//! Tests of the APIs for security, elections and newer group types on one node.
 //!
 //! The node responds like an Apache Kafka on which these features are unused, and never reports
 //! success for something that it didn't do.
@@ -7,22 +7,19 @@ use bytes::Bytes;
 use tidelog_protocol::{
     ApiKey,
     kafka_protocol::messages::{
-        AddRaftVoterRequest, AlterClientQuotasRequest, AlterPartitionReassignmentsRequest,
-        AlterReplicaLogDirsRequest, AlterUserScramCredentialsRequest, BrokerId,
-        ConsumerGroupDescribeRequest, CreateAclsRequest, CreateDelegationTokenRequest,
-        DeleteAclsRequest, DeleteShareGroupOffsetsRequest, DescribeAclsRequest,
-        DescribeClientQuotasRequest, DescribeConfigsRequest, DescribeDelegationTokenRequest,
-        DescribeLogDirsRequest, DescribeShareGroupOffsetsRequest,
+        AddRaftVoterRequest, AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest,
+        AlterUserScramCredentialsRequest, BrokerId, ConsumerGroupDescribeRequest,
+        CreateAclsRequest, CreateDelegationTokenRequest, DeleteAclsRequest,
+        DeleteShareGroupOffsetsRequest, DescribeAclsRequest, DescribeConfigsRequest,
+        DescribeDelegationTokenRequest, DescribeLogDirsRequest, DescribeShareGroupOffsetsRequest,
         DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExpireDelegationTokenRequest,
         GroupId, ListPartitionReassignmentsRequest, RemoveRaftVoterRequest,
         RenewDelegationTokenRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
         ShareGroupDescribeRequest, TopicName, UnregisterBrokerRequest,
-        alter_client_quotas_request::{EntityData, EntryData, OpData},
         alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
         alter_replica_log_dirs_request::{AlterReplicaLogDir, AlterReplicaLogDirTopic},
         create_acls_request::AclCreation,
         delete_acls_request::DeleteAclsFilter,
-        describe_client_quotas_request::ComponentData,
         describe_configs_request::DescribeConfigsResource,
         describe_share_group_offsets_request::{
             DescribeShareGroupOffsetsRequestGroup, DescribeShareGroupOffsetsRequestTopic,
@@ -92,14 +89,6 @@ pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
             let request =
                 DeleteAclsRequest::default().with_filters(vec![DeleteAclsFilter::default()]);
             (test.call(version, &request).filter_results[0].error_code, SECURITY_DISABLED)
-        }
-        ApiKey::DescribeClientQuotas => {
-            let response = test.call(version, &DescribeClientQuotasRequest::default());
-            assert_eq!(response.entries, Some(vec![]), "v{version}");
-            (response.error_code, NONE)
-        }
-        ApiKey::AlterClientQuotas => {
-            (alter_quota(test, version, "user", false), UNSUPPORTED_VERSION)
         }
         ApiKey::DescribeUserScramCredentials => {
             let request = DescribeUserScramCredentialsRequest::default().with_users(None);
@@ -243,48 +232,6 @@ fn a_partition_is_in_the_only_directory_already() {
     test.create_topic("topic", 1, &[]);
     assert_eq!(move_to(&test, 2, &here), NONE);
     assert_eq!(move_to(&test, 2, &format!("{here}/other")), LOG_DIR_NOT_FOUND);
-}
-
-fn alter_quota(test: &BrokerTest, version: i16, entity_type: &str, remove: bool) -> i16 {
-    let entity = EntityData::default().with_entity_type(text(entity_type));
-    let op = OpData::default().with_key(text("producer_byte_rate")).with_remove(remove);
-    let entry = EntryData::default().with_entity(vec![entity]).with_ops(vec![op]);
-    let request = AlterClientQuotasRequest::default().with_entries(vec![entry]);
-    let answer = test.call(version, &request).entries.remove(0);
-    assert_eq!(&*answer.entity[0].entity_type, entity_type);
-    answer.error_code
-}
-
-#[test]
-fn a_quota_can_be_removed_because_there_is_none_and_none_can_be_set() {
-    let test = BrokerTest::new();
-    for (entity_type, remove, expected) in [
-        ("user", true, NONE),
-        ("client-id", false, UNSUPPORTED_VERSION),
-        ("ip", false, UNSUPPORTED_VERSION),
-        ("nobody", true, INVALID_REQUEST),
-    ] {
-        assert_eq!(alter_quota(&test, 1, entity_type, remove), expected, "{entity_type}");
-    }
-    let component = |entity_type: &str, match_type, name: Option<&str>| {
-        ComponentData::default()
-            .with_entity_type(text(entity_type))
-            .with_match_type(match_type)
-            .with_match(name.map(text))
-    };
-    for (filter, expected) in [
-        (vec![component("user", 0, Some("a")), component("client-id", 1, None)], NONE),
-        (vec![component("user", 0, Some("a")), component("ip", 1, None)], INVALID_REQUEST),
-        (vec![component("client-id", 2, None)], NONE),
-        (vec![component("nobody", 2, None)], UNSUPPORTED_VERSION),
-        (vec![component("user", 2, None), component("user", 1, None)], INVALID_REQUEST),
-        (vec![component("user", 0, None)], INVALID_REQUEST),
-        (vec![component("user", 1, Some("a"))], INVALID_REQUEST),
-        (vec![component("user", 3, None)], INVALID_REQUEST),
-    ] {
-        let request = DescribeClientQuotasRequest::default().with_components(filter.clone());
-        assert_eq!(test.call(1, &request).error_code, expected, "{filter:?}");
-    }
 }
 
 #[test]

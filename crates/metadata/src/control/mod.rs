@@ -3,6 +3,7 @@
 
 pub mod acls;
 pub mod broker_registration;
+pub mod client_quotas;
 pub mod configs;
 pub mod features;
 pub mod fencing;

@@ -63,7 +63,6 @@ impl ClientQuotasImage {
     /// quotas come before those of the default user, and those before the client id's.
     #[must_use]
     pub fn applied(&self, user: &str, client_id: &str, kind: QuotaKind) -> Option<AppliedQuota> {
-        // An empty name has no quota of its own, but the default applies to it.
         let levels = |name: &str| {
             [Some(EntityName::Named(name.to_owned())), Some(EntityName::Default), None]
         };

@@ -37,7 +37,7 @@ const ELECTION: &str =
 const LITERAL: &str = "values are taken as written; put the value itself here";
 const NO_CORDON: &str = "there is only one directory, which takes new partitions; remove it";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so nothing would enforce it; remove it";
-const NO_QUOTAS: &str = "there are no quotas";
+const FIXED_WINDOW: &str = "replication throttles have a fixed window";
 const NO_SHARING: &str = "there are no share groups";
 const NO_TIERS: &str = "there is no tiered storage";
 const NO_TIERS_TO_ENABLE: &str = "there is no tiered storage; set false";
@@ -196,9 +196,9 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("fetch.purgatory.purge.interval.requests", NoEffect(PURGATORY)),
     ("producer.purgatory.purge.interval.requests", NoEffect(PURGATORY)),
     ("max.request.partition.size.limit", NoEffect("requests are limited by their bytes")),
-    ("alter.log.dirs.replication.quota.*", NoEffect(NO_QUOTAS)),
-    ("quota.*", NoEffect(NO_QUOTAS)),
-    ("replication.quota.*", NoEffect(NO_QUOTAS)),
+    ("alter.log.dirs.replication.quota.*", NoEffect(FIXED_WINDOW)),
+    ("quota.*", NoEffect("set default quotas with `tidelog quota set`")),
+    ("replication.quota.*", NoEffect(FIXED_WINDOW)),
     ("server.max.startup.time.ms", NoEffect("a start takes as long as its recovery")),
     ("unstable.*", NoEffect("unfinished features are never served")),
 ];

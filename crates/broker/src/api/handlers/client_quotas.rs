@@ -1,5 +1,4 @@
-//! Handles DescribeClientQuotas and AlterClientQuotas (KIP-546). Clients are never throttled, so no
-//! quota can be set.
+//! Handles DescribeClientQuotas and AlterClientQuotas (KIP-546).
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -7,25 +6,30 @@ use bytes::Bytes;
 use kafka_protocol::{
     messages::{
         AlterClientQuotasRequest, AlterClientQuotasResponse, DescribeClientQuotasRequest,
-        DescribeClientQuotasResponse,
-        alter_client_quotas_request::EntryData as Wanted,
-        alter_client_quotas_response::{EntityData, EntryData},
+        DescribeClientQuotasResponse, alter_client_quotas_request as alter_request,
+        alter_client_quotas_response as alter_response,
         describe_client_quotas_request::ComponentData,
+        describe_client_quotas_response::{EntityData, EntryData, ValueData},
     },
     protocol::StrBytes,
 };
+use tidelog_metadata::{AlterClientQuota, image::client_quotas::EntityQuotas};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode,
+    client_quota::{QuotaEntity, QuotaKind, QuotaValue},
+};
 
 use crate::api::{
     broker::Broker,
     config_resource::ResourceError,
+    pending_reply::{DEFAULT_TIMEOUT, park},
     request_context::{RequestContext, message},
 };
 
 /// The entity types that a quota can apply to.
-const ENTITY_TYPES: [&str; 3] = ["user", "client-id", "ip"];
+const ENTITY_TYPES: [&str; 3] = [QuotaEntity::USER, QuotaEntity::CLIENT_ID, QuotaEntity::IP];
 /// The wire values of a quota filter's match type.
 const MATCH_EXACT: i8 = 0;
 const MATCH_DEFAULT: i8 = 1;
@@ -39,13 +43,53 @@ pub(crate) fn describe(
     let request: DescribeClientQuotasRequest = request::decode(context.version(), body)?;
     let response = DescribeClientQuotasResponse::default();
     let response = match check_filter(&request.components) {
-        Ok(()) => response.with_error_message(None).with_entries(Some(Vec::new())),
+        Ok(()) => {
+            let image = broker.image.load();
+            let found =
+                image.client_quotas().iter().filter(|(entity, _)| matches(&request, entity));
+            response.with_error_message(None).with_entries(Some(found.map(described).collect()))
+        }
         Err((code, text)) => response
             .with_error_code(context.error(&broker.metrics, code))
             .with_error_message(Some(message(text)))
             .with_entries(None),
     };
     Ok(context.respond(&broker.metrics, &response))
+}
+
+pub(crate) fn alter(
+    broker: &Arc<Broker>,
+    context: RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request: AlterClientQuotasRequest = request::decode(context.version(), body)?;
+    let items = request.entries.iter().map(|entry| 1 + entry.entity.len() + entry.ops.len());
+    context.check_items(items.sum())?;
+    let entries = request.entries.iter().map(alteration).collect();
+    let controller = broker.controller_for(&context);
+    let receiver = controller.alter_client_quotas(entries, request.validate_only);
+    let broker = Arc::clone(broker);
+    Ok(park(receiver, Some(DEFAULT_TIMEOUT), move |outcome| {
+        let results = outcome.into_result();
+        let entries = request.entries.into_iter().enumerate().map(|(index, entry)| {
+            let (code, text) = match results.as_ref().map(|results| &results[index]) {
+                Ok(Ok(())) => (ErrorCode::None, None),
+                Ok(Err(error)) => (error.error_code(), Some(error.to_string())),
+                Err(code) => (*code, Some(code.text().to_owned())),
+            };
+            let entity = entry.entity.into_iter().map(|entity| {
+                alter_response::EntityData::default()
+                    .with_entity_type(entity.entity_type)
+                    .with_entity_name(entity.entity_name)
+            });
+            alter_response::EntryData::default()
+                .with_error_code(context.error(&broker.metrics, code))
+                .with_error_message(text.map(message))
+                .with_entity(entity.collect())
+        });
+        let response = AlterClientQuotasResponse::default().with_entries(entries.collect());
+        context.encode(&broker.metrics, &response)
+    }))
 }
 
 fn check_filter(components: &[ComponentData]) -> Result<(), ResourceError> {
@@ -71,53 +115,44 @@ fn check_filter(components: &[ComponentData]) -> Result<(), ResourceError> {
             (other, _) => return invalid(format!("Unknown match type {other}")),
         }
     }
-    match seen.contains("ip") && seen.len() > 1 {
+    match seen.contains(QuotaEntity::IP) && seen.len() > 1 {
         true => invalid("A quota for an ip has no user or client-id.".to_owned()),
         false => Ok(()),
     }
 }
 
-pub(crate) fn alter(
-    broker: &Arc<Broker>,
-    context: RequestContext,
-    body: Bytes,
-) -> Result<Handled, RequestError> {
-    let request: AlterClientQuotasRequest = request::decode(context.version(), body)?;
-    context.check_items(request.entries.iter().map(|entry| 1 + entry.entity.len()).sum())?;
-    let entries = request.entries.into_iter().map(|entry| {
-        let (code, text) = match check_alteration(&entry) {
-            Ok(()) => (ErrorCode::None, None),
-            Err((code, text)) => (code, Some(message(text))),
-        };
-        let entity = entry.entity.into_iter().map(|entity| {
-            EntityData::default()
-                .with_entity_type(entity.entity_type)
-                .with_entity_name(entity.entity_name)
-        });
-        EntryData::default()
-            .with_error_code(context.error(&broker.metrics, code))
-            .with_error_message(text)
-            .with_entity(entity.collect())
-    });
-    let response = AlterClientQuotasResponse::default().with_entries(entries.collect());
-    Ok(context.respond(&broker.metrics, &response))
+/// Returns whether the entity has every component of the filter, and no other if it is strict.
+fn matches(filter: &DescribeClientQuotasRequest, entity: &QuotaEntity) -> bool {
+    let components = entity.components();
+    let has = |wanted: &ComponentData| {
+        components.iter().any(|(entity_type, name)| {
+            *entity_type == wanted.entity_type.as_str()
+                && (wanted.match_type == MATCH_SPECIFIED
+                    || name.as_deref() == wanted._match.as_deref())
+        })
+    };
+    filter.components.iter().all(has)
+        && (!filter.strict || components.len() == filter.components.len())
 }
 
-/// Validates a quota alteration. Removing a quota that doesn't exist succeeds, as in Kafka.
-fn check_alteration(entry: &Wanted) -> Result<(), ResourceError> {
-    let is_known = |name: &StrBytes| ENTITY_TYPES.contains(&name.as_str());
-    if let Some(unknown) = entry.entity.iter().find(|entity| !is_known(&entity.entity_type)) {
-        let text = format!("Unhandled client quota entity type: {}", unknown.entity_type.as_str());
-        return Err((ErrorCode::InvalidRequest, text));
-    }
-    if entry.entity.is_empty() {
-        return Err((ErrorCode::InvalidRequest, "The quota names nobody.".to_owned()));
-    }
-    match entry.ops.iter().find(|op| !op.remove) {
-        None => Ok(()),
-        Some(op) => {
-            let text = format!("{} cannot be set: quotas are not served yet.", op.key.as_str());
-            Err((ErrorCode::UnsupportedVersion, text))
-        }
-    }
+fn described((entity, quotas): (&QuotaEntity, &EntityQuotas)) -> EntryData {
+    let component = |(entity_type, name): (_, Option<String>)| {
+        EntityData::default()
+            .with_entity_type(StrBytes::from_static_str(entity_type))
+            .with_entity_name(name.map(StrBytes::from_string))
+    };
+    let value = |(kind, value): (&QuotaKind, &QuotaValue)| {
+        ValueData::default().with_key(StrBytes::from_static_str(kind.key())).with_value(value.get())
+    };
+    EntryData::default()
+        .with_entity(entity.components().into_iter().map(component).collect())
+        .with_values(quotas.iter().map(value).collect())
+}
+
+fn alteration(entry: &alter_request::EntryData) -> AlterClientQuota {
+    let entity = entry.entity.iter().map(|component| {
+        (component.entity_type.to_string(), component.entity_name.as_deref().map(str::to_owned))
+    });
+    let changes = entry.ops.iter().map(|op| (op.key.to_string(), (!op.remove).then_some(op.value)));
+    AlterClientQuota { entity: entity.collect(), changes: changes.collect() }
 }

@@ -100,12 +100,14 @@ struct Fetch {
     waker: Waker,
 }
 
-/// The client's fetch limits, capped by this broker's settings.
+/// The client's fetch limits, capped by this broker's settings and the client's quota.
 #[derive(Debug, Clone, Copy)]
 struct FetchLimits {
     min_bytes: usize,
     max_bytes: usize,
     read_committed: bool,
+    /// Whether the client is over its quota, and so gets no records.
+    is_throttled: bool,
 }
 
 struct FetchTarget {
@@ -141,13 +143,15 @@ impl Fetch {
         scope: FetchScope,
         targets: Vec<FetchTarget>,
     ) -> Fetch {
+        let fetch_max_bytes = broker.settings.broker.fetch_max_bytes;
+        let limits = FetchLimits::of(request, fetch_max_bytes, context.fetch_allowance());
         let wait = timeout(request.max_wait_ms).min(WAIT_MAX);
         let deadline = context.started().checked_add(wait).filter(|_| !wait.is_zero());
         let memory_deadline =
             context.started().checked_add(MEMORY_WAIT).filter(|_| wait < MEMORY_WAIT);
         let connection = &context.connection().info;
         Fetch {
-            limits: FetchLimits::of(request, broker.settings.broker.fetch_max_bytes),
+            limits,
             replies: Arc::clone(&connection.replies),
             nearby: ReplicaSelector::of(broker, &context, request),
             connection_id: connection.id,
@@ -250,11 +254,13 @@ impl PendingReply for Fetch {
 }
 
 impl FetchLimits {
-    fn of(request: &FetchRequest, fetch_max_bytes: i32) -> FetchLimits {
+    fn of(request: &FetchRequest, fetch_max_bytes: i32, allowance: Option<usize>) -> FetchLimits {
         let bytes = |count: i32| usize::try_from(count).unwrap_or(0);
         let max_bytes = bytes(request.max_bytes).min(bytes(fetch_max_bytes));
+        let max_bytes = max_bytes.min(allowance.unwrap_or(usize::MAX));
         let min_bytes = bytes(request.min_bytes).min(max_bytes);
-        FetchLimits { min_bytes, max_bytes, read_committed: request.read_committed }
+        let (read_committed, is_throttled) = (request.read_committed, allowance == Some(0));
+        FetchLimits { min_bytes, max_bytes, read_committed, is_throttled }
     }
 }
 
@@ -267,6 +273,7 @@ fn encode(broker: &Broker, context: &RequestContext, mut response: FetchResponse
         bytes += partition.records.len() as u64;
     }
     broker.metrics.fetch.bytes.inc_by(bytes);
+    response.throttle_time_ms = context.throttle_fetch(bytes);
     leader_hints::hint_fetch(broker, context, &mut response);
     let outgoing = response.encode(context.version(), context.header.correlation_id);
     context.finish(&broker.metrics, outgoing)

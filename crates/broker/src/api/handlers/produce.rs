@@ -469,6 +469,7 @@ impl ProduceReply {
             }
         }
         leader_hints::hint_produce(&self.broker, &self.context, &mut self.response);
+        self.response.throttle_time_ms = self.context.throttle_produce();
         let RequestContext { header, .. } = &self.context;
         let outgoing = self.response.encode(header.api_version, header.correlation_id);
         self.context.finish(metrics, outgoing)

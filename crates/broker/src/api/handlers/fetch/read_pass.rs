@@ -163,7 +163,7 @@ impl Fetch {
             let response = partition_response(view, request, self.limits, RecordChunks::None);
             PartitionRead::Ready(response, Some(view.leader_epoch))
         };
-        if request.fetch_offset >= upper || (budget == 0 && !is_first) {
+        if request.fetch_offset >= upper || (budget == 0 && !is_first) || self.limits.is_throttled {
             return nothing();
         }
         let Some(budget) = round.reserve(budget) else {
