@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import confluent_kafka
+
 import kafka
 
 SECONDS = 60
@@ -105,9 +106,12 @@ def main(bootstrap: str, quota: int) -> None:
     clients = [produce, consume_with_librdkafka, consume_with_kafka_python]
     with ThreadPoolExecutor(len(clients)) as pool:
         totals = list(pool.map(lambda client: client(bootstrap), clients))
-    shares = {it.__name__: total / SECONDS / quota for it, total in zip(clients, totals, strict=True)}
+    shares = {
+        it.__name__: total / SECONDS / quota for it, total in zip(clients, totals, strict=True)
+    }
     print(shares)
     assert all(0.9 <= share <= 1.1 for share in shares.values()), shares
+    print("all good")
 
 
 if __name__ == "__main__":
