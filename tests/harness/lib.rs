@@ -19,6 +19,7 @@ pub mod keyed_writer;
 pub mod network_faults;
 pub mod node;
 pub mod ports;
+mod process_log;
 pub mod producer_load;
 pub mod replica_comparison;
 pub mod seeded_random;

@@ -2,10 +2,9 @@
 
 use std::{
     fs,
-    io::{self, BufRead as _, BufReader, Read},
+    io,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::{Arc, Mutex},
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
@@ -14,7 +13,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getuid, kill_process, prlimit};
 use tempfile::TempDir;
 
-use crate::{external_programs, external_programs::wait_until, http, ports, wire::Wire};
+use crate::{external_programs, external_programs::wait_until, http, ports, process_log::ProcessLog, wire::Wire};
 
 /// The timeout for a broker to become ready or to stop.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -133,7 +132,7 @@ pub struct Node {
     admin_port: u16,
     process: Option<Process>,
     is_paused: bool,
-    log: Arc<Mutex<Vec<String>>>,
+    log: ProcessLog,
 }
 
 struct Process {
@@ -162,7 +161,7 @@ impl Node {
             admin_port: ports::free(),
             process: None,
             is_paused: false,
-            log: Arc::default(),
+            log: ProcessLog::default(),
         }
     }
 
@@ -196,7 +195,7 @@ impl Node {
         let mut child = self.command().spawn().expect("the broker starts");
         let stdout = child.stdout.take().expect("a piped output");
         let stderr = child.stderr.take().expect("a piped output");
-        let readers = vec![self.collect(stdout), self.collect(stderr)];
+        let readers = vec![self.log.collect(stdout), self.log.collect(stderr)];
         self.process = Some(Process { child, readers });
     }
 
@@ -238,16 +237,6 @@ impl Node {
         }
         shell.args(["--mount", "sh"]);
         shell
-    }
-
-    fn collect(&self, output: impl Read + Send + 'static) -> JoinHandle<()> {
-        let log = Arc::clone(&self.log);
-        thread::spawn(move || {
-            for line in BufReader::new(output).lines() {
-                let Ok(line) = line else { return };
-                log.lock().expect("no reader panics").push(line);
-            }
-        })
     }
 
     /// Waits until clients are served.
@@ -439,7 +428,7 @@ impl Node {
 
     /// Returns all lines logged so far, across restarts.
     pub fn log(&self) -> Vec<String> {
-        self.log.lock().expect("no reader panics").clone()
+        self.log.lines()
     }
 
     /// Returns the log as one string, for failure messages.

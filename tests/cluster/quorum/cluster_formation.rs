@@ -98,7 +98,9 @@ fn idempotent_producers_work_through(cluster: &Cluster) {
 /// Nodes are often started before their DNS names resolve.
 #[test]
 fn nodes_whose_names_resolve_late_form_their_cluster_by_themselves() {
-    let mut cluster = Cluster::new(3, Options::default());
+    // Reconnecting is no failure here: the nodes find each other at different times.
+    let options = Options::default().expect_log("not connected to another node; trying again");
+    let mut cluster = Cluster::new(3, options);
     let hosts = cluster.scratch_path("hosts");
     fs::write(&hosts, "127.0.0.1 localhost\n").expect("a file of ours");
     let name = |node| format!("node{node}.tidelog.test");
