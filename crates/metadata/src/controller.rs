@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use tidelog_types::topic_settings::TopicSettings;
+use tidelog_types::{setting_definition::Property, topic_settings::TopicSettings};
 
 use crate::{
     broker_connectivity::Reachability, control::configs::BrokerSetting, delta::MetadataDelta,
@@ -35,7 +35,7 @@ pub struct ControllerConfig {
     /// The definitions and static values of all broker settings.
     pub broker_settings: Vec<BrokerSetting>,
     /// The definitions of the settings whose keys may follow `listener.name.LISTENER.`.
-    pub listener_settings: Vec<&'static tidelog_types::setting_definition::Property>,
+    pub listener_settings: Vec<&'static Property>,
     /// The keys of the broker settings that the operator set.
     pub explicit: BTreeSet<&'static str>,
 }

@@ -14,6 +14,7 @@ use crate::{
     settings::{Diagnostic, Origin, RawSetting, key_prefix},
     tools::{
         accept_loss::AcceptLoss,
+        cert::CertCommand,
         force_sole_voter::LeadAlone,
         inspect::{Output, RaftCommand, WalCommand},
         truncated_records::Truncated,
@@ -48,6 +49,9 @@ pub enum Command {
     /// Checks settings without starting a node.
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Signs and renews certificates with the CA of `serve --secure`.
+    #[command(subcommand)]
+    Cert(CertCommand),
     /// Starts several nodes on this machine as a cluster, for trying things out.
     Dev(DevArgs),
     /// Measures a Kafka-compatible broker under load.
@@ -134,6 +138,10 @@ pub struct ServeArgs {
     /// This node's number in its cluster (node.id)
     #[arg(long, value_name = "NUMBER")]
     pub node_id: Option<String>,
+    /// Requires TLS, a login and ACLs. An empty directory gets a CA, a certificate and the user
+    /// admin, and then stays secure without this flag
+    #[arg(long)]
+    pub secure: bool,
     /// Any other setting; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<String>,
@@ -181,10 +189,11 @@ impl ServeArgs {
                 refuse(flag, format!("{address:?}: {expected}"));
             }
         }
+        let unnamed = if self.secure { "SASL_SSL" } else { "PLAINTEXT" };
         let named = [
             ("--data-dir", "log.dirs", self.data_dir.clone()),
-            ("--listen", "listeners", listeners(&self.listen)),
-            ("--advertise", "advertised.listeners", listeners(&self.advertise)),
+            ("--listen", "listeners", listeners(&self.listen, unnamed)),
+            ("--advertise", "advertised.listeners", listeners(&self.advertise, unnamed)),
             ("--admin", "admin.listener", self.admin.clone()),
             ("--node-id", "node.id", self.node_id.clone()),
         ];
@@ -206,11 +215,11 @@ impl ServeArgs {
 }
 
 /// Formats addresses as a Kafka `listeners` value. An address without a listener name gets
-/// PLAINTEXT.
-fn listeners(addresses: &[String]) -> Option<String> {
+/// `unnamed`.
+fn listeners(addresses: &[String], unnamed: &str) -> Option<String> {
     let named = |address: &String| match address.contains("://") {
         true => address.trim().to_owned(),
-        false => format!("PLAINTEXT://{}", address.trim()),
+        false => format!("{unnamed}://{}", address.trim()),
     };
     // The caller has already reported addresses without a port.
     let named: Vec<String> = addresses.iter().filter(|a| a.contains(':')).map(named).collect();

@@ -20,11 +20,14 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::{
     cli::{Cli, Command, ConfigCommand, LogCommand, MetadataCommand, ServeArgs, SettingsArgs},
+    data_dir::security_files::SecurityFiles,
     monitoring::logging::{self, Format},
     runtime::run_server,
-    settings::{LoadedSettings, default_config, report},
+    settings::{Diagnostic, LoadedSettings, Origin, default_config, report},
     tools::{
-        accept_loss, force_sole_voter,
+        accept_loss,
+        cert::{self, CertCommand},
+        force_sole_voter,
         inspect::{self, Output},
         truncated_records,
     },
@@ -63,6 +66,13 @@ fn main() -> ExitCode {
                 Err(error) => print_error(&with_causes(&error), 1),
             },
         },
+        Some(Command::Cert(CertCommand::New(args))) => match cert::run(&args) {
+            Ok(text) => {
+                let _ = io::stdout().write_all(text.as_bytes());
+                ExitCode::SUCCESS
+            }
+            Err(error) => print_error(&with_causes(&error), 1),
+        },
         Some(Command::Dev(args)) => match dev::run(&args) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => print_error(&with_causes(&error), 1),
@@ -87,8 +97,7 @@ fn run(args: &ServeArgs) -> ExitCode {
         // If the system lacks a parent-death signal, the parent has to stop this process itself.
         let _ = set_parent_process_death_signal(Some(Signal::TERM));
     }
-    let mut loaded = LoadedSettings::read(args);
-    loaded.check_directory();
+    let mut loaded = read_and_secure(args);
     let tls = loaded.load_tls();
     let settings = &loaded.settings;
     let format = Format::of(Some(&settings.broker.logging_format));
@@ -105,6 +114,27 @@ fn run(args: &ServeArgs) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(format, &with_causes(&error), 1),
     }
+}
+
+/// Reads the settings. A secure node's first start creates the files that some of them name.
+fn read_and_secure(args: &ServeArgs) -> LoadedSettings {
+    let mut loaded = LoadedSettings::read(args);
+    loaded.check_directory();
+    let is_needed = |files: &&SecurityFiles| loaded.problems.is_empty() && !files.exist();
+    let Some(files) = loaded.security_files.as_ref().filter(is_needed) else { return loaded };
+    let created = files.create_first_node(&loaded.advertised_hosts());
+    let diagnostic = |text| Diagnostic { origin: Origin::Flag("--secure"), text };
+    let mut loaded = LoadedSettings::read(args);
+    match created {
+        Err(error) => loaded.problems.push(diagnostic(with_causes(&error))),
+        Ok(()) if loaded.settings.broker.is_standalone() => {}
+        Ok(()) => loaded.warnings.push(diagnostic(
+            "created a new CA. Start only one node with --secure, and create the other nodes' \
+             directories with `tidelog cert new --node`"
+                .to_owned(),
+        )),
+    }
+    loaded
 }
 
 /// Formats an error and its causes. Skips a cause that the message already ends with.

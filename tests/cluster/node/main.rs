@@ -33,4 +33,5 @@ mod partial_restore;
 mod rare_api_requests;
 mod released_formats;
 mod request_pipelining;
+mod security_settings;
 mod unsupported_clients;

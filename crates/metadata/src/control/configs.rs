@@ -240,7 +240,10 @@ impl Controller {
         endpoints.find_map(|endpoint| {
             let name = endpoint.listener.to_ascii_lowercase();
             let setting = rest.strip_prefix(&name)?.strip_prefix('.')?;
-            let property = *self.config.listener_settings.iter().find(|it| it.key == setting)?;
+            // The key of a SASL setting, which is never dynamic, may begin with a mechanism.
+            let mut properties = self.config.listener_settings.iter().copied();
+            let property = properties
+                .find(|it| setting == it.key || !it.dynamic && setting.ends_with(it.key))?;
             Some(BrokerSetting { property, value: property.default.to_owned() })
         })
     }

@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    net::IpAddr,
     time::{Duration, SystemTime},
 };
 
@@ -12,6 +13,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject as _};
 use tidelog_types::Secret;
 use time::OffsetDateTime;
+use x509_parser::extensions::GeneralName;
 
 use super::{TlsError, certificate::Certificate};
 
@@ -146,6 +148,24 @@ impl CertificateAuthority {
         let key_pem = Secret::new(key.serialize_pem());
         Ok(IssuedCertificate { certificate_pem: signed.pem(), key_pem })
     }
+}
+
+/// Returns the DNS names and IP addresses that the first certificate in a PEM text is valid for.
+#[must_use]
+pub fn certificate_hosts(pem: &str) -> Vec<String> {
+    let Ok(der) = CertificateDer::from_pem_slice(pem.as_bytes()) else { return Vec::new() };
+    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(&der) else { return Vec::new() };
+    let Ok(Some(names)) = parsed.subject_alternative_name() else { return Vec::new() };
+    let host = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            let address = ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+            address.ok().map(|address| address.to_string())
+        }
+        _ => None,
+    };
+    names.value.general_names.iter().filter_map(host).collect()
 }
 
 impl fmt::Debug for CertificateAuthority {

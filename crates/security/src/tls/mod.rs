@@ -18,7 +18,7 @@ mod session;
 mod settings;
 mod verifier;
 
-pub use authority::{CertificateAuthority, IssuedCertificate};
+pub use authority::{CertificateAuthority, IssuedCertificate, certificate_hosts};
 pub use certificate::{CertificateSummary, Store};
 pub use configs::{NodeTls, ServerTls, client_config, trusted_certificates};
 pub use error::{TlsError, remedy};

@@ -3,4 +3,5 @@
 pub mod copy_marker;
 pub mod disk_reserve;
 pub mod identity;
+pub mod security_files;
 pub mod topic_names;

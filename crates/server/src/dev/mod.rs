@@ -22,12 +22,16 @@ use tidelog_broker::random_uuid;
 use tidelog_journal::env::os_file_system::StdFileSystem;
 use tokio::{runtime::Builder, time::timeout};
 
+pub use self::node_layout::quoted;
 use self::{
     enter_key::EnterKey,
     node_layout::{PORT_MAX, Ports},
     node_processes::{NodeEvent, Nodes},
 };
-use crate::runtime::{acquire_dir_and_ports::is_in_use, signals::Signals};
+use crate::{
+    data_dir::security_files::VALIDITY_DAYS,
+    runtime::{acquire_dir_and_ports::is_in_use, signals::Signals},
+};
 
 /// The startup time after which the user is pointed to the nodes' logs.
 const SLOW_START_AFTER: Duration = Duration::from_secs(15);
@@ -56,6 +60,9 @@ pub struct DevArgs {
         value_parser = value_parser!(u16).range(..=i64::from(PORT_MAX))
     )]
     port_base: u16,
+    /// Requires TLS, a login and ACLs, with mutual TLS between the nodes
+    #[arg(long)]
+    secure: bool,
     /// Any setting, for every node; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -92,6 +99,9 @@ fn remove(dir: &Path, nodes: usize) -> io::Result<()> {
 
 async fn serve(args: &DevArgs, dir: &Path, ports: &[Ports]) -> anyhow::Result<()> {
     let mut signals = Signals::with_hangup()?;
+    if args.secure || node_layout::security_files(dir, 0).is_secure() {
+        create_certificates(dir, ports.len())?;
+    }
     let mut nodes = Nodes::start(dir, ports, &args.set)?;
     let ended = tokio::select! {
         ended = run_nodes(args, dir, ports, &mut nodes) => ended,
@@ -102,6 +112,16 @@ async fn serve(args: &DevArgs, dir: &Path, ports: &[Ports]) -> anyhow::Result<()
         _ = signals.again() => nodes.kill(),
     }
     ended
+}
+
+/// Creates the missing certificates. The first node's directory has the CA.
+fn create_certificates(dir: &Path, nodes: usize) -> anyhow::Result<()> {
+    let first = node_layout::security_files(dir, 0);
+    if !first.exist() {
+        first.create_first_node(&[])?;
+    }
+    let others = (1..nodes).map(|node| node_layout::security_files(dir, node));
+    others.filter(|it| !it.exist()).try_for_each(|it| it.issue_node(&first, &[], VALIDITY_DAYS))
 }
 
 /// Supervises the nodes. Returns only if startup fails or all nodes have exited.

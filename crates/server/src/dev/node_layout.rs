@@ -11,6 +11,13 @@ use std::{
 };
 
 use anyhow::{anyhow, bail};
+use tidelog_types::Secret;
+
+use crate::{
+    data_dir::security_files::SecurityFiles,
+    runtime::banner::secure_examples,
+    settings::{key_prefix, may_be_secret},
+};
 
 /// The offsets of a node's controller and admin ports from its client port.
 const CONTROLLER_PORT_OFFSET: u16 = 10_000;
@@ -94,7 +101,7 @@ fn candidate_port(process: u32, tried: u32) -> u16 {
 pub fn arguments(dir: &Path, node: usize, ports: &[Ports], set: &[String]) -> Vec<String> {
     let Ports { clients, controller, admin } = ports[node];
     let data = dir.join(name(node));
-    let mut listen = format!("PLAINTEXT://127.0.0.1:{clients}");
+    let mut listen = format!("127.0.0.1:{clients}");
     let mut seeds = String::new();
     if ports.len() > 1 {
         listen += &format!(",CONTROLLER://127.0.0.1:{controller}");
@@ -120,16 +127,21 @@ pub fn arguments(dir: &Path, node: usize, ports: &[Ports], set: &[String]) -> Ve
     arguments
 }
 
-/// Returns the shell command for starting a node by hand.
+/// Returns the shell command for starting a node by hand, with secrets hidden.
 pub fn shell_command(program: &str, arguments: &[String]) -> String {
     // A node that is started by hand is not tied to its parent process.
     let own = arguments.iter().filter(|argument| *argument != ENDS_WITH_PARENT);
-    let words = [program].into_iter().chain(own.map(String::as_str)).map(quoted);
+    let shown = own.map(|word| match key_prefix(word) {
+        key if may_be_secret(key) => format!("{key}={}", Secret::HIDDEN),
+        _ => word.clone(),
+    });
+    let words =
+        [program.to_owned()].into_iter().chain(shown).map(|word| quoted(&word).into_owned());
     words.collect::<Vec<_>>().join(" ")
 }
 
 /// Quotes a word for the shell, if necessary.
-fn quoted(word: &str) -> Cow<'_, str> {
+pub fn quoted(word: &str) -> Cow<'_, str> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,=@%+".contains(c);
     match !word.is_empty() && word.chars().all(is_plain) {
         true => word.into(),
@@ -140,6 +152,11 @@ fn quoted(word: &str) -> Cow<'_, str> {
 /// Returns the name of a node's data directory, which is also the stem of its log file.
 pub fn name(node: usize) -> String {
     format!("node-{}", node + 1)
+}
+
+/// Returns a node's certificates and credentials, which exist only in a secure cluster.
+pub fn security_files(dir: &Path, node: usize) -> SecurityFiles {
+    SecurityFiles::of(dir.join(name(node)))
 }
 
 /// Returns the banner that is printed once all nodes are ready. `second` is the pid of node 2;
@@ -164,17 +181,25 @@ pub fn ready_banner(
     let failure = second.map(|process| {
         format!("\x20 failure   kill -9 {process}  # ends node 2, and the others go on{again}\n")
     });
+    let files = security_files(dir, 0);
+    let examples = if files.is_secure() {
+        secure_examples(program, &files, &brokers)
+    } else {
+        format!(
+            "\n\
+             \x20 produce   echo hello | {program} produce greetings --create -b {brokers}\n\
+             \x20 consume   {program} consume greetings -b {brokers}\n\
+             \x20 kcat      kcat -b {brokers} -L\n\
+             \x20 Java      kafka-console-producer.sh --bootstrap-server {brokers} \
+             --topic greetings\n"
+        )
+    };
     format!(
         "{nodes} ready; Ctrl-C ends {}\n\
          \x20 data      {}{fate}\n\
          \x20 metrics   {}\n\
          \x20 brokers   {brokers}\n\
-         \n\
-         \x20 produce   echo hello | {program} produce greetings --create -b {brokers}\n\
-         \x20 consume   {program} consume greetings -b {brokers}\n\
-         \x20 kcat      kcat -b {brokers} -L\n\
-         \x20 Java      kafka-console-producer.sh --bootstrap-server {brokers} --topic greetings\n\
-         {}",
+         {examples}{}",
         if ports.len() == 1 { "it" } else { "them" },
         dir.display(),
         admins.join(" "),
@@ -272,6 +297,12 @@ mod tests {
         assert_eq!(line, r"echo --data-dir 'it'\''s $HOME' a=b,c:1/%p ''");
         let said = process::Command::new("sh").args(["-c", &line]).output().expect("a shell");
         assert_eq!(said.stdout, b"--data-dir it's $HOME a=b,c:1/%p \n");
+    }
+
+    #[test]
+    fn a_shell_command_hides_secrets() {
+        let arguments = ["--set", "ssl.key.password=hunter2"].map(str::to_owned);
+        assert_eq!(shell_command("t", &arguments), "t --set 'ssl.key.password=[hidden]'");
     }
 
     #[test]

@@ -10,7 +10,10 @@ use tidelog_net::limits::DescriptorLimits;
 use tidelog_types::{BrokerId, OPERATOR_SOCKET};
 
 use crate::{
-    data_dir::identity::{self, Identity},
+    data_dir::{
+        identity::{self, Identity},
+        security_files::MARKER,
+    },
     runtime::{listener_tls::ListenerTls, sockets::Sockets},
 };
 
@@ -18,7 +21,7 @@ use crate::{
 /// accessed before the WAL opens.
 const LOCKED: &str = "raft";
 /// Entries that mark a directory as a Tidelog data directory.
-const DATA_DIR_ENTRIES: [&str; 4] = ["identity", LOCKED, "wal", "topics"];
+const DATA_DIR_ENTRIES: [&str; 5] = ["identity", LOCKED, MARKER, "wal", "topics"];
 /// The maximum number of foreign files that an error message lists.
 const NAMED_MAX: usize = 3;
 
@@ -104,7 +107,11 @@ pub fn is_in_use(fs: &dyn FileSystem, dir: &Path) -> bool {
     fs.lock(&dir.join(LOCKED)).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
-fn lock(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<Box<dyn Send + Sync>> {
+/// Creates a data directory if it is missing, and locks it until the result is dropped.
+///
+/// # Errors
+/// If another process holds the lock, or the directory can't be written.
+pub fn lock(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<Box<dyn Send + Sync>> {
     let locked = dir.join(LOCKED);
     let verb = if dir.exists() { "write to" } else { "create" };
     fs.create_dir_all(&locked).with_context(|| format!("cannot {verb} {}", dir.display()))?;

@@ -5,7 +5,14 @@ use std::{env, io, net::SocketAddr, path::Path};
 use tidelog_broker::config::Endpoint;
 use tidelog_metadata::record::SecurityProtocol;
 
-use crate::{data_dir::identity::Identity, runtime::sockets::ListenerAddresses};
+use crate::{
+    data_dir::{
+        identity::Identity,
+        security_files::{ADMIN, CLIENT_PROPERTIES, LIBRDKAFKA_PROPERTIES, SecurityFiles},
+    },
+    dev::quoted,
+    runtime::sockets::ListenerAddresses,
+};
 
 /// The banner text between the program's version and the reason why the node is not ready.
 pub const NOT_READY: &str = " is running, but not ready: ";
@@ -76,6 +83,13 @@ fn write(
             ("localhost", 9092) => String::new(),
             _ => format!(" -b {host}:{port}"),
         };
+        let files = SecurityFiles::of(dir);
+        let has_admin =
+            config.security_protocol.has_sasl() && files.path(CLIENT_PROPERTIES).exists();
+        if has_admin {
+            write!(out, "{}", secure_examples(program, &files, &format!("{host}:{port}")))?;
+            return out.flush();
+        }
         if config.security_protocol != SecurityProtocol::Plaintext {
             broker += " --command-config client.properties";
         }
@@ -84,6 +98,22 @@ fn write(
         writeln!(out, "  consume   {program} consume greetings{broker}")?;
     }
     out.flush()
+}
+
+/// Returns the commands with which each kind of client logs in as the first user. They name the
+/// files with the password, because standard output often ends up in a log.
+pub fn secure_examples(program: &str, files: &SecurityFiles, brokers: &str) -> String {
+    let [java, librdkafka] = [CLIENT_PROPERTIES, LIBRDKAFKA_PROPERTIES]
+        .map(|name| quoted(&files.path(name).to_string_lossy()).into_owned());
+    let config = format!("--command-config {java}");
+    format!(
+        "\x20 user      {ADMIN}, a super user; its password is in {java}\n\
+         \n\
+         \x20 produce   echo hello | {program} produce greetings --create -b {brokers} {config}\n\
+         \x20 consume   {program} consume greetings -b {brokers} {config}\n\
+         \x20 kcat      kcat -F {librdkafka} -b {brokers} -L\n\
+         \x20 Java      kafka-topics.sh --bootstrap-server {brokers} {config} --list\n"
+    )
 }
 
 /// Returns whether a listener binds all interfaces but advertises `localhost`.

@@ -9,6 +9,7 @@ mod environment;
 mod file;
 mod listener_keys;
 pub mod report;
+mod secure_mode;
 mod security;
 mod toml;
 mod unimplemented_kafka_keys;
@@ -30,7 +31,8 @@ use tidelog_types::setting_definition::{Kind, PropertyError};
 
 use self::{file::Format, unimplemented_kafka_keys::KeyClass};
 use crate::{
-    cli::ServeArgs, data_dir::identity::Identity,
+    cli::ServeArgs,
+    data_dir::{identity::Identity, security_files::SecurityFiles},
     runtime::acquire_dir_and_ports::reject_foreign_dir,
 };
 
@@ -78,10 +80,10 @@ pub struct RawSetting {
     pub origin: Origin,
 }
 
-/// Omits the value, which may be a secret.
+/// Shows only the source, because the value, and even an unknown key, may be a secret.
 impl fmt::Debug for RawSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.origin, key_prefix(&self.key))
+        write!(f, "{}", self.origin)
     }
 }
 
@@ -116,6 +118,8 @@ pub struct NoEffectKey {
 pub struct LoadedSettings {
     /// The parsed settings. Complete only if `problems` is empty.
     pub settings: NodeSettings,
+    /// The node's certificates and credentials, if `--secure` or its directory makes it secure.
+    pub security_files: Option<SecurityFiles>,
     /// The source of each explicit setting, by key.
     origins: BTreeMap<String, Origin>,
     /// Errors that prevent the node from starting.
@@ -173,10 +177,24 @@ impl LoadedSettings {
         layers.extend(file);
         layers.push(Layer { given: environment.kafka_vars, is_kafka_source: true });
         layers.extend([ours(environment.tidelog_vars), ours(flags)]);
+        let default_dir = &loaded.settings.broker.log_dirs;
+        let files = SecurityFiles::of(last_value(&layers, "log.dirs").unwrap_or(default_dir));
+        let files = (args.secure || files.is_secure()).then_some(files);
+        if let Some(files) = &files {
+            // An address without a listener's name now means SASL_SSL.
+            let flags = ServeArgs { secure: true, ..args.clone() }.to_settings(&mut Vec::new());
+            layers.pop();
+            layers.push(ours(flags));
+            layers.insert(0, secure_mode::layer(files));
+        }
         listener_keys::normalize(&mut layers);
         loaded.merge_layers(layers);
         loaded.check_dir_and_addresses();
         loaded.check_security(environment.jaas_file.as_deref());
+        if let Some(files) = files {
+            loaded.check_secure_mode(&files);
+            loaded.security_files = Some(files);
+        }
         loaded.warn_about_risks();
         loaded.note_cluster_signs();
         loaded.problems.sort_by(|one, other| one.origin.cmp(&other.origin));
@@ -371,7 +389,7 @@ impl LoadedSettings {
         // only a warning.
         let is_variable = matches!(origin, Origin::Variable(_));
         // Without its backslash, the rest of a long secret looks like a line with a key.
-        let may_be_secret = key_prefix(&key) != key
+        let is_suspect = key_prefix(&key) != key
             || is_kafka_source && !is_variable && (value.is_empty() || !key.contains('.'));
         let (list, text) = match unimplemented_kafka_keys::class(&key) {
             Some(KeyClass::Satisfied | KeyClass::Renamed(_)) => return,
@@ -408,7 +426,7 @@ impl LoadedSettings {
                     (None, Some(nearest)) => {
                         format!("unknown setting {:?}; did you mean {nearest:?}?", key_prefix(&key))
                     }
-                    (None, None) if may_be_secret => UNQUOTED_KEY.to_owned(),
+                    (None, None) if is_suspect => UNQUOTED_KEY.to_owned(),
                     (None, None) if is_kafka_source => {
                         format!("{key:?} is no setting of Kafka's or Tidelog's")
                     }
@@ -447,6 +465,12 @@ impl LoadedSettings {
 pub fn key_prefix(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c));
     &text[..end.unwrap_or(text.len())]
+}
+
+/// Returns whether the value of a key, which may be unknown, must not be shown.
+pub fn may_be_secret(key: &str) -> bool {
+    let property = NodeSettings::property(key);
+    property.map_or_else(|| security::is_security_key(key), |it| it.kind == Kind::Secret)
 }
 
 /// Returns the value that the last source gives a key, before the sources are merged.

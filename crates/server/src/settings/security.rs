@@ -18,6 +18,7 @@ use tidelog_types::Secret;
 
 use super::{
     Diagnostic, LoadedSettings, NoEffectKey, Origin, RawSetting, environment::JAVA_OPTIONS, file,
+    secure_mode,
 };
 use crate::runtime::listener_tls::ListenerTls;
 
@@ -153,7 +154,7 @@ impl LoadedSettings {
 
     fn report_unused_keys(&mut self, listeners: &Listeners) {
         let usage = KeyUsage::of(&self.settings, listeners);
-        for (key, origin) in &self.origins {
+        for (key, origin) in self.origins.iter().filter(|(_, it)| **it != secure_mode::ORIGIN) {
             let (key, origin) = (key.clone(), origin.clone());
             match ListenerKey::parse(&key).filter(|it| !usage.has_listener(it.listener)) {
                 // A misspelled name would leave the real listener without the setting.
@@ -214,7 +215,8 @@ impl LoadedSettings {
             );
             found.push(("listeners", text));
         }
-        let asks_for_certificates = settings.get(CLIENT_AUTH).is_some_and(|value| value != "none");
+        let asks_for_certificates = settings.get(CLIENT_AUTH).is_some_and(|value| value != "none")
+            && *self.origin(CLIENT_AUTH) != secure_mode::ORIGIN;
         for listener in &listeners.clients {
             let name = &listener.name;
             let own = format!("{LISTENER_PREFIX}{}.{CLIENT_AUTH}", name.to_ascii_lowercase());

@@ -108,6 +108,25 @@ fn three_nodes_on_one_machine_are_one_cluster_and_end_together() {
 }
 
 #[test]
+fn three_secure_nodes_form_a_cluster_in_which_the_admin_can_log_in() {
+    let mut dev = Running::start(tidelog().args(["dev", "--secure", "--port-base", "0"]));
+    let out = dev.0.stdout.take().expect("a piped output");
+    let mut lines = BufReader::new(out).lines().map(|line| line.expect("text"));
+    let (dir, brokers) = (value(&mut lines, "data ", 1), value(&mut lines, "brokers ", 1));
+    let config = value(&mut lines, "user ", 9);
+    for broker in brokers.split(',') {
+        let line = ["raft", "status", "-b", broker, "--command-config", &config, "-o", "json"];
+        let found: Value = serde_json::from_str(&run_tidelog(&line)).expect("JSON");
+        assert_eq!(found["members"].as_array().map(Vec::len), Some(3), "{found}");
+    }
+    run_tidelog(&["topic", "create", "greetings", "-b", &brokers, "--command-config", &config]);
+    let log = fs::read_to_string(Path::new(&dir).join("node-3.log")).expect("a log");
+    let has_tls = |line: &str| line.contains("loaded the TLS") && line.contains("CONTROLLER");
+    assert!(log.lines().any(has_tls), "{log}");
+    assert_eq!(dev.terminate(), Some(0));
+}
+
+#[test]
 fn the_others_keep_running_when_a_node_exits_and_enter_restarts_it() {
     let mut dev = tidelog();
     dev.args(["dev", "--port-base", "0"]).stdin(Stdio::piped()).stdout(Stdio::piped());

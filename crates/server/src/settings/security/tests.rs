@@ -108,7 +108,7 @@ fn a_bad_security_setting_stops_a_secure_node_and_is_reported_on_an_open_one() {
         ("sls.client.auth=required", "did you mean \"ssl.client.auth\""),
         ("listener.name.a.ssl.client.auht=none", "mean \"listener.name.a.ssl.client.auth\""),
         ("listener.name.typo.ssl.client.auth=required", "listeners has no listener TYPO"),
-        ("ssl.crl.location=/a", "is no setting"),
+        ("ssl.client.authentication=REQUIRED", "is no setting"),
         ("super.users=admin", "such as User:admin"),
     ] {
         let [problems, ..] = properties(&format!("{line}\n{SASL}")).diagnostics();
