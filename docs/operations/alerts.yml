@@ -226,6 +226,16 @@ groups:
           description: "{{ $labels.listener }} keeps its previous certificates. The node would not start with these files."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificatereloadfailing"
 
+      # A rolling restart that adds TLS should be over in less time.
+      - alert: PlaintextPeersAllowed
+        expr: tidelog_peer_tls_enabled{job="tidelog"} == 1 unless tidelog_peer_tls_required{job="tidelog"} == 1
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} still admits nodes without TLS"
+          description: "cluster.plaintext.allowed is true, so anyone who reaches the controller listener can act as a node."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#plaintextpeersallowed"
+
   - name: tidelog-transactions
     rules:
       # Twice the default of transaction.max.timeout.ms, after which a coordinator aborts.

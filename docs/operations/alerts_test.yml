@@ -275,6 +275,26 @@ tests:
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificatereloadfailing
       - {alertname: CertificateReloadFailing, eval_time: 18m, exp_alerts: []}
 
+  - name: PlaintextPeersAllowed ignores nodes without TLS, and a migration that ends
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_peer_tls_enabled{job="tidelog",instance="a"}', values: '1x370'}
+      - {series: 'tidelog_peer_tls_required{job="tidelog",instance="a"}', values: '0x370'}
+      - {series: 'tidelog_peer_tls_enabled{job="tidelog",instance="b"}', values: '1x370'}
+      - {series: 'tidelog_peer_tls_required{job="tidelog",instance="b"}', values: '0x60 1x309'}
+      - {series: 'tidelog_peer_tls_enabled{job="tidelog",instance="c"}', values: '0x370'}
+      - {series: 'tidelog_peer_tls_required{job="tidelog",instance="c"}', values: '0x370'}
+    alert_rule_test:
+      - {alertname: PlaintextPeersAllowed, eval_time: 5h, exp_alerts: []}
+      - alertname: PlaintextPeersAllowed
+        eval_time: 6h5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: a still admits nodes without TLS
+              description: cluster.plaintext.allowed is true, so anyone who reaches the controller listener can act as a node.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#plaintextpeersallowed
+
   - name: DiskAlmostFull
     interval: 1m
     input_series:

@@ -10,6 +10,7 @@
 // Helpers shared by the scenarios. No scenario imports from another.
 mod cluster_under_load;
 mod faults;
+mod node_certificates;
 mod requests;
 
 // The scenarios, each named after its claim.
@@ -48,6 +49,7 @@ mod kills_lose_nothing;
 mod lagging_followers_never_take_over;
 mod many_partitions_change_together;
 mod new_leaders_serve_timestamp_lookups;
+mod nodes_authenticate_each_other;
 mod one_way_link_failures_stop_no_partition;
 mod partitions_need_no_controller;
 mod power_loss_loses_nothing;

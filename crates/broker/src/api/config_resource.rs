@@ -3,11 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use kafka_protocol::protocol::{Encodable, StrBytes};
-use tidelog_metadata::{AlterConfigs, Alteration, ControllerError, record::ConfigResource};
+use tidelog_metadata::{
+    AlterConfigs, Alteration, ConfigOperation, ControllerError, record::ConfigResource,
+};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_types::{
     BrokerId, ErrorCode,
     acl::{AclOperation, Resource},
+    setting_definition::PropertyValue as _,
 };
 
 use super::{
@@ -15,7 +18,7 @@ use super::{
     pending_reply::{DEFAULT_TIMEOUT, park},
     request_context::{RequestContext, message},
 };
-use crate::config::dynamic_config::dynamic_value;
+use crate::config::{dynamic_config::dynamic_value, node_authentication::PLAINTEXT_ALLOWED};
 
 /// The resource type of a topic's settings.
 pub(crate) const TOPIC: i8 = 2;
@@ -30,7 +33,7 @@ pub(crate) const GROUP: i8 = 32;
 
 /// The dynamic settings that can switch access control off. Changing one needs the same right as
 /// changing ACLs.
-const ACCESS_CONTROL_KEYS: [&str; 2] = ["authorizer.mode", "cluster.plaintext.allowed"];
+const ACCESS_CONTROL_KEYS: [&str; 2] = ["authorizer.mode", PLAINTEXT_ALLOWED];
 
 /// The error code and message with which a request for a resource is rejected.
 pub(crate) type ResourceError = (ErrorCode, String);
@@ -186,7 +189,37 @@ fn check(
         let allowed = broker.require(context, AclOperation::Alter, Resource::CLUSTER);
         allowed.map_err(|code| (code, format!("Changing {key} needs Alter on the cluster.")))?;
     }
+    if kind == BROKER && forbids_plaintext(&alteration) {
+        check_all_nodes_have_tls(broker)?;
+    }
     Ok(AlterConfigs { resource, alteration })
+}
+
+fn forbids_plaintext(alteration: &Alteration) -> bool {
+    let forbids = |key: &str, value: &str| {
+        key == PLAINTEXT_ALLOWED && bool::read(value.trim()) == Some(false)
+    };
+    match alteration {
+        Alteration::Incremental(changes) => changes.iter().any(|(key, operation)| {
+            matches!(operation, ConfigOperation::Set(value) if forbids(key, value))
+        }),
+        Alteration::ReplaceAll(values) => values.iter().any(|(key, value)| forbids(key, value)),
+    }
+}
+
+/// Forbidding plaintext too early would split the cluster, which then couldn't undo the change.
+fn check_all_nodes_have_tls(broker: &Broker) -> Result<(), ResourceError> {
+    let nodes = broker.settings.broker.plaintext_nodes(&broker.image.load());
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+    let text = format!(
+        "{PLAINTEXT_ALLOWED}=false would cut off the nodes without TLS: node.id {}. Restart them \
+         with an SSL controller listener first, or unregister those that are gone.",
+        nodes.join(", ")
+    );
+    Err((ErrorCode::InvalidConfig, text))
 }
 
 /// Copies the controller's results, in order, into the outcomes that passed validation.

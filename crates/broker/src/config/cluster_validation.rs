@@ -66,7 +66,8 @@ impl BrokerSettings {
             let own = listeners.controller_listener(self);
             let advertised = own.advertised.as_ref().expect("other nodes are always told");
             problems.extend(self.seed_id_mismatch(&seeds, advertised));
-            problems.extend(listeners.unprotected_nodes(self));
+            let unprotected = listeners.unprotected_nodes(self);
+            problems.extend(unprotected.or_else(|| self.unchecked_node_principals()));
             // A single seed may be this machine under another name.
             if seeds.len() > 1 {
                 problems.extend(self.unreachable(&seeds, &own));

@@ -10,7 +10,7 @@ pub(crate) mod heartbeat_fencing_timeouts;
 mod listener_security;
 pub mod listener_settings;
 pub mod listeners;
-mod node_authentication;
+pub(crate) mod node_authentication;
 pub mod seeds;
 pub mod topic_defaults;
 

@@ -5,7 +5,13 @@ use tidelog_metadata::MetadataImage;
 use tidelog_peers::NodePrincipals;
 use tidelog_types::BrokerId;
 
-use super::{BrokerSettings, NodeSettings, dynamic_config};
+use super::{
+    BrokerSettings, NodeSettings, dynamic_config,
+    listeners::{ListenerProblem, Listeners},
+};
+
+/// The key that lets nodes without TLS take part in a cluster that has it.
+pub(crate) const PLAINTEXT_ALLOWED: &str = "cluster.plaintext.allowed";
 
 impl BrokerSettings {
     /// Returns the principals whose certificates may act as nodes.
@@ -13,6 +19,26 @@ impl BrokerSettings {
     pub fn node_principals(&self) -> NodePrincipals {
         let own = &self.cluster_node_principals.0;
         NodePrincipals(if own.is_empty() { &self.super_users.0 } else { own }.clone())
+    }
+
+    /// Returns a problem if the settings name the nodes' principals, but nodes have no TLS.
+    pub(super) fn unchecked_node_principals(&self) -> Option<ListenerProblem> {
+        let principals = &self.cluster_node_principals;
+        let problem = "the controller listener is PLAINTEXT and admits anyone; give it the \
+                       protocol SSL in listener.security.protocol.map, or remove this setting";
+        (!principals.0.is_empty() && self.node_tls_listener().is_none()).then(|| {
+            ListenerProblem::new("cluster.node.principals", &principals.to_string(), problem)
+        })
+    }
+
+    /// Returns the brokers that have registered a controller listener without TLS.
+    pub(crate) fn plaintext_nodes(&self, image: &MetadataImage) -> Vec<BrokerId> {
+        let listeners = Listeners::read(self).expect("the settings were checked");
+        let name = listeners.controller_listener(self).name;
+        let in_plaintext = image.cluster().brokers().filter(|broker| {
+            broker.endpoint(&name).is_some_and(|endpoint| !endpoint.security_protocol.has_tls())
+        });
+        in_plaintext.map(|broker| broker.broker_id).collect()
     }
 }
 
@@ -22,5 +48,46 @@ impl NodeSettings {
     pub fn is_plaintext_allowed(&self, image: &MetadataImage) -> bool {
         let me = BrokerId(self.broker.node_id);
         dynamic_config::effective(self, image, me).broker.cluster_plaintext_allowed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::Principal;
+
+    use super::*;
+
+    fn settings(values: &[(&str, &str)]) -> BrokerSettings {
+        let mut settings = BrokerSettings::default();
+        values.iter().for_each(|(key, value)| settings.set(key, value).expect("a valid setting"));
+        settings
+    }
+
+    #[test]
+    fn super_users_are_the_nodes_unless_others_are_named() {
+        let (admin, node) =
+            (("super.users", "User:admin"), ("cluster.node.principals", "User:node"));
+        for (values, expected) in
+            [(&[][..], [true, true]), (&[admin], [true, false]), (&[admin, node], [false, true])]
+        {
+            let principals = settings(values).node_principals();
+            let admitted = ["admin", "node"].map(|name| principals.admits(&Principal::user(name)));
+            assert_eq!(admitted, expected, "{values:?}");
+        }
+    }
+
+    #[test]
+    fn naming_the_nodes_without_tls_stops_the_start() {
+        for (protocols, expected) in
+            [("CONTROLLER:SSL", &[][..]), ("CONTROLLER:PLAINTEXT", &["cluster.node.principals"])]
+        {
+            let settings = settings(&[
+                ("cluster.seeds", "localhost:9093,localhost:9193"),
+                ("cluster.node.principals", "User:node"),
+                ("listener.security.protocol.map", protocols),
+            ]);
+            let keys: Vec<_> = settings.cluster_problems().iter().map(|it| it.key).collect();
+            assert_eq!(keys, expected);
+        }
     }
 }

@@ -165,7 +165,9 @@ async fn handshake(shared: Arc<PeersInner>, socket: TcpStream, from: SocketAddr)
     };
     let silent = ConnectionError::TimedOut(HELLO_TIMEOUT);
     match timeout(HELLO_TIMEOUT, exchange).await.unwrap_or(Err(silent)) {
-        Ok((_, _, _, Purpose::Greeting)) | Err(ConnectionError::Closed) => {}
+        Ok((_, _, _, Purpose::Greeting)) => {}
+        // A node that gives up in the middle of a TLS handshake resets the connection.
+        Err(ConnectionError::Closed | ConnectionError::Io(_)) => {}
         Ok((reader, writer, peer, purpose)) => {
             let runtime = match (purpose, shared.attached()) {
                 (Purpose::Records, Some(attached)) => attached.runtime.clone(),

@@ -32,7 +32,7 @@ impl ListenerTls {
         }
         if let Some(with_keys) = settings.broker.node_tls_listener() {
             let name = listeners.controller_listener(&settings.broker).name;
-            match NodeTls::load(&settings.tls_for(&with_keys)) {
+            match load_for_nodes(settings, &with_keys) {
                 Ok(tls) => loaded.nodes = Some((name, Arc::new(tls))),
                 Err(error) => errors.push((with_keys, error)),
             }
@@ -56,4 +56,19 @@ impl ListenerTls {
         let interval = Duration::from_millis(settings.broker.ssl_reload_interval_ms);
         CertificateReloader::start(all, interval, registry)
     }
+}
+
+/// Loads the keys of `listener` for use between nodes, and checks that they are a node's.
+fn load_for_nodes(settings: &NodeSettings, listener: &str) -> Result<NodeTls, TlsError> {
+    let tls = NodeTls::load(&settings.tls_for(listener))?;
+    let own = tls.own_principal()?;
+    if settings.broker.node_principals().admits(&own) {
+        return Ok(tls);
+    }
+    let problem = format!(
+        "it lacks this node's own certificate, which the other nodes would therefore refuse; add \
+         {} to cluster.node.principals on all nodes. While that is empty, super.users applies",
+        own.as_str().escape_debug()
+    );
+    Err(TlsError::Invalid { origin: "cluster.node.principals".to_owned(), problem })
 }

@@ -1,0 +1,83 @@
+//! Tests a cluster with mutual TLS between its nodes.
+
+use std::time::{Duration, Instant};
+
+use tidelog_security::tls::CertificateAuthority;
+use tidelog_tests::{
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    full_run::check_speed,
+    topics::{NewTopic, wait_until_in_sync},
+};
+
+use crate::{
+    REPLICAS, long_timeouts,
+    node_certificates::{DAY, NODE, PLAINTEXT_ALLOWED, STILL_OPEN, issue, trust, with_tls},
+    requests::{elect_preferred, write_at},
+    sized,
+};
+
+const TOPIC: &str = "orders";
+
+/// Starts three nodes, of which node n leads partition n - 1. No timeout ever fences one of them.
+fn start(authority: &CertificateAuthority) -> Cluster {
+    let mut cluster = Cluster::new(3, long_timeouts());
+    for node in cluster.numbers() {
+        let add_tls = with_tls(authority, (&cluster, node));
+        cluster[node].change(add_tls);
+    }
+    cluster.restart();
+    NewTopic::on(TOPIC, &[&[1, 2, 3], &[2, 3, 1], &[3, 1, 2]]).create(&cluster[1]);
+    cluster
+}
+
+#[test]
+fn a_crash_is_noticed_at_once_and_a_new_node_joins() {
+    let authority = CertificateAuthority::generate("cluster").unwrap();
+    let mut cluster = start(&authority);
+    for _ in 0..sized(1, 10) {
+        wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+        let leader = cluster.leader();
+        elect_preferred(&mut cluster[leader].wire(), TOPIC, 3);
+        write_at(&cluster, &[leader], TOPIC, leader - 1);
+        let others: Vec<usize> = cluster.numbers().filter(|node| *node != leader).collect();
+        cluster[leader].kill();
+        let began = Instant::now();
+        write_at(&cluster, &others, TOPIC, leader - 1);
+        check_speed("the failover with TLS", began.elapsed(), Duration::from_secs(1));
+        cluster.restart();
+    }
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+
+    // This node starts in plaintext, which the others refuse.
+    let options = long_timeouts().set(PLAINTEXT_ALLOWED, "true").expect_log(STILL_OPEN);
+    let new = cluster.join(with_tls(&authority, (&cluster, 4))(options));
+    NewTopic::on("joined", &[&[new, 1, 2]]).create(&cluster[new]);
+    write_at(&cluster, &[new], "joined", 0);
+}
+
+#[test]
+fn a_stranger_is_refused_until_it_has_a_nodes_certificate() {
+    let [ours, theirs] = ["ours", "theirs"].map(|it| CertificateAuthority::generate(it).unwrap());
+    let mut cluster = start(&ours);
+    assert!(cluster[3].terminate().success());
+
+    issue(&ours, (&cluster, 3), "alice", DAY);
+    cluster[3].spawn();
+    assert!(!cluster[3].wait_for_exit(CLUSTER_TIMEOUT).success());
+    cluster[3].wait_for_log("add User:CN=alice to cluster.node.principals");
+
+    for node in cluster.numbers() {
+        cluster[node].change(|options| options.expect_log("TLS failed"));
+    }
+    issue(&theirs, (&cluster, 3), NODE, DAY);
+    trust(&[&ours, &theirs], (&cluster, 3));
+    cluster[3].spawn();
+    cluster[1].wait_for_log("add the CA that signed the certificate to the truststore");
+    cluster[3].wait_for_log("the peer rejected this end's certificate");
+    write_at(&cluster, &[1, 2], TOPIC, 2);
+    assert!(!cluster[3].is_ready());
+
+    issue(&ours, (&cluster, 3), NODE, DAY);
+    cluster[3].wait_until_ready();
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+}
