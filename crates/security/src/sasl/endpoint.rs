@@ -6,7 +6,6 @@ use tidelog_types::Secret;
 use ureq::{
     Agent, Body,
     http::{Response, StatusCode, Uri},
-    tls::{Certificate, RootCerts, TlsConfig},
 };
 
 use crate::tls::{self, TlsSettings};
@@ -103,23 +102,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Returns a client that contacts only the configured server: it uses no proxy and follows no
-/// redirect.
 fn agent(url: &Uri, settings: &TlsSettings) -> Result<Agent, String> {
-    let trusted = match url.scheme_str() {
-        Some("https") => tls::trusted_certificates(settings).map_err(|error| error.to_string())?,
-        _ => Vec::new(),
-    };
-    let roots = trusted.iter().map(|der| Certificate::from_der(der).to_owned());
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(tls::crypto_provider().into())
-        .root_certs(RootCerts::from(roots))
-        .build();
-    let config = Agent::config_builder()
-        .tls_config(tls)
-        .proxy(None)
-        .max_redirects(0)
-        .http_status_as_error(false)
-        .timeout_global(Some(TIMEOUT));
-    Ok(config.build().new_agent())
+    let config = (url.scheme_str() == Some("https")).then(|| tls::client_config(settings));
+    Ok(tls::http_agent(config.transpose().map_err(|error| error.to_string())?, TIMEOUT))
 }

@@ -126,18 +126,6 @@ pub fn client_config(settings: &TlsSettings) -> Result<Arc<ClientConfig>, TlsErr
     Ok(client(provider::for_client(settings)?, identity.as_ref(), Arc::new(verifier)))
 }
 
-/// Returns the CAs for an HTTPS client that can't take a [`ClientConfig`]: those of the truststore,
-/// or else the system's. Blocks.
-///
-/// # Errors
-/// If the truststore is unusable.
-pub fn trusted_certificates(
-    settings: &TlsSettings,
-) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let trusted = Stores::read(settings)?.trusted(settings)?.map_or_else(system_roots, Ok)?;
-    Ok(trusted.into_iter().map(|certificate| certificate.der).collect())
-}
-
 fn system_roots() -> Result<Vec<Certificate>, TlsError> {
     let found = rustls_native_certs::load_native_certs().certs;
     let roots: Vec<_> = found.iter().filter_map(|der| Certificate::parse(der)).collect();

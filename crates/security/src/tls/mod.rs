@@ -20,7 +20,7 @@ mod verifier;
 
 pub use authority::{CertificateAuthority, IssuedCertificate, certificate_hosts};
 pub use certificate::{CertificateSummary, Store};
-pub use configs::{NodeTls, ServerTls, client_config, trusted_certificates};
+pub use configs::{NodeTls, ServerTls, client_config};
 pub use error::{TlsError, remedy};
 pub use https::http_agent;
 pub use keystore::jks;

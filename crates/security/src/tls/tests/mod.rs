@@ -1,5 +1,6 @@
 //! Tests of TLS settings, with handshakes in memory and files that real tools write.
 
+mod fuzz_corpus;
 mod handshakes;
 mod keystores;
 mod names;
