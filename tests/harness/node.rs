@@ -218,6 +218,8 @@ impl Node {
                 command.arg("--listen").arg(listener);
             }
             command.arg("--admin").arg(format!("127.0.0.1:{}", self.admin_port));
+            // Tests read the metrics of nodes with logins or ACLs too.
+            command.env("TIDELOG_FALLBACK_ADMIN_METRICS_ANONYMOUS", "true");
         }
         for (key, value) in &self.options.settings {
             command.arg("--set").arg(format!("{key}={value}"));

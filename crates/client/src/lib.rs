@@ -15,6 +15,7 @@ mod connection;
 mod framed_socket;
 mod leader_and_offset_lookup;
 mod login;
+mod page_client;
 mod partitioner;
 pub mod request_builders;
 mod resolve_and_connect;
@@ -34,6 +35,7 @@ pub use framed_socket::{Wire, is_closed_by_peer};
 pub use leader_and_offset_lookup::{
     AttemptError, Leader, check_code, find_leader, find_leaders, list_offsets,
 };
+pub use page_client::{Page, PageClient, PageError};
 pub use partitioner::partition_of_key;
 pub use resolve_and_connect::{ConnectError, connect_any, operator_socket};
 pub use retry::{Retries, RetryPolicy, is_retriable_code};

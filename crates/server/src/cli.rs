@@ -132,7 +132,8 @@ pub struct ServeArgs {
     /// other machines (advertised.listeners)
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub advertise: Vec<String>,
-    /// Address for metrics and health pages; "" turns them off (admin.listener)
+    /// Address for metrics and health pages, with https:// for TLS; ""
+    /// turns them off (admin.listener)
     #[arg(long, value_name = "HOST:PORT")]
     pub admin: Option<String>,
     /// This node's number in its cluster (node.id)

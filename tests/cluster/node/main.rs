@@ -1,6 +1,7 @@
 //! Tests that run the real broker process under kills, power loss, disk damage and bad clients.
 
 mod admin;
+mod admin_port_access;
 mod bench_command;
 mod bench_verify;
 mod catch_up_reads;

@@ -7,6 +7,7 @@ use std::{
     fs,
 };
 
+use tidelog_security::tls::CertificateAuthority;
 use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     batch::Batch,
@@ -15,6 +16,7 @@ use tidelog_tests::{
     groups::await_coordinator,
     http,
     node::{NODE_TIMEOUT, Node, Options},
+    ports,
     topics::NewTopic,
     wire::Wire,
 };
@@ -81,6 +83,7 @@ fn the_documentation_lists_every_metric() {
     let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
     let mut shown = families(&metrics);
     shown.extend(families(&controller_metrics()));
+    shown.extend(families(&certificate_metrics()));
     let unseen: Vec<String> =
         named_in_sources().into_iter().filter(|n| !shown.contains_key(n)).collect();
     assert!(unseen.is_empty(), "named in the sources and not shown: {unseen:?}");
@@ -96,6 +99,19 @@ fn the_documentation_lists_every_metric() {
         return;
     }
     assert_eq!(tables, expected, "docs/metrics.md is stale; run\n    {REGENERATE}");
+}
+
+/// Returns the TLS metrics of a node with an SSL listener.
+fn certificate_metrics() -> String {
+    let authority = CertificateAuthority::generate("CA").expect("a CA");
+    let issued = authority.issue("node", &[], NODE_TIMEOUT * 10).expect("a certificate");
+    let options = Options::default()
+        .listen(&format!("SSL://127.0.0.1:{}", ports::free()))
+        .set("ssl.keystore.certificate.chain", &issued.certificate_pem)
+        .env("KAFKA_SSL_KEYSTORE_KEY", issued.key_pem.expose());
+    let node = Node::start(options);
+    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    metrics.split_inclusive('\n').filter(|line| line.contains("tidelog_tls_")).collect()
 }
 
 /// Returns the metrics of an active controller in a two-node cluster, after its peer was killed.

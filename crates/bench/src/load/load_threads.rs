@@ -23,7 +23,7 @@ use super::{
 use crate::{
     args::{BrokerArgs, LoadArgs},
     measure::{
-        broker_monitor::{self, BrokerMonitor},
+        broker_monitor::{BrokerMonitor, SampleSources},
         stats_collector::Collector,
         thread_stats::{Stats, StatsUpdate, Window},
     },
@@ -101,7 +101,7 @@ pub(super) fn run_workers<S: Send + 'static>(
     broker: &BrokerArgs,
     mut progress: Progress,
 ) -> Result<LoadResult> {
-    broker_monitor::check(broker)?;
+    let sources = SampleSources::open(broker, &args.security.client_config().security)?;
     let threads = specs.len();
     let (ready, connected) = sync_channel(threads);
     let (sender, updates) = sync_channel(STATS_UPDATES_MAX);
@@ -122,7 +122,7 @@ pub(super) fn run_workers<S: Send + 'static>(
     let start = begin + args.warmup();
     let window = Window { begin, start, end: start + args.duration };
     workers.iter().try_for_each(|(start, _)| start.send(window))?;
-    let watch = BrokerMonitor::start(broker, window);
+    let watch = BrokerMonitor::start(sources, window);
     let mut collector = Collector::new(threads, window);
     let mut now = Instant::now();
     for update in updates {

@@ -9,10 +9,11 @@ use std::{
 };
 
 use anyhow::{Result, anyhow};
+use tidelog_client::ClientSecurity;
 
 use super::{
     process_usage,
-    prometheus_scraper::{Metrics, scrape},
+    prometheus_scraper::{Metrics, Scraper},
     thread_stats::Window,
 };
 use crate::{
@@ -45,20 +46,31 @@ struct BrokerSample {
     metrics: Metrics,
 }
 
-/// Takes one sample before the run, so that a wrong `--pid` or `--metrics` fails immediately.
-///
-/// # Errors
-/// When the process or the metrics endpoint cannot be read.
-pub(crate) fn check(args: &BrokerArgs) -> Result<()> {
-    BrokerSample::take(args).map(drop)
+/// The process and the metrics page from which samples are taken.
+pub(crate) struct SampleSources {
+    pid: Option<u32>,
+    scraper: Option<Scraper>,
+}
+
+impl SampleSources {
+    /// Takes one sample before the run, so that a wrong `--pid` or `--metrics` fails immediately.
+    ///
+    /// # Errors
+    /// When the process or the metrics endpoint cannot be read.
+    pub fn open(args: &BrokerArgs, security: &ClientSecurity) -> Result<SampleSources> {
+        let scraper = args.metrics.as_deref().map(|url| Scraper::new(url, security)).transpose()?;
+        let mut sources = SampleSources { pid: args.pid, scraper };
+        BrokerSample::take(&mut sources)?;
+        Ok(sources)
+    }
 }
 
 impl BrokerMonitor {
-    pub fn start(args: &BrokerArgs, window: Window) -> BrokerMonitor {
+    pub fn start(mut sources: SampleSources, window: Window) -> BrokerMonitor {
         let (running, ended) = sync_channel(0);
-        let anything = args.pid.is_some() || args.metrics.is_some();
-        let args = args.clone();
-        let thread = anything.then(|| thread::spawn(move || run_monitor(&args, window, &ended)));
+        let anything = sources.pid.is_some() || sources.scraper.is_some();
+        let thread =
+            anything.then(|| thread::spawn(move || run_monitor(&mut sources, window, &ended)));
         BrokerMonitor { thread, running }
     }
 
@@ -74,14 +86,18 @@ impl BrokerMonitor {
     }
 }
 
-fn run_monitor(args: &BrokerArgs, window: Window, ended: &Receiver<()>) -> Result<BrokerStats> {
+fn run_monitor(
+    sources: &mut SampleSources,
+    window: Window,
+    ended: &Receiver<()>,
+) -> Result<BrokerStats> {
     let mut stats = BrokerStats::default();
     wait(ended, window.start);
-    let first = BrokerSample::take(args)?;
+    let first = BrokerSample::take(sources)?;
     let mut last = None;
     for second in 0.. {
         let over = wait(ended, window.end_of(second)) || window.end_of(second) == window.end;
-        let sample = BrokerSample::take(args)?;
+        let sample = BrokerSample::take(sources)?;
         for (name, value) in sample.series(last.as_ref().unwrap_or(&first)) {
             stats.series.entry(name.to_owned()).or_default().push(value);
         }
@@ -105,9 +121,10 @@ fn wait(ended: &Receiver<()>, until: Instant) -> bool {
 }
 
 impl BrokerSample {
-    fn take(args: &BrokerArgs) -> Result<BrokerSample> {
-        let metrics = args.metrics.as_deref().map(scrape).transpose()?.unwrap_or_default();
-        let process = args.pid.map(process_usage::usage).transpose()?;
+    fn take(sources: &mut SampleSources) -> Result<BrokerSample> {
+        let metrics =
+            sources.scraper.as_mut().map(Scraper::scrape).transpose()?.unwrap_or_default();
+        let process = sources.pid.map(process_usage::usage).transpose()?;
         Ok(BrokerSample { time: Instant::now(), process, metrics })
     }
 

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use tidelog_client::{ClientSecurity, PageClient};
 
 /// The timeout of one scrape.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,18 +31,34 @@ impl Metrics {
     }
 }
 
-/// Fetches and parses the metrics at `url`.
-///
-/// # Errors
-/// When the request fails, or the response has no Prometheus metrics.
-pub(crate) fn scrape(url: &str) -> Result<Metrics> {
-    let agent: ureq::Agent =
-        ureq::Agent::config_builder().timeout_global(Some(SCRAPE_TIMEOUT)).build().into();
-    let page = agent.get(url).call().and_then(|mut response| response.body_mut().read_to_string());
-    let metrics = parse(&page.with_context(|| format!("cannot read metrics from {url}"))?);
-    let found = !metrics.counters.is_empty() || !metrics.gauges.is_empty();
-    ensure!(found, "{url} is no page of Prometheus metrics");
-    Ok(metrics)
+/// Reads one server's metrics repeatedly.
+pub(crate) struct Scraper {
+    url: String,
+    client: PageClient,
+}
+
+impl Scraper {
+    /// # Errors
+    /// When the URL or the TLS settings are invalid.
+    pub fn new(url: &str, security: &ClientSecurity) -> Result<Scraper> {
+        let client = PageClient::new(url, security, SCRAPE_TIMEOUT);
+        let client = client.with_context(|| format!("cannot read metrics from {url}"))?;
+        Ok(Scraper { url: url.to_owned(), client })
+    }
+
+    /// Fetches and parses the metrics.
+    ///
+    /// # Errors
+    /// When the request fails, or the response has no Prometheus metrics.
+    pub fn scrape(&mut self) -> Result<Metrics> {
+        let Scraper { url, client } = self;
+        let page = client.get("").with_context(|| format!("cannot read metrics from {url}"))?;
+        ensure!(page.status == 200, "cannot read metrics from {url}: HTTP status {}", page.status);
+        let metrics = parse(&page.text);
+        let found = !metrics.counters.is_empty() || !metrics.gauges.is_empty();
+        ensure!(found, "{url} is no page of Prometheus metrics");
+        Ok(metrics)
+    }
 }
 
 /// Parses a metrics page into counters and gauges. Labels are kept as unparsed text.

@@ -20,6 +20,17 @@ impl NodeSettings {
             || broker.node_tls_listener().is_some()
             || broker.authorizer_class_name.is_set()
     }
+
+    /// Returns whether any listener serves clients that have neither a login nor a certificate.
+    #[must_use]
+    pub fn admits_anonymous_clients(&self) -> bool {
+        let clients = Listeners::read(&self.broker).map(|it| it.clients).unwrap_or_default();
+        clients.iter().any(|client| match client.security_protocol {
+            SecurityProtocol::Plaintext => true,
+            SecurityProtocol::Ssl => self.tls_for(&client.name).client_auth != "required",
+            SecurityProtocol::SaslPlaintext | SecurityProtocol::SaslSsl => false,
+        })
+    }
 }
 
 impl BrokerSettings {

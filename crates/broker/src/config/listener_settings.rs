@@ -14,6 +14,9 @@ use super::{NodeSettings, listeners::Listeners};
 /// The start of every key that applies to one listener.
 pub const LISTENER_PREFIX: &str = "listener.name.";
 
+/// The listener name under which the admin port has its TLS settings.
+pub const ADMIN_LISTENER: &str = "admin";
+
 /// The parts of a key that applies to one listener.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ListenerKey<'a> {
@@ -69,9 +72,10 @@ impl NodeSettings {
     pub fn tls_for(&self, listener: &str) -> TlsSettings {
         let mut tls = self.tls.clone();
         // As in Kafka (KIP-684), only its own setting makes a SASL listener ask for certificates.
+        // The admin port takes passwords too, so it follows the same rule.
         let listeners = Listeners::read(&self.broker).map(|it| it.clients).unwrap_or_default();
         let named = listeners.iter().find(|it| it.name.eq_ignore_ascii_case(listener));
-        if named.is_some_and(|named| named.security_protocol.has_sasl()) {
+        if named.map_or(listener == ADMIN_LISTENER, |named| named.security_protocol.has_sasl()) {
             tls.client_auth = TlsSettings::default().client_auth;
         }
         for (key, text) in self.values_of(listener, TlsSettings::PROPERTIES) {
@@ -164,8 +168,9 @@ mod tests {
             ("ssl.client.auth", "required"),
             ("listener.name.own.ssl.client.auth", "requested"),
         ]);
-        let found = ["SSL", "SASL_SSL", "OWN"].map(|name| settings.tls_for(name).client_auth);
-        assert_eq!(found, ["required", "none", "requested"]);
+        let found = ["SSL", "SASL_SSL", "OWN", ADMIN_LISTENER]
+            .map(|name| settings.tls_for(name).client_auth);
+        assert_eq!(found, ["required", "none", "requested", "none"]);
     }
 
     #[test]

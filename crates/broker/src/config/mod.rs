@@ -131,8 +131,12 @@ settings! {
         leader_imbalance_per_broker_percentage: i32 = "leader.imbalance.per.broker.percentage",
             Kind::Int { min: 0, max: 100 }, "10";
         /// Address of the HTTP pages with metrics and health, as HOST:PORT; empty turns them off.
-        /// They have no authentication: only your monitoring should reach them.
+        /// With https://HOST:PORT they use TLS, by the node's `ssl.*` settings and those that start
+        /// with `listener.name.admin.`
         admin_listener: String = "admin.listener", Kind::Text, "127.0.0.1:9644";
+        /// Lets anyone who reaches `admin.listener` read the metrics, which name topics and groups.
+        /// Otherwise a reader needs what a Kafka client needs to describe the cluster.
+        admin_metrics_anonymous: bool = "admin.metrics.anonymous", Kind::Boolean, "false";
         /// The format of log lines: text for people, or one JSON object per line for programs. What
         /// a node prints on standard output is always text.
         logging_format: String = "logging.format", Kind::Choice(&["plain", "json"]), "plain";
@@ -595,15 +599,25 @@ impl BrokerSettings {
     /// Returns the address of the metrics and health pages, or `None` if they are disabled.
     ///
     /// # Errors
-    /// Fails unless `admin.listener` is empty or `host:port`.
+    /// Fails unless `admin.listener` is empty or `host:port`, with an optional scheme.
     pub fn admin(&self) -> Result<Option<Endpoint>, ConfigError> {
         if self.admin_listener.is_empty() {
             return Ok(None);
         }
         let value = self.admin_listener.clone();
-        let expected = "host:port, such as 127.0.0.1:9644";
+        let expected = "host:port or https://host:port, such as 127.0.0.1:9644";
         let error = ConfigError::InvalidLocation { key: "admin.listener", value, expected };
-        host_and_port(&self.admin_listener).map(Some).ok_or(error)
+        let address = match self.admin_listener.split_once("://") {
+            Some(("http" | "https", address)) => address,
+            _ => &self.admin_listener,
+        };
+        host_and_port(address).map(Some).ok_or(error)
+    }
+
+    /// Returns whether the admin pages are served over HTTPS.
+    #[must_use]
+    pub fn admin_has_tls(&self) -> bool {
+        self.admin_listener.starts_with("https://")
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kafka_protocol::messages::DescribeConfigsRequest;
 use tidelog_client::{
-    Cluster,
+    ClientSecurity, Cluster, PageClient, PageError,
     request_builders::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
 };
 
@@ -13,6 +13,8 @@ use crate::command_error::Failure;
 
 /// The timeout for each admin page. It is short because a status check must be quick.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
+const OK: u16 = 200;
+const SERVICE_UNAVAILABLE: u16 = 503;
 /// The free fraction of the disk below which it counts as almost full, as in
 /// `operations/alerts.yml`.
 const FREE_FRACTION_MIN: f64 = 0.05;
@@ -67,32 +69,39 @@ pub(super) async fn find(cluster: &Cluster) -> Result<Option<String>, Failure> {
     Ok(listener.and_then(|listener| loopback_address(listener.value.as_deref()?)))
 }
 
-/// Returns the loopback address with a listener's port.
+/// Returns the loopback address with a listener's port. A certificate is more likely to name
+/// `localhost` than an IP address.
 fn loopback_address(listener: &str) -> Option<String> {
     let (_, port) = listener.rsplit_once(':')?;
     let port = port.parse::<u16>().ok().filter(|port| *port != 0)?;
-    Some(format!("127.0.0.1:{port}"))
+    let host = if listener.starts_with("https://") { "https://localhost" } else { "127.0.0.1" };
+    Some(format!("{host}:{port}"))
 }
 
 /// Fetches and parses `/readyz` and `/metrics`.
 ///
 /// # Errors
-/// Returns a message if the address doesn't respond or is not a Tidelog admin port.
-pub(super) fn query(address: &str) -> Result<AdminPages, String> {
-    let config = ureq::Agent::config_builder().timeout_global(Some(PAGE_TIMEOUT));
-    let agent: ureq::Agent = config.http_status_as_error(false).build().into();
-    let get = |page: &str| {
-        let response = agent.get(format!("http://{address}{page}")).call();
-        let read = response.and_then(|mut response| {
-            let text = response.body_mut().read_to_string()?;
-            Ok((response.status().is_success(), text))
-        });
-        read.map_err(|error| format!("the admin port at {address} does not answer: {error}"))
+/// If the address doesn't respond, refuses this client, or is not a Tidelog admin port.
+pub(super) fn query(address: &str, security: &ClientSecurity) -> Result<AdminPages, PageError> {
+    let in_context = |error| match error {
+        PageError::Refused(why) => {
+            PageError::Refused(format!("the admin port at {address}: {why}"))
+        }
+        PageError::Unreachable(why) => {
+            PageError::Unreachable(format!("the admin port at {address} does not answer: {why}"))
+        }
     };
-    let ((is_ready, ready), (_, metrics)) = (get("/readyz")?, get("/metrics")?);
-    let metrics = read_metrics(&metrics);
-    if !metrics.keys().any(|name| name.starts_with("tidelog_")) {
-        return Err(format!("{address} is no admin port of Tidelog"));
+    let scheme = if address.contains("://") { "" } else { "http://" };
+    let url = format!("{scheme}{}", address.trim_end_matches('/'));
+    let mut client = PageClient::new(&url, security, PAGE_TIMEOUT).map_err(in_context)?;
+    // Only `/metrics` asks for the login that `/readyz` needs for its details, so it comes first.
+    let metrics = client.get("/metrics").map_err(in_context)?;
+    let ready = client.get("/readyz").map_err(in_context)?;
+    // A node that is starting can't check logins, but still reports that it isn't ready.
+    let is_starting = metrics.status == SERVICE_UNAVAILABLE && ready.status == SERVICE_UNAVAILABLE;
+    let (is_ready, ready, metrics) = (ready.status == OK, ready.text, read_metrics(&metrics.text));
+    if !is_starting && !metrics.keys().any(|name| name.starts_with("tidelog_")) {
+        return Err(PageError::Unreachable(format!("{address} is no admin port of Tidelog")));
     }
     Ok(AdminPages {
         address: address.to_owned(),
@@ -206,6 +215,7 @@ mod tests {
             ("127.0.0.1:9644", Some("127.0.0.1:9644")),
             ("0.0.0.0:7000", Some("127.0.0.1:7000")),
             ("[::]:7000", Some("127.0.0.1:7000")),
+            ("https://0.0.0.0:7000", Some("https://localhost:7000")),
             ("127.0.0.1:0", None),
             ("", None),
         ] {

@@ -9,10 +9,10 @@ mod peer_security;
 
 use clap::Args;
 use serde_json::{Value, json};
-use tidelog_client::Cluster;
+use tidelog_client::{ClientSecurity, Cluster, PageError};
 
 use crate::{
-    cluster_connection::connect,
+    cluster_connection::{connect, load_security},
     command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
     finalize_upgrade::Level,
@@ -38,7 +38,7 @@ const WAITS_FOR_CLUSTER: &str = "waiting for the cluster of ";
 #[command(after_help = EXIT_CODES)]
 pub struct StatusArgs {
     /// Tidelog's admin port; found automatically for a broker on this machine
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "[https://]HOST:PORT")]
     pub admin: Option<String>,
     /// How to print
     #[arg(long, short, value_enum, default_value_t)]
@@ -82,10 +82,10 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
 async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
     let mut cluster = match connect(&args.brokers).await {
         Ok(cluster) => cluster,
-        Err(failure) => return Err(explain_unavailable(failure, args.admin.as_deref()).await),
+        Err(failure) => return Err(explain_unavailable(failure, args).await),
     };
     if let Err(failure) = cluster.refresh(None).await.map_err(Failure::from) {
-        return Err(explain_unavailable(failure, args.admin.as_deref()).await);
+        return Err(explain_unavailable(failure, args).await);
     }
     let (mut problems, mut unchecked) = (Vec::new(), unchecked(&cluster).await);
     let brokers = brokers::find(&mut cluster, &mut problems).await;
@@ -110,7 +110,7 @@ async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
     let admin = match admin {
         None => None,
         Some(address) => {
-            match query_admin(address).await {
+            match query_admin(address, cluster.config.security.clone()).await {
                 Ok(pages) => {
                     problems.extend(pages.problems.iter().cloned());
                     // Report only counts above the limit: this command's own connection is
@@ -119,8 +119,12 @@ async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
                     problems.extend(pages.connection_limit_problem().filter(|_| open > limit));
                     Some(pages)
                 }
+                Err(PageError::Refused(why)) if args.admin.is_none() => {
+                    unchecked.push(format!("readiness, disk space and corruption: {why}"));
+                    None
+                }
                 Err(problem) => {
-                    problems.push(problem);
+                    problems.push(problem.to_string());
                     None
                 }
             }
@@ -168,15 +172,16 @@ async fn unchecked(cluster: &Cluster) -> Vec<String> {
     unchecked
 }
 
-async fn query_admin(address: String) -> Result<AdminPages, String> {
-    let joined = tokio::task::spawn_blocking(move || admin_port::query(&address)).await;
+async fn query_admin(address: String, security: ClientSecurity) -> Result<AdminPages, PageError> {
+    let joined = tokio::task::spawn_blocking(move || admin_port::query(&address, &security)).await;
     joined.expect("asking does not panic")
 }
 
 /// Adds to a connection failure any cause that the admin port reports.
-async fn explain_unavailable(failure: Failure, admin: Option<&str>) -> Failure {
-    let Some(address) = admin else { return failure };
-    let Ok(pages) = query_admin(address.to_owned()).await else { return failure };
+async fn explain_unavailable(failure: Failure, args: &StatusArgs) -> Failure {
+    let Some(address) = args.admin.clone() else { return failure };
+    let Ok(security) = load_security(&args.brokers) else { return failure };
+    let Ok(pages) = query_admin(address, security).await else { return failure };
     match (failure, pages.connection_limit_problem()) {
         (Failure::Message { exit, message, .. }, Some(full)) => {
             let tip = "end some clients, or raise what limits them: max.connections, or the open \

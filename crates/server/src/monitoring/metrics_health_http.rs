@@ -2,7 +2,9 @@
 //!
 //! It runs on its own thread, so that its system calls don't delay Kafka clients and it still
 //! responds when the broker doesn't. Connections are limited in number and duration, so an
-//! incomplete request can't block later ones.
+//! incomplete request or handshake can't block later ones.
+//!
+//! A port with TLS also serves plain HTTP, but only the pages for probes, which have no secrets.
 
 use std::{
     io,
@@ -13,9 +15,9 @@ use std::{
 };
 
 use axum::{
-    Router,
+    Extension, Router,
     extract::State,
-    http::{StatusCode, header},
+    http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
     routing::get,
 };
@@ -27,17 +29,25 @@ use hyper_util::{
 use prometheus::{Registry, TextEncoder};
 use tidelog_net::ClientLog;
 use tidelog_protocol::wrong_protocol_detection::ForeignProtocol;
+use tidelog_security::tls::{self, ServerTls};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
     runtime::Builder,
     sync::Semaphore,
     time::{sleep, timeout},
 };
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tracing::info;
 
-use crate::monitoring::readiness::NodeStatus;
+use crate::monitoring::{
+    admin_access::{AdminAccess, Channel, Denial, Reader},
+    readiness::NodeStatus,
+};
 
-/// The timeout for reading a request's header.
+/// The size limit of a request's header, which may hold a token.
+const HEADER_BYTES_MAX: usize = 64 << 10;
+/// The timeout for a client's first bytes, for its handshake, and for its request's header.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(5);
 /// The maximum lifetime of a connection.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(15);
@@ -51,7 +61,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 struct HttpLimits {
     /// The maximum number of concurrent connections. Further ones wait in the listen backlog.
     connections_max: usize,
-    /// The timeout for reading a request's header.
+    /// The timeout for a client's first bytes, for its handshake, and for its request's header.
     header_time_max: Duration,
     /// The maximum lifetime of a connection, which serves one request.
     connection_time_max: Duration,
@@ -65,6 +75,19 @@ pub struct AdminState {
     pub stage: Arc<NodeStatus>,
     /// Updates the gauges that are computed only on a scrape.
     pub refresh: Box<dyn Fn() + Send + Sync>,
+    /// Who may read the metrics and the reasons for readiness.
+    pub access: Arc<AdminAccess>,
+    /// The TLS configuration, if the pages are served over HTTPS.
+    pub tls: Option<Arc<ServerTls>>,
+}
+
+/// What the connections of the admin port share.
+struct AdminServer {
+    bounds: HttpLimits,
+    tls: Option<Arc<ServerTls>>,
+    routes: Router,
+    /// Throttles the log lines about clients that can't connect. `None` is a failed handshake.
+    log_throttle: ClientLog<Option<ForeignProtocol>>,
 }
 
 /// Starts the admin server's thread, which runs until the process exits.
@@ -91,70 +114,101 @@ fn start_with_limits(
         let _entered = runtime.enter();
         TcpListener::from_std(listener)?
     };
-    let serving = move || runtime.block_on(serve(bounds, &listener, &routes(state)));
+    let tls = state.tls.clone();
+    let server =
+        AdminServer { bounds, tls, routes: routes(state), log_throttle: ClientLog::default() };
+    let serving = move || runtime.block_on(Arc::new(server).serve(&listener));
     thread::Builder::new().name("admin".to_owned()).spawn(serving).map(drop)
 }
 
-async fn serve(bounds: HttpLimits, listener: &TcpListener, routes: &Router) {
-    let permits = Arc::new(Semaphore::new(bounds.connections_max));
-    let log_throttle = Arc::new(ClientLog::default());
-    loop {
-        let permit = Arc::clone(&permits).acquire_owned().await;
-        match listener.accept().await {
-            Ok((socket, peer)) => {
-                let (routes, log_throttle) = (routes.clone(), Arc::clone(&log_throttle));
-                tokio::spawn(async move {
-                    match detect_wrong_protocol(bounds, &socket).await {
-                        Some(stranger) => {
-                            log_wrong_protocol(&log_throttle, peer, stranger, Instant::now())
-                        }
-                        None => serve_connection(bounds, socket, routes).await,
-                    }
-                    drop(permit);
-                });
+impl AdminServer {
+    async fn serve(self: Arc<AdminServer>, listener: &TcpListener) {
+        let permits = Arc::new(Semaphore::new(self.bounds.connections_max));
+        loop {
+            let permit = Arc::clone(&permits).acquire_owned().await;
+            match listener.accept().await {
+                Ok((socket, peer)) => {
+                    let server = Arc::clone(&self);
+                    tokio::spawn(async move {
+                        let connection = server.serve_connection(socket, peer);
+                        let _ = timeout(server.bounds.connection_time_max, connection).await;
+                        drop(permit);
+                    });
+                }
+                Err(_) => sleep(ACCEPT_BACKOFF).await,
             }
-            Err(_) => sleep(ACCEPT_BACKOFF).await,
+        }
+    }
+
+    async fn serve_connection(&self, socket: TcpStream, peer: SocketAddr) {
+        let mut start = [0; START_BYTES];
+        let peeked = timeout(self.bounds.header_time_max, socket.peek(&mut start)).await;
+        let Ok(Ok(length)) = peeked else { return };
+        match (ForeignProtocol::at_http_port(&start[..length]), &self.tls) {
+            (None, None) => self.serve_request(socket, peer, Channel::Plain).await,
+            (None, Some(_)) => self.serve_request(socket, peer, Channel::Probe).await,
+            (Some(ForeignProtocol::Tls), Some(tls)) => {
+                match timeout(self.bounds.header_time_max, handshake(tls, socket)).await {
+                    Ok(Ok((stream, channel))) => self.serve_request(stream, peer, channel).await,
+                    Ok(Err(error)) => self.log_failed_handshake(peer, &error),
+                    Err(timed_out) => self.log_failed_handshake(peer, &timed_out.into()),
+                }
+            }
+            (Some(protocol), _) => self.log_wrong_protocol(peer, protocol),
+        }
+    }
+
+    async fn serve_request(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        address: SocketAddr,
+        channel: Channel,
+    ) {
+        let routes = self.routes.clone().layer(Extension(Reader { address, channel }));
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(self.bounds.header_time_max)
+            .max_buf_size(HEADER_BYTES_MAX)
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes));
+        // Errors here come from the client or the network, so they are ignored.
+        let _ = connection.await;
+    }
+
+    fn log_failed_handshake(&self, peer: SocketAddr, error: &io::Error) {
+        if let Some(suppressed) = self.log_throttle.should_log(peer.ip(), None, Instant::now()) {
+            let remedy = error.get_ref().and_then(|cause| tls::remedy(cause.downcast_ref()?));
+            let error = error.to_string();
+            info!(%peer, error, remedy, suppressed, "a TLS handshake on the admin port failed");
+        }
+    }
+
+    fn log_wrong_protocol(&self, peer: SocketAddr, protocol: ForeignProtocol) {
+        let suppressed = self.log_throttle.should_log(peer.ip(), Some(protocol), Instant::now());
+        let Some(suppressed) = suppressed else { return };
+        match protocol {
+            ForeignProtocol::Kafka => info!(
+                %peer, suppressed,
+                "a client of Kafka came to the admin port: its bootstrap.servers must name one of \
+                 listeners, not admin.listener"
+            ),
+            ForeignProtocol::Tls => info!(
+                %peer, suppressed,
+                "a client encrypts with TLS, and the admin pages are plain HTTP: ask for http://, \
+                 or start admin.listener with https://"
+            ),
+            ForeignProtocol::Http => {} // the expected protocol
         }
     }
 }
 
-/// Peeks at a client's first bytes to detect a protocol other than HTTP.
-async fn detect_wrong_protocol(bounds: HttpLimits, socket: &TcpStream) -> Option<ForeignProtocol> {
-    let mut start = [0; START_BYTES];
-    let peeked = timeout(bounds.header_time_max, socket.peek(&mut start)).await;
-    ForeignProtocol::at_http_port(&start[..peeked.ok()?.ok()?])
-}
-
-/// Logs that a client used the wrong protocol, throttled per client.
-fn log_wrong_protocol(
-    throttle: &ClientLog<ForeignProtocol>,
-    peer: SocketAddr,
-    stranger: ForeignProtocol,
-    now: Instant,
-) {
-    let Some(suppressed) = throttle.should_log(peer.ip(), stranger, now) else { return };
-    match stranger {
-        ForeignProtocol::Kafka => info!(
-            %peer, suppressed,
-            "a client of Kafka came to the admin port: its bootstrap.servers must name one of \
-             listeners, not admin.listener"
-        ),
-        ForeignProtocol::Tls => info!(
-            %peer, suppressed,
-            "a client encrypts with TLS, and the admin pages are plain HTTP: ask for http://"
-        ),
-        ForeignProtocol::Http => {} // the expected protocol
-    }
-}
-
-async fn serve_connection(bounds: HttpLimits, socket: TcpStream, routes: Router) {
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(bounds.header_time_max)
-        .keep_alive(false)
-        .serve_connection(TokioIo::new(socket), TowerToHyperService::new(routes));
-    // Errors here come from the client or the network, so they are ignored.
-    let _ = timeout(bounds.connection_time_max, connection).await;
+async fn handshake(
+    tls: &ServerTls,
+    socket: TcpStream,
+) -> io::Result<(TlsStream<TcpStream>, Channel)> {
+    let stream = TlsAcceptor::from(tls.config()).accept(socket).await?;
+    let principal = stream.get_ref().1.peer_certificates().map(|chain| tls.principal(chain));
+    Ok((stream, Channel::Tls(principal.transpose().map_err(io::Error::other)?)))
 }
 
 fn routes(state: AdminState) -> Router {
@@ -173,18 +227,34 @@ async fn index() -> &'static str {
      /version  what this is\n"
 }
 
-async fn metrics(State(state): State<Arc<AdminState>>) -> Response {
+async fn metrics(
+    State(state): State<Arc<AdminState>>,
+    Extension(reader): Extension<Reader>,
+    headers: HeaderMap,
+) -> Result<Response, Denial> {
+    state.access.check(&reader, headers.get(header::AUTHORIZATION)).await?;
     (state.refresh)();
     state.stage.refresh();
-    match TextEncoder::new().encode_to_string(&state.registry.gather()) {
+    Ok(match TextEncoder::new().encode_to_string(&state.registry.gather()) {
         Ok(text) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
-    }
+    })
 }
 
-async fn readyz(State(state): State<Arc<AdminState>>) -> (StatusCode, String) {
-    let (is_ready, text) = state.stage.readiness();
-    (if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, text)
+/// Every reader gets the status code. The reasons name topics, so they need the same right as the
+/// metrics.
+async fn readyz(
+    State(state): State<Arc<AdminState>>,
+    Extension(reader): Extension<Reader>,
+    headers: HeaderMap,
+) -> (StatusCode, String) {
+    let access = state.access.check(&reader, headers.get(header::AUTHORIZATION)).await;
+    let (is_ready, details) = state.stage.readiness();
+    let (status, summary) = match is_ready {
+        true => (StatusCode::OK, "ready\n"),
+        false => (StatusCode::SERVICE_UNAVAILABLE, "not ready; the node's log says why\n"),
+    };
+    (status, if access.is_ok() { details } else { summary.to_owned() })
 }
 
 async fn version() -> Response {
@@ -200,6 +270,8 @@ mod tests {
     };
 
     use prometheus::{IntGaugeVec, Opts};
+    use tidelog_security::tls::{CertificateAuthority, TlsSettings};
+    use tidelog_types::Secret;
 
     use super::*;
 
@@ -210,6 +282,10 @@ mod tests {
 
     /// Starts an admin server whose metrics page has 16 MB, more than the socket buffers hold.
     fn start_server(bounds: HttpLimits) -> SocketAddr {
+        start_server_with(bounds, None)
+    }
+
+    fn start_server_with(bounds: HttpLimits, tls: Option<Arc<ServerTls>>) -> SocketAddr {
         let registry = Registry::new();
         let large = IntGaugeVec::new(Opts::new("large", "Fills a page."), &["number"])
             .expect("a lawful name");
@@ -220,7 +296,8 @@ mod tests {
         let listener = StdListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("a bound socket");
         let stage = Arc::new(NodeStatus::new("starting"));
-        let state = AdminState { registry, stage, refresh: Box::new(|| {}) };
+        let access = Arc::new(AdminAccess::of(&tidelog_broker::NodeSettings::default()));
+        let state = AdminState { registry, stage, refresh: Box::new(|| {}), access, tls };
         start_with_limits(bounds, listener, state).expect("a thread");
         address
     }
@@ -256,6 +333,27 @@ mod tests {
         for mut half in halves {
             let mut answer = Vec::new();
             assert!(half.read_to_end(&mut answer).is_ok(), "it is closed");
+        }
+    }
+
+    #[test]
+    fn a_silent_client_and_an_unfinished_handshake_are_disconnected() {
+        let bounds = HttpLimits {
+            connections_max: 1,
+            header_time_max: Duration::from_millis(200),
+            connection_time_max: LONG,
+        };
+        let issued =
+            CertificateAuthority::generate("CA").unwrap().issue("node", &[], LONG).unwrap();
+        let settings = TlsSettings {
+            keystore_certificate_chain: Secret::new(issued.certificate_pem),
+            keystore_key: issued.key_pem,
+            ..TlsSettings::default()
+        };
+        let address =
+            start_server_with(bounds, Some(Arc::new(ServerTls::load(&settings).unwrap())));
+        for first in [&[][..], &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]] {
+            assert_eq!(send(address, first).read_to_end(&mut Vec::new()).ok(), Some(0));
         }
     }
 

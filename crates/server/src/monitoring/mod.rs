@@ -1,5 +1,6 @@
 //! Logging, metrics and health endpoints.
 
+pub mod admin_access;
 pub mod audit_files;
 pub mod log_throttle;
 pub mod logging;

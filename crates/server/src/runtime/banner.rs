@@ -1,6 +1,6 @@
 //! The startup banner: the node's addresses and example commands.
 
-use std::{env, io, net::SocketAddr, path::Path};
+use std::{env, io, path::Path};
 
 use tidelog_broker::config::Endpoint;
 use tidelog_metadata::record::SecurityProtocol;
@@ -24,12 +24,12 @@ pub fn print(
     dir: (&Path, bool),
     identity: &Identity,
     listeners: &[ListenerAddresses],
-    admin: Option<SocketAddr>,
+    admin_url: Option<String>,
 ) {
     // Use the program name as typed, since the binary may not be on the `PATH`.
     let program = env::args().next().unwrap_or_else(|| "tidelog".to_owned());
     let out = &mut io::stdout().lock();
-    let _ = write(out, &program, problem.as_deref(), dir, identity, listeners, admin);
+    let _ = write(out, &program, problem.as_deref(), dir, identity, listeners, admin_url);
 }
 
 fn write(
@@ -39,7 +39,7 @@ fn write(
     (dir, is_new): (&Path, bool),
     identity: &Identity,
     listeners: &[ListenerAddresses],
-    admin: Option<SocketAddr>,
+    admin_url: Option<String>,
 ) -> io::Result<()> {
     let (cluster_id, node_id) = (identity.cluster_id, identity.node_id);
     // Point out a new directory, since its path may be mistyped.
@@ -73,8 +73,8 @@ fn write(
         };
         writeln!(out, "            other machines need --advertise {address}")?;
     }
-    if let Some(admin) = admin {
-        writeln!(out, "  metrics   http://{admin}/metrics")?;
+    if let Some(url) = admin_url {
+        writeln!(out, "  metrics   {url}/metrics")?;
     }
     let first = listeners.iter().find_map(|it| Some((it.advertised.as_ref()?, &it.config)));
     // Show example commands only if the node is ready.
@@ -132,7 +132,7 @@ mod tests {
     use crate::data_dir::identity::JoinMode;
 
     fn listener(name: &str, listening: &str, advertised: Option<(&str, u16)>) -> ListenerAddresses {
-        let listening: SocketAddr = listening.parse().expect("an address");
+        let listening: std::net::SocketAddr = listening.parse().expect("an address");
         let config = ListenerConfig {
             name: name.to_owned(),
             address: Endpoint { host: String::new(), port: listening.port() },

@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use prometheus::Registry;
-use tidelog_broker::{NodeSettings, config::listeners::Listeners};
+use tidelog_broker::{
+    NodeSettings,
+    config::{listener_settings::ADMIN_LISTENER, listeners::Listeners},
+};
 use tidelog_security::tls::{CertificateReloader, NodeTls, Reloadable, ServerTls, TlsError};
 
 /// The TLS configurations of a node's listeners.
@@ -13,6 +16,8 @@ pub struct ListenerTls {
     pub clients: BTreeMap<String, Arc<ServerTls>>,
     /// The controller listener's name and configuration, if nodes use TLS with each other.
     pub nodes: Option<(String, Arc<NodeTls>)>,
+    /// The admin port's configuration, if it serves HTTPS.
+    pub admin: Option<Arc<ServerTls>>,
 }
 
 impl ListenerTls {
@@ -37,6 +42,12 @@ impl ListenerTls {
                 Err(error) => errors.push((with_keys, error)),
             }
         }
+        if settings.broker.admin_has_tls() {
+            match ServerTls::load(&settings.tls_for(ADMIN_LISTENER)) {
+                Ok(tls) => loaded.admin = Some(Arc::new(tls)),
+                Err(error) => errors.push((ADMIN_LISTENER.to_owned(), error)),
+            }
+        }
         errors.dedup();
         if errors.is_empty() { Ok(loaded) } else { Err(errors) }
     }
@@ -53,6 +64,7 @@ impl ListenerTls {
         let mut all: Vec<(String, Arc<dyn Reloadable>)> = Vec::new();
         all.extend(self.clients.iter().map(|(name, tls)| (name.clone(), Arc::clone(tls) as _)));
         all.extend(self.nodes.iter().map(|(name, tls)| (name.clone(), Arc::clone(tls) as _)));
+        all.extend(self.admin.clone().map(|tls| (ADMIN_LISTENER.to_owned(), tls as _)));
         let interval = Duration::from_millis(settings.broker.ssl_reload_interval_ms);
         CertificateReloader::start(all, interval, registry)
     }

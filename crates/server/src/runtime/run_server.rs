@@ -25,6 +25,7 @@ use crate::{
         restore_from_backup,
     },
     monitoring::{
+        admin_access::AdminAccess,
         logging::Level,
         metrics_health_http::{self, AdminState},
         readiness::{LifecycleState, NodeStatus},
@@ -92,8 +93,17 @@ fn start_and_serve(
     let start = StartupSignals::begin(&runtime)?;
     let stage = Arc::new(NodeStatus::new("starting"));
     let admin_address = sockets.admin.as_ref().map(StdListener::local_addr).transpose()?;
+    let scheme = if tls.admin.is_some() { "https" } else { "http" };
+    let admin_url = admin_address.map(|address| format!("{scheme}://{address}"));
+    let access = Arc::new(AdminAccess::of(&settings));
     if let Some(admin) = sockets.admin.take() {
-        let state = admin_state(&registry, &fs, &dir, &stage)?;
+        let state = AdminState {
+            registry: registry.clone(),
+            stage: Arc::clone(&stage),
+            refresh: register_process_metrics(&registry, &fs, &dir)?,
+            access: Arc::clone(&access),
+            tls: tls.admin.clone(),
+        };
         metrics_health_http::start(admin, open_files.admin, state)?;
     }
     let endpoints = sockets.endpoints();
@@ -138,9 +148,10 @@ fn start_and_serve(
     };
     let node = parts.start(&start, &runtime, &stage, known.is_some());
     let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir))?;
+    access.set_broker(&node.broker);
     let signals = start.end(&runtime)?;
     let problem = node.problem()();
-    banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_address);
+    banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_url);
     stage.set_state(LifecycleState::Serving(node.health()));
     let (broker, limits) = (Arc::clone(&node.broker), Arc::clone(&sockets.limits));
     runtime.spawn(async move {
@@ -237,13 +248,13 @@ fn runtime() -> io::Result<Runtime> {
         .build()
 }
 
-/// Builds the admin server's state, and registers the build, disk and process metrics.
-fn admin_state(
+/// Registers the build, disk and process metrics. Returns a function that updates those of the
+/// disk.
+fn register_process_metrics(
     registry: &Registry,
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
-    stage: &Arc<NodeStatus>,
-) -> Result<AdminState, prometheus::Error> {
+) -> Result<Box<dyn Fn() + Send + Sync>, prometheus::Error> {
     let opts = Opts::new("tidelog_build_info", "Always 1. The label names the version.");
     let info = IntGauge::with_opts(opts.const_label("version", env!("CARGO_PKG_VERSION")))?;
     info.set(1);
@@ -262,6 +273,5 @@ fn admin_state(
         free.set(gauge(fs.free_bytes(&dir).unwrap_or(0)));
         total.set(statvfs(&dir).map_or(0, |disk| gauge(disk.f_blocks * disk.f_frsize)));
     };
-    let (registry, stage) = (registry.clone(), Arc::clone(stage));
-    Ok(AdminState { registry, stage, refresh: Box::new(refresh) })
+    Ok(Box::new(refresh))
 }

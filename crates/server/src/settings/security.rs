@@ -5,7 +5,7 @@ use std::path::Path;
 use tidelog_broker::{
     NodeSettings,
     config::{
-        listener_settings::{LISTENER_PREFIX, ListenerKey},
+        listener_settings::{ADMIN_LISTENER, LISTENER_PREFIX, ListenerKey},
         listeners::Listeners,
     },
 };
@@ -28,8 +28,6 @@ const CLIENT_AUTH: &str = "ssl.client.auth";
 const INITIAL_USERS: &str = "sasl.scram.initial.users";
 const INITIAL_USERS_FILE: &str = "sasl.scram.initial.users.file";
 const JAAS_FILE: &str = "java.security.auth.login.config";
-/// The name under which the admin port has TLS settings.
-const ADMIN_LISTENER: &str = "admin";
 /// The starts of the keys that only matter to a node with TLS, SASL or ACLs.
 const SECURITY_KEYS: [&str; 7] = [
     "allow.everyone.",
@@ -271,7 +269,7 @@ impl<'a> KeyUsage<'a> {
         let controllers = broker.controller_listener_names.split(',').map(str::trim);
         all.extend(controllers.chain(["controller", ADMIN_LISTENER]).map(str::to_ascii_lowercase));
         with_tls.extend(broker.node_tls_listener().map(|name| name.to_ascii_lowercase()));
-        if broker.admin_listener.starts_with("https://") {
+        if broker.admin_has_tls() {
             with_tls.push(ADMIN_LISTENER.to_owned());
         }
         KeyUsage { settings, all, with_tls, with_sasl: clients(SecurityProtocol::has_sasl) }

@@ -113,7 +113,8 @@ fn a_bad_setting_is_named_with_its_value_and_line() {
         ),
         (
             "\"admin.listener\" = \"9644\"",
-            "admin.listener = \"9644\": expected host:port, such as 127.0.0.1:9644",
+            "admin.listener = \"9644\": expected host:port or https://host:port, such as \
+             127.0.0.1:9644",
         ),
         (
             "\"retention.ms\" = 1",

@@ -1,0 +1,226 @@
+//! Tests HTTPS and logins on the admin port, with `curl`, `tidelog status` and `tidelog bench`.
+
+use std::{fs, process::Command, time::Duration};
+
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use serde_json::json;
+use tempfile::TempDir;
+use tidelog_security::tls::CertificateAuthority;
+use tidelog_tests::{
+    external_programs::{finish, on_path, tidelog, wait_until},
+    http,
+    node::{NODE_TIMEOUT, Node, Options},
+    ports,
+};
+
+const USERS: &str =
+    "SCRAM-SHA-256=[name=root,password=hunter2] SCRAM-SHA-256=[name=alice,password=hunter3]";
+const ACLS: [(&str, &str); 2] = [
+    ("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
+    ("super.users", "User:root"),
+];
+/// Asks for certificates on the admin port, and makes their CN the user's name.
+const CERTIFICATES: [(&str, &str); 3] = [
+    ("listener.name.admin.ssl.client.auth", "requested"),
+    ("listener.name.admin.ssl.truststore.location", "DIR/ca.pem"),
+    ("listener.name.admin.ssl.principal.mapping.rules", "RULE:^CN=(.*)$/$1/"),
+];
+
+/// A node whose only listener is SASL_SSL, and a directory with keys and client settings.
+struct ClosedNode {
+    node: Node,
+    dir: TempDir,
+    authority: CertificateAuthority,
+    bootstrap: String,
+    /// The URL of the admin port.
+    url: String,
+}
+
+impl ClosedNode {
+    /// `DIR` in a setting's value stands for the directory.
+    fn start(scheme: &str, settings: &[(&str, &str)]) -> ClosedNode {
+        let dir = TempDir::new().expect("a directory");
+        let authority = CertificateAuthority::generate("CA").expect("a CA");
+        let path = dir.path().display().to_string();
+        let node = Node::at(dir.path().join("data"), Options::default());
+        let bootstrap = format!("127.0.0.1:{}", ports::free());
+        let url = format!("{scheme}://127.0.0.1:{}", node.admin_port());
+        let mut closed = ClosedNode { node, dir, authority, bootstrap, url };
+        closed.write("ca.pem", closed.authority.certificate_pem());
+        closed.issue("node.pem", "node");
+        for (user, password) in [("root", "hunter2"), ("alice", "hunter3")] {
+            closed.issue(&format!("{user}.pem"), user);
+            let properties = format!(
+                "security.protocol=SASL_SSL\nssl.ca.location=ca.pem\n\
+                 sasl.mechanism=SCRAM-SHA-256\nsasl.username={user}\nsasl.password={password}\n"
+            );
+            closed.write(&format!("{user}.properties"), &properties);
+        }
+        let mut options = Options::default()
+            .arguments(&["serve"])
+            .set("log.dirs", &format!("{path}/data"))
+            .set("listeners", &format!("SASL_SSL://{}", closed.bootstrap))
+            .set("admin.listener", &closed.url)
+            .set("ssl.keystore.location", &format!("{path}/node.pem"))
+            .set("sasl.enabled.mechanisms", "SCRAM-SHA-256")
+            .env("KAFKA_SASL_SCRAM_INITIAL_USERS", USERS)
+            .expect_log("OAUTHBEARER accepts unsigned tokens")
+            .expect_log("cannot reload TLS");
+        for (key, value) in settings {
+            options = options.set(key, &value.replace("DIR", &path));
+        }
+        closed.node.change(|_| options);
+        closed.node.restart();
+        closed
+    }
+
+    fn issue(&self, file: &str, name: &str) {
+        let hosts = ["localhost", "127.0.0.1"];
+        let issued = self.authority.issue(name, &hosts, Duration::from_hours(1)).expect("a key");
+        self.write(file, &format!("{}{}", issued.key_pem.expose(), issued.certificate_pem));
+    }
+
+    /// Replaces a file atomically, because the node may be reading it.
+    fn write(&self, file: &str, content: &str) {
+        let new = self.dir.path().join("new");
+        fs::write(&new, content).expect("a writable directory");
+        fs::rename(new, self.dir.path().join(file)).expect("a writable directory");
+    }
+
+    /// Returns the status and the body. The status is 0 without a response.
+    fn curl(&self, page: &str, arguments: &str) -> (u16, String) {
+        let mut curl = on_path("curl");
+        curl.args(["--silent", "--noproxy", "*", "--cacert", "ca.pem", "-w", "%{http_code}"]);
+        curl.args(arguments.split_whitespace()).arg(format!("{}{page}", self.url));
+        curl.current_dir(&self.dir);
+        let mut body = String::from_utf8(finish(curl, "").stdout).expect("text");
+        let status = body.split_off(body.len() - 3);
+        (status.parse().expect("a status"), body)
+    }
+
+    /// Runs `tidelog` as a user, and returns its exit code and all its output.
+    fn command(&self, user: &str, arguments: &str) -> (i32, String) {
+        let mut command = Command::new(tidelog());
+        command.args(arguments.split(' ')).args(["--bootstrap-servers", &self.bootstrap]);
+        command.args(["--command-config", &format!("{user}.properties")]).current_dir(&self.dir);
+        let output = finish(command, "");
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+        (output.status.code().expect("an exit"), text)
+    }
+}
+
+/// Returns the arguments with which `curl` sends an unsigned token.
+fn bearer(user: &str, expiry_seconds: u64) -> String {
+    let parts = [json!({"alg": "none"}), json!({"sub": user, "exp": expiry_seconds})];
+    let token = parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    format!("--oauth2-bearer {token}.")
+}
+
+#[test]
+fn metrics_need_a_login_and_describe_on_the_cluster() {
+    const FAR_FUTURE_SECONDS: u64 = 4_000_000_000;
+    let jaas = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
+                unsecuredLoginStringClaim_sub=\"broker\";";
+    let tokens = [
+        ("sasl.enabled.mechanisms", "SCRAM-SHA-256,OAUTHBEARER"),
+        ("listener.name.sasl_ssl.oauthbearer.sasl.jaas.config", jaas),
+    ];
+    let closed = ClosedNode::start("https", &[&ACLS[..], &CERTIFICATES, &tokens].concat());
+    let other = CertificateAuthority::generate("other").unwrap();
+    let stranger = other.issue("root", &[], Duration::from_hours(1)).unwrap();
+    closed.write("stranger.pem", &(stranger.certificate_pem + stranger.key_pem.expose()));
+    let alice = ["-u alice:hunter3", "--cert alice.pem", &bearer("alice", FAR_FUTURE_SECONDS)];
+    for (arguments, expected) in [
+        ("", 401),
+        ("-u root:hunter2", 200),
+        ("-u root:hunter3", 401),
+        ("--cert root.pem", 200),
+        ("--cert root.pem -u root:hunter3", 401),
+        ("--cert stranger.pem", 0),
+        (&bearer("root", FAR_FUTURE_SECONDS), 200),
+        (&bearer("root", 1), 401),
+    ] {
+        let (status, body) = closed.curl("/metrics", arguments);
+        assert_eq!((status, body.contains("tidelog_")), (expected, expected == 200), "{arguments}");
+    }
+    closed.node.wait_for_log("add the CA that signed the certificate to the truststore");
+    assert_eq!(closed.curl("/metrics", "-u root:x"), closed.curl("/metrics", "-u nobody:x"));
+    for arguments in alice {
+        let refusal = (403, "User:alice lacks Describe on the cluster\n".to_owned());
+        assert_eq!(closed.curl("/metrics", arguments), refusal);
+    }
+
+    let grant = "acl add --user alice --operation Describe --cluster";
+    let (code, output) = closed.command("root", grant);
+    assert_eq!(code, 0, "{output}");
+    assert_eq!(alice.map(|arguments| closed.curl("/metrics", arguments).0), [200; 3]);
+    assert!(!closed.node.log_text().contains("hunter"));
+}
+
+#[test]
+fn probes_need_neither_tls_nor_a_login() {
+    let required = [("listener.name.admin.ssl.client.auth", "required")];
+    let closed = ClosedNode::start("https", &[&CERTIFICATES[..], &required].concat());
+    closed.node.wait_for_log(&format!("metrics   {}/metrics", closed.url));
+    let pages = ["/healthz", "/readyz", "/version", "/metrics"];
+    let plain = pages.map(|page| http::get(closed.node.admin_port(), page).unwrap().0);
+    assert_eq!(plain, [200, 200, 200, 403]);
+    assert_eq!(pages.map(|page| closed.curl(page, "").0), [0; 4]);
+    assert_eq!(pages.map(|page| closed.curl(page, "--cert alice.pem").0), [200; 4]);
+}
+
+#[test]
+fn anonymous_readers_are_admitted_only_like_anonymous_clients_or_by_a_setting() {
+    let plaintext = || format!("PLAINTEXT://127.0.0.1:{}", ports::free());
+    let everyone = ("allow.everyone.if.no.acl.found", "true");
+    let public = ("admin.metrics.anonymous", "true");
+    for (has_plaintext, settings, expected) in [
+        (false, &[][..], 401),
+        (false, &[ACLS[0], everyone], 401),
+        (false, &[ACLS[0], ACLS[1], public], 200),
+        (true, &[], 200),
+        (true, &ACLS, 401),
+        (true, &[ACLS[0], everyone], 200),
+    ] {
+        let listeners = format!("SASL_SSL://127.0.0.1:{},{}", ports::free(), plaintext());
+        let listeners = has_plaintext.then_some(("listeners", &*listeners));
+        let closed = ClosedNode::start("http", &[settings, listeners.as_slice()].concat());
+        assert_eq!(closed.curl("/metrics", "").0, expected, "{has_plaintext} {settings:?}");
+        assert_eq!(closed.curl("/metrics", "-u root:hunter2").0, 200);
+    }
+}
+
+#[test]
+fn the_admin_port_follows_a_renewed_certificate_and_reports_a_bad_one() {
+    let own = ("listener.name.admin.ssl.keystore.location", "DIR/alice.pem");
+    let closed = ClosedNode::start("https", &[own, ("ssl.reload.interval.ms", "20")]);
+    let wait_for = |sample: &str| {
+        let metrics = || closed.curl("/metrics", "-u root:hunter2").1;
+        wait_until(sample, NODE_TIMEOUT, || metrics().contains(sample));
+    };
+    wait_for("{listener=\"admin\",store=\"keystore\",subject=\"CN=alice\"}");
+    closed.write("alice.pem", closed.authority.certificate_pem());
+    wait_for("tidelog_tls_reload_failing{listener=\"admin\"} 1");
+    closed.issue("alice.pem", "renewed");
+    wait_for("{listener=\"admin\",store=\"keystore\",subject=\"CN=renewed\"}");
+    let errors: Vec<_> = closed.node.log().into_iter().filter(|it| it.contains("ERROR")).collect();
+    assert!(matches!(&errors[..], [only] if only.contains("alice.pem): there is no private key")));
+}
+
+#[test]
+fn status_and_bench_read_the_pages_with_the_clients_settings() {
+    for scheme in ["http", "https"] {
+        let closed = ClosedNode::start(scheme, &ACLS);
+        let (_, output) = closed.command("root", "status --output json");
+        assert!(output.contains("free_bytes"), "{scheme}: {output}");
+        let (code, output) = closed.command("alice", &format!("status --admin {}", closed.url));
+        assert!(code != 0 && output.contains("User:alice lacks Describe"), "{scheme}: {output}");
+
+        let load = "--duration 1s --warmup 0s --rate 10 --quiet --report report.json";
+        let (code, output) =
+            closed.command("root", &format!("bench {load} --metrics {}/metrics", closed.url));
+        assert_eq!(code, 0, "{scheme}: {output}");
+        let report = fs::read_to_string(closed.dir.path().join("report.json")).unwrap();
+        assert!(report.contains("tidelog_storage_free_bytes") && !report.contains("hunter2"));
+    }
+}
