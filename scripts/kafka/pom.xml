@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Apache Kafka as a broker, from its published artifacts: what scripts/compare runs against. -->
+<!-- Apache Kafka as a broker, from its published artifacts: for scripts/compare and the tests. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>dev.tidelog</groupId>

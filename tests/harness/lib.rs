@@ -5,6 +5,7 @@
 //! and traffic goes only to the loopback address.
 
 pub mod alter_configs;
+pub mod apache_kafka;
 pub mod batch;
 pub mod cluster;
 pub mod external_programs;

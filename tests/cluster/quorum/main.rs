@@ -3,6 +3,7 @@
 //! A default run is small. `TIDELOG_TEST_FULL=1` uses 20 kills, 2,000 topics and one-minute
 //! outages.
 
+mod authorization;
 mod cluster_formation;
 mod cluster_restore;
 mod controller_kills;

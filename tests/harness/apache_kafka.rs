@@ -1,0 +1,89 @@
+//! Runs a single node of Apache Kafka, for tests that compare Tidelog with it.
+
+use std::{
+    fs::{self, File},
+    process::{Child, Command},
+    thread,
+};
+
+use tempfile::TempDir;
+
+use crate::{
+    external_programs::{PROGRAM_TIMEOUT, run, tool, wait_until},
+    ports,
+    wire::Wire,
+};
+
+/// A Kafka process that is both broker and controller. Dropping it kills the process.
+pub struct ApacheKafka {
+    process: Child,
+    port: u16,
+    dir: TempDir,
+}
+
+impl ApacheKafka {
+    /// Starts Kafka with a PLAINTEXT listener, `listener` and these settings, and waits until it
+    /// serves clients.
+    ///
+    /// # Panics
+    /// If Kafka exits, or doesn't start in time.
+    #[must_use]
+    pub fn start(listener: &str, settings: &[(&str, String)]) -> ApacheKafka {
+        let dir = tempfile::Builder::new().prefix("tidelog-kafka-").tempdir();
+        let dir = dir.expect("a temporary directory");
+        let (port, controller) = (ports::free(), format!("127.0.0.1:{}", ports::free()));
+        let mut properties = format!(
+            "process.roles=broker,controller\n\
+             node.id=1\n\
+             controller.quorum.voters=1@{controller}\n\
+             controller.listener.names=CONTROLLER\n\
+             listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,\
+             SASL_PLAINTEXT:SASL_PLAINTEXT\n\
+             listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://{controller},{listener}\n\
+             log.dirs={}\n",
+            dir.path().join("data").display()
+        );
+        properties.extend(settings.iter().map(|(key, value)| format!("{key}={value}\n")));
+        let file = dir.path().join("server.properties");
+        fs::write(&file, properties).expect("a writable directory");
+
+        let mut format = java("kafka.tools.StorageTool");
+        format.args(["format", "--cluster-id", "dGlkZWxvZy10ZXN0cy0wMQ", "--config"]).arg(&file);
+        run(format, "");
+
+        let log = File::create(dir.path().join("log")).expect("a writable directory");
+        let mut server = java("kafka.Kafka");
+        server.arg(&file).stdout(log.try_clone().expect("a free descriptor")).stderr(log);
+        let mut kafka = ApacheKafka { process: server.spawn().expect("java runs"), port, dir };
+        wait_until("Kafka serves clients", PROGRAM_TIMEOUT, || {
+            assert_eq!(kafka.process.try_wait().expect("a child process"), None, "Kafka exited");
+            Wire::connect(port).and_then(|mut wire| wire.api_versions()).is_ok()
+        });
+        kafka
+    }
+
+    /// Returns the port of the PLAINTEXT listener.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+}
+
+impl Drop for ApacheKafka {
+    fn drop(&mut self) {
+        let _ = self.process.kill(); // it may have exited
+        let _ = self.process.wait();
+        if thread::panicking() {
+            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
+            let last: Vec<_> = log.lines().rev().take(40).collect();
+            last.into_iter().rev().for_each(|line| eprintln!("kafka: {line}"));
+        }
+    }
+}
+
+fn java(class: &str) -> Command {
+    let mut command = Command::new("java");
+    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx512m", "-cp"]);
+    command.arg(tool("kafka-4.3.1").join("*")).arg(class);
+    command
+}
