@@ -144,6 +144,20 @@ impl Outgoing {
         Outgoing::from_frame(frame)
     }
 
+    /// Frames a SASL token that follows SaslHandshake v0. It has no header, and may be empty.
+    #[must_use]
+    pub fn from_bare_token(token: &[u8]) -> Outgoing {
+        let length = i32::try_from(token.len()).expect("a token is far smaller than 2 GiB");
+        let frame = [&length.to_be_bytes(), token].concat();
+        let remaining = frame.len();
+        Outgoing {
+            front: Chunk::Bytes(frame.into()),
+            rest: VecDeque::new(),
+            position: 0,
+            remaining,
+        }
+    }
+
     /// Returns a small, still unwritten response without its length prefix, for the forwarding node
     /// to relay.
     #[must_use]

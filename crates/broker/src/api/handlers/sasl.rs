@@ -94,7 +94,7 @@ pub(crate) fn bare_token(
     Handled::Wait(Box::pin(async move {
         match broker.logins.step(&info, &state.login, token).await {
             Some(Ok(accepted)) => {
-                Handled::Reply(Reply::Ready(Outgoing::from_forwarded(&accepted.message)))
+                Handled::Reply(Reply::Ready(Outgoing::from_bare_token(&accepted.message)))
             }
             Some(Err(_)) | None => Handled::Close(CloseReason::Unauthorized),
         }
