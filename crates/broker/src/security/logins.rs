@@ -356,29 +356,16 @@ impl Logins {
 
     /// Returns why a password may be right although the stored credentials don't confirm it.
     fn reason_for_doubt(&self, attempt: &Attempt<'_>, error: &LoginError) -> Option<&'static str> {
-        let LoginError::Rejected {
-            user: Some(user),
-            reason: reason @ (Rejection::UnknownUser | Rejection::WrongPassword),
-        } = error
-        else {
+        let LoginError::Rejected { reason, .. } = error else { return None };
+        if matches!(reason, Rejection::Other(_)) || !attempt.uses_credential_store {
             return None;
-        };
-        let image = self.parts.image.load();
-        let exists = |scram| image.scram().credential(user, scram).is_some();
-        let exists = match attempt.mechanism {
-            Mechanism::Scram(scram) => exists(scram),
-            _ => ScramMechanism::ALL.into_iter().any(exists),
-        };
-        let lease = self.parts.cluster.as_ref().map(|cluster| &cluster.lease);
-        if !attempt.uses_credential_store {
-            None
-        } else if self.has_initial_users && image.scram().salt_secret().is_none() {
-            Some("the initial users don't exist yet. Set sasl.scram.initial.users on every node")
-        } else if lease.is_some_and(|lease| lease.session_expired_for().is_some()) {
-            Some("this node has lost contact with the controller, so its users may be outdated")
-        } else {
-            (exists && *reason == Rejection::UnknownUser).then_some("the user was just created")
         }
+        if self.has_initial_users && self.parts.image.load().scram().salt_secret().is_none() {
+            return Some("the initial users don't exist yet. Set them on every node");
+        }
+        let session_expired_for = self.parts.cluster.as_ref()?.lease.session_expired_for();
+        session_expired_for
+            .map(|_| "this node has lost contact with the controller, so its users may be outdated")
     }
 
     fn report_failure(
