@@ -1,8 +1,7 @@
 //! Runs one broker as a child process that a test can start, monitor, kill and restart.
 
 use std::{
-    fs,
-    io,
+    fs, io,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     thread::{self, JoinHandle},
@@ -13,7 +12,10 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getuid, kill_process, prlimit};
 use tempfile::TempDir;
 
-use crate::{external_programs, external_programs::wait_until, http, ports, process_log::ProcessLog, wire::Wire};
+use crate::{
+    external_programs, external_programs::wait_until, http, ports, process_log::ProcessLog,
+    wire::Wire,
+};
 
 /// The timeout for a broker to become ready or to stop.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(30);

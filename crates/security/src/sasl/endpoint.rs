@@ -21,7 +21,7 @@ pub(super) enum Endpoint {
 }
 
 impl Endpoint {
-    /// As in Kafka, the truststore for HTTPS comes from the login module's `ssl.*` options.
+    /// As in Kafka, the settings for HTTPS come from the login module's `ssl.*` options.
     pub fn parse(url: &str, jaas_options: &BTreeMap<String, Secret>) -> Result<Endpoint, String> {
         if let Some(path) = url.strip_prefix("file:") {
             return Ok(Endpoint::File(path.strip_prefix("//").unwrap_or(path).into()));
@@ -30,8 +30,8 @@ impl Endpoint {
             .filter(|url| matches!(url.scheme_str(), Some("http" | "https")))
             .ok_or("write a URL that starts with https://, http:// or file:")?;
         let mut tls = Box::<TlsSettings>::default();
-        let options = jaas_options.iter().filter(|(key, _)| key.starts_with("ssl.truststore."));
-        for (key, value) in options {
+        let is_for_tls = |key: &str| TlsSettings::PROPERTIES.iter().any(|it| it.key == key);
+        for (key, value) in jaas_options.iter().filter(|(key, _)| is_for_tls(key)) {
             tls.set(key, value.expose()).map_err(|error| format!("JAAS option {error}"))?;
         }
         Ok(Endpoint::Http { url, tls })
@@ -102,6 +102,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// Reads the truststore each time, so a renewed one needs no restart.
 fn agent(url: &Uri, settings: &TlsSettings) -> Result<Agent, String> {
     let config = (url.scheme_str() == Some("https")).then(|| tls::client_config(settings));
     Ok(tls::http_agent(config.transpose().map_err(|error| error.to_string())?, TIMEOUT))

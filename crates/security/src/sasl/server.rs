@@ -195,7 +195,11 @@ impl SaslServerConfig {
     ) -> Result<Authenticated, LoginError> {
         let uses_store = self.mechanisms().any(|mechanism| self.uses_credential_store(mechanism));
         match self.verify_jaas_password(user, password) {
-            Err(_) if uses_store => verify_stored_password(store, user, password),
+            Err(in_jaas) if uses_store => {
+                verify_stored_password(store, user, password).map_err(|stored| {
+                    if self.jaas_users.contains_key(user) { in_jaas } else { stored }
+                })
+            }
             outcome => outcome,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader, Read as _, Write as _},
+    io::{self, BufRead as _, BufReader, Read, Write},
     net::TcpListener,
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::*;
+use crate::tls::{CertificateAuthority, ServerTls, TlsSettings};
 
 const ENABLED: (&str, &str) = ("sasl.enabled.mechanisms", "OAUTHBEARER");
 const JWKS_URL: &str = "sasl.oauthbearer.jwks.endpoint.url";
@@ -102,20 +103,22 @@ fn verify_eventually(config: &SaslServerConfig, token: &str) -> Result<String, S
 fn serve(responses: Vec<(u16, String)>) -> (String, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}/path", listener.local_addr().expect("an address"));
-    let respond = move |(status, body): (u16, String)| {
-        let mut stream = BufReader::new(listener.accept().expect("a client").0);
-        let mut request = String::new();
-        while !request.ends_with("\r\n\r\n") {
-            assert_ne!(stream.read_line(&mut request).expect("a line"), 0);
-        }
-        let length = request.lines().find_map(|line| line.strip_prefix("content-length: "));
-        let length = length.map_or(0, |length| length.parse().expect("a number"));
-        stream.by_ref().take(length).read_to_string(&mut request).expect("a body");
-        let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}", body.len());
-        write!(stream.get_mut(), "{head}\r\n\r\n{body}").expect("a response");
-        request
+    let serve_one = move |(status, body): (u16, String)| {
+        respond(listener.accept().expect("a client").0, status, &body).expect("an exchange")
     };
-    (url, thread::spawn(move || responses.into_iter().map(respond).collect()))
+    (url, thread::spawn(move || responses.into_iter().map(serve_one).collect()))
+}
+
+/// Responds to one HTTP request, and returns the request.
+fn respond(stream: impl Read + Write, status: u16, body: &str) -> io::Result<String> {
+    let (mut stream, mut request) = (BufReader::new(stream), String::new());
+    while !request.ends_with("\r\n\r\n") && stream.read_line(&mut request)? > 0 {}
+    let length = request.lines().find_map(|line| line.strip_prefix("content-length: "));
+    let length = length.map_or(0, |length| length.parse().expect("a number"));
+    stream.by_ref().take(length).read_to_string(&mut request)?;
+    let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}", body.len());
+    write!(stream.get_mut(), "{head}\r\n\r\n{body}")?;
+    stream.get_mut().flush().map(|()| request)
 }
 
 #[test]
@@ -214,6 +217,37 @@ fn a_token_is_not_rejected_while_its_key_may_be_missing() {
     for issuer in [&old, &new] {
         assert_eq!(verify_eventually(&config, &issuer.token(&alice())).as_deref(), Ok("alice"));
     }
+}
+
+#[test]
+fn an_https_endpoint_is_trusted_by_the_truststore_in_the_jaas_line() {
+    let [trusted, other] = ["A", "B"].map(|name| CertificateAuthority::generate(name).unwrap());
+    let issued = trusted.issue("idp", &["127.0.0.1"], Duration::from_secs(3600)).unwrap();
+    let mut identity = TlsSettings::default();
+    identity.set("ssl.keystore.certificate.chain", &issued.certificate_pem).unwrap();
+    identity.set("ssl.keystore.key", issued.key_pem.expose()).unwrap();
+    let tls = ServerTls::load(&identity).unwrap().config();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("https://{}/token", listener.local_addr().unwrap());
+    thread::spawn(move || {
+        for socket in listener.incoming().take(2) {
+            let session = rustls::ServerConnection::new(tls.clone()).unwrap();
+            let stream = rustls::StreamOwned::new(session, socket.unwrap());
+            // The handshake with the second client fails.
+            let _ = respond(stream, 200, r#"{"access_token":"opaque"}"#);
+        }
+    });
+    let token_trusting = |authority: &CertificateAuthority| {
+        let (file, _) = file_with(authority.certificate_pem());
+        let truststore = format!("ssl.truststore.location=\"{}\"", file.path().display());
+        let line = format!("{OAUTH_MODULE} clientId=a clientSecret=b {truststore};");
+        let keys =
+            [("sasl.mechanism", "OAUTHBEARER"), (TOKEN_URL, &url), ("sasl.jaas.config", &line)];
+        client(&keys).unwrap().http_authorization()
+    };
+    assert_eq!(token_trusting(&trusted), Ok(Secret::new("Bearer opaque")));
+    let error = token_trusting(&other).unwrap_err().to_string();
+    assert!(error.contains("certificate"), "{error}");
 }
 
 #[test]
