@@ -125,8 +125,7 @@ struct Attempt<'a> {
 impl Logins {
     pub fn new(listeners: SaslListeners, settings: &NodeSettings, parts: LoginsParts) -> Logins {
         // An alert sees the first failure only if the series existed before it.
-        let admin_port = (!listeners.configs.is_empty()).then_some(ADMIN_PORT);
-        for name in listeners.configs.iter().map(|(name, _)| name.as_str()).chain(admin_port) {
+        for name in listeners.configs.iter().map(|(name, _)| name.as_str()).chain([ADMIN_PORT]) {
             for result in [ACCEPTED, REJECTED, UNAVAILABLE] {
                 parts.metrics.logins.attempts.with_label_values(&[name, result]);
             }
