@@ -1,7 +1,7 @@
 //! A minimal Kafka protocol client, for requests that no stock client would send.
 
 use std::{
-    io::{self, Read as _, Write as _},
+    io::{self, Read, Write},
     net::{Ipv4Addr, SocketAddr, TcpStream},
     time::{Duration, Instant},
 };
@@ -30,9 +30,10 @@ use uuid::Uuid;
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One connection, one request at a time unless a test writes frames itself.
-pub struct Wire {
-    address: SocketAddr,
-    stream: TcpStream,
+pub struct Wire<S = TcpStream> {
+    /// The address for a reconnect, unless the test made the stream itself.
+    address: Option<SocketAddr>,
+    stream: S,
     /// The number of requests sent that expect a response.
     requests_sent: i32,
     responses_received: i32,
@@ -69,7 +70,7 @@ impl Wire {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-        Ok(Wire { address, stream, requests_sent: 0, responses_received: 0 })
+        Ok(Wire { address: Some(address), ..Wire::over(stream) })
     }
 
     /// Connects again, to the same broker.
@@ -77,12 +78,19 @@ impl Wire {
     /// # Errors
     /// As [`Wire::connect`].
     pub fn reconnect(&mut self) -> io::Result<()> {
-        *self = Wire::connect_to(self.address)?;
+        *self = Wire::connect_to(self.address.expect("the wire made its own connection"))?;
         Ok(())
+    }
+}
+
+impl<S: Read + Write> Wire<S> {
+    /// Uses a connected stream, such as a TLS session or a Unix socket.
+    pub fn over(stream: S) -> Wire<S> {
+        Wire { address: None, stream, requests_sent: 0, responses_received: 0 }
     }
 
     /// Returns the raw socket, for tests that violate the protocol.
-    pub fn stream(&mut self) -> &mut TcpStream {
+    pub fn stream(&mut self) -> &mut S {
         &mut self.stream
     }
 

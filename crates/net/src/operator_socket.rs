@@ -69,7 +69,7 @@ impl OperatorSocket {
         let directory = open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let short_path = format!("/proc/self/fd/{}/{OPERATOR_SOCKET}", directory.as_raw_fd());
         socket.bind(&SockAddr::unix(&file.0).or_else(|_| SockAddr::unix(short_path))?)?;
-        // Clients can connect only after `listen`, so the mode holds even where `fchmod` is ignored.
+        // No client can connect before `listen`, so this suffices where `fchmod` has no effect.
         fs::set_permissions(&file.0, Permissions::from_mode(MODE))?;
         socket.set_nonblocking(true)?;
         socket.listen(BACKLOG)?;

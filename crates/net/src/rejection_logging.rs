@@ -1,4 +1,4 @@
-//! Rate-limited logging of rejected requests, failed handshakes, and connections that reach a limit.
+//! Rate-limited logging of rejected requests, failed handshakes and connections at a limit.
 
 use std::{
     collections::BTreeMap,

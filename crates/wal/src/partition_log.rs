@@ -570,8 +570,8 @@ impl Log {
     }
 
     /// Like [`Log::read_cold`], but also returns aborted transactions. Unless the read is
-    /// [`ColdRead::without_sendfile`], it may return most batches as a file range. Use it only below
-    /// the high watermark, where no truncation can change the file.
+    /// [`ColdRead::without_sendfile`], it may return most batches as a file range. Use it only
+    /// below the high watermark, where no truncation can change the file.
     ///
     /// # Errors
     /// As [`Log::read_cold`].

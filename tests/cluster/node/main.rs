@@ -34,5 +34,6 @@ mod partial_restore;
 mod rare_api_requests;
 mod released_formats;
 mod request_pipelining;
+mod secure_listeners;
 mod security_settings;
 mod unsupported_clients;

@@ -14,6 +14,7 @@ mod metadata_comparison;
 mod metadata_load;
 mod metadata_throughput;
 mod network_faults;
+mod operator_socket;
 mod partition_requests;
 mod rejoining_nodes;
 mod released_formats;
