@@ -8,14 +8,19 @@ use std::{
     collections::BTreeMap,
     env, fs,
     path::Path,
+    sync::Mutex,
     thread,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
+use tidelog_broker::config::authorizer_settings::STANDARD_AUTHORIZER;
+use tidelog_journal::lock;
 use tidelog_protocol::kafka_protocol::messages::{
-    FindCoordinatorRequest, GroupId, MetadataRequest, OffsetCommitRequest, TopicName,
+    CreateAclsRequest, FindCoordinatorRequest, GroupId, MetadataRequest, OffsetCommitRequest,
+    TopicName,
+    create_acls_request::AclCreation,
     offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
 };
 
@@ -38,6 +43,8 @@ mod sync_blocking_fs;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+/// Held by each test, because the allocator counts for the whole process.
+static MEASURING: Mutex<()> = Mutex::new(());
 
 /// The fraction above the baseline that counts as a regression rather than noise. A response that
 /// isn't ready at once takes two more allocations.
@@ -55,6 +62,7 @@ const REGENERATE: &str = "TIDELOG_REGENERATE=1 cargo test -p tidelog-benches --t
 
 #[test]
 fn no_request_allocates_more_than_its_baseline() {
+    let _alone = lock(&MEASURING);
     let measured = measure();
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("allocations.tsv");
     if env::var_os("TIDELOG_REGENERATE").is_some() {
@@ -84,6 +92,37 @@ fn no_request_allocates_more_than_its_baseline() {
         "allocations a request, more than in benches/allocations.tsv: {more:?}\n\
          Where that is the price of something better, write the new baseline:\n    {REGENERATE}"
     );
+}
+
+#[test]
+fn ten_thousand_acls_add_no_allocation_to_a_produce_request() {
+    let _alone = lock(&MEASURING);
+    let authorizer =
+        [("authorizer.class.name", STANDARD_AUTHORIZER), ("authorizer.mode", "observe")];
+    let (open, checked) = (BrokerTest::new(), BrokerTest::with(&authorizer));
+    // Allows Write on topics with the prefixes `topic0` to `topic9999`.
+    let acl = |number| {
+        AclCreation::default()
+            .with_resource_type(2)
+            .with_resource_name(text(&format!("topic{number}")))
+            .with_resource_pattern_type(4)
+            .with_principal(text("User:ANONYMOUS"))
+            .with_host(text("127.0.0.1"))
+            .with_operation(4)
+            .with_permission_type(3)
+    };
+    let request = CreateAclsRequest::default().with_creations((0..10_000).map(acl).collect());
+    assert!(checked.call(3, &request).results.iter().all(|result| result.error_code == 0));
+    for (topic, is_granted) in [("topic5000", true), ("other", false)] {
+        [&open, &checked].iter().for_each(|test| _ = test.create_topic(topic, 1, &[]));
+        let observed = || checked.metric("tidelog_authorizer_observed_refusals_total");
+        let (before, frame) =
+            (observed(), encode(9, &produce_request(topic, -1, &[(0, batch(&["x"]))])));
+        let mut added =
+            (0..TRIES).map(|_| of_requests(&checked, &frame) - of_requests(&open, &frame));
+        assert!(added.any(|added| added < 0.5), "{topic}");
+        assert_eq!(observed() == before, is_granted, "{topic}");
+    }
 }
 
 /// Allocations of one request of each kind.

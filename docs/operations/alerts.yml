@@ -95,6 +95,25 @@ groups:
           description: "{{ $value | humanizePercentage }} of the allowed connections are open. At the limit, the node refuses new ones."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#connectionsnearlimit"
 
+  - name: tidelog-authorization
+    rules:
+      - alert: RequestsRefused
+        expr: increase(tidelog_authorizer_refusals_total{job="tidelog"}[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing requests"
+          description: "A client lacks a right. tidelog acl why shows which."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#requestsrefused"
+
+      - alert: AuditLinesDropped
+        expr: increase(tidelog_audit_lines_dropped_total{job="tidelog"}[30m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The audit log of {{ $labels.instance }} is incomplete"
+          description: "Its disk is full, fails or is too slow."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#auditlinesdropped"
+
   - name: tidelog-storage
     rules:
       - alert: DiskAlmostFull

@@ -295,6 +295,40 @@ tests:
               description: cluster.plaintext.allowed is true, so anyone who reaches the controller listener can act as a node.
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#plaintextpeersallowed
 
+  - name: RequestsRefused ignores a single mistake, and ends with the refusals
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_authorizer_refusals_total{job="tidelog",instance="a"}', values: '0+5x30 150x20'}
+      - {series: 'tidelog_authorizer_refusals_total{job="tidelog",instance="b"}', values: '0 3x50'}
+    alert_rule_test:
+      - {alertname: RequestsRefused, eval_time: 14m, exp_alerts: []}
+      - alertname: RequestsRefused
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: a keeps refusing requests
+              description: A client lacks a right. tidelog acl why shows which.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#requestsrefused
+      - {alertname: RequestsRefused, eval_time: 38m, exp_alerts: []}
+
+  - name: AuditLinesDropped fires for half an hour
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_audit_lines_dropped_total{job="tidelog",instance="a"}', values: '0x5 7x50'}
+      - {series: 'tidelog_audit_lines_dropped_total{job="tidelog",instance="b"}', values: '0x55'}
+    alert_rule_test:
+      - {alertname: AuditLinesDropped, eval_time: 4m, exp_alerts: []}
+      - alertname: AuditLinesDropped
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: The audit log of a is incomplete
+              description: Its disk is full, fails or is too slow.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#auditlinesdropped
+      - {alertname: AuditLinesDropped, eval_time: 40m, exp_alerts: []}
+
   - name: DiskAlmostFull
     interval: 1m
     input_series:

@@ -6,6 +6,7 @@
 //! The consumer group programs track which member owns and consumes each partition. They fail as
 //! soon as a partition has two owners or a record is consumed twice.
 
+mod acl_oracle;
 mod client_edge_cases;
 mod connect;
 mod exactly_once;

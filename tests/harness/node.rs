@@ -17,6 +17,8 @@ use crate::{
     wire::Wire,
 };
 
+/// The value of `authorizer.class.name` that turns ACLs on.
+pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 /// The timeout for a broker to become ready or to stop.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::{
-    consume::ConsumeArgs, finalize_upgrade::ClusterCommand, group::GroupCommand,
+    acl::AclCommand, consume::ConsumeArgs, finalize_upgrade::ClusterCommand, group::GroupCommand,
     lazy_args::LazyArgs, produce::ProduceArgs, quota::QuotaCommand, status::StatusArgs,
     topic::TopicCommand, transaction::TransactionCommand, user::UserCommand,
 };
@@ -29,6 +29,9 @@ pub enum ClientCommand {
     /// Lists, creates and deletes users, and changes their passwords.
     #[command(subcommand)]
     User(LazyArgs<UserCommand>),
+    /// Adds, lists and deletes ACLs, and explains refusals.
+    #[command(subcommand)]
+    Acl(LazyArgs<AclCommand>),
     /// Lists, sets and removes the quotas of users, client ids and addresses.
     #[command(subcommand)]
     Quota(LazyArgs<QuotaCommand>),

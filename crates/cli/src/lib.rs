@@ -4,12 +4,14 @@
 //! Architecture invariant: the crate speaks only Kafka's protocol, so every command also works
 //! against Apache Kafka. Only `status` also queries Tidelog's admin port, and it works without one.
 //! Only `cluster finalize-upgrade` names a Tidelog feature.
+//! `acl why` and `acl preview` use tagged fields that only Tidelog knows.
 //!
 //! Architecture invariant: results go to standard output; notes and errors for the user go to
 //! standard error. Nothing is printed in colour.
 //!
 //! Never in this crate: code that a broker needs, a data directory, a thread per connection.
 
+mod acl;
 mod cluster_connection;
 mod command_error;
 mod common_args;
@@ -91,6 +93,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Group(command) => interruptible(group::run(&command.0)).await,
         ClientCommand::Transaction(command) => interruptible(transaction::run(&command.0)).await,
         ClientCommand::User(command) => user::run(&command.0).await,
+        ClientCommand::Acl(command) => interruptible(acl::run(&command.0)).await,
         ClientCommand::Quota(command) => interruptible(quota::run(&command.0)).await,
         ClientCommand::Cluster(command) => interruptible(finalize_upgrade::run(&command.0)).await,
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,

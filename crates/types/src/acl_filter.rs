@@ -34,6 +34,20 @@ pub enum PatternFilter {
 }
 
 impl AclFilter {
+    /// Returns the filter that selects only `acl`.
+    #[must_use]
+    pub fn only(acl: &Acl) -> AclFilter {
+        AclFilter {
+            resource_type: Some(acl.resource_type),
+            resource_name: Some(acl.resource_name.clone()),
+            pattern: PatternFilter::Only(acl.pattern_type),
+            principal: Some(acl.principal.to_string()),
+            host: Some(acl.host.clone()),
+            operation: Some(acl.operation),
+            permission: Some(acl.permission),
+        }
+    }
+
     /// Returns whether this filter selects `acl`.
     #[must_use]
     pub fn matches(&self, acl: &Acl) -> bool {

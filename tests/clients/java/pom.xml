@@ -12,6 +12,7 @@
   <properties>
     <!-- kafka.version and tidelog.build, the folder that is built into, come from outside. -->
     <tidelog.excludes>clients/Tools.java</tidelog.excludes>
+    <tidelog.oracle>clients/AclOracle.java</tidelog.oracle>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
@@ -29,11 +30,17 @@
       <id>tools</id>
       <properties>
         <tidelog.excludes>none</tidelog.excludes>
+        <tidelog.oracle>none</tidelog.oracle>
       </properties>
       <dependencies>
         <dependency>
           <groupId>org.apache.kafka</groupId>
           <artifactId>kafka_2.13</artifactId>
+          <version>${kafka.version}</version>
+        </dependency>
+        <dependency>
+          <groupId>org.apache.kafka</groupId>
+          <artifactId>kafka-metadata</artifactId>
           <version>${kafka.version}</version>
         </dependency>
         <dependency>
@@ -55,6 +62,7 @@
         <configuration>
           <excludes>
             <exclude>${tidelog.excludes}</exclude>
+            <exclude>${tidelog.oracle}</exclude>
           </excludes>
         </configuration>
       </plugin>

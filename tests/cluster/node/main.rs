@@ -1,5 +1,6 @@
 //! Tests that run the real broker process under kills, power loss, disk damage and bad clients.
 
+mod acl_commands;
 mod admin;
 mod admin_port_access;
 mod bench_command;

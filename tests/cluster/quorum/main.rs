@@ -10,6 +10,7 @@ mod controller_kills;
 mod hanging_controller_disk;
 mod java_client_failover;
 mod lease_expiry;
+mod lock_out;
 mod metadata_comparison;
 mod metadata_load;
 mod metadata_throughput;

@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_metadata::CreateTopicResult;
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{ApiKey, Outgoing, RequestError};
 use tidelog_types::{ErrorCode, Principal};
@@ -110,6 +111,19 @@ impl Drop for AuditedRequest {
                 self.audit.change(&self.principal, self.address, api, &description, result);
             }
         }
+    }
+}
+
+/// Audits the topics that a Metadata request has created. Its response doesn't show them.
+pub(super) fn audit_automatic_creation(
+    broker: &Broker,
+    context: &RequestContext,
+    results: &[CreateTopicResult],
+) {
+    let (address, api) = (context.client_address().ip(), context.header.api_key.name());
+    for created in results.iter().filter(|it| it.result.is_ok()) {
+        let description = format!("create topic {} automatically", created.name);
+        broker.audit.change(&context.principal, address, api, &description, Some(ErrorCode::None));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the ACL APIs, observe mode, the authorizer's reports and the audit log.
+//! Tests of the ACL APIs, observe mode and the audit log.
 
 use std::time::Duration;
 
@@ -6,11 +6,19 @@ use tidelog_broker::{AuditStream, config::authorizer_settings::STANDARD_AUTHORIZ
 use tidelog_protocol::{
     acl_messages,
     kafka_protocol::messages::{
-        AlterUserScramCredentialsRequest, CreateAclsRequest, DeleteAclsRequest,
-        IncrementalAlterConfigsRequest,
+        AlterPartitionReassignmentsRequest, AlterUserScramCredentialsRequest, CreateAclsRequest,
+        CreatePartitionsRequest, CreateTopicsRequest, DeleteAclsRequest, DeleteGroupsRequest,
+        DeleteRecordsRequest, DeleteTopicsRequest, GroupId, IncrementalAlterConfigsRequest,
+        TopicName, UpdateFeaturesRequest,
+        alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
         alter_user_scram_credentials_request::ScramCredentialUpsertion,
         create_acls_request::AclCreation,
+        create_partitions_request::CreatePartitionsTopic,
+        create_topics_request::CreatableTopic,
+        delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
+        delete_topics_request::DeleteTopicState,
         incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
+        update_features_request::FeatureUpdateKey,
     },
 };
 use tidelog_types::{
@@ -158,6 +166,7 @@ fn a_restarted_broker_has_its_acls_and_its_mode_before_its_first_decision() {
 fn changes_are_audited_with_their_results_and_without_secrets() {
     let test = BrokerTest::with(AS_SUPER_USER);
     test.create_topic("a", 2, &[("retention.ms", "5")]);
+    test.metadata_of("b");
     test.create_acls(&[allow("ann", AclOperation::Read, "a")]);
     let filters = vec![acl_messages::to_delete_filter(&AclFilter::default())];
     test.call(3, &DeleteAclsRequest::default().with_filters(filters));
@@ -171,6 +180,7 @@ fn changes_are_audited_with_their_results_and_without_secrets() {
     test.call(0, &AlterUserScramCredentialsRequest::default().with_upsertions(vec![upsertion]));
     let made = [
         ("CreateTopics", "create topic a: partitions=2 replicas=-1 retention.ms=5"),
+        ("Metadata", "create topic b automatically"),
         ("CreateAcls", "create ACL: Allow User:ann from * to Read Topic a"),
         ("DeleteAcls", "delete ACL: Allow User:ann from * to Read Topic a"),
         ("IncrementalAlterConfigs", "all brokers: set max.connections=99"),
@@ -180,6 +190,68 @@ fn changes_are_audited_with_their_results_and_without_secrets() {
     let hidden = "all brokers: set listener.name.a.ssl.key.password=[hidden]";
     assert_eq!(*config, change("IncrementalAlterConfigs", hidden, "INVALID_CONFIG"));
     assert!(user.contains(r#""set the SCRAM-SHA-256 credential of user ann","result""#), "{user}");
+}
+
+#[test]
+fn every_kind_of_admin_request_is_audited_unless_it_only_validates() {
+    let test = BrokerTest::with(AS_SUPER_USER);
+    let id = test.create_topic("a", 1, &[]);
+    let name = || TopicName(text("a"));
+    for validate_only in [true, false] {
+        let topic = CreatePartitionsTopic::default().with_name(name()).with_count(2);
+        let request = CreatePartitionsRequest::default().with_timeout_ms(10_000);
+        let request = request.with_topics(vec![topic.with_assignments(None)]);
+        test.call(3, &request.with_validate_only(validate_only));
+    }
+    let partitions = [0, 7].map(|it| DeleteRecordsPartition::default().with_partition_index(it));
+    let topic = DeleteRecordsTopic::default().with_name(name()).with_partitions(partitions.into());
+    test.call(2, &DeleteRecordsRequest::default().with_topics(vec![topic]).with_timeout_ms(10_000));
+    let partitions = vec![ReassignablePartition::default().with_replicas(None)];
+    let topic = ReassignableTopic::default().with_name(name()).with_partitions(partitions);
+    let request = AlterPartitionReassignmentsRequest::default().with_timeout_ms(10_000);
+    test.call(0, &request.with_topics(vec![topic]));
+    let update = FeatureUpdateKey::default().with_feature(text("f")).with_max_version_level(1);
+    test.call(1, &UpdateFeaturesRequest::default().with_feature_updates(vec![update]));
+    test.call(2, &DeleteGroupsRequest::default().with_groups_names(vec![GroupId(text("g"))]));
+    let topic = DeleteTopicState::default().with_topic_id(uuid::Uuid::from_bytes(id.0));
+    test.call(6, &DeleteTopicsRequest::default().with_topics(vec![topic]).with_timeout_ms(10_000));
+    let made = [
+        ("CreateTopics", "create topic a: partitions=1 replicas=-1"),
+        ("CreatePartitions", "grow topic a to 2 partitions"),
+        ("DeleteRecords", "delete records of a-0 before offset 0"),
+        ("DeleteTopics", "delete topic a"),
+    ];
+    assert_eq!(test.audited(AuditStream::Changes), made.map(|(api, it)| change(api, it, "OK")));
+    let rejected = [
+        ("DeleteRecords", "delete records of a-7 before offset 0", "UNKNOWN_TOPIC_OR_PARTITION"),
+        (
+            "AlterPartitionReassignments",
+            "cancel the reassignment of a-0",
+            "NO_REASSIGNMENT_IN_PROGRESS",
+        ),
+        ("UpdateFeatures", "set feature f to level 1", "INVALID_UPDATE_VERSION"),
+        ("DeleteGroups", "delete group g", "NOT_COORDINATOR"),
+    ];
+    assert_eq!(test.audited(AuditStream::Refusals), rejected.map(|it| change(it.0, it.1, it.2)));
+}
+
+#[test]
+fn a_refused_change_is_audited_only_as_a_refusal_and_once_a_minute() {
+    let test = BrokerTest::with(&[AUTHORIZER, AUDIT]);
+    let topics = vec![CreatableTopic::default().with_name(TopicName(text("a")))];
+    let request = CreateTopicsRequest::default().with_topics(topics);
+    let refusal = concat!(
+        r#""principal":"User:ANONYMOUS","listener":"PLAINTEXT","client_id":"test","#,
+        r#""api":"CreateTopics","operation":"Create","resource_type":"Topic","resource":"a","#,
+        r#""rule":"no ACL allows it"}"#
+    );
+    for (pause_ms, lines) in [(0, 1), (1000, 1), (60_000, 2)] {
+        test.advance_ms(pause_ms);
+        test.call(7, &request);
+        assert_eq!(test.audited(AuditStream::Refusals), vec![refusal; lines]);
+    }
+    assert_eq!(test.metric("tidelog_authorizer_refusals_total"), 3.0);
+    assert_eq!(test.audited(AuditStream::Changes), [""; 0]);
 }
 
 #[test]

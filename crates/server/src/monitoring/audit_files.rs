@@ -54,7 +54,7 @@ impl AuditFiles {
         let dropped = IntCounter::new("tidelog_audit_lines_dropped_total", help)?;
         registry.register(Box::new(dropped.clone()))?;
         let is_enabled = match settings.broker.audit_log_enable.as_str() {
-            "auto" => settings.broker.authorizer_class_name.is_set(),
+            "auto" => settings.has_security(),
             value => value == "true",
         };
         if !is_enabled {

@@ -31,6 +31,7 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
+    change_audit::audit_automatic_creation,
     forwarding::forward,
     partition_metadata::PartitionState,
     pending_reply::{WaitOutcome, park},
@@ -103,6 +104,9 @@ pub(crate) fn handle(
     let receiver = broker.controller_for(&context).create_topics(creatable, false);
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(CREATE_TIMEOUT), move |created| {
+        if let WaitOutcome::Received(Ok(results)) = &created {
+            audit_automatic_creation(&broker, &context, results);
+        }
         errors.extend(create_errors(created));
         let response = respond(&broker, &context, &request, wanted.as_ref(), &errors);
         finish(&broker, &context, response)

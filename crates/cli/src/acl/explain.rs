@@ -1,0 +1,294 @@
+//! `tidelog acl why` and `preview`, which query the authorizers of Tidelog's brokers.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
+use serde_json::{Value, json};
+use tidelog_client::Cluster;
+use tidelog_protocol::{
+    acl_messages,
+    authorizer_tagged_fields::{
+        AnonymousClient, AuthorizerQuery, AuthorizerReport, Decision, Question,
+    },
+};
+use tidelog_types::{
+    acl::{AclOperation, Resource, Rule},
+    acl_filter::AclFilter,
+};
+
+use super::{ACLS_VERSION, PreviewArgs, WhyArgs, check, manage, remedy};
+use crate::{
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::{BrokerArgs, Output},
+    output::{self, Align, abbreviated_list, format_table, printable},
+    transaction::show_age,
+};
+
+/// What the brokers remember, without duplicates and with the most recent first.
+#[derive(Default)]
+struct RecentActivity {
+    refusals: Vec<Decision>,
+    anonymous: Vec<(AnonymousClient, Duration)>,
+    /// The ids of the brokers in observe mode.
+    observing: Vec<i32>,
+    /// Whether a broker sent no report.
+    has_gaps: bool,
+}
+
+pub(super) async fn why(args: &WhyArgs) -> Result<(), Failure> {
+    if let Some(operation) = args.operation {
+        return decide(args, operation).await;
+    }
+    let mut activity = recent_activity(&mut connect(&args.brokers).await?).await?;
+    let (principals, resources) = (args.selection.all_principals(), args.selection.resources());
+    activity.refusals.retain(|Decision { question, .. }| {
+        let is_it = |it: &Resource<'_>| {
+            it.resource_type == question.resource_type
+                && question.resource_name.as_deref() == Some(it.name)
+        };
+        (principals.is_empty() || principals.contains(&question.principal))
+            && (resources.is_empty() || resources.iter().any(is_it))
+    });
+    match args.output {
+        Output::Json => output::json(&to_json(&activity.refusals, &args.brokers))?,
+        Output::Table if activity.refusals.is_empty() => {
+            output::note("no broker remembers such a refusal since its start");
+        }
+        Output::Table => output::text(&refusals_text(&activity.refusals, &args.brokers))?,
+    }
+    note_observing(&activity.observing);
+    if activity.has_gaps { Err(Failure::Silent(Exit::Unavailable)) } else { Ok(()) }
+}
+
+/// Has one broker decide an operation for each of the named principals and resources.
+async fn decide(args: &WhyArgs, operation: AclOperation) -> Result<(), Failure> {
+    if operation == AclOperation::All {
+        return Err(Failure::new(Exit::Usage, "name one operation, such as read or write"));
+    }
+    let resources = args.selection.resources();
+    resources.iter().try_for_each(|it| manage::check_applies(operation, it.resource_type))?;
+    let cluster = connect(&args.brokers).await?;
+    let (mut decisions, mut observing) = (Vec::new(), None);
+    for principal in args.selection.all_principals() {
+        for Resource { resource_type, name } in resources.iter().copied() {
+            let (principal, address) = (principal.clone(), args.host);
+            let resource_name = Some(name.to_owned());
+            let question = Question { principal, address, operation, resource_type, resource_name };
+            let request = to_request(&AuthorizerQuery::Explain(question));
+            let report = to_report(&cluster.send(&request, ACLS_VERSION).await?)?;
+            observing = report.is_observing.then_some(report.broker_id.0);
+            decisions.extend(report.decisions);
+        }
+    }
+    match args.output {
+        Output::Json => output::json(&to_json(&decisions, &args.brokers))?,
+        Output::Table => {
+            let verdicts: String = decisions.iter().map(verdict).collect();
+            output::text(&(verdicts + &commands_text(&decisions, &args.brokers)))?;
+        }
+    }
+    note_observing(observing.as_slice());
+    let is_allowed = decisions.iter().all(|decision| decision.rule.allows());
+    if is_allowed { Ok(()) } else { Err(Failure::Silent(Exit::Failed)) }
+}
+
+pub(super) async fn preview(args: &PreviewArgs) -> Result<(), Failure> {
+    let activity = recent_activity(&mut connect(&args.brokers).await?).await?;
+    let RecentActivity { mut refusals, mut anonymous, observing, has_gaps } = activity;
+    let is_recent = |age| args.since.is_none_or(|since| age <= since);
+    refusals.retain(|decision| !decision.rule.allows() && is_recent(age_of(decision)));
+    anonymous.retain(|(_, age)| is_recent(*age));
+    match args.output {
+        Output::Json => output::json(&json!({
+            "observing_brokers": observing,
+            "refusals": to_json(&refusals, &args.brokers),
+            "anonymous": anonymous.iter().map(anonymous_json).collect::<Value>(),
+        }))?,
+        Output::Table => {
+            let refused = match refusals.is_empty() {
+                true => "The ACLs allow every request that the brokers have seen.\n".to_owned(),
+                false => format!("The ACLs refuse:\n{}", refusals_text(&refusals, &args.brokers)),
+            };
+            output::text(&format!("{refused}\n{}", anonymous_text(&anonymous)))?;
+            match observing.is_empty() {
+                true => output::note("no broker is in observe mode: the ACLs are enforced already"),
+                false => note_observing(&observing),
+            }
+        }
+    }
+    match (has_gaps, refusals.is_empty() && anonymous.is_empty()) {
+        (true, _) => Err(Failure::Silent(Exit::Unavailable)),
+        (false, true) => Ok(()),
+        (false, false) => Err(Failure::Silent(Exit::Unhealthy)),
+    }
+}
+
+/// Merges the reports of all brokers, and notes those that send none.
+///
+/// # Errors
+/// If no broker sends a report.
+async fn recent_activity(cluster: &mut Cluster) -> Result<RecentActivity, Failure> {
+    cluster.refresh(Some(&[])).await?;
+    let ids: Vec<_> = cluster.metadata.brokers.iter().map(|broker| broker.node_id).collect();
+    let (mut activity, mut failures) = (RecentActivity::default(), Vec::new());
+    let request = to_request(&AuthorizerQuery::Recent);
+    for &id in &ids {
+        let mut query = async || {
+            let response = cluster.broker(id).await?.call(&request, ACLS_VERSION).await;
+            to_report(&response.map_err(|error| cluster.request_failure(id, &error))?)
+        };
+        match query().await {
+            Ok(report) => {
+                activity.observing.extend(report.is_observing.then_some(report.broker_id.0));
+                activity.refusals.extend(report.decisions);
+                activity.anonymous.extend(report.anonymous);
+            }
+            Err(failure) => failures.push((id, failure)),
+        }
+    }
+    if failures.len() == ids.len() && !ids.is_empty() {
+        return Err(failures.swap_remove(0).1);
+    }
+    activity.has_gaps = !failures.is_empty();
+    for (id, failure) in failures {
+        let failure = failure.context(&format!("the report of broker {} is missing", id.0));
+        output::note(failure.to_string().trim_end());
+    }
+    let (mut questions, mut clients) = (BTreeSet::new(), BTreeSet::new());
+    // Brokers may disagree, for example about super users. Keep a refusal that still applies.
+    activity.refusals.sort_by_key(|decision| (decision.rule.allows(), age_of(decision)));
+    activity.refusals.retain(|decision| questions.insert(decision.question.clone()));
+    activity.anonymous.sort_by_key(|(_, age)| *age);
+    activity.anonymous.retain(|(client, _)| clients.insert(client.clone()));
+    Ok(activity)
+}
+
+fn to_request(query: &AuthorizerQuery) -> DescribeAclsRequest {
+    // A broker that ignores the query must not send all of its ACLs.
+    let nothing = AclFilter { resource_name: Some(String::new()), ..AclFilter::default() };
+    acl_messages::to_describe_request(&nothing).with_unknown_tagged_fields(query.to_tagged_fields())
+}
+
+fn to_report(response: &DescribeAclsResponse) -> Result<AuthorizerReport, Failure> {
+    check(response.error_code, "cannot query the authorizer", response.error_message.as_deref())?;
+    match AuthorizerReport::from_tagged_fields(&response.unknown_tagged_fields) {
+        Ok(Some(report)) => Ok(report),
+        Ok(None) => {
+            Err(Failure::new(Exit::Failed, "only Tidelog's brokers explain their decisions")
+                .tip("`tidelog acl list --topic NAME` shows the ACLs that cover a topic"))
+        }
+        Err(error) => Err(Failure::new(Exit::Failed, format!("unreadable report: {error}"))),
+    }
+}
+
+fn age_of(decision: &Decision) -> Duration {
+    decision.refused.as_ref().map_or(Duration::ZERO, |refused| refused.age)
+}
+
+fn note_observing(brokers: &[i32]) {
+    if !brokers.is_empty() {
+        let ids = abbreviated_list(brokers);
+        output::note(&format!("brokers in observe mode, which refuse nothing: {ids}"));
+    }
+}
+
+fn verdict(Decision { question, rule, .. }: &Decision) -> String {
+    let Question { principal, address, operation, .. } = question;
+    let may = if rule.allows() { "may" } else { "may not" };
+    let request = format!("{principal} at {address} {may} {operation} {}", resource_text(question));
+    format!("{}\n  rule: {}\n", printable(&request), printable(&rule_text(rule)))
+}
+
+fn resource_text(question: &Question) -> String {
+    match &question.resource_name {
+        Some(name) => format!("{} {name}", question.resource_type),
+        None => format!("any {}", question.resource_type),
+    }
+}
+
+fn rule_text(rule: &Rule) -> String {
+    match rule {
+        Rule::SuperUser => "a super user may do everything".to_owned(),
+        Rule::Acl(acl) => acl.to_string(),
+        Rule::NoAclFound => "no ACL covers it, and allow.everyone.if.no.acl.found=true".to_owned(),
+        Rule::DefaultDeny => "no ACL allows it".to_owned(),
+    }
+}
+
+fn refusals_text(refusals: &[Decision], brokers: &BrokerArgs) -> String {
+    let columns = ["ago", "principal", "host", "api", "operation", "resource", "rule"];
+    let row = |decision: &Decision| {
+        let Decision { question, rule, refused } = decision;
+        let prefix = if rule.allows() { "allowed by now: " } else { "" };
+        vec![
+            show_age(age_of(decision)),
+            question.principal.to_string(),
+            question.address.to_string(),
+            refused.as_ref().map(|refused| refused.api.clone()).unwrap_or_default(),
+            question.operation.to_string(),
+            shorten(resource_text(question)),
+            format!("{prefix}{}", rule_text(rule)),
+        ]
+    };
+    let table = format_table(&columns.map(|name| (name, Align::Left)), refusals.iter().map(row));
+    table + &commands_text(refusals, brokers)
+}
+
+fn commands_text(decisions: &[Decision], brokers: &BrokerArgs) -> String {
+    let mut seen = BTreeSet::new();
+    let commands = decisions.iter().flat_map(|decision| remedy::commands(decision, brokers));
+    let new = commands.filter(|command| seen.insert(command.clone()));
+    let lines: String = new.map(|command| format!("  {command}\n")).collect();
+    if lines.is_empty() { lines } else { format!("\nTo allow what you trust:\n{lines}") }
+}
+
+fn anonymous_text(clients: &[(AnonymousClient, Duration)]) -> String {
+    if clients.is_empty() {
+        return "Every client has logged in.\n".to_owned();
+    }
+    let row = |(client, age): &(AnonymousClient, Duration)| {
+        let AnonymousClient { address, listener, client_id } = client.clone();
+        vec![show_age(*age), address.to_string(), listener, shorten(client_id)]
+    };
+    let columns = ["ago", "host", "listener", "client"].map(|name| (name, Align::Left));
+    format!("Clients that have not logged in:\n{}", format_table(&columns, clients.iter().map(row)))
+}
+
+/// Truncates a client's text, which would otherwise widen every row of a table.
+fn shorten(text: String) -> String {
+    const BYTES_MAX: usize = 120;
+    match text.len() > BYTES_MAX {
+        true => format!("{}...", &text[..text.floor_char_boundary(BYTES_MAX)]),
+        false => text,
+    }
+}
+
+fn to_json(decisions: &[Decision], brokers: &BrokerArgs) -> Value {
+    let one = |decision: &Decision| {
+        let Decision { question, rule, refused } = decision;
+        json!({
+            "principal": question.principal.as_str(),
+            "host": question.address.to_string(),
+            "operation": question.operation.name(),
+            "resource_type": question.resource_type.name(),
+            "resource": question.resource_name,
+            "allowed": rule.allows(),
+            "rule": rule_text(rule),
+            "commands": remedy::commands(decision, brokers),
+            "refused": refused.as_ref().map(|it| {
+                json!({ "api": it.api, "seconds_ago": it.age.as_secs(), "enforced": it.was_enforced })
+            }),
+        })
+    };
+    decisions.iter().map(one).collect()
+}
+
+fn anonymous_json((client, age): &(AnonymousClient, Duration)) -> Value {
+    json!({
+        "host": client.address.to_string(),
+        "listener": client.listener,
+        "client_id": client.client_id,
+        "seconds_ago": age.as_secs(),
+    })
+}

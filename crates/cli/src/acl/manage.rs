@@ -1,0 +1,295 @@
+//! `tidelog acl add`, `list` and `delete`, which work with any Kafka-compatible broker.
+
+use std::collections::BTreeSet;
+
+use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
+use serde_json::{Value, json};
+use tidelog_client::Cluster;
+use tidelog_protocol::acl_messages::{self, InvalidAclField};
+use tidelog_types::{
+    acl::{Acl, AclOperation, AclPermission, PatternType, Resource, ResourceType, WILDCARD},
+    acl_filter::{AclFilter, PatternFilter},
+};
+
+use super::{ACLS_VERSION, AclArgs, AddArgs, DeleteArgs, ListArgs, Selection, check};
+use crate::{
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::Output,
+    output::{self, Align, count, format_table},
+    prompt::confirm,
+};
+
+/// How many ACLs one request deletes. So many of the longest fit into a frame.
+const DELETIONS_MAX: usize = 400;
+
+pub(super) async fn add(args: &AddArgs) -> Result<(), Failure> {
+    let acls = args.acls.to_acls()?;
+    let cluster = connect(&args.brokers).await?;
+    let creations = acls.iter().map(acl_messages::to_creation).collect();
+    let request = CreateAclsRequest::default().with_creations(creations);
+    let response = cluster.send(&request, ACLS_VERSION).await?;
+    let (mut added, mut outcome) = (Vec::new(), Ok(()));
+    for (index, acl) in acls.into_iter().enumerate() {
+        let result = response.results.get(index);
+        let (code, text) =
+            result.map_or((-1, None), |it| (it.error_code, it.error_message.as_deref()));
+        let what = format!("cannot add \"{}\"", output::printable(&acl.to_string()));
+        added.extend((code == 0).then_some(acl));
+        outcome = outcome.and(check(code, &what, text));
+    }
+    if !added.is_empty() {
+        output::text(&format!("added {}:\n{}", count(added.len() as u64, "ACL"), table(&added)))?;
+    }
+    outcome
+}
+
+pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
+    let cluster = connect(&args.brokers).await?;
+    let filters = args.selection.to_filters(|_| PatternFilter::Match);
+    let acls = describe(&cluster, &filters).await?;
+    match args.output {
+        Output::Json => output::json(&acls.iter().map(to_json).collect()),
+        Output::Table if acls.is_empty() => {
+            output::note("no ACL; `tidelog acl add` creates one");
+            Ok(())
+        }
+        Output::Table => output::text(&table(&acls)),
+    }
+}
+
+/// Deletes exactly the ACLs that it has shown, even if more match by then.
+pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
+    args.acls.check_operations()?;
+    let mut cluster = connect(&args.brokers).await?;
+    let pattern = |resource: Resource<'_>| PatternFilter::Only(args.acls.pattern_type(resource));
+    let mut acls = describe(&cluster, &args.acls.selection.to_filters(pattern)).await?;
+    acls.retain(|acl| args.acls.matches_entry(acl));
+    if acls.is_empty() {
+        return Err(Failure::new(Exit::NotFound, "no ACL matches")
+            .tip("`tidelog acl list` shows all. Some need --deny or --prefix"));
+    }
+    let number = count(acls.len() as u64, "ACL");
+    if !args.yes {
+        output::note(table(&acls).trim_end());
+        confirm(&format!("Delete {number}?"), "nothing is deleted")?;
+        cluster = connect(&args.brokers).await?;
+    }
+    for chunk in acls.chunks(DELETIONS_MAX) {
+        let filters = chunk.iter().map(|acl| acl_messages::to_delete_filter(&AclFilter::only(acl)));
+        let request = DeleteAclsRequest::default().with_filters(filters.collect());
+        for result in cluster.send(&request, ACLS_VERSION).await?.filter_results {
+            check(result.error_code, "cannot delete ACLs", result.error_message.as_deref())?;
+            for it in result.matching_acls {
+                check(it.error_code, "cannot delete an ACL", it.error_message.as_deref())?;
+            }
+        }
+    }
+    output::text(&format!("deleted {number}:\n{}", table(&acls)))
+}
+
+impl AclArgs {
+    fn to_acls(&self) -> Result<Vec<Acl>, Failure> {
+        self.check_operations()?;
+        let hosts = if self.hosts.is_empty() { &[WILDCARD.to_owned()][..] } else { &self.hosts };
+        let mut acls = BTreeSet::new();
+        for principal in self.selection.all_principals() {
+            for resource in self.selection.resources() {
+                for operation in self.operations_on(resource.resource_type) {
+                    acls.extend(hosts.iter().map(|host| Acl {
+                        resource_type: resource.resource_type,
+                        pattern_type: self.pattern_type(resource),
+                        resource_name: resource.name.to_owned(),
+                        principal: principal.clone(),
+                        host: host.clone(),
+                        operation,
+                        permission: self.permission(),
+                    }));
+                }
+            }
+        }
+        Ok(acls.into_iter().collect())
+    }
+
+    /// Returns whether the flags select an ACL's operation, host and permission.
+    fn matches_entry(&self, acl: &Acl) -> bool {
+        let operations = self.operations_on(acl.resource_type);
+        acl.permission == self.permission()
+            && (self.hosts.is_empty() || self.hosts.contains(&acl.host))
+            && (operations.is_empty() || operations.contains(&acl.operation))
+    }
+
+    /// Rejects flags that describe an ACL without effect.
+    fn check_operations(&self) -> Result<(), Failure> {
+        let usage = |text| Err(Failure::new(Exit::Usage, text));
+        for Resource { resource_type, name } in self.selection.resources() {
+            let operations = self.operations_on(resource_type);
+            if self.prefix && name == WILDCARD {
+                return usage("* is no wildcard in a prefix: leave out --prefix".to_owned());
+            }
+            if operations.is_empty() && (self.producer || self.consumer) {
+                return usage(format!("the shortcut has no operation on a {resource_type}"));
+            }
+            operations.into_iter().try_for_each(|it| check_applies(it, resource_type))?;
+        }
+        Ok(())
+    }
+
+    fn operations_on(&self, resource_type: ResourceType) -> BTreeSet<AclOperation> {
+        use AclOperation::{Create, Describe, Read, Write};
+        let (producer, consumer): (&[_], &[_]) = match resource_type {
+            ResourceType::Topic => (&[Write, Describe, Create], &[Read, Describe]),
+            ResourceType::TransactionalId => (&[Write, Describe], &[]),
+            ResourceType::Group => (&[], &[Read]),
+            _ => (&[], &[]),
+        };
+        let producer = producer.iter().filter(|_| self.producer);
+        let consumer = consumer.iter().filter(|_| self.consumer);
+        self.operations.iter().chain(producer).chain(consumer).copied().collect()
+    }
+
+    fn pattern_type(&self, resource: Resource<'_>) -> PatternType {
+        match self.prefix && resource != Resource::CLUSTER {
+            true => PatternType::Prefixed,
+            false => PatternType::Literal,
+        }
+    }
+
+    fn permission(&self) -> AclPermission {
+        if self.deny { AclPermission::Deny } else { AclPermission::Allow }
+    }
+}
+
+/// Rejects an operation that no request performs on resources of this type.
+pub(super) fn check_applies(operation: AclOperation, to: ResourceType) -> Result<(), Failure> {
+    if operation == AclOperation::All || to.operations().contains(&operation) {
+        return Ok(());
+    }
+    let names: Vec<&str> = to.operations().iter().map(|operation| operation.name()).collect();
+    let text = format!("{operation} is no operation on a {to}; it has {}", names.join(", "));
+    Err(Failure::new(Exit::Usage, text))
+}
+
+impl Selection {
+    /// Returns a filter for each pair of a principal and a resource.
+    fn to_filters(&self, pattern: impl Fn(Resource<'_>) -> PatternFilter) -> Vec<AclFilter> {
+        let mut filters = Vec::new();
+        for principal in each_or_any(self.all_principals()) {
+            filters.extend(each_or_any(self.resources()).into_iter().map(|resource| AclFilter {
+                resource_type: resource.map(|it| it.resource_type),
+                resource_name: resource.map(|it| it.name.to_owned()),
+                pattern: resource.map_or(PatternFilter::Any, &pattern),
+                principal: principal.as_ref().map(ToString::to_string),
+                ..AclFilter::default()
+            }));
+        }
+        filters
+    }
+}
+
+fn each_or_any<T>(values: Vec<T>) -> Vec<Option<T>> {
+    if values.is_empty() { vec![None] } else { values.into_iter().map(Some).collect() }
+}
+
+/// Returns the ACLs that match any filter, sorted.
+async fn describe(cluster: &Cluster, filters: &[AclFilter]) -> Result<Vec<Acl>, Failure> {
+    let mut acls = BTreeSet::new();
+    for filter in filters {
+        let request = acl_messages::to_describe_request(filter);
+        let response = cluster.send(&request, ACLS_VERSION).await?;
+        check(response.error_code, "cannot list ACLs", response.error_message.as_deref())?;
+        let unknown = |error: InvalidAclField| {
+            Failure::new(Exit::Failed, format!("the broker has an unknown kind of ACL: {error}"))
+        };
+        acls.extend(acl_messages::from_resources(&response.resources).map_err(unknown)?);
+    }
+    Ok(acls.into_iter().collect())
+}
+
+fn table(acls: &[Acl]) -> String {
+    let columns = ["principal", "permission", "operation", "type", "name", "pattern", "host"];
+    let row = |acl: &Acl| {
+        vec![
+            acl.principal.to_string(),
+            acl.permission.to_string(),
+            acl.operation.to_string(),
+            acl.resource_type.to_string(),
+            acl.resource_name.clone(),
+            acl.pattern_type.to_string(),
+            acl.host.clone(),
+        ]
+    };
+    format_table(&columns.map(|name| (name, Align::Left)), acls.iter().map(row))
+}
+
+fn to_json(acl: &Acl) -> Value {
+    json!({
+        "principal": acl.principal.as_str(),
+        "permission": acl.permission.name(),
+        "operation": acl.operation.name(),
+        "resource_type": acl.resource_type.name(),
+        "resource": acl.resource_name,
+        "pattern": acl.pattern_type.name(),
+        "host": acl.host,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct AddLine {
+        #[command(flatten)]
+        args: AddArgs,
+    }
+
+    fn added(line: &str) -> Result<Vec<String>, String> {
+        let words = ["add"].into_iter().chain(line.split(' '));
+        let parsed = AddLine::try_parse_from(words).map_err(|error| error.to_string())?;
+        let acls = parsed.args.acls.to_acls().map_err(|failure| failure.to_string())?;
+        Ok(acls.iter().map(|acl| acl.to_string().replace("Allow User:a from * to ", "")).collect())
+    }
+
+    #[test]
+    fn flags_describe_the_same_acls_as_those_of_kafka_acls() {
+        for (line, expected) in [
+            (
+                "-u a --producer -t t --transactional-id x",
+                "Write Topic t, Create Topic t, Describe Topic t, Write TransactionalId x, \
+                 Describe TransactionalId x",
+            ),
+            ("-u a --consumer -t t -g g", "Read Topic t, Describe Topic t, Read Group g"),
+            (
+                "-u a --operation ALTER_CONFIGS -t t --cluster --prefix",
+                "AlterConfigs Topic prefix t, AlterConfigs Cluster kafka-cluster",
+            ),
+            (
+                "--principal Team:CN=b,O=c --deny --operation all -g * --host ::1",
+                "Deny Team:CN=b,O=c from 0:0:0:0:0:0:0:1 to All Group *",
+            ),
+        ] {
+            assert_eq!(added(line).unwrap().join(", "), expected);
+        }
+    }
+
+    #[test]
+    fn flags_for_an_acl_without_effect_are_rejected() {
+        for (line, expected) in [
+            ("--producer -t t", "--user"),
+            ("-u a --operation read", "--topic"),
+            ("-u a -t t", "--operation"),
+            ("-u a --consumer -t t", "--group"),
+            ("-u a --producer -t t -g g", "no operation on a Group"),
+            ("-u a --operation write -g g", "it has Read, Delete"),
+            ("-u a --operation fly -t t", "expected one of All, Read"),
+            ("-u a --operation read -t * --prefix", "leave out --prefix"),
+            ("-u a --operation read -t t --host 10.0.0.0/8", "expected an IP address"),
+        ] {
+            let error = added(line).unwrap_err();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Builds the commands that allow a refused request. Its names come from a client without rights.
+
+use tidelog_protocol::authorizer_tagged_fields::{Decision, Question};
+use tidelog_types::{
+    Principal,
+    acl::{PatternType, ResourceType, Rule, WILDCARD},
+};
+
+use crate::{common_args::BrokerArgs, output::shell_word};
+
+/// Returns the commands that allow a decision's request, in order. There is no `add` for a name
+/// that would make it grant more than the client requested.
+pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String> {
+    let Question { principal, operation, resource_type, resource_name, .. } = &decision.question;
+    let mut commands = Vec::new();
+    if decision.rule.allows() {
+        return commands;
+    }
+    if let Rule::Acl(deny) = &decision.rule
+        && let Some(resource) = resource_flag(deny.resource_type, &deny.resource_name)
+    {
+        let prefix = if deny.pattern_type == PatternType::Prefixed { " --prefix" } else { "" };
+        let (user, host) = (principal_flag(&deny.principal), flag("host", &deny.host));
+        let operation = deny.operation;
+        commands.push(format!(
+            "delete --deny {user} --operation {operation} {resource}{prefix} {host}"
+        ));
+    }
+    // A shell ends an argument at a NUL.
+    let is_exact = |name: &&str| !name.is_empty() && *name != WILDCARD && !name.contains('\0');
+    let name =
+        resource_name.as_deref().filter(|name| is_exact(name) && is_exact(&principal.name()));
+    if let Some(resource) = name.and_then(|name| resource_flag(*resource_type, name)) {
+        commands
+            .push(format!("add {} --operation {operation} {resource}", principal_flag(principal)));
+    }
+    let connection = connection_flags(brokers);
+    commands.iter().map(|command| format!("tidelog acl {command}{connection}")).collect()
+}
+
+/// Repeats the flags that select the cluster, so that a pasted command reaches the same one.
+fn connection_flags(brokers: &BrokerArgs) -> String {
+    let servers = format!(" -b {}", shell_word(&brokers.bootstrap_servers.join(",")));
+    match &brokers.command_config {
+        Some(path) => format!("{servers} {}", flag("command-config", &path.to_string_lossy())),
+        None => servers,
+    }
+}
+
+fn principal_flag(principal: &Principal) -> String {
+    match principal.as_str().strip_prefix("User:") {
+        Some(name) => flag("user", name),
+        None => flag("principal", principal.as_str()),
+    }
+}
+
+fn resource_flag(resource_type: ResourceType, name: &str) -> Option<String> {
+    match resource_type {
+        ResourceType::Topic => Some(flag("topic", name)),
+        ResourceType::Group => Some(flag("group", name)),
+        ResourceType::TransactionalId => Some(flag("transactional-id", name)),
+        ResourceType::Cluster => Some("--cluster".to_owned()),
+        ResourceType::DelegationToken | ResourceType::User => None,
+    }
+}
+
+/// Formats a flag whose value is taken neither for shell syntax nor for another flag.
+fn flag(name: &str, value: &str) -> String {
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!("--{name}{separator}{}", shell_word(value))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tidelog_types::acl::{Acl, AclOperation, AclPermission};
+
+    use super::*;
+
+    const CONNECTION: &str = "-b a:1 --command-config 'my file'";
+
+    fn remedy(user: &str, group: &str, rule: Rule) -> Vec<String> {
+        let question = Question {
+            principal: Principal::user(user),
+            address: [10, 0, 0, 7].into(),
+            operation: AclOperation::Read,
+            resource_type: ResourceType::Group,
+            resource_name: Some(group.to_owned()),
+        };
+        let brokers = BrokerArgs {
+            bootstrap_servers: vec!["a:1".to_owned()],
+            command_config: Some("my file".into()),
+            timeout: Duration::ZERO,
+        };
+        commands(&Decision { question, rule, refused: None }, &brokers)
+    }
+
+    #[test]
+    fn a_clients_names_cannot_change_what_a_command_does() {
+        for (user, group, expected) in [
+            ("ann", "g", Some("--user ann --operation Read --group g")),
+            ("CN=a b", "$(id)'", Some(r"--user 'CN=a b' --operation Read --group '$(id)'\'''")),
+            ("-u", "--cluster", Some("--user=-u --operation Read --group=--cluster")),
+            ("ann", "*", None),
+            ("ann", "*\0x", None),
+            ("ann", "", None),
+            ("*", "g", None),
+        ] {
+            let expected = expected.map(|flags| format!("tidelog acl add {flags} {CONNECTION}"));
+            assert_eq!(remedy(user, group, Rule::DefaultDeny), Vec::from_iter(expected));
+        }
+    }
+
+    #[test]
+    fn a_deny_is_deleted_before_an_allow_is_added() {
+        let deny = Acl {
+            resource_type: ResourceType::Group,
+            pattern_type: PatternType::Prefixed,
+            resource_name: "g".to_owned(),
+            principal: Principal::user("*"),
+            host: "*".to_owned(),
+            operation: AclOperation::All,
+            permission: AclPermission::Deny,
+        };
+        let expected = [
+            "delete --deny --user '*' --operation All --group g --prefix --host '*'",
+            "add --user ann --operation Read --group g1",
+        ];
+        let expected = expected.map(|command| format!("tidelog acl {command} {CONNECTION}"));
+        assert_eq!(remedy("ann", "g1", Rule::Acl(deny)), expected);
+        assert_eq!(remedy("ann", "g1", Rule::SuperUser), [""; 0]);
+    }
+}
