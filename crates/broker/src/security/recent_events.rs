@@ -56,7 +56,7 @@ impl<T: Clone> RecentEvents<T> {
     }
 
     /// Records an occurrence of the event that `key` identifies, and returns whether it is due for
-    /// the audit log. For a new event, `create` returns what to remember and the length of its text.
+    /// the audit log. For a new event, `create` returns what to remember and its text's length.
     pub fn record(
         &self,
         key: impl Hash,

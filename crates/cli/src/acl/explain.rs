@@ -277,7 +277,8 @@ fn to_json(decisions: &[Decision], brokers: &BrokerArgs) -> Value {
             "rule": rule_text(rule),
             "commands": remedy::commands(decision, brokers),
             "refused": refused.as_ref().map(|it| {
-                json!({ "api": it.api, "seconds_ago": it.age.as_secs(), "enforced": it.was_enforced })
+                let seconds = it.age.as_secs();
+                json!({ "api": it.api, "seconds_ago": seconds, "enforced": it.was_enforced })
             }),
         })
     };

@@ -72,9 +72,11 @@ public final class AclOracle {
                     decisions.append(authorizer.authorize(context(fields), actions).get(0));
                     decisions.append('\n');
                 }
-                case "decide-any" -> decisions
-                        .append(authorizer.authorizeByResourceType(context(fields), operation, type))
-                        .append('\n');
+                case "decide-any" -> {
+                    var client = context(fields);
+                    decisions.append(authorizer.authorizeByResourceType(client, operation, type));
+                    decisions.append('\n');
+                }
                 default -> throw new IllegalArgumentException(line);
             }
         }
