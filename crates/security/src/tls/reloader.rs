@@ -90,7 +90,7 @@ impl Watched {
                 info!(listener, "the keystore and truststore in use have been restored");
             }
             Err(error) if self.failure.as_ref() != Some(error) => {
-                error!(listener, %error, "cannot reload TLS; the previous certificates stay in use");
+                error!(listener, %error, "cannot reload TLS; the old certificates stay in use");
             }
             Ok(false) | Err(_) => {}
         }
@@ -153,7 +153,7 @@ impl CertificateMetrics {
             )?,
             reload_failing: gauge(
                 "tidelog_tls_reload_failing",
-                "1 while a listener's keystore or truststore is unusable and the previous one stays.",
+                "1 while a listener's keystore or truststore is unusable and the old one stays.",
                 &["listener"],
             )?,
         })

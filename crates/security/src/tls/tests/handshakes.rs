@@ -193,7 +193,8 @@ fn a_node_rejects_its_own_certificate_if_other_nodes_would() {
     let other = CertificateAuthority::generate("other CA").unwrap();
     files.write_issued("stranger", &other.issue("node", &[], DAY).unwrap());
     files.run(
-        "openssl req -x509 -newkey ed25519 -nodes -keyout - -subj /CN=node -CA ca.crt -CAkey ca.key \
+        "openssl req -x509 -newkey ed25519 -nodes -keyout - -subj /CN=node \
+         -CA ca.crt -CAkey ca.key \
          -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=serverAuth > server.pem",
     );
     for (name, advice) in [("stranger", "add the CA"), ("server", "serverAuth and clientAuth")] {

@@ -12,7 +12,7 @@ fn every_form_of_a_key_that_openssl_writes_is_served() {
     files.issue("node");
     files.run(
         r"
-        encrypt() { out=$1; shift; openssl pkcs8 -topk8 -in node.key -passout pass:pw -out $out $*; }
+        encrypt() { to=$1; shift; openssl pkcs8 -topk8 -in node.key -passout pass:pw -out $to $*; }
         encrypt aes.key -v2 aes-256-cbc
         encrypt des3.key -v2 des3
         encrypt sha1.key -v2 aes-128-cbc -v2prf hmacWithSHA1
