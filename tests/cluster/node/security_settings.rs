@@ -159,7 +159,8 @@ fn no_output_and_no_stored_file_has_a_secret_from_the_settings() {
     let jaas_key = "listener.name.in.plain.sasl.jaas.config";
     let lines = format!(
         "log.dirs={}\nadmin.listener=127.0.0.1:{}\nlogging.level=trace\n\
-         listeners=PLAINTEXT://{},IN://127.0.0.1:0\nlistener.security.protocol.map=IN:SASL_PLAINTEXT\n\
+         listeners=PLAINTEXT://{},IN://127.0.0.1:0\n\
+         listener.security.protocol.map=IN:SASL_PLAINTEXT\n\
          sasl.enabled.mechanisms=PLAIN\n{jaas_key}={module} user_alice=\"{SECRET}\";\n\
          ssl.key.password={SECRET}\nsasl.oauthbearer.client.credentials.client.secret={SECRET}\n\
          {SECRET}\n",

@@ -1,4 +1,4 @@
-//! Decides from Kafka's listener settings whether nodes use TLS with each other, and with which keys.
+//! Decides from the listener settings whether nodes use TLS with each other, and with which keys.
 
 use tidelog_metadata::record::SecurityProtocol;
 

@@ -36,8 +36,8 @@ use crate::{
     runtime::acquire_dir_and_ports::reject_foreign_dir,
 };
 
-const UNQUOTED_KEY: &str = "unknown setting, which is not shown because it may be part of a secret; \
-                            a value of several lines needs a backslash at the end of each";
+const UNQUOTED_KEY: &str = "unknown setting, which is not shown because it may be part of a \
+                            secret; a value of several lines needs a backslash at the end of each";
 
 /// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -461,7 +461,7 @@ impl LoadedSettings {
     }
 }
 
-/// Returns the start of `text` that can be a key. The rest may be a secret behind a wrong separator.
+/// Returns the start of `text` that can be a key. After a wrong separator, a secret may follow.
 pub fn key_prefix(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c));
     &text[..end.unwrap_or(text.len())]

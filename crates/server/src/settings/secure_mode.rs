@@ -95,7 +95,13 @@ impl LoadedSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{settings::tests::StartupInput, tools::cert::tests::secure_dir};
+    use crate::settings::tests::StartupInput;
+
+    fn secure_dir() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("a directory");
+        SecurityFiles::of(dir.path()).create_first_node(&[]).expect("an empty directory");
+        dir
+    }
 
     #[test]
     fn no_source_opens_a_secure_directory() {

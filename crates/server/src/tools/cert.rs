@@ -122,13 +122,13 @@ fn issue_client(
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use tempfile::TempDir;
 
     use super::*;
 
     /// Returns a directory as `serve --secure` leaves it before the node starts.
-    pub fn secure_dir() -> TempDir {
+    fn secure_dir() -> TempDir {
         let dir = tempfile::tempdir().expect("a directory");
         SecurityFiles::of(dir.path()).create_first_node(&[]).expect("an empty directory");
         dir
